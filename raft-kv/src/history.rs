@@ -1,6 +1,6 @@
 //! The *history* of a key: one *entry* for each change of its value. The value's type writes and reads the content of
 //! the entries. The shard stores them as rows, moves them with their key, and deletes them when they are too old
-//! (`shard/recording.rs`). They outlive the value.
+//! (`shard/histories.rs`). They outlive the value.
 //!
 //! Rows that a recorded change drops all at once are not copied. They stay in the table until the entry is deleted.
 
@@ -18,6 +18,11 @@ pub(crate) const VERSIONS_PER_MILLISECOND_BITS: u32 = 10;
 /// Returns the lowest version whose time is later than `time`.
 pub fn first_version_after(time: LogTime) -> u64 {
     time.as_millis().saturating_add(1).saturating_mul(1 << VERSIONS_PER_MILLISECOND_BITS)
+}
+
+/// Returns the approximate log time at which a key got this version.
+pub fn time_of_version(version: u64) -> LogTime {
+    LogTime::from_millis(version >> VERSIONS_PER_MILLISECOND_BITS)
 }
 
 /// The entry for one change.

@@ -69,7 +69,7 @@ pub use crate::{
     error::is_request_name,
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
-    history::{History, HistoryEntry, Recorder, first_version_after},
+    history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
     keyed_value::{Extension, Label},
     kv::KnownShards,
     kv::checkpoint::Checkpoint,
@@ -79,7 +79,7 @@ pub use crate::{
     rows::{RowChanges, RowWrite, batch::RowBatch},
     shard::{
         Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
-        Position, Remembered, ShardActivity, TEXT, Tally, Tenure, Ticked, time_of_version,
+        Position, Remembered, ShardActivity, TEXT, Tally, Tenure, Ticked,
     },
     types::led_shard::LedShard,
 };

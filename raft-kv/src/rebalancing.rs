@@ -10,7 +10,7 @@
 //! | `group_ops` | the driver's interface to groups; tests use it to stop the driver between any two steps |
 //!
 //! This module only carries out decisions. The code in `keyspaces/` decides which step comes next, and
-//! `shard/ownership.rs` defines how a shard hands keys to another shard.
+//! `shard/moves/ownership.rs` defines how a shard hands keys to another shard.
 
 pub(crate) mod executor;
 pub(crate) mod driver;

@@ -5,7 +5,7 @@
 use rafted_value::LogTime;
 
 use super::load::per_second;
-use super::moves::step::{Phase, ShardId};
+use super::moves::{Phase, ShardId};
 use super::{KeyedValue, Shard};
 use crate::hash::{HashRange, KeyHash};
 
@@ -45,12 +45,12 @@ impl<K: KeyedValue> Shard<K> {
         let mut busiest: Vec<(KeyHash, u64)> = cells.iter().filter_map(|cell| cell.hot).collect();
         busiest.sort_unstable_by_key(|&(hash, load)| (std::cmp::Reverse(load), hash));
         let named = |(hash, load)| Some((self.key_of(hash)?, per_second(load, now)));
-        let phase = self.ownership.phase().clone();
+        let phase = self.moves.ownership().phase().clone();
         let moving_keys = match &phase {
             Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. } => {
-                self.cells.count_in(transfer.range) + self.leaving_parked_keys()
+                self.cells.count_in(transfer.range) + self.parking.leaving_keys()
             }
-            Phase::Receiving { .. } => self.received.totals().0,
+            Phase::Receiving { .. } => self.incoming.cells().totals().0,
             Phase::Fresh | Phase::Serving { .. } | Phase::Dropped => 0,
         };
         let (keys, bytes) = self.cells.totals();
@@ -68,7 +68,7 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns a key with this hash that has a value.
     fn key_of(&self, hash: KeyHash) -> Option<String> {
-        let found = self.walk(HashRange::new(hash, hash)?, None, MAX_KEYS_OF_HASH);
-        found.into_iter().map(|key| key.as_str().to_owned()).find(|key| self.version_and_deadline(key).is_some())
+        let found = self.keys().walk(HashRange::new(hash, hash)?, None, MAX_KEYS_OF_HASH);
+        found.into_iter().map(|key| key.as_str().to_owned()).find(|key| self.keys().version_and_deadline(key).is_some())
     }
 }

@@ -7,10 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use rafted_value::LogTime;
 use rafted_value::rkyv::collections::util::{Entry, EntryAdapter};
 use rafted_value::rkyv::rancor::{Fallible, Source};
-use rafted_value::rkyv::rend::u64_le;
 use rafted_value::rkyv::ser::{Allocator, Writer};
 use rafted_value::rkyv::string::{ArchivedString, StringResolver};
 use rafted_value::rkyv::vec::{ArchivedVec, VecResolver};
@@ -29,9 +27,6 @@ pub(crate) struct AsList;
 
 /// Some entries of a [`SharedMap`] as a sorted list. Snapshots are written and read in this form.
 pub(crate) type Entries<V> = Vec<(Key, Arc<V>)>;
-
-/// Stores a [`LogTime`] as milliseconds.
-pub(crate) struct AsMillis;
 
 /// Stores an `Arc<[u8]>` as a plain byte vector.
 pub(crate) struct AsBytes;
@@ -116,27 +111,6 @@ where
             Ok((Key::new(entry.key.as_str()), Arc::new(entry.value.deserialize(deserializer)?)))
         };
         list.iter().map(entry).collect()
-    }
-}
-
-impl ArchiveWith<LogTime> for AsMillis {
-    type Archived = u64_le;
-    type Resolver = ();
-
-    fn resolve_with(time: &LogTime, (): (), out: Place<u64_le>) {
-        time.as_millis().resolve((), out);
-    }
-}
-
-impl<S: Fallible + ?Sized> SerializeWith<LogTime, S> for AsMillis {
-    fn serialize_with(_: &LogTime, _: &mut S) -> Result<(), S::Error> {
-        Ok(())
-    }
-}
-
-impl<D: Fallible + ?Sized> DeserializeWith<u64_le, LogTime, D> for AsMillis {
-    fn deserialize_with(millis: &u64_le, _: &mut D) -> Result<LogTime, D::Error> {
-        Ok(LogTime::from_millis(millis.to_native()))
     }
 }
 

@@ -16,7 +16,6 @@ mod cell;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
 use itertools::Itertools;
@@ -24,19 +23,20 @@ use rafted_value::LogTime;
 
 use super::archive::Key;
 use super::change_clock::ChangeClock;
-use super::keys::{Keys, Record, Sizes, update_index};
+use super::keys::{Keys, Record, Sizes};
 use super::load::RecentLoad;
-use super::message::Once;
-use super::requests::idempotency::{KEPT_FOR, KeptReply, KeyClients, Verdict, has_expired};
-use super::requests::named_requests::{NamedRequests, Rules};
-use super::requests::receipts::{NameHash, PageId, Receipt};
+use super::requests::{KEPT_FOR, KeyClients, NamedRequests, PageId, RequestCells, has_expired};
 use super::tally::{Batches, ParkedTotals};
+use super::time_index::update_index;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Next};
 
 /// A cell with more entries than this is divided. A key has up to three entries: its value, its clients and its
 /// receipts.
 pub(crate) const MAX_CELL_ENTRIES: usize = 1_024;
+
+/// The number of cells that one `Step::Sweep` frees. They hold some tens of thousands of keys.
+pub(super) const SWEPT_AT_ONCE: u64 = 32;
 
 /// The keys of a hash range.
 #[derive(Debug, Clone)]
@@ -124,24 +124,9 @@ impl<K: KeyedValue> Cells<K> {
         }
     }
 
-    /// Finds out whether a named request has run. Changes nothing.
-    pub(crate) fn check(&self, hash: KeyHash, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
-        self.cell(hash).map_or(Verdict::Run, |cell| cell.requests.check(key, once, rules, now))
-    }
-
-    /// Whether a key has a window for this client.
-    pub(crate) fn knows(&self, hash: KeyHash, key: &str, client: &str, now: LogTime) -> bool {
-        self.cell(hash).is_some_and(|cell| cell.requests.clients.knows(key, client, now))
-    }
-
-    /// Sets the next value of a key. This calls methods of the user's value type, which may panic. It calls them before
-    /// it changes anything, so a panic leaves the cells as they were.
-    pub(crate) fn apply(&mut self, hash: KeyHash, key: &str, next: Next<K>, version: u64, load: (u32, LogTime)) {
-        self.update(hash, key, (version, load.1), |_| (next, (load.0, ())));
-    }
-
-    /// Like [`Self::get`] followed by [`Self::apply`], but searches for the key only once. `run` gets the key's record,
-    /// and returns `(next value, (load, result))`. This method returns `result`.
+    /// Passes a key's record to `run`, and stores the next value. `run` returns `(next value, (load, result))`, and this
+    /// method returns `result`. The user's code may panic. It runs before anything changes, so a panic leaves the
+    /// cells as they were.
     pub(crate) fn update<T>(
         &mut self,
         hash: KeyHash,
@@ -154,10 +139,7 @@ impl<K: KeyedValue> Cells<K> {
             let (load, result) = cell.keys.update(key, version, |record| {
                 let (next, result) = run(record);
                 if let Next::Set(value) = &next {
-                    (before, after) = (
-                        record.map(|record| (K::EXTENSION.label)(&record.value)).unwrap_or_default(),
-                        (K::EXTENSION.label)(value),
-                    );
+                    (before, after) = (record.map(Record::label).unwrap_or_default(), (K::EXTENSION.label)(value));
                 }
                 (next, result)
             });
@@ -168,48 +150,18 @@ impl<K: KeyedValue> Cells<K> {
         result
     }
 
-    /// Returns the time until `key` has room for the record of this request. Call this after `check` has refused the
-    /// request with `TooManyClients`.
-    pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
-        self.cell(KeyHash::of(key)).map_or(Duration::ZERO, |cell| cell.requests.time_until_room(key, once, rules, now))
-    }
-
-    /// Records a named request. If the request gets a receipt, returns the hash of its name.
-    pub(crate) fn record(
-        &mut self,
-        hash: KeyHash,
-        key: &str,
-        once: Once,
-        reply: KeptReply,
-        rules: Rules,
-        now: LogTime,
-    ) -> Option<NameHash> {
-        self.change(hash, |cell| cell.requests.record(key, once, reply, rules, now))
-    }
-
-    /// Inserts a receipt of a key, as copied from another shard.
-    pub(crate) fn put_receipt(&mut self, key: &str, receipt: Receipt<'_>) {
-        self.change(KeyHash::of(key), |cell| cell.requests.receipts.insert(key, receipt, LogTime::default()));
-    }
-
-    pub(crate) fn remove_receipt(&mut self, key: &str, name: NameHash) {
-        self.change(KeyHash::of(key), |cell| cell.requests.receipts.remove(key, name));
-    }
-
-    pub(crate) fn receipt_of(&self, key: &str, name: NameHash) -> Option<Receipt<'_>> {
-        self.cell(KeyHash::of(key))?.requests.receipts.find(key, name)
-    }
-
     /// Returns the *pages* (small arrays) of receipts in the range, in order. If `from` is given, begins with the page
     /// that covers this position.
-    pub(crate) fn receipt_pages<'a>(
-        &'a self,
+    pub(super) fn receipt_pages(
+        &self,
         range: HashRange,
-        from: Option<&'a PageId>,
-    ) -> impl Iterator<Item = (&'a PageId, &'a Arc<[u8]>)> {
-        let left = from.map_or(Some(range), |from| HashRange::new(from.hash(), range.upper()));
+        from: Option<PageId>,
+    ) -> impl Iterator<Item = (&PageId, &Arc<[u8]>)> {
+        let left = from.as_ref().map_or(Some(range), |from| HashRange::new(from.hash(), range.upper()));
         let cells = left.into_iter().flat_map(|left| self.overlapping(left));
-        cells.flat_map(move |cell| cell.requests.receipts.pages(from)).filter(move |(id, _)| range.contains(id.hash()))
+        cells
+            .flat_map(move |cell| cell.requests.receipts.pages(from.as_ref()))
+            .filter(move |(id, _)| range.contains(id.hash()))
     }
 
     /// Inserts the record of a key, as copied from another shard.
@@ -228,11 +180,6 @@ impl<K: KeyedValue> Cells<K> {
 
     pub(crate) fn remove_clients(&mut self, key: &Key) {
         self.change(KeyHash::of(key.as_str()), |cell| drop(cell.requests.clients.take(key)));
-    }
-
-    /// Forgets a client of a key. Returns whether the client was known.
-    pub(crate) fn forget_client(&mut self, hash: KeyHash, key: &str, client: &str) -> bool {
-        self.change(hash, |cell| cell.requests.clients.forget(key, client))
     }
 
     /// Whether any stored record of a named request has expired by the time `now`.
@@ -478,7 +425,7 @@ impl<K: KeyedValue> Cells<K> {
         let stats = |(lower, cell): (u32, &Cell<K>)| CellStats {
             lower: KeyHash(lower),
             keys: cell.keys.len(),
-            bytes: cell.keys.bytes(),
+            bytes: cell.keys.sizes.data,
             load: cell.recent_load.load(now),
             hot: cell.recent_load.hot(now),
         };
@@ -589,6 +536,16 @@ impl<K: KeyedValue> Cells<K> {
         self.request_bytes = self.request_bytes - before.request_bytes + after.request_bytes;
         update_index(&mut self.deadlines, &lower, before.deadline, after.deadline);
         update_index(&mut self.idle, &lower, before.idle, after.idle);
+    }
+}
+
+impl<K: KeyedValue> RequestCells for Cells<K> {
+    fn requests(&self, hash: KeyHash) -> Option<&NamedRequests> {
+        self.cell(hash).map(|cell| &cell.requests)
+    }
+
+    fn change_requests<T>(&mut self, hash: KeyHash, change: impl FnOnce(&mut NamedRequests) -> T) -> T {
+        self.change(hash, |cell| change(&mut cell.requests))
     }
 }
 

@@ -7,11 +7,9 @@
 
 use rafted_value::{Context, LogTime};
 
-use super::Shard;
-use super::change_clock::ReadAt;
-use super::message::{ChangedCells, ChangesSince, ShardAnswer};
-use super::moves::ownership::Owner;
-use super::parking::with_prefix;
+use super::message::{Answer, ChangedCells, ChangesSince, ShardAnswer};
+use super::moves::Moved;
+use super::parking::{KeyReader, with_prefix};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -22,36 +20,30 @@ const PAGE_CELLS: usize = 128;
 /// Once a page has this many keys, it ends after the current cell.
 const PAGE_KEYS: usize = 2_048;
 
-impl<K: KeyedValue> Shard<K> {
-    pub(super) fn changed_cells(&self, context: &Context<'_>, asked: &ChangesSince) -> ShardAnswer<K::Answer> {
-        let from = asked.range.lower();
-        if let Owner::Moved { wait } = self.ownership.owner(from) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(from).filter(|_| !wait) };
-        }
-        let served = self.ownership.served().map(HashRange::upper);
-        let range = served.and_then(|served| HashRange::new(from, served.min(asked.range.upper())));
-        let (Some(served_upper), Some(range), Some(id)) = (served, range, self.id()) else {
-            return ShardAnswer::Moved { wait: true, to: None };
-        };
-        let read_at = self.cells.clock.now(id.shard, context);
+impl ChangesSince {
+    pub(super) fn answer<K: KeyedValue>(&self, context: &Context<'_>, stored: &KeyReader<'_, K>) -> Answer<K> {
+        let (served_upper, now) =
+            (stored.moves.serves(self.range.lower())?.upper(), (K::EXTENSION.query_time)(context));
+        let range = HashRange::new(self.range.lower(), served_upper.min(self.range.upper())).ok_or(Moved::WAIT)?;
+        let read_at = stored.cells.clock.now(stored.moves.ownership().id().ok_or(Moved::WAIT)?.shard, context);
         let mut page = ChangedCells { ranges: Vec::new(), next: None, served_upper, read_at };
-        self.fill_page(&mut page, &asked.prefix, range, asked.since, (K::EXTENSION.query_time)(context));
-        self.add_parked(&mut page, &asked.prefix, (K::EXTENSION.query_time)(context));
+        self.fill_page(&mut page, stored, range, now);
+        self.add_parked(&mut page, stored, now);
         // The reader's query waits at the leader until its answer changes. So `Unchanged` must not contain the current
         // command index. If it did, every command would change the answer and end the wait.
-        if page.ranges.is_empty() && served_upper == asked.range.upper() {
-            return ShardAnswer::Unchanged;
+        if page.ranges.is_empty() && served_upper == self.range.upper() {
+            return Ok(ShardAnswer::Unchanged);
         }
-        ShardAnswer::ChangedCells(Box::new(page))
+        Ok(ShardAnswer::ChangedCells(Box::new(page)))
     }
 
     /// Adds the parked keys to the page's ranges. Shortens the page if there are many.
-    fn add_parked(&self, page: &mut ChangedCells, prefix: &str, now: LogTime) {
-        let ends = page.ranges.first().zip(page.ranges.last()).filter(|_| self.has_parked());
+    fn add_parked<K: KeyedValue>(&self, page: &mut ChangedCells, stored: &KeyReader<'_, K>, now: LogTime) {
+        let ends = page.ranges.first().zip(page.ranges.last()).filter(|_| stored.has_parked());
         let Some(span) = ends.and_then(|((first, _), (last, _))| HashRange::new(first.lower(), last.upper())) else {
             return;
         };
-        let (found, upper) = with_prefix(&self.table, prefix, span);
+        let (found, upper) = with_prefix(stored.table, &self.prefix, span);
         if upper < span.upper() {
             page.next = Some(KeyHash(upper.0 + 1));
         }
@@ -60,8 +52,8 @@ impl<K: KeyedValue> Shard<K> {
             *range = covered;
             keys.retain(|(key, _)| covered.contains(KeyHash::of(key)));
             let here = found.iter().filter(|(hash, _)| covered.contains(*hash)).map(|(_, key)| key.as_str());
-            let parked = here.filter(|key| self.cells.record_of(key).is_none());
-            keys.extend(parked.filter_map(|key| Some((key.to_owned(), self.live_version(key, now)?))));
+            let parked = here.filter(|key| stored.cells.record_of(key).is_none());
+            keys.extend(parked.filter_map(|key| Some((key.to_owned(), stored.live_version(key, now)?))));
             keys.sort_unstable();
             true
         });
@@ -69,9 +61,15 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Adds cells of `range` to the page until it is full. Skips the cells that have not changed after `since`, and
     /// the keys that have expired by `now`.
-    fn fill_page(&self, page: &mut ChangedCells, prefix: &str, range: HashRange, since: Option<ReadAt>, now: LogTime) {
-        let known = since.and_then(|since| self.cells.clock.known_index(since, page.read_at));
-        let mut cells = self.cells.cells_of(range).peekable();
+    fn fill_page<K: KeyedValue>(
+        &self,
+        page: &mut ChangedCells,
+        stored: &KeyReader<'_, K>,
+        range: HashRange,
+        now: LogTime,
+    ) {
+        let known = self.since.and_then(|since| stored.cells.clock.known_index(since, page.read_at));
+        let mut cells = stored.cells.cells_of(range).peekable();
         if known.is_none() && cells.peek().is_none() {
             page.ranges.push((range, Vec::new()));
         }
@@ -83,7 +81,8 @@ impl<K: KeyedValue> Shard<K> {
                 // A cell that follows another one begins above 0, so the subtraction cannot underflow.
                 && let Some(part) = HashRange::new(lower, next.map_or(range.upper(), |next| KeyHash(next.0 - 1)))
             {
-                let keys = cell.keys.records(prefix, None).filter(|(key, _)| part.contains(KeyHash::of(key.as_str())));
+                let keys =
+                    cell.keys.records(&self.prefix, None).filter(|(key, _)| part.contains(KeyHash::of(key.as_str())));
                 let keys = keys.filter(|(_, record)| !record.has_expired(|| now));
                 let keys: Vec<_> = keys.map(|(key, record)| (key.as_str().to_owned(), record.version)).collect();
                 count += keys.len();
@@ -107,7 +106,8 @@ mod tests {
     use super::*;
     use crate::keyed_value::Outcome;
     use crate::shard::cells::MAX_CELL_ENTRIES;
-    use crate::shard::{Precondition, Run, ShardCommand, ShardId, Step};
+    use crate::shard::change_clock::ReadAt;
+    use crate::shard::{Precondition, Run, Shard, ShardCommand, ShardId, ShardQuery, Step};
 
     rafted_value::messages! {
         /// A value that the command `true` writes, and the command `false` removes.
@@ -163,7 +163,11 @@ mod tests {
             while let Some(range) = from.and_then(|from| HashRange::new(from, KeyHash(u32::MAX))) {
                 let asked = ChangesSince { prefix: String::new(), range, since: self.since };
                 let context = Context::new(LogTime::default(), self.index, None);
-                let ShardAnswer::ChangedCells(page) = self.shard.changed_cells(&context, &asked) else { break };
+                let ShardAnswer::ChangedCells(page) =
+                    self.shard.query_in(&context, ShardQuery::ChangesSince(Box::new(asked)))
+                else {
+                    break;
+                };
                 (from, first) = (page.next, first.or(Some(page.read_at)));
                 for (range, keys) in page.ranges {
                     read += keys.len();

@@ -19,16 +19,14 @@
 
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, LongQuery, Table};
+use rafted_value::{Context, LogTime, Table};
 
-use super::cells::Cells;
-use super::message::{CheckpointQuery, CheckpointRead, Once, Refused, Remembered, ShardAnswer, ShardQuery, ShardReply};
-use super::moves::ownership::Owner;
-use super::requests::idempotency::{KEPT_FOR, KeptReply, Retention, Verdict};
-use super::requests::named_requests::Rules;
-use super::requests::receipt_rows::ReceiptRows;
+use super::cells::{Cells, SWEPT_AT_ONCE};
+use super::message::{Answer, CheckpointRead, Once, ShardAnswer};
+use super::moves::Moves;
+use super::parking::KeyReader;
+use super::requests::{KeyRequests, ReceiptRows, save_requests};
 use super::scanning::ScanPage;
-use super::{SWEPT_AT_ONCE, Shard};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -61,8 +59,9 @@ pub(super) struct Checkpoints<K> {
     garbage: Vec<Cells<K>>,
 }
 
+/// The keys of a shard at one moment.
 #[derive(Debug, Clone)]
-struct Copied<K> {
+pub(super) struct Copied<K> {
     cells: Cells<K>,
     table: Table,
     receipts: ReceiptRows,
@@ -95,6 +94,33 @@ impl<K: KeyedValue> Checkpoints<K> {
         self.kept.iter().any(|(lease, _)| lease.is_paused)
     }
 
+    /// Copies the keys, and makes commands wait.
+    pub(super) fn pause(&mut self, id: u64, at: LogTime, keys: &KeyReader<'_, K>, receipts: &ReceiptRows) {
+        if self.kept.len() >= MAX_CHECKPOINTS {
+            let oldest = self.kept[0].0.id;
+            self.delete(|lease| lease.id == oldest);
+        }
+        let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
+        let (cells, table, receipts) = (keys.cells.clone(), keys.table.clone(), receipts.clone());
+        self.kept.push((lease, Some(Copied { cells, table, receipts, range: keys.moves.served().ok(), at })));
+    }
+
+    /// Ends the pause, and keeps the checkpoint for `keep_ms` from now. The value 0 deletes the checkpoint. Returns
+    /// whether it still existed.
+    pub(super) fn resume(&mut self, id: u64, now: LogTime, keep_ms: u64) -> bool {
+        let Some((lease, _)) = self.kept.iter_mut().find(|(lease, _)| lease.id == id) else { return false };
+        *lease = Lease { id, until: now.as_millis().saturating_add(keep_ms), is_paused: false };
+        self.delete(|lease| lease.id == id && keep_ms == 0);
+        true
+    }
+
+    /// Returns the copy of a checkpoint, if it has all keys of the range that the shard serves now. That range may have
+    /// grown: a neighbouring shard can move its keys here once its own part of the checkpoint has expired.
+    pub(super) fn copy(&self, id: u64, served: HashRange) -> Option<&Copied<K>> {
+        let (_, copy) = self.kept.iter().find(|(lease, _)| lease.id == id)?;
+        copy.as_ref().filter(|copy| copy.range == Some(served))
+    }
+
     /// Whether [`Checkpoints::clean`] has work to do at `now`.
     pub(super) fn needs_cleaning(&self, now: LogTime) -> bool {
         !self.garbage.is_empty() || self.kept.iter().any(|(lease, _)| lease.until < now.as_millis())
@@ -116,91 +142,39 @@ impl<K: KeyedValue> Checkpoints<K> {
     }
 }
 
-impl<K: KeyedValue> Shard<K> {
-    /// Copies the keys, and makes commands wait.
-    pub(super) fn pause(&mut self, context: &Context<'_>, id: u64) -> ShardReply<K::Reply> {
-        let (at, range, checkpoints) = (context.log_time(), self.ownership.served(), &mut self.checkpoints);
-        if checkpoints.kept.len() >= MAX_CHECKPOINTS {
-            let oldest = checkpoints.kept[0].0.id;
-            checkpoints.delete(|lease| lease.id == oldest);
-        }
-        let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
-        let (cells, table, receipts) = (self.cells.clone(), self.table.clone(), self.receipts.clone());
-        checkpoints.kept.push((lease, Some(Copied { cells, table, receipts, range, at })));
-        ShardReply::Paused(range)
-    }
-
-    /// Ends the pause, and keeps the checkpoint for `keep_ms` from now. The value 0 deletes the checkpoint.
-    pub(super) fn resume(&mut self, context: &Context<'_>, id: u64, keep_ms: u64) -> ShardReply<K::Reply> {
-        let Some((lease, _)) = self.checkpoints.kept.iter_mut().find(|(lease, _)| lease.id == id) else {
-            return ShardReply::Resumed(false);
-        };
-        *lease = Lease { id, until: context.log_time().as_millis().saturating_add(keep_ms), is_paused: false };
-        self.checkpoints.delete(|lease| lease.id == id && keep_ms == 0);
-        ShardReply::Resumed(true)
-    }
-
-    pub(super) fn read_checkpoint(&self, context: &Context<'_>, query: CheckpointQuery) -> ShardAnswer<K::Answer> {
-        self.read_checkpoint_later(context, query)(context)
-    }
-
-    /// Returns a function that reads a checkpoint without blocking commands.
-    pub(super) fn read_checkpoint_later(
-        &self,
-        context: &Context<'_>,
-        query: CheckpointQuery,
-    ) -> LongQuery<ShardAnswer<K::Answer>> {
-        if let Owner::Moved { wait } = self.ownership.owner(query.from) {
-            let to = self.redirects.find(query.from).filter(|_| !wait);
-            return Box::new(move |_| ShardAnswer::Moved { wait, to });
-        }
-        let found = self.checkpoints.kept.iter().find(|(lease, _)| lease.id == query.id);
-        // This shard's range may have grown since the checkpoint. A neighbouring shard can move its keys here once its
-        // own part of the checkpoint has expired. This shard's copy does not have those keys.
-        let found = found.and_then(|(_, copy)| copy.as_ref()).filter(|copy| copy.range == self.ownership.served());
-        let Some(Copied { cells, table, receipts, at, .. }) = found else { return Box::new(|_| ShardAnswer::NotFound) };
-        let (cells, table, receipts) = (cells.clone(), table.clone(), receipts.clone());
-        let copy = Self { ownership: self.ownership.clone(), cells, table, receipts, ..Self::default() };
-        let (at, now) = (*at, (K::EXTENSION.query_time)(context));
-        Box::new(move |context| copy.read_copy(&context.with_table(&copy.table, 0), query.read, at, now))
-    }
-
-    /// Reads this shard, which is the copy that a checkpoint has taken at the time `at`.
-    fn read_copy(
-        &self,
-        context: &Context<'_>,
-        read: CheckpointRead,
-        at: LogTime,
-        now: LogTime,
-    ) -> ShardAnswer<K::Answer> {
-        match read {
+impl<K: KeyedValue> Copied<K> {
+    /// Answers a query. `moves` are those of the shard, and `now` is the time that the query sees.
+    pub(super) fn read(&self, context: &Context<'_>, moves: &Moves, read: CheckpointRead, now: LogTime) -> Answer<K> {
+        let (context, keys) =
+            (&context.with_table(&self.table, 0), KeyReader { cells: &self.cells, table: &self.table, moves });
+        Ok(match read {
             CheckpointRead::Scan { range, after, limit, query } => {
-                let page = ScanPage { range, after, limit, query, max_bytes: PAGE_BYTES, now };
-                self.scan(context, &page).unwrap_or_else(ShardAnswer::Unreadable)
+                ScanPage { range, after, limit, query, max_bytes: PAGE_BYTES, now }.answer(context, &keys)?
             }
-            CheckpointRead::Get { key, query } => match rafted_value::decode(&query) {
-                Ok(query) => self.answer(context, ShardQuery::Get { key, query }),
-                Err(error) => ShardAnswer::Unreadable(error.to_string()),
-            },
-            CheckpointRead::SavedRequests(from) => self.save_requests(&from, at),
+            CheckpointRead::Get { key, query } => {
+                moves.serves(KeyHash::of(&key))?;
+                match (rafted_value::decode(&query), keys.live_record(context, &key)) {
+                    (Ok(query), Some(record)) => ShardAnswer::Got {
+                        answer: record.value.query_in(context, &key, query),
+                        version: record.version,
+                    },
+                    (Ok(_), None) => ShardAnswer::NotFound,
+                    (Err(error), _) => ShardAnswer::Unreadable(error.to_string()),
+                }
+            }
+            CheckpointRead::SavedRequests(from) => {
+                ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, self.at)))
+            }
             CheckpointRead::Requests(requests) => {
-                let is_here = |(key, _): &&(String, Once)| self.ownership.owner(KeyHash::of(key)) == Owner::Here;
-                let here = requests.iter().take_while(is_here);
-                ShardAnswer::Remembered(here.map(|(key, once)| self.remembered(key, once, at)).collect())
+                let here = requests.into_iter().take_while(|(key, _)| moves.serves(KeyHash::of(key)).is_ok());
+                let remembered = |(key, once): (String, Once)| {
+                    let in_cell = keys.requests_in_cell(&key);
+                    KeyRequests::of(&key, Some(&in_cell), &self.receipts, &self.table)
+                        .remembered::<K::Reply>(once.into(), self.at)
+                };
+                ShardAnswer::Remembered(here.map(remembered).collect())
             }
-        }
-    }
-
-    fn remembered(&self, key: &str, once: &Once, at: LogTime) -> Remembered {
-        if let Some(remembered) = self.remembered_in_sequence(key, once, at) {
-            return remembered;
-        }
-        let rules = Rules { has_rows: true, ..Rules::new(Retention::Requested(KEPT_FOR), true) };
-        match self.check_request(&self.cells_with_clients(key), (KeyHash::of(key), key), once, (rules, at)).0 {
-            Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
-            Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),
-            Verdict::Ran(_) | Verdict::Refused(_) => Remembered::WithoutReply,
-        }
+        })
     }
 }
 

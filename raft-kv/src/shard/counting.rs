@@ -26,13 +26,11 @@ impl<K: KeyedValue> Shard<K> {
     ) -> impl Iterator<Item = String> {
         let account = K::account(prefix);
         let name = (Key::new(account.unwrap_or_default()), generation);
-        let parked = self.cells.parked.tally.has(&name).then(|| self.parked_keys_of(prefix, generation, after));
+        let parked = self.cells.parked.tally.has(&name).then(|| self.keys().parked_keys(prefix, generation, after));
         let cells = self.cells.cells().filter(move |(_, cell)| cell.keys.tally.has(&name));
         let in_cells = cells.map(move |(_, cell)| {
             let records = cell.keys.records(prefix, after);
-            records
-                .filter(move |(_, record)| (K::EXTENSION.label)(&record.value).generation == generation)
-                .map(|(key, _)| key.clone())
+            records.filter(move |(_, record)| record.label().generation == generation).map(|(key, _)| key.clone())
         });
         let keys = in_cells.kmerge().merge(parked.into_iter().flatten());
         keys.filter(move |key| K::account(key.as_str()) == account).map(|key| key.as_str().to_owned())
@@ -81,7 +79,7 @@ mod tests {
     }
 
     fn write(shard: &mut Shard<Item>, key: &str, next: Next<Item>) {
-        shard.cells.apply(KeyHash::of(key), key, next, 1, (1, LogTime::default()));
+        shard.cells.update(KeyHash::of(key), key, (1, LogTime::default()), |_| (next, (1, ())));
     }
 
     #[test]

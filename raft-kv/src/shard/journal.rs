@@ -12,11 +12,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rafted_value::{Context, LogTime};
 
-use super::Shard;
 use super::message::{Follow, JournalPage, JournalPlace, ShardAnswer};
-use super::moves::ownership::Owner;
-use crate::hash::{KeyHash, fingerprint};
-use crate::keyed_value::KeyedValue;
+use crate::hash::{HashRange, fingerprint};
 
 /// The maximum memory of a journal. A journal stops when this much has been added since it was last read.
 const MAX_BYTES: usize = 4 << 20;
@@ -65,6 +62,17 @@ impl Journal {
         *self.0.lock() = None;
     }
 
+    /// Answers a reader of a shard that serves the range `served`.
+    pub(super) fn follow<A>(&self, context: &Context<'_>, served: HashRange, asked: &Follow) -> ShardAnswer<A> {
+        // The query may be sent again, and start a second journal. That one must get another id.
+        let new_id = fingerprint([asked.random.to_le_bytes(), context.index().to_le_bytes()].as_flattened());
+        match self.read(asked.after, new_id) {
+            // The reader waits until the answer changes, so this answer must always be the same.
+            (_, Some(keys)) if keys.is_empty() => ShardAnswer::Unchanged,
+            (next, keys) => ShardAnswer::Journal(Box::new(JournalPage { served, next, keys })),
+        }
+    }
+
     /// Returns the reader's next place, and the keys up to it. There are no keys if the journal lacks the place
     /// `after`. A journal that is not running starts with the id `new_id`.
     fn read(&self, after: Option<JournalPlace>, new_id: u64) -> (JournalPlace, Option<Vec<String>>) {
@@ -94,39 +102,6 @@ impl Journal {
 
 fn size(key: &str) -> usize {
     ENTRY_BYTES + key.len()
-}
-
-impl<K: KeyedValue> Shard<K> {
-    pub(super) fn follow(&self, context: &Context<'_>, asked: &Follow) -> ShardAnswer<K::Answer> {
-        if let Owner::Moved { wait } = self.ownership.owner(asked.hash) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(asked.hash).filter(|_| !wait) };
-        }
-        let Some(served) = self.ownership.served() else { return ShardAnswer::Moved { wait: true, to: None } };
-        // The query may be sent again, and start a second journal. That one must get another id.
-        let new_id = fingerprint([asked.random.to_le_bytes(), context.index().to_le_bytes()].as_flattened());
-        match self.journal.read(asked.after, new_id) {
-            // The reader waits until the answer changes, so this answer must always be the same.
-            (_, Some(keys)) if keys.is_empty() => ShardAnswer::Unchanged,
-            (next, keys) => ShardAnswer::Journal(Box::new(JournalPage { served, next, keys })),
-        }
-    }
-
-    /// Returns the versions of `keys`, up to the first key that this shard does not serve.
-    pub(super) fn versions(&self, context: &Context<'_>, keys: &[String]) -> ShardAnswer<K::Answer> {
-        let mut versions = Vec::new();
-        for key in keys {
-            let hash = KeyHash::of(key);
-            match self.ownership.owner(hash) {
-                Owner::Moved { .. } if !versions.is_empty() => break,
-                Owner::Moved { wait } => {
-                    return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-                }
-                _ => {}
-            }
-            versions.push(self.live_version(key, (K::EXTENSION.query_time)(context)));
-        }
-        ShardAnswer::Versions(versions)
-    }
 }
 
 #[cfg(test)]

@@ -12,8 +12,9 @@ use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
 use super::archive::{Entries, Key, SharedMap};
 use super::tally::CellTally;
+use super::time_index::update_index;
 use crate::hash::{HashRange, KeyHash};
-use crate::keyed_value::{KeyedValue, Next, OlderForm};
+use crate::keyed_value::{KeyedValue, Label, Next, OlderForm};
 use crate::rows::Rows;
 
 /// The memory that a key needs in addition to its name and value, in bytes.
@@ -101,8 +102,19 @@ impl<K: KeyedValue> Record<K> {
 
     /// The size including the key's rows.
     pub(super) fn weight(&self) -> u64 {
-        let rows = self.value.rows().into_iter().chain((K::EXTENSION.side_rows)(&self.value));
-        self.size.saturating_add(rows.map(Rows::memory_bytes).sum())
+        self.size.saturating_add(self.all_rows().map(Rows::memory_bytes).sum())
+    }
+
+    pub(super) fn has_rows(&self) -> bool {
+        self.all_rows().any(|rows| rows.identity().is_some())
+    }
+
+    fn all_rows(&self) -> impl Iterator<Item = &Rows> {
+        self.value.rows().into_iter().chain((K::EXTENSION.side_rows)(&self.value))
+    }
+
+    pub(super) fn label(&self) -> Label {
+        (K::EXTENSION.label)(&self.value)
     }
 
     /// Whether the value has expired (`Extension::expires_since`). `now` is called only if the value can expire.
@@ -137,10 +149,6 @@ impl<K: KeyedValue> Keys<K> {
         self.by_key.len() as u64
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        self.sizes.data
-    }
-
     /// Passes a key's record to `run`, and stores the next value that `run` returns, with this version. The user's code
     /// may panic. It runs before anything changes, so a panic leaves the keys as they were.
     pub(crate) fn update<T>(
@@ -159,7 +167,7 @@ impl<K: KeyedValue> Keys<K> {
                 let record = Record { stored: known.stored, ..Record::new(key.as_str(), value, version) };
                 let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.sizes());
                 let (old_deadline, old_size) = (known.value.deadline(), known.sizes());
-                let (label, old_label) = ((K::EXTENSION.label)(&record.value), (K::EXTENSION.label)(&known.value));
+                let (label, old_label) = (record.label(), known.label());
                 if label != old_label || size.data != old_size.data {
                     let account = K::account(key.as_str());
                     self.tally.count(account, label, size.data, 1);
@@ -225,7 +233,7 @@ impl<K: KeyedValue> Keys<K> {
     pub(crate) fn remove(&mut self, key: &str) {
         let Some((key, old)) = self.by_key.get_key_value(key) else { return };
         let (key, size, deadline) = (key.clone(), old.sizes(), old.value.deadline());
-        self.tally.count(K::account(key.as_str()), (K::EXTENSION.label)(&old.value), size.data, -1);
+        self.tally.count(K::account(key.as_str()), old.label(), size.data, -1);
         self.sizes.replace(size, Sizes::default());
         update_index(&mut self.deadlines, &key, deadline, None);
         self.set_working(&key, false);
@@ -237,20 +245,15 @@ impl<K: KeyedValue> Keys<K> {
         self.by_key.iter()
     }
 
-    /// Adds entries that [`Keys::entries`] returned. Their keys must not be present yet.
-    pub(super) fn restore(&mut self, entries: Entries<Record<K>>) {
-        entries.into_iter().for_each(|(key, record)| self.insert_new(key, record));
-    }
-
     /// Inserts a key that is not present yet, and adds it to the indexes.
-    fn insert_new(&mut self, key: Key, record: Arc<Record<K>>) {
+    pub(super) fn insert_new(&mut self, key: Key, record: Arc<Record<K>>) {
         let (deadline, has_work, account) =
             (record.value.deadline(), record.value.has_work(), K::account(key.as_str()));
         let size = record.sizes();
         self.sizes.replace(Sizes::default(), size);
         update_index(&mut self.deadlines, &key, None, deadline);
         self.set_working(&key, has_work);
-        self.tally.count(account, (K::EXTENSION.label)(&record.value), size.data, 1);
+        self.tally.count(account, record.label(), size.data, 1);
         self.by_key.insert(key, record);
     }
 
@@ -260,25 +263,6 @@ impl<K: KeyedValue> Keys<K> {
         } else if !self.working.is_empty() {
             self.working.remove(key);
         }
-    }
-}
-
-/// Moves `entry` from time `before` to time `after` in an index that is sorted by time. `None` means that the entry is
-/// not in the index.
-pub(super) fn update_index<T: Ord + Clone>(
-    index: &mut OrdSet<(LogTime, T)>,
-    entry: &T,
-    before: Option<LogTime>,
-    after: Option<LogTime>,
-) {
-    if before == after {
-        return;
-    }
-    if let Some(at) = before {
-        index.remove(&(at, entry.clone()));
-    }
-    if let Some(at) = after {
-        index.insert((at, entry.clone()));
     }
 }
 

@@ -48,8 +48,8 @@ impl RecentLoad {
     pub(crate) fn add(&self, hash: KeyHash, load: u32, now: LogTime) {
         let now = period(now);
         let mut halvings = 0;
-        // Never move the period backwards. `now` can be earlier than the stored period, because a bulk removal of keys
-        // calls this method with `now = 0`.
+        // Never move the period backwards. `now` can be earlier than the stored period, because queries use a clock
+        // that is ahead of the log time.
         let add = |(until, before): (u32, u32)| {
             halvings = now.saturating_sub(until);
             (now.max(until), halved(before, halvings).saturating_add(load))
@@ -79,12 +79,12 @@ impl RecentLoad {
     /// Divides the load when the cell is divided at hash `at`. `keys` is the number of keys in the cell, and
     /// `keys_below` is the number of those whose hashes are below `at`. A hot hash keeps its own load, and the
     /// remaining load is divided in proportion to the number of keys.
-    pub(crate) fn divide(&self, at: KeyHash, keys_below: usize, keys: usize) -> (Self, Self) {
+    pub(crate) fn divide(&self, at: KeyHash, keys_below: u64, keys: u64) -> (Self, Self) {
         let (until, load) = unpack(self.load.load(Relaxed));
         let (hash, lead) = unpack(self.hot.load(Relaxed));
         let hot = hot_load(load, lead).unwrap_or(0);
         // The result is at most `load - hot`, so the cast is lossless.
-        let below = (u128::from(load - hot) * keys_below as u128 / keys.max(1) as u128) as u32;
+        let below = (u128::from(load - hot) * u128::from(keys_below) / u128::from(keys.max(1))) as u32;
         let part = |load: u32, is_hot: bool| {
             let load = if is_hot { load + hot } else { load };
             let vote = if is_hot { pack((hash, lead.min(load))) } else { 0 };

@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 
 use super::change_clock::ReadAt;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
-use super::moves::forwarding::Destination;
-use super::moves::step::{Cursor, Phase, Step, StepRefused};
+use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
 use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
 
 /// The maximum number of keys that one listing, tick or bulk removal handles.
@@ -619,4 +619,24 @@ impl Precondition {
             Self::VersionIs(expected) => version == Some(expected),
         }
     }
+}
+
+/// The result of a command or query inside a shard, before [`Moved`] becomes a variant of the message.
+pub(super) type Reply<K> = Result<ShardReply<<K as KeyedValue>::Reply>, Moved>;
+pub(super) type Answer<K> = Result<ShardAnswer<<K as KeyedValue>::Answer>, Moved>;
+
+impl<R> From<Moved> for ShardReply<R> {
+    fn from(Moved { wait, to }: Moved) -> Self {
+        Self::Moved { wait, to }
+    }
+}
+
+impl<A> From<Moved> for ShardAnswer<A> {
+    fn from(Moved { wait, to }: Moved) -> Self {
+        Self::Moved { wait, to }
+    }
+}
+
+pub(super) fn clamp_limit(limit: u32) -> usize {
+    limit.min(MAX_KEYS_PER_REQUEST) as usize
 }

@@ -1,66 +1,35 @@
-//! Carries out the steps of a move on a shard's keys. `ownership.rs` decides whether a step is allowed, and what it
-//! means for the keys. `copying.rs` copies the keys between the steps.
+//! Carries out a move in all parts of a shard. `moves.rs` decides whether a step or chunk is allowed, and what a step
+//! means for the keys.
 
 use rafted_value::{Context, LogTime};
 
+use super::Shard;
 use super::cells::Cells;
-use super::message::StepTaken;
-use super::moves::forwarding::Destination;
-use super::moves::ownership::KeyAction;
-use super::moves::step::{MAX_TIME_JUMP, Phase, Step, StepRefused};
-use super::{SWEPT_AT_ONCE, Shard, time_of_version};
+use super::message::{Chunk, StepTaken};
+use super::moves::{Cursor, KeyAction, Step, StepRefused};
+use super::requests::is_receipt;
+use super::row_store::{Doomed, SWEPT_PER_TICK};
+use super::version::reads_schema;
+use crate::history::layout::is_history;
+use crate::history::time_of_version;
 use crate::keyed_value::KeyedValue;
+use crate::rows::batch::RowBatch;
 use crate::rows::layout::HISTORY_RULES;
 
 impl<K: KeyedValue> Shard<K> {
-    /// Takes a step, unless the shard's phase, log time or checkpoints forbid it.
     pub(super) fn take(&mut self, context: &Context<'_>, step: Step) -> Result<StepTaken, StepRefused> {
-        let frozen = match self.ownership.phase() {
-            Phase::Frozen { transfer, .. } => Some(transfer.range),
-            _ => None,
-        };
-        if let Step::Own { frozen, .. } = step
-            && context.log_time().saturating_add(MAX_TIME_JUMP).as_millis() < frozen.log_time
-        {
-            let (log_time, source_time) = (context.log_time().as_millis(), frozen.log_time);
-            return Err(StepRefused::TooFarAhead { log_time, source_time });
-        }
-        if matches!(step, Step::Freeze { .. })
-            && self.ownership.tracked_range().is_some()
-            && !self.checkpoints.is_empty()
-        {
-            return Err(StepRefused::HasCheckpoint);
-        }
-        match step {
-            Step::Freeze { finished, .. } if self.has_backlog(finished) => return Err(StepRefused::HasBacklog),
-            // Normally, the previous move has left no strays.
-            Step::Receive { .. } => while self.delete_strays() {},
-            _ => {}
-        }
-        let served = self.ownership.served();
-        let taken = self.ownership.take(step)?;
-        if served != self.ownership.served() {
+        // Normally, the previous move has left no strays.
+        while matches!(step, Step::Receive { .. }) && self.delete_strays() {}
+        let (served, now) = (self.served(), context.log_time());
+        let action = self.moves.take(step, now, !self.checkpoints.is_empty())?;
+        if served != self.served() {
             self.journal.stop();
         }
-        if let (Step::Drop { target: Some(shard), .. }, Some(range)) = (step, frozen)
-            && taken != KeyAction::Already
-        {
-            self.redirects.add(Destination { range, shard });
-        }
-        match taken {
-            KeyAction::Already | KeyAction::Changed => {}
-            KeyAction::NextRound { with_last } => {
-                let mut changed = std::mem::take(&mut self.changed);
-                if with_last {
-                    std::mem::swap(&mut changed, &mut self.round);
-                    self.round.extend(changed);
-                } else {
-                    self.round = changed;
-                }
-                if !self.histories.rules.0.is_empty() {
-                    self.round.rows.insert(HISTORY_RULES.into());
-                }
+        match action {
+            KeyAction::NextRound { .. } if !self.histories.rules().0.is_empty() => {
+                self.moves.changes_mut(false).rows.insert(HISTORY_RULES.into());
             }
+            KeyAction::Already | KeyAction::Changed | KeyAction::NextRound { .. } | KeyAction::ForgetNoted => {}
             KeyAction::Join(range) => {
                 if let Step::Own { frozen, .. } = step {
                     self.last_version = self.last_version.max(frozen.last_version);
@@ -70,76 +39,93 @@ impl<K: KeyedValue> Shard<K> {
                     // time, this shard would accept a retry, and run the request a second time.
                     context.advance_log_time(LogTime::from_millis(frozen.log_time));
                 }
-                self.adopt_history_rules(served.is_none(), context.log_time());
-                self.redirects.remove_overlapping(range);
-                let received = std::mem::take(&mut self.received);
-                self.cells.add(range, received);
+                self.histories.adopt_rules(served.is_none(), time_of_version(self.next_version(context.log_time())));
+                self.cells.add(range, self.incoming.take());
             }
             KeyAction::ForgetReceived => {
-                (self.partial, self.histories.received_rules) = Default::default();
-                let received = std::mem::take(&mut self.received);
-                self.discard(received);
+                self.histories.receive_rules(None);
+                let received = self.incoming.take();
+                self.discard([received]);
             }
-            KeyAction::ForgetNoted => (self.changed, self.round) = Default::default(),
             KeyAction::Forget(range) => {
-                (self.changed, self.round) = Default::default();
-                self.drop_parked(range);
+                self.parker().drop_range(range);
                 let moved = self.cells.take_range(range);
-                self.discard(moved);
+                self.discard([moved]);
             }
             KeyAction::ForgetAll => {
-                (self.changed, self.round, self.partial) = Default::default();
-                let (cells, received) = (std::mem::take(&mut self.cells), std::mem::take(&mut self.received));
-                self.discard(cells);
-                self.discard(received);
+                let all = [std::mem::take(&mut self.cells), self.incoming.take()];
+                self.discard(all);
             }
             KeyAction::Sweep => {
                 self.delete_strays();
-                self.sweep_cells();
+                self.discarded.sweep();
             }
         }
         Ok(self.step_taken(context))
     }
 
-    fn adopt_history_rules(&mut self, is_new_shard: bool, now: LogTime) {
-        let (received, now) = (std::mem::take(&mut self.histories.received_rules), self.next_version(now));
-        match is_new_shard {
-            true => self.histories.rules = received,
-            false => self.histories.rules.merge(&received, time_of_version(now)),
+    /// Installs a chunk. On an error, the shard is unchanged.
+    pub(super) fn install(&mut self, context: &Context<'_>, mut chunk: Chunk) -> Result<StepTaken, StepRefused> {
+        if !reads_schema::<K>(chunk.schema) {
+            let (found, known) = (chunk.schema, K::VERSION);
+            let reason = format!("the chunk has values of version {found}, but this program has {known}");
+            return Err(StepRefused::Unreadable { reason });
         }
+        let rows =
+            RowBatch(if let Cursor::Rows(_) = chunk.from { std::mem::take(&mut chunk.keys) } else { Vec::new() });
+        self.moves.install(chunk.workflow, (chunk.round, chunk.chunk), (&chunk.from, &chunk.to), || {
+            match chunk.from {
+                Cursor::Rows(_) => {
+                    for (row, value) in rows.iter() {
+                        if is_receipt(row) {
+                            let slot = self.receipts.find(self.rows.table(), row.to_vec());
+                            self.receipts.write(self.rows.table_mut(), slot, value);
+                        } else if is_history(row) {
+                            self.histories.install(self.rows.table_mut(), row, value);
+                        } else if row == HISTORY_RULES {
+                            self.histories.receive_rules(value);
+                        } else {
+                            self.rows.put(row, value);
+                        }
+                    }
+                    Ok(())
+                }
+                Cursor::Receipts(_) => self.incoming.install_receipts(&chunk),
+                _ => self.incoming.install_keys(context, &chunk, &mut self.parking, self.rows.table_mut()),
+            }
+        })?;
+        Ok(self.step_taken(context))
+    }
+
+    /// Whether the table has rows or parked keys outside the shard's range.
+    pub(super) fn has_strays(&self) -> bool {
+        let ownership = self.moves.ownership();
+        self.rows.strays(ownership).next().is_some()
+            || self.parking.strays::<K>(self.table(), ownership).next().is_some()
+    }
+
+    /// Deletes some strays. Returns whether there were any.
+    fn delete_strays(&mut self) -> bool {
+        let (doomed, _) = Doomed::take(self.rows.strays(self.moves.ownership()), SWEPT_PER_TICK);
+        let (had_rows, table) = (self.rows.delete(&doomed) > 0, self.rows.table_mut());
+        doomed.history.iter().for_each(|(row, length)| self.histories.delete(table, row, *length));
+        doomed.receipts.into_iter().for_each(|slot| self.receipts.write(table, slot, None));
+        self.parking.on(&mut self.cells, table).delete_strays(self.moves.ownership(), SWEPT_PER_TICK / 4) || had_rows
     }
 
     /// Returns the reply to a successful step.
-    pub(super) fn step_taken(&self, context: &Context<'_>) -> StepTaken {
-        let round = match self.ownership.phase() {
-            Phase::Sending { round, .. } | Phase::Frozen { round, .. } => *round,
-            _ => 0,
-        };
-        let has_strays = self.strays().next().is_some() || self.parked_strays().next().is_some();
-        let (last_version, unswept) = (self.last_version, self.unswept + u64::from(has_strays));
-        StepTaken { log_time: context.log_time().as_millis(), last_version, round, unswept }
+    fn step_taken(&self, context: &Context<'_>) -> StepTaken {
+        let round = self.moves.ownership().leaving().map_or(0, |(_, round)| round);
+        let unswept = self.discarded.unswept() + u64::from(self.has_strays());
+        StepTaken { log_time: context.log_time().as_millis(), last_version: self.last_version, round, unswept }
     }
 
-    /// Frees some of the removed cells.
-    pub(super) fn sweep_cells(&mut self) {
-        let mut left = SWEPT_AT_ONCE;
-        while let Some(cells) = self.garbage.last_mut() {
-            left -= cells.drop_cells(left);
-            if left == 0 {
-                break;
-            }
-            self.garbage.pop();
-        }
-        self.unswept = self.unswept.saturating_sub(SWEPT_AT_ONCE);
-    }
-
-    /// Queues removed cells for `Step::Sweep`, which frees their memory in batches.
-    fn discard(&mut self, cells: Cells<K>) {
-        self.unswept = self.unswept.saturating_add(cells.count());
-        self.garbage.push(cells);
-        self.expect_parked_strays();
-        if self.own_range().is_none() {
-            (self.table, self.garbage_rows, self.histories) = Default::default();
+    /// Queues removed cells for `Step::Sweep`. Their rows are strays now.
+    fn discard(&mut self, removed: impl IntoIterator<Item = Cells<K>>) {
+        removed.into_iter().for_each(|cells| self.discarded.add(cells));
+        self.parking.expect_strays();
+        if self.moves.ownership().own_range().is_none() {
+            (self.rows, self.histories) = Default::default();
             self.receipts.clear();
         }
     }

@@ -12,18 +12,16 @@ mod layout;
 
 use std::sync::Arc;
 
-use rafted_value::{Context, LogTime, Tidied};
+use rafted_value::{LogTime, Table};
 
 use self::layout::{Index, Summary};
 pub(super) use self::layout::{load, with_prefix};
-pub(super) use self::reading::Found;
+pub(super) use self::reading::{Found, KeyReader};
 use super::archive::Key;
 use super::cells::Cells;
 use super::keys::{Record, Stored};
-use super::moves::step::Phase;
+use super::moves::Ownership;
 use super::tally::ParkedTotals;
-use super::{CLEANED_AFTER, SCHEMA_BITS, Shard};
-use crate::forms::ROWS_SINCE;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -58,152 +56,151 @@ struct Leaving {
     totals: ParkedTotals,
 }
 
-impl<K: KeyedValue> Shard<K> {
-    /// Implements `Value::tidy_table`.
-    pub(super) fn tidy(&mut self, context: &Context<'_>, bytes: u64) -> Tidied {
-        if context.is_scrubbing() {
-            return self.scrub(context.log_time());
-        }
-        let (mut tidied, version) = (Tidied::default(), context.written_version());
-        // An older program cannot read parked keys.
-        if !K::PARKS || version.is_some_and(|version| version >> SCHEMA_BITS < ROWS_SINCE) {
-            return tidied;
-        }
-        let schema = version.and_then(Self::schema_of).unwrap_or(K::VERSION);
-        let goal = self.movable_bytes().saturating_sub(bytes);
-        let mut is_stuck = false;
-        while self.movable_bytes() > goal && !is_stuck {
-            is_stuck = self.visit_next_cell(goal, schema).is_none();
-        }
-        // Parking makes the replicas' cells differ, so the leader's `Step::Sweep` may have left some behind.
-        if self.unswept > 0 && self.ownership.served().is_some() {
-            self.sweep_cells();
-        }
-        tidied.movable_bytes = if is_stuck { 0 } else { self.movable_bytes() };
-        tidied.has_more = self.count_leaving()
-            | self.delete_parked_strays(ROWS_PER_STEP)
-            | self.forget_parked_clients(context.log_time());
-        tidied
+/// Moves keys between some cells and the table.
+pub(super) struct Parker<'a, K> {
+    state: &'a mut Parking,
+    cells: &'a mut Cells<K>,
+    table: &'a mut Table,
+}
+
+impl Parking {
+    /// `cells` are the shard's own ones, or those that it has received in a move.
+    pub(super) fn on<'a, K>(&'a mut self, cells: &'a mut Cells<K>, table: &'a mut Table) -> Parker<'a, K> {
+        Parker { state: self, cells, table }
     }
 
-    /// Takes one step of a purge: reports garbage, or deletes the rows that some woken keys have left behind.
-    fn scrub(&mut self, now: LogTime) -> Tidied {
-        let (mut tidied, after) = (Tidied::default(), self.parking.scrubbed.take());
-        // A move keeps old copies of values, and the names of deleted keys.
-        let is_moving = !matches!(self.ownership.phase(), Phase::Fresh | Phase::Serving { .. } | Phase::Dropped);
-        let has_strays = || self.strays().next().is_some() || self.parked_strays().next().is_some();
-        let has_old_history = || self.overdue_history(CLEANED_AFTER, now).is_some();
-        tidied.has_garbage =
-            is_moving || after.is_none() && (self.has_garbage(now) || has_strays() || has_old_history());
-        if tidied.has_garbage || !self.cells.parked.has_rows {
-            return tidied;
-        }
-        for key in self.cells.walk(HashRange::ALL, after.as_ref().map(Key::as_str), SCRUBBED_PER_STEP) {
-            let hash = KeyHash::of(key.as_str());
-            if let Some(record) = self.cells.get(hash, key.as_str()) {
-                layout::erase(&mut self.table, hash, key.as_str());
-                if record.stored != Stored::Unknown {
-                    let record = Record { stored: Stored::Unknown, ..Record::clone(record) };
-                    self.cells.put(key.clone(), Arc::new(record));
-                }
+    /// Whether a purge has begun, and has keys left to check.
+    pub(super) fn is_scrubbing(&self) -> bool {
+        self.scrubbed.is_some()
+    }
+
+    /// Returns the totals of the parked keys in a range. This is fast only for the range of a move.
+    pub(super) fn totals_in<K: KeyedValue>(&self, cells: &Cells<K>, table: &Table, range: HashRange) -> ParkedTotals {
+        let mut leaving = Leaving::of(range, self.leaving.clone());
+        leaving.count(cells, table, usize::MAX);
+        leaving.totals
+    }
+
+    /// Returns how many parked keys of a move's range were counted so far.
+    pub(super) fn leaving_keys(&self) -> u64 {
+        self.leaving.as_ref().map_or(0, |leaving| leaving.totals.keys)
+    }
+
+    /// Makes housekeeping search for strays, after keys were discarded.
+    pub(super) fn expect_strays(&mut self) {
+        self.has_no_strays = false;
+    }
+
+    /// Returns the parked keys outside the shard's range. A target has none, because it deletes them when its move
+    /// begins.
+    pub(super) fn strays<K: KeyedValue>(
+        &self,
+        table: &Table,
+        ownership: &Ownership,
+    ) -> impl Iterator<Item = (KeyHash, Key)> {
+        let own = ownership.own_range().filter(|_| K::PARKS && !self.has_no_strays && !ownership.is_target());
+        own.into_iter().flat_map(|own| layout::outside(table, own))
+    }
+}
+
+impl<K: KeyedValue> Parker<'_, K> {
+    /// Parks keys until at most `goal` bytes could still be freed. Returns `false` if a key cannot be encoded with this
+    /// `schema`.
+    pub(super) fn park(&mut self, goal: u64, schema: u32) -> bool {
+        while self.cells.movable_bytes() > goal {
+            let Some(oldest) = self.oldest_of_next_cell() else { return false };
+            if oldest.iter().any(|key| self.cells.movable_bytes() > goal && self.park_key(key, schema).is_none()) {
+                return false;
             }
-            self.parking.scrubbed = Some(key);
         }
-        tidied.has_more = self.parking.scrubbed.is_some();
-        tidied
+        true
     }
 
     /// Moves a key back to its cell, if it is parked.
     pub(super) fn wake(&mut self, hash: KeyHash, key: &str) {
-        let cells = self.side(hash);
-        if cells.parked.keys > 0
-            && cells.get(hash, key).is_none()
-            && let Some((summary, record)) = layout::load_with_summary(&self.table, hash, key)
+        if self.cells.parked.keys > 0
+            && self.cells.get(hash, key).is_none()
+            && let Some((summary, record)) = layout::load_with_summary(self.table, hash, key)
         {
-            summary.write_deadline(&mut self.table, key, None);
-            self.count(hash, key, &summary, -1);
-            self.side(hash).put(Key::new(key), record);
+            summary.write_deadline(self.table, key, None);
+            self.count((hash, key), &summary, -1);
+            self.cells.put(Key::new(key), record);
         }
     }
 
     /// Moves the clients of a key back to its cell, if they are parked.
     pub(super) fn wake_clients(&mut self, hash: KeyHash, key: &str) {
-        let cells = self.side(hash);
-        if cells.parked.has_clients
-            && cells.clients_of(key).is_none()
-            && let Some(clients) = layout::take_clients(&mut self.table, hash, key)
+        if self.cells.parked.has_clients
+            && self.cells.clients_of(key).is_none()
+            && let Some(clients) = layout::take_clients(self.table, hash, key)
         {
-            self.side(hash).put_clients(Key::new(key), Arc::new(clients));
+            self.cells.put_clients(Key::new(key), Arc::new(clients));
         }
     }
 
     /// Deletes the outdated row of a key that is removed from its cell.
-    pub(super) fn erase_parked(&mut self, hash: KeyHash, key: &str) {
-        if self.side(hash).parked.has_rows {
-            layout::erase(&mut self.table, hash, key);
+    pub(super) fn erase(&mut self, hash: KeyHash, key: &str) {
+        if self.cells.parked.has_rows {
+            layout::erase(self.table, hash, key);
+        }
+    }
+
+    /// Takes one step of housekeeping. Returns whether work is left.
+    pub(super) fn keep_house(&mut self, ownership: &Ownership, now: LogTime) -> bool {
+        let known = self.state.leaving.take();
+        self.state.leaving = ownership.leaving().map(|(range, _)| Leaving::of(range, known));
+        let is_counting =
+            self.state.leaving.as_mut().is_some_and(|leaving| leaving.count(self.cells, self.table, ROWS_PER_STEP));
+        let had_strays = self.delete_strays(ownership, ROWS_PER_STEP);
+        let due = self.cells.parked.has_clients.then(|| Index::Expiries.due(self.table, now).take(ROWS_PER_STEP));
+        let expired = Vec::from_iter(due.into_iter().flatten());
+        for (_, key) in &expired {
+            layout::take_clients(self.table, KeyHash::of(key.as_str()), key.as_str());
+        }
+        is_counting || had_strays || !expired.is_empty()
+    }
+
+    /// Takes one step of a purge: deletes the rows that some woken keys have left behind. A purge that
+    /// `is_blocked` starts again with its next step.
+    pub(super) fn scrub(&mut self, is_blocked: bool) {
+        let after = self.state.scrubbed.take();
+        if is_blocked || !self.cells.parked.has_rows {
+            return;
+        }
+        for key in self.cells.walk(HashRange::ALL, after.as_ref().map(Key::as_str), SCRUBBED_PER_STEP) {
+            let hash = KeyHash::of(key.as_str());
+            if let Some(record) = self.cells.get(hash, key.as_str()) {
+                layout::erase(self.table, hash, key.as_str());
+                if record.stored != Stored::Unknown {
+                    let record = Record { stored: Stored::Unknown, ..Record::clone(record) };
+                    self.cells.put(key.clone(), Arc::new(record));
+                }
+            }
+            self.state.scrubbed = Some(key);
         }
     }
 
     /// Subtracts the parked keys of a range that the shard no longer owns. Call this while it still has their cells.
-    pub(super) fn drop_parked(&mut self, range: HashRange) {
-        let gone = if self.ownership.served().is_some() { self.parked_in(range) } else { self.cells.parked.clone() };
-        self.cells.parked.add(&gone, -1);
-        self.parking.leaving = None;
+    pub(super) fn drop_range(&mut self, range: HashRange) {
+        self.cells.parked.add(&self.state.totals_in(self.cells, self.table, range), -1);
+        self.state.leaving = None;
     }
 
-    /// Makes housekeeping search for strays, after keys were discarded.
-    pub(super) fn expect_parked_strays(&mut self) {
-        self.parking.has_no_strays = false;
-    }
-
-    /// Deletes up to `limit` parked keys that are outside the shard's range. Returns whether there were any.
-    pub(super) fn delete_parked_strays(&mut self, limit: usize) -> bool {
-        let strays: Vec<_> = self.parked_strays().take(limit).collect();
+    /// Deletes up to `limit` strays. Returns whether there were any.
+    pub(super) fn delete_strays(&mut self, ownership: &Ownership, limit: usize) -> bool {
+        let strays: Vec<_> = self.state.strays::<K>(self.table, ownership).take(limit).collect();
         for (hash, key) in &strays {
-            layout::erase(&mut self.table, *hash, key.as_str());
-            layout::take_clients(&mut self.table, *hash, key.as_str());
+            layout::erase(self.table, *hash, key.as_str());
+            layout::take_clients(self.table, *hash, key.as_str());
         }
-        self.parking.has_no_strays = strays.len() < limit;
+        self.state.has_no_strays = strays.len() < limit;
         !strays.is_empty()
     }
 
-    /// A target has no strays, because it deletes them when its move begins.
-    pub(super) fn parked_strays(&self) -> impl Iterator<Item = (KeyHash, Key)> {
-        let is_target = matches!(self.ownership.phase(), Phase::Receiving { .. });
-        let own = self.own_range().filter(|_| K::PARKS && !self.parking.has_no_strays && !is_target);
-        own.into_iter().flat_map(|own| layout::outside(&self.table, own))
-    }
-
-    /// Whether all parked clients of some key have expired.
-    pub(super) fn has_expired_parked_clients(&self, now: LogTime) -> bool {
-        self.cells.parked.has_clients && Index::Expiries.due(&self.table, now).next().is_some()
-    }
-
-    /// Returns the totals of the parked keys in a range. This is fast only for the range of a move.
-    fn parked_in(&self, range: HashRange) -> ParkedTotals {
-        let mut leaving = Leaving::of(range, self.parking.leaving.clone());
-        self.count_rows(&mut leaving, usize::MAX);
-        leaving.totals
-    }
-
-    fn movable_bytes(&self) -> u64 {
-        self.cells.movable_bytes() + self.received.movable_bytes()
-    }
-
-    /// Returns the cells to which a hash belongs.
-    fn side(&mut self, hash: KeyHash) -> &mut Cells<K> {
-        match self.ownership.phase() {
-            Phase::Receiving { transfer, .. } if transfer.range.contains(hash) => &mut self.received,
-            _ => &mut self.cells,
-        }
-    }
-
-    /// Parks a part of one cell, but stops at `goal`. Returns `None` if a key cannot be encoded.
-    fn visit_next_cell(&mut self, goal: u64, schema: u32) -> Option<()> {
-        // No command uses received keys yet, so they go first.
-        let cells = if self.received.movable_bytes() > 0 { &self.received } else { &self.cells };
-        let (lower, cell) = cells.next_movable(self.parking.hand)?;
-        self.parking.hand = lower.wrapping_add(1);
+    /// Visits a cell, and returns the keys to park.
+    fn oldest_of_next_cell(&mut self) -> Option<Vec<Key>> {
+        let (lower, cell) = self.cells.next_movable(self.state.hand)?;
+        self.state.hand = lower.wrapping_add(1);
         let movable = cell.keys.entries().filter(|(_, record)| record.movable_bytes() > 0);
         let mut by_age: Vec<(u64, &Key)> = movable.map(|(key, record)| (record.version, key)).collect();
         // Clients follow their key. If the key cannot be parked, they count as the oldest.
@@ -211,68 +208,33 @@ impl<K: KeyedValue> Shard<K> {
         by_age.extend(cell.requests.clients.entries().map(|(key, _)| key).filter(is_alone).map(|key| (0, key)));
         by_age.sort_unstable_by_key(|(version, _)| *version);
         by_age.truncate(by_age.len().div_ceil(PARKED_SHARE));
-        let oldest: Vec<Key> = by_age.into_iter().map(|(_, key)| key.clone()).collect();
-        oldest.iter().try_for_each(|key| if self.movable_bytes() > goal { self.park(key, schema) } else { Some(()) })
+        Some(by_age.into_iter().map(|(_, key)| key.clone()).collect())
     }
 
-    fn park(&mut self, shared_key: &Key, schema: u32) -> Option<()> {
-        let (key, hash) = (shared_key.as_str(), KeyHash::of(shared_key.as_str()));
-        if let Some(record) = self.side(hash).get(hash, key).filter(|record| record.movable_bytes() > 0).cloned() {
-            let summary = layout::store(&mut self.table, (hash, key), &record, schema)?;
-            self.count(hash, key, &summary, 1);
-            self.side(hash).remove(key);
+    fn park_key(&mut self, shared: &Key, schema: u32) -> Option<()> {
+        let (key, hash) = (shared.as_str(), KeyHash::of(shared.as_str()));
+        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes() > 0) {
+            let summary = layout::store(self.table, (hash, key), record, schema)?;
+            self.count((hash, key), &summary, 1);
+            self.cells.remove(key);
         }
-        if let Some(clients) = self.side(hash).clients_of(key).cloned() {
-            layout::store_clients(&mut self.table, hash, key, &clients)?;
-            self.side(hash).parked.has_clients = true;
-            self.side(hash).remove_clients(shared_key);
+        if let Some(clients) = self.cells.clients_of(key) {
+            layout::store_clients(self.table, hash, key, clients)?;
+            self.cells.parked.has_clients = true;
+            self.cells.remove_clients(shared);
         }
         Some(())
     }
 
     /// Adds a parked key to the totals if `change` is 1, and removes it if `change` is -1.
-    fn count(&mut self, hash: KeyHash, key: &str, summary: &Summary, change: i32) {
-        self.side(hash).parked.count(K::account(key), summary.label, summary.weight, change);
-        if let Some(leaving) = &mut self.parking.leaving
+    fn count(&mut self, (hash, key): (KeyHash, &str), summary: &Summary, change: i32) {
+        self.cells.parked.count(K::account(key), summary.label, summary.weight, change);
+        if let Some(leaving) = &mut self.state.leaving
             && leaving.range.contains(hash)
             && layout::record_key(hash, key) < leaving.next
         {
             leaving.totals.count(K::account(key), summary.label, summary.weight, change);
         }
-    }
-
-    /// Continues to count the range of a move. Returns whether rows are left.
-    fn count_leaving(&mut self) -> bool {
-        let known = self.parking.leaving.take();
-        let (Phase::Sending { transfer, .. } | Phase::Frozen { transfer, .. }) = self.ownership.phase() else {
-            return false;
-        };
-        let mut leaving = Leaving::of(transfer.range, known);
-        let has_more = self.count_rows(&mut leaving, ROWS_PER_STEP);
-        self.parking.leaving = Some(leaving);
-        has_more
-    }
-
-    fn count_rows(&self, leaving: &mut Leaving, limit: usize) -> bool {
-        let (_, end) = layout::records_of(leaving.range);
-        let mut rows = layout::summaries(&self.table, &leaving.next, &end);
-        for (hash, key, summary) in rows.by_ref().take(limit) {
-            if self.cells.get(hash, key.as_str()).is_none() {
-                leaving.totals.count(K::account(key.as_str()), summary.label, summary.weight, 1);
-            }
-        }
-        leaving.next = rows.next().map_or(end.clone(), |(hash, key, _)| layout::record_key(hash, key.as_str()));
-        leaving.next != end
-    }
-
-    /// Deletes some parked clients that have expired. Returns whether there were any.
-    fn forget_parked_clients(&mut self, now: LogTime) -> bool {
-        let due = self.cells.parked.has_clients.then(|| Index::Expiries.due(&self.table, now).take(ROWS_PER_STEP));
-        let expired: Vec<_> = due.into_iter().flatten().collect();
-        for (_, key) in &expired {
-            layout::take_clients(&mut self.table, KeyHash::of(key.as_str()), key.as_str());
-        }
-        !expired.is_empty()
     }
 }
 
@@ -281,6 +243,19 @@ impl Leaving {
     fn of(range: HashRange, known: Option<Self>) -> Self {
         let new = || Self { range, next: layout::records_of(range).0, totals: ParkedTotals::default() };
         known.filter(|known| known.range == range).unwrap_or_else(new)
+    }
+
+    /// Counts up to `limit` further rows. Returns whether rows are left.
+    fn count<K: KeyedValue>(&mut self, cells: &Cells<K>, table: &Table, limit: usize) -> bool {
+        let (_, end) = layout::records_of(self.range);
+        let mut rows = layout::summaries(table, &self.next, &end);
+        for (hash, key, summary) in rows.by_ref().take(limit) {
+            if cells.get(hash, key.as_str()).is_none() {
+                self.totals.count(K::account(key.as_str()), summary.label, summary.weight, 1);
+            }
+        }
+        self.next = rows.next().map_or(end.clone(), |(hash, key, _)| layout::record_key(hash, key.as_str()));
+        self.next != end
     }
 }
 

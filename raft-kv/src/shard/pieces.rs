@@ -20,6 +20,7 @@
 
 use std::sync::Arc;
 
+use itertools::Itertools as _;
 use rafted_value::rkyv::rancor::{Fallible, Source};
 use rafted_value::rkyv::ser::{Allocator, Writer};
 use rafted_value::rkyv::vec::{ArchivedVec, VecResolver};
@@ -28,17 +29,15 @@ use rafted_value::{PieceError, PieceReader, PieceWriter, UpgradeError, Value, Wi
 
 use super::Shard;
 use super::archive::{AsList, Entries, Key};
-use super::cells::Cell;
+use super::cells::Cells;
 use super::checkpoints::{Checkpoints, Lease};
-use super::copying::Partial;
-use super::history_rows::Histories;
+use super::copying::{Discarded, Incoming, Partial};
+use super::histories::Histories;
 use super::keys::{Record, downgrade_all, upgrade_all};
-use super::moves::forwarding::Destination;
-use super::moves::ownership::Ownership;
-use super::requests::idempotency::KeyClients;
-use super::requests::receipt_rows::ReceiptRows;
-use super::requests::receipts::{NameHash, PageId, take_pages};
+use super::moves::{Destination, Moves, Ownership};
+use super::requests::{KeyClients, NameHash, PageId, ReceiptRows, take_pages};
 use super::tally::{ParkedTotals, StoredTotals};
+use super::version::{schema_of, unknown};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 use crate::rows::batch::RowBatch;
 
@@ -106,14 +105,21 @@ struct CellId {
     is_received: bool,
 }
 
-impl CellId {
-    fn restore<K: KeyedValue>(self, shard: &mut Shard<K>, restore: impl FnOnce(&mut Cell<K>)) {
-        if self.is_received { &mut shard.received } else { &mut shard.cells }.restore(self.lower, restore);
-    }
+fn side<K: KeyedValue>(shard: &mut Shard<K>, is_received: bool) -> &mut Cells<K> {
+    if is_received { shard.incoming.cells_mut() } else { &mut shard.cells }
 }
 
-pub(super) fn write<K: KeyedValue>(shard: &Shard<K>, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
-    write_as::<K, K>(shard, pieces, Ok)
+/// Implements `Value::write_pieces_as`.
+pub(super) fn write<K: KeyedValue>(
+    shard: &Shard<K>,
+    version: u32,
+    pieces: &mut PieceWriter<'_>,
+) -> Result<bool, PieceError> {
+    match schema_of(version) {
+        Some(schema) if schema == K::VERSION => write_as::<K, K>(shard, pieces, Ok).map(|()| true),
+        Some(schema) => K::older(schema, WritePieces { shard, pieces }),
+        None => Ok(false),
+    }
 }
 
 /// Writes the pieces with values of the type `V`.
@@ -122,10 +128,10 @@ fn write_as<K: KeyedValue, V: Wire>(
     pieces: &mut PieceWriter<'_>,
     downgrade: impl Fn(Entries<Record<K>>) -> Result<Entries<Record<V>>, PieceError>,
 ) -> Result<(), PieceError> {
-    let Shard { ownership, last_version, load, partial, unswept, .. } = shard;
-    let (ownership, partial) = (ownership.clone(), partial.clone());
-    pieces.write(&ShardHeader { ownership, last_version: *last_version, load: *load, partial, unswept: *unswept })?;
-    for (is_received, cells) in [(false, &shard.cells), (true, &shard.received)] {
+    let (&Shard { last_version, load, .. }, ownership) = (shard, shard.moves.ownership().clone());
+    let (partial, unswept) = (shard.incoming.partial().cloned(), shard.discarded.unswept());
+    pieces.write(&ShardHeader { ownership, last_version, load, partial, unswept })?;
+    for (is_received, cells) in [(false, &shard.cells), (true, shard.incoming.cells())] {
         for (lower, cell) in cells.cells() {
             let id = CellId { lower, is_received };
             let write_keys = |batch| pieces.write(&Piece::<V>::Keys(id, downgrade(batch)?));
@@ -141,31 +147,26 @@ fn write_as<K: KeyedValue, V: Wire>(
             pieces.write(&Piece::<V>::Parked { is_received, totals: Box::new(totals) })?;
         }
     }
-    for (since, changed) in [(false, &shard.round), (true, &shard.changed)] {
-        let mut keys = changed.keys.iter().cloned().peekable();
-        while keys.peek().is_some() {
-            pieces.write(&Piece::<V>::ChangedKeys { since, keys: keys.by_ref().take(PIECE_ENTRIES).collect() })?;
+    for (since, changed) in [(false, shard.moves.round()), (true, shard.moves.changed())] {
+        for keys in &changed.keys.iter().cloned().chunks(PIECE_ENTRIES) {
+            pieces.write(&Piece::<V>::ChangedKeys { since, keys: keys.collect() })?;
         }
-        let mut receipts = changed.receipts.iter().cloned().peekable();
-        while receipts.peek().is_some() {
-            let receipts = receipts.by_ref().take(PIECE_ENTRIES).collect();
-            pieces.write(&Piece::<V>::ChangedReceipts { since, receipts })?;
+        for receipts in &changed.receipts.iter().cloned().chunks(PIECE_ENTRIES) {
+            pieces.write(&Piece::<V>::ChangedReceipts { since, receipts: receipts.collect() })?;
         }
     }
-    if !shard.redirects.all().is_empty() {
-        pieces.write(&Piece::<V>::Redirects(shard.redirects.all().to_vec()))?;
+    if !shard.moves.redirects().is_empty() {
+        pieces.write(&Piece::<V>::Redirects(shard.moves.redirects().to_vec()))?;
     }
     if !shard.checkpoints.is_empty() {
         pieces.write(&Piece::<V>::Checkpoints(shard.checkpoints.leases()))?;
     }
-    write_rows(shard, |piece: Piece<V>| pieces.write(&piece))
+    write_rows::<K, V>(shard, pieces)
 }
 
-fn write_rows<K: KeyedValue, V: Wire>(
-    shard: &Shard<K>,
-    mut write: impl FnMut(Piece<V>) -> Result<(), PieceError>,
-) -> Result<(), PieceError> {
-    let mut rows = shard.table.rows().chain(shard.garbage_rows.rows()).peekable();
+fn write_rows<K: KeyedValue, V: Wire>(shard: &Shard<K>, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
+    let mut write = |piece: Piece<V>| pieces.write(&piece);
+    let mut rows = shard.rows.all().peekable();
     while rows.peek().is_some() {
         let mut batch = RowBatch::default();
         while (batch.0.len() as u64) < PIECE_BYTES
@@ -175,30 +176,28 @@ fn write_rows<K: KeyedValue, V: Wire>(
         }
         write(Piece::Rows(batch))?;
     }
-    for (since, changed) in [(false, &shard.round), (true, &shard.changed)] {
-        let mut rows = changed.rows.iter().map(|row| row.to_vec()).peekable();
-        while rows.peek().is_some() {
-            write(Piece::ChangedRows { since, rows: rows.by_ref().take(PIECE_ENTRIES).collect() })?;
+    for (since, changed) in [(false, shard.moves.round()), (true, shard.moves.changed())] {
+        for rows in &changed.rows.iter().map(|row| row.to_vec()).chunks(PIECE_ENTRIES) {
+            write(Piece::ChangedRows { since, rows: rows.collect() })?;
         }
     }
-    if shard.receipts.is_in_use {
+    if shard.receipts.is_in_use() {
         write(Piece::ReceiptRows(Box::new(shard.receipts.clone())))?;
     }
     if shard.histories != Histories::default() {
         write(Piece::Histories(Box::new(shard.histories.clone())))?;
     }
-    let counters = [shard.round.row_bytes, shard.changed.row_bytes, shard.rate_used_until];
-    if counters != [0; 3] {
-        write(Piece::RowCounters(Box::new(counters)))?;
+    if shard.moves.counters() != [0; 3] {
+        write(Piece::RowCounters(Box::new(shard.moves.counters())))?;
     }
     Ok(())
 }
 
 pub(super) fn read<K: KeyedValue>(version: u32, pieces: &mut PieceReader<'_>) -> Result<Shard<K>, UpgradeError> {
-    match Shard::<K>::schema_of(version) {
+    match schema_of(version) {
         Some(schema) if schema == K::VERSION => read_as::<K, K>(pieces, |batch| batch),
         Some(schema) => K::older(schema, ReadPieces { version, pieces }),
-        None => Err(Shard::<K>::unknown(version)),
+        None => Err(unknown::<K>(version)),
     }
 }
 
@@ -208,36 +207,32 @@ fn read_as<K: KeyedValue, V: Wire>(
     upgrade: impl Fn(Entries<Record<V>>) -> Entries<Record<K>>,
 ) -> Result<Shard<K>, UpgradeError> {
     let ShardHeader { ownership, last_version, load, partial, unswept } = pieces.read()?.ok_or(PieceError::Missing)?;
-    let mut shard = Shard { ownership, last_version, load, partial, unswept, ..Shard::default() };
+    let (moves, incoming, discarded) = (Moves::new(ownership), Incoming::new(partial), Discarded::new(unswept));
+    let mut shard = Shard { moves, incoming, discarded, last_version, load, ..Shard::default() };
     while let Some(piece) = pieces.read::<Piece<V>>()? {
         match piece {
-            Piece::Keys(id, batch) => id.restore(&mut shard, |cell| cell.keys.restore(upgrade(batch))),
-            Piece::Clients(id, batch) => id.restore(&mut shard, |cell| cell.requests.clients.restore(batch)),
-            Piece::Receipts(id, pages) => id.restore(&mut shard, |cell| {
+            Piece::Keys(id, batch) => side(&mut shard, id.is_received).restore(id.lower, |cell| {
+                upgrade(batch).into_iter().for_each(|(key, record)| cell.keys.insert_new(key, record))
+            }),
+            Piece::Clients(id, batch) => side(&mut shard, id.is_received).restore(id.lower, |cell| {
+                batch.into_iter().for_each(|(key, clients)| cell.requests.clients.put(key, clients))
+            }),
+            Piece::Receipts(id, pages) => side(&mut shard, id.is_received).restore(id.lower, |cell| {
                 for (key, lower, page) in pages {
                     cell.requests.receipts.put_page(PageId::new(key, lower), page.into());
                 }
             }),
-            Piece::ChangedKeys { since, keys } => {
-                if since { &mut shard.changed } else { &mut shard.round }.keys.extend(keys);
+            Piece::Parked { is_received, totals } => {
+                side(&mut shard, is_received).parked = ParkedTotals::from_stored(*totals)
             }
-            Piece::ChangedReceipts { since, receipts } => {
-                if since { &mut shard.changed } else { &mut shard.round }.receipts.extend(receipts);
-            }
+            Piece::ChangedKeys { since, keys } => shard.moves.changes_mut(since).keys.extend(keys),
+            Piece::ChangedReceipts { since, receipts } => shard.moves.changes_mut(since).receipts.extend(receipts),
+            Piece::ChangedRows { since, rows } => shard.moves.changes_mut(since).rows.extend(rows),
+            Piece::RowCounters(counters) => shard.moves.restore_counters(*counters),
+            Piece::Redirects(redirects) => shard.moves.restore_redirects(redirects),
+            Piece::Rows(rows) => rows.iter().for_each(|(row, value)| shard.rows.put(row, value)),
             Piece::ReceiptRows(totals) => shard.receipts = *totals,
             Piece::Histories(histories) => shard.histories = *histories,
-            Piece::Rows(rows) => shard.write_rows(&rows),
-            Piece::Parked { is_received, totals } => {
-                if is_received { &mut shard.received } else { &mut shard.cells }.parked =
-                    ParkedTotals::from_stored(*totals);
-            }
-            Piece::ChangedRows { since, rows } => {
-                if since { &mut shard.changed } else { &mut shard.round }.rows.extend(rows)
-            }
-            Piece::RowCounters(counters) => {
-                [shard.round.row_bytes, shard.changed.row_bytes, shard.rate_used_until] = *counters
-            }
-            Piece::Redirects(redirects) => redirects.into_iter().for_each(|redirect| shard.redirects.add(redirect)),
             Piece::Checkpoints(leases) => shard.checkpoints = Checkpoints::without_copies(leases),
         }
     }
@@ -246,9 +241,9 @@ fn read_as<K: KeyedValue, V: Wire>(
 
 /// Writes a snapshot with the values converted to an older version. The result is `false` if this program cannot write
 /// that version.
-pub(super) struct WritePieces<'a, 'b, K: KeyedValue> {
-    pub(super) shard: &'a Shard<K>,
-    pub(super) pieces: &'a mut PieceWriter<'b>,
+struct WritePieces<'a, 'b, K: KeyedValue> {
+    shard: &'a Shard<K>,
+    pieces: &'a mut PieceWriter<'b>,
 }
 
 impl<K: KeyedValue> OlderForms<K> for WritePieces<'_, '_, K> {
@@ -281,7 +276,7 @@ impl<K: KeyedValue> OlderForms<K> for ReadPieces<'_, '_> {
     }
 
     fn unknown(self) -> Self::Found {
-        Err(Shard::<K>::unknown(self.version))
+        Err(unknown::<K>(self.version))
     }
 }
 
@@ -299,7 +294,7 @@ impl<K: KeyedValue> Archive for Shard<K> {
 impl<K: KeyedValue, S: Fallible<Error: Source> + Allocator + Writer + ?Sized> Serialize<S> for Shard<K> {
     fn serialize(&self, serializer: &mut S) -> Result<Self::Resolver, S::Error> {
         let mut list = Vec::new();
-        write(self, &mut PieceWriter::to_list(&mut list)).map_err(S::Error::new)?;
+        write_as::<K, K>(self, &mut PieceWriter::to_list(&mut list), Ok).map_err(S::Error::new)?;
         Ok((list.len(), ArchivedVec::serialize_from_slice(&list, serializer)?))
     }
 }

@@ -11,13 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::{EitherOrBoth, Itertools};
-use rafted_value::{Context, LogTime, LongQuery, Table, decode, encode_to_vec};
+use rafted_value::{Context, LogTime, Table, decode, encode_to_vec};
 
-use super::Shard;
 use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
-use super::moves::ownership::Owner;
-use super::parking::{load, with_prefix};
+use super::moves::Moved;
+use super::parking::{KeyReader, load, with_prefix};
 use crate::blocking::with_pauses;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -36,7 +35,7 @@ const PAGE_TIME: Duration = Duration::from_millis(20);
 const PAGE_CELLS: usize = 64;
 
 /// The cells that one page may read.
-struct PageCells<K> {
+pub(super) struct PageCells<K> {
     /// The hashes that the page covers if it reaches no limit. The first and last cell may have other hashes, too.
     range: HashRange,
     cells: Vec<Arc<Cell<K>>>,
@@ -46,57 +45,20 @@ struct PageCells<K> {
     copied_at: LogTime,
 }
 
-impl<K: KeyedValue> Shard<K> {
-    /// Returns a function that reads one page later, as the shard is now. Returns `None` if this shard does not serve
-    /// the start of the scan.
-    pub(super) fn scan_prefix_later(
-        &self,
-        context: &Context<'_>,
-        scan: &PrefixScan,
-    ) -> Option<LongQuery<ShardAnswer<K::Answer>>> {
-        let (cells, scan) = (self.page_cells(context, scan)?, scan.clone());
-        Some(Box::new(move |context| cells.answer(context, &scan)))
-    }
-
-    /// Reads one page immediately, or answers that the start of the scan has moved.
-    pub(super) fn scan_prefix(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
-        let from = scan.first_hash();
-        match (self.page_cells(context, scan), self.ownership.owner(from)) {
-            (Some(cells), _) => cells.answer(context, scan),
-            (None, Owner::Moved { wait: false }) => ShardAnswer::Moved { wait: false, to: self.redirects.find(from) },
-            (None, _) => ShardAnswer::Moved { wait: true, to: None },
-        }
-    }
-
-    /// Returns the first [`PAGE_CELLS`] cells of a scan, if this shard serves the start of the scan.
-    fn page_cells(&self, context: &Context<'_>, scan: &PrefixScan) -> Option<PageCells<K>> {
-        let from = scan.first_hash();
-        if matches!(self.ownership.owner(from), Owner::Moved { .. }) {
-            return None;
-        }
-        let range = HashRange::new(from, self.ownership.served()?.upper())?;
-        let mut all = self.cells.cells_of(range);
+impl<K: KeyedValue> PageCells<K> {
+    /// Returns the first [`PAGE_CELLS`] cells of a scan, as they are now.
+    pub(super) fn new(context: &Context<'_>, keys: &KeyReader<'_, K>, scan: &PrefixScan) -> Result<Self, Moved> {
+        let from = scan.after.as_deref().map_or(scan.lower, KeyHash::of);
+        let range = HashRange::new(from, keys.moves.serves(from)?.upper()).ok_or(Moved::WAIT)?;
+        let mut all = keys.cells.cells_of(range);
         let cells = all.by_ref().take(PAGE_CELLS).map(|(_, cell)| cell.clone()).collect();
         // The subtraction cannot underflow, because only the first cell can begin at hash 0.
-        let covered = all.next().and_then(|(next, _)| HashRange::new(from, KeyHash(next.0 - 1)));
-        Some(PageCells {
-            range: covered.unwrap_or(range),
-            cells,
-            table: self.table.clone(),
-            has_parked: self.has_parked(),
-            copied_at: (K::EXTENSION.query_time)(context),
-        })
+        let range = all.next().and_then(|(next, _)| HashRange::new(from, KeyHash(next.0 - 1))).unwrap_or(range);
+        let copied_at = (K::EXTENSION.query_time)(context);
+        Ok(Self { range, cells, table: keys.table.clone(), has_parked: keys.has_parked(), copied_at })
     }
-}
 
-impl PrefixScan {
-    fn first_hash(&self) -> KeyHash {
-        self.after.as_deref().map_or(self.lower, KeyHash::of)
-    }
-}
-
-impl<K: KeyedValue> PageCells<K> {
-    fn answer(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
+    pub(super) fn answer(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
         ShardAnswer::PrefixPage(Box::new(self.read(&context.with_table(&self.table, 0), scan)))
     }
 
@@ -172,7 +134,7 @@ mod tests {
 
     use super::*;
     use crate::keyed_value::{Extension, Outcome};
-    use crate::shard::{Precondition, Run, ShardCommand, ShardId, ShardQuery, Step};
+    use crate::shard::{Precondition, Run, Shard, ShardCommand, ShardId, ShardQuery, Step};
 
     rafted_value::messages! {
         /// A value whose query answers with its time, or panics if its key ends in 00. Its clock advances each time it
@@ -228,7 +190,10 @@ mod tests {
         let mut scan = PrefixScan { prefix: prefix.to_owned(), lower: KeyHash(0), after: None, limit, query };
         let (mut pages, mut keys) = (0, Vec::new());
         loop {
-            let ShardAnswer::PrefixPage(page) = shard.scan_prefix(context, &scan) else { panic!("no page") };
+            let ShardAnswer::PrefixPage(page) = shard.query_in(context, ShardQuery::ScanPrefix(Box::new(scan.clone())))
+            else {
+                panic!("no page")
+            };
             pages += 1;
             assert!(pages <= 1_000, "the pass makes no progress");
             keys.extend(page.keys);
@@ -258,7 +223,10 @@ mod tests {
         // After a merge, a pass may continue at a hash in the middle of a cell.
         let (lower, query) = (KeyHash::of(&wanted[70]), encode_to_vec(&()).unwrap());
         let scan = PrefixScan { prefix: "b/".to_owned(), lower, after: None, limit: 2, query };
-        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(&early, &scan) else { panic!("no page") };
+        let ShardAnswer::PrefixPage(page) = shard.query_in(&early, ShardQuery::ScanPrefix(Box::new(scan.clone())))
+        else {
+            panic!("no page")
+        };
         assert_eq!(page.keys.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), wanted[70..72]);
     }
 

@@ -1,104 +1,98 @@
 //! Answers the queries of a shard. A query changes nothing that is replicated.
 
-use std::time::Duration;
+use rafted_value::{Context, LongQuery, Table};
 
-use rafted_value::{Context, LongQuery};
-
-use super::copying::NotExported;
-use super::message::{Once, Refused, ShardAnswer, ShardQuery, ShardStats};
-use super::moves::ownership::Owner;
-use super::moves::step::Phase;
+use super::copying::{Export, NotExported};
+use super::history_messages::{HistoryAnswer, HistoryQuery};
+use super::message::{Answer, CheckpointQuery, ShardAnswer, ShardQuery, ShardStats, clamp_limit};
+use super::moves::{Moved, Moves};
 use super::parking::Found;
-use super::requests::idempotency::{KEPT_FOR, Retention, Verdict};
+use super::prefix_scan::PageCells;
+use super::requests::{KEPT_FOR, KeyRequests, Retention, save_requests};
 use super::scanning::ScanPage;
-use super::{Shard, clamp_limit};
+use super::{Shard, histories};
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
-use crate::rows::Rows;
 
 /// The approximate size limit of a list or scan answer. Commands wait while the answer is read.
 const ANSWER_BYTES: usize = 256 << 10;
 
 impl<K: KeyedValue> Shard<K> {
-    pub(super) fn answer(&self, context: &Context<'_>, query: ShardQuery<K::Query>) -> ShardAnswer<K::Answer> {
-        let context = &context.with_table(&self.table, 0);
-        match query {
-            ShardQuery::Get { key, query } => self.get(context, &key, query),
+    pub(super) fn answer(&self, context: &Context<'_>, query: ShardQuery<K::Query>) -> Answer<K> {
+        let (context, keys, moves) = (&context.with_table(self.table(), 0), self.keys(), &self.moves);
+        let now = context.log_time();
+        Ok(match query {
+            ShardQuery::Get { key, query } => self.get(context, &key, query)?,
             ShardQuery::List { prefix, after, limit } => {
-                self.list(context, &prefix, after.as_deref(), clamp_limit(limit))
+                self.list(context, &prefix, after.as_deref(), clamp_limit(limit))?
             }
             ShardQuery::Scan { range, after, limit, query } => {
-                match self.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query }) {
+                match self.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query })? {
                     ShardAnswer::ScannedWithDeadlines(page) => ShardAnswer::Scanned(page.0),
                     other => other,
                 }
             }
             ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
-                let page = ScanPage {
-                    range,
-                    after,
-                    limit,
-                    query,
-                    max_bytes: ANSWER_BYTES,
-                    now: (K::EXTENSION.query_time)(context),
-                };
-                self.scan(context, &page).unwrap_or_else(ShardAnswer::Unreadable)
+                let now = (K::EXTENSION.query_time)(context);
+                ScanPage { range, after, limit, query, max_bytes: ANSWER_BYTES, now }.answer(context, &keys)?
             }
-            ShardQuery::ScanPrefix(scan) => self.scan_prefix(context, &scan),
-            ShardQuery::AtCheckpoint(query) => self.read_checkpoint(context, *query),
-            ShardQuery::ChangesSince(asked) => self.changed_cells(context, &asked),
-            ShardQuery::Follow(asked) => self.follow(context, &asked),
-            ShardQuery::Versions(keys) => self.versions(context, &keys),
-            ShardQuery::Weigh(at) => ShardAnswer::Weighed(self.weigh(context.log_time(), at)),
-            ShardQuery::SavedRequests(from) => self.save_requests(&from, context.log_time()),
-            ShardQuery::History(query) => self.answer_history(context, *query),
-            ShardQuery::Room { key, once } => self.room(context, &key, &once),
-            ShardQuery::Accounts => self.accounts(context).map_or(self.moved(), ShardAnswer::Accounts),
+            ShardQuery::ScanPrefix(scan) => PageCells::new(context, &keys, &scan)?.answer(context, &scan),
+            ShardQuery::AtCheckpoint(query) => self.read_checkpoint_later(context, *query)(context),
+            ShardQuery::ChangesSince(asked) => asked.answer(context, &keys)?,
+            ShardQuery::Follow(asked) => self.journal.follow(context, moves.serves(asked.hash)?, &asked),
+            ShardQuery::Versions(asked) => {
+                asked.first().map(|first| moves.serves(KeyHash::of(first))).transpose()?;
+                let served = asked.iter().take_while(|key| moves.serves(KeyHash::of(key)).is_ok());
+                ShardAnswer::Versions(
+                    served.map(|key| keys.live_version(key, (K::EXTENSION.query_time)(context))).collect(),
+                )
+            }
+            ShardQuery::Weigh(at) => ShardAnswer::Weighed(self.weigh(now, at)),
+            ShardQuery::SavedRequests(from) => {
+                ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, now)))
+            }
+            ShardQuery::History(query) => ShardAnswer::History(Box::new(self.answer_history(context, *query)?)),
+            ShardQuery::Room { key, once } => {
+                moves.serves(KeyHash::of(&key))?;
+                let (in_cell, rules) =
+                    (keys.requests_in_cell(&key), self.receipts.rules(context, Retention::Requested(KEPT_FOR)));
+                let wait = KeyRequests::of(&key, Some(&in_cell), &self.receipts, keys.table).time_until_room(
+                    once.into(),
+                    rules,
+                    now,
+                );
+                ShardAnswer::Room { wait_ms: wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)) }
+            }
+            ShardQuery::Accounts => {
+                ShardAnswer::Accounts(moves.served().and(self.accounts(context).ok_or(Moved::WAIT))?)
+            }
             ShardQuery::Stats => ShardAnswer::Stats(ShardStats { load: self.load(), ..self.stats() }),
             // While an upgrade can still be rolled back, refuse to export values that the older program cannot read.
             // But always export a *frozen* range, that is, a range in the last phase of its move. No shard serves a
             // frozen range, so a refusal would keep its keys unavailable for longer.
-            ShardQuery::Export { .. } if context.keeps_log() && self.ownership.tracked_range().is_some() => {
+            ShardQuery::Export { .. } if context.keeps_log() && moves.ownership().tracked_range().is_some() => {
                 ShardAnswer::Unreadable(
                     "an older program could not read these values; they can move once the upgrade is released".into(),
                 )
             }
             ShardQuery::Export { workflow, round, chunk, from } => {
-                match self.export(context, workflow, round, chunk, from) {
+                let export = Export { keys, rows: &self.rows, rules: self.histories.rules() };
+                match export.chunk(context, workflow, round, chunk, from) {
                     Ok(chunk) => ShardAnswer::Exported(chunk),
                     Err(NotExported::NotNow(reason)) => ShardAnswer::NotExported(reason),
                     Err(NotExported::NoOlderForm(reason)) => ShardAnswer::Unreadable(reason),
                 }
             }
-        }
+        })
     }
 
-    fn room(&self, context: &Context<'_>, key: &str, once: &Once) -> ShardAnswer<K::Answer> {
+    fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> Answer<K> {
         let hash = KeyHash::of(key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        let rules = self.rules(context, Retention::Requested(KEPT_FOR));
-        let cells = self.cells_with_clients(key);
-        let wait = match self.check_request(&cells, (hash, key), once, (rules, context.log_time())).0 {
-            Verdict::Run => Some(Duration::ZERO),
-            Verdict::Refused(Refused::TooManyClients) => {
-                Some(cells.time_until_room(key, once, rules, context.log_time()))
-            }
-            Verdict::Ran(_) | Verdict::Refused(_) => None,
-        };
-        ShardAnswer::Room { wait_ms: wait.map(|wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)) }
-    }
-
-    fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> ShardAnswer<K::Answer> {
-        let hash = KeyHash::of(key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardAnswer::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        let found = self.record(key).filter(|record| !record.has_expired(|| (K::EXTENSION.query_time)(context)));
+        self.moves.serves(hash)?;
+        let found = self.keys().live_record(context, key);
         self.count_query(context, hash, || found.as_ref().map(|record| record.value.query_load(&query)));
-        let Some(record) = found else { return ShardAnswer::NotFound };
-        ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version }
+        let Some(record) = found else { return Ok(ShardAnswer::NotFound) };
+        Ok(ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version })
     }
 
     /// If a `Get` may read the disk, returns a function that answers it without blocking commands.
@@ -109,19 +103,16 @@ impl<K: KeyedValue> Shard<K> {
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
         let ShardQuery::Get { key, query } = query else { return Err(query) };
         let hash = KeyHash::of(&key);
-        let found = (self.table.has_files() && self.ownership.owner(hash) == Owner::Here).then(|| self.find(&key));
-        let has_rows = |rows: Option<&Rows>| rows.and_then(Rows::identity).is_some();
+        let found = (self.table().has_files() && self.moves.serves(hash).is_ok()).then(|| self.keys().find(&key));
         let (load, found) = match found {
-            Some(Found::Known(Some(record)))
-                if has_rows(record.value.rows()) || has_rows((K::EXTENSION.side_rows)(&record.value)) =>
-            {
+            Some(Found::Known(Some(record))) if record.has_rows() => {
                 (record.value.query_load(&query), Found::Known(Some(record)))
             }
             Some(Found::MaybeParked) => (1, Found::MaybeParked),
             _ => return Err(ShardQuery::Get { key, query }),
         };
         self.count_query(context, hash, || Some(load));
-        let (table, now) = (self.table.clone(), (K::EXTENSION.query_time)(context));
+        let (table, now) = (self.table().clone(), (K::EXTENSION.query_time)(context));
         Ok(Box::new(move |context| {
             let found = found.load(&table, &key).filter(|record| !record.has_expired(|| now));
             found.map_or(ShardAnswer::NotFound, |record| {
@@ -129,6 +120,22 @@ impl<K: KeyedValue> Shard<K> {
                 ShardAnswer::Got { answer, version: record.version }
             })
         }))
+    }
+
+    /// Returns a function that reads a checkpoint without blocking commands.
+    pub(super) fn read_checkpoint_later(
+        &self,
+        context: &Context<'_>,
+        query: CheckpointQuery,
+    ) -> LongQuery<ShardAnswer<K::Answer>> {
+        let copy = self.moves.serves(query.from).map(|served| self.checkpoints.copy(query.id, served).cloned());
+        let (moves, now) = (Moves::new(self.moves.ownership().clone()), (K::EXTENSION.query_time)(context));
+        Box::new(move |context| {
+            let answer = copy.and_then(|copy| {
+                copy.map_or(Ok(ShardAnswer::NotFound), |copy| copy.read(context, &moves, query.read, now))
+            });
+            answer.unwrap_or_else(Moved::into)
+        })
     }
 
     /// Adds the load of a query. `load` returns `None` if the key has no value.
@@ -140,10 +147,9 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 
-    fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> ShardAnswer<K::Answer> {
-        let Some(range) = self.ownership.served() else { return self.moved() };
-        let (mut keys, mut bytes, mut more) = (Vec::new(), 0, false);
-        for key in self.sorted_keys(range, prefix, after, Some((K::EXTENSION.query_time)(context))) {
+    fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> Answer<K> {
+        let (range, mut keys, mut bytes, mut more) = (self.moves.served()?, Vec::new(), 0, false);
+        for key in self.keys().sorted_keys(range, prefix, after, Some((K::EXTENSION.query_time)(context))) {
             more = keys.len() == limit || bytes >= ANSWER_BYTES;
             if more {
                 break;
@@ -151,10 +157,26 @@ impl<K: KeyedValue> Shard<K> {
             bytes += key.as_str().len();
             keys.push(key.as_str().to_owned());
         }
-        ShardAnswer::Keys { range, keys, more }
+        Ok(ShardAnswer::Keys { range, keys, more })
     }
 
-    fn moved(&self) -> ShardAnswer<K::Answer> {
-        ShardAnswer::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None }
+    fn answer_history(&self, context: &Context<'_>, query: HistoryQuery) -> Result<HistoryAnswer, Moved> {
+        let (served, now) = (self.moves.serves(query.hash())?, (K::EXTENSION.query_time)(context));
+        Ok(match query {
+            HistoryQuery::Rules(_) => HistoryAnswer::Rules(self.histories.rules().0.clone(), now, served.upper()),
+            HistoryQuery::Read { key, query } => {
+                // Hide the entries that an erasure has not reached yet.
+                let no_rows = Table::default();
+                let context = if self.is_being_erased(&key) { context.with_table(&no_rows, 0) } else { *context };
+                let (record, earliest) = (self.keys().record(&key), self.histories.earliest::<K>(&key, now));
+                let current = record.as_ref().map(|record| &record.value);
+                HistoryAnswer::Read((K::EXTENSION.read_history)(&context, current, &key, earliest, &query))
+            }
+            HistoryQuery::Changed { prefix, after, from, limit } => {
+                let limit = clamp_limit(limit.max(1));
+                let (keys, next) = histories::changed_keys::<K>(self.table(), served, (&prefix, after), from, limit);
+                HistoryAnswer::Changed(keys, next)
+            }
+        })
     }
 }

@@ -2,22 +2,24 @@
 //!
 //! If a value drops rows, the shard only records their range as *garbage*. Commands and ticks then delete a limited
 //! number of rows each. A range that is moving is left alone, and its new owner continues the work.
+//!
+//! The target of a move writes the rows directly into its table. No value refers to them until the target owns the
+//! range. Rows outside a shard's range are *strays*, which `Step::Sweep` deletes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, Table, decode};
+use rafted_value::{LogTime, Table};
 
-use super::Shard;
-use super::message::{ShardReply, StagedRows};
-use super::moves::ownership::Owner;
-use super::requests::receipt_rows::{Slot, is_receipt};
+use super::message::StagedRows;
+use super::moves::{Ownership, Tracker};
+use super::requests::{Slot, is_receipt};
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{cost_of, is_history, part_of};
 use crate::keyed_value::{KeyedValue, Next};
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::{HISTORY_RULES, Space, Staged, after_prefix, hash_of, rows_prefix};
-use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, Rows, draw_id};
+use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
+use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, Rows};
 
 /// A command that changes rows deletes this many rows of garbage, plus one for each row that it writes.
 const SWEPT_PER_COMMAND: usize = 16;
@@ -31,20 +33,32 @@ const SWEPT_BYTES_PER_ROW: usize = 2 << 10;
 /// About one in this many deletions makes the table find the first row of the collection again (`Table::queue`).
 const DELETIONS_PER_PROBE: u64 = 32;
 
-/// Rows that are about to be deleted.
+/// The key and the value of a row.
+type Row = (Arc<[u8]>, Arc<[u8]>);
+
+/// All rows of a shard.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RowStore {
+    /// The rows of the keys, their receipts and histories, and the parked keys.
+    table: Table,
+    /// The rows of `Space::Garbage` and `Space::Erasures`. They stay in memory, because many commands read them.
+    garbage_rows: Table,
+}
+
+/// Rows that are about to be deleted. The caller deletes those of receipts and histories, which have indexes.
 #[derive(Default)]
 pub(super) struct Doomed {
     keys: Vec<Arc<[u8]>>,
-    receipts: Vec<Slot>,
+    pub(super) receipts: Vec<Slot>,
     /// Rows of histories with their lengths, and the cost of their entries.
-    history: Vec<(Arc<[u8]>, usize)>,
+    pub(super) history: Vec<(Arc<[u8]>, usize)>,
     entries: usize,
     bytes: usize,
 }
 
 impl Doomed {
     /// Takes up to `limit` rows. Also returns the key of the next row.
-    pub(super) fn take(rows: impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)>, limit: usize) -> (Self, Option<Arc<[u8]>>) {
+    pub(super) fn take(rows: impl Iterator<Item = Row>, limit: usize) -> (Self, Option<Arc<[u8]>>) {
         let mut doomed = Self::default();
         for (key, value) in rows {
             if doomed.cost() >= limit && (!is_history(&key) || part_of(&key) == 0) {
@@ -99,54 +113,126 @@ impl RowUpdate {
     }
 }
 
-/// Whether a row belongs to `Shard::garbage_rows`.
+/// Whether a row belongs to `RowStore::garbage_rows`.
 fn is_in_memory(key: &[u8]) -> bool {
     key.first().is_some_and(|space| [Space::Garbage as u8, Space::Erasures as u8].contains(space))
 }
 
-impl<K: KeyedValue> Shard<K> {
-    /// Writes the rows of a value that was just stored. If the change `is_recorded`, the ranges that the key's rows have
-    /// dropped do not become garbage, and are returned instead.
-    pub(super) fn update_rows(
-        &mut self,
-        key: &str,
-        update: Option<RowUpdate>,
-        is_recorded: bool,
-        now: LogTime,
-    ) -> RowBatch {
-        let mut kept = RowBatch::default();
-        let Some(RowUpdate([rows, others @ ..])) = update else { return kept };
-        if let Some(change) = rows {
-            self.replace_rows(key, change, is_recorded.then_some(&mut kept), now);
-        }
-        others.into_iter().flatten().for_each(|change| self.replace_rows(key, change, None, now));
-        kept
+impl RowStore {
+    pub(super) fn table(&self) -> &Table {
+        &self.table
     }
 
-    pub(super) fn add_garbage(&mut self, start: &[u8], end: &[u8], now: LogTime) {
+    /// Receipts, histories and parked keys have their own spaces in the table, which only their owners write.
+    pub(super) fn table_mut(&mut self) -> &mut Table {
+        &mut self.table
+    }
+
+    /// Returns the table that has this row.
+    pub(super) fn table_of(&self, key: &[u8]) -> &Table {
+        if is_in_memory(key) { &self.garbage_rows } else { &self.table }
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = Row> {
+        self.table.rows().chain(self.garbage_rows.rows())
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.table.memory_bytes() + self.garbage_rows.memory_bytes()
+    }
+
+    /// Writes a row that no move has to copy again.
+    pub(super) fn put(&mut self, key: &[u8], value: Option<&[u8]>) {
+        if is_in_memory(key) { &mut self.garbage_rows } else { &mut self.table }.write(key, value);
+    }
+
+    pub(super) fn write(&mut self, tracker: &mut Tracker<'_>, key: &[u8], value: Option<&[u8]>) {
+        self.put(key, value);
+        tracker.mark_row(key, Some(value.map_or(0, <[u8]>::len)));
+    }
+
+    /// Writes the rows of a value that was just stored. With `kept`, the ranges that the key's own rows have dropped
+    /// are added to that batch, and do not become garbage.
+    pub(super) fn update(
+        &mut self,
+        tracker: &mut Tracker<'_>,
+        key: &str,
+        update: RowUpdate,
+        kept: Option<&mut RowBatch>,
+    ) {
+        for (change, kept) in update.0.into_iter().zip([kept, None, None]) {
+            let Some(change) = change else { continue };
+            self.replace(tracker, key, change, kept);
+        }
+    }
+
+    pub(super) fn add_garbage(&mut self, tracker: &mut Tracker<'_>, start: &[u8], end: &[u8]) {
         let entry = Space::Garbage.counterpart(start);
         if self.garbage_rows.get(&entry).is_none_or(|known| *known < *end) {
-            self.write_row(&entry, Some(end), now);
+            self.write(tracker, &entry, Some(end));
         }
     }
 
     /// Returns an unfinished erasure (`erasing.rs`), and its position.
-    pub(super) fn next_erasure(&self) -> Option<(Vec<u8>, Arc<[u8]>)> {
-        let (start, end) = Space::Erasures.range(self.served().filter(|_| self.garbage_rows.memory_bytes() > 0)?);
-        self.garbage_rows.range(&start, &end).next().map(|(erasure, position)| (erasure.to_vec(), position))
+    pub(super) fn next_erasure(&self, ownership: &Ownership) -> Option<Row> {
+        let (start, end) = Space::Erasures.range(ownership.served().filter(|_| self.garbage_rows.memory_bytes() > 0)?);
+        self.garbage_rows.range(&start, &end).next()
     }
 
-    fn replace_rows(
-        &mut self,
-        key: &str,
-        (before, mut after): (Rows, Rows),
-        mut kept: Option<&mut RowBatch>,
-        now: LogTime,
-    ) {
-        let hash = KeyHash::of(key);
+    /// Stores rows of a backup. They stay invisible until a command stores their directory (`Rows::restored`). The
+    /// first page of a directory gets this `generation`.
+    pub(super) fn stage(&mut self, tracker: &mut Tracker<'_>, page: &StagedRows, generation: u64) {
+        let hash = KeyHash::of(&page.key);
+        let mut staged = self.staged(hash, page.stamp).unwrap_or(Staged { generation, count: 0, until: 0 });
+        let prefix = rows_prefix(hash, staged.generation);
+        for (row, value) in page.rows.iter() {
+            let is_valid = row.len() <= size_of::<u64>() + MAX_ROW_KEY_BYTES;
+            let row = [&prefix, row].concat();
+            if is_valid && value.is_some_and(|value| value.len() <= MAX_ROW_BYTES) && self.table.get(&row).is_none() {
+                self.write(tracker, &row, value);
+                staged.count += 1;
+            }
+        }
+        staged.until = tracker.now.saturating_add(STAGED_FOR).as_millis();
+        self.write(tracker, &Staged::key(hash, page.stamp), Some(&staged.to_bytes()));
+    }
+
+    /// Whether a tick would delete garbage, or continue an erasure.
+    pub(super) fn has_garbage(&self, ownership: &Ownership, now: LogTime) -> bool {
+        self.resting(ownership, Space::Garbage).next().is_some()
+            || self.abandoned(ownership, now).is_some()
+            || self.next_erasure(ownership).is_some()
+    }
+
+    pub(super) fn clean(&mut self, ownership: &Ownership, now: LogTime) {
+        if let Some((key, staged)) = self.abandoned(ownership, now) {
+            let start = rows_prefix(hash_of(&key), staged.generation);
+            self.garbage_rows.write(&Space::Garbage.counterpart(&start), Some(&after_prefix(&start)));
+            self.table.write(&key, None);
+        }
+        self.sweep_garbage(ownership, SWEPT_PER_TICK);
+    }
+
+    /// Returns the strays. A target has none, because it deletes them when its move begins.
+    pub(super) fn strays(&self, ownership: &Ownership) -> impl Iterator<Item = Row> {
+        let spaces = Space::ALL.into_iter().filter(|_| !ownership.is_target());
+        spaces.flat_map(|space| self.entries_outside(space, HashRange::ALL, ownership.own_range()))
+    }
+
+    /// Returns how much of a limit the rows have used.
+    pub(super) fn delete(&mut self, doomed: &Doomed) -> usize {
+        doomed.keys.iter().for_each(|key| self.put(key, None));
+        self.table.note_freed(doomed.bytes as u64);
+        doomed.cost()
+    }
+
+    fn replace(&mut self, tracker: &mut Tracker<'_>, key: &str, change: (Rows, Rows), mut kept: Option<&mut RowBatch>) {
+        let ((before, mut after), hash) = (change, KeyHash::of(key));
         let written = after.write_to(&mut self.table, key);
-        if let Some(prefix) = after.prefix(hash).filter(|_| self.is_copying(hash)) {
-            written.iter().for_each(|(row, value)| self.mark_row_changed(&[&prefix, row].concat(), value, now));
+        if let Some(prefix) = after.prefix(hash).filter(|_| tracker.is_copying(hash)) {
+            for (row, value) in written.iter() {
+                tracker.mark_row(&[&prefix, row].concat(), Some(value.map_or(0, <[u8]>::len)));
+            }
         }
         let deleted = written.iter().filter(|(_, value)| value.is_none()).count() as u64;
         if deleted > 0 {
@@ -159,61 +245,20 @@ impl<K: KeyedValue> Shard<K> {
         for (start, end) in after.garbage_since(&before, hash) {
             match &mut kept {
                 Some(kept) => kept.push(&start, Some(&end)),
-                None => self.add_garbage(&start, &end, now),
+                None => self.add_garbage(tracker, &start, &end),
             }
         }
         if after.generation() != before.generation()
             && self.staged(hash, after.stamp()).is_some_and(|staged| Some(staged.generation) == after.generation())
         {
-            self.write_row(&Staged::key(hash, after.stamp()), None, now);
+            self.write(tracker, &Staged::key(hash, after.stamp()), None);
         }
-        self.sweep_garbage(SWEPT_PER_COMMAND + written.iter().count());
+        self.sweep_garbage(tracker.ownership(), SWEPT_PER_COMMAND + written.iter().count());
     }
 
-    /// Stores rows of a backup. They stay invisible until a command stores their directory (`Rows::restored`).
-    pub(super) fn stage_rows(&mut self, context: &Context<'_>, page: StagedRows) -> ShardReply<K::Reply> {
-        let (StagedRows { key, stamp, rows }, now) = (page, context.log_time());
-        let hash = KeyHash::of(&key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        if self.is_throttled(hash, now) {
-            return ShardReply::Moved { wait: true, to: None };
-        }
-        self.last_version = self.next_version(now);
-        let generation = draw_id(&context.with_table(&self.table, self.last_version), 0);
-        let mut staged = self.staged(hash, stamp).unwrap_or(Staged { generation, count: 0, until: 0 });
-        let prefix = rows_prefix(hash, staged.generation);
-        for (row, value) in rows.iter() {
-            let is_valid = row.len() <= size_of::<u64>() + MAX_ROW_KEY_BYTES;
-            let row = [&prefix, row].concat();
-            if is_valid && value.is_some_and(|value| value.len() <= MAX_ROW_BYTES) && self.table.get(&row).is_none() {
-                self.write_row(&row, value, now);
-                staged.count += 1;
-            }
-        }
-        staged.until = now.saturating_add(STAGED_FOR).as_millis();
-        self.write_row(&Staged::key(hash, stamp), Some(&staged.to_bytes()), now);
-        ShardReply::Staged
-    }
-
-    /// Whether a tick would delete garbage, or continue an erasure.
-    pub(super) fn has_garbage(&self, now: LogTime) -> bool {
-        self.resting(Space::Garbage).next().is_some() || self.abandoned(now).is_some() || self.next_erasure().is_some()
-    }
-
-    pub(super) fn clean_rows(&mut self, now: LogTime) {
-        if let Some((key, staged)) = self.abandoned(now) {
-            let start = rows_prefix(hash_of(&key), staged.generation);
-            self.garbage_rows.write(&Space::Garbage.counterpart(&start), Some(&after_prefix(&start)));
-            self.table.write(&key, None);
-        }
-        self.sweep_garbage(SWEPT_PER_TICK);
-    }
-
-    fn sweep_garbage(&mut self, mut limit: usize) {
+    fn sweep_garbage(&mut self, ownership: &Ownership, mut limit: usize) {
         while limit > 0 {
-            let Some((entry, end)) = self.resting(Space::Garbage).next() else { return };
+            let Some((entry, end)) = self.resting(ownership, Space::Garbage).next() else { return };
             let (doomed, next) = Doomed::take(self.table.range(&Space::Rows.counterpart(&entry), &end), limit);
             self.garbage_rows.write(&entry, None);
             if let Some(next) = next.map(|next| Space::Garbage.counterpart(&next)) {
@@ -221,91 +266,43 @@ impl<K: KeyedValue> Shard<K> {
                 let end = self.garbage_rows.get(&next).map_or(end.clone(), |other| other.max(end));
                 self.garbage_rows.write(&next, Some(&end));
             }
-            limit = limit.saturating_sub(self.delete_rows(doomed).max(1));
+            limit = limit.saturating_sub(self.delete(&doomed).max(1));
         }
-    }
-
-    /// Returns how much of a limit the rows have used.
-    pub(super) fn delete_rows(&mut self, doomed: Doomed) -> usize {
-        doomed.keys.iter().for_each(|key| self.table_of_mut(key).write(key, None));
-        self.table.note_freed(doomed.bytes as u64);
-        let cost = doomed.cost();
-        doomed.history.iter().for_each(|(row, length)| self.histories.delete(&mut self.table, row, *length));
-        doomed.receipts.into_iter().for_each(|slot| self.receipts.write(&mut self.table, slot, None));
-        cost
-    }
-
-    /// Stores rows from another shard.
-    pub(super) fn install_rows(&mut self, rows: &RowBatch) {
-        for (key, value) in rows.iter() {
-            if is_receipt(key) {
-                let slot = self.receipts.find(&self.table, key.to_vec());
-                self.receipts.write(&mut self.table, slot, value);
-            } else if is_history(key) {
-                self.table.get(key).inspect(|old| self.histories.delete(&mut self.table, key, old.len()));
-                value.inspect(|value| self.histories.add(&mut self.table, key, value));
-            } else if key == HISTORY_RULES {
-                self.histories.received_rules = value.and_then(|rules| decode(rules).ok()).unwrap_or_default();
-            } else {
-                self.table_of_mut(key).write(key, value);
-            }
-        }
-    }
-
-    /// Stores rows from a snapshot.
-    pub(super) fn write_rows(&mut self, rows: &RowBatch) {
-        rows.iter().for_each(|(key, value)| self.table_of_mut(key).write(key, value));
-    }
-
-    pub(super) fn table_of(&self, key: &[u8]) -> &Table {
-        if is_in_memory(key) { &self.garbage_rows } else { &self.table }
-    }
-
-    fn table_of_mut(&mut self, key: &[u8]) -> &mut Table {
-        if is_in_memory(key) { &mut self.garbage_rows } else { &mut self.table }
     }
 
     fn staged(&self, hash: KeyHash, stamp: u64) -> Option<Staged> {
         Staged::read(&self.table.get(&Staged::key(hash, stamp))?)
     }
 
-    fn abandoned(&self, now: LogTime) -> Option<(Vec<u8>, Staged)> {
+    fn abandoned(&self, ownership: &Ownership, now: LogTime) -> Option<(Arc<[u8]>, Staged)> {
         let mut all =
-            self.resting(Space::Staged).filter_map(|(key, value)| Some((key.to_vec(), Staged::read(&value)?)));
+            self.resting(ownership, Space::Staged).filter_map(|(key, value)| Some((key, Staged::read(&value)?)));
         all.find(|(_, staged)| staged.until < now.as_millis())
     }
 
     /// Returns the entries of a space whose hashes the shard serves, and is not copying.
-    fn resting(&self, space: Space) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
-        let served = self.ownership.served();
-        served.into_iter().flat_map(move |served| self.entries_outside(space, served, self.ownership.tracked_range()))
+    fn resting(&self, ownership: &Ownership, space: Space) -> impl Iterator<Item = Row> {
+        ownership
+            .served()
+            .into_iter()
+            .flat_map(move |served| self.entries_outside(space, served, ownership.tracked_range()))
     }
 
     /// Returns the entries of a space that belong to `hashes`, but not to `except`.
-    pub(super) fn entries_outside(
-        &self,
-        space: Space,
-        hashes: HashRange,
-        except: Option<HashRange>,
-    ) -> impl Iterator<Item = (Arc<[u8]>, Arc<[u8]>)> {
+    fn entries_outside(&self, space: Space, hashes: HashRange, except: Option<HashRange>) -> impl Iterator<Item = Row> {
         let (start, end) = space.range(hashes);
         let gap = except.map_or_else(|| (end.clone(), end.clone()), |except| space.range(except));
         let table = self.table_of(&start);
         table.queue(&start, &gap.0).chain(table.queue(&gap.1, &end))
     }
-
-    pub(super) fn write_row(&mut self, key: &[u8], value: Option<&[u8]>, now: LogTime) {
-        self.table_of_mut(key).write(key, value);
-        if self.is_copying(hash_of(key)) {
-            self.mark_row_changed(key, value, now);
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use rafted_value::{Context, Value as _};
+
     use super::*;
-    use crate::shard::{ShardId, Step};
+    use crate::shard::{Shard, ShardCommand, ShardId, Step};
 
     rafted_value::messages! { struct Nothing; }
 
@@ -332,14 +329,18 @@ mod tests {
         saved.store(&context, "lines", lines).unwrap();
         saved.write_to(&mut source, "k");
         let page = |from: &[u8]| saved.page(&context.with_table(&source, 0), "k", from, 1);
-        shard.take(&context, Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }).unwrap();
+        shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
         for (from, is_complete) in [(vec![], false), (vec![], false), (page(&[]).1.unwrap(), true)] {
-            shard.stage_rows(&context, StagedRows { key: "k".into(), stamp: saved.stamp(), rows: page(&from).0 });
-            assert_eq!(saved.clone().restored(&context.with_table(&shard.table, 2), "k").is_some(), is_complete);
+            let staged = StagedRows { key: "k".into(), stamp: saved.stamp(), rows: page(&from).0 };
+            shard.command(ShardCommand::StageRows(Box::new(staged)));
+            assert_eq!(saved.clone().restored(&context.with_table(shard.table(), 2), "k").is_some(), is_complete);
         }
         let end = LogTime::default().saturating_add(STAGED_FOR);
-        assert!(!shard.has_garbage(end) && shard.has_garbage(end.saturating_add(STAGED_FOR)));
-        shard.clean_rows(end.saturating_add(STAGED_FOR));
-        assert!(shard.table.is_empty());
+        assert!(
+            !shard.rows.has_garbage(shard.moves.ownership(), end)
+                && shard.rows.has_garbage(shard.moves.ownership(), end.saturating_add(STAGED_FOR))
+        );
+        shard.rows.clean(shard.moves.ownership(), end.saturating_add(STAGED_FOR));
+        assert!(shard.table().is_empty());
     }
 }

@@ -1,160 +1,169 @@
-//! Runs users' commands: checks ownership, idempotency and preconditions, and stores the next value.
+//! Runs the commands that callers send: checks ownership, named requests and preconditions, and commits the change.
 
-use std::sync::Arc;
+use rafted_value::{Context, LogTime};
 
-use rafted_value::{Context, LogTime, decode, encode};
-
+use super::Shard;
 use super::archive::Key;
-use super::message::{Precondition, Refused, Removed, Run, ShardReply, VersionedReply};
-use super::moves::ownership::Owner;
-use super::moves::step::Phase;
-use super::requests::idempotency::{KeptReply, Verdict};
-use super::requests::named_requests::Rules;
-use super::row_store::RowUpdate;
-use super::{Shard, clamp_limit};
+use super::commit::Change;
+use super::history_messages::KeepHistory;
+use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, StagedRows, clamp_limit};
+use super::moves::{Moved, Tracker};
+use super::requests::{KeptReply, KeyRequests, Mark, Named, Position, RequestCells as _, RequestId, Rules, window_of};
 use crate::hash::KeyHash;
-use crate::keyed_value::{KeyedValue, Next, Outcome};
-use crate::rows::Rows;
+use crate::history::{first_version_after, time_of_version};
+use crate::keyed_value::{KeyedValue, Outcome};
+use crate::rows::batch::RowBatch;
+use crate::rows::draw_id;
+use crate::rows::layout::{Space, hash_of};
 
 /// Each command also cleans up: it removes expired records of named requests from up to this many keys. A command adds
 /// at most one such record, so expired records do not pile up.
 const FORGOTTEN_PER_COMMAND: usize = 4;
 
+/// A user's command on a key that the shard serves.
+struct Call<'a, K: KeyedValue> {
+    key: &'a str,
+    hash: KeyHash,
+    precondition: Precondition,
+    named: Option<(Named, Rules)>,
+    command: K::Command,
+}
+
 impl<K: KeyedValue> Shard<K> {
-    /// Runs a user's command. Sets `has_run` if the command counts as run ([`Outcome::ran`]).
-    pub(super) fn run(
-        &mut self,
-        context: &Context<'_>,
-        run: Run<K::Command>,
-        rules: Rules,
-        has_run: &mut bool,
-    ) -> ShardReply<K::Reply> {
+    pub(super) fn run(&mut self, context: &Context<'_>, run: Run<K::Command>) -> Reply<K> {
         let Run { key, precondition, once, command } = run;
-        let hash = KeyHash::of(&key);
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        let now = context.log_time();
-        self.wake(hash, &key);
-        let has_rows = |value: &K| {
-            value.rows().into_iter().chain((K::EXTENSION.side_rows)(value)).find_map(Rows::identity).is_some()
+        let call = Call { key: &key, hash: KeyHash::of(&key), precondition, named: None, command };
+        self.moves.serves(call.hash)?;
+        let named = match once.map(RequestId::from) {
+            None => None,
+            Some(RequestId::Named(named, retention)) => Some((named, self.receipts.rules(context, retention))),
+            Some(RequestId::InSequence(at, sender)) => return self.run_in_sequence(context, call, at, &sender),
+            Some(RequestId::Malformed) => return Ok(ShardReply::Refused(Refused::IdempotencyConflict)),
         };
-        let mut recorder = self.recorder(&key, now);
-        let may_write_rows = || {
-            recorder.earliest.is_some()
-                || once.as_ref().is_some_and(|once| rules.gives_receipt(once))
-                || self.value(&key).is_none_or(has_rows)
-        };
-        if (self.is_throttled(hash, now) && may_write_rows()) || self.is_being_erased(&key) {
-            return ShardReply::Moved { wait: true, to: None };
+        Ok(self.run_call(context, Call { named, ..call }).0)
+    }
+
+    /// Returns the reply, and whether the command counts as run.
+    fn run_call(&mut self, context: &Context<'_>, call: Call<'_, K>) -> (ShardReply<K::Reply>, bool) {
+        let (Call { key, hash, precondition, named, command }, now) = (call, context.log_time());
+        let mut change = self.prepare(context, hash, key);
+        let must_wait = self.tracker(now).is_throttled(hash)
+            && (change.recorder.earliest.is_some()
+                || named.as_ref().is_some_and(|(named, rules)| rules.gives_receipt(named))
+                || self.cells.get(hash, key).is_none_or(|record| record.has_rows()));
+        if must_wait || self.is_being_erased(key) {
+            return (Moved::WAIT.into(), false);
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
-        let mut slot = None;
-        if let Some(once) = &once {
-            self.wake_clients(hash, &key);
-            match self.check_request(&self.cells, (hash, &key), once, (rules, now)) {
-                (Verdict::Run, found) => slot = found,
-                (Verdict::Ran(kept), _) => return repeat_reply(&kept),
-                (Verdict::Refused(refused), _) => return ShardReply::Refused(refused),
+        if let Some((named, rules)) = named {
+            self.parker().wake_clients(hash, key);
+            let records = KeyRequests::of(key, self.cells.requests(hash), &self.receipts, self.table());
+            match records.admit(named, rules, now) {
+                Ok(request) => change.request = Some(request),
+                Err(reply) => return (reply, false),
             }
         }
-        self.remove_if_expired(context, hash, &key);
+        if self.remove_if_expired(context, hash, key) {
+            change.version = self.next_version(now);
+        }
         if precondition != Precondition::None
-            && let found = self.cells.get(hash, &key).map(|record| record.version)
-            && !precondition.holds(found)
+            && let version = self.cells.get(hash, key).map(|record| record.version)
+            && !precondition.holds(version)
         {
-            if let Some(once) = once {
-                let kept = KeptReply::PreconditionFailed { version: found };
-                self.record_request((hash, &key), (once, slot), kept, (rules, now));
-                self.mark_changed(hash, &key);
+            if let Some(request) = change.request {
+                self.requests(now).record(hash, key, request, KeptReply::PreconditionFailed { version });
+                self.tracker(now).mark_key(hash, key);
             }
-            return ShardReply::Refused(Refused::PreconditionFailed { version: found });
+            return (ShardReply::Refused(Refused::PreconditionFailed { version }), false);
         }
-        let before = context.is_hooked().then(|| self.cells.record_of(&key).cloned());
-        let next_version = self.next_version(now);
-        let (reply, version, ran, rows) = self.cells.update(hash, &key, (next_version, now), |current| {
-            let value = current.map(|record| &record.value);
-            let context = context.with_table(&self.table, next_version);
-            let Outcome { mut next, reply, load, ran } =
-                (K::EXTENSION.recorded_command)(&context, value, &key, command, &mut recorder);
-            let rows = RowUpdate::take(value, &mut next);
-            self.load = self.load.saturating_add(u64::from(load));
-            let version = match &next {
-                Next::Keep => current.map(|record| record.version),
-                Next::Set(_) => Some(next_version),
-                Next::Remove => None,
-            };
-            if version != current.map(|record| record.version) {
-                self.journal.add(&key, now);
-            }
-            (next, (load, (reply, version, ran, rows)))
+        let (reply, ran) = self.commit(context, change, |context, value, recorder| {
+            (K::EXTENSION.recorded_command)(context, value, key, command, recorder)
         });
-        if version.is_none() {
-            self.erase_parked(hash, &key);
-        }
-        (self.last_version, *has_run) = (next_version, ran);
-        self.mark_changed(hash, &key);
-        if let Some(before) = before.filter(|_| ran) {
-            self.notify_hook(context, &key, before);
-        }
-        if let Some(once) = once
-            && ran
-        {
-            self.record_request((hash, &key), (once, slot), to_kept_reply(&reply, version), (rules, now));
-        }
-        self.finish_change(&key, rows, recorder, now);
-        ShardReply::Ran(VersionedReply { reply, version, repeated: false })
+        (ShardReply::Ran(reply), ran)
     }
 
-    pub(super) fn remove_prefix(&mut self, context: &Context<'_>, prefix: &str, limit: u32) -> ShardReply<K::Reply> {
-        let Some(range) = self.ownership.served() else {
-            return ShardReply::Moved { wait: *self.ownership.phase() != Phase::Dropped, to: None };
+    /// Runs a request of a sequence, unless its sender's mark has passed it (`sequences.rs`).
+    fn run_in_sequence(&mut self, context: &Context<'_>, call: Call<'_, K>, at: Position, sender: &str) -> Reply<K> {
+        let (key, now) = (call.key, context.log_time());
+        self.tracker(now).check_rate(call.hash)?;
+        let find_slot =
+            |shard: &Self| KeyRequests::of(key, None, &shard.receipts, shard.table()).slot(Space::Marks, sender);
+        let slot = find_slot(self);
+        let Some(mut mark) = Mark::find(&slot, at, now) else {
+            return Ok(ShardReply::Refused(Refused::SerialTooOld));
         };
-        let limit = clamp_limit(limit);
-        let mut keys: Vec<Key> = self.sorted_keys(range, prefix, None, None).take(limit.saturating_add(1)).collect();
-        let more = keys.len() > limit;
-        keys.truncate(limit);
-        for key in &keys {
-            let hash = KeyHash::of(key.as_str());
-            self.wake(hash, key.as_str());
-            let mut recorder = self.recorder(key.as_str(), context.log_time());
-            if recorder.earliest.is_some() {
-                self.last_version = self.next_version(context.log_time());
-                let context = context.with_table(&self.table, self.last_version);
-                recorder.entry = self
-                    .value(key.as_str())
-                    .and_then(|value| (K::EXTENSION.removal_entry)(value, &context, key.as_str()));
+        let (reply, ran) = mark.repeat(at).map_or_else(|| self.run_call(context, call), |reply| (reply, false));
+        if ran && let ShardReply::Ran(ran) = &reply {
+            mark = Mark::after(at, Some(&ran.reply).filter(|reply| (K::EXTENSION.is_failure)(reply)));
+        }
+        // An erasure writes receipts, which makes the slot outdated.
+        let slot = if self.is_being_erased(key) { find_slot(self) } else { slot };
+        // Renew the mark even if nothing ran. So a request can be retried for many days, and its outcome stays known.
+        self.requests(now).write_mark(slot, &mark);
+        Ok(reply)
+    }
+
+    pub(super) fn remove_prefix(&mut self, context: &Context<'_>, prefix: &str, limit: u32) -> Reply<K> {
+        let (range, limit) = (self.moves.served()?, clamp_limit(limit));
+        let keys: Vec<Key> = self.keys().sorted_keys(range, prefix, None, None).take(limit + 1).collect();
+        for key in keys.iter().take(limit).map(Key::as_str) {
+            let change = self.prepare(context, KeyHash::of(key), key);
+            // Only the entry of a history needs a version.
+            let version = change.recorder.earliest.map_or(self.last_version, |_| change.version);
+            self.commit(context, Change { version, is_hooked: false, ..change }, |context, value, recorder| {
+                recorder.entry = recorder.earliest.and_then(|_| (K::EXTENSION.removal_entry)(value?, context, key));
+                Outcome::remove(())
+            });
+        }
+        Ok(ShardReply::Removed(Removed { range, count: keys.len().min(limit) as u64, more: keys.len() > limit }))
+    }
+
+    /// Makes the key forget the named requests of `client`. The client must not send these requests again, because they
+    /// would run a second time. Does nothing unless the log time is later than `after`.
+    pub(super) fn forget_client(&mut self, now: LogTime, key: &str, client: &str, after: u64) -> Reply<K> {
+        let hash = KeyHash::of(key);
+        self.moves.serves(hash)?;
+        if now.as_millis() <= after {
+            return Ok(ShardReply::Forgot(false));
+        }
+        self.parker().wake_clients(hash, key);
+        Ok(ShardReply::Forgot(self.requests(now).forget(hash, key, client)))
+    }
+
+    /// Adds saved records of requests, up to the first one that the shard does not serve.
+    pub(super) fn restore_requests(&mut self, now: LogTime, entries: &RowBatch) -> Reply<K> {
+        let mut count = 0;
+        for (entry, value) in entries.iter() {
+            let hash = hash_of(entry);
+            match self.tracker(now).check_rate(hash) {
+                Ok(()) => count += 1,
+                Err(_) if count > 0 => break,
+                Err(moved) => return Err(moved),
             }
-            let rows = RowUpdate::take(self.value(key.as_str()), &mut Next::Remove);
-            self.cells.apply(hash, key.as_str(), Next::Remove, 0, (1, LogTime::default()));
-            self.erase_parked(hash, key.as_str());
-            self.finish_change(key.as_str(), rows, recorder, context.log_time());
-            self.mark_changed(hash, key.as_str());
-            self.journal.add(key.as_str(), context.log_time());
+            if let Some((_, key)) = window_of(entry) {
+                self.parker().wake_clients(hash, key);
+            }
+            self.requests(now).restore(entry, value.unwrap_or_default());
         }
-        let count = keys.len() as u64;
-        self.load = self.load.saturating_add(count);
-        ShardReply::Removed(Removed { range, count, more })
+        Ok(ShardReply::RestoredRequests(count))
     }
-}
 
-fn to_kept_reply<R: rafted_value::Wire>(reply: &R, version: Option<u64>) -> KeptReply {
-    match encode(reply) {
-        Ok(bytes) => KeptReply::Reply { bytes: Arc::from(&bytes[..]), version },
-        Err(_) => KeptReply::Gone,
+    pub(super) fn stage_rows(&mut self, context: &Context<'_>, page: &StagedRows) -> Reply<K> {
+        let (now, version) = (context.log_time(), self.next_version(context.log_time()));
+        let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
+        tracker.check_rate(KeyHash::of(&page.key))?;
+        self.last_version = version;
+        let generation = draw_id(&context.with_table(self.rows.table(), version), 0);
+        self.rows.stage(&mut tracker, page, generation);
+        Ok(ShardReply::Staged)
     }
-}
 
-fn repeat_reply<R: rafted_value::Wire>(kept: &KeptReply) -> ShardReply<R> {
-    match kept {
-        KeptReply::PreconditionFailed { version } => {
-            ShardReply::Refused(Refused::PreconditionFailed { version: *version })
-        }
-        KeptReply::Gone => ShardReply::Refused(Refused::AlreadyDone),
-        KeptReply::Reply { bytes, version } => match decode(bytes) {
-            Ok(reply) => ShardReply::Ran(VersionedReply { reply, version: *version, repeated: true }),
-            // The reply was stored by a program with a different reply format.
-            Err(_) => ShardReply::Refused(Refused::AlreadyDone),
-        },
+    pub(super) fn keep_history(&mut self, now: LogTime, asked: &KeepHistory) -> Reply<K> {
+        let served = self.moves.serves(asked.hash)?;
+        // All further changes get a later time than the rule.
+        let now = time_of_version(self.next_version(now));
+        self.last_version = first_version_after(now);
+        self.histories.set_rule(&asked.group, asked.keep_ms, now);
+        Ok(ShardReply::KeepsHistory(served.upper()))
     }
 }

@@ -1,16 +1,17 @@
 //! Reads all keys of a hash range, page by page.
 
-use rafted_value::{Context, LogTime, decode, encode};
+use rafted_value::{Context, LogTime, WireError, decode, encode};
 
-use super::message::{Scanned, ShardAnswer};
-use super::moves::ownership::Owner;
-use super::{Shard, clamp_limit};
+use super::message::{Answer, Scanned, ShardAnswer, clamp_limit};
+use super::parking::KeyReader;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
 /// A page of a scan ends after a key with more rows than this. A backup reads such rows separately, and then continues
 /// directly after their key. So it would read the rest of the page again.
 const MANY_ROWS_BYTES: u64 = 256 << 10;
+
+type Measured<A> = (Option<A>, usize);
 
 /// The arguments for one page of a scan.
 pub(super) struct ScanPage {
@@ -24,35 +25,26 @@ pub(super) struct ScanPage {
     pub(super) now: LogTime,
 }
 
-impl<K: KeyedValue> Shard<K> {
+impl ScanPage {
     /// Returns one page of the keys whose hashes are in `range`. If this shard serves only the first part of `range`,
     /// the page stops at the end of that part. Each key comes with its *deadline*, at which its timeout is due.
-    pub(super) fn scan(&self, context: &Context<'_>, page: &ScanPage) -> Result<ShardAnswer<K::Answer>, String> {
-        let &ScanPage { range, max_bytes, now, .. } = page;
-        let (after, limit, query) = (page.after.as_deref(), clamp_limit(page.limit.max(1)), page.query.as_deref());
-        let from = after.map_or(range.lower(), KeyHash::of);
-        if let Owner::Moved { wait } = self.ownership.owner(from) {
-            return Ok(ShardAnswer::Moved { wait, to: self.redirects.find(from).filter(|_| !wait) });
-        }
-        let served = self.ownership.served().map_or(from, HashRange::upper);
-        let upper = served.min(range.upper());
-        let Some(part) = HashRange::new(from, upper) else {
-            let empty = Scanned { keys: Vec::new(), upper, next: None };
-            return Ok(ShardAnswer::ScannedWithDeadlines(Box::new((empty, Vec::new()))));
-        };
-        let walked = self.walk(part, after, limit);
+    pub(super) fn answer<K: KeyedValue>(&self, context: &Context<'_>, stored: &KeyReader<'_, K>) -> Answer<K> {
+        let from = self.after.as_deref().map_or(self.range.lower(), KeyHash::of);
+        let upper = stored.moves.serves(from)?.upper().min(self.range.upper());
+        let (&Self { max_bytes, now, .. }, limit) = (self, clamp_limit(self.limit.max(1)));
+        let walked =
+            HashRange::new(from, upper).map_or(Vec::new(), |part| stored.walk(part, self.after.as_deref(), limit));
         let (mut keys, mut deadlines, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
         for (at, key) in walked.iter().enumerate() {
             let (key, mut has_many_rows) = (key.as_str(), false);
             // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
             // (`idempotency.rs`).
-            if let Some(record) = self.record(key).filter(|record| !record.has_expired(|| now)) {
-                let query = query.map(decode).transpose().map_err(|error| error.to_string())?;
-                let answer = query.map(|query| (K::EXTENSION.query_at)(&record.value, context, now, key, query));
-                // `KeyedValue::size` says nothing about the size of a query's answer, so encode the answer to measure
-                // it.
-                let answer_bytes = answer.as_ref().map_or(Ok(0), |answer| encode(answer).map(|bytes| bytes.len()));
-                bytes += key.len() + answer_bytes.map_err(|error| error.to_string())?;
+            if let Some(record) = stored.record(key).filter(|record| !record.has_expired(|| now)) {
+                let (answer, answer_bytes) = match self.ask(context, key, &record.value) {
+                    Ok(found) => found,
+                    Err(error) => return Ok(ShardAnswer::Unreadable(error.to_string())),
+                };
+                bytes += key.len() + answer_bytes;
                 if bytes > max_bytes && !keys.is_empty() {
                     next = Some(walked[at - 1].as_str().to_owned());
                     break;
@@ -68,5 +60,18 @@ impl<K: KeyedValue> Shard<K> {
             }
         }
         Ok(ShardAnswer::ScannedWithDeadlines(Box::new((Scanned { keys, upper, next }, deadlines))))
+    }
+
+    /// Runs the query, if there is one. `KeyedValue::size` says nothing about the size of the answer, so this also
+    /// measures it.
+    fn ask<K: KeyedValue>(
+        &self,
+        context: &Context<'_>,
+        key: &str,
+        value: &K,
+    ) -> Result<Measured<K::Answer>, WireError> {
+        let Some(query) = &self.query else { return Ok((None, 0)) };
+        let answer = (K::EXTENSION.query_at)(value, context, self.now, key, decode(query)?);
+        encode(&answer).map(|bytes| (Some(answer), bytes.len()))
     }
 }

@@ -1,37 +1,67 @@
 //! Converts shard commands between the current format and the format of an older program. Such a program has an older
 //! version of the user's value type. The conversion uses the `OlderForm` that the value type declares for that version.
 
-use rafted_value::{UpgradeError, Wire, decode, encode};
+use rafted_value::{UpgradeError, decode, encode};
 
-use super::Shard;
 use super::message::{Chunk, DueKey, Run, ShardCommand};
+use super::moves::Cursor;
+use super::version::{format_of, join, reads_schema, schema_of, unknown};
+use crate::forms::{CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
-/// Checks whether this program knows a given older version of the value type.
-pub(super) struct IsKnown;
+/// Implements `Value::upgrade_command`.
+pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
+    let command = match schema_of(version) {
+        Some(schema) if schema == K::VERSION => decode(bytes)?,
+        Some(schema) => K::older(schema, ReadCommand { version, bytes })?,
+        None => return Err(unknown::<K>(version)),
+    };
+    match command {
+        // This program cannot read the chunk's values. Return a decoding error, which stops this replica. Merely
+        // refusing the chunk would make the replicas diverge, because the others may install it.
+        ShardCommand::Install(chunk) if !reads_schema::<K>(chunk.schema) => {
+            Err(unknown::<K>(join(FORMAT, chunk.schema)))
+        }
+        command => Ok(command),
+    }
+}
+
+/// Implements `Value::downgrade_command`.
+pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::Command>) -> Option<Vec<u8>> {
+    let oldest_format = match command {
+        ShardCommand::Run(Run { once: Some(once), .. }) => once.oldest_format(),
+        ShardCommand::Pause { .. } | ShardCommand::Resume { .. } => CHECKPOINTS_SINCE,
+        ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }) => ROWS_SINCE,
+        ShardCommand::RestoreRequests(_) => RECEIPT_ROWS_SINCE,
+        ShardCommand::KeepHistory(_) => HISTORY_SINCE,
+        _ => FIRST_FORMAT,
+    };
+    let schema = schema_of(version).filter(|_| format_of(version) >= oldest_format)?;
+    let mut copy = None;
+    // In the first format, a key always keeps a client's records for a day. So remove the retention time.
+    if format_of(version) == FIRST_FORMAT && matches!(command, ShardCommand::Run(Run { once: Some(_), .. })) {
+        // Copy the command by encoding and decoding it, because the user's command type need not be `Clone`.
+        if let ShardCommand::Run(Run { once: Some(once), .. }) = copy.insert(decode(&encode(command).ok()?).ok()?) {
+            once.take_retention();
+        }
+    }
+    let command = copy.as_ref().unwrap_or(command);
+    if schema == K::VERSION {
+        return encode(command).ok().map(|bytes| bytes.to_vec());
+    }
+    K::older(schema, WriteCommand { schema, command })
+}
 
 /// Decodes a command in an older format, and upgrades it.
-pub(super) struct ReadCommand<'a> {
-    pub(super) version: u32,
-    pub(super) bytes: &'a [u8],
+struct ReadCommand<'a> {
+    version: u32,
+    bytes: &'a [u8],
 }
 
 /// Downgrades a command, and encodes it in an older format.
-pub(super) struct WriteCommand<'a, C> {
-    pub(super) schema: u32,
-    pub(super) command: &'a ShardCommand<C>,
-}
-
-impl<K: KeyedValue> OlderForms<K> for IsKnown {
-    type Found = bool;
-
-    fn form<O: OlderForm<K>>(self) -> bool {
-        true
-    }
-
-    fn unknown(self) -> bool {
-        false
-    }
+struct WriteCommand<'a, C> {
+    schema: u32,
+    command: &'a ShardCommand<C>,
 }
 
 impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
@@ -42,25 +72,16 @@ impl<K: KeyedValue> OlderForms<K> for ReadCommand<'_> {
             ShardCommand::Run(Run { key, precondition, once, command }) => {
                 ShardCommand::Run(Run { key, precondition, once, command: O::upgrade_command(command) })
             }
-            ShardCommand::Tick { limit } => ShardCommand::Tick { limit },
-            ShardCommand::RemovePrefix { prefix, limit } => ShardCommand::RemovePrefix { prefix, limit },
-            ShardCommand::StageRows(page) => ShardCommand::StageRows(page),
-            ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page),
-            ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule),
-            ShardCommand::Take(step) => ShardCommand::Take(step),
-            ShardCommand::Install(chunk) => ShardCommand::Install(chunk),
-            ShardCommand::Pause { id } => ShardCommand::Pause { id },
-            ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id, keep_ms },
-            ShardCommand::ForgetClient { key, client, after } => ShardCommand::ForgetClient { key, client, after },
             ShardCommand::Timeouts { keys, more } => {
                 let upgrade = |DueKey { key, command }| DueKey { key, command: command.map(O::upgrade_command) };
                 ShardCommand::Timeouts { keys: keys.into_iter().map(upgrade).collect(), more }
             }
+            other => copy_for(&other).ok_or_else(|| unknown::<K>(self.version))?,
         })
     }
 
     fn unknown(self) -> Self::Found {
-        Err(Shard::<K>::unknown(self.version))
+        Err(unknown::<K>(self.version))
     }
 }
 
@@ -72,19 +93,6 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
             ShardCommand::Run(Run { key, precondition, once, command }) => {
                 let command = O::downgrade_command(command)?;
                 ShardCommand::Run(Run { key: key.clone(), precondition: *precondition, once: once.clone(), command })
-            }
-            ShardCommand::Tick { limit } => ShardCommand::Tick { limit: *limit },
-            ShardCommand::RemovePrefix { prefix, limit } => {
-                ShardCommand::RemovePrefix { prefix: prefix.clone(), limit: *limit }
-            }
-            ShardCommand::StageRows(page) => ShardCommand::StageRows(page.clone()),
-            ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page.clone()),
-            ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule.clone()),
-            ShardCommand::Take(step) => ShardCommand::Take(*step),
-            ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
-            ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },
-            ShardCommand::ForgetClient { key, client, after } => {
-                ShardCommand::ForgetClient { key: key.clone(), client: client.clone(), after: *after }
             }
             ShardCommand::Timeouts { .. } if self.schema < K::DECIDES_SINCE => return None,
             ShardCommand::Timeouts { keys, more } => {
@@ -102,6 +110,7 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
             // `self.schema`. Some replicas may be unable to read any other version.
             ShardCommand::Install(chunk) if chunk.schema != self.schema && !chunk.keys.is_empty() => return None,
             ShardCommand::Install(chunk) => ShardCommand::Install(Chunk { schema: self.schema, ..chunk.clone() }),
+            other => copy_for(other)?,
         };
         encode(&older).ok().map(|bytes| bytes.to_vec())
     }
@@ -111,14 +120,23 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
     }
 }
 
-/// Converts a command to shard format 4, the format of this crate's first published version. In that format, a shard
-/// always keeps a client's idempotency records for a day. So if the command specifies its own retention time for these
-/// records, the conversion removes that time.
-pub(super) fn in_first_format<C: Wire>(command: &ShardCommand<C>) -> Option<ShardCommand<C>> {
-    // Copy the command by encoding and decoding it, because the user's command type need not be `Clone`.
-    let mut command = decode(&encode(command).ok()?).ok()?;
-    if let ShardCommand::Run(Run { once: Some(once), .. }) = &mut command {
-        once.take_retention();
-    }
-    Some(command)
+/// Copies a command for another type of users' commands. Returns `None` if it contains such a command.
+fn copy_for<C, D>(command: &ShardCommand<C>) -> Option<ShardCommand<D>> {
+    Some(match command {
+        ShardCommand::Run(_) | ShardCommand::Timeouts { .. } => return None,
+        ShardCommand::Install(chunk) => ShardCommand::Install(chunk.clone()),
+        ShardCommand::Tick { limit } => ShardCommand::Tick { limit: *limit },
+        ShardCommand::RemovePrefix { prefix, limit } => {
+            ShardCommand::RemovePrefix { prefix: prefix.clone(), limit: *limit }
+        }
+        ShardCommand::StageRows(page) => ShardCommand::StageRows(page.clone()),
+        ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page.clone()),
+        ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule.clone()),
+        ShardCommand::Take(step) => ShardCommand::Take(*step),
+        ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
+        ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },
+        ShardCommand::ForgetClient { key, client, after } => {
+            ShardCommand::ForgetClient { key: key.clone(), client: client.clone(), after: *after }
+        }
+    })
 }

@@ -21,7 +21,7 @@ impl<K: KeyedValue> Shard<K> {
         let mut cells = self.cells.stats(now);
         let divided = cells.iter().rposition(|cell| cell.lower < at).map(|index| cells.remove(index));
         let keys = divided.into_iter().flat_map(|cell| self.cells.weights(cell.lower, Measure::Bytes, now));
-        let parked = self.ownership.served().into_iter().flat_map(|range| self.table_weights(range));
+        let parked = self.served().into_iter().flat_map(|range| self.table_weights(range));
         let in_cells = cells.iter().map(|cell| (cell.lower, cell.bytes)).chain(keys.map(|key| (key.hash, key.weight)));
         let (mut below, mut above) = (0_u64, 0_u64);
         for (hash, bytes) in in_cells.chain(parked.map(|(hash, _, bytes)| (hash, bytes))) {
@@ -35,7 +35,7 @@ impl<K: KeyedValue> Shard<K> {
     /// split. If `by_load` is set and the load is known, the halves get equal load. Otherwise they get an equal number
     /// of bytes or keys. The result depends on the load that this replica has seen.
     pub(crate) fn split_at(&self, now: LogTime, by_load: bool) -> Option<KeyHash> {
-        let (range, now) = (self.ownership.served()?, self.queries.now(now));
+        let (range, now) = (self.served()?, self.queries.now(now));
         let (mut cells, parked) = (self.cells.stats(now), self.table_weights(range));
         if parked.first().is_some_and(|(hash, ..)| cells.first().is_none_or(|cell| *hash < cell.lower)) {
             cells.insert(0, CellStats { lower: range.lower(), keys: 0, bytes: 0, load: 0, hot: None });
@@ -61,8 +61,8 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns where the parked keys, receipts and histories are, as `(hash, keys, bytes)`, sorted by hash.
     fn table_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
-        let mut weights = self.parked_weights(range);
-        let rows = self.receipts.sample(&self.table).chain(self.histories.sample(&self.table));
+        let mut weights = self.keys().parked_weights(range);
+        let rows = self.receipts.sample(self.table()).chain(self.histories.sample(self.table()));
         weights.extend(rows.filter(|(hash, _)| range.contains(*hash)).map(|(hash, bytes)| (hash, 0, bytes)));
         weights.sort_unstable();
         weights

@@ -1,6 +1,6 @@
 //! Tests a single shard by sending it commands and queries directly.
 
-use rafted_value::{HarnessOutcome, ValueHarness};
+use rafted_value::{HarnessOutcome, ValueHarness, encode};
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -377,7 +377,7 @@ fn a_late_step_does_not_set_the_redirect_of_the_next_move() {
     for step in [transfer(9, quarters[2]), Step::Freeze { workflow: 9, finished: 0 }, drop] {
         take(&mut shard, step).unwrap();
     }
-    assert_eq!(shard.redirects.all(), [Destination { range: quarters[3], shard: 1 }]);
+    assert_eq!(shard.moves.redirects(), [Destination { range: quarters[3], shard: 1 }]);
 }
 
 /// Returns up to `limit` keys that follow the key `after`. If `asks` is set, also returns the text of each note.

@@ -11,6 +11,7 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{
     Chunk, Cursor, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats, Step, StepRefused, StepTaken,
+    reads_schema,
 };
 
 /// Operations on the Raft groups of all shards that have one value type.
@@ -101,7 +102,7 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
                 // move is aborted and tried again later. Do not keep the move open until all nodes are upgraded. The
                 // source may already have stopped serving the range, which would then be unavailable for that whole
                 // time.
-                ShardAnswer::Exported(chunk) if !Shard::<K>::reads_schema(chunk.schema) => {
+                ShardAnswer::Exported(chunk) if !reads_schema::<K>(chunk.schema) => {
                     let (found, here) = (chunk.schema, K::VERSION);
                     Err(QueryError::Failed(format!("the chunk has value version {found}, this node has {here}")))
                 }

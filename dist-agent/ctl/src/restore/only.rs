@@ -186,7 +186,8 @@ impl Part {
         parents(agent).chain([agent]).any(|path| self.only.paths.contains(path))
     }
 
-    /// Returns the idempotency keys of the selected agents. `raft-kv/src/shard/saved_requests.rs` defines the format.
+    /// Returns the idempotency keys of the selected agents. `raft-kv/src/shard/requests/saved_requests.rs` defines the
+    /// format.
     fn select_requests(&self, page: &RowBatch) -> RowBatch {
         let (mut selected, mut start) = (Vec::new(), 0);
         for (key, value) in page.iter() {

@@ -9,7 +9,6 @@ use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 use crate::shard::archive::Key;
 use crate::shard::keys::{Record, Sizes};
-use crate::shard::requests::idempotency::KeyClients;
 
 impl<K: KeyedValue> Cell<K> {
     pub(super) fn summary(&self) -> CellSummary {
@@ -63,17 +62,14 @@ impl<K: KeyedValue> Cell<K> {
     /// Returns two cells: one with the hashes below `at`, and one with the rest.
     pub(super) fn divide(&self, at: KeyHash) -> (Self, Self) {
         let (mut below, mut above) = (Self::default(), Self::default());
-        let side = |key: &Key| KeyHash::of(key.as_str()) < at;
-        let owned = |(key, entry): (&Key, &Arc<Record<K>>)| (key.clone(), entry.clone());
-        let (lower, upper): (Vec<_>, Vec<_>) = self.keys.entries().map(owned).partition(|(key, _)| side(key));
-        let owned = |(key, entry): (&Key, &Arc<KeyClients>)| (key.clone(), entry.clone());
-        let (lower_clients, upper_clients): (Vec<_>, Vec<_>) =
-            self.requests.clients.entries().map(owned).partition(|(key, _)| side(key));
-        (below.recent_load, above.recent_load) = self.recent_load.divide(at, lower.len(), lower.len() + upper.len());
-        below.keys.restore(lower);
-        above.keys.restore(upper);
-        below.requests.clients.restore(lower_clients);
-        above.requests.clients.restore(upper_clients);
+        let is_below = |key: &Key| KeyHash::of(key.as_str()) < at;
+        for (key, record) in self.keys.entries() {
+            if is_below(key) { &mut below } else { &mut above }.keys.insert_new(key.clone(), record.clone());
+        }
+        for (key, clients) in self.requests.clients.entries() {
+            if is_below(key) { &mut below } else { &mut above }.requests.clients.put(key.clone(), clients.clone());
+        }
+        (below.recent_load, above.recent_load) = self.recent_load.divide(at, below.keys.len(), self.keys.len());
         (below.requests.receipts, above.requests.receipts) = self.requests.receipts.divide(at);
         (below, above)
     }

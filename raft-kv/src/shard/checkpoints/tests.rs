@@ -4,7 +4,10 @@ use rafted_value::{Value as _, decode, encode, encode_to_vec};
 
 use super::*;
 use crate::keyed_value::Outcome;
-use crate::shard::{Precondition, Run, ShardCommand, ShardId, Step, StepRefused, Ticked, Transfer};
+use crate::shard::{
+    CheckpointQuery, Precondition, Remembered, Run, Shard, ShardCommand, ShardId, ShardQuery, ShardReply, Step,
+    StepRefused, Ticked, Transfer,
+};
 
 rafted_value::messages! {
     /// A counter. Its timeout is due at a log time of one second, and removes the counter.
@@ -150,7 +153,7 @@ fn pages_of_any_size_contain_each_key_once() {
         let (query, now, mut found) = (encode_to_vec(&()).ok(), LogTime::default(), Vec::new());
         let mut page = ScanPage { range: HashRange::ALL, after: None, limit: 99, query, max_bytes, now };
         for _ in 0..pages {
-            let Ok(ShardAnswer::ScannedWithDeadlines(scanned)) = shard.scan(&context, &page) else { panic!() };
+            let Ok(ShardAnswer::ScannedWithDeadlines(scanned)) = page.answer(&context, &shard.keys()) else { panic!() };
             found.extend(scanned.0.keys.into_iter().map(|(key, _)| key));
             page.after = scanned.0.next;
         }

@@ -8,7 +8,8 @@ use rafted_value::{Context, DeciderHarness, HarnessCommand, HarnessRound, LogTim
 
 use super::*;
 use crate::hash::HashRange;
-use crate::keyed_value::Outcome;
+use crate::keyed_value::{Basis, Next, Outcome};
+use crate::shard::plan::calls::LATE_RESULT_KEPT_FOR;
 use crate::shard::{Once, Precondition, ShardId, ShardReply, Step};
 
 rafted_value::messages! {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use crate::shard::archive::Key;
-use crate::shard::requests::receipts::NameHash;
 
 /// A set of keys and receipts that have changed while their range was being copied. A *receipt* is the record of one
 /// request that has run on a key (`receipts.rs`). Receipts are tracked separately from their key. Otherwise each new
@@ -13,11 +12,12 @@ use crate::shard::requests::receipts::NameHash;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Changes {
     pub(crate) keys: OrdSet<Key>,
-    pub(crate) receipts: OrdSet<(Key, NameHash)>,
+    /// Each key with the hash of a request's name.
+    pub(crate) receipts: OrdSet<(Key, u128)>,
     /// Keys of the table.
     pub(crate) rows: OrdSet<Arc<[u8]>>,
     /// The size of the writes to `rows`.
-    pub(crate) row_bytes: u64,
+    pub(super) row_bytes: u64,
 }
 
 impl Changes {
@@ -25,7 +25,7 @@ impl Changes {
         self.keys.len() + self.receipts.len() + self.rows.len()
     }
 
-    pub(crate) fn extend(&mut self, other: Self) {
+    pub(super) fn extend(&mut self, other: Self) {
         self.keys.extend(other.keys);
         self.receipts.extend(other.receipts);
         self.rows.extend(other.rows);

@@ -34,9 +34,8 @@ impl Redirects {
     }
 
     /// Forgets every redirect that overlaps `range`, because the shard owns that range again.
-    pub(crate) fn remove_overlapping(&mut self, range: HashRange) {
-        self.latest
-            .retain(|redirects| redirects.range.upper() < range.lower() || range.upper() < redirects.range.lower());
+    pub(super) fn remove_overlapping(&mut self, range: HashRange) {
+        self.latest.retain(|redirect| redirect.range.overlap(range).is_none());
     }
 
     /// Returns the new owner of the hash, if it is remembered.

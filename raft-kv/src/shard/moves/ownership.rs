@@ -98,19 +98,13 @@ impl Ownership {
     }
 
     /// Returns the owner of the hash.
-    pub(crate) fn owner(&self, hash: KeyHash) -> Owner {
-        let moved = |wait| Owner::Moved { wait };
+    pub(super) fn owner(&self, hash: KeyHash) -> Owner {
         match &self.phase {
-            Phase::Fresh => moved(true),
-            Phase::Dropped => moved(false),
-            Phase::Serving { own } | Phase::Sending { own, .. } if own.contains(hash) => Owner::Here,
-            Phase::Serving { .. } | Phase::Sending { .. } => moved(false),
-            Phase::Receiving { transfer, .. } if transfer.range.contains(hash) => moved(true),
-            Phase::Receiving { own: Some(own), .. } if own.contains(hash) => Owner::Here,
-            Phase::Receiving { .. } => moved(false),
-            Phase::Frozen { transfer, .. } if transfer.range.contains(hash) => moved(true),
-            Phase::Frozen { own, .. } if own.contains(hash) => Owner::Here,
-            Phase::Frozen { .. } => moved(false),
+            _ if self.served().is_some_and(|served| served.contains(hash)) => Owner::Here,
+            Phase::Receiving { transfer, .. } | Phase::Frozen { transfer, .. } => {
+                Owner::Moved { wait: transfer.range.contains(hash) }
+            }
+            phase => Owner::Moved { wait: *phase == Phase::Fresh },
         }
     }
 
@@ -136,6 +130,29 @@ impl Ownership {
         Some(Tenure { since, range })
     }
 
+    /// Returns the range that the shard owns, including a frozen part.
+    pub(crate) fn own_range(&self) -> Option<HashRange> {
+        match self.phase {
+            Phase::Receiving { own, .. } => own,
+            Phase::Serving { own } | Phase::Sending { own, .. } | Phase::Frozen { own, .. } => Some(own),
+            Phase::Fresh | Phase::Dropped => None,
+        }
+    }
+
+    pub(crate) fn is_target(&self) -> bool {
+        matches!(self.phase, Phase::Receiving { .. })
+    }
+
+    /// Returns the range that is moving away, and the current round.
+    pub(crate) fn leaving(&self) -> Option<(HashRange, u32)> {
+        match self.phase {
+            Phase::Sending { transfer, round, .. } | Phase::Frozen { transfer, round, .. } => {
+                Some((transfer.range, round))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the range whose changes must be recorded.
     pub(crate) fn tracked_range(&self) -> Option<HashRange> {
         match &self.phase {
@@ -147,16 +164,14 @@ impl Ownership {
     /// If the shard is the source of `workflow`, returns the moving range, the current round, and whether that round is
     /// the last one.
     pub(crate) fn exported(&self, workflow: u64) -> Option<(HashRange, u32, bool)> {
-        let (transfer, round, is_last) = match &self.phase {
-            Phase::Sending { transfer, round, .. } => (transfer, *round, false),
-            Phase::Frozen { transfer, round, .. } => (transfer, *round, true),
-            _ => return None,
+        let (Phase::Sending { transfer, round, .. } | Phase::Frozen { transfer, round, .. }) = self.phase else {
+            return None;
         };
-        (transfer.workflow == workflow).then_some((transfer.range, round, is_last))
+        (transfer.workflow == workflow).then_some((transfer.range, round, matches!(self.phase, Phase::Frozen { .. })))
     }
 
     /// Applies a step. If the step is refused, nothing changes.
-    pub(crate) fn take(&mut self, step: Step) -> Result<KeyAction, StepRefused> {
+    pub(super) fn take(&mut self, step: Step) -> Result<KeyAction, StepRefused> {
         match step {
             Step::Serve { id, range } => self.serve(step, id, range),
             Step::Receive { id, transfer } => self.receive(step, id, transfer),
@@ -173,7 +188,7 @@ impl Ownership {
     }
 
     /// Accepts a chunk that begins at `from` and ends at `to`. Returns `false` if the chunk was already accepted.
-    pub(crate) fn install(
+    pub(super) fn install(
         &mut self,
         workflow: u64,
         (round, chunk): (u32, u32),

@@ -11,7 +11,7 @@ use crate::hash::HashRange;
 
 /// The maximum amount by which the source's *log time* (its group's replicated clock) may be ahead of the target's. If
 /// it is further ahead, the target refuses `Step::Own`.
-pub(crate) const MAX_TIME_JUMP: Duration = Duration::from_secs(60);
+pub(super) const MAX_TIME_JUMP: Duration = Duration::from_secs(60);
 
 rafted_value::messages! {
     /// The id of a shard. Each shard belongs to a *keyspace*, a named set of keys. Keyspace numbers and shard numbers

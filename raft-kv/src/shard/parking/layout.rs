@@ -23,7 +23,7 @@ use crate::keyed_value::{KeyedValue, Label, OlderForm, OlderForms};
 use crate::rows::layout::{after_prefix, hash_of};
 use crate::shard::archive::Key;
 use crate::shard::keys::{Record, Stored};
-use crate::shard::requests::idempotency::KeyClients;
+use crate::shard::requests::KeyClients;
 
 const RECORDS: u8 = 128;
 const CLIENTS: u8 = 130;
@@ -130,14 +130,8 @@ pub(super) fn store<K: KeyedValue>(
         if schema == K::VERSION { encode(record).ok()?.to_vec() } else { K::older(schema, WriteOlder(record))? };
     let deadline = record.value.deadline().filter(|time| time.as_millis() < u64::MAX);
     let (size, schema) = (u32::try_from(bytes.len()).ok()?, u16::try_from(schema).ok()?);
-    let summary = Summary {
-        version: record.version,
-        weight: record.weight(),
-        deadline,
-        label: (K::EXTENSION.label)(&record.value),
-        size,
-        schema,
-    };
+    let summary =
+        Summary { version: record.version, weight: record.weight(), deadline, label: record.label(), size, schema };
     let before = match record.stored {
         Stored::Unknown => Summary::find(table, hash, key).map(|before| before.is_large()),
         known => Some(known == Stored::Large),

@@ -1,21 +1,18 @@
 //! Reads a shard's own keys, whether they are in cells or parked. Without parked keys, nothing here reads the table.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::Itertools;
-use rafted_value::{LogTime, Table};
+use rafted_value::{Context, LogTime, Table};
 
 use super::layout::{self, Index, Summary};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
-use crate::shard::Shard;
 use crate::shard::archive::Key;
 use crate::shard::cells::Cells;
 use crate::shard::keys::Record;
-use crate::shard::moves::step::Phase;
-use crate::shard::requests::idempotency::KeyClients;
+use crate::shard::moves::Moves;
+use crate::shard::requests::{KeyClients, NamedRequests, PageId, RequestCells, SavedKeys};
 
 /// With more parked keys than this, a split assumes that all but the heavy ones are spread evenly.
 const MAX_WEIGHED_KEYS: u64 = 4_096;
@@ -36,7 +33,37 @@ impl<K: KeyedValue> Found<K> {
     }
 }
 
-impl<K: KeyedValue> Shard<K> {
+/// The keys of a shard or of a checkpoint.
+pub(crate) struct KeyReader<'a, K> {
+    pub(crate) cells: &'a Cells<K>,
+    pub(crate) table: &'a Table,
+    /// The cells and the table may have keys outside the range that the shard serves.
+    pub(in crate::shard) moves: &'a Moves,
+}
+
+impl<K: KeyedValue> SavedKeys for KeyReader<'_, K> {
+    fn table(&self) -> &Table {
+        self.table
+    }
+
+    fn keys_with_clients(&self, range: HashRange) -> impl Iterator<Item = (KeyHash, Key)> {
+        let in_cells = self.cells.cells_of(range).flat_map(|(_, cell)| {
+            cell.requests.clients.entries().map(|(key, _)| (KeyHash::of(key.as_str()), key.clone())).sorted()
+        });
+        in_cells
+            .merge(self.cells.parked.has_clients.then(|| layout::with_clients(self.table, range)).into_iter().flatten())
+    }
+
+    fn clients(&self, key: &str) -> Option<Arc<KeyClients>> {
+        self.cells.clients_of(key).cloned().or_else(|| self.parked_clients(key))
+    }
+
+    fn receipt_pages(&self, range: HashRange, from: Option<PageId>) -> impl Iterator<Item = (&PageId, &Arc<[u8]>)> {
+        self.cells.receipt_pages(range, from)
+    }
+}
+
+impl<'t, K: KeyedValue> KeyReader<'t, K> {
     pub(crate) fn find(&self, key: &str) -> Found<K> {
         match self.cells.record_of(key) {
             None if self.has_parked() => Found::MaybeParked,
@@ -45,7 +72,12 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     pub(crate) fn record(&self, key: &str) -> Option<Arc<Record<K>>> {
-        self.find(key).load(&self.table, key)
+        self.find(key).load(self.table, key)
+    }
+
+    /// Returns the record of a key, unless it has expired by the time that a query sees.
+    pub(crate) fn live_record(&self, context: &Context<'_>, key: &str) -> Option<Arc<Record<K>>> {
+        self.record(key).filter(|record| !record.has_expired(|| (K::EXTENSION.query_time)(context)))
     }
 
     /// Returns the version and the deadline of a key, without decoding a parked value.
@@ -62,21 +94,18 @@ impl<K: KeyedValue> Shard<K> {
         (K::EXTENSION.expires_since.is_none() || deadline.is_none_or(|deadline| deadline > now)).then_some(version)
     }
 
-    pub(crate) fn clients(&self, key: &str) -> Option<Arc<KeyClients>> {
-        self.cells.clients_of(key).cloned().or_else(|| self.parked_clients(key))
-    }
-
-    pub(crate) fn keys_with_parked_clients(&self, range: HashRange) -> impl Iterator<Item = (KeyHash, Key)> {
-        self.cells.parked.has_clients.then(|| layout::with_clients(&self.table, range)).into_iter().flatten()
-    }
-
-    /// Returns the cells as they would be after the clients of this key woke.
-    pub(crate) fn cells_with_clients(&self, key: &str) -> Cow<'_, Cells<K>> {
-        let mut cells = Cow::Borrowed(&self.cells);
+    /// Returns the records in the key's cell, as they would be after its clients woke.
+    pub(crate) fn requests_in_cell(&self, key: &str) -> NamedRequests {
+        let mut requests = self.cells.requests(KeyHash::of(key)).cloned().unwrap_or_default();
         if let Some(clients) = self.parked_clients(key) {
-            cells.to_mut().put_clients(Key::new(key), clients);
+            requests.clients.replace(Key::new(key), clients);
         }
-        cells
+        requests
+    }
+
+    /// Whether all parked clients of some key have expired.
+    pub(crate) fn has_expired_clients(&self, now: LogTime) -> bool {
+        self.cells.parked.has_clients && Index::Expiries.due(self.table, now).next().is_some()
     }
 
     /// Like `Cells::walk`.
@@ -86,7 +115,7 @@ impl<K: KeyedValue> Shard<K> {
             return keys;
         }
         let hashed = keys.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
-        hashed.merge(layout::walk(&self.table, range, after)).dedup().take(limit).map(|(_, key)| key).collect()
+        hashed.merge(layout::walk(self.table, range, after)).dedup().take(limit).map(|(_, key)| key).collect()
     }
 
     /// Like `Cells::list`.
@@ -96,7 +125,7 @@ impl<K: KeyedValue> Shard<K> {
         prefix: &'a str,
         after: Option<&'a str>,
         now: Option<LogTime>,
-    ) -> impl Iterator<Item = Key> + use<'a, K> {
+    ) -> impl Iterator<Item = Key> + use<'a, 't, K> {
         let has_due = |now| self.cells.has_due(now) || self.parked_due(now, range).next().is_some();
         let expired_by = now.filter(|now| K::EXTENSION.expires_since.is_some() && has_due(*now));
         let is_live = move |key: &Key| expired_by.is_none_or(|now| self.live_version(key.as_str(), now).is_some());
@@ -117,37 +146,19 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     /// Returns the parked keys of one generation that begin with `prefix` and come after `after`, in order.
-    pub(crate) fn parked_keys_of<'a>(
-        &'a self,
-        prefix: &'a str,
-        generation: u64,
-        after: Option<&'a str>,
-    ) -> impl Iterator<Item = Key> {
-        let names = self.own_range().into_iter().flat_map(move |own| self.parked_names(own, prefix, after));
-        names
-            .filter(|key| self.cells.record_of(key.as_str()).is_none())
-            .filter(move |key| self.summary(key.as_str()).is_some_and(|found| found.label.generation == generation))
-    }
-
-    /// Adds the parked keys that the shard serves to the counts of their accounts.
-    pub(crate) fn count_parked_accounts(&self, counts: &mut BTreeMap<String, u64>) {
-        let mut served = self.cells.parked.clone();
-        if let Phase::Frozen { transfer, .. } = self.ownership.phase() {
-            served.add(&self.parked_in(transfer.range), -1);
-        }
-        served.tally.accounts().for_each(|(account, count)| *counts.entry(account.to_owned()).or_default() += count);
-    }
-
-    /// Returns how many parked keys of a move's range were counted so far.
-    pub(crate) fn leaving_parked_keys(&self) -> u64 {
-        self.parking.leaving.as_ref().map_or(0, |leaving| leaving.totals.keys)
+    pub(crate) fn parked_keys(self, prefix: &str, generation: u64, after: Option<&str>) -> impl Iterator<Item = Key> {
+        let names = self.moves.ownership().own_range().map(|range| self.parked_names(range, prefix, after));
+        names.into_iter().flatten().filter(move |key| {
+            self.cells.record_of(key.as_str()).is_none()
+                && self.summary(key.as_str()).is_some_and(|found| found.label.generation == generation)
+        })
     }
 
     /// Returns where the parked keys are, as `(hash, keys, bytes)`, sorted by hash.
     pub(crate) fn parked_weights(&self, range: HashRange) -> Vec<(KeyHash, u64, u64)> {
         let (keys, bytes) = (self.cells.parked.keys, self.cells.parked.bytes);
         if keys > MAX_WEIGHED_KEYS {
-            let heavy = layout::heavy(&self.table, range).take(MAX_WEIGHED_KEYS as usize);
+            let heavy = layout::heavy(self.table, range).take(MAX_WEIGHED_KEYS as usize);
             let heavy = heavy.filter(|(hash, key)| self.cells.get(*hash, key.as_str()).is_none());
             let mut weights: Vec<_> =
                 heavy.filter_map(|(hash, key)| Some((hash, 1, self.summary(key.as_str())?.weight))).collect();
@@ -162,7 +173,7 @@ impl<K: KeyedValue> Shard<K> {
             return weights;
         }
         let (start, end) = layout::records_of(range);
-        let rows = layout::summaries(&self.table, &start, &end);
+        let rows = layout::summaries(self.table, &start, &end);
         let parked = rows.filter(|(hash, key, _)| self.cells.get(*hash, key.as_str()).is_none());
         parked.take(keys as usize).map(|(hash, _, summary)| (hash, 1, summary.weight)).collect()
     }
@@ -172,11 +183,11 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn summary(&self, key: &str) -> Option<Summary> {
-        Summary::find(&self.table, KeyHash::of(key), key)
+        Summary::find(self.table, KeyHash::of(key), key)
     }
 
     fn parked_clients(&self, key: &str) -> Option<Arc<KeyClients>> {
-        self.cells.parked.has_clients.then(|| layout::load_clients(&self.table, KeyHash::of(key), key))?.map(Arc::new)
+        self.cells.parked.has_clients.then(|| layout::load_clients(self.table, KeyHash::of(key), key))?.map(Arc::new)
     }
 
     /// Returns the keys that have a row. Some of them may have woken.
@@ -185,13 +196,13 @@ impl<K: KeyedValue> Shard<K> {
         range: HashRange,
         prefix: &str,
         after: Option<&str>,
-    ) -> impl Iterator<Item = Key> + use<'_, K> {
-        let names = self.has_parked().then(|| layout::names(&self.table, prefix, after));
+    ) -> impl Iterator<Item = Key> + use<'t, K> {
+        let names = self.has_parked().then(|| layout::names(self.table, prefix, after));
         names.into_iter().flatten().filter(move |key| range.contains(KeyHash::of(key.as_str())))
     }
 
     fn parked_due(&self, now: LogTime, range: HashRange) -> impl Iterator<Item = (LogTime, Key)> {
-        let due = self.has_parked().then(|| Index::Deadlines.due(&self.table, now));
+        let due = self.has_parked().then(|| Index::Deadlines.due(self.table, now));
         due.into_iter().flatten().filter(move |(_, key)| range.contains(KeyHash::of(key.as_str())))
     }
 }

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rafted_value::{Value, decode, encode, encode_to_vec};
+use rafted_value::{Context, Value, decode, encode, encode_to_vec};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::keyed_value::{Extension, Label, Outcome};
 use crate::shard::{
-    ChangesSince, Cursor, Frozen, Once, Precondition, PrefixScan, Run, ShardAnswer, ShardCommand, ShardId, ShardQuery,
-    ShardReply, Step, StepTaken, Tally, Transfer,
+    ChangesSince, Cursor, Frozen, Once, Precondition, PrefixScan, Run, Shard, ShardAnswer, ShardCommand, ShardId,
+    ShardQuery, ShardReply, Step, StepTaken, Tally, Transfer,
 };
 
 rafted_value::messages! {
@@ -73,7 +73,7 @@ fn a_split_sees_a_heavy_key_among_many_parked_ones() {
         shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
     }
     for bytes in [0, u64::MAX] {
-        shard.tidy(&context, bytes);
+        shard.tidy_table(&context, bytes);
         let weigh = |offset| shard.weigh(LogTime::default(), KeyHash(KeyHash::of("heavy").0 + offset));
         assert!(weigh(0).0 < 1 << 20 && weigh(0).1 >= 5 << 20, "{:?}", weigh(0));
         assert!(weigh(1).0 >= 5 << 20 && weigh(1).1 < 1 << 20, "{:?}", weigh(1));
@@ -90,13 +90,13 @@ fn a_purge_deletes_the_outdated_rows_of_woken_keys() {
             let command = Some(Item { bytes: vec![7; bytes], ..Item::default() });
             shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
         }
-        shard.tidy(&context, parked);
+        shard.tidy_table(&context, parked);
     }
-    assert!(!shard.table.is_empty());
-    while shard.tidy(&context.with_scrubbing(), 0).has_more {}
-    assert!(shard.table.is_empty());
-    shard.tidy(&context, u64::MAX);
-    assert_eq!(layout::names(&shard.table, "", None).count(), 300);
+    assert!(!shard.table().is_empty());
+    while shard.tidy_table(&context.with_scrubbing(), 0).has_more {}
+    assert!(shard.table().is_empty());
+    shard.tidy_table(&context, u64::MAX);
+    assert_eq!(layout::names(shard.table(), "", None).count(), 300);
 }
 
 /// Two shards. Each has a replica that never parks, and one that does.
@@ -126,10 +126,10 @@ impl World {
             });
         assert_eq!(plain, parked, "{command:?}");
         if self.now.is_multiple_of(5) {
-            self.shards[at][1].tidy(&context.with_scrubbing(), 0);
+            self.shards[at][1].tidy_table(&context.with_scrubbing(), 0);
         }
         if self.random.random_bool(0.7) {
-            self.shards[at][1].tidy(&context, [0, 200, u64::MAX][self.random.random_range(0..3)]);
+            self.shards[at][1].tidy_table(&context, [0, 200, u64::MAX][self.random.random_range(0..3)]);
         }
         plain
     }
@@ -199,7 +199,8 @@ impl World {
             let mut cursor = Cursor::Start;
             while cursor != Cursor::End {
                 let source = &world.shards[from][usize::from(world.random.random_bool(0.8))];
-                let exported = source.export(&world.context(), workflow, round, chunk, cursor).unwrap();
+                let query = ShardQuery::Export { workflow, round, chunk, from: cursor };
+                let ShardAnswer::Exported(exported) = source.query_in(&world.context(), query) else { panic!() };
                 (chunk, cursor) = (chunk + 1, exported.to.clone());
                 assert!(matches!(world.send(to, ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
             }
@@ -237,7 +238,9 @@ fn scans(shard: &Shard<Item>, context: &Context<'_>, prefix: &str) -> BTreeMap<S
     let mut next = Some((range.lower(), None));
     while let Some((lower, after)) = next {
         let scan = PrefixScan { prefix: prefix.into(), lower, after, limit, query: query.clone() };
-        let ShardAnswer::PrefixPage(page) = shard.scan_prefix(context, &scan) else { panic!() };
+        let ShardAnswer::PrefixPage(page) = shard.query_in(context, ShardQuery::ScanPrefix(Box::new(scan))) else {
+            panic!()
+        };
         page.keys.into_iter().for_each(|(key, _)| note(key, 0));
         let rest = (page.upper < range.upper()).then(|| (KeyHash(page.upper.0 + 1), None));
         next = page.next.map(|key| (lower, Some(key))).or(rest);
@@ -245,7 +248,9 @@ fn scans(shard: &Shard<Item>, context: &Context<'_>, prefix: &str) -> BTreeMap<S
     let mut next = Some(range);
     while let Some(range) = next {
         let asked = ChangesSince { prefix: prefix.into(), range, since: None };
-        let ShardAnswer::ChangedCells(page) = shard.changed_cells(context, &asked) else { panic!() };
+        let ShardAnswer::ChangedCells(page) = shard.query_in(context, ShardQuery::ChangesSince(Box::new(asked))) else {
+            panic!()
+        };
         page.ranges.into_iter().flat_map(|(_, keys)| keys).for_each(|(key, version)| note(key, version));
         next = page.next.and_then(|lower| HashRange::new(lower, range.upper()));
     }
@@ -267,8 +272,8 @@ fn parking_changes_no_result_and_leaves_no_rows_behind() {
         for at in 0..2 {
             world.send(at, ShardCommand::RemovePrefix { prefix: String::new(), limit: 1_000 });
             let (context, shard) = (world.context(), &mut world.shards[at][1]);
-            while shard.tidy(&context, u64::MAX).has_more {}
-            assert!(shard.cells.parked.has_rows && shard.table.is_empty(), "seed {seed}: {:?}", shard.table);
+            while shard.tidy_table(&context, u64::MAX).has_more {}
+            assert!(shard.cells.parked.has_rows && shard.table().is_empty(), "seed {seed}: {:?}", shard.table());
         }
     }
 }
@@ -289,8 +294,8 @@ fn the_least_recently_written_keys_are_parked_and_only_after_the_upgrade() {
     let mut world = World::new(0);
     (0..100).for_each(|number| world.put(0, format!("a{number:02}"), None, Some(Item::default())));
     let (context, shard) = (world.context(), &mut world.shards[0][0]);
-    shard.tidy(&context.with_version(Shard::<Item>::version_in(3)), u64::MAX);
-    assert!(shard.table.is_empty());
-    shard.tidy(&context, shard.movable_bytes() / 2);
+    shard.tidy_table(&context.with_version(Shard::<Item>::version_in(3)), u64::MAX);
+    assert!(shard.table().is_empty());
+    shard.tidy_table(&context, shard.cells.movable_bytes() / 2);
     assert!(shard.iter().map(|(key, _)| key).eq((50..100).map(|number| format!("a{number}"))));
 }

@@ -38,12 +38,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::OrdSet;
-use rafted_value::LogTime;
 use rafted_value::rkyv::with::Skip;
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
+use rafted_value::{LogTime, Wire, decode, encode};
 
-use crate::shard::archive::{AsBytes, AsMillis, Entries, Key, SharedMap};
-use crate::shard::message::{Once, Refused};
+use super::id::{Named, PROGRAM};
+use super::retention::{KEPT_FOR, Retention, has_expired};
+use crate::shard::archive::{AsBytes, Key, SharedMap};
+use crate::shard::message::{Refused, ShardReply, VersionedReply};
 
 /// The maximum number of serials that a client can have in flight on one key. The key keeps the replies to this many of
 /// the client's requests.
@@ -60,13 +62,6 @@ const FIRST_MAX_CLIENTS: usize = 256;
 /// are done. They do not count towards `MAX_CLIENTS_PER_KEY`.
 pub const MAX_PROGRAMS_PER_KEY: usize = 2_048;
 
-/// The name prefix of clients that clean up after themselves: they send `ForgetClient` once they no longer need the
-/// key's records of their requests.
-pub const PROGRAM: char = '~';
-
-/// The name prefix of a client that stands for a single request. The request's free-form name follows the prefix.
-pub const TEXT: char = '=';
-
 /// The maximum size of an encoded reply that a key keeps, in bytes.
 pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 
@@ -77,17 +72,6 @@ pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 /// data formats, those above 256 bytes share a second budget of this size, or of 128 bytes per request if that is more.
 pub const MAX_KEPT_BYTES_PER_KEY: u64 = 16 << 20;
 
-/// How long a key keeps a reply and remembers an idle client, in log time. A client can ask for another time.
-pub const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// The maximum time for which a client can ask to be remembered.
-pub const MAX_KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 60 * 60);
-
-/// The minimum time for which a client can ask to be remembered. A merge moves a key to another shard, and the log
-/// times of the two shards may differ by up to this much. If a shorter retention time were allowed, that difference
-/// alone could make the key forget a client right after the merge.
-pub const MIN_KEPT_FOR: Duration = Duration::from_secs(60);
-
 /// While a key has fewer clients than this, its `Vec` of clients grows by one element at a time, to save memory.
 const FEW_CLIENTS: usize = 8;
 
@@ -96,19 +80,6 @@ const FEW_CLIENTS: usize = 8;
 const KEY_OVERHEAD_BYTES: u64 = 160;
 const CLIENT_OVERHEAD_BYTES: u64 = 80;
 const RECORD_OVERHEAD_BYTES: u64 = 80;
-
-/// How long a key remembers a request, and how many clients it remembers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Retention {
-    /// The rules of this crate's first published version: a client is remembered for a day, and a key has at most
-    /// `FIRST_MAX_CLIENTS` clients.
-    FirstRelease,
-    /// The client is remembered for as long as it asks.
-    Requested(Duration),
-}
-
-/// The delimiter before and after the retention time in [`Once::client`]. No client's name contains it.
-const RETENTION_DELIMITER: char = '\u{1}';
 
 /// The clients of all keys in one *cell*, a part of the shard's hash range.
 #[derive(Debug, Clone, Default)]
@@ -146,7 +117,6 @@ pub(crate) struct ClientWindow {
     /// The client is forgotten one day after this time. Normally, this is the time of the client's last request. A
     /// shorter retention time is stored by backdating. For example, for a retention time of one hour, this field is set
     /// to 23 hours before the request. For more than a day, it is in the future.
-    #[rkyv(with = AsMillis)]
     pub(crate) used: LogTime,
     /// The records, sorted by serial; at least one, and at most [`WINDOW`].
     records: Vec<RequestRecord>,
@@ -157,7 +127,6 @@ pub(crate) struct ClientWindow {
 struct RequestRecord {
     serial: u64,
     /// The record expires a day after this time. Unlike `ClientWindow::used`, it is never backdated.
-    #[rkyv(with = AsMillis)]
     at: LogTime,
     fingerprint: u64,
     reply: KeptReply,
@@ -195,55 +164,20 @@ pub(crate) enum Verdict {
     Refused(Refused),
 }
 
-impl Once {
-    /// Sets the client's retention time: the key remembers the client for at least `time`. The default is a day.
-    ///
-    /// The time is encoded as a prefix of the client's name. A separate field in `Once`, or a new variant of
-    /// `ShardCommand`, would break existing code that builds or exhaustively matches these public types.
-    #[must_use]
-    pub fn kept_for(mut self, time: Duration) -> Self {
-        self.client = format!("{RETENTION_DELIMITER}{}{RETENTION_DELIMITER}{}", time.as_millis(), self.client);
-        self
-    }
-
-    /// Strips the retention time from the client's name, and returns the corresponding `Retention`.
-    pub(crate) fn take_retention(&mut self) -> Retention {
-        let Some((time, name)) = self.retention_and_name() else { return Retention::FirstRelease };
-        self.client = name.to_owned();
-        Retention::Requested(time)
-    }
-
-    /// Whether the client's name has a retention time as its prefix. Only shards with format version 5 or later
-    /// understand such a name.
-    pub(crate) fn has_retention(&self) -> bool {
-        self.retention_and_name().is_some()
-    }
-
-    /// Whether the retention time is more than a day. Older formats would shorten it.
-    pub(crate) fn is_kept_long(&self) -> bool {
-        self.retention_and_name().is_some_and(|(time, _)| time > KEPT_FOR)
-    }
-
-    fn retention_and_name(&self) -> Option<(Duration, &str)> {
-        let (millis, name) = self.client.strip_prefix(RETENTION_DELIMITER)?.split_once(RETENTION_DELIMITER)?;
-        Some((Duration::from_millis(millis.parse().ok()?), name))
-    }
-}
-
 impl Clients {
     /// Decides whether a request may run at log time `now`. Changes nothing.
-    pub(crate) fn check(&self, key: &str, once: &Once, retention: Retention, now: LogTime) -> Verdict {
+    pub(crate) fn check(&self, key: &str, named: &Named, retention: Retention, now: LogTime) -> Verdict {
         let Some(known) = self.by_key.get(key) else { return Verdict::Run };
-        let Some(client) = known.find(&once.client).filter(|client| !client.is_idle(now)) else {
-            let has_room = known.has_room(&once.client, retention, now);
+        let Some(client) = known.find(&named.client).filter(|client| !client.is_idle(now)) else {
+            let has_room = known.has_room(&named.client, retention, now);
             return if has_room { Verdict::Run } else { Verdict::Refused(Refused::TooManyClients) };
         };
-        let record = match client.records.binary_search_by_key(&once.serial, |record| record.serial) {
+        let record = match client.records.binary_search_by_key(&named.serial, |record| record.serial) {
             Ok(at) => &client.records[at],
             Err(0) if client.records.len() >= WINDOW => return Verdict::Refused(Refused::SerialTooOld),
             Err(_) => return Verdict::Run,
         };
-        if record.fingerprint != once.fingerprint {
+        if record.fingerprint != named.fingerprint {
             return Verdict::Refused(Refused::IdempotencyConflict);
         }
         if has_expired(record.at, now) {
@@ -262,7 +196,7 @@ impl Clients {
 
     /// Returns the timestamp of the key's client that expires next. `PROGRAM` clients and other clients have separate
     /// limits, so this method considers only clients of the same kind as `name`.
-    pub(crate) fn next_idle_since(&self, key: &str, name: &str, now: LogTime) -> Option<LogTime> {
+    pub(super) fn next_idle_since(&self, key: &str, name: &str, now: LogTime) -> Option<LogTime> {
         self.by_key.get(key)?.counted_with(name, now).map(|client| client.used).min()
     }
 
@@ -271,10 +205,10 @@ impl Clients {
     }
 
     /// Records a request that [`Clients::check`] has allowed at the same `now`.
-    pub(crate) fn record(&mut self, key: &str, once: Once, reply: KeptReply, retention: Retention, now: LogTime) {
+    pub(crate) fn record(&mut self, key: &str, named: Named, reply: KeptReply, retention: Retention, now: LogTime) {
         let key = self.by_key.get_key_value(key).map_or_else(|| Key::new(key), |(key, _)| key.clone());
         let mut known = self.take(&key);
-        known.record(once, reply, retention, now);
+        known.record(named, reply, retention, now);
         self.put(key, Arc::new(known));
     }
 
@@ -330,11 +264,6 @@ impl Clients {
         self.by_key.iter()
     }
 
-    /// Adds entries that [`Clients::entries`] returned. Their keys must not have clients here yet.
-    pub(crate) fn restore(&mut self, entries: Entries<KeyClients>) {
-        entries.into_iter().for_each(|(key, known)| self.put(key, known));
-    }
-
     /// Removes the clients of a key from `by_key` and `idle`, and returns them.
     pub(crate) fn take(&mut self, key: &Key) -> KeyClients {
         let Some(known) = self.by_key.remove(key) else { return KeyClients::default() };
@@ -345,32 +274,13 @@ impl Clients {
         Arc::unwrap_or_clone(known)
     }
 
-    fn put(&mut self, key: Key, known: Arc<KeyClients>) {
+    /// Adds the clients of a key that has none here yet.
+    pub(crate) fn put(&mut self, key: Key, known: Arc<KeyClients>) {
         if let Some(since) = known.idle_since() {
             self.idle.insert((since, key.clone()));
             self.memory_bytes += known.memory_bytes(&key);
             self.by_key.insert(key, known);
         }
-    }
-}
-
-impl Retention {
-    /// Returns the time to store for a request that runs at `now`. The request expires a day after the stored time, so
-    /// any other retention shifts the time.
-    pub(crate) fn timestamp(self, now: LogTime) -> LogTime {
-        let Self::Requested(keep) = self else { return now };
-        LogTime::from_millis(now.saturating_add(keep).as_millis().saturating_sub(KEPT_FOR.as_millis() as u64))
-    }
-
-    /// Returns the retention that a record with this timestamp has left.
-    pub(crate) fn left_of(timestamp: LogTime, now: LogTime) -> Self {
-        Self::Requested(Duration::from_millis(
-            timestamp.saturating_add(KEPT_FOR).as_millis().saturating_sub(now.as_millis()),
-        ))
-    }
-
-    pub(crate) fn at_most(self, most: Duration) -> Self {
-        if let Self::Requested(keep) = self { Self::Requested(keep.min(most)) } else { self }
     }
 }
 
@@ -382,7 +292,7 @@ impl KeyClients {
     }
 
     /// Returns the windows of the clients from the name `first` on.
-    pub(crate) fn windows_from(&self, first: &str) -> &[ClientWindow] {
+    pub(super) fn windows_from(&self, first: &str) -> &[ClientWindow] {
         &self.clients[self.clients.partition_point(|client| *client.name < *first)..]
     }
 
@@ -443,26 +353,26 @@ impl KeyClients {
         self.totals = Some(self.compute_totals());
     }
 
-    fn record(&mut self, once: Once, reply: KeptReply, retention: Retention, now: LogTime) {
+    fn record(&mut self, named: Named, reply: KeptReply, retention: Retention, now: LogTime) {
         if has_expired(self.totals().idle_since, now) {
             self.retain(|client| !client.is_idle(now));
         }
         let mut totals = self.totals();
-        let at = match self.clients.binary_search_by(|client| (*client.name).cmp(&once.client)) {
+        let at = match self.clients.binary_search_by(|client| (*client.name).cmp(&named.client)) {
             Ok(at) => at,
             Err(at) => {
                 // Most keys have one client with one request, so allocate no spare capacity.
                 if self.clients.len() < FEW_CLIENTS {
                     self.clients.reserve_exact(1);
                 }
-                let (name, used) = (once.client.into_boxed_str(), LogTime::default());
+                let (name, used) = (named.client.into_boxed_str(), LogTime::default());
                 self.clients.insert(at, ClientWindow { name, used, records: Vec::new() });
                 at
             }
         };
         let reply = if reply.bytes() > MAX_KEPT_REPLY_BYTES as u64 { KeptReply::Gone } else { reply };
         let time = retention.timestamp(now).max(now);
-        let record = RequestRecord { serial: once.serial, at: time, fingerprint: once.fingerprint, reply };
+        let record = RequestRecord { serial: named.serial, at: time, fingerprint: named.fingerprint, reply };
         let client = &mut self.clients[at];
         let (used, bytes, records) = (client.used, client.reply_bytes(), client.records.len());
         client.remember(record, retention, now);
@@ -533,6 +443,23 @@ impl ClientWindow {
 }
 
 impl KeptReply {
+    pub(crate) fn of(reply: &impl Wire, version: Option<u64>) -> Self {
+        encode(reply).map_or(Self::Gone, |bytes| Self::Reply { bytes: Arc::from(&bytes[..]), version })
+    }
+
+    /// Returns the reply to a retry.
+    pub(super) fn repeat<R: Wire>(self) -> ShardReply<R> {
+        match self {
+            Self::PreconditionFailed { version } => ShardReply::Refused(Refused::PreconditionFailed { version }),
+            Self::Gone => ShardReply::Refused(Refused::AlreadyDone),
+            Self::Reply { bytes, version } => match decode(&bytes) {
+                Ok(reply) => ShardReply::Ran(VersionedReply { reply, version, repeated: true }),
+                // The reply was stored by a program with a different reply format.
+                Err(_) => ShardReply::Refused(Refused::AlreadyDone),
+            },
+        }
+    }
+
     /// Returns the size of the reply.
     fn bytes(&self) -> u64 {
         match self {
@@ -540,12 +467,6 @@ impl KeptReply {
             Self::Gone | Self::PreconditionFailed { .. } => 0,
         }
     }
-}
-
-/// Whether more than `KEPT_FOR` has passed between `since` and `now`. Idle clients and kept replies expire after that
-/// time.
-pub(crate) fn has_expired(since: LogTime, now: LogTime) -> bool {
-    now > since.saturating_add(KEPT_FOR)
 }
 
 #[cfg(test)]

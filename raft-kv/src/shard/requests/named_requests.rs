@@ -14,9 +14,11 @@ use std::time::Duration;
 
 use rafted_value::LogTime;
 
-use super::idempotency::{Clients, KEPT_FOR, KeptReply, PROGRAM, Retention, Verdict, has_expired};
+use super::id::{Named, PROGRAM};
+use super::idempotency::{Clients, KeptReply, Verdict};
 use super::receipts::{MAX_REQUEST_NAMES_PER_KEY, NameHash, Receipt, Receipts, hash_name};
-use crate::shard::message::{Once, Refused};
+use super::retention::{KEPT_FOR, Retention, has_expired};
+use crate::shard::message::Refused;
 
 /// The named requests that have run on the keys of one cell. A *cell* holds those keys of a shard whose hashes are in
 /// one range (`cells.rs`).
@@ -29,12 +31,12 @@ pub(crate) struct NamedRequests {
 /// The rules for remembering one request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
-    pub(crate) retention: Retention,
+    pub(super) retention: Retention,
     /// The maximum number of receipts per key. It is 0 if the request's log entry is in an older format, which does not
     /// support receipts.
-    pub(crate) max_receipts: usize,
+    pub(super) max_receipts: usize,
     /// Whether new receipts are rows (`receipt_rows.rs`). Their number then has no limit.
-    pub(crate) has_rows: bool,
+    pub(super) has_rows: bool,
 }
 
 impl Rules {
@@ -43,23 +45,23 @@ impl Rules {
         Self { retention, max_receipts: if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 }, has_rows: false }
     }
 
-    pub(crate) fn gives_receipt(self, once: &Once) -> bool {
-        self.max_receipts > 0 && once.serial == 0 && !once.client.starts_with(PROGRAM)
+    pub(crate) fn gives_receipt(self, named: &Named) -> bool {
+        self.max_receipts > 0 && named.serial == 0 && !named.client.starts_with(PROGRAM)
     }
 }
 
 impl NamedRequests {
     /// Decides whether a request may run at `now`, a time on the shard's replicated clock. Changes nothing.
-    pub(crate) fn check(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Verdict {
-        if once.serial == 0 && !self.clients.knows(key, &once.client, now) {
-            match self.receipt(key, &once.client, now) {
-                Some(receipt) => return receipt.verdict(once.fingerprint),
-                None if !rules.gives_receipt(once) => {}
+    pub(crate) fn check(&self, key: &str, named: &Named, rules: Rules, now: LogTime) -> Verdict {
+        if named.serial == 0 && !self.clients.knows(key, &named.client, now) {
+            match self.receipt(key, &named.client, now) {
+                Some(receipt) => return receipt.verdict(named.fingerprint),
+                None if !rules.gives_receipt(named) => {}
                 None if rules.has_rows || self.receipts_full_for(key, rules, now).is_zero() => return Verdict::Run,
                 None => return Verdict::Refused(Refused::TooManyClients),
             }
         }
-        self.clients.check(key, once, rules.retention, now)
+        self.clients.check(key, named, rules.retention, now)
     }
 
     /// Records a request that [`NamedRequests::check`] has allowed at the same `now`. If the request gets a receipt,
@@ -67,36 +69,35 @@ impl NamedRequests {
     pub(crate) fn record(
         &mut self,
         key: &str,
-        once: Once,
+        named: Named,
         reply: KeptReply,
         rules: Rules,
         now: LogTime,
     ) -> Option<NameHash> {
-        let gets_receipt = rules.gives_receipt(&once);
-        if (gets_receipt || !self.receipts.is_empty()) && !self.clients.knows(key, &once.client, now) {
+        let gets_receipt = rules.gives_receipt(&named);
+        if (gets_receipt || !self.receipts.is_empty()) && !self.clients.knows(key, &named.client, now) {
             if gets_receipt {
-                let name = hash_name(&once.client);
-                let bytes = Receipt::encode(name, once.fingerprint, rules.retention.timestamp(now), &reply);
-                Receipt::all(&bytes).for_each(|receipt| self.receipts.insert(key, receipt, now));
+                let name = hash_name(&named.client);
+                let bytes = Receipt::encode(name, named.fingerprint, rules.retention.timestamp(now), &reply);
+                self.receipts.replace(key, name, Receipt::all(&bytes).next(), now);
                 return Some(name);
             }
-            if let Some(first) = self.receipt(key, &once.client, now) {
-                let (kept, left) = (first.kept(), Retention::left_of(first.time(), now));
-                let first = Once { client: once.client.clone(), serial: 0, fingerprint: first.fingerprint() };
+            if let Some(first) = self.receipt(key, &named.client, now) {
+                let (first, kept, left) = first.in_window(&named.client, 0, now);
                 self.clients.record(key, first, kept, left, now);
             }
         }
-        self.clients.record(key, once, reply, rules.retention, now);
+        self.clients.record(key, named, reply, rules.retention, now);
         None
     }
 
     /// Returns the time until `key` has room for the record of this request. Call this after `check` has refused the
     /// request with `TooManyClients`.
-    pub(crate) fn time_until_room(&self, key: &str, once: &Once, rules: Rules, now: LogTime) -> Duration {
-        match rules.gives_receipt(once) {
+    pub(crate) fn time_until_room(&self, key: &str, named: &Named, rules: Rules, now: LogTime) -> Duration {
+        match rules.gives_receipt(named) {
             true => self.receipts_full_for(key, rules, now),
             false => {
-                self.clients.next_idle_since(key, &once.client, now).map_or(Duration::ZERO, |since| until(since, now))
+                self.clients.next_idle_since(key, &named.client, now).map_or(Duration::ZERO, |since| until(since, now))
             }
         }
     }
@@ -110,10 +111,7 @@ impl NamedRequests {
 
     /// Returns the timestamp of the record that expires first. A record expires a day after its timestamp.
     pub(crate) fn idle_since(&self) -> Option<LogTime> {
-        match self.receipts.idle_since() {
-            None => self.clients.idle_since(),
-            Some(since) => Some(self.clients.idle_since().map_or(since, |other| other.min(since))),
-        }
+        self.receipts.idle_since().into_iter().chain(self.clients.idle_since()).min()
     }
 
     pub(crate) fn memory_bytes(&self) -> u64 {

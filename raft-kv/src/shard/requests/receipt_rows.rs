@@ -7,13 +7,16 @@
 
 use std::time::Duration;
 
-use rafted_value::{LogTime, Table};
+use rafted_value::{Context, LogTime, Table};
 use ring::digest::{Context as Hasher, SHA256};
 
-use super::idempotency::{KEPT_FOR, has_expired};
+use super::named_requests::Rules;
 use super::receipts::{NameHash, Receipt};
+use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
+use crate::forms::{RECEIPT_ROWS_SINCE, RECEIPTS_SINCE};
 use crate::hash::KeyHash;
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
+use crate::shard::version::{format_of, has_format};
 
 const NAME_BYTES: usize = size_of::<NameHash>();
 /// This many bytes of a row's id depend only on the user's key, so that an erasure finds the key's rows.
@@ -39,7 +42,7 @@ rafted_value::messages! {
     pub(crate) struct ReceiptRows {
         /// Whether the shard has switched to rows. It then uses them even for commands in an older format, because
         /// pages are in cells, which may differ between replicas from then on.
-        pub(crate) is_in_use: bool,
+        is_in_use: bool,
         count: u64,
         value_bytes: u64,
         /// No entry of the index is below this key. It is `None` if the index is empty.
@@ -49,7 +52,7 @@ rafted_value::messages! {
 
 /// The key of a row with its current content. Writing the row then needs no second read.
 pub(crate) struct Slot {
-    pub(crate) row: Vec<u8>,
+    pub(super) row: Vec<u8>,
     receipt: Option<Vec<u8>>,
 }
 
@@ -59,12 +62,12 @@ impl Slot {
     }
 
     /// Returns the receipt, unless it has expired.
-    pub(crate) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
+    pub(super) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
         self.stored().filter(|receipt| !has_expired(receipt.time(), now))
     }
 
     /// If this row has replaced a client's window (`erasing.rs`), returns the highest serial in that window.
-    pub(crate) fn erased_up_to(&self, now: LogTime) -> Option<u64> {
+    pub(super) fn erased_up_to(&self, now: LogTime) -> Option<u64> {
         self.live(now).filter(|receipt| receipt.is_mark()).map(|receipt| receipt.mark().0[0])
     }
 
@@ -82,6 +85,22 @@ impl Slot {
 }
 
 impl ReceiptRows {
+    /// Switches to rows, if the current command has their format.
+    pub(crate) fn switch_on(&mut self, context: &Context<'_>) {
+        self.is_in_use |= context.written_version().is_some_and(|version| format_of(version) >= RECEIPT_ROWS_SINCE);
+    }
+
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.is_in_use
+    }
+
+    /// Returns the rules for a request that asks for this retention.
+    pub(crate) fn rules(&self, context: &Context<'_>, retention: Retention) -> Rules {
+        let has_rows = self.is_in_use || has_format(context, RECEIPT_ROWS_SINCE);
+        let retention = retention.at_most(if has_rows { MAX_KEPT_FOR } else { KEPT_FOR });
+        Rules { has_rows, ..Rules::new(retention, has_format(context, RECEIPTS_SINCE)) }
+    }
+
     /// Resets the totals, after the table was dropped.
     pub(crate) fn clear(&mut self) {
         *self = Self { is_in_use: self.is_in_use, ..Self::default() };
@@ -165,20 +184,21 @@ impl ReceiptRows {
 }
 
 /// Returns the key of the row for a name. Its id is a hash of both the name and the key, so its length is fixed.
-pub(crate) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
+pub(super) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
     let mut hasher = Hasher::new(&SHA256);
     hasher.update(&name.to_le_bytes());
     hasher.update(key.as_bytes());
-    [&prefix_of(space, KeyHash::of(key), &key_id(key)), &hasher.finish().as_ref()[OWNER_BYTES..NAME_BYTES]].concat()
+    [&receipts_prefix(space, KeyHash::of(key), &key_id(key)), &hasher.finish().as_ref()[OWNER_BYTES..NAME_BYTES]]
+        .concat()
 }
 
 /// Returns the prefix of all receipts or marks of one key.
-pub(crate) fn prefix_of(space: Space, hash: KeyHash, key_id: &[u8]) -> Vec<u8> {
+pub(crate) fn receipts_prefix(space: Space, hash: KeyHash, key_id: &[u8]) -> Vec<u8> {
     space.key(hash, &key_id[..OWNER_BYTES])
 }
 
 /// Returns the value of the row for an encoded receipt.
-pub(crate) fn value_of(receipt: &[u8]) -> &[u8] {
+pub(super) fn value_of(receipt: &[u8]) -> &[u8] {
     &receipt[NAME_BYTES..]
 }
 

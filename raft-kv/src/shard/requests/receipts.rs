@@ -24,11 +24,13 @@ use imbl::{OrdMap, OrdSet};
 use rafted_value::LogTime;
 use ring::digest::{SHA256, digest};
 
-use super::idempotency::{KeptReply, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, Verdict, has_expired};
+use super::id::Named;
+use super::idempotency::{KeptReply, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES, Verdict};
+use super::retention::{Retention, has_expired};
 use crate::hash::KeyHash;
 use crate::shard::archive::Key;
-use crate::shard::keys::update_index;
 use crate::shard::message::Refused;
+use crate::shard::time_index::update_index;
 
 /// The maximum number of requests without a serial number that a key remembers before version 4 of the cluster's data
 /// formats. From that version on, there is no limit.
@@ -49,6 +51,9 @@ const PAGE_OVERHEAD_BYTES: u64 = 250;
 
 const HEAD_BYTES: usize = 40;
 
+/// The content of a mark up to its reply: the serial, and whether the request has failed (`sequences.rs`).
+const MARK_HEAD_BYTES: usize = size_of::<u64>() + 1;
+
 /// The bits of a receipt's field "kind and length" that hold the length of the reply. The other bits hold its kind.
 const LENGTH_MASK: u16 = (1 << 13) - 1;
 const HAS_VERSION: u16 = 1 << 13;
@@ -61,7 +66,7 @@ const IS_MARK: u16 = IS_GONE | HAS_FAILED;
 /// which they cannot find collisions.
 pub(crate) type NameHash = u128;
 
-pub(crate) fn hash_name(name: &str) -> NameHash {
+pub(super) fn hash_name(name: &str) -> NameHash {
     digest(&SHA256, name.as_bytes()).as_ref().first_chunk().map_or(0, |bytes| u128::from_le_bytes(*bytes))
 }
 
@@ -126,11 +131,11 @@ impl<'a> Receipt<'a> {
 
     /// Encodes a mark, which has an epoch in place of the fingerprint and the version. The length of `content`
     /// must not exceed `LENGTH_MASK`.
-    pub(crate) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
+    pub(super) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
     }
 
-    pub(crate) fn is_mark(self) -> bool {
+    pub(super) fn is_mark(self) -> bool {
         self.kind() & IS_MARK == IS_MARK
     }
 
@@ -177,8 +182,14 @@ impl<'a> Receipt<'a> {
         }
     }
 
+    /// Returns the arguments with which a client's window records this receipt.
+    pub(super) fn in_window(self, client: &str, serial: u64, now: LogTime) -> (Named, KeptReply, Retention) {
+        let named = Named { client: client.to_owned(), serial, fingerprint: self.fingerprint() };
+        (named, self.kept(), Retention::left_of(self.time(), now))
+    }
+
     /// Returns the verdict on a request that has this receipt's name.
-    pub(crate) fn verdict(self, fingerprint: u64) -> Verdict {
+    pub(super) fn verdict(self, fingerprint: u64) -> Verdict {
         match self.kept() {
             _ if fingerprint != self.fingerprint() => Verdict::Refused(Refused::IdempotencyConflict),
             KeptReply::Gone => Verdict::Refused(Refused::AlreadyDone),
@@ -191,8 +202,13 @@ impl<'a> Receipt<'a> {
         bytes.extend_from_slice(self.reply);
     }
 
-    fn write_without_reply(self, bytes: &mut Vec<u8>) {
-        bytes.extend(Self::encode(self.name(), self.fingerprint(), self.time(), &KeptReply::Gone));
+    /// Encodes the receipt or mark without its reply.
+    pub(super) fn without_reply(self) -> Vec<u8> {
+        if !self.is_mark() {
+            return Self::encode(self.name(), self.fingerprint(), self.time(), &KeptReply::Gone);
+        }
+        let (epoch, content) = self.mark();
+        Self::encode_mark(self.name(), epoch, self.time(), &content[..content.len().min(MARK_HEAD_BYTES)])
     }
 
     fn large_reply_bytes(self) -> u64 {
@@ -238,28 +254,18 @@ impl Receipts {
         Receipt::all(&page.bytes).find(|receipt| receipt.name() == name)
     }
 
-    /// Stores a receipt in place of any other with the same name. Also removes the receipts of its page that have
-    /// expired at `now`.
-    pub(crate) fn insert(&mut self, key: &str, receipt: Receipt<'_>, now: LogTime) {
-        self.replace(key, receipt.name(), Some(receipt), now);
-    }
-
-    pub(crate) fn remove(&mut self, key: &str, name: NameHash) {
-        self.replace(key, name, None, LogTime::default());
-    }
-
     /// Returns the timestamp of the receipt that expires first.
     pub(crate) fn idle_since(&self) -> Option<LogTime> {
         self.idle.get_min().map(|(since, _)| *since)
     }
 
     /// Like [`Receipts::idle_since`], but considers only the receipts of one key.
-    pub(crate) fn idle_since_of(&self, key: &str) -> Option<LogTime> {
+    pub(super) fn idle_since_of(&self, key: &str) -> Option<LogTime> {
         self.idle.iter().find(|(_, id)| id.key.as_str() == key).map(|(since, _)| *since)
     }
 
     /// Removes the expired receipts of one page, if there are any.
-    pub(crate) fn forget_expired(&mut self, now: LogTime) {
+    pub(super) fn forget_expired(&mut self, now: LogTime) {
         let Some((_, id)) = self.idle.get_min().filter(|(since, _)| has_expired(*since, now)).cloned() else { return };
         let Some(page) = self.pages.get(&id).cloned() else { return };
         let live: Vec<_> = Receipt::all(&page.bytes).filter(|receipt| !has_expired(receipt.time(), now)).collect();
@@ -317,7 +323,9 @@ impl Receipts {
         self.pages.get_prev(position).filter(|(id, _)| id.key == position.key)
     }
 
-    fn replace(&mut self, key: &str, name: NameHash, new: Option<Receipt<'_>>, now: LogTime) {
+    /// Stores a receipt in place of any other with this name, or removes it. Also removes the receipts of its page that
+    /// have expired at `now`.
+    pub(crate) fn replace(&mut self, key: &str, name: NameHash, new: Option<Receipt<'_>>, now: LogTime) {
         let key = self.counts.get_key_value(key).map_or_else(|| Key::new(key), |(key, _)| key.clone());
         let position = PageId::new(key, name);
         let (id, old) = match self.page_of(&position) {
@@ -355,7 +363,7 @@ impl Receipts {
         for receipt in receipts {
             if reply_bytes > allowed_reply_bytes && receipt.large_reply_bytes() > 0 {
                 reply_bytes -= receipt.large_reply_bytes();
-                receipt.write_without_reply(&mut bytes);
+                bytes.extend(receipt.without_reply());
             } else {
                 receipt.write(&mut bytes);
             }

@@ -17,76 +17,48 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, Wire, decode, encode_to_vec};
+use rafted_value::{LogTime, Wire, decode, encode_to_vec};
 
-use super::idempotency::{MAX_KEPT_REPLY_BYTES, Retention, has_expired};
-use super::named_requests::Rules;
-use super::receipt_rows::{Slot, value_of};
-use super::receipts::{NameHash, Receipt, hash_name};
-use crate::hash::KeyHash;
-use crate::keyed_value::KeyedValue;
-use crate::rows::layout::Space;
-use crate::shard::Shard;
-use crate::shard::message::{Once, Refused, Remembered, Run, ShardReply, VersionedReply};
-use crate::shard::moves::ownership::Owner;
-
-/// The first character of [`Once::client`] in a request of a sequence. No other client's name contains it.
-const SEQUENCE: char = '>';
+use super::id::Position;
+use super::idempotency::MAX_KEPT_REPLY_BYTES;
+use super::receipt_rows::Slot;
+use super::receipts::Receipt;
+use super::retention::has_expired;
+use crate::shard::message::{Refused, ShardReply, VersionedReply};
 
 /// How far the sender's clock may be ahead of the shard's clock.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
-/// The place of a request in its sequence. Requests are ordered by epoch, and then by serial.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Position {
-    /// Rises whenever the sender restarts its serials.
-    pub epoch: [u64; 2],
-    /// At least 1. Serials may have gaps.
-    pub serial: u64,
-    /// The request was not sent before this time.
-    pub since: LogTime,
-}
-
 /// A key's record of one sender.
-struct Mark {
+pub(crate) struct Mark {
     epoch: [u64; 2],
     serial: u64,
     /// If the request at `serial` has failed, its encoded reply. The reply is empty if it was too large.
     failure: Option<Vec<u8>>,
 }
 
-impl Position {
-    /// Encodes the position in a [`Once`], because that public type cannot get new fields.
-    pub fn to_once(self, sender: &str) -> Once {
-        let Self { epoch: [high, low], serial, since } = self;
-        Once { client: format!("{SEQUENCE}{high} {low} {sender}"), serial, fingerprint: since.as_millis() }
-    }
-
-    /// Returns the position, and the name of the sender's mark.
-    fn from_once(once: &Once) -> Option<(Self, NameHash)> {
-        let mut parts = once.client.strip_prefix(SEQUENCE)?.splitn(3, ' ');
-        let epoch = [parts.next()?.parse().ok()?, parts.next()?.parse().ok()?];
-        let position = Self { epoch, serial: once.serial, since: LogTime::from_millis(once.fingerprint) };
-        Some((position, hash_name(&format!("{SEQUENCE}{}", parts.next()?))))
-    }
-}
-
 impl Mark {
     /// Returns the sender's mark, or a new one just before `position`. Returns `None` if the mark may have expired.
-    fn find(slot: &Slot, position: Position, now: LogTime) -> Option<Self> {
+    pub(crate) fn find(slot: &Slot, position: Position, now: LogTime) -> Option<Self> {
         let is_young = !has_expired(position.since, now.saturating_add(MAX_CLOCK_SKEW));
         let new = Self { epoch: position.epoch, serial: position.serial.saturating_sub(1), failure: None };
         slot.live(now).and_then(Self::decode).or(is_young.then_some(new))
     }
 
+    /// Returns the mark after the request at this position has run. If it has failed, `failure` is its reply.
+    pub(crate) fn after(Position { epoch, serial, .. }: Position, failure: Option<&impl Wire>) -> Self {
+        let kept = |reply| encode_to_vec(reply).ok().filter(|bytes| bytes.len() <= MAX_KEPT_REPLY_BYTES);
+        Self { epoch, serial, failure: failure.map(|reply| kept(reply).unwrap_or_default()) }
+    }
+
     /// A mark's content is its serial (8 bytes). After a failure, the byte 1 and the reply follow.
-    fn encode(&self, name: NameHash, now: LogTime) -> Vec<u8> {
+    pub(super) fn encode(&self, now: LogTime) -> Vec<u8> {
         let mut content = self.serial.to_le_bytes().to_vec();
         if let Some(reply) = &self.failure {
             content.push(1);
             content.extend(reply);
         }
-        Receipt::encode_mark(name, self.epoch, now, &content)
+        Receipt::encode_mark(0, self.epoch, now, &content)
     }
 
     fn decode(receipt: Receipt<'_>) -> Option<Self> {
@@ -96,7 +68,7 @@ impl Mark {
     }
 
     /// Returns the reply to a request that must not run, or `None` if the request may run.
-    fn repeat<R: Wire>(&self, position: Position) -> Option<ShardReply<R>> {
+    pub(crate) fn repeat<R: Wire>(&self, position: Position) -> Option<ShardReply<R>> {
         Some(match ((position.epoch, position.serial).cmp(&(self.epoch, self.serial)), &self.failure) {
             (Ordering::Greater, _) => return None,
             (Ordering::Equal, Some(reply)) => match decode(reply) {
@@ -105,55 +77,6 @@ impl Mark {
             },
             _ if position.epoch == self.epoch => ShardReply::Refused(Refused::AlreadyDone),
             _ => ShardReply::Refused(Refused::SerialTooOld),
-        })
-    }
-}
-
-impl<C> Run<C> {
-    pub(crate) fn is_in_sequence(&self) -> bool {
-        self.once.as_ref().is_some_and(|once| once.client.starts_with(SEQUENCE))
-    }
-}
-
-impl<K: KeyedValue> Shard<K> {
-    pub(crate) fn run_in_sequence(&mut self, context: &Context<'_>, mut run: Run<K::Command>) -> ShardReply<K::Reply> {
-        let (key, hash, now) = (run.key.clone(), KeyHash::of(&run.key), context.log_time());
-        if let Owner::Moved { wait } = self.ownership.owner(hash) {
-            return ShardReply::Moved { wait, to: self.redirects.find(hash).filter(|_| !wait) };
-        }
-        let Some((position, name)) = run.once.take().as_ref().and_then(Position::from_once) else {
-            return ShardReply::Refused(Refused::IdempotencyConflict);
-        };
-        if self.is_throttled(hash, now) {
-            return ShardReply::Moved { wait: true, to: None };
-        }
-        let slot = self.slot(Space::Marks, &key, name);
-        let Some(mut mark) = Mark::find(&slot, position, now) else {
-            return ShardReply::Refused(Refused::SerialTooOld);
-        };
-        let (rules, mut has_run) = (Rules::new(Retention::FirstRelease, false), false);
-        let reply = mark.repeat(position).unwrap_or_else(|| self.run(context, run, rules, &mut has_run));
-        if has_run && let ShardReply::Ran(VersionedReply { reply, .. }) = &reply {
-            let kept = || encode_to_vec(reply).ok().filter(|bytes| bytes.len() <= MAX_KEPT_REPLY_BYTES);
-            let Position { epoch, serial, .. } = position;
-            mark =
-                Mark { epoch, serial, failure: (K::EXTENSION.is_failure)(reply).then(|| kept().unwrap_or_default()) };
-        }
-        // An erasure writes receipts, which makes the slot outdated.
-        let slot = if self.is_being_erased(&key) { self.slot(Space::Marks, &key, name) } else { slot };
-        // Renew the mark even if nothing ran. So a request can be retried for many days, and its outcome stays known.
-        self.write_receipt(slot, Some(value_of(&mark.encode(name, now))), now);
-        reply
-    }
-
-    /// Returns whether a request has succeeded, or `None` if it is not part of a sequence.
-    pub(crate) fn remembered_in_sequence(&self, key: &str, once: &Once, now: LogTime) -> Option<Remembered> {
-        let (position, name) = Position::from_once(once)?;
-        let mark = Mark::find(&self.slot(Space::Marks, key, name), position, now);
-        Some(match mark.map(|mark| mark.repeat::<K::Reply>(position)) {
-            None | Some(Some(ShardReply::Refused(Refused::SerialTooOld))) => Remembered::Reply(Vec::new()),
-            Some(Some(ShardReply::Refused(Refused::AlreadyDone))) => Remembered::WithoutReply,
-            Some(_) => Remembered::No,
         })
     }
 }

@@ -8,8 +8,8 @@ fn at(millis: u64) -> LogTime {
     LogTime::from_millis(millis)
 }
 
-fn once(client: &str, serial: u64) -> Once {
-    Once { client: client.into(), serial, fingerprint: 1 }
+fn once(client: &str, serial: u64) -> Named {
+    Named { client: client.into(), serial, fingerprint: 1 }
 }
 
 const ONE_DAY: Retention = Retention::Requested(KEPT_FOR);
@@ -67,7 +67,7 @@ fn serials_below_the_window_are_refused() {
 fn another_request_under_the_same_name_is_a_conflict() {
     let mut clients = Clients::default();
     run(&mut clients, "c", 1, 5);
-    let other = Once { fingerprint: 2, ..once("c", 1) };
+    let other = Named { fingerprint: 2, ..once("c", 1) };
     assert_eq!(clients.check("key", &other, ONE_DAY, at(5)), Verdict::Refused(Refused::IdempotencyConflict));
 }
 
@@ -130,7 +130,7 @@ fn the_retention_time_counts_from_the_clients_last_request() {
     assert_eq!(run_by(brief, &mut clients, "brief", 1, DAY), Verdict::Run);
     assert_eq!(run_by(brief, &mut clients, "brief", 2, DAY + 4 * MINUTE), Verdict::Run);
     assert_eq!(run_by(brief, &mut clients, "once", 1, DAY), Verdict::Run);
-    // Once a client has asked for a day, it is remembered for a day, even if it asks for less later.
+    // Named a client has asked for a day, it is remembered for a day, even if it asks for less later.
     assert_eq!(run_by(ONE_DAY, &mut clients, "both", 1, DAY), Verdict::Run);
     assert_eq!(run_by(brief, &mut clients, "both", 2, DAY), Verdict::Run);
     let now = DAY + 5 * MINUTE;

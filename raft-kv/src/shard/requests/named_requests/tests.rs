@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::shard::requests::idempotency::{MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES};
+use crate::shard::{MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_REPLY_BYTES};
 
 const MINUTE: u64 = 60_000;
 const DAY: u64 = 24 * 60 * MINUTE;
@@ -17,15 +17,15 @@ fn kept_for(millis: u64) -> Rules {
     Rules::new(Retention::Requested(Duration::from_millis(millis)), true)
 }
 
-fn once(client: &str, serial: u64) -> Once {
-    Once { client: client.into(), serial, fingerprint: 1 }
+fn once(client: &str, serial: u64) -> Named {
+    Named { client: client.into(), serial, fingerprint: 1 }
 }
 
 fn reply(length: usize) -> KeptReply {
     KeptReply::Reply { bytes: vec![7; length].into(), version: Some(1) }
 }
 
-fn run(requests: &mut NamedRequests, key: &str, once: Once, kept: KeptReply, rules: Rules, now: u64) -> Verdict {
+fn run(requests: &mut NamedRequests, key: &str, once: Named, kept: KeptReply, rules: Rules, now: u64) -> Verdict {
     requests.forget_idle(at(now));
     let verdict = requests.check(key, &once, rules, at(now));
     if verdict == Verdict::Run {
@@ -45,7 +45,7 @@ fn receipts_give_the_same_verdicts_as_windows() {
             let key = ["a", "b"][random.random_range(0..2)];
             let client = format!("c{}", random.random_range(0..600));
             let serial = if random.random_ratio(1, 8) { random.random_range(1..4) } else { 0 };
-            let once = Once { client, serial, fingerprint: u64::from(random.random_ratio(1, 20)) };
+            let once = Named { client, serial, fingerprint: u64::from(random.random_ratio(1, 20)) };
             let kept = match random.random_range(0..8) {
                 0 => KeptReply::PreconditionFailed { version: random.random_bool(0.5).then_some(step) },
                 1 => reply(MAX_KEPT_REPLY_BYTES + 1),

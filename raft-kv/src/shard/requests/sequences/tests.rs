@@ -1,11 +1,12 @@
 //! Tests sequences of requests on a single shard.
 
-use rafted_value::{Forms, Value as _};
+use rafted_value::{Context, Forms, Value as _};
 
 use super::*;
 use crate::hash::HashRange;
-use crate::keyed_value::{Extension, Outcome};
-use crate::shard::{Precondition, ShardCommand, ShardId, Step};
+use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::shard::requests::KeyRequests;
+use crate::shard::{Precondition, Remembered, Run, Shard, ShardCommand, ShardId, Step};
 
 const HOUR: u64 = 3_600_000;
 
@@ -109,7 +110,7 @@ fn renewing_a_mark_within_an_hour_changes_only_its_own_row() {
     let mut shard = shard();
     let [first, second, later] = [1, HOUR, HOUR + 1].map(|now| {
         shard.command_in(&Context::new(LogTime::from_millis(now), 1, None), request("a", (1, now), Change::Add));
-        shard.table.rows().collect::<Vec<_>>()
+        shard.table().rows().collect::<Vec<_>>()
     });
     assert!(first[0] != second[0] && first[1..] == second[1..]);
     assert!(later.len() == 2 && later[1] != second[1]);
@@ -130,7 +131,8 @@ fn a_checkpoint_shows_which_requests_of_a_sequence_have_succeeded() {
     assert!(send(&mut shard, 0, request("a", (1, 2), Change::Fail(1))).is_ok());
     let found = [(1, 0), (2, 0), (3, 0), (1, 25)].map(|(serial, hour)| {
         let once = Position { epoch: [1, 1], serial, since: LogTime::default() }.to_once("a");
-        shard.remembered_in_sequence("k", &once, LogTime::from_millis(hour * HOUR)).unwrap()
+        KeyRequests::of("k", None, &shard.receipts, shard.table())
+            .remembered::<<Count as KeyedValue>::Reply>(once.into(), LogTime::from_millis(hour * HOUR))
     });
     assert_eq!(found, [Remembered::WithoutReply, Remembered::No, Remembered::No, Remembered::Reply(Vec::new())]);
 }

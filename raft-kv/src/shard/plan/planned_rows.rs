@@ -13,7 +13,7 @@ use crate::rows::layout::rows_prefix;
 use crate::rows::{Identity, Rows};
 
 #[derive(Clone, Default)]
-pub(super) struct PlannedRows {
+pub(crate) struct PlannedRows {
     pub(super) table: Table,
     /// The key's rows when the table was cloned.
     base: Option<Identity>,

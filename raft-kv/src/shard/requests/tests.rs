@@ -1,19 +1,19 @@
 //! Compares the named requests of shards with a model, through an upgrade, moves, expiry, snapshots and backups.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use rafted_value::{Value, decode, encode};
+use rafted_value::{Context, LogTime, Value, decode, encode};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::*;
-use crate::hash::HashRange;
-use crate::keyed_value::Outcome;
+use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::{KeyedValue, Outcome};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::EXPIRIES;
 use crate::shard::{
-    CheckpointQuery, CheckpointRead, Cursor, Frozen, Precondition, RequestCursor, Run, ShardAnswer, ShardCommand,
-    ShardId, Step, StepTaken, Transfer,
+    CheckpointQuery, CheckpointRead, Cursor, Frozen, Once, Precondition, RequestCursor, Run, Shard, ShardAnswer,
+    ShardCommand, ShardId, ShardQuery, ShardReply, Step, StepTaken, Transfer,
 };
 
 const MINUTE: u64 = 60_000;
@@ -72,7 +72,7 @@ impl World {
         let [plain, parked] = self.shards[at].each_mut().map(|shard| shard.command_in(&context, command.clone()));
         assert!(plain == parked || matches!(plain, ShardReply::Taken(Ok(_))), "{plain:?} {parked:?}");
         if self.random.random_bool(0.1) {
-            self.shards[at][1].tidy(&context, u64::MAX);
+            self.shards[at][1].tidy_table(&context, u64::MAX);
         }
         plain
     }
@@ -117,11 +117,12 @@ impl World {
         }
         for [plain, parked] in &self.shards {
             assert!(
-                plain.receipts == parked.receipts && plain.table.rows().eq(parked.table.range(&[], &[EXPIRIES + 1]))
+                plain.receipts == parked.receipts
+                    && plain.table().rows().eq(parked.table().range(&[], &[EXPIRIES + 1]))
             );
             assert_eq!(
                 plain.receipts.bytes(),
-                plain.table.rows().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
+                plain.table().rows().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
             );
         }
     }
@@ -129,7 +130,10 @@ impl World {
     fn copy(&mut self, from: usize, (workflow, round): (u64, u32), chunk: &mut u32) {
         let mut cursor = Cursor::Start;
         while cursor != Cursor::End {
-            let exported = self.shards[from][1].export(&self.context(), workflow, round, *chunk, cursor).unwrap();
+            let query = ShardQuery::Export { workflow, round, chunk: *chunk, from: cursor };
+            let ShardAnswer::Exported(exported) = self.shards[from][1].query_in(&self.context(), query) else {
+                panic!()
+            };
             (*chunk, cursor) = (*chunk + 1, exported.to.clone());
             assert!(matches!(self.send(1 - from, ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
             self.work();
@@ -163,7 +167,11 @@ impl World {
         while let Some(from) = next {
             let shard = &self.shards[self.owner(from.hash).unwrap()][pages.len() % 2];
             let query = CheckpointQuery { id, from: from.hash, read: CheckpointRead::SavedRequests(Box::new(from)) };
-            let ShardAnswer::SavedRequests(page) = shard.read_checkpoint(&self.context(), query) else { panic!() };
+            let ShardAnswer::SavedRequests(page) =
+                shard.query_in(&self.context(), ShardQuery::AtCheckpoint(Box::new(query)))
+            else {
+                panic!()
+            };
             pages.push(page.entries);
             next = page.next;
         }
@@ -191,7 +199,7 @@ fn each_request_is_remembered_exactly_as_long_as_it_asks() {
     for seed in 0..4 {
         let (mut world, halves, quarters) = (World::new(seed, 3), HashRange::divide(2), HashRange::divide(4));
         world.work();
-        assert!(world.shards[0][1].table.is_empty() && !world.shards[0][1].receipts.is_in_use);
+        assert!(world.shards[0][1].table().is_empty() && !world.shards[0][1].receipts.is_in_use());
         world.forms = 4;
         let moves = [(0, halves[1], false), (1, quarters[2], true), (1, quarters[2], false), (1, quarters[3], false)];
         for (workflow, (from, range, is_aborted)) in (1..).zip(moves) {
@@ -206,7 +214,7 @@ fn each_request_is_remembered_exactly_as_long_as_it_asks() {
             |world: &World| world.shards[0][0].needs_cleaning(&world.context(), LogTime::from_millis(world.now));
         assert!(needs_cleaning(&world));
         world.send(0, ShardCommand::Tick { limit: 1 });
-        assert!(!needs_cleaning(&world) && world.shards.iter().all(|[shard, _]| shard.table.is_empty()));
+        assert!(!needs_cleaning(&world) && world.shards.iter().all(|[shard, _]| shard.table().is_empty()));
     }
 }
 
@@ -228,7 +236,11 @@ fn a_split_during_a_backup_without_a_checkpoint_skips_no_record() {
     let (mut found, mut next) = (0, Some(RequestCursor { span: Some(HashRange::ALL), ..RequestCursor::START }));
     while let Some(from) = next {
         let shard = &world.shards[world.owner(from.hash).unwrap()][1];
-        let ShardAnswer::SavedRequests(page) = shard.save_requests(&from, world.context().log_time()) else { panic!() };
+        let ShardAnswer::SavedRequests(page) =
+            shard.query_in(&world.context(), ShardQuery::SavedRequests(Box::new(from)))
+        else {
+            panic!()
+        };
         (found, next) = (found + page.entries.iter().count(), page.next);
     }
     let pages = world.save();
@@ -242,7 +254,7 @@ fn commands_delete_expired_receipts_as_fast_as_they_add_new_ones() {
         world.now += 1_000;
         world.run(("k".into(), format!("c{number}"), 0), MINUTE, 0);
     }
-    assert!(world.shards[0][0].table.rows().count() <= 2 * 62);
+    assert!(world.shards[0][0].table().rows().count() <= 2 * 62);
 }
 
 #[test]

@@ -1,0 +1,122 @@
+//! The only place at which a shard changes the value of a key that it serves. Commands, timeouts and bulk removals all
+//! end in [`Shard::commit`]. A feature that must follow each change of a key belongs there.
+//!
+//! Parking and moves put keys into cells, too. They change neither a value nor its version.
+
+use std::sync::Arc;
+
+use rafted_value::{Context, LogTime, Wire};
+
+use super::Shard;
+use super::keys::Record;
+use super::message::VersionedReply;
+use super::moves::Tracker;
+use super::requests::{Admitted, KeptReply};
+use super::row_store::RowUpdate;
+use crate::hash::KeyHash;
+use crate::history::{Recorder, VERSIONS_PER_MILLISECOND_BITS};
+use crate::keyed_value::{KeyedValue, Next, Outcome};
+use crate::rows::batch::RowBatch;
+
+/// The event that the user's hook (`KeyedHook`) gets after a command or timeout has run on a key. It has the key's old
+/// and new record.
+pub(crate) struct KeyTransition<K> {
+    pub(crate) key: String,
+    pub(crate) before: Option<Arc<Record<K>>>,
+    pub(crate) after: Option<Arc<Record<K>>>,
+}
+
+/// A change of one key, before its outcome is known.
+pub(super) struct Change<'a> {
+    pub(super) key: &'a str,
+    pub(super) hash: KeyHash,
+    /// The version of the next value. It becomes the shard's last version, even if the value stays as it is.
+    pub(super) version: u64,
+    pub(super) recorder: Recorder,
+    /// The request to record, if the change counts as run.
+    pub(super) request: Option<Admitted>,
+    pub(super) is_hooked: bool,
+}
+
+impl<K: KeyedValue> Shard<K> {
+    /// Returns the next key version: `max(last_version + 1, log time in ms << VERSIONS_PER_MILLISECOND_BITS)`. Versions
+    /// thus grow with the log time. So a key never gets the same version twice, even if its keyspace is deleted and
+    /// created again, or is restored from a backup.
+    pub(super) fn next_version(&self, now: LogTime) -> u64 {
+        self.last_version.saturating_add(1).max(now.as_millis() << VERSIONS_PER_MILLISECOND_BITS)
+    }
+
+    /// Wakes a key that the shard serves, and describes its next change.
+    pub(super) fn prepare<'a>(&mut self, context: &Context<'_>, hash: KeyHash, key: &'a str) -> Change<'a> {
+        self.parker().wake(hash, key);
+        let now = context.log_time();
+        let recorder = Recorder { earliest: self.histories.earliest::<K>(key, now), ..Recorder::default() };
+        Change { key, hash, version: self.next_version(now), recorder, request: None, is_hooked: context.is_hooked() }
+    }
+
+    /// Passes the key's value to `run`, and stores the outcome. Returns the reply, and whether the change counts as run
+    /// ([`Outcome::ran`]). If `run` panics, nothing changes.
+    ///
+    /// Old logs are replayed through this function, so its results must stay the same for each format.
+    pub(super) fn commit<R: Wire>(
+        &mut self,
+        context: &Context<'_>,
+        change: Change<'_>,
+        run: impl FnOnce(&Context<'_>, Option<&K>, &mut Recorder) -> Outcome<K, R>,
+    ) -> (VersionedReply<R>, bool) {
+        let (Change { key, hash, version: next_version, mut recorder, request, is_hooked }, now) =
+            (change, context.log_time());
+        let before = is_hooked.then(|| self.cells.get(hash, key).cloned());
+
+        // The cell, the load and the journal.
+        let (reply, version, ran, rows) = self.cells.update(hash, key, (next_version, now), |current| {
+            let (value, old_version) = current.map(|record| (&record.value, record.version)).unzip();
+            let Outcome { mut next, reply, load, ran } =
+                run(&context.with_table(self.rows.table(), next_version), value, &mut recorder);
+            let rows = RowUpdate::take(value, &mut next);
+            let version = match &next {
+                Next::Keep => old_version,
+                Next::Set(_) => Some(next_version),
+                Next::Remove => None,
+            };
+            self.load = self.load.saturating_add(u64::from(load));
+            if version != old_version {
+                self.journal.add(key, now);
+            }
+            (next, (load, (reply, version, ran, rows)))
+        });
+        self.last_version = next_version;
+
+        // The parked copy.
+        if version.is_none() {
+            self.parker().erase(hash, key);
+        }
+
+        // The request's record. It comes before an erasure, which must see it.
+        if let Some(request) = request.filter(|_| ran) {
+            self.requests(now).record(hash, key, request, KeptReply::of(&reply, version));
+        }
+
+        // The move, the rows and the history. A recorded change keeps the rows that it drops.
+        let (mut tracker, mut kept) =
+            (Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty()), RowBatch::default());
+        tracker.mark_key(hash, key);
+        if let Some(rows) = rows {
+            self.rows.update(&mut tracker, key, rows, recorder.entry.is_some().then_some(&mut kept));
+        }
+        if let Some(entry) = &recorder.entry {
+            self.histories.record::<K>(&mut self.rows, &mut tracker, (key, next_version), entry, &kept);
+        }
+        if recorder.erases {
+            self.begin_erasure(hash, key, now);
+        }
+
+        // The hook.
+        if let Some(before) = before.filter(|_| ran) {
+            let after = self.cells.get(hash, key).cloned();
+            let bytes = [&before, &after].into_iter().flatten().map(|record| record.size).sum();
+            context.tell_hook(KeyTransition { key: key.to_owned(), before, after }, bytes);
+        }
+        (VersionedReply { reply, version, repeated: false }, ran)
+    }
+}

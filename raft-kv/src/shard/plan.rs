@@ -1,0 +1,254 @@
+//! The *plan*: the values that a shard's keys are expected to have after all pending commands are applied.
+
+pub(super) mod calls;
+mod planned_rows;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rafted_value::{LogTime, Round, Table, Value};
+
+use self::calls::{Call, Calls, Claim, TIMEOUT_ID};
+use self::planned_rows::PlannedRows;
+use super::keys::Record;
+use super::parking::Found;
+use crate::history::rules::HistoryRules;
+use crate::keyed_value::{Basis, Decided, KeyedValue, Next};
+
+/// The capacity to which the plan shrinks when it is idle. Each round scans the whole plan, so a plan that stayed large
+/// after a burst of commands would slow down later rounds.
+const IDLE_CAPACITY: usize = 1_024;
+
+pub(super) struct Plan<K: KeyedValue> {
+    keys: HashMap<Box<str>, PlannedKey<K>>,
+    /// The last round that had a command for the whole shard, such as `RemovePrefix`. Such a command may change any
+    /// key.
+    last_for_all: u64,
+    pub(super) calls: Calls<K>,
+    /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
+    rules: HistoryRules,
+    rules_read_after: Option<(u64, u64)>,
+}
+
+/// A key with pending commands.
+struct PlannedKey<K> {
+    /// The round of the key's last pending command.
+    last: u64,
+    /// The id of the key's last pending command.
+    id: u128,
+    expected: Expected<K>,
+}
+
+/// The value of a key after all its pending commands are applied.
+enum Expected<K> {
+    Predicted(Prediction<K>),
+    /// The pending commands were based on a wrong prediction, so they will be rejected. The key therefore keeps its
+    /// applied value.
+    Applied,
+    Unknown,
+}
+
+#[derive(Clone)]
+struct Prediction<K> {
+    /// The round in which this chain of predictions began. The first prediction of a chain is based on the applied
+    /// value, and each later one is based on the previous prediction.
+    since: u64,
+    value: BaseValue<K>,
+    rows: Option<Box<PlannedRows>>,
+}
+
+/// A key's value, as the basis of a decision.
+#[derive(Clone)]
+enum BaseValue<K> {
+    Nothing,
+    Applied(Arc<Record<K>>),
+    Predicted(Arc<K>),
+}
+
+/// The inputs that the plan provides for a decision.
+pub(super) struct Inputs<K> {
+    /// The key's value. Unless `is_known`, this is a new chain without a value.
+    prediction: Prediction<K>,
+    is_known: bool,
+    is_settled: bool,
+    pub(super) is_overdue: bool,
+    pub(super) has_history: bool,
+}
+
+/// The decision for a key, without the predicted value, which stays in the plan.
+pub(super) enum Planned<C> {
+    Command(C),
+    Unchanged,
+    Later,
+    Busy,
+    Elsewhere(String),
+}
+
+impl<K> BaseValue<K> {
+    fn value(&self) -> Option<&K> {
+        match self {
+            Self::Nothing => None,
+            Self::Applied(record) => Some(&record.value),
+            Self::Predicted(value) => Some(value),
+        }
+    }
+}
+
+impl<K> Inputs<K> {
+    pub(super) fn basis(&self) -> Basis<'_, K> {
+        let (value, is_settled) = (self.prediction.value.value(), self.is_settled);
+        if self.is_known { Basis::Known { value, is_settled } } else { Basis::Unknown }
+    }
+
+    /// Returns the table with the key's predicted rows, if it has any.
+    pub(super) fn table(&self) -> Option<&Table> {
+        self.prediction.rows.as_ref().map(|rows| &rows.table)
+    }
+
+    pub(super) fn into_rows(self) -> Option<Box<PlannedRows>> {
+        self.prediction.rows
+    }
+}
+
+impl<K: KeyedValue> Plan<K> {
+    pub(super) fn new() -> Self {
+        let (keys, rules) = Default::default();
+        Self { keys, last_for_all: 0, calls: Calls::new(), rules, rules_read_after: None }
+    }
+
+    /// Removes the keys that have no pending commands left. All rounds up to and including `ended` are complete.
+    pub(super) fn forget_ended(&mut self, ended: u64) {
+        self.keys.retain(|_, planned| planned.last > ended);
+        self.keys.shrink_to(IDLE_CAPACITY.max(4 * self.keys.len()));
+    }
+
+    /// Drops the chain of predictions on which a rejected command of this round was based. The rejection shows that the
+    /// chain is wrong, so all later commands based on it will be rejected too.
+    pub(super) fn forget_rejected(&mut self, key: &str, round: u64) {
+        if let Some(planned) = self.keys.get_mut(key)
+            && matches!(&planned.expected, Expected::Predicted(prediction) if prediction.since <= round)
+        {
+            planned.expected = Expected::Applied;
+        }
+    }
+
+    pub(super) fn note_command_for_all(&mut self, round: u64) {
+        self.last_for_all = round;
+    }
+
+    /// Renews the copy of the rules, if a command for the whole shard may have changed them.
+    pub(super) fn renew_rules<V: Value>(&mut self, round: &Round<'_, V>, read: impl FnOnce(&V) -> HistoryRules) {
+        let term = round.context().term();
+        if self.rules_read_after < Some((term, self.last_for_all))
+            && let Some(rules) = round.read(read)
+        {
+            (self.rules, self.rules_read_after) = (rules, round.is_current().then(|| (term, round.ended())));
+        }
+    }
+
+    /// Whether a decision needs the key's applied record. That is so unless the plan predicts a value without rows.
+    pub(super) fn needs_applied(&self, key: &str) -> bool {
+        self.prediction(key).is_none_or(|prediction| prediction.rows.is_some())
+    }
+
+    /// Bases the key's predicted rows on a newer table.
+    pub(super) fn refresh_rows(&mut self, round: u64, key: &str, applied: &Found<K>, table: &Table) {
+        if let Some(PlannedKey { expected: Expected::Predicted(Prediction { rows: Some(rows), .. }), .. }) =
+            self.keys.get_mut(key)
+        {
+            rows.refresh(
+                round,
+                key,
+                applied.load(table, key).and_then(|record| record.value.rows()?.identity()),
+                table,
+            );
+        }
+    }
+
+    /// Returns the size of the key's predicted value, and of its latest writes to rows.
+    pub(super) fn predicted_size(&self, key: &str) -> u64 {
+        let Some(Prediction { value, rows, .. }) = self.prediction(key) else { return 0 };
+        value.value().map_or(0, K::size) + rows.as_ref().map_or(0, |rows| rows.last_bytes())
+    }
+
+    /// Returns the inputs for a call, and its late result if there is one. Without a late result, the key is busy from
+    /// now on. Returns `None` if the call must wait.
+    pub(super) fn begin<V: Value>(
+        &mut self,
+        round: &Round<'_, V>,
+        call: Call<'_>,
+        applied: Option<Arc<Record<K>>>,
+        table: &Table,
+    ) -> Option<(Inputs<K>, Option<Decided<K>>)> {
+        let planned = self.keys.get(call.key);
+        let expected = planned.map_or(&Expected::Applied, |planned| &planned.expected);
+        // Postpone a duplicate of a pending command. Once the original has been applied, the duplicate gets the same
+        // reply.
+        let is_duplicate = call.id != TIMEOUT_ID && planned.is_some_and(|planned| planned.id == call.id);
+        if is_duplicate && matches!(expected, Expected::Predicted(_)) {
+            return None;
+        }
+        let (is_overdue, late) = match self.calls.claim(call, K::decision_limit(&round.context())) {
+            Claim::Busy => return None,
+            Claim::Overdue => (true, None),
+            Claim::Late(late, began_in) if self.last_for_all <= began_in => (false, Some(late)),
+            // A command for the whole shard may have changed the key since the slow call began. So discard its result.
+            Claim::Late(..) | Claim::Free => (false, None),
+        };
+        let mut prediction = match expected {
+            Expected::Predicted(prediction) => prediction.clone(),
+            Expected::Applied => {
+                let rows = PlannedRows::applied(applied.as_ref().and_then(|record| record.value.rows()), table);
+                Prediction { since: call.round, value: applied.map_or(BaseValue::Nothing, BaseValue::Applied), rows }
+            }
+            Expected::Unknown => Prediction { since: call.round, value: BaseValue::Nothing, rows: None },
+        };
+        let decided = late.map(|late| {
+            // The writes of the new value continue the rows that its decision has read.
+            if let Decided::Command { next: Next::Set(_), .. } = late.decided {
+                prediction.rows = late.rows;
+            }
+            late.decided
+        });
+        if decided.is_none() {
+            self.calls.start(call);
+        }
+        let is_known = !matches!(expected, Expected::Unknown);
+        let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
+        let has_history = self.rules.earliest(|| (K::EXTENSION.history_group)(call.key), LogTime::default()).is_some();
+        Some((Inputs { prediction, is_known, is_settled, is_overdue, has_history }, decided))
+    }
+
+    /// Records a decision, and frees its key.
+    pub(super) fn record(&mut self, call: Call<'_>, inputs: Inputs<K>, decided: Decided<K>) -> Planned<K::Command> {
+        let (key, mut prediction) = (self.calls.finish(call.key), inputs.prediction);
+        let (planned, expected) = match decided {
+            Decided::Later => return Planned::Later,
+            Decided::Elsewhere(reason) => return Planned::Elsewhere(reason),
+            Decided::Neutral if inputs.is_known => (Planned::Unchanged, Expected::Predicted(prediction)),
+            Decided::Neutral | Decided::Unchanged => (Planned::Unchanged, Expected::Unknown),
+            Decided::Command { command, next } => {
+                match next {
+                    Next::Keep => {}
+                    Next::Remove => (prediction.value, prediction.rows) = (BaseValue::Nothing, None),
+                    Next::Set(mut value) => {
+                        // Drop the previous prediction first, so that the table is not shared while it changes.
+                        if prediction.rows.is_some() {
+                            self.keys.remove(&key);
+                        }
+                        prediction.rows = PlannedRows::followed_by(prediction.rows, &key, value.rows_mut());
+                        prediction.value = BaseValue::Predicted(Arc::new(value));
+                    }
+                }
+                (Planned::Command(command), Expected::Predicted(prediction))
+            }
+        };
+        self.keys.insert(key, PlannedKey { last: call.round, id: call.id, expected });
+        planned
+    }
+
+    fn prediction(&self, key: &str) -> Option<&Prediction<K>> {
+        let Expected::Predicted(prediction) = &self.keys.get(key)?.expected else { return None };
+        Some(prediction)
+    }
+}

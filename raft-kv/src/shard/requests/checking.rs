@@ -1,0 +1,112 @@
+//! Finds out whether a named request has run. Changes nothing.
+
+use std::time::Duration;
+
+use rafted_value::{LogTime, Table, Wire};
+
+use super::id::{Named, RequestId};
+use super::idempotency::{KeptReply, Verdict};
+use super::named_requests::{NamedRequests, Rules};
+use super::receipt_rows::{ReceiptRows, Slot, row_of};
+use super::receipts::hash_name;
+use super::retention::{KEPT_FOR, Retention};
+use super::sequences::Mark;
+use crate::rows::layout::Space;
+use crate::shard::message::{Refused, Remembered, ShardReply};
+
+/// The records of one key.
+pub(crate) struct KeyRequests<'a> {
+    key: &'a str,
+    in_cell: Option<&'a NamedRequests>,
+    rows: &'a ReceiptRows,
+    table: &'a Table,
+}
+
+/// A request that may run. It must be recorded in the same command.
+pub(crate) struct Admitted {
+    pub(super) named: Named,
+    pub(super) rules: Rules,
+    /// The row of the request's name, unless the client has a window.
+    pub(super) slot: Option<Slot>,
+}
+
+impl<'a> KeyRequests<'a> {
+    /// `in_cell` are the records in the key's cell, if it has one. They must include the key's parked clients.
+    pub(crate) fn of(
+        key: &'a str,
+        in_cell: Option<&'a NamedRequests>,
+        rows: &'a ReceiptRows,
+        table: &'a Table,
+    ) -> Self {
+        Self { key, in_cell, rows, table }
+    }
+
+    /// If the request must not run, returns its reply as the error.
+    pub(crate) fn admit<R: Wire>(&self, named: Named, rules: Rules, now: LogTime) -> Result<Admitted, ShardReply<R>> {
+        match self.check(&named, rules, now) {
+            (Verdict::Run, slot) => Ok(Admitted { named, rules, slot }),
+            (Verdict::Ran(kept), _) => Err(kept.repeat()),
+            (Verdict::Refused(refused), _) => Err(ShardReply::Refused(refused)),
+        }
+    }
+
+    /// Returns the time until the key has room for a request's record, or `None` if it remembers the request.
+    pub(crate) fn time_until_room(&self, id: RequestId, rules: Rules, now: LogTime) -> Option<Duration> {
+        let RequestId::Named(named, _) = id else { return Some(Duration::ZERO) };
+        match self.check(&named, rules, now).0 {
+            Verdict::Run => Some(Duration::ZERO),
+            Verdict::Refused(Refused::TooManyClients) => {
+                Some(self.in_cell?.time_until_room(self.key, &named, rules, now))
+            }
+            Verdict::Ran(_) | Verdict::Refused(_) => None,
+        }
+    }
+
+    /// Returns whether a request has run. A request of a sequence counts only if it has succeeded.
+    pub(crate) fn remembered<R: Wire>(&self, id: RequestId, now: LogTime) -> Remembered {
+        let rules = Rules { has_rows: true, ..Rules::new(Retention::Requested(KEPT_FOR), true) };
+        match id {
+            RequestId::Named(named, _) => match self.check(&named, rules, now).0 {
+                Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
+                Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),
+                Verdict::Ran(_) | Verdict::Refused(_) => Remembered::WithoutReply,
+            },
+            RequestId::InSequence(position, sender) => {
+                match Mark::find(&self.slot(Space::Marks, &sender), position, now)
+                    .map(|mark| mark.repeat::<R>(position))
+                {
+                    None | Some(Some(ShardReply::Refused(Refused::SerialTooOld))) => Remembered::Reply(Vec::new()),
+                    Some(Some(ShardReply::Refused(Refused::AlreadyDone))) => Remembered::WithoutReply,
+                    Some(_) => Remembered::No,
+                }
+            }
+            RequestId::Malformed => Remembered::No,
+        }
+    }
+
+    /// Returns the row of a receipt or mark.
+    pub(crate) fn slot(&self, space: Space, name: &str) -> Slot {
+        self.rows.find(self.table, row_of(space, self.key, hash_name(name)))
+    }
+
+    fn check(&self, named: &Named, rules: Rules, now: LogTime) -> (Verdict, Option<Slot>) {
+        let verdict = self.in_cell.map_or(Verdict::Run, |in_cell| in_cell.check(self.key, named, rules, now));
+        let is_new = matches!(verdict, Verdict::Run | Verdict::Refused(Refused::TooManyClients));
+        let may_have_row = rules.has_rows && (named.serial == 0 || self.rows.bytes() > 0);
+        if !is_new || !may_have_row {
+            return (verdict, None);
+        }
+        let clients = self.in_cell.map(|in_cell| &in_cell.clients);
+        let has_window = clients.is_some_and(|clients| clients.knows(self.key, &named.client, now));
+        let lowest = || Some(clients?.get(self.key)?.windows_from(&named.client).first()?.requests().next()?.0);
+        let is_outside_window = !has_window || Some(named.serial) < lowest();
+        let slot = is_outside_window.then(|| self.slot(Space::Receipts, &named.client));
+        if let Some(highest) = slot.as_ref().and_then(|slot| slot.erased_up_to(now)) {
+            return (if named.serial <= highest { Verdict::Refused(Refused::SerialTooOld) } else { verdict }, None);
+        }
+        match slot.as_ref().filter(|_| named.serial == 0).and_then(|slot| slot.live(now)) {
+            Some(receipt) => (receipt.verdict(named.fingerprint), None),
+            None => (verdict, slot.filter(|_| !has_window)),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Decodes the id of a request. Its stored form, [`Once`], is a public type that cannot get new fields. So the first
+//! character of the client's name says what the fields mean:
+//!
+//! ```text
+//!   \1 millis \1 name      the key keeps the request for that time; the name may begin with one of the next two
+//!   ~name                  a client that asks the key to forget it when it is done
+//!   =text                  a single request with a free-form name
+//!   >epoch epoch sender    a request of a sequence; `fingerprint` is a time
+//! ```
+
+use std::time::Duration;
+
+use rafted_value::LogTime;
+
+use super::retention::{KEPT_FOR, Retention};
+use crate::forms::{FIRST_FORMAT, RECEIPT_ROWS_SINCE, SEQUENCES_SINCE};
+use crate::shard::message::Once;
+
+/// The name prefix of clients that clean up after themselves: they send `ForgetClient` once they no longer need the
+/// key's records of their requests.
+pub const PROGRAM: char = '~';
+
+/// The name prefix of a client that stands for a single request. The request's free-form name follows the prefix.
+pub const TEXT: char = '=';
+
+/// No client's name contains one of these two characters.
+const SEQUENCE: char = '>';
+const RETENTION_DELIMITER: char = '\u{1}';
+
+/// The meaning of a [`Once`].
+pub(crate) enum RequestId {
+    Named(Named, Retention),
+    /// The request's position, and the name of its sender's mark (`sequences.rs`).
+    InSequence(Position, String),
+    /// A request of a sequence whose position cannot be read.
+    Malformed,
+}
+
+/// A request that is recorded in a window or a receipt.
+#[derive(Debug, Clone)]
+pub(crate) struct Named {
+    pub(super) client: String,
+    pub(super) serial: u64,
+    /// A hash of the request.
+    pub(super) fingerprint: u64,
+}
+
+/// The place of a request in its sequence. Requests are ordered by epoch, and then by serial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    /// Rises whenever the sender restarts its serials.
+    pub epoch: [u64; 2],
+    /// At least 1. Serials may have gaps.
+    pub serial: u64,
+    /// The request was not sent before this time.
+    pub since: LogTime,
+}
+
+impl From<Once> for RequestId {
+    fn from(mut once: Once) -> Self {
+        if once.client.starts_with(SEQUENCE) {
+            return once.in_sequence().unwrap_or(Self::Malformed);
+        }
+        let retention = once.take_retention();
+        Self::Named(Named { client: once.client, serial: once.serial, fingerprint: once.fingerprint }, retention)
+    }
+}
+
+impl Position {
+    /// Encodes the position in a [`Once`], because that public type cannot get new fields.
+    pub fn to_once(self, sender: &str) -> Once {
+        let Self { epoch: [high, low], serial, since } = self;
+        Once { client: format!("{SEQUENCE}{high} {low} {sender}"), serial, fingerprint: since.as_millis() }
+    }
+}
+
+impl Once {
+    /// Sets the client's retention time: the key remembers the client for at least `time`. The default is a day.
+    ///
+    /// The time is encoded as a prefix of the client's name. A separate field in `Once`, or a new variant of
+    /// `ShardCommand`, would break existing code that builds or exhaustively matches these public types.
+    #[must_use]
+    pub fn kept_for(mut self, time: Duration) -> Self {
+        self.client = format!("{RETENTION_DELIMITER}{}{RETENTION_DELIMITER}{}", time.as_millis(), self.client);
+        self
+    }
+
+    /// Returns the oldest format of shards that can honour this id. Older formats keep a request for at most a day.
+    pub(crate) fn oldest_format(&self) -> u32 {
+        match self.retention_and_name() {
+            Some((time, _)) if time > KEPT_FOR => RECEIPT_ROWS_SINCE,
+            _ if self.client.starts_with(SEQUENCE) => SEQUENCES_SINCE,
+            _ => FIRST_FORMAT,
+        }
+    }
+
+    /// Strips the retention time from the client's name, and returns it.
+    pub(crate) fn take_retention(&mut self) -> Retention {
+        let Some((time, name)) = self.retention_and_name() else { return Retention::FirstRelease };
+        self.client.drain(..self.client.len() - name.len());
+        Retention::Requested(time)
+    }
+
+    fn retention_and_name(&self) -> Option<(Duration, &str)> {
+        let (millis, name) = self.client.strip_prefix(RETENTION_DELIMITER)?.split_once(RETENTION_DELIMITER)?;
+        Some((Duration::from_millis(millis.parse().ok()?), name))
+    }
+
+    fn in_sequence(&self) -> Option<RequestId> {
+        let mut parts = self.client.strip_prefix(SEQUENCE)?.splitn(3, ' ');
+        let epoch = [parts.next()?.parse().ok()?, parts.next()?.parse().ok()?];
+        let position = Position { epoch, serial: self.serial, since: LogTime::from_millis(self.fingerprint) };
+        Some(RequestId::InSequence(position, format!("{SEQUENCE}{}", parts.next()?)))
+    }
+}

@@ -1,0 +1,163 @@
+//! Adds, forgets, erases and restores the records of named requests.
+
+use rafted_value::{LogTime, Table};
+
+use super::checking::Admitted;
+use super::idempotency::KeptReply;
+use super::named_requests::{NamedRequests, Rules};
+use super::receipt_rows::{ReceiptRows, Slot, is_receipt, row_of, value_of};
+use super::receipts::{NameHash, PageId, Receipt, hash_name};
+use super::retention::has_expired;
+use super::saved_requests::window_of;
+use super::sequences::Mark;
+use crate::hash::KeyHash;
+use crate::rows::layout::{Space, hash_of};
+use crate::shard::archive::Key;
+use crate::shard::moves::Tracker;
+use crate::shard::time_index::DELETED_AFTER;
+
+/// A command that stores a receipt deletes up to this many expired ones, so that these do not pile up.
+const DELETED_PER_RECEIPT: usize = 64;
+
+/// The records in a shard's cells, without the values beside them.
+pub(crate) trait RequestCells {
+    fn requests(&self, hash: KeyHash) -> Option<&NamedRequests>;
+    fn change_requests<T>(&mut self, hash: KeyHash, change: impl FnOnce(&mut NamedRequests) -> T) -> T;
+}
+
+/// Changes the records in one command. The caller must first wake the clients of the key (`parking.rs`).
+pub(crate) struct RequestWriter<'a, C> {
+    rows: &'a mut ReceiptRows,
+    table: &'a mut Table,
+    cells: &'a mut C,
+    tracker: Tracker<'a>,
+}
+
+impl<'a, C: RequestCells> RequestWriter<'a, C> {
+    pub(crate) fn new(rows: &'a mut ReceiptRows, table: &'a mut Table, cells: &'a mut C, tracker: Tracker<'a>) -> Self {
+        Self { rows, table, cells, tracker }
+    }
+
+    pub(crate) fn record(&mut self, hash: KeyHash, key: &str, request: Admitted, reply: KeptReply) {
+        let (Admitted { named, rules, slot }, now) = (request, self.tracker.now);
+        if let Some(slot) = slot {
+            if rules.gives_receipt(&named) {
+                let receipt = Receipt::encode(0, named.fingerprint, rules.retention.timestamp(now), &reply);
+                return self.write(slot, Some(value_of(&receipt)));
+            }
+            if let Some(first) = slot.live(now) {
+                self.add_to_window(hash, key, (&named.client, 0), first);
+            }
+        }
+        if let Some(name) = self.cells.change_requests(hash, |in_cell| in_cell.record(key, named, reply, rules, now)) {
+            self.tracker.mark_receipt(hash, key, name);
+        }
+    }
+
+    pub(crate) fn write_mark(&mut self, slot: Slot, mark: &Mark) {
+        self.write(slot, Some(value_of(&mark.encode(self.tracker.now))));
+    }
+
+    /// Makes the key forget the requests of `client`. Returns whether it had any.
+    pub(crate) fn forget(&mut self, hash: KeyHash, key: &str, client: &str) -> bool {
+        let (name, now) = (hash_name(client), self.tracker.now);
+        // If cells differ between replicas, only some replicas may still have an expired record.
+        let counts_expired = !self.rows.is_in_use();
+        let is_known = self.cells.requests(hash).is_some_and(|in_cell| in_cell.clients.knows(key, client, now));
+        let has_window = (counts_expired || is_known)
+            && self.cells.change_requests(hash, |in_cell| in_cell.clients.forget(key, client));
+        if has_window {
+            self.tracker.mark_key(hash, key);
+        }
+        let in_page = self.cells.requests(hash).and_then(|in_cell| in_cell.receipts.find(key, name));
+        let is_in_page = in_page.is_some_and(|receipt| counts_expired || !has_expired(receipt.time(), now));
+        if is_in_page {
+            self.cells.change_requests(hash, |in_cell| in_cell.receipts.replace(key, name, None, LogTime::default()));
+            self.tracker.mark_receipt(hash, key, name);
+        }
+        let slot = self.receipt_slot(key, name);
+        let has_row = slot.live(now).is_some();
+        if has_row {
+            self.write(slot, None);
+        }
+        has_window || is_in_page || has_row
+    }
+
+    /// Adds an entry of a backup (`saved_requests.rs`). Existing records stay as they are.
+    pub(crate) fn restore(&mut self, entry: &[u8], value: &[u8]) {
+        let (hash, now) = (hash_of(entry), self.tracker.now);
+        if let Some((client, key)) = window_of(entry) {
+            for receipt in Receipt::all(value).filter(|receipt| !has_expired(receipt.time(), now)) {
+                self.add_to_window(hash, key, (client, receipt.name() as u64), receipt);
+            }
+            self.tracker.mark_key(hash, key);
+        } else if is_receipt(entry) && Slot::new(Vec::new(), Some(value)).live(now).is_some() {
+            let slot = self.rows.find(self.table, entry.to_vec());
+            if slot.live(now).is_none() {
+                self.write(slot, Some(value));
+            }
+        }
+    }
+
+    /// For an erasure: turns the key's receipts from before an upgrade into rows without replies.
+    pub(crate) fn replace_pages(&mut self, hash: KeyHash, key: &str) {
+        let Some(in_cell) = self.cells.requests(hash) else { return };
+        let pages = in_cell.receipts.pages(Some(&PageId::new(Key::new(key), 0)));
+        for page in Vec::from_iter(pages.take_while(|(id, _)| id.key.as_str() == key).map(|(_, page)| page.clone())) {
+            for receipt in Receipt::all(&page) {
+                let name = receipt.name();
+                self.cells
+                    .change_requests(hash, |in_cell| in_cell.receipts.replace(key, name, None, LogTime::default()));
+                if !has_expired(receipt.time(), self.tracker.now) {
+                    self.tracker.mark_receipt(hash, key, name);
+                    self.write(self.receipt_slot(key, name), Some(value_of(&receipt.without_reply())));
+                }
+            }
+        }
+    }
+
+    /// For an erasure: replaces each client's window with a row that has its highest serial (`Slot::erased_up_to`).
+    pub(crate) fn replace_windows(&mut self, hash: KeyHash, key: &str) {
+        if self.cells.requests(hash).is_none_or(|in_cell| in_cell.clients.get(key).is_none()) {
+            return;
+        }
+        let (clients, now) =
+            (self.cells.change_requests(hash, |in_cell| in_cell.clients.take(&Key::new(key))), self.tracker.now);
+        for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
+            let highest = window.requests().map(|(serial, ..)| serial).max().unwrap_or(0);
+            let slot = self.receipt_slot(key, hash_name(&window.name));
+            let time = slot.live(now).map_or(window.used, |earlier| earlier.time().max(window.used));
+            self.write(slot, Some(value_of(&Receipt::encode_mark(0, [highest, 0], time, &[]))));
+        }
+    }
+
+    /// For an erasure: removes the reply from the row of a receipt or mark.
+    pub(crate) fn drop_reply(&mut self, row: &[u8]) {
+        let slot = self.rows.find(self.table, row.to_vec());
+        let next = slot.live(self.tracker.now).map(Receipt::without_reply);
+        self.write(slot, next.as_deref().map(value_of));
+    }
+
+    /// Adds a receipt to a client's window, unless the window has this serial.
+    fn add_to_window(&mut self, hash: KeyHash, key: &str, (client, serial): (&str, u64), receipt: Receipt<'_>) {
+        let now = self.tracker.now;
+        let (named, reply, left) = receipt.in_window(client, serial, now);
+        self.cells.change_requests(hash, |in_cell| in_cell.record(key, named, reply, Rules::new(left, false), now));
+    }
+
+    fn receipt_slot(&self, key: &str, name: NameHash) -> Slot {
+        self.rows.find(self.table, row_of(Space::Receipts, key, name))
+    }
+
+    /// Writes the row of a receipt or mark. This makes all other slots outdated.
+    fn write(&mut self, slot: Slot, value: Option<&[u8]>) {
+        // A mark is rewritten often, but counts only once toward the backlog of a move.
+        if !self.tracker.is_marked(&slot.row) {
+            self.tracker.mark_row(&slot.row, Some(value.map_or(0, <[u8]>::len)));
+        }
+        self.rows.write(self.table, slot, value);
+        if self.rows.is_overdue(DELETED_AFTER, self.tracker.now) {
+            self.rows.delete_expired(self.table, self.tracker.now, DELETED_PER_RECEIPT);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The version of a shard's commands and snapshots. Its upper bits are the shard's own *format* (`forms.rs`). Its lower
+//! bits are the *schema*: the version of the user's value type.
+
+use rafted_value::{Context, UpgradeError};
+
+use crate::forms::{FIRST_FORMAT, FORMAT};
+use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+
+pub(super) const SCHEMA_BITS: u32 = 16;
+pub(super) const SCHEMA_MASK: u32 = (1 << SCHEMA_BITS) - 1;
+
+/// Returns the [`KeyedValue::VERSION`] with which the current command or timeout was written. After you have published
+/// a program that uses some version, do not change that version's behaviour: all later programs must compute the same
+/// results for its commands and timeouts.
+pub fn written_version(context: &Context<'_>) -> u32 {
+    context.written_version().unwrap_or(0) & SCHEMA_MASK
+}
+
+pub(super) const fn join(format: u32, schema: u32) -> u32 {
+    (format << SCHEMA_BITS) | (schema & SCHEMA_MASK)
+}
+
+pub(super) fn format_of(version: u32) -> u32 {
+    version >> SCHEMA_BITS
+}
+
+/// Returns `None` if this program cannot read the version's format.
+pub(super) fn schema_of(version: u32) -> Option<u32> {
+    (FIRST_FORMAT..=FORMAT).contains(&format_of(version)).then_some(version & SCHEMA_MASK)
+}
+
+/// Whether the current command has the format `since`, or a later one.
+pub(super) fn has_format(context: &Context<'_>, since: u32) -> bool {
+    context.written_version().is_none_or(|version| format_of(version) >= since)
+}
+
+/// Returns the schema in which the shard writes its values now.
+pub(super) fn schema_in<K: KeyedValue>(context: &Context<'_>) -> u32 {
+    context.written_version().and_then(schema_of).unwrap_or(K::VERSION)
+}
+
+/// Whether this program can read values that were written with this schema.
+pub(crate) fn reads_schema<K: KeyedValue>(schema: u32) -> bool {
+    schema == K::VERSION || K::older(schema, IsKnown)
+}
+
+pub(super) fn unknown<K: KeyedValue>(version: u32) -> UpgradeError {
+    UpgradeError::UnknownVersion { found: version, known: join(FORMAT, K::VERSION) }
+}
+
+struct IsKnown;
+
+impl<K: KeyedValue> OlderForms<K> for IsKnown {
+    type Found = bool;
+
+    fn form<O: OlderForm<K>>(self) -> bool {
+        true
+    }
+
+    fn unknown(self) -> bool {
+        false
+    }
+}
