@@ -59,6 +59,11 @@ impl HashRange {
         self.lower <= hash && hash <= self.upper
     }
 
+    /// Whether these ranges, in this order, cover every hash once.
+    pub(crate) fn are_all(ranges: impl Iterator<Item = Self>) -> bool {
+        ranges.map(Some).reduce(|all, next| all?.join(next?)).flatten() == Some(Self::ALL)
+    }
+
     /// The hashes that are in both ranges.
     pub(crate) fn overlap(self, other: Self) -> Option<Self> {
         Self::new(self.lower.max(other.lower), self.upper.min(other.upper))

@@ -34,7 +34,7 @@ use crate::routing::table_updates::{announce, follow};
 use crate::shard::{Shard, ShardActivity, ShardStats};
 use crate::ticker::{MAX_TICK, Ticker};
 use crate::types::led_shard::LedShard;
-use crate::types::registry::KeyedTypes;
+use crate::types::registry::{KeyedType, KeyedTypes};
 
 /// The keyspaces of a cluster, as one of its nodes serves them.
 ///
@@ -226,6 +226,10 @@ impl Kv {
         Ok(info(&*self.find(name).await?))
     }
 
+    fn keyed(&self, type_name: &str) -> Result<Arc<dyn KeyedType>, KvError> {
+        self.types.get(type_name).ok_or_else(|| KvError::UnknownType { type_name: type_name.to_owned() })
+    }
+
     /// Fetches the latest table of shards, and returns the keyspace's entry in it.
     async fn find(&self, name: &str) -> Result<Arc<Route>, KvError> {
         self.dispatcher.refresh(TimeLimit::new(DEFAULT_TIMEOUT)).await?;
@@ -247,9 +251,7 @@ impl Kv {
         limit: u32,
     ) -> Result<Vec<ShardInfo>, KvError> {
         let route = self.find(name).await?;
-        let keyed = self.types.get(&route.type_name);
-        let keyed = keyed.ok_or_else(|| KvError::UnknownType { type_name: route.type_name.clone() })?;
-        let shards = keyed.shards(self.fleet.clone());
+        let shards = self.keyed(&route.type_name)?.shards(self.fleet.clone());
         let following = route.shards.iter().filter(|shard| after.is_none_or(|after| shard.range.upper() > after));
         let queries: Vec<_> = following
             .take(limit as usize)
@@ -324,8 +326,7 @@ impl Kv {
         limit: TimeLimit,
     ) -> Result<Option<String>, KvError> {
         check_name(name)?;
-        let keyed = self.types.get(type_name);
-        let is_fixed = !keyed.ok_or_else(|| KvError::UnknownType { type_name: type_name.to_owned() })?.moves();
+        let is_fixed = !self.keyed(type_name)?.moves();
         let (named, typed) = (name.to_owned(), type_name.to_owned());
         let command = KeyspacesCommand::Create { name: named, type_name: typed, policy, is_fixed };
         match self.dispatcher.command_keyspaces(&command, limit.left()).await? {

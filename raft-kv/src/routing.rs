@@ -146,8 +146,7 @@ impl Route {
     /// have a gap. That happens if the route has missed more than one split or merge.
     fn redirected(&self, hash: KeyHash, to: Destination) -> Option<Self> {
         let owner = self.shard(hash)?;
-        let (lower, upper) = (owner.range.lower().max(to.range.lower()), owner.range.upper().min(to.range.upper()));
-        let moved = HashRange::new(lower, upper).filter(|moved| moved.contains(hash))?;
+        let moved = owner.range.overlap(to.range).filter(|moved| moved.contains(hash))?;
         let mut shards: Vec<RouteShard> =
             self.shards.iter().filter(|shard| shard.number != owner.number).cloned().collect();
         match owner.range.without(moved) {

@@ -145,7 +145,7 @@ impl Kv {
         let (id, limit) = (self.new_checkpoint_id(), TimeLimit::new(PAUSE_TIMEOUT));
         let paused = to_each(all, |groups, group| groups.pause(group, id, limit.left())).await;
         let time = self.fleet.store().clock().wall();
-        let is_whole = paused.into_iter().all(|ranges| are_all_hashes(ranges.into_iter().flatten()));
+        let is_whole = paused.into_iter().all(|ranges| HashRange::are_all(ranges.into_iter().flatten()));
         let resume = |keep| to_each(all, move |groups, group| groups.resume(group, id, keep, MAX_PAUSE));
         if is_whole && resume(keep).await.into_iter().flatten().all(|resumed| matches!(resumed, Ok(true))) {
             let newest_keyspace = all.iter().map(|shards| shards.route.id).max().unwrap_or(0);
@@ -170,9 +170,7 @@ impl Kv {
     }
 
     fn shards_of(&self, route: Arc<Route>) -> Result<Shards, KvError> {
-        let keyed = self.types.get(&route.type_name);
-        let keyed = keyed.ok_or_else(|| KvError::UnknownType { type_name: route.type_name.clone() })?;
-        Ok(Shards { groups: keyed.shards(self.fleet.clone()), route })
+        Ok(Shards { groups: self.keyed(&route.type_name)?.shards(self.fleet.clone()), route })
     }
 
     fn new_checkpoint_id(&self) -> u64 {
@@ -191,10 +189,4 @@ async fn to_each<T>(all: &[Shards], send: impl Fn(&dyn ShardGroups, String) -> B
     let answers: Vec<T> = stream::iter(places).map(send).buffered(MAX_SHARDS_AT_ONCE).collect().await;
     let mut answers = answers.into_iter();
     all.iter().map(|shards| answers.by_ref().take(shards.route.shards.len()).collect()).collect()
-}
-
-/// Whether these ranges, in this order, cover every hash once.
-fn are_all_hashes(mut ranges: impl Iterator<Item = HashRange>) -> bool {
-    let follow = |next, range: HashRange| (u64::from(range.lower().0) == next).then(|| u64::from(range.upper().0) + 1);
-    ranges.try_fold(0, follow) == Some(u64::from(u32::MAX) + 1)
 }

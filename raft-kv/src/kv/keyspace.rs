@@ -21,7 +21,7 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::Route;
 use crate::routing::admission::Permit;
-use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target};
+use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
     KEPT_FOR, MAX_KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard,
@@ -169,20 +169,9 @@ impl<K: KeyedValue> Keyspace<K> {
             check_key(&key)?;
             check_client(&client)?;
             let command = ShardCommand::ForgetClient { key: key.clone(), client, after: after.as_millis() };
-            let read = |reply| match reply {
-                ShardReply::Forgot(_) => Ok(()),
-                other => Err(other.into()),
-            };
-            keyspace
-                .dispatcher
-                .command::<Shard<K>, _>(
-                    keyspace.target(&key),
-                    Some(K::account(&key).unwrap_or_default()),
-                    &command,
-                    limit,
-                    read,
-                )
-                .await
+            let read = unpack!(ShardReply::Forgot(_) => ());
+            let account = Some(K::account(&key).unwrap_or_default());
+            keyspace.dispatcher.command::<Shard<K>, _>(keyspace.target(&key), account, &command, limit, read).await
         })
     }
 
@@ -195,10 +184,7 @@ impl<K: KeyedValue> Keyspace<K> {
         let (keyspace, key) = (self.clone(), key.to_owned());
         let once = Once { client: client.to_owned(), serial, fingerprint: 0 };
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
-            let read = |answer| match answer {
-                ShardAnswer::Room { wait_ms } => Ok(wait_ms.map(Duration::from_millis)),
-                other => Err(other.into()),
-            };
+            let read = unpack!(ShardAnswer::Room { wait_ms } => wait_ms.map(Duration::from_millis));
             let query = ShardQuery::Room { key: key.clone(), once };
             keyspace.dispatcher.query::<Shard<K>, _>(keyspace.target(&key), &query, limit, read).await
         })
@@ -228,7 +214,7 @@ impl<K: KeyedValue> Keyspace<K> {
                 let mut covered = BTreeMap::new();
                 done.iter().filter_map(|part| part.range).for_each(|range| add_answer(&mut covered, range, ()));
                 let retry_reason = done.into_iter().find_map(|part| part.retry_reason);
-                let uncovered = || (!covers_all_hashes(&covered)).then(|| keyspace.not_serving(limit));
+                let uncovered = || (!HashRange::are_all(covered.keys().copied())).then(|| keyspace.not_serving(limit));
                 let Some(reason) = retry_reason.or_else(uncovered) else { return Ok(sum) };
                 keyspace.pause_and_refresh(reason, limit).await.map_err(|error| error_after_changes(sum, error))?;
             }
@@ -265,11 +251,7 @@ impl<K: KeyedValue> Keyspace<K> {
         permit: Option<Box<Permit>>,
         limit: TimeLimit,
     ) -> Result<VersionedReply<K::Reply>, KvError> {
-        let read = |reply| match reply {
-            ShardReply::Ran(ran) => Ok(Ok(ran)),
-            ShardReply::Refused(refused) => Ok(Err(refused)),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardReply::Ran(ran) => Ok(ran), ShardReply::Refused(refused) => Err(refused));
         let ShardCommand::Run(Run { key, command: inner, .. }) = command else {
             unreachable!("`CheckedRun::new` creates this variant")
         };
@@ -314,7 +296,7 @@ impl<K: KeyedValue> Keyspace<K> {
                     Err(error) => reason = Some(KvError::from(error)),
                 }
             }
-            if covers_all_hashes(&covered) {
+            if HashRange::are_all(covered.keys().copied()) {
                 return Ok(covered.into_values().collect());
             }
             let reason = reason.unwrap_or_else(|| self.not_serving(limit));
@@ -395,14 +377,8 @@ impl<K: KeyedValue> CheckedRun<K> {
 /// Adds an answer that covers `range`, and removes the earlier answers that overlap it. Two answers overlap if shards
 /// were split or merged in the time between them.
 fn add_answer<T>(answers: &mut BTreeMap<HashRange, T>, range: HashRange, answer: T) {
-    answers.retain(|other, _| other.upper() < range.lower() || range.upper() < other.lower());
+    answers.retain(|other, _| other.overlap(range).is_none());
     answers.insert(range, answer);
-}
-
-/// Whether these answers together cover every hash.
-fn covers_all_hashes<T>(answers: &BTreeMap<HashRange, T>) -> bool {
-    let joined = answers.keys().copied().map(Some).reduce(|all, next| all?.join(next?));
-    joined.flatten() == Some(HashRange::ALL)
 }
 
 /// If a request has already changed some keys, converts its error to `KvError::Unknown`, so that the error does not
@@ -481,7 +457,7 @@ impl<K: KeyedValue> CommandRequest<K> {
         self.idempotency(&format!("{TEXT}{name}"), 0, fingerprint)
     }
 
-    /// Makes the request the next one in the sequence of `sender`, so that it runs once. `shard/sequences.rs` has the
+    /// Makes the request the next one in the sequence of `sender`, so that it runs once. `sequences.rs` has the
     /// rules for senders, and the meaning of the errors.
     #[doc(hidden)]
     pub fn in_sequence(mut self, sender: &str, position: Position) -> Self {
@@ -553,10 +529,9 @@ impl<K: KeyedValue> QueryRequest<K> {
         let Self { keyspace, key, query, max_age, timeout } = self;
         check_key(&key)?;
         let query = ShardQuery::Get { key: key.clone(), query };
-        let read = |answer| match answer {
-            ShardAnswer::Got { answer, version } => Ok(Some((answer, version))),
-            ShardAnswer::NotFound => Ok(None),
-            other => Err(other.into()),
+        let read = unpack! {
+            ShardAnswer::Got { answer, version } => Some((answer, version)),
+            ShardAnswer::NotFound => None,
         };
         let (target, limit) = (keyspace.target(&key), TimeLimit::new(timeout));
         let reading = if max_age.is_zero() { Reading::Latest } else { Reading::MaxAge(max_age) };

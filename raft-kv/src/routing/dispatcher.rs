@@ -31,8 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rafted_value::{
     BoxFuture, ClientSession, CommandError, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
-    UnknownOutcome, Value, WireError, answer_fingerprint, decode_answer, encode_query, encode_to_vec, reply_of,
-    send_in_forms, send_query,
+    UnknownOutcome, Value, WireError, decode_answer, encode_query, encode_to_vec, reply_of, send_in_forms, send_query,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -45,12 +44,13 @@ use crate::routing::admission::{Admission, Permit};
 use crate::routing::request::{TimeLimit, attempt_timeout};
 use crate::routing::watches::Watches;
 use crate::routing::{Route, Routing};
-use crate::shard::{Destination, ShardAnswer, ShardReply};
+use crate::shard::{Moved, ShardAnswer, ShardReply};
 
 /// The name of the group that stores the keyspaces.
 pub const KEYSPACES_GROUP: &str = "kv.keyspaces";
 
 pub(crate) type CommandFuture<'a> = futures_util::future::BoxFuture<'a, Result<Bytes, CommandError>>;
+pub(crate) type AnswerFuture = BoxFuture<Result<Bytes, QueryError>>;
 
 /// Sends encoded requests to the groups of the fleet. This is the interface between this crate's requests and the
 /// network.
@@ -63,27 +63,7 @@ pub(crate) trait Groups: Send + Sync + 'static {
         search_time: Duration,
         timeout: Duration,
     ) -> CommandFuture<'a>;
-    fn query(&self, group: &str, query: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, QueryError>>;
-    /// Sends a query, and waits until the answer's fingerprint (hash) differs from `until.known`. After `until.wait`,
-    /// returns the answer even if it has not changed.
-    fn query_changed(
-        &self,
-        group: &str,
-        query: Bytes,
-        until: WaitForChange,
-        timeout: Duration,
-    ) -> BoxFuture<Result<Bytes, QueryError>>;
-    /// Sends a query to any replica whose data is at most `max_age` old, preferably to the one in this process. The
-    /// default implementation asks the leader, whose answer is always recent enough.
-    fn query_replica(
-        &self,
-        group: &str,
-        query: Bytes,
-        _max_age: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<Result<Bytes, QueryError>> {
-        self.query(group, query, timeout)
-    }
+    fn query(&self, group: &str, query: Bytes, reading: Reading, timeout: Duration) -> AnswerFuture;
     /// Whether this process knows the group, and has not learned of its removal.
     fn knows(&self, group: &str) -> bool;
     /// The current wall-clock time, from which the expiry times of commands are computed.
@@ -118,20 +98,14 @@ pub(crate) struct Target<'a> {
     pub(crate) hash: KeyHash,
 }
 
-/// Makes a query wait up to `wait` for an answer whose fingerprint (hash) differs from `known`.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct WaitForChange {
-    pub(crate) known: u64,
-    pub(crate) wait: Duration,
-}
-
 /// How a query reads a shard.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reading {
     /// The leader answers, and the answer is linearizable.
     Latest,
-    /// Like `Latest`, but the leader first waits for the answer to change.
-    Changed(WaitForChange),
+    /// Like `Latest`, but the leader first waits until the answer's fingerprint (hash) differs from `known`. After
+    /// `wait`, it answers even if nothing has changed.
+    Changed { known: u64, wait: Duration },
     /// Any replica may answer if its data is at most this old.
     ///
     /// This is safe during a split or merge. A shard's log records which keys the shard owns. The new owner accepts
@@ -141,13 +115,16 @@ pub(crate) enum Reading {
     MaxAge(Duration),
 }
 
-/// The answer of a shard that does not own the key. `wait` is set while the key is moving, and `to` is the new owner,
-/// if known.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Moved {
-    wait: bool,
-    to: Option<Destination>,
+/// Returns a function that takes the expected replies or answers apart. Any other one becomes [`Moved`].
+macro_rules! unpack {
+    ($($pattern:pat => $value:expr),+ $(,)?) => {
+        |message| match message {
+            $($pattern => Ok($value),)+
+            other => Err(other.into()),
+        }
+    };
 }
+pub(crate) use unpack;
 
 /// Converts a reply that does not hold the command's result. In practice, that is always `ShardReply::Moved`. Any other
 /// such reply is treated as if the key were still moving.
@@ -155,7 +132,7 @@ impl<R> From<ShardReply<R>> for Moved {
     fn from(reply: ShardReply<R>) -> Self {
         match reply {
             ShardReply::Moved { wait, to } => Self { wait, to },
-            _ => Self { wait: true, to: None },
+            _ => Self::WAIT,
         }
     }
 }
@@ -165,7 +142,7 @@ impl<A> From<ShardAnswer<A>> for Moved {
     fn from(answer: ShardAnswer<A>) -> Self {
         match answer {
             ShardAnswer::Moved { wait, to } => Self { wait, to },
-            _ => Self { wait: true, to: None },
+            _ => Self::WAIT,
         }
     }
 }
@@ -324,21 +301,6 @@ impl Dispatcher {
         Ok(self.query_by::<V, T>(target, query, Reading::Latest, limit, read).await?.0)
     }
 
-    /// Reads a key linearizably, and also returns the fingerprint of the answer. If `until` is set, waits for the
-    /// answer to change.
-    pub(crate) async fn query_until<V: Value, T>(
-        &self,
-        target: Target<'_>,
-        query: &V::Query,
-        until: Option<WaitForChange>,
-        limit: TimeLimit,
-        read: impl Fn(V::Answer) -> Result<T, Moved>,
-    ) -> Result<(T, u64), KvError> {
-        let reading = until.map_or(Reading::Latest, Reading::Changed);
-        let (done, answer) = self.query_by::<V, T>(target, query, reading, limit, read).await?;
-        Ok((done, answer_fingerprint(&answer)))
-    }
-
     /// Reads a key as `reading` says, and also returns the encoded answer.
     pub(crate) async fn query_by<V: Value, T>(
         &self,
@@ -353,15 +315,11 @@ impl Dispatcher {
         let bytes = encode_query::<V>(query).map_err(malformed)?;
         while let Some((group, attempt_timeout)) = attempts.next(&route) {
             let mut moved = None;
-            let asked = match reading {
-                Reading::Latest => self.groups.query(&group, bytes.clone(), attempt_timeout),
-                Reading::Changed(until) => self.groups.query_changed(&group, bytes.clone(), until, attempt_timeout),
-                Reading::MaxAge(max_age) => {
-                    // Send any retry to the leader. A replica that lags would only give the same answer again.
-                    reading = Reading::Latest;
-                    self.groups.query_replica(&group, bytes.clone(), max_age, attempt_timeout)
-                }
-            };
+            let asked = self.groups.query(&group, bytes.clone(), reading, attempt_timeout);
+            // Send any retry to the leader. A replica that lags would only give the same answer again.
+            if let Reading::MaxAge(_) = reading {
+                reading = Reading::Latest;
+            }
             match asked.instrument(debug_span!("query of a group", %group, attempt = attempts.started)).await {
                 Ok(answer) => match read(decode_answer::<V>(&answer).map_err(malformed)?) {
                     Ok(done) => return Ok((done, answer)),
@@ -397,7 +355,7 @@ impl Dispatcher {
         query: &V::Query,
         timeout: Duration,
     ) -> Result<V::Answer, QueryError> {
-        send_query::<V, _>(query, |query| self.groups.query(group, query, timeout)).await
+        send_query::<V, _>(query, |query| self.groups.query(group, query, Reading::Latest, timeout)).await
     }
 
     /// Runs a command in the `keyspaces` group. Despite retries, the command runs at most once.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rafted_value::{BoxFuture, Clock, GroupClient, LogTime, QueryError};
+use rafted_value::{Clock, GroupClient, LogTime};
 
-use crate::routing::dispatcher::{CommandFuture, Groups, WaitForChange};
+use crate::routing::dispatcher::{AnswerFuture, CommandFuture, Groups, Reading};
 
 /// Access to all groups of a fleet. The closure `forms` returns the version number of the newest data formats that the
 /// cluster allows this process to write. On a node, the closure also owns a `Fleet`, the handle that keeps the node
@@ -30,31 +30,18 @@ impl<F: Fn() -> u32 + Send + Sync + 'static> Groups for FleetGroups<F> {
         self.client.command_with_search_time(group, command, search_time, timeout)
     }
 
-    fn query(&self, group: &str, query: Bytes, timeout: Duration) -> BoxFuture<Result<Bytes, QueryError>> {
+    fn query(&self, group: &str, query: Bytes, reading: Reading, timeout: Duration) -> AnswerFuture {
         let (client, group) = (self.client.clone(), group.to_owned());
-        Box::pin(async move { client.query(&group, query, timeout).await })
-    }
-
-    fn query_changed(
-        &self,
-        group: &str,
-        query: Bytes,
-        until: WaitForChange,
-        timeout: Duration,
-    ) -> BoxFuture<Result<Bytes, QueryError>> {
-        let (client, group, WaitForChange { known, wait }) = (self.client.clone(), group.to_owned(), until);
-        Box::pin(async move { client.query_changed(&group, query, known, wait, timeout).await })
-    }
-
-    fn query_replica(
-        &self,
-        group: &str,
-        query: Bytes,
-        max_age: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<Result<Bytes, QueryError>> {
-        let (client, group) = (self.client.clone(), group.to_owned());
-        Box::pin(async move { client.query_with_staleness(&group, query, max_age, timeout).await })
+        // Each kind has its own box, so that a plain query does not allocate the future of a larger kind.
+        match reading {
+            Reading::Latest => Box::pin(async move { client.query(&group, query, timeout).await }),
+            Reading::Changed { known, wait } => {
+                Box::pin(async move { client.query_changed(&group, query, known, wait, timeout).await })
+            }
+            Reading::MaxAge(age) => {
+                Box::pin(async move { client.query_with_staleness(&group, query, age, timeout).await })
+            }
+        }
     }
 
     fn knows(&self, group: &str) -> bool {

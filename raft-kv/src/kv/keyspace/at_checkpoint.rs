@@ -8,7 +8,7 @@ use super::{Keyspace, Scan, ScanCursor, error_after_changes};
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
-use crate::routing::dispatcher::Target;
+use crate::routing::dispatcher::{Target, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
@@ -40,20 +40,16 @@ impl<K: KeyedValue> Keyspace<K> {
             let read = CheckpointRead::Scan { range, after, limit: MAX_KEYS_PER_REQUEST, query };
             let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from, read }));
             let target = Target { id: Some(keyspace_id), hash: from, ..keyspace.target("") };
-            let read = |answer| match answer {
-                ShardAnswer::ScannedWithDeadlines(scanned) => Ok(Ok(Some(*scanned))),
-                ShardAnswer::NotFound => Ok(Ok(None)),
-                ShardAnswer::Unreadable(reason) => Ok(Err(NotHappened::Malformed(reason))),
-                other => Err(other.into()),
+            let read = unpack! {
+                ShardAnswer::ScannedWithDeadlines(scanned) => Ok(Some(*scanned)),
+                ShardAnswer::NotFound => Ok(None),
+                ShardAnswer::Unreadable(reason) => Err(NotHappened::Malformed(reason)),
             };
             let page = keyspace.dispatcher.query::<Shard<K>, _>(target, &query, limit, read).await??;
             let Some((Scanned { keys, upper, next }, deadlines)) = page else { return Ok(None) };
-            let next = match next {
-                Some(_) => Some(ScanCursor { keyspace_id, lower, after: next }),
-                None => {
-                    upper.0.checked_add(1).map(|hash| ScanCursor { keyspace_id, lower: KeyHash(hash), after: None })
-                }
-            };
+            let rest = upper.0.checked_add(1).map(|hash| (KeyHash(hash), None));
+            let next = next.map(|key| (lower, Some(key))).or(rest);
+            let next = next.map(|(lower, after)| ScanCursor { keyspace_id, lower, after });
             let row = |((key, answer), end): ((_, Option<_>), Option<_>)| {
                 Some((key, (answer?, end.map(LogTime::from_millis))))
             };
@@ -79,11 +75,7 @@ impl<K: KeyedValue> Keyspace<K> {
         let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
         let read = CheckpointRead::Get { key: key.to_owned(), query };
         let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: KeyHash::of(key), read }));
-        let read = |answer| match answer {
-            ShardAnswer::Got { answer, .. } => Ok(Some(answer)),
-            ShardAnswer::NotFound => Ok(None),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardAnswer::Got { answer, .. } => Some(answer), ShardAnswer::NotFound => None);
         self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await
     }
 
@@ -129,11 +121,7 @@ impl<K: KeyedValue> Keyspace<K> {
             }
             None => ShardQuery::SavedRequests(from),
         };
-        let read = |answer| match answer {
-            ShardAnswer::SavedRequests(page) => Ok(Some(*page)),
-            ShardAnswer::NotFound => Ok(None),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardAnswer::SavedRequests(page) => Some(*page), ShardAnswer::NotFound => None);
         let page = self.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(limit), read).await?;
         let Some(RequestPage { entries, next }) = page else { return Ok(None) };
         Ok(Some((entries, next.as_ref().map(encode_to_vec).transpose().map_err(malformed)?)))
@@ -162,10 +150,7 @@ impl<K: KeyedValue> Keyspace<K> {
         for (key, value) in page.iter().skip(done).take_while(|(key, _)| range.contains(hash_of(key))) {
             part.push(key, value);
         }
-        let read = |reply| match reply {
-            ShardReply::RestoredRequests(count) => Ok(count),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardReply::RestoredRequests(count) => count);
         let (target, command) = (Target { hash, ..self.target("") }, ShardCommand::RestoreRequests(Box::new(part)));
         self.dispatcher.command::<Shard<K>, _>(target, None, &command, limit, read).await
     }
@@ -176,10 +161,7 @@ impl<K: KeyedValue> Keyspace<K> {
         command: ShardCommand<K::Command>,
         limit: Duration,
     ) -> Result<(), KvError> {
-        let read = |reply| match reply {
-            ShardReply::Paused(_) | ShardReply::Resumed(_) | ShardReply::Staged => Ok(()),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardReply::Paused(_) | ShardReply::Resumed(_) | ShardReply::Staged => ());
         self.dispatcher.command::<Shard<K>, _>(self.target(key), None, &command, TimeLimit::new(limit), read).await
     }
 
@@ -199,11 +181,7 @@ impl<K: KeyedValue> Keyspace<K> {
                 let asked = left.iter().take(ITEMS_PER_QUERY).take_while(|(hash, _)| range.contains(*hash));
                 let read = CheckpointRead::Requests(asked.map(|(_, at)| requests[*at].clone()).collect());
                 let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from, read }));
-                let read = |answer| match answer {
-                    ShardAnswer::Remembered(found) => Ok(Some(found)),
-                    ShardAnswer::NotFound => Ok(None),
-                    other => Err(other.into()),
-                };
+                let read = unpack!(ShardAnswer::Remembered(found) => Some(found), ShardAnswer::NotFound => None);
                 let found = keyspace.dispatcher.query::<Shard<K>, _>(keyspace.target(key), &query, limit, read).await?;
                 // The shard answers only the requests whose keys are in its hash range. The query went to the owner of
                 // the first request's key, so at least that request is answered, and the loop makes progress.

@@ -9,7 +9,7 @@ use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::history::rules::{HistoryRule, HistoryRules};
 use crate::keyed_value::KeyedValue;
-use crate::routing::dispatcher::Target;
+use crate::routing::dispatcher::{Target, unpack};
 use crate::routing::request::TimeLimit;
 use crate::shard::{
     HistoryAnswer, HistoryQuery, KeepHistory, Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
@@ -22,10 +22,7 @@ impl<K: KeyedValue> Keyspace<K> {
         let (limit, mut next, mut done) = (TimeLimit::new(limit), Some(0), 0);
         while let Some(hash) = next.map(KeyHash) {
             let command = ShardCommand::KeepHistory(Box::new(KeepHistory { hash, group: group.to_owned(), keep_ms }));
-            let read = |reply| match reply {
-                ShardReply::KeepsHistory(upper) => Ok(upper),
-                other => Err(other.into()),
-            };
+            let read = unpack!(ShardReply::KeepsHistory(upper) => upper);
             let target = Target { hash, ..self.target("") };
             let upper = self.dispatcher.command::<Shard<K>, _>(target, None, &command, limit, read).await;
             next = upper.map_err(|error| error_after_changes(done, error))?.0.checked_add(1);
@@ -77,10 +74,7 @@ impl<K: KeyedValue> Keyspace<K> {
 
     async fn ask_history(&self, query: HistoryQuery, limit: TimeLimit) -> Result<HistoryAnswer, KvError> {
         let target = Target { hash: query.hash(), ..self.target("") };
-        let read = |answer| match answer {
-            ShardAnswer::History(answer) => Ok(*answer),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardAnswer::History(answer) => *answer);
         self.dispatcher.query::<Shard<K>, _>(target, &ShardQuery::History(Box::new(query)), limit, read).await
     }
 }

@@ -20,7 +20,7 @@ use super::{CheckedRun, Keyspace, MAX_SHARDS_AT_ONCE, error_after_changes, worst
 use crate::error::KvError;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
-use crate::routing::dispatcher::Target;
+use crate::routing::dispatcher::{Target, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
     KEPT_FOR, KeyAnswer, Precondition, PrefixScan, Run, Scanned, Shard, ShardAnswer, ShardQuery, VersionedReply,
@@ -206,10 +206,7 @@ impl<K: KeyedValue> Keyspace<K> {
             };
             let target = Target { hash: lower, ..keyspace.target("") };
             let scan = ShardQuery::ScanPrefix(Box::new(PrefixScan { prefix, lower, after, limit, query }));
-            let read = |answer| match answer {
-                ShardAnswer::PrefixPage(page) => Ok(*page),
-                other => Err(other.into()),
-            };
+            let read = unpack!(ShardAnswer::PrefixPage(page) => *page);
             let page = keyspace.dispatcher.query::<Shard<K>, _>(target, &scan, time_limit, read).await?;
             let next_hash = page.upper.0.checked_add(1).map(KeyHash).map(PrefixCursor::AtHash);
             Ok((page.keys, page.next.map(PrefixCursor::AfterKey).or(next_hash)))
@@ -321,11 +318,10 @@ impl<K: KeyedValue> Keyspace<K> {
             true => ShardQuery::ScanWithDeadlines { range, after: after.clone(), limit: KEYS_PER_SCAN, query },
             false => ShardQuery::Scan { range, after: after.clone(), limit: KEYS_PER_SCAN, query },
         };
-        let read = |answer| match answer {
-            ShardAnswer::Scanned(scanned) => Ok(Ok((scanned, Vec::new()))),
-            ShardAnswer::ScannedWithDeadlines(scanned) => Ok(Ok(*scanned)),
-            ShardAnswer::Unreadable(reason) => Ok(Err(reason)),
-            other => Err(other.into()),
+        let read = unpack! {
+            ShardAnswer::Scanned(scanned) => Ok((scanned, Vec::new())),
+            ShardAnswer::ScannedWithDeadlines(scanned) => Ok(*scanned),
+            ShardAnswer::Unreadable(reason) => Err(reason),
         };
         let scanned = self.dispatcher.query::<Shard<K>, _>(target, &scan, pass.limit, read).await?;
         let (Scanned { keys, upper, next }, deadlines) = scanned.map_err(NotHappened::Malformed)?;

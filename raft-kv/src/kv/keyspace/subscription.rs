@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::NotHappened;
+use rafted_value::{NotHappened, answer_fingerprint};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -13,7 +13,7 @@ use super::Keyspace;
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
-use crate::routing::dispatcher::{Target, WaitForChange};
+use crate::routing::dispatcher::{Reading, Target, unpack};
 use crate::routing::request::TimeLimit;
 use crate::routing::subscribers::{Follower, Interest, Mailbox, News, Subscribers};
 use crate::shard::{Follow, JournalPage, JournalPlace, Shard, ShardAnswer, ShardQuery};
@@ -151,15 +151,18 @@ impl<K: KeyedValue> Change<'_, K> {
     }
 }
 
+/// A page of a journal unless nothing has changed, and the encoded answer.
+type Followed = (Option<Box<JournalPage>>, bytes::Bytes);
+
 impl<K: KeyedValue> FollowerTask<K> {
     async fn run(mut self) {
         // `unchanged` is the fingerprint of the answer that says that nothing has changed.
         let (mut place, mut unchanged, mut may_wait) = (None, None, true);
         loop {
             let began = Instant::now();
-            let until = unchanged.filter(|_| may_wait).map(|known| WaitForChange { known, wait: MAX_WAIT });
+            let until = unchanged.filter(|_| may_wait).map(|known| Reading::Changed { known, wait: MAX_WAIT });
             let answer = tokio::select! {
-                answer = self.read(place, until) => answer,
+                answer = self.read(place, until.unwrap_or(Reading::Latest)) => answer,
                 () = self.until_needless() => return,
             };
             may_wait = answer.is_ok();
@@ -169,8 +172,8 @@ impl<K: KeyedValue> FollowerTask<K> {
                     return;
                 }
                 match answer {
-                    Ok((None, fingerprint)) => {
-                        unchanged = Some(fingerprint);
+                    Ok((None, encoded)) => {
+                        unchanged = Some(answer_fingerprint(&encoded));
                         began + READ_INTERVAL
                     }
                     Ok((Some(page), _)) => {
@@ -200,21 +203,13 @@ impl<K: KeyedValue> FollowerTask<K> {
         }
     }
 
-    /// Returns the journal's page after `after`, if there is one, and the fingerprint of the answer.
-    async fn read(
-        &self,
-        after: Option<JournalPlace>,
-        until: Option<WaitForChange>,
-    ) -> Result<(Option<Box<JournalPage>>, u64), KvError> {
+    /// Returns the journal's page after `after`, if there is one.
+    async fn read(&self, after: Option<JournalPlace>, reading: Reading) -> Result<Followed, KvError> {
         let hash = self.follower.range.lower();
         let query = ShardQuery::Follow(Box::new(Follow { hash, after, random: rand::random() }));
-        let read = |answer| match answer {
-            ShardAnswer::Journal(page) => Ok(Some(page)),
-            ShardAnswer::Unchanged => Ok(None),
-            other => Err(other.into()),
-        };
+        let read = unpack!(ShardAnswer::Journal(page) => Some(page), ShardAnswer::Unchanged => None);
         let (target, limit) = (Target { hash, ..self.keyspace.target("") }, TimeLimit::new(UNREACHABLE_AFTER));
-        self.keyspace.dispatcher.query_until::<Shard<K>, _>(target, &query, until, limit, read).await
+        self.keyspace.dispatcher.query_by::<Shard<K>, _>(target, &query, reading, limit, read).await
     }
 
     async fn until_needless(&self) {

@@ -8,6 +8,7 @@ use super::subscription::{MAX_WAIT, Subscription};
 use super::{Keyspace, check_key};
 use crate::error::KvError;
 use crate::keyed_value::KeyedValue;
+use crate::routing::dispatcher::{Reading, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, TimeLimit};
 use crate::shard::{Shard, ShardAnswer, ShardQuery};
 
@@ -80,19 +81,19 @@ impl<K: KeyedValue> Watch<K> {
                 self.subscription.recheck();
                 continue;
             };
-            let read = |answer| match answer {
-                ShardAnswer::Got { answer, version } => Ok(WatchedKey { value: Some((answer, version)) }),
-                ShardAnswer::NotFound => Ok(WatchedKey { value: None }),
-                other => Err(other.into()),
+            let read = unpack! {
+                ShardAnswer::Got { answer, version } => Some((answer, version)),
+                ShardAnswer::NotFound => None,
             };
             let (keyspace, key, query) = (&self.keyspace, &self.key, &self.query);
             let ask = || {
                 let limit = TimeLimit::new(DEFAULT_TIMEOUT + MAX_WAIT);
-                keyspace.dispatcher.query_until::<Shard<K>, _>(keyspace.target(key), query, None, limit, read)
+                keyspace.dispatcher.query_by::<Shard<K>, _>(keyspace.target(key), query, Reading::Latest, limit, read)
             };
-            let (seen, fingerprint) = change?.read(ask).await?;
+            let (value, encoded) = change?.read(ask).await?;
+            let fingerprint = rafted_value::answer_fingerprint(&encoded);
             let is_new = self.last_fingerprint.replace(fingerprint) != Some(fingerprint);
-            let version = seen.value.as_ref().map(|(_, version)| *version);
+            let version = value.as_ref().map(|(_, version)| *version);
             self.pause = match (is_new, version == self.last_version) {
                 (false, _) => MAX_WAIT.min(self.pause * PAUSE_GROWTH),
                 (true, true) => DRIFT_PAUSE,
@@ -100,7 +101,7 @@ impl<K: KeyedValue> Watch<K> {
             };
             (self.last_version, self.check_at) = (version, version.map(|_| Instant::now() + self.pause));
             if is_new {
-                return Ok(seen);
+                return Ok(WatchedKey { value });
             }
         }
     }

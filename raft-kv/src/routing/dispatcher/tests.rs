@@ -298,27 +298,15 @@ impl Groups for Arc<World> {
         })
     }
 
-    fn query_changed(
-        &self,
-        group: &str,
-        query: Bytes,
-        until: WaitForChange,
-        timeout: Duration,
-    ) -> BoxFuture<Result<Bytes, QueryError>> {
+    fn query(&self, group: &str, query: Bytes, reading: Reading, timeout: Duration) -> AnswerFuture {
         let (world, group, begun) = (self.clone(), group.to_owned(), Instant::now());
         Box::pin(async move {
-            loop {
-                let answer = world.query(&group, query.clone(), timeout).await?;
-                if answer_fingerprint(&answer) != until.known || begun.elapsed() >= until.wait {
+            while let Reading::Changed { known, wait } = reading {
+                let answer = world.query(&group, query.clone(), Reading::Latest, timeout).await?;
+                if rafted_value::answer_fingerprint(&answer) != known || begun.elapsed() >= wait {
                     return Ok(answer);
                 }
             }
-        })
-    }
-
-    fn query(&self, group: &str, query: Bytes, _: Duration) -> BoxFuture<Result<Bytes, QueryError>> {
-        let (world, group) = (self.clone(), group.to_owned());
-        Box::pin(async move {
             sleep(Duration::from_millis(1)).await;
             let mut state = world.state.lock();
             let answer = if group == KEYSPACES_GROUP {
