@@ -691,4 +691,6 @@ const MAX_FORGOTTEN: usize = 1_024;
 #[cfg(test)]
 mod first_forms;
 #[cfg(test)]
+mod fourth_forms_tests;
+#[cfg(test)]
 pub(crate) mod tests;
