@@ -199,11 +199,11 @@ impl GroupConfig {
             api_channel_size: Some(CHANNEL_SIZE),
             notification_channel_size: Some(CHANNEL_SIZE),
             state_machine_channel_size: Some(CHANNEL_SIZE),
-            log_stage_capacity: Some(LOG_STAGES),
+            // `replica/hibernation.rs` switches the election timer on.
+            enable_elect: false,
             enable_pre_vote: Some(true),
-            // The default is true, which lets a restarted leader continue to lead in its old term. That is unsafe: the
-            // leader may have lost entries that its followers had already synced, and would then write different
-            // entries with the same log ids.
+            // By default, a restarted leader starts an election immediately. It must first find out whether its data
+            // directory was rolled back, and a node with thousands of groups must not hold all elections together.
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
             // Disabled. When this option was on, we saw a leader stop sending heartbeats after its lease had expired.
@@ -281,7 +281,6 @@ const MAX_ENTRIES_PER_APPEND: u64 = 1_024;
 /// The capacity of openraft's queues. They hold only small messages. The number of pending commands is limited before
 /// the commands reach these queues.
 const CHANNEL_SIZE: u64 = 1_024;
-const LOG_STAGES: u64 = 16;
 
 #[cfg(test)]
 mod tests {

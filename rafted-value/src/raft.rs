@@ -6,6 +6,6 @@
 
 pub(crate) mod membership_change;
 pub(crate) mod network;
-pub(crate) mod log_storage;
 pub(crate) mod state_machine;
+pub(crate) mod log_storage;
 pub(crate) mod snapshot_schedule;

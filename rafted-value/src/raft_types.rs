@@ -33,7 +33,7 @@ pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
-type Payload = openraft::EntryPayload<EntryData, u64, Member>;
+type Payload = openraft::EntryPayload<EntryData, Membership>;
 
 /// The bytes of an entry with one command (`sessions/command_envelope.rs`), or with several (`shared_entry.rs`).
 #[derive(Clone, PartialEq, Eq)]
@@ -98,20 +98,6 @@ pub(crate) fn vote(term: u64, voted_for: u64, committed: bool) -> Vote {
     openraft::Vote { leader_id: openraft::impls::leader_id_std::LeaderId { term, voted_for }, committed }
 }
 
-/// Returns `commit`, the last committed entry according to an append request, if the receiver may safely use it.
-/// Returns `None` if that entry has a higher term than the request's `vote`.
-///
-/// This can happen if a replica loses its leadership and wins it again. It may then still send a request from its old
-/// term, and openraft 0.10.0-alpha.37 puts the latest commit index into that request. Meanwhile, another leader may
-/// have replaced entries of the old term in the sender's log. If the receiver still has the old entries, the latest
-/// commit index would make it apply them.
-///
-/// Omitting the commit index is always safe, because the leader of the later term sends it again. Both the sender and
-/// the receiver call this function, because the other side may run an older program that does not have this check.
-pub(crate) fn commit_known_to(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
-    commit.filter(|id| **id.committed_leader_id() <= vote.leader_id.term)
-}
-
 pub(crate) fn entry(term: u64, index: u64, payload: Payload) -> Entry {
     openraft::Entry { log_id: log_id(term, index), payload }
 }
@@ -133,10 +119,8 @@ pub(crate) fn members_of(effective: &StoredMembership, committed: &StoredMembers
 }
 
 /// A membership in which all of these replicas vote.
-pub(crate) fn all_voting(members: &BTreeMap<ReplicaId, Member>) -> Result<Membership, impl std::error::Error + use<>> {
-    let voters = members.keys().map(|id| id.get()).collect();
-    let nodes: BTreeMap<u64, _> = members.iter().map(|(id, member)| (id.get(), member.clone())).collect();
-    Membership::new(vec![voters], nodes)
+pub(crate) fn all_voting(members: &BTreeMap<ReplicaId, Member>) -> Membership {
+    members.iter().map(|(id, member)| (id.get(), member.clone())).collect::<BTreeMap<_, _>>().into()
 }
 
 const PAYLOAD_BLANK: u8 = 0;

@@ -65,6 +65,7 @@ use crate::error::{InitializeError, MembersError, StartError};
 use crate::membership::plan;
 use crate::raft::membership_change;
 use crate::raft::state_machine::{Raft, Shared};
+use crate::raft_types::{Metrics, all_voting, position};
 use crate::replica::hibernation::Sleeper;
 use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::snapshot_receiver::SnapshotReceiver;
@@ -165,8 +166,7 @@ impl UntypedReplica {
         members: BTreeMap<ReplicaId, Member>,
     ) -> impl Future<Output = Result<(), InitializeError>> + Send {
         async move {
-            let nodes: BTreeMap<u64, Member> = members.into_iter().map(|(id, member)| (id.get(), member)).collect();
-            self.inner.raft.initialize(nodes).await.map_err(membership_change::initialize_error)
+            self.inner.raft.initialize(all_voting(&members)).await.map_err(membership_change::initialize_error)
         }
         .boxed()
     }
@@ -280,6 +280,11 @@ impl UntypedReplica {
     ) -> Result<(), MembersError> {
         self.inner.sleeper.wake_for_event();
         proposer::renew(&self.inner.raft, self.longest_election()).await;
+        // A new leader accepts a change only after it has committed an entry. After a timeout, the change is refused.
+        let is_established = |now: &Metrics| {
+            !now.state.is_leader() || now.local_committed.is_some_and(|id| position(id).term == now.current_term)
+        };
+        let _ = self.inner.raft.wait(Some(self.longest_election())).metrics(is_established, "a first commit").await;
         membership_change::change(&self.inner.raft, &self.status(), change, expected, decided_at).await
     }
 
@@ -473,5 +478,7 @@ pub fn wrong_replica() -> Bytes {
     Answer::WrongReplica.encode()
 }
 
+#[cfg(test)]
+mod election_tests;
 #[cfg(test)]
 mod tests;

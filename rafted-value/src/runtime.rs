@@ -171,7 +171,7 @@ pub(crate) fn random_range<T: SampleUniform>(range: impl SampleRange<T> + Clone)
 }
 
 /// The granularity of the groups' timers: they fire only at multiples of this interval. `GRID` is much shorter than the
-/// heartbeat interval, and openraft staggers the heartbeats at random. So only some of a node's groups send their
+/// heartbeat interval, which begins at a different time in each group. So only some of a node's groups send their
 /// heartbeats at the same moment.
 const GRID: Duration = Duration::from_millis(10);
 
@@ -234,8 +234,7 @@ impl AsyncRuntime for Runtime {
         Tokio::sleep(duration)
     }
 
-    /// openraft calls this method for two purposes: to wait for its next periodic tick, and to pause for a microsecond
-    /// between two reports of log writes.
+    /// openraft calls this method mainly to pause for a microsecond between two reports of log writes.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         let in_simulation = SCOPE.try_with(|_| ()).is_ok();
         Tokio::sleep_until(if in_simulation { deadline } else { timer_for(deadline) })
@@ -245,8 +244,10 @@ impl AsyncRuntime for Runtime {
         Tokio::timeout(duration, future)
     }
 
+    /// openraft calls this method to wait for its next heartbeat or election.
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        Tokio::timeout_at(deadline, future)
+        let in_simulation = SCOPE.try_with(|_| ()).is_ok();
+        Tokio::timeout_at(if in_simulation { deadline } else { on_grid(deadline) }, future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

@@ -5,12 +5,15 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
+use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
-use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend};
 
 use crate::codec::Malformed;
-use crate::raft_types::{Entry, LogId, Types, Vote, decode_payload, encode_payload, entry, log_id, position, vote};
+use crate::raft_types::{
+    Entry, EntryData, LogId, Types, Vote, decode_payload, encode_payload, entry, log_id, position, vote,
+};
 use crate::runtime::threads::Threads;
 use crate::runtime::watch;
 use crate::status::LogPosition;
@@ -20,6 +23,8 @@ use crate::storage::wal::{LogEntry, ReplicaLogState, VoteRecord, Wal, until_writ
 /// The maximum number of bytes in one read for replication. An append request of this size fits into one message of the
 /// transport.
 const MAX_READ_BYTES: usize = 1 << 20;
+/// The maximum size of the commands in an entry that stays in memory while it waits to be applied.
+const MAX_PREFETCHED_BYTES: usize = 4 << 10;
 
 /// One replica's log.
 pub(crate) struct LogStore {
@@ -54,6 +59,16 @@ impl LogStore {
     fn state(&self) -> Result<ReplicaLogState, io::Error> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("unknown replica {:016x}", self.replica));
         self.wal.state(self.replica).ok_or_else(missing)
+    }
+
+    /// Completes an entry from [`RaftLogReader::entries_stream`], if its commands were left out.
+    pub(super) async fn with_commands(&self, entry: Entry) -> Result<Entry, io::Error> {
+        if !matches!(&entry.payload, EntryPayload::Normal(data) if data.0.is_empty()) {
+            return Ok(entry);
+        }
+        let index = entry.log_id.index;
+        let found = self.read(index, index + 1, usize::MAX).await?.pop().filter(|found| found.log_id == entry.log_id);
+        found.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("log entry {index} is missing")))
     }
 
     /// Reads entries. Cached entries are returned immediately. Other entries are read from disk on `self.threads`,
@@ -93,14 +108,12 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// Fails if the log has a gap. A replica that applied the entries after a gap would diverge from the other replicas.
-fn check_first(expected: u64, found: Option<u64>) -> Result<(), io::Error> {
-    match found {
-        Some(index) if index != expected => {
-            Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {expected} is missing; found {index}")))
-        }
-        _ => Ok(()),
+/// Leaves out the commands of a large entry.
+fn without_large_commands(mut entry: Entry) -> Entry {
+    if matches!(&entry.payload, EntryPayload::Normal(data) if data.0.len() > MAX_PREFETCHED_BYTES) {
+        entry.payload = EntryPayload::Normal(EntryData(Bytes::new()));
     }
+    entry
 }
 
 fn to_log_id(position: LogPosition) -> LogId {
@@ -116,7 +129,8 @@ impl RaftLogReader<Types> for LogStore {
         self.read(start, end, usize::MAX).await
     }
 
-    /// Reads entries in chunks. After a restart, openraft may have to apply more entries than fit into memory.
+    /// Reads the entries that wait to be applied. openraft keeps thousands of them in memory, whatever their size. So
+    /// large entries come without their commands, which the state machine gets from [`LogStore::with_commands`].
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -127,10 +141,9 @@ impl RaftLogReader<Types> for LogStore {
             let store = store.reader();
             async move {
                 let entries = if next < end { store.read(next, end, MAX_READ_BYTES).await? } else { Vec::new() };
-                check_first(next, entries.first().map(|entry| entry.log_id.index))?;
                 let Some(last) = entries.last() else { return Ok(None) };
                 let after = last.log_id.index + 1;
-                Ok::<_, io::Error>(Some((stream::iter(entries.into_iter().map(Ok)), after)))
+                Ok::<_, io::Error>(Some((stream::iter(entries.into_iter().map(without_large_commands).map(Ok)), after)))
             }
         });
         Box::pin(steps.try_flatten())
@@ -141,12 +154,8 @@ impl RaftLogReader<Types> for LogStore {
         Ok(record.map(|record| vote(record.term, record.voted_for, record.committed)))
     }
 
-    /// Reads entries for replication. A closed replication task may still read while the log is purged, and must not
-    /// send the entries after the gap. It gets no entries instead, which openraft sends as a heartbeat.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, MAX_READ_BYTES).await?;
-        let has_gap = entries.first().is_some_and(|first| first.log_id.index != start);
-        Ok(if has_gap { Vec::new() } else { entries })
+        self.read(start, end, MAX_READ_BYTES).await
     }
 }
 

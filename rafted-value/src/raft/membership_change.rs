@@ -113,6 +113,10 @@ fn members_error(error: RaftError<Types, ClientWriteError<Types>>, expected: Opt
         RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(progress))) => {
             MembersError::Changed { expected, found: progress.membership_log_id.map(position) }
         }
+        // The leader is not established before it has committed an entry.
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(
+            _,
+        ))) => MembersError::NotLeader { leader: None },
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             MembersError::NotAllowed(error.to_string())
         }

@@ -18,8 +18,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ use self::commit_coalescing::Coalescing;
 use self::pipeline::{Follower, Pipeline};
 use self::round_trips::RoundTrips;
 use crate::raft::state_machine::Snapshot;
-use crate::raft_types::{Types, Vote, commit_known_to, encode_payload};
+use crate::raft_types::{Types, Vote, encode_payload};
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::runtime::round_window::RoundWindow;
@@ -136,15 +136,14 @@ impl Follower for RaftClient {
         &self,
         rpc: AppendEntriesRequest<Types>,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let timeout = if rpc.entries.is_empty() { timeout } else { timeout.max(MIN_APPEND_TIMEOUT) };
         let entries = rpc
             .entries
             .iter()
             .map(|entry| (**entry.log_id.committed_leader_id(), entry.log_id.index, encode_payload(&entry.payload)))
             .collect();
-        let commit = commit_known_to(&rpc.vote, rpc.leader_commit);
-        let append = |entries| Append { vote: rpc.vote, previous: rpc.prev_log_id, commit, entries };
+        let append = |entries| Append { vote: rpc.vote, previous: rpc.prev_log_id, commit: rpc.leader_commit, entries };
         let request = self.request(RequestBody::Append(append(entries)));
         let timeout = timeout + transfer_time(request.len());
         let (sent, mut answer) = (Instant::now(), None);
@@ -157,12 +156,12 @@ impl Follower for RaftClient {
         };
         let answer = self.decode_answer(answer, RPCTypes::AppendEntries, timeout)?;
         self.network.round_trips.record(self.to, sent, Instant::now());
-        match answer {
-            Answer::AppendSuccess => Ok(AppendEntriesResponse::Success),
-            Answer::AppendPartial(last) => Ok(AppendEntriesResponse::PartialSuccess(last)),
-            Answer::AppendConflict => Ok(AppendEntriesResponse::Conflict),
-            Answer::AppendHigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote)),
-            other => Err(Self::unexpected(&other)),
+        match (answer, rpc.prev_log_id) {
+            (Answer::AppendSuccess, _) => Ok(Ok(rpc.last_log_id())),
+            (Answer::AppendPartial(last), _) => Ok(Ok(last)),
+            (Answer::AppendConflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (Answer::AppendHigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (other, _) => Err(Self::unexpected(&other)),
         }
     }
 }
@@ -174,7 +173,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         self.append(rpc, option.hard_ttl()).await
     }
 
@@ -182,7 +181,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -197,7 +196,8 @@ impl RaftNetworkV2<Types> for RaftClient {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let transfer = rpc.leadership_transfer || self.network.sender.is_takeover(rpc.vote.leader_id.term);
+        let transfer =
+            rpc.leadership_transfer_from.is_some() || self.network.sender.is_takeover(rpc.vote.leader_id.term);
         let body = RequestBody::Vote { vote: rpc.vote, last: rpc.last_log_id, transfer };
         vote_response(self.call(body, RPCTypes::Vote, option.hard_ttl()).await?)
     }
@@ -207,7 +207,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let body = RequestBody::PreVote { vote: rpc.vote, last: rpc.last_log_id, transfer: rpc.leadership_transfer };
+        let body = RequestBody::PreVote { vote: rpc.vote, last: rpc.last_log_id, transfer: false };
         vote_response(self.call(body, RPCTypes::Vote, option.hard_ttl()).await?)
     }
 
@@ -271,38 +271,13 @@ const BACKOFF_ASLEEP: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
-
     use bytes::Bytes;
-    use futures_util::{StreamExt, stream};
-    use parking_lot::Mutex;
 
     use super::*;
     use crate::error::NotHappened;
-    use crate::raft_types::{EntryData, LogId, entry, log_id, vote};
+    use crate::raft_types::{EntryData, entry, log_id, vote};
     use crate::rpc::{ClusterTag, Request};
     use crate::transport::{Body, BoxFuture};
-
-    /// Records the commit index of each request, and answers like a member that has appended the entries.
-    #[derive(Default)]
-    struct Commits(Mutex<Vec<Option<LogId>>>);
-
-    impl Transport for Commits {
-        fn call(&self, _: &str, request: Bytes, _: Duration) -> BoxFuture<Result<Bytes, TransportError>> {
-            let RequestBody::Append(append) = Request::decode(request).unwrap().body else { panic!("no entries") };
-            self.0.lock().push(append.commit);
-            Box::pin(async { Ok(Answer::AppendSuccess.encode()) })
-        }
-
-        fn call_with_body(
-            &self,
-            node: &str,
-            request: Bytes,
-            _: Box<dyn Body>,
-            timeout: Duration,
-        ) -> BoxFuture<Result<Bytes, TransportError>> {
-            self.call(node, request, timeout)
-        }
-    }
 
     /// A fake member that rejects every request with a *body* (a separate stream of chunks). The struct's field holds
     /// the rejection. The member needs three seconds to receive an ordinary request.
@@ -346,29 +321,7 @@ mod tests {
             let request =
                 AppendEntriesRequest { vote: vote(2, 1, true), prev_log_id: None, leader_commit: None, entries };
             let answer = client.append_entries(request, RPCOption::new(Duration::from_millis(50))).await;
-            assert!(matches!(answer, Ok(AppendEntriesResponse::Success)), "{answer:?}");
+            assert!(matches!(answer, Ok(Ok(Some(last))) if last == log_id(2, 9)), "{answer:?}");
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_request_of_an_old_term_omits_a_commit_index_from_a_later_term() {
-        let transport = Arc::new(Commits::default());
-        let mut client = client_over(transport.clone()).await;
-        let request = |commit, entries| AppendEntriesRequest {
-            vote: vote(2, 1, true),
-            prev_log_id: Some(log_id(2, 8)),
-            leader_commit: Some(commit),
-            entries,
-        };
-        let later_commit = log_id(3, 13);
-        let with_entry = request(later_commit, vec![entry(2, 9, openraft::EntryPayload::Blank)]);
-        for request in
-            [with_entry, request(later_commit, vec![]), request(log_id(2, 8), vec![]), request(log_id(1, 5), vec![])]
-        {
-            let input = stream::iter([request]);
-            let answers = client.stream_append(input, RPCOption::new(Duration::from_secs(1))).await.unwrap();
-            assert!(answers.collect::<Vec<_>>().await[0].as_ref().unwrap().is_ok());
-        }
-        assert_eq!(*transport.0.lock(), [None, None, Some(log_id(2, 8)), Some(log_id(1, 5))]);
     }
 }

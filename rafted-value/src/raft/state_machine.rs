@@ -40,6 +40,7 @@ use self::snapshot_permit::BuildRequests;
 use crate::clock::{Clock, next_stamp};
 use crate::config::GroupConfig;
 use crate::disk::is_transient;
+use crate::raft::log_storage::LogStore;
 use crate::raft::snapshot_schedule::{Amount, Backlog};
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, Types};
 use crate::runtime::threads::Threads;
@@ -63,12 +64,7 @@ pub(crate) use self::snapshot_permit::Built;
 /// file would then depend on [`Machine`], which depends on that file.
 pub(crate) type Raft = openraft::Raft<Types, Machine>;
 
-pub(crate) type Snapshot = openraft::storage::Snapshot<
-    openraft::type_config::alias::CommittedLeaderIdOf<Types>,
-    u64,
-    crate::status::Member,
-    SnapshotBody,
->;
+pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotBody>;
 
 /// The last applied stamp, and the monotonic time at which it was applied. This struct has its own lock, because a slow
 /// command may hold the lock on the state for a long time. The task that proposes commands needs the stamp, and cannot
@@ -399,19 +395,20 @@ const SLOW_APPLY: std::time::Duration = std::time::Duration::from_millis(200);
 pub(crate) struct Machine {
     shared: Arc<Shared>,
     snapshots: SnapshotStore,
+    log: LogStore,
     threads: Threads,
 }
 
 impl Machine {
     /// Restores the newest snapshot, if there is one.
-    pub(crate) fn open(shared: Arc<Shared>, snapshots: SnapshotStore, threads: Threads) -> Result<Self, SnapshotError> {
+    pub(crate) fn open(shared: Arc<Shared>, snapshots: SnapshotStore, log: LogStore) -> Result<Self, SnapshotError> {
         if let Some(table) = snapshots.table() {
             shared.table.get_or_init(|| table.clone());
         }
         if let Some((content, bytes)) = snapshots.load(&shared.factory)? {
             shared.restore(content, bytes);
         }
-        Ok(Self { shared, snapshots, threads })
+        Ok(Self { shared, threads: snapshots.threads().clone(), snapshots, log })
     }
 
     /// Awaits `applying`. If the batch is slow, logs warnings while it is still running.
@@ -450,9 +447,10 @@ impl RaftStateMachine<Types> for Machine {
             while commands < applying::FULL_BATCH
                 && let Some(next) = entries.next().await
             {
-                let next = next?;
-                commands += applying::weight(&next.0);
-                batch.push(next);
+                let (entry, responder) = next?;
+                let entry = self.log.with_commands(entry).await?;
+                commands += applying::weight(&entry);
+                batch.push((entry, responder));
             }
             if batch.is_empty() {
                 return Ok(());
@@ -518,13 +516,6 @@ impl RaftStateMachine<Types> for Machine {
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, body: SnapshotBody) -> Result<(), io::Error> {
         let (bytes, _turn) = (body.length(), self.snapshots.turn().await?);
         let content = self.snapshots.install(body, &self.shared.factory).await?;
-        // openraft may apply later entries while the snapshot waits in its queue. The snapshot must not undo them.
-        let (entries, applied) = (content.meta.last_log_id.map_or(0, |id| id.index + 1), *self.shared.applied.borrow());
-        if entries < applied {
-            self.threads.run(move || discard(content.value)).await?;
-            let reason = format!("got a snapshot of {entries} entries, but {applied} entries are already applied");
-            return Err(self.shared.out_of_order(reason));
-        }
         let shared = self.shared.clone();
         self.threads.run(move || shared.restore(content, bytes)).await
     }

@@ -1,13 +1,24 @@
 //! Tracks whether a replica is awake or hibernating (*asleep*), and when it was last active. openraft's timers are
 //! disabled while the replica is asleep. `sleep_wake.rs` decides when the replica sleeps and wakes.
+//!
+//! The election timer is also disabled until the replica participates in its group (`rejoin_state.rs`). Only this file
+//! switches the timers, so that the end of one reason cannot undo the other.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use crate::clock::Clock;
 use crate::raft::state_machine::Raft;
 use crate::sync::{AtomicBool, AtomicU64, Mutex};
+
+/// The delay before the election timer of a woken replica runs. Its election timeout has expired while it slept, so it
+/// would otherwise ask for votes before it has handled the request that woke it. The delay is random, so that members
+/// that wake together do not split the vote.
+const ELECTION_DELAY: Range<Duration> = Duration::from_millis(10)..Duration::from_millis(20);
 
 type OnWake = Box<dyn Fn() + Send + Sync>;
 
@@ -25,9 +36,11 @@ pub(crate) struct Sleeper {
     active_at: AtomicU64,
     used_at: AtomicU64,
     woken_at: AtomicU64,
-    /// Held while a thread reads `asleep` and switches openraft's timer on or off accordingly. Without this lock, two
-    /// threads could race and leave the timer set according to an outdated value of `asleep`.
-    timer_lock: Mutex<()>,
+    /// Whether the replica may start elections while it is awake. A thread holds this lock while it reads `asleep` and
+    /// switches openraft's timers. Otherwise two threads could leave the timers set according to an outdated value.
+    may_elect: Mutex<bool>,
+    /// Is notified when the election timer may have to be switched on.
+    resumed: Notify,
     on_wake: OnceLock<OnWake>,
 }
 
@@ -37,9 +50,25 @@ impl Sleeper {
     pub(crate) fn new(raft: Raft, clock: Arc<dyn Clock>, asleep: Arc<AtomicBool>) -> Self {
         let now = micros(clock.monotonic());
         let [active_at, used_at, woken_at] = [now; 3].map(AtomicU64::new);
-        let (timer_lock, on_wake) = (Mutex::default(), OnceLock::new());
+        let (may_elect, resumed, on_wake) = Default::default();
         let (leader_gone, activity) = (AtomicBool::new(false), AtomicU64::new(0));
-        Self { raft, clock, asleep, leader_gone, activity, active_at, used_at, woken_at, timer_lock, on_wake }
+        Self { raft, clock, asleep, leader_gone, activity, active_at, used_at, woken_at, may_elect, resumed, on_wake }
+    }
+
+    /// Lets the replica start elections whenever it is awake.
+    pub(crate) fn allow_elections(&self) {
+        *self.may_elect.lock() = true;
+        self.resumed.notify_one();
+    }
+
+    /// Switches the election timer on after each wake-up. This never returns.
+    pub(crate) async fn resume_elections(self: Arc<Self>) {
+        loop {
+            self.resumed.notified().await;
+            tokio::time::sleep(crate::runtime::random_range(ELECTION_DELAY)).await;
+            let may_elect = self.may_elect.lock();
+            self.raft.runtime_config().elect(*may_elect && !self.is_asleep());
+        }
     }
 
     pub(crate) fn is_asleep(&self) -> bool {
@@ -136,8 +165,10 @@ impl Sleeper {
     }
 
     fn update_timer(&self) {
-        let _locked = self.timer_lock.lock();
-        self.raft.runtime_config().tick(!self.is_asleep());
+        let _locked = self.may_elect.lock();
+        let (timers, is_asleep) = (self.raft.runtime_config(), self.is_asleep());
+        timers.tick(!is_asleep);
+        if is_asleep { timers.elect(false) } else { self.resumed.notify_one() }
     }
 
     fn since(&self, at: &AtomicU64) -> Duration {

@@ -261,7 +261,7 @@ impl Proposer {
         }
         let (entries, sent) = into_entries(batch, now, |version| self.shared.factory().shares_entries(version));
         let began = Instant::now();
-        let delivery = match self.raft.client_write_many(entries).await {
+        let delivery = match self.raft.client_write_many(entries, Default::default()).await {
             Ok(results) => {
                 let (shared, again) = (self.shared.clone(), self.again.clone());
                 Some(async move {

@@ -85,7 +85,7 @@ impl UntypedReplica {
     pub(crate) fn begin_participating(&self) {
         self.inner.participation.state.send_replace(RejoinState::Participates);
         if self.rejoin_state() == RejoinState::Participates {
-            self.inner.raft.runtime_config().elect(true);
+            self.inner.sleeper.allow_elections();
         }
     }
 

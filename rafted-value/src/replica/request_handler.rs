@@ -5,14 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest};
 
 use super::{MAX_APPLY_DELAY, SERVE_TIMEOUT, UntypedReplica};
 use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
-use crate::raft_types::{LogId, Types, Vote, commit_known_to, decode_payload, entry};
+use crate::raft_types::{Types, decode_payload, entry};
 use crate::replica::bounded_staleness;
 use crate::replica::log_compatibility;
 use crate::replica::proposal::ProposeError;
@@ -103,10 +101,10 @@ impl UntypedReplica {
         let exact = envelope.to.is_some();
         match body {
             RequestBody::Append(append) if exact => self.append(append).await,
-            RequestBody::Vote { vote, last, transfer } if exact => self.vote(vote_request(vote, last, transfer)).await,
-            RequestBody::PreVote { vote, last, transfer } if exact => {
-                self.pre_vote(vote_request(vote, last, transfer)).await
+            RequestBody::Vote { vote, last, transfer } if exact => {
+                self.vote(VoteRequest::new(vote, last), transfer).await
             }
+            RequestBody::PreVote { vote, last, .. } if exact => self.pre_vote(VoteRequest::new(vote, last)).await,
             RequestBody::TransferLeader { from, to, last } if exact => {
                 self.take_over(TransferLeaderRequest::new(from, to, last)).await
             }
@@ -204,19 +202,17 @@ impl UntypedReplica {
             vote: append.vote,
             prev_log_id: append.previous,
             entries,
-            leader_commit: commit_known_to(&append.vote, append.commit),
+            leader_commit: append.commit,
         };
-        let answer = self.inner.raft.append_entries(request).await;
-        if matches!(answer, Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))) {
-            self.note_leader_message();
-            self.set_leader_gone(false);
-            self.inner.queries.freshness.renew_spare(self.inner.shared.monotonic());
-        }
-        match answer {
-            Ok(AppendEntriesResponse::Success) => Answer::AppendSuccess,
-            Ok(AppendEntriesResponse::PartialSuccess(last)) => Answer::AppendPartial(last),
-            Ok(AppendEntriesResponse::Conflict) => Answer::AppendConflict,
-            Ok(AppendEntriesResponse::HigherVote(vote)) => Answer::AppendHigherVote(vote),
+        match self.inner.raft.append_entries(request).await {
+            Ok(Ok(_)) => {
+                self.note_leader_message();
+                self.set_leader_gone(false);
+                self.inner.queries.freshness.renew_spare(self.inner.shared.monotonic());
+                Answer::AppendSuccess
+            }
+            Ok(Err(AppendError::Conflict { .. })) => Answer::AppendConflict,
+            Ok(Err(AppendError::HigherVote(vote))) => Answer::AppendHigherVote(vote),
             Err(error) => self.stopped(&error),
         }
     }
@@ -282,10 +278,6 @@ async fn read_request(mut body: Box<dyn Body>) -> io::Result<Bytes> {
         request.extend_from_slice(&chunk);
     }
     Ok(request.into())
-}
-
-fn vote_request(vote: Vote, last_log_id: Option<LogId>, leadership_transfer: bool) -> VoteRequest<Types> {
-    VoteRequest { vote, last_log_id, leadership_transfer }
 }
 
 fn from_proposal(proposed: Result<Bytes, ProposeError>) -> Answer {

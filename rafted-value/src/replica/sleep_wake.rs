@@ -234,8 +234,15 @@ impl UntypedReplica {
     /// Answers a request for a vote, and wakes the replica afterwards. The order matters. A sleeping member receives no
     /// heartbeats, so its election timeout has already expired. If the members woke before they voted, each of them
     /// would start its own election.
-    pub(super) async fn vote(&self, request: VoteRequest<Types>) -> Answer {
+    ///
+    /// If `is_transfer` is set, the vote is granted even if the leader has just sent a heartbeat. openraft does that
+    /// only for a request that names the voter's leader, in order to protect reads that rely on a lease. We have no
+    /// such reads, and our requests name no leader, so the voter names its own.
+    pub(super) async fn vote(&self, mut request: VoteRequest<Types>, is_transfer: bool) -> Answer {
         let _awake = WakeOnDrop(&self.inner.sleeper);
+        if is_transfer || self.awaits_first_contact() {
+            request.leadership_transfer_from = Some(self.inner.raft.metrics().borrow_watched().vote);
+        }
         vote_answer(self.inner.raft.vote(request).await)
     }
 
@@ -243,11 +250,24 @@ impl UntypedReplica {
     /// the pre-vote although its leader is gone, the replica wakes. This is because the sender may be missing entries,
     /// and this replica must then start an election itself.
     pub(super) async fn pre_vote(&self, request: VoteRequest<Types>) -> Answer {
-        let answer = vote_answer(self.inner.raft.pre_vote(request).await);
+        let mut response = self.inner.raft.pre_vote(request.clone()).await;
+        if let Ok(own) = &mut response {
+            own.vote_granted |=
+                self.awaits_first_contact() && request.vote > own.vote && request.last_log_id >= own.last_log_id;
+        }
+        let answer = vote_answer(response);
         if self.misses_leader() && !matches!(answer, Answer::Vote { granted: true, .. }) {
             self.wake();
         }
         answer
+    }
+
+    /// Whether this follower has had no request from its leader yet. After a restart, openraft then refuses votes as if
+    /// a heartbeat had just arrived. That would delay all elections after a restart of the whole cluster.
+    fn awaits_first_contact(&self) -> bool {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.state.is_follower() && metrics.last_leader_contact.is_none()
     }
 }
 

@@ -93,9 +93,7 @@ impl SnapshotReceiver {
             Err(ReceiveError::Failed(error)) => return self.stopped(&error),
         };
         match self.raft.install_full_snapshot(vote, openraft::storage::Snapshot { meta, snapshot }).await {
-            // If this replica already has all entries of the snapshot, openraft skips it and still returns `Ok`. Those
-            // entries may not be synced yet, so `confirm_when_durable` waits for the sync.
-            Ok(response) => self.confirm_when_durable(response.vote).await,
+            Ok(response) => Answer::Snapshot { vote: response.vote },
             Err(error) => self.stopped(&error),
         }
     }

@@ -76,9 +76,13 @@ impl UntypedReplica {
         };
         let log =
             LogStore::new(store.wal().clone(), replica.get(), store.threads().clone()).into_writer(claim, log_end);
-        let raft = start_core(rejoin_state, &spec, &core_config, network, log, machine).await?;
+        let raft = start_core(&spec, &core_config, network, log, machine).await?;
         let sleeper = Arc::new(Sleeper::new(raft.clone(), clock.clone(), asleep));
+        if rejoin_state == RejoinState::Participates {
+            sleeper.allow_elections();
+        }
         let mut tasks = JoinSet::new();
+        runtime::spawn_on(&mut tasks, sleeper.clone().resume_elections());
         if let Some((hook, calls)) = hook {
             hook_runner::connect(&raft, &shared);
             runtime::spawn_on(&mut tasks, hook_runner::observe(raft.clone(), shared.clone()));
@@ -144,7 +148,8 @@ async fn read_stored(
     let (wal, wal_dir) = (store.wal().clone(), store.wal_dir());
     let read = move || {
         let location = snapshots.location();
-        let machine = Machine::open(shared.clone(), snapshots, threads).map_err(|error| match error {
+        let log = LogStore::new(wal.clone(), replica, threads);
+        let machine = Machine::open(shared.clone(), snapshots, log).map_err(|error| match error {
             SnapshotError::Unreadable(error) => {
                 StartError::Unreadable { group: group.clone(), reason: format!("its snapshot: {error}") }
             }
@@ -174,16 +179,13 @@ async fn read_stored(
 }
 
 async fn start_core(
-    rejoin_state: RejoinState,
     spec: &ReplicaSpec,
     config: &GroupConfig,
     network: Network,
     log: LogStore,
     machine: Machine,
 ) -> Result<Raft, StartError> {
-    let mut config = config.to_openraft(&spec.group);
-    config.enable_elect = rejoin_state == RejoinState::Participates;
-    let config = config.validate().map_err(|error| not_started(spec, &error))?;
+    let config = config.to_openraft(&spec.group).validate().map_err(|error| not_started(spec, &error))?;
     let started = Raft::new(spec.replica.get(), Arc::new(config), network, log, machine).await;
     started.map_err(|error| not_started(spec, &error))
 }

@@ -1,23 +1,34 @@
 //! Reports when a replica's status may have changed.
 
 use futures_util::FutureExt;
-use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{RaftMetrics, ServerState};
 
-use crate::raft_types::Types;
+use crate::raft_types::{LogId, Types, Vote};
+
+/// The role, the vote, the leader, and the positions of the latest and of the committed membership.
+type Summary = (ServerState, Vote, Option<u64>, Option<LogId>, Option<LogId>);
+
+/// Both kinds of metrics have these fields.
+macro_rules! summary {
+    ($metrics:expr) => {{
+        let now = $metrics.borrow_watched();
+        let (latest, committed) = (&now.membership_config, &now.committed_membership_config);
+        (now.state, now.vote, now.current_leader, *latest.log_id(), *committed.log_id())
+    }};
+}
 
 /// Reports changes of a replica's status; see
 /// [`UntypedReplica::status_changes`](super::UntypedReplica::status_changes).
 pub struct StatusChanges {
-    /// openraft's server metrics. They change only when the role, term, leader or membership changes.
+    /// openraft's server metrics. They change with the [`Summary`], and on a follower with each request of its leader.
     server: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
     /// openraft's full metrics, from which a status is built. They change with every entry.
     all: WatchReceiverOf<Types, RaftMetrics<Types>>,
-    /// Whether a change has been seen but not reported yet. It stays set if a call to `changed` is cancelled, so that
-    /// the next call reports the change.
-    is_due: bool,
+    /// The state at the last reported change.
+    reported: Option<Summary>,
 }
 
 impl StatusChanges {
@@ -25,7 +36,7 @@ impl StatusChanges {
         server: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
         all: WatchReceiverOf<Types, RaftMetrics<Types>>,
     ) -> Self {
-        Self { server, all, is_due: false }
+        Self { server, all, reported: None }
     }
 
     /// Waits until the next change is visible in the replica's status. Returns `false` once the replica has stopped.
@@ -35,37 +46,28 @@ impl StatusChanges {
     /// waits for those metrics. Otherwise a fast caller would read the old status, and get no further notification.
     pub fn changed(&mut self) -> impl Future<Output = bool> + Send {
         async move {
-            if !self.is_due && self.server.changed().await.is_err() {
-                return false;
-            }
-            self.is_due = true;
-            while !self.have_metrics_caught_up() {
-                if self.all.changed().await.is_err() {
+            loop {
+                let now = summary!(self.server);
+                let changed = if self.reported == Some(now) {
+                    self.server.changed().await
+                } else if summary!(self.all) != now {
+                    self.all.changed().await
+                } else {
+                    self.reported = Some(now);
+                    return true;
+                };
+                if changed.is_err() {
                     return false;
                 }
             }
-            self.is_due = false;
-            true
         }
         .boxed()
-    }
-
-    /// Whether the full metrics have caught up with the server metrics.
-    fn have_metrics_caught_up(&self) -> bool {
-        let server = self.server.borrow_watched();
-        let all = self.all.borrow_watched();
-        all.state == server.state
-            && all.vote == server.vote
-            && all.current_leader == server.current_leader
-            && all.membership_config == server.membership_config
-            && all.committed_membership_config == server.committed_membership_config
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use openraft::ServerState;
     use openraft::async_runtime::watch::WatchSender;
     use openraft::type_config::TypeConfigExt;
 
@@ -79,17 +81,23 @@ mod tests {
             vote: all.vote,
             state: all.state,
             current_leader: all.current_leader,
+            last_leader_contact: all.last_leader_contact,
             membership_config: all.membership_config.clone(),
             committed_membership_config: all.committed_membership_config.clone(),
         };
         let (tell_server, server) = Types::watch_channel(of(&all));
         let (tell_all, seen) = Types::watch_channel(all.clone());
         let mut changes = StatusChanges::new(server, seen);
-        assert_eq!(changes.changed().now_or_never(), None);
+        assert_eq!(changes.changed().now_or_never(), Some(true), "the first call reports the present state");
 
         all.last_log_index = Some(1);
         tell_all.send(all.clone()).unwrap();
         assert_eq!(changes.changed().now_or_never(), None, "a new log entry is not a status change");
+
+        all.last_leader_contact = Some(Types::now().into());
+        tell_server.send(of(&all)).unwrap();
+        tell_all.send(all.clone()).unwrap();
+        assert_eq!(changes.changed().now_or_never(), None, "a heartbeat is not a status change");
 
         (all.state, all.current_leader) = (ServerState::Leader, Some(1));
         tell_server.send(of(&all)).unwrap();

@@ -389,23 +389,20 @@ async fn other_requests_are_answered_while_upgrade_command_blocks() {
 }
 
 #[tokio::test]
-async fn a_commit_index_from_a_later_term_than_its_request_is_ignored() {
+async fn a_commit_index_from_a_later_term_than_its_request_commits_no_entry_of_that_request() {
     let dir = tempfile::tempdir().unwrap();
     let (store, replica) = replica(dir.path()).await;
-    let blank = |index| (2, index, encode_payload(&openraft::EntryPayload::Blank));
-    let append = |previous, commit, entries| {
-        let append = Append { vote: vote(2, OTHER, true), previous, commit: Some(commit), entries };
+    let append = |term, previous, commit, indexes: &[u64]| {
+        let entries = indexes.iter().map(|&index| (term, index, encode_payload(&openraft::EntryPayload::Blank)));
+        let append =
+            Append { vote: vote(term, OTHER, true), previous, commit: Some(commit), entries: entries.collect() };
         send(&replica, envelope(&replica), RequestBody::Append(append))
     };
-    // A node with an older program may send a request whose commit position has a later term than the request itself.
-    assert_eq!(append(None, log_id(3, 13), vec![blank(0), blank(1)]).await, Answer::AppendSuccess);
-    assert_eq!(append(Some(log_id(2, 1)), log_id(2, 0), vec![]).await, Answer::AppendSuccess);
-    let mut applied = replica.applied();
-    let seen = *tokio::time::timeout(Duration::from_secs(30), applied.wait_for(|&applied| applied > 0))
-        .await
-        .unwrap()
-        .unwrap();
-    assert_eq!(seen, 1, "the second entry is uncommitted, and must not be applied");
+    // The releases of forms 1 and 2 may send such a request. The leader of term 3 has replaced its second entry.
+    assert_eq!(append(2, None, log_id(3, 13), &[0, 1]).await, Answer::AppendSuccess);
+    assert_eq!(append(3, Some(log_id(2, 0)), log_id(3, 13), &[1]).await, Answer::AppendSuccess);
+    let is_applied = || replica.status().applied.filter(|last| last.index == 1);
+    assert_eq!(crate::testing::single_replica::eventually("two entries are applied", is_applied).await.term, 3);
     replica.shutdown().await;
     store.close().await;
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::StorageError;
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
@@ -86,8 +86,9 @@ impl Mode {
         let snapshots = SnapshotStore::new(REPLICA, wal.clone(), files, threads.clone());
         let (factory, clock) = (ValueFactory::of::<Numbers>(None), Arc::new(SystemClock::default()));
         let shared = Shared::new("group".into(), REPLICA, factory, clock, GroupConfig::default());
-        let machine = Machine::open(shared, snapshots, threads.clone()).map_err(io::Error::other)?;
-        Ok((dir, LogStore::new(wal, REPLICA, threads), machine))
+        let log = LogStore::new(wal, REPLICA, threads);
+        let machine = Machine::open(shared, snapshots, log.reader()).map_err(io::Error::other)?;
+        Ok((dir, log, machine))
     }
 }
 
@@ -166,13 +167,6 @@ async fn openrafts_suite_passes_on_files_without_a_cache() {
     passes(Mode::FilesWithoutCache).await;
 }
 
-#[test]
-fn a_gap_in_the_log_is_an_error_but_reaching_the_end_is_not() {
-    assert!(check_first(5, Some(5)).is_ok() && check_first(5, None).is_ok());
-    let hole = check_first(5, Some(7)).unwrap_err();
-    assert_eq!((hole.kind(), hole.to_string()), (io::ErrorKind::InvalidData, "log entry 5 is missing; found 7".into()));
-}
-
 #[tokio::test]
 async fn only_uncached_entries_are_read_from_disk_and_on_a_blocking_thread() {
     let here = std::thread::current().id();
@@ -196,28 +190,31 @@ async fn only_uncached_entries_are_read_from_disk_and_on_a_blocking_thread() {
 }
 
 #[tokio::test]
-async fn replication_gets_no_entries_that_follow_a_purged_gap() {
-    let (_, mut log, _) = Mode::Memory.open().await.unwrap();
-    let payload = encode_payload(&openraft::EntryPayload::Blank);
-    let entries = (0..10).map(|index| LogEntry { term: 1, index, payload: payload.clone() }).collect();
-    until_written(|done| log.wal.append(REPLICA, entries, done)).await.unwrap();
-    log.purge(log_id(1, 4)).await.unwrap();
-    assert_eq!(log.limited_get_log_entries(4, 10).await.unwrap().len(), 0);
-    assert_eq!(log.limited_get_log_entries(5, 10).await.unwrap().len(), 5);
+async fn large_entries_wait_without_their_commands_and_get_them_back() {
+    let (_dir, mut log, _) = Mode::FilesWithoutCache.open().await.unwrap();
+    let sizes = [100, MAX_PREFETCHED_BYTES, MAX_PREFETCHED_BYTES + 1, 20_000];
+    let of_size = |(index, size)| entry(1, index, EntryPayload::Normal(EntryData(vec![index as u8; size].into())));
+    let entries: Vec<Entry> = (0..).zip(sizes).map(of_size).collect();
+    log.append(entries.clone(), IOFlushed::noop()).await.unwrap();
+    log.save_vote(&vote(1, 1, true)).await.unwrap();
+    let waiting: Vec<Entry> = log.entries_stream(0..4).await.try_collect().await.unwrap();
+    let held: Vec<_> = waiting.iter().map(|entry| encode_payload(&entry.payload).len() - 1).collect();
+    assert_eq!(held, [100, MAX_PREFETCHED_BYTES, 0, 0]);
+    for (waiting, whole) in waiting.iter().zip(entries) {
+        assert_eq!(log.with_commands(waiting.clone()).await.unwrap(), whole);
+    }
+    log.truncate_after(Some(log_id(1, 2))).await.unwrap();
+    assert_eq!(log.with_commands(waiting[3].clone()).await.unwrap_err().to_string(), "log entry 3 is missing");
 }
 
 #[tokio::test]
-async fn the_state_machine_neither_skips_nor_repeats_nor_undoes_an_entry() {
+async fn the_state_machine_neither_skips_nor_repeats_an_entry() {
     let (_, _, mut machine) = Mode::Memory.open().await.unwrap();
-    machine.apply(blank_entries(0..3)).await.unwrap();
-    let older = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-    machine.apply(blank_entries(3..4)).await.unwrap();
+    machine.apply(blank_entries(0..4)).await.unwrap();
     for wrong in [3, 5] {
         let error = machine.apply(blank_entries(wrong..9)).await.unwrap_err();
         assert_eq!(error.to_string(), format!("got entry {wrong} to apply, but the next entry is 4"));
     }
-    let error = machine.install_snapshot(&older.meta, older.snapshot).await.unwrap_err();
-    assert_eq!(error.to_string(), "got a snapshot of 3 entries, but 4 entries are already applied");
     assert_eq!(machine.applied_state().await.unwrap().0, Some(log_id(1, 3)));
 }
 

@@ -4,16 +4,10 @@
 //! On a long link (`round_trips.rs`), new entries are *pipelined*: they are sent while earlier requests are in flight.
 //! The follower sees ordinary requests in both cases.
 //!
-//! Pipelining needs two rules:
-//!
-//! 1. **A conflict counts only for a request that was sent alone.** A [`Transport`](crate::Transport) promises no order,
-//!    so a pipelined request may have overtaken its predecessor. openraft would conclude that the follower has lost
-//!    entries that it has acknowledged. So the stream just ends, and openraft begins the next one after the last
-//!    acknowledged entry.
-//! 2. **A success is not reported while a later request ends at the same entry.** openraft matches answers to requests
-//!    by their last entries. It would take the answer as proof that the follower still followed this leader when the
-//!    *later* request was made, and could then allow a stale read. That later request has only a commit index. The
-//!    pipeline avoids such requests: while others are in flight, it takes a request only if the log has new entries.
+//! **A conflict counts only for a request that was sent alone.** A [`Transport`](crate::Transport) promises no order,
+//! so a pipelined request may have overtaken its predecessor. openraft would conclude that the follower has lost
+//! entries that it has acknowledged. So the stream just ends, and openraft begins the next one after the last
+//! acknowledged entry.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -23,7 +17,7 @@ use futures_util::stream::{self, Fuse, FuturesOrdered};
 use futures_util::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use super::commit_coalescing::Coalescing;
 use crate::raft_types::{LogId, Types};
@@ -37,8 +31,7 @@ const MAX_BYTES_IN_FLIGHT: usize = 256 << 10;
 const MIN_PIPELINED_TIMEOUT: Duration = super::MIN_APPEND_TIMEOUT.saturating_mul(2);
 
 type Request = AppendEntriesRequest<Types>;
-type Response = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
-type Report = Result<StreamAppendResult<Types>, RPCError<Types>>;
+type Response = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// The receiver of a stream's requests.
 pub(super) trait Follower: Sync {
@@ -50,7 +43,6 @@ pub(super) trait Follower: Sync {
 
 /// The properties of a request in flight.
 struct Sent {
-    previous: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
     is_pipelined: bool,
@@ -66,22 +58,13 @@ pub(super) struct Pipeline<S> {
     sent: VecDeque<Sent>,
 }
 
-/// The consequence of an answer.
-enum Verdict {
-    Report(Report),
-    /// The stream continues, but openraft must not see this answer.
-    Skip,
-    /// The stream ends, after this report if there is one.
-    End(Option<Report>),
-}
-
 impl<S: Stream<Item = Request> + Send + Unpin> Pipeline<S> {
     pub(super) fn new(requests: S, coalescing: Coalescing, log_end: watch::Receiver<u64>) -> Self {
         Self { requests: requests.fuse(), coalescing, log_end, sent: VecDeque::new() }
     }
 
     /// Sends the requests to `follower`. The returned stream ends after the first answer that is not a full success.
-    pub(super) fn run(self, follower: &impl Follower, timeout: Duration) -> impl Stream<Item = Report> + Send {
+    pub(super) fn run(self, follower: &impl Follower, timeout: Duration) -> impl Stream<Item = Response> + Send {
         stream::unfold(Some((self, FuturesOrdered::new())), move |state| async move {
             let (mut this, mut answers) = state?;
             loop {
@@ -91,11 +74,14 @@ impl<S: Stream<Item = Request> + Send + Unpin> Pipeline<S> {
                     let may_send = this.has_room() && follower.is_far();
                     tokio::select! {
                         biased;
-                        response = answers.next() => match this.judge(response?) {
-                            Verdict::Report(report) => return Some((report, Some((this, answers)))),
-                            Verdict::Skip => continue,
-                            Verdict::End(report) => return report.map(|report| (report, None)),
-                        },
+                        response = answers.next() => {
+                            let (response, sent) = (response?, this.sent.pop_front()?);
+                            return match response {
+                                Ok(Err(AppendError::Conflict { .. })) if sent.is_pipelined => None,
+                                Ok(Ok(matching)) if matching == sent.last => Some((response, Some((this, answers)))),
+                                _ => Some((response, None)),
+                            };
+                        }
                         Some(request) = this.next_entries(), if may_send => request,
                     }
                 };
@@ -124,25 +110,8 @@ impl<S: Stream<Item = Request> + Send + Unpin> Pipeline<S> {
             EntryPayload::Normal(data) => data.0.len(),
             _ => 0,
         });
-        let (previous, is_pipelined) = (request.prev_log_id, !self.sent.is_empty());
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        self.sent.push_back(Sent { previous, last, bytes: sizes.sum(), is_pipelined });
-    }
-
-    /// Handles the answer to the oldest request in flight.
-    fn judge(&mut self, response: Response) -> Verdict {
-        let Some(Sent { previous, last, is_pipelined, .. }) = self.sent.pop_front() else { return Verdict::End(None) };
-        let report = match response {
-            Ok(AppendEntriesResponse::Conflict) if is_pipelined => return Verdict::End(None),
-            response => response.map(|response| response.into_stream_result(previous, last)),
-        };
-        match &report {
-            Ok(Ok(matching)) if *matching == last => match self.sent.front() {
-                Some(next) if next.last == last => Verdict::Skip,
-                _ => Verdict::Report(report),
-            },
-            _ => Verdict::End(Some(report)),
-        }
+        let is_pipelined = !self.sent.is_empty();
+        self.sent.push_back(Sent { last: request.last_log_id(), bytes: sizes.sum(), is_pipelined });
     }
 }
 

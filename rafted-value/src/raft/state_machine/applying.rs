@@ -121,7 +121,10 @@ impl Shared {
     fn apply(&self, state: &mut Content, entry: Entry, results: &mut Results) -> io::Result<Amount> {
         let (next, index) = (state.meta.last_log_id.map_or(0, |last| last.index + 1), entry.log_id.index);
         if index != next {
-            return Err(self.out_of_order(format!("got entry {index} to apply, but the next entry is {next}")));
+            // A restart repairs the replica, because it rebuilds the value from the stored snapshot and the log.
+            let reason = format!("got entry {index} to apply, but the next entry is {next}");
+            tracing::error!(group = %self.group, reason, "replica stopped, so that it does not diverge; it must restart");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         let mut amount = Amount::of_entry(0);
         match entry.payload {
@@ -255,13 +258,6 @@ impl Shared {
     fn unsupported(&self, index: u64, what: &str, error: &dyn std::fmt::Display) -> io::Error {
         tracing::error!(group = %self.group, index, %error, "replica stopped: this program cannot {what} in the log");
         io::Error::new(io::ErrorKind::Unsupported, format!("entry {index}: {error}"))
-    }
-
-    /// Creates the error that stops this replica before it skips, repeats or undoes an entry. A restart repairs the
-    /// replica, because it rebuilds the value from the stored snapshot and the log.
-    pub(super) fn out_of_order(&self, reason: String) -> io::Error {
-        tracing::error!(group = %self.group, reason, "replica stopped, so that it does not diverge; it must restart");
-        io::Error::new(io::ErrorKind::InvalidData, reason)
     }
 
     /// Applies new settings. If the settings are invalid, the command fails but the replica continues, because every

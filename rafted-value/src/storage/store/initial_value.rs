@@ -58,7 +58,7 @@ impl Store {
             if self.wal().is_full() {
                 return Err(failed(&"the disk is full"));
             }
-            let membership = all_voting(members).map_err(|error| not_allowed(error.to_string()))?;
+            let membership = all_voting(members);
             let reading = factory.clone();
             let read = move || value.read(|version, pieces| reading.restore(version, pieces));
             let value = self.threads().run(read).await.map_err(|error| failed(&error))?;

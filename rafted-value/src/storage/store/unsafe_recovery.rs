@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 
 use super::Store;
@@ -122,10 +121,8 @@ impl Store {
             if plan.found.get(&replica) != Some(&now) {
                 return Err(RecoveryError::Changed { group: group(), replica });
             }
-            let payload = match is_chosen {
-                true => Some(membership_payload(plan).map_err(|error| StoreError::Io { path: self.wal_dir(), error })?),
-                false => None,
-            };
+            let payload =
+                is_chosen.then(|| encode_payload(&openraft::EntryPayload::Membership(all_voting(&plan.members))));
             let vote = VoteRecord { term: plan.term, voted_for: plan.chosen.get(), committed: false };
             let record = ReplicaRecord { incarnation: plan.incarnation, ..record };
             // A crash during the installation of a snapshot can leave a log that ends before the snapshot, or that
@@ -163,11 +160,6 @@ fn found(record: &ReplicaRecord, state: &ReplicaLogState) -> SurvivorState {
     let term = state.vote.map_or(0, |vote| vote.term);
     let of_snapshot = state.snapshot.as_ref().and_then(|pointer| pointer.position);
     SurvivorState { incarnation: record.incarnation, term, last: state.last.max(of_snapshot) }
-}
-
-fn membership_payload(plan: &RecoveryPlan) -> io::Result<Bytes> {
-    let membership = all_voting(&plan.members).map_err(io::Error::other)?;
-    Ok(encode_payload(&openraft::EntryPayload::Membership(membership)))
 }
 
 /// Returns the replica's latest membership: the last one in the log or the one in the snapshot, whichever is newer.

@@ -13,13 +13,13 @@ use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
 use openraft::storage::{
     EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
 };
-use openraft::type_config::alias::{CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
+use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use openraft::{Config, EntryPayload, OptionalSend};
 
 use super::Client;
@@ -56,7 +56,7 @@ impl fmt::Display for Put {
 type Raft = openraft::Raft<Types, Machine>;
 type Entry = EntryOf<Types>;
 type LogId = LogIdOf<Types>;
-type Snapshot = openraft::storage::Snapshot<CommittedLeaderIdOf<Types>, u64, (), State>;
+type Snapshot = SnapshotOf<Types, State>;
 
 /// A log in memory.
 #[derive(Clone, Default)]
@@ -257,7 +257,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         self.target()?.append_entries(request).await.map_err(failed)
     }
 

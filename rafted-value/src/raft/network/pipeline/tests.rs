@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
-use openraft::raft::StreamAppendError;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,7 +13,7 @@ use crate::raft_types::{EntryData, entry, log_id, vote};
 struct Scripted {
     is_far: bool,
     /// The channel for the answer to each request that was sent.
-    calls: Mutex<Vec<Option<oneshot::Sender<AppendEntriesResponse<Types>>>>>,
+    calls: Mutex<Vec<Option<oneshot::Sender<AppendResult<Types>>>>>,
 }
 
 impl Follower for Scripted {
@@ -34,13 +33,21 @@ impl Scripted {
         Self { is_far, calls: Mutex::default() }
     }
 
-    fn answer(&self, call: usize, response: AppendEntriesResponse<Types>) {
+    fn answer(&self, call: usize, response: AppendResult<Types>) {
         assert!(self.calls.lock()[call].take().unwrap().send(response).is_ok());
     }
 
     fn count(&self) -> usize {
         self.calls.lock().len()
     }
+}
+
+fn matched(index: u64) -> AppendResult<Types> {
+    Ok(Some(log_id(1, index)))
+}
+
+fn conflict(index: u64) -> AppendResult<Types> {
+    Err(AppendError::Conflict { log_id: log_id(1, index), hint: None })
 }
 
 /// An answer, as openraft sees it.
@@ -55,7 +62,7 @@ enum Seen {
 struct Leader<'a> {
     requests: mpsc::UnboundedSender<Request>,
     log_end: watch::Sender<u64>,
-    reports: Fuse<BoxStream<'a, Report>>,
+    reports: Fuse<BoxStream<'a, Response>>,
 }
 
 impl<'a> Leader<'a> {
@@ -84,7 +91,7 @@ impl<'a> Leader<'a> {
         {
             seen.push(match report.map(Result::unwrap) {
                 Some(Ok(matching)) => Seen::Matched(matching.unwrap().index),
-                Some(Err(StreamAppendError::Conflict(at))) => Seen::Conflict(at.index),
+                Some(Err(AppendError::Conflict { log_id: at, .. })) => Seen::Conflict(at.index),
                 Some(Err(other)) => panic!("{other}"),
                 None => Seen::End,
             });
@@ -100,19 +107,18 @@ async fn requests_overlap_only_on_a_long_link_and_within_the_bounds() {
         let mut leader = Leader::new(&follower);
         (1..=20).for_each(|index| leader.append(index, bytes));
         assert_eq!((leader.seen(), follower.count()), (vec![], expected));
-        follower.answer(0, AppendEntriesResponse::Success);
+        follower.answer(0, matched(1));
         assert_eq!((leader.seen(), follower.count()), (vec![Seen::Matched(1)], expected + 1));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn answers_are_reported_in_order_and_only_a_lone_request_can_conflict() {
-    use AppendEntriesResponse::{Conflict, PartialSuccess, Success};
     let table = [
-        ([Success, Success], vec![Seen::Matched(5), Seen::Matched(6)]),
-        ([Success, Conflict], vec![Seen::Matched(5), Seen::End]),
-        ([Conflict, Conflict], vec![Seen::Conflict(4), Seen::End]),
-        ([PartialSuccess(Some(log_id(1, 4))), Success], vec![Seen::Matched(4), Seen::End]),
+        ([matched(5), matched(6)], vec![Seen::Matched(5), Seen::Matched(6)]),
+        ([matched(5), conflict(5)], vec![Seen::Matched(5), Seen::End]),
+        ([conflict(4), conflict(5)], vec![Seen::Conflict(4), Seen::End]),
+        ([matched(4), matched(6)], vec![Seen::Matched(4), Seen::End]),
     ];
     for ([first, second], expected) in table {
         let follower = Scripted::new(true);
@@ -127,17 +133,12 @@ async fn answers_are_reported_in_order_and_only_a_lone_request_can_conflict() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_never_counts_for_a_later_request_without_entries() {
+async fn a_commit_index_without_entries_is_not_pipelined() {
     let follower = Scripted::new(true);
     let mut leader = Leader::new(&follower);
     leader.append(5, 8);
     leader.offer(5, Vec::new());
     assert_eq!((leader.seen(), follower.count()), (vec![], 1), "a commit index is not taken");
-    // The log grows a moment before openraft offers the new entry.
-    leader.log_end.send_replace(7);
-    assert_eq!((leader.seen(), follower.count()), (vec![], 2));
-    follower.answer(0, AppendEntriesResponse::Success);
-    assert_eq!(leader.seen(), []);
-    follower.answer(1, AppendEntriesResponse::Success);
+    follower.answer(0, matched(5));
     assert_eq!(leader.seen(), [Seen::Matched(5)]);
 }
