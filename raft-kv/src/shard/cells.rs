@@ -124,8 +124,8 @@ impl<K: KeyedValue> Cells<K> {
         }
     }
 
-    /// Passes a key's record to `run`, and stores the next value. `run` returns `(next value, (load, result))`, and this
-    /// method returns `result`. The user's code may panic. It runs before anything changes, so a panic leaves the
+    /// Passes a key's record to `run`, and stores the next value. `run` returns `(next value, (load, result))`, and
+    /// this method returns `result`. The user's code may panic. It runs before anything changes, so a panic leaves the
     /// cells as they were.
     pub(crate) fn update<T>(
         &mut self,

@@ -19,7 +19,7 @@ use crate::keyed_value::KeyedValue;
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 impl<K: KeyedValue> Shard<K> {
-    /// Whether the shard needs a `Tick` command to remove garbage rows, expired checkpoints or records of named requests.
+    /// Whether the shard needs a `Tick` command to remove garbage rows, or expired checkpoints or requests.
     pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
         self.checkpoints.needs_cleaning(now)
             || self.has_rows_to_delete(CLEANED_AFTER, now)

@@ -298,11 +298,11 @@ impl Groups for Arc<World> {
         })
     }
 
-    fn query(&self, group: &str, query: Bytes, reading: Reading, timeout: Duration) -> AnswerFuture {
+    fn query(&self, group: &str, query: Bytes, reading: Reading, _: Duration) -> AnswerFuture {
         let (world, group, begun) = (self.clone(), group.to_owned(), Instant::now());
         Box::pin(async move {
             while let Reading::Changed { known, wait } = reading {
-                let answer = world.query(&group, query.clone(), Reading::Latest, timeout).await?;
+                let answer = world.query(&group, query.clone(), Reading::Latest, Duration::ZERO).await?;
                 if rafted_value::answer_fingerprint(&answer) != known || begun.elapsed() >= wait {
                     return Ok(answer);
                 }
