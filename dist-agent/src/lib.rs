@@ -33,26 +33,27 @@ pub use crate::node::{Node, NodeBuilder, NodeHandle, axum, modules};
 
 /// Types for requests to agents: the requests themselves, their settings and their results.
 pub mod requests {
+    pub use dist_agent_core::agent::methods::context::{Sent, Timer};
+    pub use dist_agent_core::agents::delivery::dead_letters::{
+        DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent,
+    };
     pub use dist_agent_core::agents::keys::watching::KeysWatch;
     pub use dist_agent_core::agents::keys::{KeyDeleteRequest, KeyPutRequest, KeyValue};
+    pub use dist_agent_core::agents::listening::ListenRequest;
     pub use dist_agent_core::agents::{
         AgentCommandRequest, AgentEndRequest, AgentPage, AgentQueryRequest, AgentUpdate, AgentWatch, AnswerPage,
         AnswerRow, Cost, QueryAll, TypedWatch,
     };
     pub use dist_agent_core::config::DEFAULT_TIMEOUT;
-    pub use dist_agent_core::effects::delivery::dead_letters::{
-        DeadEffect, DeadLetterPage, DeadLetterSummary, LettersSent,
-    };
     pub use dist_agent_core::error::IdempotencyKey;
-    pub use dist_agent_core::listeners::listening::ListenRequest;
-    pub use dist_agent_core::methods::context::{Sent, Timer};
     pub use dist_agent_core::quotas::client::{Quota, QuotaBytes};
     pub use raft_kv::request::KeyChange;
 }
 
 /// The recent changes of an agent, which [`Agents::history`] returns.
 pub mod history {
-    pub use dist_agent_core::history::{ALL_MODULES, Cause, Change, Encoded, Page, SentEffect, Setting, TimerChange};
+    pub use dist_agent_core::agents::history::{ALL_MODULES, Change, Page, Setting};
+    pub use dist_agent_core::stored::history::{Cause, Encoded, SentEffect, TimerChange};
 }
 
 /// The encoding of an agent's types as bytes and as JSON. [`messages!`] implements the traits in this module. Use the
@@ -60,20 +61,20 @@ pub mod history {
 pub mod wire {
     #[cfg(feature = "node")]
     pub use crate::node::HttpAgent;
-    pub use dist_agent_core::versions::{decode_version, encode_version};
+    pub use dist_agent_core::agent::versions::{decode_version, encode_version};
     pub use rafted_value::{Wire, decode, encode};
 }
 
 /// All error types except [`AgentError`]. That error, which requests return, is at the root of the crate.
 pub mod errors {
     pub use dist_agent_api::Code as ErrorCode;
-    pub use dist_agent_core::agent::module_registry::RegisterError;
     pub use dist_agent_core::agents::keys::KeysError;
     pub use dist_agent_core::builder::StartError;
     pub use dist_agent_core::config::ConfigError;
     pub use dist_agent_core::error::IdempotencyKeyError;
     pub use dist_agent_core::id::IdError;
-    pub use dist_agent_core::listeners::feed::PositionError;
+    pub use dist_agent_core::state_machine::registry::RegisterError;
+    pub use dist_agent_core::stored::listeners::feed::PositionError;
     pub use quota::RateError;
     pub use rafted_value::{UpgradeError, WireError};
 }
@@ -86,16 +87,16 @@ pub use crate::modules::Json;
 #[doc(hidden)]
 pub use crate::{errors::*, requests::*, wire::*};
 #[doc(hidden)]
-pub use dist_agent_core::agent::message::AGENTS_KEYSPACE;
-#[doc(hidden)]
-pub use dist_agent_core::agent::module_registry::Registry;
-#[doc(hidden)]
 pub use dist_agent_core::error::MAX_CLIENT_BYTES;
 #[doc(hidden)]
 #[allow(deprecated, reason = "programs may use it")]
 pub use dist_agent_core::former_names::*;
 #[doc(hidden)]
 pub use dist_agent_core::id::{MAX_KEY_BYTES, MAX_NAME_BYTES, check_name};
+#[doc(hidden)]
+pub use dist_agent_core::state_machine::registry::Registry;
+#[doc(hidden)]
+pub use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 #[doc(hidden)]
 pub use dist_agent_core::{dist_agent_macros, generated};
 #[doc(hidden)]

@@ -34,11 +34,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_core::agent::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use dist_agent_core::agent::hook::AgentHook;
-use dist_agent_core::agent::module_registry::{RegisterError, Registry, RegistryBuilder};
+use dist_agent_core::agent::listeners::Tells;
 use dist_agent_core::agents::Agents;
-use dist_agent_core::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
-use dist_agent_core::listeners::Tells;
+use dist_agent_core::state_machine::registry::{RegisterError, Registry, RegistryBuilder};
 use parking_lot::Mutex;
 use serde::Serialize;
 

@@ -1,39 +1,34 @@
 //! The [`Agent`] trait, which users implement to define the state and the behavior of an agent type.
 
-pub(crate) mod hook_adapter;
-pub(crate) mod replicated_state;
-pub(crate) mod saved_cell;
-mod row_queries;
-pub mod size_warning;
-mod decision;
-pub(crate) mod due_timeout;
-mod restoring;
-pub(crate) mod sender;
-pub(crate) mod results;
-pub(crate) mod patch;
-pub mod message;
-pub mod module_registry;
-pub(crate) mod module_events;
-pub(crate) mod running_handlers;
-pub mod failed_timeouts;
 pub mod hook;
-pub mod timers;
+pub mod module;
+pub mod methods;
+pub mod listeners;
+pub mod collections;
+pub mod effects;
+#[doc(hidden)]
+pub mod versions;
 
 use std::any::Any;
-use std::time::Duration;
 
-use rafted_value::{Forms, LogTime, UpgradeError, Wire, encode};
+use rafted_value::{Forms, UpgradeError, Wire, encode};
 
-use crate::agent::module_registry::{RegisterError, Registry};
-use crate::agent::timers::{OnTick, tick_at, tick_begins};
+use crate::agent::collections::Field;
+use crate::agent::effects::{Effect, EncodedCommand, SinkAnswer};
+use crate::agent::methods::context::Context;
+use crate::agent::versions::Versions;
 use crate::caller::Caller;
-use crate::collections::Field;
-use crate::effects::{Effect, EffectKind, EncodedCommand, SinkAnswer, VersionedCommand};
 use crate::id::AgentId;
-use crate::listeners::feed::Told;
-use crate::methods::context::Context;
-use crate::versions::Versions;
-use crate::versions::stored_state::{HandlerError, StoredState};
+use crate::state_machine::registry::{RegisterError, Registry};
+use crate::stored::effects::{EffectKind, VersionedCommand};
+use crate::stored::listeners::feed::Told;
+use crate::stored::outcome::StateChange;
+use crate::stored::state::{HandlerError, StoredState};
+use crate::stored::timers::{Moment, OnTick};
+
+/// Programs of earlier releases use this path.
+#[doc(hidden)]
+pub use crate::stored::message;
 
 /// An agent type. A value of the implementing type is the state of one agent. Most programs let
 /// [`#[agent]`](macro@crate::agent) implement this trait.
@@ -80,7 +75,7 @@ pub trait Agent: Wire {
     /// The methods and collections, for the HTTP interface.
     #[cfg(feature = "node")]
     #[doc(hidden)]
-    const METHODS_DESCRIBED: Option<&'static crate::methods::description::Description> = None;
+    const METHODS_DESCRIBED: Option<&'static crate::agent::methods::description::Description> = None;
 
     /// The minimum version of the cluster's data formats that this agent type needs. The agent type's commands are
     /// refused until an upgrade allows the cluster to write these formats.
@@ -238,14 +233,14 @@ pub trait Agent: Wire {
 
     /// The module of [`Upgrade::Former`](crate::Upgrade::Former).
     #[doc(hidden)]
-    fn former() -> Option<module_registry::Successor> {
+    fn former() -> Option<module::Successor> {
         None
     }
 
     /// If the state is one of the former agent, reads it with its collections, and converts it.
     #[doc(hidden)]
     fn read_converted(
-        _: &module_registry::Inputs<'_>,
+        _: &module::Inputs<'_>,
         _: StoredState<'_>,
         _: Option<&mut Context<'_, Self>>,
     ) -> Option<Result<Self, HandlerError>> {
@@ -321,7 +316,7 @@ pub trait Agent: Wire {
 
     /// The module that `register_successor` registers. Clients need it, too, although they register nothing.
     #[doc(hidden)]
-    fn successor() -> Option<module_registry::Successor> {
+    fn successor() -> Option<module::Successor> {
         None
     }
 
@@ -370,49 +365,6 @@ impl SinkAnswer {
     }
 }
 
-/// The time at which a handler runs. It is measured in log time, the cluster's own clock, which is the same on every
-/// replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Moment {
-    pub(crate) log_time: LogTime,
-    pub(crate) tick_interval: Duration,
-}
-
-impl Moment {
-    /// The start of log time.
-    pub(crate) const ZERO: Self = Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1) };
-
-    /// Creates a `Moment` for tests. In a running node, the runtime passes one to the handler. Log time is in
-    /// milliseconds since 1970.
-    pub fn new(log_time: LogTime, tick_interval: Duration) -> Self {
-        Self { log_time, tick_interval }
-    }
-
-    /// The log time.
-    pub fn log_time(&self) -> LogTime {
-        self.log_time
-    }
-
-    /// Returns the log time at which a timer of `ticks` ticks would be due if it were set now. A tick is the unit of
-    /// timers, by default one second (see [`OnTick`]).
-    pub fn after(&self, ticks: u64) -> LogTime {
-        tick_begins(self.tick().saturating_add(ticks), self.tick_interval)
-    }
-
-    /// Returns the number of ticks for a timer that should be due at `time`. The number is rounded up, so that the
-    /// timer is never early, and is at least 1.
-    pub fn ticks_until(&self, time: LogTime) -> u64 {
-        let due = tick_at(time, self.tick_interval);
-        let begins = tick_begins(due, self.tick_interval) >= time;
-        due.saturating_add(u64::from(!begins)).saturating_sub(self.tick()).max(1)
-    }
-
-    /// Returns the current tick: `floor(log_time / tick_interval)`.
-    pub(crate) fn tick(&self) -> u64 {
-        tick_at(self.log_time, self.tick_interval)
-    }
-}
-
 /// The result of a handler: a reply, the next state, the change of the agent's timer, effects, and messages for
 /// listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -423,25 +375,6 @@ pub struct Outcome<S, R> {
     pub(crate) effects: Vec<Effect>,
     /// The encoded messages for listeners, or the reasons why they cannot be sent.
     pub(crate) told: Vec<Result<Told, String>>,
-}
-
-rafted_value::messages! {
-    /// The change that a handler makes to the state.
-    #[derive(Eq)]
-    pub enum StateChange<S> {
-        /// The state is unchanged. An agent that does not exist is not created.
-        Keep,
-        /// The state is replaced by this value.
-        Set(S),
-        /// The agent ends.
-        Remove,
-        /// The state is unchanged, and the command does not count as run.
-        Refuse,
-        /// The state is replaced by this value, but the command does not count as run. Needs the data formats 4.
-        SetAndRefuse(S),
-        /// Like `Remove`, but the agent's history, messages and remembered replies are deleted, too.
-        Erase,
-    }
 }
 
 impl<S, R> Outcome<S, R> {
@@ -538,19 +471,5 @@ impl<S, R> Outcome<S, R> {
     pub fn effect(mut self, effect: Effect) -> Self {
         self.effects.push(effect);
         self
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ticks_until_rounds_up_and_is_at_least_one() {
-        let moment = Moment { log_time: LogTime::from_millis(10_400), tick_interval: Duration::from_secs(1) };
-        assert_eq!(moment.after(3), LogTime::from_millis(13_000));
-        for (time, ticks) in [(13_000, 3), (13_001, 4), (12_999, 3), (10_400, 1), (0, 1), (11_000, 1)] {
-            assert_eq!(moment.ticks_until(LogTime::from_millis(time)), ticks, "until {time}");
-        }
     }
 }

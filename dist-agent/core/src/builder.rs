@@ -11,13 +11,13 @@ use raft_kv::KeyedTypes;
 use rafted_value::StoreConfig;
 
 use crate::agent::Agent;
+use crate::agent::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use crate::agent::hook::AgentHook;
-use crate::agent::module_registry::{RegisterError, RegistryBuilder};
 use crate::agents::{Agents, NodeOwner};
 use crate::config::AgentsConfig;
-use crate::effects::{Delivery, NotDelivered, Sink, SinkAnswer};
 use crate::local_node::LocalNode;
 use crate::memory_limit::{MIN_MAX_MEMORY_BYTES, default_max_memory};
+use crate::state_machine::registry::{RegisterError, RegistryBuilder};
 #[cfg(feature = "workers")]
 use crate::state_store::AgentStateStore;
 

@@ -14,18 +14,17 @@ pub mod testing;
 #[cfg(feature = "workers")]
 pub mod state_store;
 pub mod local_node;
+#[doc(hidden)]
+pub mod generated;
+// The layer of requests and tasks.
 pub mod agents;
 pub mod quotas;
 pub mod blob;
+// The other three layers.
+pub mod state_machine;
 pub mod agent;
-// These topics have the rank of `agent`. Their submodules that send requests have the rank of `agents`.
-pub mod history;
-pub mod methods;
-pub mod collections;
-pub mod effects;
-pub mod listeners;
-#[doc(hidden)]
-pub mod versions;
+pub mod stored;
+// All layers use these modules.
 pub mod caller;
 pub mod error;
 pub mod config;
@@ -33,26 +32,27 @@ pub mod memory_limit;
 pub mod id;
 pub mod forms;
 
+pub use crate::agent::collections::{List, Map};
+pub use crate::agent::effects::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
 pub use crate::agent::hook::{AgentHook, Change};
-pub use crate::agent::timers::OnTick;
-pub use crate::agent::{Agent, Moment, Outcome};
+pub use crate::agent::listeners::Tells;
+pub use crate::agent::methods::Upgrade;
+pub use crate::agent::methods::context::Context;
+pub use crate::agent::{Agent, Outcome};
 pub use crate::agents::keys::Keys;
+pub use crate::agents::listening::{Listener, Received};
 pub use crate::agents::{AgentHandle, Agents};
 pub use crate::builder::AgentsBuilder;
 pub use crate::caller::Caller;
-pub use crate::collections::{List, Map};
 pub use crate::config::AgentsConfig;
-pub use crate::effects::{Delivery, Effect, NotDelivered, Sink, SinkAnswer};
 pub use crate::error::{AgentError, IdempotencyKey};
 pub use crate::id::AgentId;
-pub use crate::listeners::Tells;
-pub use crate::listeners::feed::Position;
-pub use crate::listeners::listening::{Listener, Received};
-pub use crate::methods::Upgrade;
-pub use crate::methods::context::Context;
 pub use crate::quotas::client::{QuotaLimits, Quotas};
 #[cfg(feature = "workers")]
 pub use crate::state_store::AgentStateStore;
+pub use crate::stored::listeners::feed::Position;
+pub use crate::stored::timers::Moment;
+pub use crate::stored::timers::OnTick;
 pub use dist_agent_api::Role;
 pub use dist_agent_macros::agent;
 pub use quota::Rate;
@@ -62,4 +62,4 @@ pub use rafted_value::{LogTime, Wire};
 // The code that the macros generate uses these crates.
 #[cfg(feature = "node")]
 pub use serde;
-pub use {crate::methods::generated, dist_agent_macros, rafted_value};
+pub use {crate::agent::versions, dist_agent_macros, rafted_value};

@@ -13,11 +13,11 @@ use std::time::Duration;
 use raft_fleet::{FleetBuilder, FleetError};
 use raft_kv::{KeyedTypes, Kv};
 
-use crate::agent::module_registry::Registry;
+use crate::agents::nodes::type_conflict;
 use crate::agents::{Agents, NodeOwner};
 use crate::config::AgentsConfig;
 use crate::quotas::client::Quotas;
-use crate::versions::nodes::type_conflict;
+use crate::state_machine::registry::Registry;
 
 /// A starting node calls `check_leaders` until the check succeeds. This is the pause between two calls.
 const READY_RETRY: Duration = Duration::from_millis(100);

@@ -17,12 +17,12 @@ use fleet_workers::{Saved, StateStore, StateStoreError, StateStoreFuture};
 use rafted_value::{Wire, decode};
 use tokio::sync::Mutex;
 
-use crate::agent::module_registry::{RegisterError, Registry};
 use crate::agent::{Agent, Outcome};
 use crate::agents::{AgentHandle, Agents};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::id::{AgentId, IdError, check_name};
+use crate::state_machine::registry::{RegisterError, Registry};
 
 /// How many names are listed with one request.
 const PAGE: u32 = 1_000;

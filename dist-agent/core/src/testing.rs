@@ -66,15 +66,16 @@ use rafted_value::{LogTime, Wire, decode, encode_to_vec};
 
 use self::shard::TestShard;
 use crate::agent::Agent;
-use crate::agent::module_registry::module_of;
+use crate::agent::effects::Effect;
+use crate::agent::listeners::{self, Tells};
+use crate::agent::methods::{Answers, Methods, TakesCommands, TakesQueries};
+use crate::agent::module::module_of;
+use crate::agent::versions::conversions::read_command;
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
-use crate::effects::{Effect, EffectKind};
 use crate::error::AgentError;
 use crate::id::AgentId;
-use crate::listeners::{self, Tells};
-use crate::methods::{Answers, Methods, TakesCommands, TakesQueries};
-use crate::versions::conversions::read_command;
+use crate::stored::effects::EffectKind;
 
 /// A test environment that runs agents in memory.
 ///

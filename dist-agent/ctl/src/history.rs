@@ -3,7 +3,7 @@
 use dist_agent_api::bodies::{KeepHistory, PageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
-use dist_agent_core::history::ALL_MODULES;
+use dist_agent_core::agents::history::ALL_MODULES;
 use dist_agent_core::node_support::duration::OFF;
 use dist_agent_dev::table::for_terminal;
 

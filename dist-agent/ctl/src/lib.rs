@@ -36,10 +36,10 @@ use std::time::Duration;
 
 use dist_agent_api::bodies::{Detail, Force};
 use dist_agent_api::{Code, routes};
-use dist_agent_core::agent::module_registry::{RegisterError, Registry};
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::text_file::FileError;
+use dist_agent_core::state_machine::registry::{RegisterError, Registry};
 use dist_agent_dev::signals;
 use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};

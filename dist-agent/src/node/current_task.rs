@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use dist_agent_core::effects::{Delivery, NotDelivered, Sink};
+use dist_agent_core::agent::effects::{Delivery, NotDelivered, Sink};
 
 /// The maximum number of distinct task names. Once the table is full, tasks with a new name are recorded as unnamed.
 const MAX_NAMES: usize = 64;

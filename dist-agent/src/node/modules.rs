@@ -8,11 +8,11 @@ mod schedule;
 mod timer;
 mod topic;
 
-use dist_agent_core::agent::timers::OnTick;
+use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
-use dist_agent_core::methods::description::Description;
+use dist_agent_core::stored::timers::OnTick;
 
 pub(crate) use self::list::JsonList;
 pub(crate) use self::schedule::Schedule;

@@ -11,10 +11,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use axum::Router;
-use dist_agent_core::agent::message::AgentCell;
-use dist_agent_core::agent::module_registry::panic_message;
+use dist_agent_core::agent::module::panic_message;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::blob::Blob;
+use dist_agent_core::stored::message::AgentCell;
 use futures_util::FutureExt as _;
 use raft_fleet::Fleet;
 use raft_kv::{KeyedTypes, KeyedValue as _, Kv};

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dist_agent_core::agent::module_registry::Registry;
 use dist_agent_core::agents::NodeOwner;
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::config::ConfigError;
 use dist_agent_core::local_node::LocalNode;
 use dist_agent_core::memory_limit::memory_limit;
 use dist_agent_core::node_support::text_file::FileError;
+use dist_agent_core::state_machine::registry::Registry;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
 use rafted_value::StoreConfig;

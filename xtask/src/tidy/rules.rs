@@ -48,15 +48,12 @@ const NOT_SIMULATED: &str = "rafted-value/src/quic";
 /// The path prefixes of the code whose tests run in tokio's virtual time. This code must use tokio's clock. The system
 /// clock does not advance with virtual time. So if the code waits until the system clock reaches a deadline, such a
 /// test may hang.
-const IN_VIRTUAL_TIME: [&str; 9] = [
+const IN_VIRTUAL_TIME: [&str; 6] = [
     "batched-comm/src/",
     "rafted-value/src/",
     "raft-fleet/",
     "raft-kv/src/",
     "dist-agent/core/src/agents",
-    "dist-agent/core/src/effects/delivery",
-    "dist-agent/core/src/listeners/listening",
-    "dist-agent/core/src/versions/nodes",
     "dist-agent/core/src/quotas",
 ];
 /// The parts of `IN_VIRTUAL_TIME` that may use the system clock: the clock modules, and the code that measures the
@@ -80,7 +77,8 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/api/",
     "dist-agent/client/",
     "dist-agent/core/src/node_support",
-    "dist-agent/core/src/methods",
+    "dist-agent/core/src/agent/methods",
+    "dist-agent/core/src/generated",
     "dist-agent/core/src/budget/description",
     "dist-agent/core/Cargo.toml",
     "dist-agent/ctl/",

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use rafted_value::decode;
 
 use crate::agent::Agent;
+use crate::agent::versions::conversions::{read, read_command, read_reply};
 use crate::id::AgentId;
-use crate::versions::conversions::{read, read_command, read_reply};
-use crate::versions::stored_state::{HandlerError, StoredState, failed};
+use crate::stored::state::{HandlerError, StoredState, failed};
 
 /// Code that runs after an agent has run a command or a timeout. Implement the methods that you need as plain
 /// `async fn`s. Register the hook with [`AgentsBuilder::agent_with`](crate::AgentsBuilder::agent_with), or with

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use super::{Agents, malformed};
-use crate::agent::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Restore, Restored};
-use crate::agent::module_registry::Registry;
-use crate::agent::saved_cell::is_of_version_5;
 use crate::error::AgentError;
 use crate::forms::{LARGE_AGENTS_FORMS, LOSSLESS_FORMS, LOSSLESS_SINCE, SAVED_VERSION};
 use crate::id::AgentId;
+use crate::state_machine::registry::Registry;
+use crate::stored::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Restore, Restored};
+use crate::stored::saved_cell::is_of_version_5;
 
 /// The versions of encoded cells that can be restored. See [`cell_version`].
 pub const CELL_VERSIONS: [u64; 2] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64];
@@ -172,9 +172,9 @@ mod tests {
     use rafted_value::{LogTime, encode};
 
     use super::*;
-    use crate::agent::message::{Activation, UserCommand};
-    use crate::agent::timers::Schedule;
     use crate::agent::{Agent, Outcome};
+    use crate::stored::message::{Activation, UserCommand};
+    use crate::stored::timers::Schedule;
 
     rafted_value::messages! { struct Note { text: String } }
 

@@ -11,16 +11,10 @@ use tracing::{Instrument as _, debug_span};
 
 use super::replies::replied;
 use super::{Inner, as_not_happened};
-use crate::agent::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
-};
-use crate::agent::module_registry::Module;
-use crate::agent::results::unreadable;
-use crate::agent::sender::Call;
+use crate::agent::module::Module;
+use crate::agents::nodes::{ClusterModules, UPGRADE_HOLD};
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
-use crate::effects::outbox::EffectId;
-use crate::effects::{EffectKind, VersionedCommand};
 use crate::error::cause::{ASK_ANOTHER_NODE, Cause, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
@@ -28,7 +22,13 @@ use crate::id::AgentId;
 use crate::quotas::cache::{Room, Terms};
 use crate::quotas::client::SlotAnswer;
 use crate::quotas::reservations::{PoolName, Slot};
-use crate::versions::nodes::{ClusterModules, UPGRADE_HOLD};
+use crate::state_machine::results::unreadable;
+use crate::stored::call::Call;
+use crate::stored::effects::outbox::EffectId;
+use crate::stored::effects::{EffectKind, VersionedCommand};
+use crate::stored::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
+};
 
 /// The pauses between attempts while a quota has no slot available.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_millis(320));

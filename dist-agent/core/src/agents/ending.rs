@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
 use super::{Agents, as_not_happened, not_found, unexpected_answer};
-use crate::agent::message::{AgentAnswer, AgentCommand, AgentQuery};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery};
 
 /// The input for the request's *fingerprint*: the hash by which a shard distinguishes a retry from a different request
 /// with the same idempotency key. These bytes must never change, because a request may run before an upgrade and be

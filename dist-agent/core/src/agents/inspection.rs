@@ -6,10 +6,10 @@ use raft_kv::{KeyedValue as _, KvError};
 use rafted_value::LogTime;
 
 use super::{Agents, not_found, unexpected_answer};
-use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, RowsQuery};
 use crate::error::AgentError;
 use crate::forms::ROWS_FORMS;
 use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, RowsQuery};
 
 /// The stored data of an agent at one point in time. An agent whose state was removed may still have effects (outgoing
 /// messages).

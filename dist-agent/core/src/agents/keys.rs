@@ -12,12 +12,12 @@ use rafted_value::{BoxFuture, deadline_in};
 use tokio::time::Instant;
 
 use super::{Access, Agents};
-use crate::agent::message::AGENTS_KEYSPACE;
 use crate::blob::{Blob, BlobCommand, LIFETIMES, MAX_VALUE_BYTES};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::EXPIRY_FORMS;
 use crate::id::{MAX_KEY_BYTES, check_name};
+use crate::stored::message::AGENTS_KEYSPACE;
 
 /// A keyspace whose values are plain bytes. HTTP clients see the same keys under `/v1/kv/KEYSPACE`, and the same limits
 /// apply. Get this handle from [`Agents::keys`], on a node or in a process that is not a node. Clones are cheap.

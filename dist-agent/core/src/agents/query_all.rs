@@ -17,13 +17,13 @@ use tokio::time::Instant;
 use super::replies::{AnswerPart, OfMethod, Whole, answered};
 use super::{Agents, other_version};
 use crate::agent::Agent;
-use crate::agent::message::{AgentAnswer, AgentQuery, UserQuery};
-use crate::agent::module_registry::{Module, module_of};
+use crate::agent::methods::{Answers, Methods, TakesQueries};
+use crate::agent::module::{Module, module_of};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::forms::QUERY_ALL_FORMS;
 use crate::id::AgentId;
-use crate::methods::{Answers, Methods, TakesQueries};
+use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
 
 /// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
 /// that is shorter, the request returns an empty page.

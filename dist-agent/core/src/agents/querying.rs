@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use super::replies::answered;
 use super::request_counts::RequestKind;
 use super::{Agents, Cost, as_not_happened, not_found, other_version};
-use crate::agent::message::{AgentAnswer, AgentQuery, UserQuery};
-use crate::agent::module_registry::Module;
+use crate::agent::module::Module;
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
 
 /// The options of a query that a user has sent.
 #[derive(Debug, Clone, Copy)]

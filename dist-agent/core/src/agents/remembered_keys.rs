@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use raft_kv::{KeyedValue, Keyspace, KvError};
 
+use crate::agents::nodes::Nodes;
 use crate::error::{AgentError, IdempotencyKey, UNKNOWN_ROOM_WAIT};
 use crate::forms::LASTING_KEYS_FORMS;
-use crate::versions::nodes::Nodes;
 
 impl IdempotencyKey {
     /// Fails if the cluster cannot yet remember this idempotency key for as long as the caller has asked.

@@ -6,11 +6,11 @@ use rafted_value::{Wire, decode};
 
 use super::{malformed, not_found, other_version, read_answer, unexpected_answer};
 use crate::agent::Agent;
-use crate::agent::message::{AgentAnswer, AgentReply, Refusal};
-use crate::agent::module_registry::Module;
+use crate::agent::module::Module;
 use crate::error::AgentError;
 use crate::error::cause::{EXISTS, TOO_MANY_EFFECTS};
 use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentReply, Refusal};
 
 /// The retry delay that is suggested to callers when an agent has too many pending effects, or is being rewound.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

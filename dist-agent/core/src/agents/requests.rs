@@ -14,15 +14,15 @@ use super::querying::QueryOptions;
 use super::replies::{OfMethod, Whole, result_of};
 use super::{AgentWatch, Agents, Cost, TypedWatch, malformed};
 use crate::agent::Agent;
-use crate::agent::module_registry::{module_of, shared_module_of};
+use crate::agent::listeners::Tells;
+use crate::agent::methods::{Answers, TakesCommands, TakesQueries};
+use crate::agent::module::{module_of, shared_module_of};
+use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
-use crate::listeners::Tells;
-use crate::listeners::feed::Position;
-use crate::listeners::listening::ListenRequest;
-use crate::methods::{Answers, TakesCommands, TakesQueries};
+use crate::stored::listeners::feed::Position;
 
 /// A handle to one agent of type `A`. The agent does not have to exist. Clones are cheap.
 pub struct AgentHandle<A> {

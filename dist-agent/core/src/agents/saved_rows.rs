@@ -6,10 +6,10 @@ use std::time::Duration;
 use raft_kv::{KvError, RowBatch};
 
 use super::{Agents, unexpected_answer};
-use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery};
 use crate::error::AgentError;
 use crate::forms::ROWS_FORMS;
 use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery};
 
 /// Returns the stamp and the number of the rows that must precede this saved cell, if there are any.
 pub fn missing_rows(cell: &[u8]) -> Option<(u64, u64)> {

@@ -12,11 +12,11 @@ use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, ScanCursor, fingerprin
 use rafted_value::decode;
 
 use super::{Agents, unexpected_answer};
-use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
-use crate::effects::dead_letter::{DeadLetter, FORGOTTEN};
-use crate::effects::outbox::{EffectId, Outbox, PendingEffect};
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN};
+use crate::stored::effects::outbox::{EffectId, Outbox, PendingEffect};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
 
 /// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). The cell is empty if the
 /// agent is too large to be sent between nodes.

@@ -38,12 +38,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::shard_usage::{QuotaId, ShardUsage};
-use crate::agent::message::{AGENTS_KEYSPACE, AgentCell, AgentCommand};
+use crate::agents::nodes::Nodes;
 use crate::error::AgentError;
 use crate::forms::QUOTA_BYTES_FORMS;
 use crate::quotas::client::{ByteForms, Quotas, Reported};
 use crate::quotas::state::{PendingWork, ShardReport};
-use crate::versions::nodes::Nodes;
+use crate::stored::message::{AGENTS_KEYSPACE, AgentCell, AgentCommand};
 
 /// How often a node checks its shards.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

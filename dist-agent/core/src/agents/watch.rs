@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use super::replies::{AnswerPart, Whole, answered};
 use super::{Agents, other_version};
 use crate::agent::Agent;
-use crate::agent::message::{AgentAnswer, AgentCell, AgentQuery, UserQuery};
-use crate::agent::module_registry::Module;
+use crate::agent::module::Module;
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, UserQuery};
 
 /// The timeout for looking up the agent's quota (its tenant).
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(5);

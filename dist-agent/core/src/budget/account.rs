@@ -3,7 +3,7 @@
 use super::balance::Balance;
 use super::notices::Notices;
 use super::wide::Limit;
-use crate::effects::Effect;
+use crate::agent::effects::Effect;
 use crate::id::AgentId;
 
 rafted_value::messages! {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::messages::{BudgetQuery, BudgetReply, Units};
 use super::wide::{BudgetAnswer, BudgetCommand, Limits, Take};
-use crate::methods::description::{Description, Method, SchemaOf};
+use crate::agent::methods::description::{Description, Method, SchemaOf};
 
 pub(super) const BUDGET: Description = Description {
     commands,

@@ -23,11 +23,11 @@ use super::invalid::{
 };
 use super::messages::{AtEnd, BudgetQuery, BudgetReply, HoldPage, Left, OpenHold, Settle, Units};
 use super::wide::{BudgetAnswer, BudgetCommand, Limits, Reserve, Take, Usage};
-use crate::agent::timers::OnTick;
-use crate::agent::{Agent, Moment, Outcome};
-use crate::effects::Effect;
+use crate::agent::effects::Effect;
+use crate::agent::{Agent, Outcome};
 use crate::forms::{BUDGET_FORMS, WIDE_BUDGET_FORMS};
 use crate::id::AgentId;
+use crate::stored::timers::{Moment, OnTick};
 
 /// The maximum number of holds in the answer to a query.
 const MAX_HOLDS_PER_PAGE: usize = 1_000;
@@ -51,7 +51,7 @@ impl Agent for WideBudget {
     const FORMS: u32 = BUDGET_FORMS;
     const NEWEST_VERSION_FORMS: u32 = WIDE_BUDGET_FORMS;
     #[cfg(feature = "node")]
-    const METHODS_DESCRIBED: Option<&'static crate::methods::description::Description> =
+    const METHODS_DESCRIBED: Option<&'static crate::agent::methods::description::Description> =
         Some(&super::description::BUDGET);
     type Command = BudgetCommand;
     type Reply = BudgetReply;
@@ -523,7 +523,7 @@ mod tests {
     use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
     use super::super::wide::Limit;
     use super::*;
-    use crate::agent::module_registry::MAX_STATE_BYTES;
+    use crate::stored::outcome::MAX_STATE_BYTES;
 
     #[test]
     fn the_largest_budget_fits_into_a_state_and_refuses_another_hold() {

@@ -16,9 +16,9 @@ use rafted_value::encode_to_vec;
 use super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
 use super::wide::{BudgetAnswer, BudgetCommand, Limit, Limits, Reserve, Take, Usage};
 use super::*;
+use crate::agent::versions::{decode_version, encode_version};
 use crate::error::AgentError;
 use crate::testing::{TestAgent, TestAgents};
-use crate::versions::{decode_version, encode_version};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);

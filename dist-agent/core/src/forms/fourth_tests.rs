@@ -9,13 +9,13 @@ use rafted_value::{Context, LogTime, PieceReader, PieceWriter, Value, decode, en
 
 use self::shop::{Shop, ShopAnswer, ShopQuery};
 use super::tests::{blocks, samples};
-use crate::agent::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal, Sender, UserQuery};
-use crate::agent::module_registry::{InUse, Registry};
 use crate::blob::Blob;
-use crate::history::entry::Stage;
-use crate::history::reading::{Answer, Query};
-use crate::history::{Cause, Rewound};
 use crate::node_support::backup::Block;
+use crate::state_machine::history::reading::{Answer, Query};
+use crate::state_machine::registry::{InUse, Registry};
+use crate::stored::history::{Cause, Rewound, Stage};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal, UserQuery};
+use crate::stored::sender::Sender;
 use crate::{Agent, AgentId, Caller, Moment, OnTick, Outcome};
 
 type Shard = raft_kv::Shard<AgentCell>;
@@ -227,7 +227,7 @@ fn check_agents(replica: &Replica) {
 
     let told = AgentQuery::Told { incarnation: 1, after: Box::new((0, 0)) };
     let Some(AgentAnswer::Told(feed)) = replica.get("q/shop/b", told) else { panic!() };
-    let messages = Vec::from_iter(feed.messages().filter_map(|told| crate::listeners::read::<String>(&told)));
+    let messages = Vec::from_iter(feed.messages().filter_map(|told| crate::agent::listeners::read::<String>(&told)));
     assert_eq!(messages, ["x", "y", "z"].map(|letter| letter.repeat(400)));
 
     let Some(AgentAnswer::Effects { outbox: Some(outbox), .. }) = replica.get("q/shop/b", AgentQuery::Effects) else {

@@ -11,11 +11,11 @@ use std::vec::IntoIter;
 use raft_kv::{Keyspaces, Shard, ShardReply};
 use rafted_value::{Forms, PieceReader, PieceWriter, Value, Wire, decode, encode};
 
-use crate::agent::message::{AgentCell, AgentReply};
 use crate::agents::cell_version;
 use crate::blob::Blob;
 use crate::node_support::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes, head};
 use crate::quotas::state::QuotaGroup;
+use crate::stored::message::{AgentCell, AgentReply};
 
 /// Pairs of a data format version ("forms") and samples that were stored in that version.
 const STORED: [(u32, &str); 4] = [

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::history::MAX_KEPT_FOR;
+use crate::agents::history::MAX_KEPT_FOR;
 
 /// The word that switches a history off.
 pub const OFF: &str = "off";

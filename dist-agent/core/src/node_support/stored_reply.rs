@@ -1,7 +1,7 @@
 //! Decodes the replies in an agent's history.
 
 use crate::agent::Agent;
-use crate::versions::conversions::{read_reply, split_reply};
+use crate::agent::versions::conversions::{read_reply, split_reply};
 
 /// Returns `None` if this program does not know the reply's type.
 pub fn stored_reply<A: Agent>(bytes: &[u8]) -> Option<A::Reply> {

@@ -25,8 +25,8 @@ use raft_kv::HashRange;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::agent::message::SlotGrant;
 use crate::quotas::state::{GRANT_LIFETIME, MAX_GRANT, QuotaGroupCommand};
+use crate::stored::message::SlotGrant;
 
 /// How long a pool may be idle before its slots are released. Other nodes may be waiting for these slots.
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_millis(300);

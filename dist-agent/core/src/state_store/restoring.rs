@@ -6,10 +6,10 @@ use rafted_value::{decode, encode};
 
 use super::{SavedState, StateCommand, StateReply, WorkerState};
 use crate::agent::Agent;
-use crate::agent::message::AgentCell;
 use crate::agents::Agents;
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::stored::message::AgentCell;
 
 /// The maximum number of attempts to restore a state. An attempt fails if the worker restarts during it.
 const MAX_RESTORES: u32 = 8;
@@ -75,8 +75,8 @@ fn without_tokens(cell: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 mod tests {
     use super::super::tests::command;
     use super::*;
-    use crate::agent::message::Activation;
-    use crate::agent::timers::Schedule;
+    use crate::stored::message::Activation;
+    use crate::stored::timers::Schedule;
 
     #[test]
     fn a_restored_state_accepts_lower_tokens_than_those_in_the_backup() {

@@ -9,19 +9,21 @@ use raft_kv::{Basis, Decided, Deciding, KeyedValue, Next};
 use rafted_value::{Context, LogTime, Table};
 
 use crate::agent::Agent;
-use crate::agent::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, SlotGrant, UserCommand, UserQuery,
-};
-use crate::agent::module_registry::{InUse, Inputs, Module, RegisterError, Registry};
-use crate::agent::sender::Call;
+use crate::agent::effects::Effect;
+use crate::agent::module::{Inputs, Module};
 use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
-use crate::effects::outbox::{EffectId, PendingEffect, check_hops};
-use crate::effects::{Effect, FollowUps};
 use crate::error::AgentError;
 use crate::id::AgentId;
-use crate::listeners::feed::{Position, Told};
+use crate::state_machine::registry::{InUse, RegisterError, Registry};
+use crate::stored::call::Call;
+use crate::stored::effects::FollowUps;
+use crate::stored::effects::outbox::{EffectId, PendingEffect, check_hops};
+use crate::stored::listeners::feed::{Position, Told};
+use crate::stored::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Origin, SlotGrant, UserCommand, UserQuery,
+};
 
 /// The beginning of the year 2026, in ms. Each test begins at this time, so its results do not depend on when it runs.
 const START: LogTime = LogTime::from_millis(1_767_225_600_000);

@@ -3,8 +3,8 @@
 use rafted_value::UpgradeError;
 
 use super::*;
-use crate::agent::timers::OnTick;
-use crate::agent::{Moment, Outcome};
+use crate::agent::Outcome;
+use crate::stored::timers::{Moment, OnTick};
 
 crate::messages! {
     /// Stores a line for each event.

@@ -5,11 +5,11 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use dist_agent_core::agent::module_registry::Registry;
 use dist_agent_core::agents::{self, CELL_VERSIONS};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::quotas::state::DEFAULT_QUOTA;
+use dist_agent_core::state_machine::registry::Registry;
 
 use super::row_check::RowCheck;
 use super::{Totals, checked, for_each_block};
@@ -61,10 +61,10 @@ fn check_agent(registry: &Registry, quotas: &HashSet<String>, key: &str, cell: &
 
 #[cfg(test)]
 mod tests {
-    use dist_agent_core::agent::message::{Activation, AgentCell};
-    use dist_agent_core::agent::timers::Schedule;
     use dist_agent_core::agent::{Agent, Outcome};
     use dist_agent_core::node_support::backup::head;
+    use dist_agent_core::stored::message::{Activation, AgentCell};
+    use dist_agent_core::stored::timers::Schedule;
     use rafted_value::encode_to_vec;
 
     use super::*;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dist_agent_api::{Code, routes};
-use dist_agent_core::agent::message::AGENTS_KEYSPACE;
 use dist_agent_core::agents::{CELL_VERSIONS, cell_version};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::{KeyHash, RowBatch};
 
 use crate::backup::retry_for;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use dist_agent_api::bodies::{ModuleList, ModuleRow, WhoAmI};
+use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::versions::nodes::modules_of;
 use raft_fleet::{NodeInfo, NodeState};
 
 use super::Shared;

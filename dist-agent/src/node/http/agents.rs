@@ -19,9 +19,9 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{
     AgentDeleteQuery, AgentList, AgentListQuery, AgentRow, AllAgentsQuery, QueryAnswer, Reply,
 };
+use dist_agent_core::agents::delivery::dead_letters::DeadLetterSummary;
 use dist_agent_core::agents::{Cost, QueryOptions};
 use dist_agent_core::caller::Caller;
-use dist_agent_core::effects::delivery::dead_letters::DeadLetterSummary;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;

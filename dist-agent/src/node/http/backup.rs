@@ -22,13 +22,13 @@ use axum::response::{IntoResponse, Response};
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{BackupQuery, Detail};
 use dist_agent_api::headers::NEXT_CURSOR;
-use dist_agent_core::agent::message::AGENTS_KEYSPACE;
 use dist_agent_core::agents::cell_version;
 use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::blob::Blob;
 use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS, LASTING_KEYS_FORMS};
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::{Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor};
 use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
@@ -382,7 +382,7 @@ async fn quotas(
 
 #[cfg(test)]
 mod tests {
-    use dist_agent_core::agent::message::AgentCell;
+    use dist_agent_core::stored::message::AgentCell;
 
     use super::*;
 

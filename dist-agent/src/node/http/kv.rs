@@ -9,11 +9,11 @@ use axum::response::{IntoResponse, Response};
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{KeyList, KeyListQuery};
 use dist_agent_api::headers::{from_etag, to_etag};
-use dist_agent_core::agent::message::AGENTS_KEYSPACE;
 use dist_agent_core::agents::keys::check_key;
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::{Keyspace, KvError, Precondition, fingerprint};
 
 use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor};

@@ -12,12 +12,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_api::rfc3339;
-use dist_agent_core::agent::failed_timeouts::FailedTimeout;
-use dist_agent_core::agent::message::TIMEOUT_RETRY_AFTER;
 use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
+use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::usage_reporter::FailingReports;
 use dist_agent_core::node_support::own_name::own_name;
-use dist_agent_core::versions::nodes::modules_of;
+use dist_agent_core::state_machine::local_state::failed_timeouts::FailedTimeout;
+use dist_agent_core::stored::timers::TIMEOUT_RETRY_AFTER;
 use raft_fleet::{
     DiskFault, DrainProgress, Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo,
 };

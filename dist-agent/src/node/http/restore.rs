@@ -6,7 +6,6 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery};
-use dist_agent_core::agent::message::{AGENTS_KEYSPACE, AgentCell, Restored};
 use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
@@ -18,6 +17,7 @@ use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, Quotas};
 use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 #[cfg(feature = "workers")]
 use dist_agent_core::state_store::restoring;
+use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell, Restored};
 use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use dist_agent_api::rfc3339;
 use dist_agent_core::agents::Agents;
-use dist_agent_core::versions::nodes::modules_of;
+use dist_agent_core::agents::nodes::modules_of;
 use raft_fleet::{Fleet, GroupInfo, GroupState, NodeInfo, NodeState, ReplicaProblem};
 use raft_kv::{KeyHash, Kv, KvError, Phase, ShardInfo};
 

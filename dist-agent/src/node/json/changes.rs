@@ -7,11 +7,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use dist_agent_api::bodies::{
     ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, RawJson, RewindPlan, SentEffectRow,
 };
+use dist_agent_core::agent::methods::description::Collection;
+use dist_agent_core::agents::history::{Change, Plan};
 use dist_agent_core::caller::Caller;
-use dist_agent_core::history::{Cause, Change, Encoded, Plan, RowChange, SentEffect, TimerChange};
-use dist_agent_core::methods::description::Collection;
 use dist_agent_core::node_support::time::time_text;
-use dist_agent_core::versions::stored_state::StoredState;
+use dist_agent_core::stored::history::{Cause, Encoded, RowChange, SentEffect, TimerChange};
+use dist_agent_core::stored::state::StoredState;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 

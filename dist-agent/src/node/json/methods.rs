@@ -2,9 +2,9 @@
 
 use dist_agent_api::bodies::MethodRow;
 use dist_agent_api::routes;
+use dist_agent_core::agent::methods::description::{Description, Method};
 use dist_agent_core::generated::schemars::generate::SchemaSettings;
 use dist_agent_core::generated::schemars::{JsonSchema, SchemaGenerator};
-use dist_agent_core::methods::description::{Description, Method};
 use serde_json::{Value, json};
 
 /// Describes a built-in module that implements the trait. `C` and `Q` are the enums of its commands and queries.

@@ -6,7 +6,7 @@ mod generator;
 mod types;
 mod values;
 
-use dist_agent_core::versions::{Part, Versioned};
+use dist_agent_core::agent::versions::{Part, Versioned};
 use rafted_value::{decode, encode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use dist_agent_core::agent::module_registry::{Inputs, Registry};
-use dist_agent_core::agent::timers::Schedule;
-use dist_agent_core::agent::{Moment, StateChange};
-use dist_agent_core::versions::stored_state::StoredState;
+use dist_agent_core::agent::module::Inputs;
+use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_core::stored::outcome::StateChange;
+use dist_agent_core::stored::state::StoredState;
+use dist_agent_core::stored::timers::{Moment, Schedule};
 use rafted_value::LogTime;
 use serde_json::{Value, json};
 

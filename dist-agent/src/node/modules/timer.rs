@@ -7,14 +7,14 @@
 //! Never change how this code handles notes without a sink. During an upgrade, replicas with earlier releases of
 //! dist-agent run the same commands, and must get the same results.
 
-use dist_agent_core::agent::timers::OnTick;
-use dist_agent_core::agent::{Agent, Moment, Outcome};
-use dist_agent_core::effects::Effect;
-use dist_agent_core::effects::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
+use dist_agent_core::agent::effects::Effect;
+use dist_agent_core::agent::methods::description::Description;
+use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::forms::OUTGOING_FORMS;
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::{AgentId, check_name};
-use dist_agent_core::methods::description::Description;
+use dist_agent_core::stored::effects::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
+use dist_agent_core::stored::timers::{Moment, OnTick};
 use rafted_value::LogTime;
 use serde::de::{Deserialize, Deserializer, Error as _};
 

@@ -1,12 +1,12 @@
 //! The module (agent type) `topic`. A topic passes each published value to its listeners.
 
-use dist_agent_core::agent::timers::OnTick;
+use dist_agent_core::agent::listeners::Tells;
+use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::forms::OUTGOING_FORMS;
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
-use dist_agent_core::listeners::Tells;
-use dist_agent_core::methods::description::Description;
+use dist_agent_core::stored::timers::OnTick;
 
 use crate::node::json::Json;
 use crate::node::json::methods::{command, described, query};

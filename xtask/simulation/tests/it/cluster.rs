@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent::agent::module_registry::Registry;
+use dist_agent::state_machine::registry::Registry;
 use dist_agent::{AgentError, Agents, AgentsConfig};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dist_agent::agent::message::{AgentCell, AgentQuery};
+use dist_agent::stored::message::{AgentCell, AgentQuery};
 use raft_kv::{HashRange, Shard, ShardAnswer, ShardQuery, fingerprint};
 use rafted_value::{Context, LogTime, Value as _, encode_to_vec};
 use testkit::faults::Nodes as _;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dist_agent::agent::message::AGENTS_KEYSPACE;
-use dist_agent::agent::module_registry::Registry;
+use dist_agent::state_machine::registry::Registry;
+use dist_agent::stored::message::AGENTS_KEYSPACE;
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
 use raft_fleet::FleetConfig;

@@ -7,8 +7,8 @@ use raft_kv::KeyedTypes;
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::agent::module_registry::Registry;
 use crate::quotas::state::{DEFAULT_QUOTA, GROUP_NAME, QuotaGroup};
+use crate::state_machine::registry::Registry;
 use crate::{Agent, AgentId, Agents, AgentsConfig, Outcome};
 
 rafted_value::messages! { struct Present; }

@@ -8,8 +8,9 @@ use quota::Meter;
 use rafted_value::{UpgradeError, Wire, decode};
 
 use super::WideBudget;
-use crate::agent::module_registry::{RegisterError, Registry, Successor, module_of};
-use crate::agent::{Agent, Moment, Outcome, StateChange};
+use crate::agent::module::{Successor, module_of};
+use crate::agent::versions::{Forms, Part, Types, Versioned};
+use crate::agent::{Agent, Outcome};
 use crate::budget::account::Account;
 use crate::budget::balance::Balance;
 use crate::budget::holds::Holds;
@@ -17,7 +18,9 @@ use crate::budget::messages::{BudgetAnswer, BudgetCommand, BudgetQuery, BudgetRe
 use crate::budget::notices::{FirstNotices, Notices};
 use crate::budget::wide;
 use crate::id::AgentId;
-use crate::versions::{Forms, Part, Types, Versioned};
+use crate::state_machine::registry::{RegisterError, Registry};
+use crate::stored::outcome::StateChange;
+use crate::stored::timers::Moment;
 
 rafted_value::messages! {
     /// The state of the module `budget`: named limits, and holds on their units. It lacks the

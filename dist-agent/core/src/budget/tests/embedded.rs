@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rafted_value::{decode, encode};
 
-use crate::agent::module_registry::Registry;
 use crate::budget::*;
+use crate::state_machine::registry::Registry;
 use crate::{Agent, AgentHook, AgentId, Agents, Change, Outcome};
 
 crate::messages! {

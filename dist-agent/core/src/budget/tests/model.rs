@@ -9,8 +9,9 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::agent::{Agent, Moment};
+use crate::agent::Agent;
 use crate::id::AgentId;
+use crate::stored::timers::Moment;
 
 const HOUR: u64 = 3_600_000;
 

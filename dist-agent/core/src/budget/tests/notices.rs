@@ -1,7 +1,7 @@
 //! Tests the notices that limits send to sinks.
 
 use super::*;
-use crate::effects::Effect;
+use crate::agent::effects::Effect;
 
 /// Lets a tick pass, and returns the notices that were sent.
 fn sent(agents: &TestAgents) -> Vec<Effect> {

@@ -13,11 +13,12 @@ use dist_agent_api::bodies::{
     CAUSES, ChangedAgents, ChangedQuery, HistoryPage, HistorySetting, HistorySettings, KeepHistory, PageQuery, Rewind,
     RewindOutcome, RewindPlan, RewindQuery, RewindResult,
 };
-use dist_agent_core::history::{Cause, Change, Plan, Rewound, Setting};
+use dist_agent_core::agents::history::{Change, Plan, Setting};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::time::{duration_text, time_text};
+use dist_agent_core::stored::history::{Cause, Rewound};
 use raft_kv::run_blocking;
 use rafted_value::LogTime;
 

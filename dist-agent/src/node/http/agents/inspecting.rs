@@ -5,12 +5,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{CollectionSize, Row, RowPage, RowPageQuery, StoredAgent, StoredAgentQuery};
-use dist_agent_core::agent::message::{AGENTS_KEYSPACE, RowsQuery};
+use dist_agent_core::agent::methods::description::Collection;
 use dist_agent_core::id::AgentId;
-use dist_agent_core::methods::description::Collection;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::time::time_text;
-use dist_agent_core::versions::stored_state::StoredState;
+use dist_agent_core::stored::message::{AGENTS_KEYSPACE, RowsQuery};
+use dist_agent_core::stored::state::StoredState;
 use raft_kv::time_of_version;
 use serde_json::Value;
 

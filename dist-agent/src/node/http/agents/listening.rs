@@ -10,10 +10,10 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use dist_agent_api::bodies::ListenQuery;
-use dist_agent_core::listeners::feed::Position;
-use dist_agent_core::listeners::listening::EncodedListener;
-use dist_agent_core::listeners::listening::feed_copy::CopiedMessage;
+use dist_agent_core::agents::listening::EncodedListener;
+use dist_agent_core::agents::listening::feed_copy::CopiedMessage;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::listeners::feed::Position;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 

@@ -3,10 +3,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dist_agent_core::agent::message::{AGENTS_KEYSPACE, AgentCell};
 use dist_agent_core::agents::cell_version;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use raft_kv::{Checkpoint, KeyHash, fingerprint};
 use serde::{Deserialize, Serialize};
 

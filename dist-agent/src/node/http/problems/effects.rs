@@ -2,9 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use dist_agent_core::agent::size_warning::NearLimit;
-use dist_agent_core::effects::delivery::schedule::StuckEffects;
-use dist_agent_core::effects::health::{KeptLetters, Refusals};
+use dist_agent_core::agents::delivery::schedule::StuckEffects;
+use dist_agent_core::state_machine::local_state::effect_health::{KeptLetters, Refusals};
+use dist_agent_core::state_machine::size_warning::NearLimit;
 
 use super::{BuildProblem as _, Problem, Serving, Severity, time};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use dist_agent_core::agent::versions::{decode_version, encode_version};
 use dist_agent_core::testing::TestAgents;
-use dist_agent_core::versions::{decode_version, encode_version};
 use rafted_value::{decode, encode_to_vec};
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ fn many_or_large_notes_all_get_out_in_order_and_the_timer_then_ends() {
         while let Some(before) = state {
             let outcome: Outcome<SinkTimer, ()> =
                 before.fire(Moment::new(Default::default(), std::time::Duration::from_secs(1)));
-            let bytes: usize = outcome.effects().iter().map(dist_agent_core::effects::bytes_of).sum();
+            let bytes: usize = outcome.effects().iter().map(dist_agent_core::agent::effects::bytes_of).sum();
             assert!((1..=MAX_NOTES_PER_TICK).contains(&outcome.effects().len()) && bytes <= MAX_EFFECT_BYTES);
             sent.extend_from_slice(outcome.effects());
             let timer = outcome.timer();

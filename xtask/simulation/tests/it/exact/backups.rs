@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent::agent::message::{AGENTS_KEYSPACE, AgentCell};
 use dist_agent::agents::saved_rows::missing_rows;
+use dist_agent::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use dist_agent::{AgentError, AgentId, Agents};
 use raft_kv::{KeyHash, RowBatch};
 

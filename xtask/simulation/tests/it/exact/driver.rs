@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dist_agent::history::{Cause, Change, Rewound};
+use dist_agent::agents::history::Change;
+use dist_agent::stored::history::{Cause, Rewound};
 use dist_agent::{AgentError, AgentId, Agents, IdempotencyKey, LogTime};
 use futures_util::future::join_all;
 use testkit::Random;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dist_agent::history::Change;
+use dist_agent::agents::history::Change;
 use dist_agent::{AgentError, AgentHandle, AgentId, Agents, IdempotencyKey};
 use testkit::Random;
 use testkit::faults::Nodes as _;

@@ -1,0 +1,119 @@
+//! The collections of an agent: [`List`] and [`Map`]. Their items are *rows* of raft-kv, which are stored apart from the
+//! agent's state. Before each call, `module/calling.rs` *binds* the collections of the decoded state to their rows.
+//! Afterwards, it takes their changes. A collection that is not bound is empty, and buffers its changes.
+
+mod list;
+mod map;
+pub mod row;
+pub mod key;
+
+use std::ops::Bound;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use raft_kv::Collection;
+
+use self::row::RowFormat;
+use crate::stored::state::{HandlerError, abort, failed};
+
+pub use self::list::List;
+pub use self::map::Map;
+
+/// One call may read this many rows and bytes from one collection. Other commands wait while a query runs.
+const MAX_READ_ROWS: usize = 10_000;
+const MAX_READ_BYTES: usize = 16 << 20;
+
+/// The part of a collection that does not depend on its types.
+#[derive(Default)]
+pub struct Untyped {
+    pub(crate) rows: Collection,
+    /// The oldest version of the module that can read the rows that this call has written.
+    pub(crate) version: u32,
+    read_rows: AtomicUsize,
+    read_bytes: AtomicUsize,
+}
+
+/// A field of a state that is a collection.
+pub struct Field<'a> {
+    /// The name under which the rows are stored. It stays the same if the field is renamed.
+    pub name: &'static str,
+    /// The version of the module that has added the field.
+    pub since: u32,
+    /// The collection.
+    pub collection: &'a mut Untyped,
+}
+
+impl Untyped {
+    fn get<T, F: RowFormat<T>>(&self, key: &[u8]) -> Option<T> {
+        Some(self.decode::<T, F>(&self.rows.get(key)?))
+    }
+
+    fn range<K: key::Key, T, F: RowFormat<T>>(
+        &self,
+        start: Bound<&K>,
+        end: Bound<&K>,
+    ) -> impl DoubleEndedIterator<Item = (K, T)> + use<'_, K, T, F> {
+        let (start, end) = (start.map(key::encode), end.map(key::encode));
+        let rows = self.rows.range(start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+        rows.map(|(key, row)| (key::decode(&key).unwrap_or_else(|error| abort(error)), self.decode::<T, F>(&row)))
+    }
+
+    fn put<T, F: RowFormat<T>>(&mut self, key: &[u8], value: &T) {
+        let row = self.encode::<T, F>(value);
+        self.rows.put(key, &row).unwrap_or_else(|error| abort(HandlerError::Malformed(error.to_string())));
+    }
+
+    /// Adds a row that does not exist.
+    fn put_new<T, F: RowFormat<T>>(&mut self, key: &[u8], value: &T) {
+        let row = self.encode::<T, F>(value);
+        self.rows.put_new(key, &row).unwrap_or_else(|error| abort(HandlerError::Malformed(error.to_string())));
+    }
+
+    fn encode<T, F: RowFormat<T>>(&mut self, value: &T) -> Vec<u8> {
+        let (version, row) = F::write(value).unwrap_or_else(|error| abort(error));
+        self.version = self.version.max(version);
+        row
+    }
+
+    fn update<T, F: RowFormat<T>, R>(&mut self, key: &[u8], change: impl FnOnce(&mut T) -> R) -> Option<R> {
+        let mut value = self.get::<T, F>(key)?;
+        let result = change(&mut value);
+        self.put::<T, F>(key, &value);
+        Some(result)
+    }
+
+    fn remove<T, F: RowFormat<T>>(&mut self, key: &[u8]) -> Option<T> {
+        let row = self.rows.remove(key)?;
+        Some(self.decode::<T, F>(&row))
+    }
+
+    /// Fails unless the new types can read all rows. Each pair has the name of the key, and the formats of the value.
+    fn retyped(self, old: (String, &[u32]), new: (String, &[u32])) -> Self {
+        if old.0 != new.0 || old.1.iter().any(|format| !new.1.contains(format)) {
+            abort(failed(
+                "`retyped` converts no rows: copy the former types unchanged, with their `#[since]` attributes",
+            ));
+        }
+        self
+    }
+
+    fn clear(&mut self) {
+        let counter = std::mem::take(&mut self.rows).counter();
+        self.rows.set_counter(counter);
+    }
+
+    fn decode<T, F: RowFormat<T>>(&self, row: &[u8]) -> T {
+        let (rows, bytes) = (self.read_rows.fetch_add(1, Relaxed), self.read_bytes.fetch_add(row.len(), Relaxed));
+        if rows >= MAX_READ_ROWS || bytes >= MAX_READ_BYTES {
+            abort(failed(format!(
+                "the method has read {rows} rows ({bytes} bytes) of a collection of {}, and one call may read only \
+                 {MAX_READ_ROWS} rows or {MAX_READ_BYTES} bytes: read a page with `range(from..).take(n)`, or keep a \
+                 total in the state",
+                std::any::type_name::<T>()
+            )));
+        }
+        F::read(row).unwrap_or_else(|error| abort(error))
+    }
+}
+
+#[cfg(test)]
+mod model_tests;

@@ -1,0 +1,119 @@
+//! Encodes the values of collections. A row is written in the oldest version that can represent it, and is converted
+//! when it is read. So an upgrade rewrites no rows.
+//!
+//! ```text
+//!   row:  value | id of its format, u32 little-endian | its version - 1, u8
+//! ```
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::key::Key;
+use crate::agent::versions::foreign::{self, Foreign};
+use crate::agent::versions::{FIRST_VERSION, Forms, Types, Versioned, decode_version, encode_oldest, format_ids};
+use crate::stored::state::{HandlerError, failed};
+
+/// A way to store values of the type `T` in rows.
+pub trait RowFormat<T> {
+    /// Returns the oldest version of the module that can read the row, and the row.
+    fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError>;
+
+    /// Returns the ids of the formats that [`Self::read`] knows.
+    fn formats() -> Arc<[u32]>;
+
+    /// Decodes a row.
+    fn read(row: &[u8]) -> Result<T, HandlerError>;
+}
+
+/// The format of types whose versions are known.
+#[derive(Debug)]
+pub struct Native;
+
+impl<T: Versioned> RowFormat<T> for Native {
+    fn formats() -> Arc<[u32]> {
+        format_ids::<T>()
+    }
+
+    fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError> {
+        let (version, form, mut row) = encode_oldest(value).ok_or_else(|| failed("a row cannot be encoded"))?;
+        row.extend(form.to_le_bytes().into_iter().chain([(version - FIRST_VERSION) as u8]));
+        Ok((version, row))
+    }
+
+    fn read(row: &[u8]) -> Result<T, HandlerError> {
+        let read = || {
+            let (value, &[form @ .., written]) = row.split_last_chunk::<5>()?;
+            let (form, formats) = (u32::from_le_bytes(form), format_ids::<T>());
+            // After an `Upgrade`, the same format may belong to another version.
+            let index =
+                [written.into()].into_iter().chain(0..formats.len()).find(|at| formats.get(*at) == Some(&form))?;
+            decode_version(index as u32 + FIRST_VERSION, value).ok()
+        };
+        read().ok_or_else(|| {
+            let name = std::any::type_name::<T>();
+            HandlerError::OtherFormat(format!(
+                "a row is no version of {name}: change that type back, and use `#[since]`"
+            ))
+        })
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> RowFormat<T> for Foreign {
+    fn formats() -> Arc<[u32]> {
+        format_ids::<Self>()
+    }
+
+    fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError> {
+        Ok((FIRST_VERSION, foreign::encode(value).map_err(failed)?))
+    }
+
+    fn read(row: &[u8]) -> Result<T, HandlerError> {
+        foreign::decode(row).map_err(failed)
+    }
+}
+
+/// Stands for a collection in the stored state. It takes no space. It adds the types of the rows to the description of
+/// the state, so that their changes are detected like those of any field.
+#[derive(Debug, Clone, PartialEq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Declared<K, V, const IS_LIST: bool>(PhantomData<fn() -> (K, V)>);
+
+impl<K, V, const IS_LIST: bool> Default for Declared<K, V, IS_LIST> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+fn describe<K: Key>(is_list: bool, value: &str) -> String {
+    if is_list { format!("List<{value}>") } else { format!("Map<{}, {value}>", K::name()) }
+}
+
+impl<K: Key + Clone + 'static, V: Versioned, const IS_LIST: bool> Versioned for Declared<K, V, IS_LIST> {
+    const NUMBER: u32 = V::NUMBER;
+    const CHANGES: bool = V::CHANGES;
+    type Forms = Declared<K, V::Forms, IS_LIST>;
+
+    fn describe(types: &mut Types) -> String {
+        describe::<K>(IS_LIST, &V::describe(types))
+    }
+}
+
+impl<K: Key + 'static, F: Forms, const IS_LIST: bool> Forms for Declared<K, F, IS_LIST> {
+    type Latest = Declared<K, F::Latest, IS_LIST>;
+    type Form = ();
+    type Older = Declared<K, F::Older, IS_LIST>;
+
+    fn read((): ()) -> Self::Latest {
+        Declared::default()
+    }
+
+    fn write(_: Self::Latest) -> Option<()> {
+        Some(())
+    }
+
+    fn describe(types: &mut Types) -> String {
+        describe::<K>(IS_LIST, &F::describe(types))
+    }
+}

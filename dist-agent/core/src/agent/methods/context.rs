@@ -1,0 +1,277 @@
+//! [`Context`]: the surroundings of a method, and everything that it can do apart from changing its state.
+
+use std::cell::RefCell;
+use std::marker::PhantomData;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rafted_value::LogTime;
+
+use super::{Continuation, Methods, TakesCommands, TakesQueries, Unsent};
+use crate::agent::effects::Effect;
+use crate::agent::listeners::{self, Tells};
+use crate::agent::versions::conversions::write_oldest_command;
+use crate::agent::{Agent, Outcome};
+use crate::caller::Caller;
+use crate::id::AgentId;
+use crate::stored::effects::{EffectKind, FollowUps, VersionedCommand};
+use crate::stored::listeners::feed::Told;
+use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, StoredTimer};
+use crate::stored::state::{HandlerError, abort, failed};
+use crate::stored::timers::Moment;
+
+/// The optional first argument of a method: `cx: &mut Context<Self>` in a command, and `cx: &Context<Self>` in a query.
+///
+/// Timers, calls, deliveries and messages are committed together with the state. If the method returns `Err` or panics,
+/// none of them happens.
+pub struct Context<'a, A> {
+    pub(crate) id: &'a AgentId,
+    pub(crate) caller: &'a Caller,
+    pub(crate) moment: Moment,
+    pub(crate) actions: &'a RefCell<Actions>,
+    pub(crate) agent: PhantomData<fn() -> A>,
+}
+
+/// The actions of one call. They are outside the context, so that arguments can use the context while a call is built.
+#[derive(Default)]
+pub(crate) struct Actions {
+    pub(crate) effects: Vec<Effect>,
+    pub(crate) told: Vec<Result<Told, String>>,
+    pub(crate) timers: NamedTimers,
+    /// The oldest version of the module that can read the commands of the new timers.
+    pub(crate) version: u32,
+    pub(crate) ends: bool,
+    pub(crate) erases: bool,
+    /// Whether the handler has returned [`Context::commit`].
+    pub(crate) is_committed: bool,
+}
+
+impl<'a, A: Agent> Context<'a, A> {
+    /// The address of this agent.
+    pub fn id(&self) -> &'a AgentId {
+        self.id
+    }
+
+    /// The sender of the command. For a timer, this is the agent itself. For a query, it is [`Caller::Unknown`].
+    pub fn caller(&self) -> &'a Caller {
+        self.caller
+    }
+
+    /// The time on the cluster's clock. In [`TestAgents`](crate::testing::TestAgents), this is the simulated time.
+    pub fn now(&self) -> LogTime {
+        self.moment.log_time()
+    }
+
+    /// Selects a timer by its name: `cx.timer("trial").after(time).end_trial()`. Setting a timer replaces an earlier one
+    /// of the same name.
+    pub fn timer(&mut self, name: impl Into<String>) -> Timer<'a, A> {
+        Timer { name: name.into(), now: self.now(), actions: self.actions, agent: PhantomData }
+    }
+
+    /// Returns the name and the due time of each timer, the earliest first. The method fails if it reads more than
+    /// 10,000 of them.
+    pub fn timers(&self) -> impl Iterator<Item = (String, LogTime)> {
+        let after = |last: Option<&(String, LogTime)>| self.actions.borrow().timers.after(last).next();
+        std::iter::successors(after(None), move |last| after(Some(last))).enumerate().map(|(read, timer)| {
+            if read == MAX_READ_TIMERS {
+                abort(failed(format!(
+                    "the agent has more than {MAX_READ_TIMERS} timers, and one call may list only that many: use \
+                     `cx.timers().take(n)`, or keep their number in the state"
+                )));
+            }
+            timer
+        })
+    }
+
+    /// Calls an agent of the same tenant: `cx.to::<Account>("bob").credit(5)`. The call runs once, after this method is
+    /// committed. Calls to the same agent run in order. The call returns a [`Sent`], which can ask for an answer.
+    #[must_use = "call a method of the agent"]
+    pub fn to<B: Methods>(&mut self, key: &str) -> B::Handle<ToAgent<'a, A>> {
+        self.to_in::<B>(self.id.quota(), key)
+    }
+
+    /// Like [`Context::to`], for an agent of any tenant.
+    #[must_use = "call a method of the agent"]
+    pub fn to_in<B: Methods>(&mut self, quota: &str, key: &str) -> B::Handle<ToAgent<'a, A>> {
+        let invalid =
+            |error| abort(HandlerError::Malformed(format!("it calls an agent with an invalid address: {error}")));
+        let target = AgentId::of(quota, B::MODULE, key).unwrap_or_else(invalid);
+        B::handle(ToAgent { target, actions: self.actions, agent: PhantomData })
+    }
+
+    /// Delivers a payload to a [`Sink`](crate::Sink) at least once.
+    pub fn deliver(&mut self, sink: &str, payload: impl Into<Vec<u8>>) {
+        self.effect(Effect::deliver(sink, payload));
+    }
+
+    /// Adds any effect, such as a command to an agent without methods.
+    pub fn effect(&mut self, effect: Effect) -> Sent<'a, A, std::convert::Infallible> {
+        Sent::new(self.actions, effect)
+    }
+
+    /// Sends a message to all listeners of this agent; see [`Outcome::tell`].
+    pub fn tell(&mut self, message: A::Message)
+    where
+        A: Tells,
+    {
+        self.actions.borrow_mut().told.push(listeners::write(&message));
+    }
+
+    /// Ends the agent when the method returns. Its state, collections and timers are deleted. Its calls and deliveries
+    /// still happen.
+    pub fn end(&mut self) {
+        self.actions.borrow_mut().ends = true;
+    }
+
+    /// Like [`Context::end`], but also deletes the agent's history, messages and remembered replies. Its effects are
+    /// still carried out. If the agent has dead letters, the command is refused.
+    pub fn erase(&mut self) {
+        self.actions.borrow_mut().erases = true;
+    }
+
+    /// Returns the outcome that stores the state, with its collections and the actions of this context.
+    #[doc(hidden)]
+    pub fn commit(&mut self, state: A, reply: A::Reply) -> Outcome<A, A::Reply> {
+        let mut actions = self.actions.borrow_mut();
+        actions.is_committed = true;
+        let outcome = match (actions.erases, actions.ends) {
+            (true, _) => Outcome::erase(reply),
+            (false, true) => Outcome::remove(reply),
+            (false, false) => Outcome::set(state, reply),
+        };
+        Outcome { effects: std::mem::take(&mut actions.effects), told: std::mem::take(&mut actions.told), ..outcome }
+    }
+}
+
+/// A timer, as [`Context::timer`] returns it. Choose the time, and then call the method that the timer should run.
+///
+/// A timer is never early, and usually less than two seconds late. If its method returns `Err`, the timer still counts
+/// as fired. If the method panics, it is retried, and the node's health names the agent.
+#[must_use = "call `after`, `at`, `every` or `cancel`"]
+pub struct Timer<'a, A> {
+    name: String,
+    now: LogTime,
+    actions: &'a RefCell<Actions>,
+    agent: PhantomData<fn() -> A>,
+}
+
+impl<'a, A: Methods> Timer<'a, A> {
+    /// Fires once, after a delay.
+    #[must_use = "call the method that the timer should run"]
+    pub fn after(self, delay: Duration) -> A::Handle<ToTimer<'a, A>> {
+        A::handle(ToTimer { due: self.now.saturating_add(delay), period: None, timer: self })
+    }
+
+    /// Fires once, at a `LogTime`, a `SystemTime`, or a time of a crate such as chrono. A past time fires soon.
+    #[must_use = "call the method that the timer should run"]
+    pub fn at(self, time: impl Into<SystemTime>) -> A::Handle<ToTimer<'a, A>> {
+        A::handle(ToTimer { due: log_time(time.into()), period: None, timer: self })
+    }
+
+    /// Fires after each period, until it is cancelled. If it has missed several periods, it fires once.
+    #[must_use = "call the method that the timer should run"]
+    pub fn every(self, period: Duration) -> A::Handle<ToTimer<'a, A>> {
+        A::handle(ToTimer { due: self.now.saturating_add(period), period: Some(period), timer: self })
+    }
+
+    /// Like [`Timer::every`], but fires for the first time at `first`.
+    #[must_use = "call the method that the timer should run"]
+    pub fn every_from(self, first: impl Into<SystemTime>, period: Duration) -> A::Handle<ToTimer<'a, A>> {
+        A::handle(ToTimer { due: log_time(first.into()), period: Some(period), timer: self })
+    }
+
+    /// Cancels the timer, and returns whether it was set.
+    pub fn cancel(self) -> bool {
+        self.actions.borrow_mut().timers.cancel(&self.name).is_some()
+    }
+}
+
+/// The destination that stores a call in a timer.
+pub struct ToTimer<'a, A> {
+    timer: Timer<'a, A>,
+    due: LogTime,
+    period: Option<Duration>,
+}
+
+impl<A: Agent> TakesCommands<A> for ToTimer<'_, A> {
+    type Output<R: 'static, T> = ();
+
+    fn take<R: 'static, T>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) {
+        let (command, mut actions) = (encoded::<A>(&command), self.timer.actions.borrow_mut());
+        let period = self.period.map_or(0, |period| period.as_millis().try_into().unwrap_or(u64::MAX).max(1));
+        actions.version = actions.version.max(command.version);
+        let timer = StoredTimer { due: self.due, first: self.due, period, command };
+        actions.timers.set(&self.timer.name, &timer).unwrap_or_else(|error| abort(error));
+    }
+}
+
+/// The destination that turns a call into an effect of the agent `A`.
+pub struct ToAgent<'a, A> {
+    target: AgentId,
+    actions: &'a RefCell<Actions>,
+    agent: PhantomData<fn() -> A>,
+}
+
+impl<'a, A, B: Agent> TakesCommands<B> for ToAgent<'a, A> {
+    type Output<R: 'static, T> = Sent<'a, A, T>;
+
+    fn take<R: 'static, T>(&self, command: B::Command, _: fn(B::Reply) -> Option<R>) -> Sent<'a, A, T> {
+        Sent::new(self.actions, Effect(Ok(EffectKind::to(&self.target, encoded::<B>(&command)))))
+    }
+}
+
+impl<A, B: Agent> TakesQueries<B> for ToAgent<'_, A> {
+    type Output<R: 'static> = ();
+
+    fn take<R: 'static>(&self, _: B::Query, _: fn(B::Answer) -> Option<R>) {}
+}
+
+/// A call from the agent `A` to another agent, whose method returns `T` or `Result<T, _>`.
+pub struct Sent<'a, A, T> {
+    actions: &'a RefCell<Actions>,
+    index: usize,
+    types: PhantomData<fn() -> (A, T)>,
+}
+
+impl<'a, A, T> Sent<'a, A, T> {
+    fn new(actions: &'a RefCell<Actions>, effect: Effect) -> Self {
+        let effects = &mut actions.borrow_mut().effects;
+        effects.push(effect);
+        Self { actions, index: effects.len() - 1, types: PhantomData }
+    }
+}
+
+impl<A: Methods, T> Sent<'_, A, T> {
+    /// If the call succeeds, runs a method of this agent once: `.then(|me| me.paid(order))`. If that method has an
+    /// argument with `#[reply]`, leave it out here. It gets the target's reply.
+    pub fn then(self, call: impl FnOnce(A::Continuations) -> Continuation<A, T>) -> Self {
+        let command = encoded::<A>(&call(A::Continuations::default()).0);
+        self.link(|follow_ups| follow_ups.then = Some(command))
+    }
+
+    /// If the target refuses the call, panics or does not exist, runs a method of this agent once:
+    /// `.or_else(|me| me.refund(cents))`. Without `or_else`, such a call becomes a dead letter.
+    ///
+    /// A call that never reaches its target, or whose outcome is unknown, always becomes a dead letter.
+    pub fn or_else(self, call: impl FnOnce(A::Handle<Unsent>) -> A::Command) -> Self {
+        let command = encoded::<A>(&call(A::handle(Unsent)));
+        self.link(|follow_ups| follow_ups.or_else = Some(command))
+    }
+
+    fn link(self, change: impl FnOnce(&mut FollowUps)) -> Self {
+        if let Effect(Ok(kind)) = &mut self.actions.borrow_mut().effects[self.index] {
+            let is_delivery =
+                || abort(failed("a delivery cannot have `or_else`: let the sink answer the agent instead"));
+            change(kind.follow_ups_mut().unwrap_or_else(is_delivery));
+        }
+        self
+    }
+}
+
+fn encoded<A: Agent>(command: &A::Command) -> VersionedCommand {
+    let (version, bytes) = write_oldest_command::<A>(command).unwrap_or_else(|error| abort(error));
+    VersionedCommand { version, bytes }
+}
+
+fn log_time(time: SystemTime) -> LogTime {
+    LogTime::default().saturating_add(time.duration_since(UNIX_EPOCH).unwrap_or_default())
+}

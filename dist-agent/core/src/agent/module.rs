@@ -1,0 +1,360 @@
+//! A *module* is an agent type with its types erased, so that the runtime can call it with encoded arguments.
+#![allow(missing_docs, reason = "public only for the node")]
+
+pub(crate) mod calling;
+
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use raft_kv::Rows;
+use rafted_value::{UpgradeError, decode, encode_to_vec};
+
+use super::Agent;
+use super::versions::conversions::{self, ModuleType, read, read_command, write_command};
+use crate::caller::Caller;
+use crate::error::AgentError;
+use crate::error::cause::NOT_ALLOWED;
+use crate::id::{AgentId, MAX_NAME_BYTES};
+use crate::state_machine::firing;
+use crate::stored::effects::outbox::Outbox;
+use crate::stored::outcome::HandlerOutcome;
+use crate::stored::state::{HandlerError, StoredState, failed, unable};
+
+pub use self::calling::Inputs;
+
+/// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.
+pub trait Module: Send + Sync {
+    fn name(&self) -> &'static str;
+    fn version(&self) -> u32;
+    fn query_version(&self) -> u32;
+    fn keeps_refused_effects(&self) -> bool;
+
+    fn max_collection_bytes(&self) -> u64;
+    /// The version of the cluster's data formats that the module needs.
+    fn forms(&self) -> u32;
+    /// The version of the cluster's data formats that the module's newest version needs.
+    fn newest_version_forms(&self) -> u32;
+    /// The module that nodes run in place of this one, if there is one.
+    fn successor(&self) -> Option<&'static dyn Module>;
+    /// Whether `command` may run even while a node of the cluster is at its data limit. `command` must be encoded in
+    /// the module's newest format.
+    fn runs_when_full(&self, command: &[u8]) -> bool;
+    /// Returns an error unless the module allows this command from this caller. The process that sends the command
+    /// makes this check, because it always knows the caller. Replicas do not repeat the check, because older log
+    /// entries do not record their caller. If replicas did check, a replay of the log could refuse a command that has
+    /// already run.
+    fn check_caller(
+        &self,
+        id: &AgentId,
+        command: (u32, &[u8]),
+        caller: &Caller,
+        public_sinks: &BTreeSet<String>,
+    ) -> Result<(), AgentError>;
+    /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
+    fn oldest(&self) -> u32;
+    /// Checks that a state can be read.
+    fn check(&self, id: &AgentId, state: StoredState<'_>) -> Result<(), HandlerError>;
+    fn command(
+        &self,
+        inputs: Inputs<'_>,
+        state: Option<StoredState<'_>>,
+        command: (u32, &[u8]),
+        caller: &Caller,
+    ) -> Result<HandlerOutcome, HandlerError>;
+    /// Decodes a reply for [`Self::insert_reply`] of the calling agent's module.
+    fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError>;
+
+    /// Completes a command with another agent's reply, and encodes it in the newest version.
+    fn insert_reply(&self, command: (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError>;
+
+    /// Converts a command from version `from` to the format of version `to`, which is usually an earlier one.
+    fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
+    /// If this is a built-in module, converts a command of an earlier `version` to the newest one. The public types of
+    /// such a module may be those of its first version. A command of that version would store the state in that
+    /// version, too, and lose what only the newest version can record.
+    fn raised_command(&self, version: u32, command: &[u8]) -> Option<Vec<u8>> {
+        let is_outdated = version < self.version() && self.newest_version_forms() > self.forms();
+        is_outdated.then(|| self.downgrade(version, self.version(), command)).flatten()
+    }
+    /// Converts a command to the oldest format that can represent it. For a given command, the resulting bytes are the
+    /// same in every version of the module. Nodes compare a hash of these bytes to recognize a retry of the command.
+    /// This works even if the retry comes from a node that runs a different version. Returns `None` if no earlier
+    /// format can represent the command.
+    fn oldest_form(&self, command: &[u8]) -> Option<Vec<u8>>;
+    /// Converts a reply from any version's format to the module's current format.
+    fn read_reply(&self, reply: Vec<u8>) -> Result<Vec<u8>, HandlerError>;
+    fn timeout(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        outbox: Option<&Outbox>,
+    ) -> Result<HandlerOutcome, HandlerError>;
+    /// Whether the module can answer queries of `version` on a state of the version `state`.
+    fn answers(&self, version: u32, state: u32) -> bool;
+    /// Runs a query. The answer is encoded for the same version as the query.
+    fn query(&self, inputs: Inputs<'_>, state: StoredState<'_>, query: (u32, &[u8])) -> Result<Vec<u8>, HandlerError>;
+    /// Prepares a query for a node that has refused its version; see `conversions::adapt_query`.
+    fn adapt_query(&self, refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)>;
+    /// Converts an answer from the format of the earlier `version` to the module's current format.
+    fn read_answer(&self, version: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError>;
+    /// Whether the module uses `versions!`, which describes its types in full. For other modules, only the encoded size
+    /// of each type is known.
+    fn knows_versions(&self) -> bool;
+    /// Describes the types that the module stores and sends, in all known versions.
+    fn types(&self) -> Vec<ModuleType>;
+}
+
+/// The maximum number of earlier versions that [`oldest_read`] tries.
+const MAX_OLDER_VERSIONS: usize = 256;
+
+struct TypedModule<A>(PhantomData<fn() -> A>);
+
+impl std::fmt::Debug for dyn Module {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Module(version {})", self.version())
+    }
+}
+
+/// Like [`module_of`], but returns an `Arc`, for callers that need to own the module.
+pub(crate) fn shared_module_of<A: Agent>() -> Arc<dyn Module> {
+    Arc::new(TypedModule::<A>(PhantomData))
+}
+
+/// Returns the type-erased module of `A`. `A` does not have to be registered.
+pub(crate) fn module_of<A: Agent>() -> &'static dyn Module {
+    &TypedModule::<A>(PhantomData)
+}
+
+/// A module that runs in place of another one.
+#[allow(missing_debug_implementations, reason = "programs cannot name this type")]
+pub struct Successor(pub(crate) &'static dyn Module);
+
+impl Successor {
+    pub fn of<A: Agent>() -> Self {
+        Self(module_of::<A>())
+    }
+}
+
+/// Returns the module's former code (`Upgrade`), if that code knows this version.
+fn former<A: Agent>(version: u32) -> Option<&'static dyn Module> {
+    A::former().map(|former| former.0).filter(|former| version <= former.version())
+}
+
+/// Whether a state of this version can be converted only together with its collections.
+pub fn needs_rows_to_convert<A: Agent>(version: u32) -> bool {
+    former::<A>(version).is_some_and(|former| former.forms() >= crate::forms::ROWS_FORMS)
+}
+
+fn former_for_query<A: Agent>(version: u32, state: u32) -> Option<&'static dyn Module> {
+    former::<A>(state).filter(|former| former.answers(version, state))
+}
+
+impl<A: Agent> Module for TypedModule<A> {
+    fn name(&self) -> &'static str {
+        A::MODULE
+    }
+
+    fn version(&self) -> u32 {
+        A::VERSION
+    }
+
+    fn query_version(&self) -> u32 {
+        A::QUERY_VERSION
+    }
+
+    fn keeps_refused_effects(&self) -> bool {
+        A::KEEPS_REFUSED_EFFECTS
+    }
+
+    fn max_collection_bytes(&self) -> u64 {
+        A::MAX_COLLECTION_BYTES
+    }
+
+    fn forms(&self) -> u32 {
+        A::FORMS
+    }
+
+    fn successor(&self) -> Option<&'static dyn Module> {
+        A::successor().map(|successor| successor.0)
+    }
+
+    fn newest_version_forms(&self) -> u32 {
+        A::NEWEST_VERSION_FORMS
+    }
+
+    fn runs_when_full(&self, command: &[u8]) -> bool {
+        read_command::<A>(A::VERSION, command).is_ok_and(|command| A::runs_when_full(&command))
+    }
+
+    fn check_caller(
+        &self,
+        id: &AgentId,
+        (version, command): (u32, &[u8]),
+        caller: &Caller,
+        public_sinks: &BTreeSet<String>,
+    ) -> Result<(), AgentError> {
+        // A command that cannot be decoded passes this check. A later step refuses that command, with a more helpful
+        // error.
+        let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
+        match catch_panic(id, refusal) {
+            Ok(None) => Ok(()),
+            Ok(Some(reason)) => Err(AgentError::Malformed { module: A::MODULE.to_owned(), reason }),
+            Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }),
+        }
+    }
+
+    fn oldest(&self) -> u32 {
+        oldest_read(A::VERSION, |version| read_command::<A>(version, &[]).map(drop))
+    }
+
+    fn check(&self, id: &AgentId, state: StoredState<'_>) -> Result<(), HandlerError> {
+        // A conversion may need the rows, which are not available here.
+        if let Some(former) = former::<A>(state.version) {
+            return former.check(id, state);
+        }
+        catch_panic(id, || read::<A>(state).map(drop))?
+    }
+
+    fn command(
+        &self,
+        inputs: Inputs<'_>,
+        state: Option<StoredState<'_>>,
+        (version, command): (u32, &[u8]),
+        caller: &Caller,
+    ) -> Result<HandlerOutcome, HandlerError> {
+        if let Some(former) = former::<A>(state.map_or(version, |state| state.version.max(version))) {
+            return former.command(inputs, state, (version, command), caller);
+        }
+        let (outcome, rows) = calling::command::<A>(inputs, state, (version, command), caller)?;
+        Ok(HandlerOutcome {
+            rows: rows.changes_since(inputs.rows.unwrap_or(&Rows::default())).map(Box::new),
+            ..outcome
+        })
+    }
+
+    fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError> {
+        if let Some(former) = former::<A>(conversions::split_reply(&reply).0) {
+            return former.reply_for_agent(reply);
+        }
+        decode(&self.read_reply(reply)?)
+            .map(A::reply_for_agent)
+            .map_err(|error| HandlerError::Malformed(error.to_string()))
+    }
+
+    fn insert_reply(&self, (version, command): (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError> {
+        let mut command = read_command::<A>(version, command).map_err(unable)?;
+        let other_type =
+            || HandlerError::Malformed("the reply does not have the type of the `#[reply]` argument".into());
+        A::insert_reply(&mut command, reply).ok_or_else(other_type)?;
+        encode_to_vec(&command).map_err(failed)
+    }
+
+    fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>> {
+        let command = read_command::<A>(from, command).ok()?;
+        if to == A::VERSION { encode_to_vec(&command).ok() } else { write_command::<A>(to, &command) }
+    }
+
+    fn oldest_form(&self, command: &[u8]) -> Option<Vec<u8>> {
+        conversions::oldest_form::<A>(command)
+    }
+
+    fn read_reply(&self, reply: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+        conversions::read_reply::<A>(reply)
+    }
+
+    fn timeout(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        outbox: Option<&Outbox>,
+    ) -> Result<HandlerOutcome, HandlerError> {
+        former::<A>(state.version)
+            .map_or_else(|| firing::timeout::<A>(inputs, state, outbox), |former| former.timeout(inputs, state, outbox))
+    }
+
+    fn answers(&self, version: u32, state: u32) -> bool {
+        former_for_query::<A>(version, state).is_some() || conversions::answers::<A>(version)
+    }
+
+    fn query(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        (version, query): (u32, &[u8]),
+    ) -> Result<Vec<u8>, HandlerError> {
+        if let Some(former) = former_for_query::<A>(version, state.version) {
+            return former.query(inputs, state, (version, query));
+        }
+        let query = conversions::read_query::<A>(version, query)?;
+        let answer = catch_panic(inputs.id, || calling::query::<A>(inputs, state, query))??;
+        conversions::write_answer::<A>(version, &answer)
+    }
+
+    fn adapt_query(&self, refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)> {
+        conversions::adapt_query::<A>(refused, theirs, query)
+    }
+
+    fn read_answer(&self, version: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+        conversions::read_answer::<A>(version, answer)
+    }
+
+    fn knows_versions(&self) -> bool {
+        A::versions().is_some()
+    }
+
+    fn types(&self) -> Vec<ModuleType> {
+        A::former().into_iter().flat_map(|former| former.0.types()).chain(conversions::types::<A>()).collect()
+    }
+}
+
+/// Returns the reason why `caller` may not send this command, if there is one.
+fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<String> {
+    if A::is_internal_command(command) && !matches!(caller, Caller::Program | Caller::Agent(_) | Caller::Sink(_)) {
+        return Some(format!("the method is `#[internal]`, so {caller} {NOT_ALLOWED}"));
+    }
+    if !A::allows(caller, command) {
+        return Some(format!("{caller} {NOT_ALLOWED}"));
+    }
+    if matches!(caller, Caller::Program | Caller::Agent(_)) {
+        return None;
+    }
+    let sink = A::named_sinks(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
+    let shown: String = sink.chars().take(MAX_NAME_BYTES).collect();
+    Some(format!("this node has no HTTP sink {shown:?}: correct the name, or start the nodes with --sink NAME=URL"))
+}
+
+/// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`
+/// tries to decode empty input in the given version, so it usually fails even for a supported version. Only the error
+/// `UnknownVersion` means that a version is unsupported.
+pub(crate) fn oldest_read(newest: u32, read: impl Fn(u32) -> Result<(), UpgradeError>) -> u32 {
+    let is_unknown = |version: &u32| {
+        let read = catch_unwind(AssertUnwindSafe(|| read(*version)));
+        matches!(read, Ok(Err(UpgradeError::UnknownVersion { .. })))
+    };
+    let earlier = (1..newest).rev().take(MAX_OLDER_VERSIONS);
+    earlier.take_while(|version| !is_unknown(version)).last().unwrap_or(newest)
+}
+
+/// Runs a handler, and turns a panic into an error. The handler gets only a decoded copy of the state. So a panic
+/// leaves the state unchanged, and every replica has the same result.
+pub(crate) fn catch_panic<T>(id: &AgentId, handler: impl FnOnce() -> T) -> Result<T, HandlerError> {
+    catch_unwind(AssertUnwindSafe(handler)).map_err(|panic| {
+        if let Some(error) = panic.downcast_ref::<HandlerError>() {
+            return error.clone();
+        }
+        let reason = panic_message(panic.as_ref());
+        // The default of `Agent::handle_command` has to panic, because it cannot make up a reply.
+        if reason.ends_with("implement Agent::handle_command") {
+            return failed(format!("{reason}, handle_command_at or handle_command_from"));
+        }
+        HandlerError::Failed(format!("the code of agent {id} panicked: {reason}"))
+    })
+}
+
+pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<&'static str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+}

@@ -1,0 +1,206 @@
+//! Lists dead letters, sends them again, and drops them. A *dead letter* is an effect (an agent's outgoing message)
+//! that has failed permanently. It is stored with the agent that caused it.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use raft_kv::{KvError, fingerprint};
+use rafted_value::LogTime;
+use tokio::time::Instant;
+
+use crate::agents::command_execution::refused;
+use crate::agents::{Agents, as_not_happened, unexpected_answer};
+use crate::error::{AgentError, IdempotencyKey};
+use crate::forms::OUTGOING_FORMS;
+use crate::id::AgentId;
+use crate::stored::effects::dead_letter::DeadLetter;
+use crate::stored::effects::outbox::{Buried, Outbox};
+use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery, AgentReply, Refusal};
+
+/// The number of agents that a search for dead letters reads at the same time.
+const READS_AT_ONCE: usize = 128;
+
+/// A dead letter: an effect that has failed permanently.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadEffect {
+    /// The kind of the effect, and its target.
+    pub effect: String,
+    /// Why the effect failed.
+    pub reason: String,
+}
+
+/// One page of [`Agents::with_dead_letters`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetterPage {
+    /// The agents that have dead letters. The list may be empty although more pages follow.
+    pub agents: Vec<DeadLetterSummary>,
+    /// The value to pass as `after` to get the next page; `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// An agent that has dead letters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetterSummary {
+    /// The agent.
+    pub id: AgentId,
+    /// The number of its dead letters.
+    pub letters: u64,
+    /// Why its newest dead letter failed.
+    pub last_reason: String,
+}
+
+/// The result of [`Agents::send_dead_letters`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LettersSent {
+    /// The number of dead letters that were queued for delivery again.
+    pub sent: u64,
+    /// The number of dead letters that are left, because the agent has no room for more waiting effects. Letters
+    /// are left only while the cluster can be rolled back to an earlier release.
+    pub left: u64,
+}
+
+impl Agents {
+    /// Lists an agent's dead letters, oldest first. A dead letter is an effect that has failed permanently. It stays until
+    /// you send or drop it, even if its agent ends. [`Agent::KEEPS_REFUSED_EFFECTS`](crate::Agent::KEEPS_REFUSED_EFFECTS)
+    /// describes the exception.
+    pub async fn dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<Vec<DeadEffect>, AgentError> {
+        let dead = self.outbox(id, timeout).await?.map(|outbox| outbox.dead).unwrap_or_default();
+        let letter = |letter: DeadLetter| DeadEffect { effect: letter.kind.to_string(), reason: letter.reason };
+        Ok(dead.into_iter().map(letter).collect())
+    }
+
+    /// Finds the agents that have dead letters. The arguments are those of [`Agents::list`]: this method reads one page
+    /// of `limit` agents, and returns those that have dead letters.
+    pub async fn with_dead_letters(
+        &self,
+        quota: &str,
+        module: Option<&str>,
+        after: Option<&str>,
+        limit: u32,
+        timeout: Duration,
+    ) -> Result<DeadLetterPage, AgentError> {
+        let summary = |id, mut outbox: Outbox| {
+            let letters = outbox.dead.len() as u64;
+            outbox.dead.pop().map(|last| DeadLetterSummary { id, letters, last_reason: last.reason })
+        };
+        let (agents, next) = self.search_outboxes((quota, module), (after, limit), timeout, summary).await?;
+        Ok(DeadLetterPage { agents, next })
+    }
+
+    /// Queues an agent's dead letters for delivery again, oldest first. Each one becomes a new effect, so a sink gets
+    /// it under a new [`Delivery::id`](crate::Delivery::id). If two callers send the letters at the same time, each
+    /// letter is still sent once.
+    pub async fn send_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<LettersSent, AgentError> {
+        let (sent, left) = self.remove_dead_letters(id, true, None, timeout).await?;
+        Ok(LettersSent { sent, left })
+    }
+
+    /// Deletes an agent's dead letters, and returns their number.
+    pub async fn drop_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<u64, AgentError> {
+        Ok(self.remove_dead_letters(id, false, None, timeout).await?.0)
+    }
+
+    /// Sends an agent's dead letters again if `send` is `true`, and otherwise drops them. Returns the number of removed
+    /// letters, and the number of remaining ones.
+    #[doc(hidden)]
+    pub async fn remove_dead_letters(
+        &self,
+        id: &AgentId,
+        send: bool,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<(u64, u64), AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        self.inner.nodes.require_forms(OUTGOING_FORMS, "sending or dropping dead letters", timeout).await?;
+        // The string literals below must never change. A shard recognizes a retry by the hash of the literal, and the
+        // retry may arrive after an upgrade.
+        let request = if send { "send the letters\n" } else { "drop the letters\n" };
+        let command = |incarnation| AgentCommand::DeadLetters { incarnation, send };
+        match self.change_outbox(id, command, (key, request), deadline).await? {
+            AgentReply::DeadLetters { removed, left } => Ok((removed, left)),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Sends an operator's command. `command` gets the incarnation of the quota. `request` is a text that differs for
+    /// different commands, so that a shard detects a reused idempotency key.
+    #[doc(hidden)]
+    pub async fn change_outbox(
+        &self,
+        id: &AgentId,
+        command: impl Fn(u64) -> AgentCommand,
+        (key, request): (Option<IdempotencyKey>, &str),
+        deadline: Instant,
+    ) -> Result<AgentReply, AgentError> {
+        if let Some(key) = &key {
+            key.check_keep(&self.inner.nodes, deadline.saturating_duration_since(Instant::now())).await?;
+        }
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let (incarnation, left) = self.incarnation(id.quota(), left).await.map_err(as_not_happened)?;
+            let mut sent = self.inner.keyspace.command(id.as_stored(), command(incarnation)).timeout(left);
+            if let Some(key) = &key {
+                sent = key.name(sent, fingerprint(request.as_bytes()));
+            }
+            match sent.await {
+                Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.inner.quotas.forget(id.quota()),
+                Ok(reply) => return Ok(reply),
+                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await),
+            }
+        }
+    }
+
+    /// Reads an agent's waiting effects and dead letters linearizably.
+    #[doc(hidden)]
+    pub async fn outbox(&self, id: &AgentId, timeout: Duration) -> Result<Option<Outbox>, AgentError> {
+        let (_, left) = self.incarnation(id.quota(), timeout).await?;
+        match self.inner.keyspace.query(id.as_stored(), AgentQuery::Effects).timeout(left).await {
+            Ok(AgentAnswer::Effects { outbox, .. }) => Ok(outbox.map(|outbox| *outbox)),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the targets to which an agent's effects are being retried, each with the reason. The list is empty if
+    /// the leader does not answer, or runs an older program.
+    #[doc(hidden)]
+    pub async fn effect_failures(&self, id: &AgentId, timeout: Duration) -> Vec<(String, String)> {
+        match self.inner.keyspace.query(id.as_stored(), AgentQuery::EffectFailures).timeout(timeout).await {
+            Ok(AgentAnswer::EffectFailures(failures)) => failures,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Calls `summary` for each agent with an outbox in one page of [`Agents::list`]. Also returns the next cursor.
+    #[doc(hidden)]
+    pub async fn search_outboxes<T>(
+        &self,
+        (quota, module): (&str, Option<&str>),
+        (after, limit): (Option<&str>, u32),
+        timeout: Duration,
+        summary: fn(AgentId, Outbox) -> Option<T>,
+    ) -> Result<(Vec<T>, Option<String>), AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        let page = self.list(quota, module, after, limit, timeout).await?;
+        let read = |id: AgentId| async move {
+            let outbox = self.outbox(&id, deadline.saturating_duration_since(Instant::now())).await?;
+            Ok::<_, AgentError>(outbox.and_then(|outbox| summary(id, outbox)))
+        };
+        let found: Vec<_> = stream::iter(page.agents).map(read).buffered(READS_AT_ONCE).try_collect().await?;
+        Ok((found.into_iter().flatten().collect(), page.next))
+    }
+
+    /// Adds an agent's new dead letters to this node's metrics and health.
+    #[doc(hidden)]
+    pub fn count_letters(&self, id: &AgentId, buried: &Buried) {
+        if buried.letters > 0 {
+            metrics::counter!("dist_agent_dead_letters_total").increment(buried.letters - buried.routine);
+            let (registry, agent) = (&self.inner.registry, id.as_stored());
+            let now = registry.query_time(LogTime::default());
+            registry.effect_health.count_refusals(agent, buried.routine, buried.dropped, now);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Sinks that are async functions. A *sink* passes data from agents to an external system. Unlike a
+//! [`Sink`](crate::Sink), such a function gets the node's [`Agents`], and can answer the agent that sent the data.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::agent::effects::{AnySink, Delivery, NotDelivered, SinkAnswer, SinkCall};
+use crate::agents::Agents;
+use crate::agents::delivery::schedule::SinkPause;
+use crate::config::SINK_PATIENCES;
+use crate::state_machine::registry::{RegisterError, Registry};
+
+/// The longest pause of a sink. The bound keeps one wrong answer from stopping a sink for days. A service that needs a
+/// longer pause gets a few calls after this time, and can ask again.
+const MAX_SINK_PAUSE: Duration = Duration::from_secs(600);
+
+impl Agents {
+    /// Pauses this node's calls of a sink, for all agents. Use this in a [sink function](crate::AgentsBuilder::sink_fn)
+    /// whose service has reached a rate limit, and return the result as the function's error.
+    ///
+    /// The pause lasts for `time`, but at most 10 minutes. It never shortens an earlier pause, and running calls
+    /// continue. The node's health shows `reason` for the waiting effects. If the node has no sink of this name,
+    /// nothing is paused, and the returned error says so.
+    pub fn pause_sink(&self, sink: &str, time: Duration, reason: &str) -> NotDelivered {
+        if self.inner.registry.sink_of(sink).is_none() {
+            return NotDelivered::Later(format!("{reason}; this node has no sink {sink:?} to pause: correct the name"));
+        }
+        let time = time.min(MAX_SINK_PAUSE);
+        let (until, reason) = (Instant::now().into_std() + time, format!("paused for {time:.0?}: {reason}"));
+        self.inner.sink_pauses.lock().extend(sink, SinkPause { until, reason: reason.as_str().into() });
+        NotDelivered::Later(reason)
+    }
+
+    /// Returns the reason for the sink's pause, or `None` if the sink is not paused.
+    fn pause_reason(&self, sink: &str) -> Option<String> {
+        self.inner.sink_pauses.lock().get(sink, Instant::now().into_std()).map(|pause| pause.reason.to_string())
+    }
+}
+
+impl Registry {
+    /// Adds a sink that is an async function; see [`AgentsBuilder::sink_fn`](crate::AgentsBuilder::sink_fn).
+    pub fn sink_fn<F: Future<Output = Result<SinkAnswer, NotDelivered>> + Send + 'static>(
+        &mut self,
+        name: &str,
+        patience: Duration,
+        sink: impl Fn(Agents, Delivery) -> F + Send + Sync + 'static,
+    ) -> Result<(), RegisterError> {
+        let own_name = name.to_owned();
+        let call = move |agents: &dyn Any, delivery| -> SinkCall {
+            match agents.downcast_ref::<Agents>() {
+                Some(agents) => match agents.pause_reason(&own_name) {
+                    // The schedule begins no turn during a pause, but this turn has begun earlier.
+                    Some(reason) => Box::pin(async { Err(NotDelivered::Later(reason)) }),
+                    None => Box::pin(sink(agents.clone(), delivery)),
+                },
+                // Not expected: the only caller passes `Agents`.
+                None => Box::pin(async { Err(NotDelivered::Later("the sink was called without agents".to_owned())) }),
+            }
+        };
+        let patience = patience.clamp(*SINK_PATIENCES.start(), *SINK_PATIENCES.end());
+        self.add_sink(name, AnySink { call: Arc::new(call), patience })
+    }
+}

@@ -1,0 +1,467 @@
+//! Carries out the waiting *effects* (outgoing messages) of one agent. Effects wait in the agent's *outbox*. Their
+//! target is another agent, or a *sink* (an external system). The effects to one target form a *lane*, and a *turn* is
+//! one attempt to carry out a lane's effects. The turns of different lanes run concurrently.
+//!
+//! ```text
+//!   read the outbox linearizably --> for each lane: send its effects in order --> settle: remove the finished effects
+//! ```
+//!
+//! A call to a sink may take minutes, and the shard may get another leader meanwhile. That leader must not repeat the
+//! call. So the calling node first stores a *claim* on the effect. The new leader waits until the effect is done, the
+//! claim has expired, or the calling node has died.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use raft_fleet::Fleet;
+use raft_fleet::batched_comm::PeerState;
+use raft_kv::{KvError, LedShard, run_blocking};
+use rafted_value::Backoff;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::agent::effects::{Delivery, EncodedCommand, NotDelivered, SINK_TRAIT_PATIENCE};
+use crate::agent::module::{Module, panic_message};
+use crate::agents::Agents;
+use crate::agents::command_execution::{CommandExecution, EffectEnd};
+use crate::agents::delivery::schedule::{LaneId, TurnEnd};
+use crate::config::AgentsConfig;
+use crate::error::AgentError;
+use crate::error::cause::Cause;
+use crate::forms::OUTGOING_FORMS;
+use crate::id::AgentId;
+use crate::stored::effects::EffectKind;
+use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
+use crate::stored::effects::outbox::{Buried, EffectId, OutboxEpoch, PendingEffect, check_hops};
+use crate::stored::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, Origin, Process,
+};
+use crate::stored::state::HandlerError;
+
+/// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
+/// time*, a shard's own clock, which advances only with the shard's log entries.
+pub(super) const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
+/// How far a shard's log time may fall behind the current time. Beyond this lag, the leader proposes a *tick*, a log
+/// entry that advances the log time.
+const MAX_LAG: Duration = Duration::from_secs(2);
+/// The timeout for one attempt to send a command to an agent.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Once a turn has run for this long, it starts no further effect. The turn settles the finished effects, and lets
+/// other lanes go first.
+const TURN_LENGTH: Duration = Duration::from_secs(1);
+/// How long a node tries to store the result of a turn. If that fails, the effects are carried out again.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pauses between the attempts to store a sink's *answer*, the command that the sink returns for the sending agent.
+const ANSWER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// How much longer a claim lasts than the sink's *patience*, which is the time limit for one call. The margin leaves
+/// time for the turn's other work: carrying out earlier effects, storing the sink's answer, and settling.
+const CLAIM_MARGIN: Duration = SETTLE_TIMEOUT.saturating_mul(3);
+/// The maximum length of the reason in a dead letter (a permanently failed effect), in characters.
+const MAX_REASON_CHARS: usize = 1_000;
+
+/// The result of a turn.
+pub(super) struct TurnReport {
+    pub(super) lane: LaneId,
+    pub(super) end: TurnEnd,
+    /// Set if the target may now keep a record that must be deleted later (`former_records.rs`). The first value is the
+    /// *epoch* of the sender's outbox, which changes whenever the numbering of its effects restarts. The second value
+    /// is the last log time at which the target accepts the effects of this turn.
+    pub(super) record: Option<(OutboxEpoch, u64)>,
+    /// The sender has no waiting effects left from epochs before this one.
+    pub(super) over_before: OutboxEpoch,
+}
+
+impl TurnReport {
+    pub(super) fn new(lane: LaneId, end: TurnEnd) -> Self {
+        Self { lane, end, record: None, over_before: OutboxEpoch::FIRST }
+    }
+}
+
+/// An agent whose outbox was just read.
+struct Sender<'a> {
+    agents: &'a Agents,
+    config: &'a AgentsConfig,
+    id: AgentId,
+    epoch: OutboxEpoch,
+    /// The last log time at which targets accept the effects that were read.
+    use_by: u64,
+    /// The claims that had not expired when the outbox was read.
+    claims: Vec<Claim>,
+}
+
+/// A turn that has ended, and whose effects are not settled yet.
+struct Unsettled {
+    report: TurnReport,
+    done: Vec<u64>,
+    /// The effect that has failed permanently, with the reason. A failure ends the turn, because it must be stored
+    /// before the next effect is sent: a target reports all but the last effect of a sender as successful.
+    dead: Option<(u64, String)>,
+}
+
+/// Runs one turn of each lane, and sends one report for each. All lanes must belong to the same agent.
+pub(super) async fn run_turns(
+    agents: Agents,
+    config: Arc<AgentsConfig>,
+    shard: LedShard<AgentCell>,
+    lanes: Vec<LaneId>,
+    reports: mpsc::UnboundedSender<TurnReport>,
+) {
+    // Ignore the error: without a receiver, the node is stopping.
+    let report = |report| drop(reports.send(report));
+    let Some(agent) = lanes.first().map(|lane| lane.agent.clone()) else { return };
+    let (sender, waiting) = match Sender::read(&agents, &config, shard, &agent).await {
+        Ok(read) => read,
+        Err((end, over_before)) => {
+            return lanes
+                .into_iter()
+                .for_each(|lane| report(TurnReport { over_before, ..TurnReport::new(lane, end.clone()) }));
+        }
+    };
+    let (ended, mut unsettled) = mpsc::unbounded_channel();
+    let mut by_target = BTreeMap::<String, Vec<PendingEffect>>::new();
+    waiting.into_iter().for_each(|effect| by_target.entry(effect.kind.lane()).or_default().push(effect));
+    let turn = |lane: LaneId| {
+        let effects = by_target.remove(&*lane.target).unwrap_or_default();
+        sender.run_turn(lane, effects)
+    };
+    let turns: FuturesUnordered<_> = lanes.into_iter().map(turn).collect();
+    drop(by_target);
+    let sending = turns.for_each(move |turn| {
+        // This cannot fail, because `settling` receives until `ended` is dropped.
+        let _ = ended.send(turn);
+        std::future::ready(())
+    });
+    // Settle each turn as soon as it ends, so that it does not wait for a slow lane. Only one `Settle` command is in
+    // flight at a time. All turns that end meanwhile are settled together by the next one.
+    let settling = async {
+        let mut turns = Vec::new();
+        while unsettled.recv_many(&mut turns, usize::MAX).await > 0 {
+            sender.settle(&mut turns).await;
+            turns.drain(..).for_each(|turn| report(turn.report));
+        }
+    };
+    tokio::join!(sending, settling);
+}
+
+impl<'a> Sender<'a> {
+    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. Each lane still
+    /// needs a report then, so the error contains the values for `TurnReport::end` and [`TurnReport::over_before`].
+    async fn read(
+        agents: &'a Agents,
+        config: &'a AgentsConfig,
+        shard: LedShard<AgentCell>,
+        agent: &Arc<str>,
+    ) -> Result<(Self, Vec<PendingEffect>), (TurnEnd, OutboxEpoch)> {
+        let gone = || (TurnEnd::Finished, OutboxEpoch::FIRST);
+        let (to_read, key) = (shard.clone(), agent.clone());
+        let read =
+            move || to_read.read(|shard, context| Some((context.log_time(), shard.value(&key)?.claims().to_vec())));
+        // Stop if the agent was deleted, has moved to another shard, or is parked and so has no effects to send.
+        let (log_time, mut claims) = run_blocking(read).await.flatten().ok_or_else(gone)?;
+        // Log time does not advance in a shard without writes. An effect's deadline is computed from the log time. If
+        // the log time lags, the deadline may already have passed at the targets. So advance the log time with a tick
+        // first.
+        if log_time.saturating_add(MAX_LAG) < shard.latest_log_time() {
+            let _ = shard.propose_tick(0).await;
+        }
+        let (log_time, outbox) = match agents.inner.keyspace.query(agent, AgentQuery::Effects).await {
+            Ok(AgentAnswer::Effects { log_time, outbox }) => (log_time, outbox),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => return Err(gone()),
+            Err(error) => return Err((TurnEnd::Failed(error.to_string()), OutboxEpoch::FIRST)),
+        };
+        let outbox = outbox.filter(|outbox| outbox.has_effects_to_send());
+        let outbox = outbox.ok_or((TurnEnd::Finished, OutboxEpoch { log_time, index: 0 }))?;
+        let id = AgentId::from_stored(agent).map_err(|_| gone())?;
+        claims.retain(|claim| claim.until > log_time);
+        let use_by = log_time.saturating_add(millis(EFFECT_LIFETIME));
+        Ok((Self { agents, config, id, epoch: outbox.epoch, use_by, claims }, outbox.waiting))
+    }
+
+    /// Carries out the effects of one lane, in order.
+    async fn run_turn(&self, lane: LaneId, effects: Vec<PendingEffect>) -> Unsettled {
+        let report = TurnReport { over_before: self.epoch, ..TurnReport::new(lane, TurnEnd::Finished) };
+        let mut turn = Unsettled { report, done: Vec::new(), dead: None };
+        let Some(first) = effects.first().map(|effect| self.effect_id(effect.serial)) else { return turn };
+        // Claiming the first effect is enough, because another node would begin with that effect, too.
+        let is_claimed = match self.claim(&turn.report.lane, first).await {
+            Ok(is_claimed) => is_claimed,
+            Err(end) => {
+                turn.report.end = end;
+                return turn;
+            }
+        };
+        turn.report.record =
+            (!turn.report.lane.is_to_sink() && first.position().is_none()).then_some((self.epoch, self.use_by));
+        let began = Instant::now();
+        for effect in effects {
+            if began.elapsed() >= TURN_LENGTH {
+                turn.report.end = TurnEnd::More;
+                break;
+            }
+            let serial = effect.serial;
+            let result = match self.carry_out(effect).await {
+                Ok(None) => {
+                    turn.done.push(serial);
+                    continue;
+                }
+                Ok(Some(answer)) => match self.settle_before(&mut turn, serial).await {
+                    Ok(()) => self.answer(&turn.report.lane, serial, answer).await,
+                    Err(error) => Err(error),
+                },
+                Err(error) => Err(error),
+            };
+            let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
+            match result {
+                // Storing the sink's answer has removed this effect from the outbox, so no claim covers the lane any
+                // more. Leave the next effect to a new turn, which takes a new claim.
+                Ok(()) => turn.report.end = TurnEnd::More,
+                Err(NotDelivered::Never(reason)) => {
+                    turn.dead = Some((serial, reason.chars().take(MAX_REASON_CHARS).collect()));
+                    turn.report.end = TurnEnd::More;
+                }
+                Err(NotDelivered::Later(reason)) => {
+                    tracing::debug!(agent, target, reason, "effect not carried out; will retry");
+                    // If the turn's first effect is finished but not yet settled, the claim is on that effect, and
+                    // settling will remove it. Otherwise, the claim is on the effect that has just failed, so release
+                    // it here.
+                    if is_claimed && !turn.done.contains(&first.serial) {
+                        self.release(self.effect_id(serial)).await;
+                    }
+                    turn.report.end = TurnEnd::Failed(reason.chars().take(MAX_REASON_CHARS).collect());
+                }
+            }
+            break;
+        }
+        turn
+    }
+
+    /// Claims an effect if its sink is slow, that is, if a call may take longer than [`SINK_TRAIT_PATIENCE`]. Returns
+    /// whether a claim was needed. Effects to other sinks are not claimed, which saves a log entry for each turn.
+    async fn claim(&self, lane: &LaneId, effect: EffectId) -> Result<bool, TurnEnd> {
+        let patience = self.patience(&lane.target).filter(|patience| *patience > SINK_TRAIT_PATIENCE);
+        let (Some(patience), Some(fleet)) = (patience, self.agents.fleet()) else { return Ok(false) };
+        if !self.agents.inner.nodes.published().writes_forms(OUTGOING_FORMS) {
+            return Ok(false);
+        }
+        let holder = self.claims.iter().find(|claim| claim.effect == effect).map(|claim| claim.process.clone());
+        if holder.as_ref().is_some_and(|holder| is_running_peer(fleet, holder)) {
+            return Err(TurnEnd::Claimed);
+        }
+        match self.send_claim(effect, patience + CLAIM_MARGIN, holder).await {
+            Ok(AgentReply::Claimed(true)) => Ok(true),
+            Ok(_) => Err(TurnEnd::Claimed),
+            Err(error) => {
+                if error.is_unknown() {
+                    self.release(effect).await;
+                }
+                Err(TurnEnd::Failed(error.to_string()))
+            }
+        }
+    }
+
+    /// Releases this process's claim, so that a new leader need not wait for it. If that fails, the claim expires.
+    async fn release(&self, effect: EffectId) {
+        let _ = self.send_claim(effect, Duration::ZERO, None).await;
+    }
+
+    async fn send_claim(
+        &self,
+        effect: EffectId,
+        time: Duration,
+        replaces: Option<Process>,
+    ) -> Result<AgentReply, KvError> {
+        let own = |fleet: &Fleet| Process { node: fleet.name().to_string(), instance: fleet.endpoint().instance() };
+        // Only nodes carry out effects, so there is always a fleet.
+        let Some(process) = self.agents.fleet().map(own) else { return Ok(AgentReply::Claimed(false)) };
+        let request = Box::new(ClaimRequest { effect, process, millis: millis(time), replaces });
+        self.agents
+            .inner
+            .keyspace
+            .command(self.id.as_stored(), AgentCommand::Claim(request))
+            .timeout(SETTLE_TIMEOUT)
+            .await
+    }
+
+    /// Carries out an effect. Returns the sink's answer, if there is one.
+    async fn carry_out(&self, effect: PendingEffect) -> Result<Option<EncodedCommand>, NotDelivered> {
+        let PendingEffect { serial, hops, kind } = effect;
+        check_hops(hops).map_err(NotDelivered::Never)?;
+        let (inner, effect) = (&self.agents.inner, self.effect_id(serial));
+        if let EffectKind::Deliver { sink, payload } = kind {
+            let id = effect.name(self.id.as_stored());
+            return self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await;
+        }
+        let id = AgentId::from_stored(&kind.target()).map_err(|error| NotDelivered::Never(error.to_string()))?;
+        let module = inner.registered(&id).map_err(not_delivered)?;
+        let (version, command) =
+            kind.completed(inner.registry.module(self.id.module()), module).map_err(|error| match error {
+                HandlerError::Malformed(reason) => NotDelivered::Never(reason),
+                error => NotDelivered::Later(error.to_string()),
+            })?;
+        let sending = CommandExecution::new(inner, (&id, module), command, None, COMMAND_TIMEOUT);
+        let (origin, follow_ups) = (Origin { hops, use_by: self.use_by }, kind.follow_ups());
+        let end = sending.run_as_effect((&self.id, effect), version, origin, &kind).await;
+        let rejection = match end.map_err(not_delivered)? {
+            EffectEnd::Ran => return Ok(None),
+            EffectEnd::Forgotten => return Err(NotDelivered::Never(FORGOTTEN.to_owned())),
+            EffectEnd::Refused(reply) => self.refusal(module, reply),
+            EffectEnd::Failed(error) => error.to_string(),
+            EffectEnd::FailedBefore => "it was refused or has failed; the reply was too large to keep".to_owned(),
+        };
+        if follow_ups.or_else.is_none() {
+            return Err(NotDelivered::Never(rejection));
+        }
+        // The target remembers only its last rejection, so store this one before the next effect is sent.
+        let replaced =
+            inner.keyspace.command(self.id.as_stored(), AgentCommand::OrElse(effect)).timeout(SETTLE_TIMEOUT).await;
+        replaced.map(|_| None).map_err(|error| NotDelivered::Later(error.to_string()))
+    }
+
+    /// Returns the reason for an effect that an agent of the module `target` has refused with `reply`.
+    fn refusal(&self, target: &dyn Module, reply: Vec<u8>) -> String {
+        let registry = &self.agents.inner.registry;
+        let reply = target.read_reply(reply.clone()).unwrap_or(reply);
+        let json = registry.shown_replies.get(target.name()).and_then(|show| show(&reply));
+        let is_kept = registry.module(self.id.module()).is_none_or(Module::keeps_refused_effects);
+        DeadLetter::refusal(&json.unwrap_or_else(|| format!("the bytes \"{}\"", reply.escape_ascii())), is_kept)
+    }
+
+    /// Calls a sink, and returns its answer.
+    async fn call_sink(&self, name: &str, delivery: Delivery) -> Result<Option<EncodedCommand>, NotDelivered> {
+        let Some((sink, patience)) = self.agents.inner.registry.sink_of(name).zip(self.patience(name)) else {
+            return Err(NotDelivered::Later(format!("no sink {name:?} is registered on this node")));
+        };
+        let call = AssertUnwindSafe(async { (sink.call)(self.agents, delivery).await }).catch_unwind();
+        match tokio::time::timeout(patience, call).await {
+            Ok(Ok(answer)) => answer?.0.transpose().map_err(NotDelivered::Never),
+            Ok(Err(panic)) => Err(NotDelivered::Later(format!("the sink panicked: {}", panic_message(&*panic)))),
+            Err(_) => Err(NotDelivered::Later(format!("the sink took longer than {patience:?}; see --sink-patience"))),
+        }
+    }
+
+    /// Sends a sink's answer to the agent. Retries for a while, because otherwise the sink would be called again.
+    async fn answer(&self, lane: &LaneId, serial: u64, answer: EncodedCommand) -> Result<(), NotDelivered> {
+        let (inner, EncodedCommand { module, version, bytes }) = (&self.agents.inner, answer);
+        if module != self.id.module() {
+            return Err(NotDelivered::Never(format!(
+                "the sink's answer is a command of the module {module:?}, but must be one of {:?}",
+                self.id.module()
+            )));
+        }
+        let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
+        inner.nodes.require_forms(OUTGOING_FORMS, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
+        let (deadline, mut backoff) = (Instant::now() + SETTLE_TIMEOUT, ANSWER_BACKOFF);
+        let error = loop {
+            let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
+            let Err(error) = sending.into_answer(&lane.target, version, self.effect_id(serial)).run().await else {
+                return Ok(());
+            };
+            if is_permanent(&error) || Instant::now() >= deadline {
+                break error;
+            }
+            tokio::time::sleep(backoff.step()).await;
+        };
+        // The answer may add effects, which need room in the outbox. A full outbox gets room when effects of other
+        // lanes finish. The effects of this lane cannot finish, because they wait behind the current effect. So if
+        // there is no other lane, the failure is permanent.
+        let is_full = Cause::of(&error) == Some(Cause::TooManyEffects);
+        Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
+            true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),
+            false => NotDelivered::Later(format!("its answer: {error}")),
+        })
+    }
+
+    /// Whether all waiting effects of the agent belong to this lane.
+    async fn is_only_lane(&self, lane: &LaneId) -> bool {
+        let read = self.agents.inner.keyspace.query(&lane.agent, AgentQuery::Effects).await;
+        let Ok(AgentAnswer::Effects { outbox: Some(outbox), .. }) = read else { return false };
+        outbox.waiting.iter().all(|effect| effect.kind.has_target(&lane.target))
+    }
+
+    /// Settles the effects that the turn has finished before the effect `serial`. Call this before you send the sink's
+    /// answer for `serial`.
+    ///
+    /// The answer removes only the effect `serial` from the outbox. Without this call, the earlier effects would still
+    /// be there, and would be sent again after a crash. The sink would then get them out of order.
+    async fn settle_before(&self, turn: &mut Unsettled, serial: u64) -> Result<(), NotDelivered> {
+        if turn.done.is_empty() {
+            return Ok(());
+        }
+        // The turn's claim is on its first effect, and settling removes it. So first claim the effect `serial`. Ignore
+        // a failure: at worst, a new leader calls the sink again.
+        let _ = self.claim(&turn.report.lane, self.effect_id(serial)).await;
+        self.settle(std::slice::from_mut(turn)).await;
+        if let TurnEnd::Failed(reason) = &turn.report.end { Err(NotDelivered::Later(reason.clone())) } else { Ok(()) }
+    }
+
+    /// Removes the finished effects of these turns from the outbox, and updates the turns' reports.
+    async fn settle(&self, turns: &mut [Unsettled]) {
+        let done: Vec<u64> = turns.iter_mut().flat_map(|turn| std::mem::take(&mut turn.done)).collect();
+        let dead: Vec<(u64, String)> = turns.iter().filter_map(|turn| turn.dead.clone()).collect();
+        if done.is_empty() && dead.is_empty() {
+            return;
+        }
+        let letters = dead.len() as u64;
+        let settle = AgentCommand::Settle { epoch: self.epoch, done, dead };
+        let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
+        let (all, buried) = match settled {
+            Ok(AgentReply::Buried { all, buried }) => (all, *buried),
+            Ok(reply) => (reply == AgentReply::Settled { all: true }, Buried { letters, ..Buried::default() }),
+            Err(error) => {
+                return turns.iter_mut().for_each(|turn| turn.report.end = TurnEnd::Failed(error.to_string()));
+            }
+        };
+        self.agents.count_letters(&self.id, &buried);
+        for Unsettled { report, dead, .. } in turns {
+            if all {
+                report.over_before = OutboxEpoch { index: self.epoch.index + 1, ..self.epoch };
+            }
+            let Some((serial, reason)) = dead.take() else { continue };
+            if buried.without_room.contains(&serial) {
+                report.end = TurnEnd::Failed(format!("{NO_ROOM}. This effect has failed, too: {reason}"));
+            } else if buried.letters > buried.routine {
+                let (agent, target) = (self.id.as_stored(), &*report.lane.target);
+                tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
+            }
+        }
+    }
+
+    /// The time limit for one call of a sink; `None` if this node has no sink of this name.
+    fn patience(&self, name: &str) -> Option<Duration> {
+        let sink = self.agents.inner.registry.sink_of(name)?;
+        Some(self.config.sink_patience(name).unwrap_or(sink.patience))
+    }
+
+    fn effect_id(&self, serial: u64) -> EffectId {
+        EffectId { epoch: self.epoch, serial }
+    }
+}
+
+/// Whether `process` runs on another node, and is connected to this node.
+fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
+    fleet.endpoint().peers().iter().any(|peer| {
+        let is_connected = matches!(peer.state, PeerState::Up { .. } | PeerState::Suspect { .. });
+        is_connected && peer.name.as_str() == process.node && peer.instance == Some(process.instance)
+    })
+}
+
+/// Whether a command that has failed with this error would always fail again.
+fn is_permanent(error: &AgentError) -> bool {
+    use AgentError::{AgentFailed, AgentNotFound, Id, Malformed, QuotaNotFound, TooLarge};
+    matches!(
+        error,
+        Id(_) | AgentNotFound { .. } | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. }
+    )
+}
+
+fn not_delivered(error: AgentError) -> NotDelivered {
+    if is_permanent(&error) { NotDelivered::Never(error.to_string()) } else { NotDelivered::Later(error.to_string()) }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,272 @@
+//! The requests that read histories, and rewind or erase agents.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use raft_kv::{fingerprint, first_version_after, time_of_version};
+use rafted_value::{Backoff, LogTime, deadline_in, decode, encode_to_vec};
+use tokio::time::Instant;
+
+use crate::agents::history::{ALL_MODULES, Change, MAX_KEPT_FOR, MAX_PAGE, Page, Plan, Setting};
+use crate::agents::{Agents, malformed, unexpected_answer};
+use crate::caller::Caller;
+use crate::error::AgentError;
+use crate::forms::HISTORY_FORMS;
+use crate::id::{AgentId, WORKER_STATES};
+use crate::state_machine::history::reading::{Answer, Query, Shown};
+use crate::stored::history::{Details, Entry, Reason, RewindRequest, Rewound};
+use crate::stored::message::{AgentCommand, AgentReply, Refusal};
+
+/// A plan shows this many changes.
+const SHOWN_IN_PLAN: u32 = 10;
+
+/// How far a caller's clock may be ahead of a shard's clock.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
+
+/// The pauses of an erasure that waits for pending effects.
+const ERASE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
+
+impl Agents {
+    /// Keeps each change of a module's agents for the time `keep`. The module [`ALL_MODULES`] sets the default.
+    /// `Duration::ZERO` switches the history off, and deletes it. After an error, call this method again.
+    pub async fn keep_history(&self, module: &str, keep: Duration, timeout: Duration) -> Result<(), AgentError> {
+        if keep > MAX_KEPT_FOR {
+            let [given, most] = [keep, MAX_KEPT_FOR].map(|time| time.as_secs().div_ceil(24 * 3_600));
+            return Err(invalid(module, format!("a history is kept for at most {most} days, not {given}: give fewer")));
+        }
+        // A module that was removed from the program may still have a setting.
+        let has_setting = self.history_settings(timeout).await?.iter().any(|setting| setting.module == module);
+        if module != ALL_MODULES && !has_setting {
+            self.check_module(module)?;
+        }
+        Ok(self.inner.keyspace.keep_history(module, keep.as_millis() as u64, timeout).await?)
+    }
+
+    /// Returns the settings of [`Agents::keep_history`], sorted by module.
+    pub async fn history_settings(&self, timeout: Duration) -> Result<Vec<Setting>, AgentError> {
+        Ok(self.settings_and_time(timeout).await?.0)
+    }
+
+    /// Returns up to `limit` changes of an agent, the newest first. For the next page, pass [`Page::next`] as `before`.
+    /// The history also exists after the agent has ended.
+    pub async fn history(
+        &self,
+        id: &AgentId,
+        before: Option<u64>,
+        limit: u32,
+        timeout: Duration,
+    ) -> Result<Page, AgentError> {
+        let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
+        let (end, limit) = (before.unwrap_or(u64::MAX), limit.clamp(1, MAX_PAGE));
+        let query = Query { incarnation, first: 0, end, limit, counts: false };
+        let Answer { shown, next, earliest, .. } = self.read_history(id, &query, deadline).await?;
+        Ok(Page { changes: shown.into_iter().map(change).collect(), next, earliest })
+    }
+
+    /// Returns some of the agents that have changed after `to`, and the cursor for the next ones.
+    #[doc(hidden)]
+    pub async fn changed_since(
+        &self,
+        quota: &str,
+        module: &str,
+        to: LogTime,
+        cursor: Option<Vec<u8>>,
+        limit: u32,
+        timeout: Duration,
+    ) -> Result<(Vec<AgentId>, Option<Vec<u8>>), AgentError> {
+        let (_, deadline) = self.prepare_history(&AgentId::of(quota, module, "-")?, timeout).await?;
+        if cursor.is_none() {
+            let (settings, now) = self.settings_and_time(left(deadline)).await?;
+            let find = |module| settings.iter().find(|setting| setting.module == module);
+            check_time(module, to, find(module).or(find(ALL_MODULES)).and_then(|setting| setting.earliest), now)?;
+        }
+        let (wanted, page) = ((format!("{quota}/{module}/"), to), (cursor.unwrap_or_default(), limit));
+        let (keys, next) = self.inner.keyspace.changed_keys(wanted, page, left(deadline)).await?;
+        Ok((keys.iter().filter_map(|key| AgentId::from_stored(key).ok()).collect(), next))
+    }
+
+    /// Returns what a rewind to the time `to` would undo.
+    #[doc(hidden)]
+    pub async fn plan_rewind(&self, id: &AgentId, to: LogTime, timeout: Duration) -> Result<Plan, AgentError> {
+        let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
+        self.plan(id, RewindRequest { incarnation, to, newest: u64::MAX }, SHOWN_IN_PLAN, deadline).await
+    }
+
+    /// Undoes the changes after `to`, unless the agent has changed since the change `newest`.
+    #[doc(hidden)]
+    pub async fn rewind(
+        &self,
+        id: &AgentId,
+        to: LogTime,
+        newest: u64,
+        despite_effects: bool,
+        timeout: Duration,
+    ) -> Result<Rewound, AgentError> {
+        let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
+        let request = RewindRequest { incarnation, to, newest };
+        let plan = self.plan(id, request, 1, deadline).await?;
+        if plan.newest.is_some_and(|found| found != newest) {
+            return Ok(Rewound::Changed);
+        }
+        if plan.effects_sent + plan.effects_received > 0 && !despite_effects {
+            return Ok(Rewound::HasEffects);
+        }
+        self.inner.nodes.published().check_room()?;
+        loop {
+            let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Rewind(request));
+            match command.timeout(left(deadline)).await? {
+                AgentReply::Rewound(Rewound::Running) if left(deadline) > timeout / 2 => {}
+                AgentReply::Rewound(rewound) => return Ok(rewound),
+                AgentReply::Refused(Refusal::Rewinding) => return Ok(Rewound::Changed),
+                AgentReply::Refused(Refusal::TooLate) => {
+                    let reason = "has left the history during the rewind, so the agent is unchanged: give a later time";
+                    return Err(malformed(id, format!("{} {reason}", text(to))));
+                }
+                reply => return Err(self.refusal(id, reply)),
+            }
+        }
+    }
+
+    /// Deletes an agent with its rows, timers, history, messages and remembered replies. This cannot be undone. A
+    /// repeated old command is still recognized by its idempotency key, and does not run again.
+    ///
+    /// This method waits until the agent's pending effects are carried out, and fails if the agent has dead letters.
+    /// With `force`, it drops both. It also succeeds if the agent does not exist.
+    pub async fn erase(&self, id: &AgentId, force: bool, timeout: Duration) -> Result<(), AgentError> {
+        let (deadline, mut backoff) = (deadline_in(timeout), ERASE_BACKOFF);
+        self.inner.nodes.require_forms(HISTORY_FORMS, "erasing an agent", timeout).await?;
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await?;
+        loop {
+            let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Erase { incarnation, force });
+            match (command.timeout(left(deadline)).await?, backoff.step()) {
+                (AgentReply::Dropped, _) => break,
+                (AgentReply::Refused(Refusal::TooManyEffects), pause) if left(deadline) > pause + timeout / 4 => {
+                    tokio::time::sleep(pause).await;
+                }
+                (AgentReply::Refused(Refusal::TooManyEffects), retry_after) => {
+                    let reason = format!(
+                        "the agent {id} was not erased, because it has pending effects: wait for them, or force the \
+                         erasure"
+                    );
+                    return Err(AgentError::Overloaded { reason, retry_after });
+                }
+                (reply, _) => return Err(self.refusal(id, reply)),
+            }
+        }
+        self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
+        Ok(())
+    }
+
+    async fn plan(&self, id: &AgentId, of: RewindRequest, limit: u32, deadline: Instant) -> Result<Plan, AgentError> {
+        if id.module() == WORKER_STATES {
+            return Err(malformed(
+                id,
+                "a rewind would let replaced workers save again: restore a backup instead".into(),
+            ));
+        }
+        let (mut plan, mut next) = (Plan::default(), Some(of.newest.saturating_add(1)));
+        while let Some(end) = next {
+            let (first, limit) = (first_version_after(of.to), limit - plan.undone.len() as u32);
+            let query = Query { incarnation: of.incarnation, first, end, limit, counts: true };
+            let answer = self.read_history(id, &query, deadline).await?;
+            check_time(id.module(), of.to, answer.earliest, answer.now)?;
+            plan.undone.extend(answer.shown.into_iter().map(change));
+            plan.changes += answer.changes;
+            plan.effects_sent += answer.effects_sent;
+            plan.effects_received += answer.effects_received;
+            (plan.then, next) = (answer.oldest_state, answer.next);
+        }
+        plan.newest = plan.undone.first().map(|change| change.id);
+        plan.now = plan.undone.first().map_or(&plan.then, |change| &change.after).clone();
+        let published = self.inner.nodes.published();
+        match plan.then.as_ref().map(|then| then.version).zip(published.oldest_state(id.module())) {
+            Some((found, (oldest, node))) if found < *oldest => Err(malformed(
+                id,
+                format!("{id} then had version {found}, and node {node} reads none before {oldest}: give a later time"),
+            )),
+            _ => Ok(plan),
+        }
+    }
+
+    async fn settings_and_time(&self, timeout: Duration) -> Result<(Vec<Setting>, LogTime), AgentError> {
+        self.inner.nodes.require_forms(HISTORY_FORMS, "the history", timeout).await?;
+        let (rules, now) = self.inner.keyspace.history_rules(timeout).await?;
+        let settings = rules.into_iter().map(|rule| Setting {
+            keep: Duration::from_millis(rule.keep_ms),
+            earliest: rule.earliest(now),
+            module: rule.group,
+        });
+        Ok((settings.collect(), now))
+    }
+
+    /// Returns the incarnation of the agent's quota, and the request's deadline.
+    async fn prepare_history(&self, id: &AgentId, timeout: Duration) -> Result<(u64, Instant), AgentError> {
+        let deadline = deadline_in(timeout);
+        self.inner.nodes.require_forms(HISTORY_FORMS, "the history", timeout).await?;
+        self.check_module(id.module())?;
+        Ok((self.inner.quotas.incarnation(id.quota(), left(deadline)).await?, deadline))
+    }
+
+    fn check_module(&self, module: &str) -> Result<(), AgentError> {
+        let published = self.inner.nodes.published();
+        if self.inner.registry.module(module).is_some() || published.modules().any(|known| known == module) {
+            return Ok(());
+        }
+        let known = published.modules().map(str::to_owned).collect();
+        Err(AgentError::UnknownModule { module: module.to_owned(), known })
+    }
+
+    async fn read_history(&self, id: &AgentId, query: &Query, deadline: Instant) -> Result<Answer, AgentError> {
+        let query = encode_to_vec(query).map_err(|error| malformed(id, error.to_string()))?;
+        let answer = self.inner.keyspace.read_history(id.as_stored(), query, left(deadline)).await?;
+        decode(&answer).map_err(|_| unexpected_answer())
+    }
+
+    /// Converts the reply to a restore, rewind or erasure that has changed nothing.
+    pub(in crate::agents) fn refusal(&self, id: &AgentId, reply: AgentReply) -> AgentError {
+        match reply {
+            AgentReply::Refused(Refusal::OldIncarnation) => {
+                self.inner.quotas.forget(id.quota());
+                let reason = format!("the quota {:?} was just deleted and created again", id.quota());
+                AgentError::NotHappened { reason }
+            }
+            AgentReply::Refused(Refusal::Rewinding) => crate::agents::replies::being_rewound(id),
+            AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason),
+            AgentReply::Failed(reason) => AgentError::AgentFailed { reason },
+            _ => unexpected_answer(),
+        }
+    }
+}
+
+fn change(Shown { id, entry, before, after }: Shown) -> Change {
+    let Entry { reason: Reason { cause, sender, command, .. }, reply, details, .. } = entry;
+    let Details { effects, timers, collections, rows, more_rows, .. } = *details.unwrap_or_default();
+    let caller = sender.map_or(Caller::Unknown, |sender| sender.map_or(Caller::Program, |sender| (*sender).into()));
+    let time = time_of_version(id);
+    Change { id, time, cause, caller, command, reply, effects, before, after, timers, collections, rows, more_rows }
+}
+
+fn check_time(module: &str, to: LogTime, earliest: Option<LogTime>, now: LogTime) -> Result<(), AgentError> {
+    let reason = match earliest {
+        None => format!("it keeps no history: switch it on for future changes with `ctl history keep {module} 30d`"),
+        Some(earliest) if to < earliest => {
+            format!("{} is outside the history: the earliest possible time is {}", text(to), text(earliest))
+        }
+        Some(earliest) if to > now.saturating_add(MAX_CLOCK_SKEW) => {
+            format!("{} is in the future: give a time from {} to {}", text(to), text(earliest), text(now))
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(invalid(module, reason))
+}
+
+fn invalid(module: &str, reason: String) -> AgentError {
+    AgentError::Malformed { module: module.to_owned(), reason }
+}
+
+fn text(time: LogTime) -> String {
+    dist_agent_api::rfc3339(UNIX_EPOCH + Duration::from_millis(time.as_millis()))
+}
+
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}

@@ -1,0 +1,565 @@
+//! The state machine of one agent: applies commands, timeouts and queries to an [`AgentCell`]. The cell contains the
+//! agent's encoded state, its timer, and the incarnation of its quota. A *quota* is a tenant with a limited number of
+//! *slots*, one for each agent. A quota's *incarnation* is a number that increases when the quota is deleted and
+//! created again.
+//!
+//! ```text
+//!   absent --- command that sets a state, with a slot from its quota ---> active --- command ---> active
+//!     ^                                                                      |   --- timeout ---> active
+//!     +------ command or timeout that removes it, deactivation, drop --------+
+//! ```
+//!
+//! An agent whose quota was deleted counts as absent, even if the quota was created again. Each request carries the
+//! quota's incarnation. If the agent's cell has an older incarnation than the request, the replica knows that the agent
+//! belongs to a deleted quota.
+//!
+//! # States that a program cannot read
+//! Nodes may run different builds of the application, called *programs* here, with different versions of a module (an
+//! agent type). Still, replicas must stay identical, and a command that ran must not be lost. Suppose that a replica
+//! gets a command for an agent, and cannot read that agent's state. The replica may skip the command only if all other
+//! replicas are certain to skip it, too. Otherwise the replica stops. A stopped replica is restarted every few seconds,
+//! and tries the command again. It continues once it can run the command.
+//!
+//! | version of the state | result of a command | result of a timeout |
+//! |---|---|---|
+//! | newer than the program | the replica stops; replicas with newer programs run the command | the replica stops |
+//! | too old for the program, and an older program may have run the command | the replica stops | the replica stops |
+//! | too old for the program, and no node runs an older program | only this agent fails | the timeout is retried |
+//!
+//! To tell the last two rows apart, a replica looks at the command's version. A sender encodes each command in the
+//! newest module version that all nodes support. So if a command has this program's own version, no node was running an
+//! older program when the command was sent. A timeout has no version, so the replica instead checks the module versions
+//! that the nodes publish.
+//!
+//! One risk remains. A future program may be able to read a state that is too old for this program. If the future
+//! program replays the log, it runs the commands that this program skipped. Those commands then take effect, although
+//! their callers received an error. To make this rare, a sender refuses a command unless all nodes can read the agent's
+//! state (`CommandExecution::check_state`). A command for an unreadable state can still reach the log in two cases: an
+//! older program sent it, or it was sent while the agent was being restored from a backup. The command is then skipped.
+#![allow(missing_docs, reason = "public only for the node")]
+
+pub(crate) mod hook_adapter;
+mod row_queries;
+mod decision;
+mod due_timeout;
+mod restoring;
+pub(crate) mod results;
+pub(crate) mod firing;
+pub(crate) mod history;
+mod settling;
+pub mod registry;
+pub mod local_state;
+pub mod size_warning;
+
+use std::time::Duration;
+
+use raft_kv::{
+    Decided, Deciding, Extension, HistoryEntry, KeyedValue, Label, Next, OlderForms, Outcome, Recorder, Rows,
+};
+use rafted_value::{Context, LogTime};
+
+use self::history::{erasing, reading, recording, rewinding};
+use self::registry::Registry;
+use self::results::{
+    check_growth, find_module, find_refusal, moment, report_newer_state, report_on_replica, report_other_format,
+    run_decided, run_handled, unknown_module,
+};
+use crate::agent::module::Inputs;
+use crate::config::DEFAULT_HANDLER_LIMIT;
+use crate::forms::{CELL, LEADER_DECIDES_SINCE, SAVED_VERSION};
+use crate::stored::call::Call;
+use crate::stored::history::{Cause, Reason};
+use crate::stored::listeners::feed::{Feed, Position};
+use crate::stored::listeners::stored_feed::StoredFeed;
+use crate::stored::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Decision, Outgoing, Refusal, Repair, TYPE_NAME,
+    UserCommand, refuse,
+};
+use crate::stored::saved_cell::{CellWithoutRows, SavedCell};
+use crate::stored::state::HandlerError;
+use crate::stored::timers::{Schedule, tick_begins};
+
+impl KeyedValue for AgentCell {
+    const NAME: &'static str = TYPE_NAME;
+    const VERSION: u32 = CELL.newest();
+    const EXTENSION: Extension<Self> = Extension {
+        finishes_work: Self::finishes_work,
+        is_failure: Self::is_failure,
+        query_time: Self::query_time,
+        query_at: Self::query_at,
+        scan_clock: Self::scan_clock,
+        side_rows: Self::side_rows,
+        side_rows_mut: Self::side_rows_mut,
+        draft_rows: Self::draft_rows,
+        draft_rows_mut: Self::draft_rows_mut,
+        history_group: Self::history_group,
+        recorded_command: Self::recorded_command,
+        recorded_timeout: Self::recorded_timeout,
+        removal_entry: Self::removal_entry,
+        read_history: Self::read_history,
+        stays_in_memory: Self::stays_in_memory,
+        label: Self::label,
+        ..Extension::NONE
+    };
+    type Command = AgentCommand;
+    type Reply = AgentReply;
+    type Query = AgentQuery;
+    type Answer = AgentAnswer;
+
+    fn version_in(forms: u32) -> u32 {
+        CELL.at(forms)
+    }
+
+    fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
+        match version {
+            SAVED_VERSION => forms.form::<SavedCell>(),
+            4 => forms.form::<CellWithoutRows>(),
+            _ => forms.unknown(),
+        }
+    }
+
+    /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
+    /// large because JSON grows when it is encoded.
+    fn may_be_large(command: &AgentCommand) -> bool {
+        use AgentCommand::{From, FromProgram, Restore, RestoreHeld, User, WithoutGrowth};
+        matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. })
+    }
+
+    fn shares_entries(_: u32) -> bool {
+        true
+    }
+
+    const PARKS: bool = true;
+    const DECIDES: bool = true;
+    const DECIDES_SINCE: u32 = LEADER_DECIDES_SINCE;
+
+    fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {
+        decision::decide(deciding, key, command)
+    }
+
+    fn decide_timeout(deciding: &Deciding<'_, Self>, key: &str) -> Decided<Self> {
+        decision::decide_timeout(deciding, key)
+    }
+
+    fn decision_limit(context: &Context<'_>) -> Duration {
+        context.environment::<Registry>().map_or(DEFAULT_HANDLER_LIMIT, Registry::handler_limit)
+    }
+
+    /// Never called. A command needs the registry, so [`KeyedValue::command_in`] handles it and gets the registry from
+    /// the context.
+    fn command(_: Option<&Self>, _: &str, _: AgentCommand) -> Outcome<Self, AgentReply> {
+        refuse(Refusal::UnknownModule)
+    }
+
+    /// Never called. A query needs the registry, so [`KeyedValue::query_in`] handles it and gets the registry from the
+    /// context.
+    fn query(&self, _: &str, _: AgentQuery) -> AgentAnswer {
+        AgentAnswer::UnknownModule
+    }
+
+    fn command_in(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: AgentCommand,
+    ) -> Outcome<Self, AgentReply> {
+        Self::recorded_command(context, current, key, command, &mut Recorder::default())
+    }
+
+    fn query_in(&self, context: &Context<'_>, key: &str, query: AgentQuery) -> AgentAnswer {
+        self.query_at(context, Self::query_time(context), key, query)
+    }
+
+    fn size(&self) -> u64 {
+        let state = self.state.as_ref().map_or(0, Vec::len);
+        let feed = self.feed().map_or(0, StoredFeed::bytes);
+        (state + self.outbox.as_ref().map_or(0, |outbox| outbox.bytes()) + feed) as u64
+    }
+
+    fn rows(&self) -> Option<&Rows> {
+        Some(&self.rows)
+    }
+
+    fn rows_mut(&mut self) -> Option<&mut Rows> {
+        Some(&mut self.rows)
+    }
+
+    /// The leader carries out waiting effects, and reports dead letters and large agents.
+    fn has_work(&self) -> bool {
+        self.may_be_near_limit() || self.stays_in_memory()
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        let paused_until = self.rewinding().map(|rewinding| rewinding.next_step).or(self.held_until());
+        paused_until.or_else(|| self.schedule.due().map(|tick| tick_begins(tick, self.tick_interval())))
+    }
+
+    fn account(key: &str) -> Option<&str> {
+        key.split_once('/').map(|(quota, _)| quota)
+    }
+
+    fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
+        Self::recorded_timeout(context, current, key, &mut Recorder::default())
+    }
+}
+
+/// The functions of [`KeyedValue::EXTENSION`].
+impl AgentCell {
+    fn finishes_work(command: &AgentCommand) -> bool {
+        matches!(
+            command,
+            AgentCommand::Settle { .. } | AgentCommand::OrElse(_) | AgentCommand::Claim(_) | AgentCommand::Drop { .. }
+        )
+    }
+
+    fn is_failure(reply: &AgentReply) -> bool {
+        !matches!(reply, AgentReply::Ran { .. })
+    }
+
+    pub(crate) fn query_time(context: &Context<'_>) -> LogTime {
+        let logged = context.log_time();
+        context.environment::<Registry>().map_or(logged, |registry| registry.query_time(logged))
+    }
+
+    fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
+        let query = match query {
+            AgentQuery::User(query) => query,
+            AgentQuery::Cell => return self.saved(context, key),
+            AgentQuery::SavedRows { from } => return self.saved_rows(context, key, &from),
+            AgentQuery::Rows { incarnation, .. }
+            | AgentQuery::CheckExists { incarnation }
+            | AgentQuery::Told { incarnation, .. }
+                if incarnation != self.activation.incarnation =>
+            {
+                return AgentAnswer::NotFound { newer: self.activation.incarnation > incarnation };
+            }
+            AgentQuery::Rows { .. } | AgentQuery::CheckExists { .. } if self.state.is_none() => {
+                return AgentAnswer::NotFound { newer: false };
+            }
+            AgentQuery::CheckExists { .. } => return AgentAnswer::Answer(Vec::new()),
+            AgentQuery::Rows { query, .. } => return self.page(context, key, &query),
+            AgentQuery::Told { after, .. } => {
+                let Some(feed) = self.feed() else { return AgentAnswer::NotFound { newer: false } };
+                let after = Position { epoch: after.0, number: after.1 };
+                if after == Position::END {
+                    return AgentAnswer::Told(Box::new(Feed::empty_at(feed.newest.end())));
+                }
+                let kept = feed.after(context, key, after);
+                return AgentAnswer::Told(Box::new(match context.environment::<Registry>() {
+                    Some(registry) if kept.begin() != after => registry.evicted_messages.after(key, &kept, after),
+                    _ => kept,
+                }));
+            }
+            AgentQuery::EffectFailures => {
+                let failures = context.environment::<Registry>().map(|known| known.effect_health.failures_of(key));
+                return AgentAnswer::EffectFailures(failures.unwrap_or_default());
+            }
+            AgentQuery::Effects => {
+                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
+            }
+        };
+        if self.activation.incarnation != query.incarnation {
+            return AgentAnswer::NotFound { newer: self.activation.incarnation > query.incarnation };
+        }
+        let Some((id, module)) = find_module(context, key) else {
+            unknown_module(context, key);
+            return AgentAnswer::UnknownModule;
+        };
+        if !module.answers(query.version, self.version) {
+            return AgentAnswer::OtherVersion { known: module.query_version() };
+        }
+        let Some(state) = self.stored() else { return AgentAnswer::NotFound { newer: false } };
+        let mut moment = self.moment(context);
+        moment.log_time = moment.log_time.max(now);
+        match module.query(
+            Inputs { id: &id, moment, context, rows: Some(&self.rows) },
+            state,
+            (query.version, &query.query),
+        ) {
+            Ok(answer) => AgentAnswer::Answer(answer),
+            Err(HandlerError::Malformed(reason)) => AgentAnswer::Malformed(reason),
+            Err(error) => {
+                match &error {
+                    HandlerError::OtherFormat(_) => report_other_format(context, &id),
+                    // A newer program has written the state, and this program cannot read it. So this replica stops.
+                    HandlerError::Unable(reason) if self.version > module.version() => {
+                        report_newer_state(context, &id);
+                        context.cannot_run(format!("agent {id}: {reason}"));
+                    }
+                    _ => {}
+                }
+                AgentAnswer::Failed(error.to_string())
+            }
+        }
+    }
+
+    fn scan_clock(context: &Context<'_>) -> std::time::Duration {
+        context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default()
+    }
+
+    fn side_rows(&self) -> Option<&Rows> {
+        Some(&self.feed()?.rows)
+    }
+
+    fn side_rows_mut(&mut self) -> Option<&mut Rows> {
+        Some(&mut self.feed_mut()?.rows)
+    }
+
+    fn draft_rows(&self) -> Option<&Rows> {
+        self.rewinding()?.draft.as_ref()
+    }
+
+    fn draft_rows_mut(&mut self) -> Option<&mut Rows> {
+        self.rewinding_mut()?.draft.as_mut()
+    }
+
+    pub(crate) fn history_group(key: &str) -> Option<&str> {
+        key.split('/').nth(1)
+    }
+
+    fn recorded_command(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: AgentCommand,
+        recorder: &mut Recorder,
+    ) -> Outcome<Self, AgentReply> {
+        let reason = recorder.earliest.and_then(|_| Reason::of(&command));
+        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
+            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
+            None => run(context, current, key, command, recorder),
+        };
+        let reply = match &outcome.reply {
+            AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
+            _ => None,
+        };
+        finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
+        outcome
+    }
+
+    fn recorded_timeout(
+        context: &Context<'_>,
+        current: &Self,
+        key: &str,
+        recorder: &mut Recorder,
+    ) -> Outcome<Self, ()> {
+        if let Some(running) = current.rewinding() {
+            let next = rewinding::step(context, (key, Some(current)), running.request, recorder).next;
+            return Outcome { next, ..Outcome::keep(()) };
+        }
+        let moment = current.moment(context);
+        let mut outcome = match current.schedule {
+            _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
+            Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
+                settling::expire(context, key, current)
+            }
+            Schedule::Deactivate { due, .. } if due <= moment.tick() => {
+                current.end_agent(context, Outgoing::of(current), ())
+            }
+            Schedule::Timeout { due } if due <= moment.tick() => due_timeout::run(context, current, key, moment),
+            _ => Outcome::keep(()),
+        };
+        let cause = if matches!(current.schedule, Schedule::Timeout { .. }) { Cause::Timer } else { Cause::Expiry };
+        let reason = recorder.earliest.filter(|_| current.held_until().is_none()).map(|_| (cause.into(), None));
+        finish(context, (key, Some(current)), &mut outcome.next, reason, recorder);
+        outcome
+    }
+
+    fn removal_entry(&self, context: &Context<'_>, key: &str) -> Option<HistoryEntry> {
+        recording::entry(context, key, (Some(self), &Next::Remove), (Cause::End.into(), None))
+    }
+
+    fn read_history(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        earliest: Option<LogTime>,
+        query: &[u8],
+    ) -> Vec<u8> {
+        reading::answer(context, (key, current), earliest, query).unwrap_or_default()
+    }
+
+    /// An idle agent does not grow, so the report of its size can wait for its next command.
+    fn stays_in_memory(&self) -> bool {
+        self.outbox.iter().any(|outbox| outbox.has_effects_to_send() || outbox.kept_letters().next().is_some())
+    }
+
+    fn label(&self) -> Label {
+        Label::new(self.activation.incarnation, self.activation.reservation, self.takes_slot())
+    }
+}
+
+/// Completes the next cell of a command or timeout. With a reason and the reply, it also records the change.
+fn finish(
+    context: &Context<'_>,
+    (key, current): (&str, Option<&AgentCell>),
+    next: &mut Next<AgentCell>,
+    reason: Option<(Reason, Option<&[u8]>)>,
+    recorder: &mut Recorder,
+) {
+    erasing::finish(context, next, recorder);
+    store_messages(context, key, next);
+    report_new_effects(context, current, key, next);
+    if let Some(reason) = reason.filter(|_| !recorder.erases) {
+        recorder.entry = recording::entry(context, key, (current, next), reason);
+    }
+}
+
+/// While an agent is being rewound, it can only be deleted, and its effects continue.
+fn run_during_rewind(
+    context: &Context<'_>,
+    cell: &AgentCell,
+    key: &str,
+    command: AgentCommand,
+    recorder: &mut Recorder,
+) -> Outcome<AgentCell, AgentReply> {
+    if matches!(command, AgentCommand::Rewind(_) | AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
+        return run(context, Some(cell), key, command, recorder);
+    }
+    if Reason::of(&command).is_some() {
+        return refuse(Refusal::Rewinding);
+    }
+    let outcome = run(context, Some(cell), key, command, recorder);
+    let next = match outcome.next {
+        Next::Keep => return outcome,
+        Next::Set(next) => next,
+        Next::Remove => AgentCell::blank(cell.activation.incarnation),
+    };
+    Outcome { next: Next::Set(next.with_task(cell.task().cloned())), ..outcome }
+}
+
+fn run(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    key: &str,
+    command: AgentCommand,
+    recorder: &mut Recorder,
+) -> Outcome<AgentCell, AgentReply> {
+    let apply = |mut decision: Decision, command: UserCommand| match decision.answers.take() {
+        None => run_decided(context, current, key, &command, decision),
+        Some(effect) => settling::answer(context, current, (*effect, command.incarnation), |settled| {
+            run_decided(context, settled, key, &command, decision)
+        }),
+    };
+    match command {
+        AgentCommand::Decided { decision, command } => apply(*decision, command),
+        AgentCommand::DecidedWithRows { decision, command } => apply(decision.0.with(decision.1), command),
+        AgentCommand::Recorded { decision, command } => match *decision {
+            (decision, Some(rows), _) => apply(decision.with(rows), command),
+            (decision, None, _) => apply(decision, command),
+        },
+        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), request, recorder),
+        AgentCommand::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
+        AgentCommand::DecidedTimeout(decided) => match current {
+            Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
+            None => refuse(Refusal::TooLate),
+        },
+        AgentCommand::TimeoutWithRows(mut decided, rows) => {
+            decided.decision = decided.decision.with(rows);
+            run(context, current, key, AgentCommand::DecidedTimeout(decided), recorder)
+        }
+        AgentCommand::OrElse(effect) => settling::or_else(context, (key, current), effect),
+        AgentCommand::Drop { incarnation } => match current {
+            Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
+            _ => Outcome::keep(AgentReply::Dropped),
+        },
+        AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
+        AgentCommand::Claim(request) => settling::claim(context, current, *request),
+        AgentCommand::DeadLetters { incarnation, send } => {
+            let repair = if send { Repair::Send } else { Repair::Drop };
+            settling::repair(context, (key, current), incarnation, (repair, None))
+        }
+        AgentCommand::Repair { incarnation, repair, id } => {
+            settling::repair(context, (key, current), incarnation, (repair, Some(&id)))
+        }
+        AgentCommand::Restore(saved) => restoring::restore(context, (key, current), &saved, false),
+        AgentCommand::RestoreHeld(saved) => restoring::restore(context, (key, current), &saved, true),
+        AgentCommand::Release { sends_effects } => {
+            restoring::release(context, current, sends_effects, AgentReply::Released)
+        }
+        AgentCommand::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
+        AgentCommand::User(_)
+        | AgentCommand::FromProgram(_)
+        | AgentCommand::From { .. }
+        | AgentCommand::WithoutGrowth { .. } => {
+            let may_grow = command.may_grow();
+            let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
+            let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call, may_grow);
+            match call.answers {
+                None => run(current),
+                Some(effect) => settling::answer(context, current, (effect, call.command.incarnation), run),
+            }
+        }
+    }
+}
+
+/// Reports the targets of the agent's new effects to the task that carries effects out.
+fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &str, next: &Next<AgentCell>) {
+    if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next
+        && let Some(registry) = context.environment::<Registry>()
+    {
+        let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
+        registry.new_effects.report(key, added.iter().map(|effect| effect.kind.lane()));
+    }
+}
+
+/// Stores the new messages for listeners, and keeps those that they evict for a short time.
+fn store_messages(context: &Context<'_>, key: &str, next: &mut Next<AgentCell>) {
+    if let Next::Set(cell) = next
+        && let Some(evicted) = cell.feed_mut().and_then(|feed| feed.apply(context, key))
+        && let Some(registry) = context.environment::<Registry>()
+    {
+        registry.evicted_messages.add(key, evicted);
+    }
+}
+
+fn run_user_command(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    key: &str,
+    Call { caller, command, then, .. }: &Call,
+    may_grow: bool,
+) -> Outcome<AgentCell, AgentReply> {
+    if let Some(refusal) = find_refusal(context, current, command) {
+        return refuse(refusal);
+    }
+    let Some((id, module)) = find_module(context, key) else {
+        unknown_module(context, key);
+        return refuse(Refusal::UnknownModule);
+    };
+    let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
+    let moment = moment(context, Duration::from_millis(command.tick_millis));
+    // Methods need not be deterministic. Only a sender that still writes older formats can get here.
+    if then.is_some() || known.is_some_and(|cell| cell.rows.stamp() != 0) {
+        return Outcome::keep(AgentReply::Failed(
+            "only the leader may run this command: upgrade its sender".to_owned(),
+        ));
+    }
+    let outcome = module.command(
+        Inputs::without_rows(&id, moment, context),
+        known.and_then(AgentCell::stored),
+        (command.version, &command.command),
+        caller,
+    );
+    let outcome = outcome.and_then(|outcome| outcome.check_format(context));
+    let outcome = check_growth(may_grow, known, outcome);
+    report_on_replica(context, &id, &outcome);
+    match &outcome {
+        // Let the command fail without stopping the replica. The command has this program's module version, so all
+        // nodes had that version or a newer one when the command was sent. The state is therefore too old for every
+        // replica, and none of them has run the command.
+        Err(HandlerError::Outdated(_)) if command.version == module.version() => {}
+        Err(HandlerError::Unable(reason) | HandlerError::Outdated(reason)) => {
+            context.cannot_run(format!("agent {id}: {reason}"));
+            return Outcome::keep(AgentReply::Failed(reason.clone()));
+        }
+        _ => {}
+    }
+    if outcome.as_ref().is_ok_and(|handled| handled.is_newer) {
+        context.keep_log();
+    }
+    run_handled(context, known, key, command, outcome, 0)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,440 @@
+//! Runs an agent's handler on the leader of its shard, before the command is appended to the log. The log entry
+//! contains the handler's outcome, called a *decision*. So the other replicas do not run the handler, and the handler
+//! need not be pure.
+//!
+//! ```text
+//!   UserCommand --> handler, on the leader --> Decision --> each replica: is this the state that the handler saw?
+//!                      ^                                            |-- yes --> store the next state, and reply
+//!                      '--------------------------------------------'-- no
+//! ```
+//!
+//! **An outcome is stored only if the agent still has the state that the handler saw.** To make this check possible,
+//! the leader gives each new state a random id, called its *name*. The name is stored in the agent's *cell*, the record
+//! that also holds the state, the timer and the pending effects.
+//!
+//! A state has no name if it was restored from a backup, or written by an older release of dist-agent. It also has none
+//! if each replica computed it by running the handler (see below). Replicas cannot detect that an unnamed state has
+//! changed, so two rules replace the check. First, the leader runs a handler on an unnamed state only if no other
+//! command for the agent is in flight. Second, the decision is valid only in the leader's current Raft term. The next
+//! state gets a name as usual.
+//!
+//! In two cases, every replica still runs the handler, as in the first two releases of dist-agent:
+//! - The cluster was upgraded from one of those releases, and can still be rolled back to it.
+//! - Some node may run an older version of the module (the agent type), and [`Agent::downgrade`] cannot convert the
+//!   state to that version. This case applies only to modules that do not use the macro `versions!()`.
+//!
+//! [`Agent::downgrade`]: crate::Agent::downgrade
+
+use std::time::Duration;
+
+use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
+use rafted_value::Context;
+
+use super::due_timeout;
+use super::local_state::running_handlers;
+use super::registry::{InUse, Registry};
+use super::results::{
+    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_newer_state, report_other_format,
+    run_decided,
+};
+use crate::agent::module::{Inputs, Module, catch_panic};
+use crate::agent::versions::FIRST_VERSION;
+use crate::error::cause::UPGRADE_FIRST;
+use crate::forms::{HISTORY_SINCE, LOSSLESS_SINCE, ROWS_SINCE};
+use crate::id::AgentId;
+use crate::state_machine::history::recording::MAX_MESSAGE_BYTES;
+use crate::stored::call::Call;
+use crate::stored::effects::EffectKind;
+use crate::stored::effects::outbox::check_size;
+use crate::stored::history::Reason;
+use crate::stored::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
+use crate::stored::outcome::{HandlerOutcome, StateChange};
+use crate::stored::patch;
+use crate::stored::state::{HandlerError, StoredState};
+use crate::stored::timers::{Moment, Schedule};
+
+/// An upper bound on the bytes that a log entry needs in addition to the state, the reply and the effects.
+const MAX_HEAD_BYTES: usize = 16 << 10;
+
+/// The maximum length of an error message in the log, in bytes.
+const MAX_REASON_BYTES: usize = 4 << 10;
+
+/// A larger outcome stays out of the log while its effects have no room, because its caller will retry it.
+const MAX_REFUSED_BYTES: usize = 4 << 10;
+
+impl StateName {
+    /// Returns the name of an agent's state. `is_settled` is `true` if the command being decided is the agent's only
+    /// command in flight. Returns `None` if the state has no name and another command is in flight. The other command
+    /// could change the state first, and without a name the replicas could not detect the change.
+    fn of(cell: Option<&AgentCell>, is_settled: bool, term: u64) -> Option<Self> {
+        match cell.filter(|cell| cell.state.is_some()).map(|cell| cell.name) {
+            None => Some(Self::Absent),
+            Some(0) => is_settled.then_some(Self::Unnamed { term }),
+            Some(name) => Some(Self::Named(name)),
+        }
+    }
+}
+
+impl Decision {
+    /// Builds the decision for the log from a handler's result. `called` is the caller's encoded command, which counts
+    /// towards the size limit of the log entry. `called` is empty if the entry omits the command.
+    fn new(
+        on: StateName,
+        deciding: &Deciding<'_, AgentCell>,
+        (cell, called): (Option<&AgentCell>, &[u8]),
+        mut handled: Handled,
+    ) -> Self {
+        let state = cell.and_then(AgentCell::stored);
+        // Effects that can never fit stay out of the log. The error itself must be logged: only the replicas can tell
+        // whether the handler saw the right state, and whether the command is a retry of one that has run.
+        if let Ok(Err(reason)) = handled.as_ref().map(|outcome| check_size(&deciding.context, &outcome.effects)) {
+            handled = Err(HandlerError::Failed(reason));
+        }
+        let mut is_patch = false;
+        match (&mut handled, state, on) {
+            // Write the whole state to the log even though the handler left it unchanged. The encoding of an unnamed
+            // state may differ from replica to replica, and this write gives all replicas the same bytes.
+            (Ok(handled), Some(state), StateName::Unnamed { .. }) if handled.next == StateChange::Keep => {
+                handled.next = StateChange::Set(state.bytes.to_vec());
+                (handled.version, handled.form) = (state.version, state.form);
+            }
+            (Ok(HandlerOutcome { next: StateChange::Set(next), .. }), Some(state), StateName::Named(_)) => {
+                if let Some(patch) = patch::make(state.bytes, next) {
+                    (*next, is_patch) = (patch, true);
+                }
+            }
+            _ => {}
+        }
+        if let Err(HandlerError::Failed(reason)) = &mut handled {
+            truncate_reason(reason);
+        }
+        if let Ok(outcome) = &handled
+            && outcome.bytes() + called.len() + MAX_HEAD_BYTES > deciding.max_bytes
+        {
+            let reason = format!(
+                "the agent's next state, reply, rows, effects and messages would have {} bytes together, and at most {} \
+                 are allowed",
+                outcome.bytes(),
+                deciding.max_bytes.saturating_sub(called.len() + MAX_HEAD_BYTES)
+            );
+            handled = Err(HandlerError::Failed(reason));
+        }
+        Self { on, name: deciding.random.max(1), is_patch, outcome: handled, answers: None }
+    }
+}
+
+/// Truncates an error message to at most [`MAX_REASON_BYTES`].
+fn truncate_reason(reason: &mut String) {
+    let end = (0..=MAX_REASON_BYTES.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
+    reason.truncate(end.unwrap_or_default());
+}
+
+/// The result of a handler.
+type Handled = Result<HandlerOutcome, HandlerError>;
+
+/// Whether a log entry from before [`ROWS_SINCE`] cannot contain this result.
+fn needs_rows_format(handled: &Handled) -> bool {
+    match handled {
+        Ok(outcome) => {
+            outcome.rows.is_some() || outcome.effects.iter().any(|kind| matches!(kind, EffectKind::Linked(_)))
+        }
+        Err(error) => matches!(error, HandlerError::NotFound | HandlerError::Exists),
+    }
+}
+
+/// The next step for a command that cannot be decided now.
+enum Undecided {
+    /// Each replica runs the handler.
+    Unchanged,
+    Later,
+    Elsewhere(String),
+}
+
+impl From<Undecided> for Decided<AgentCell> {
+    fn from(undecided: Undecided) -> Self {
+        match undecided {
+            Undecided::Unchanged => Self::Unchanged,
+            Undecided::Later => Self::Later,
+            Undecided::Elsewhere(reason) => Self::Elsewhere(reason),
+        }
+    }
+}
+
+/// Decides a command: runs its handler, and returns the decision together with the cell that the agent will have if the
+/// decision is applied.
+pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
+    let may_grow = command.may_grow();
+    let has_history = deciding.has_history && written_version(&deciding.context) >= HISTORY_SINCE;
+    let reason = has_history.then(|| Reason::of(&command)).flatten();
+    let Call { caller, answers, then, mut command } = match Call::try_from(command) {
+        Ok(call) => call,
+        // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
+        // based on that state stay valid.
+        Err(
+            AgentCommand::Settle { .. }
+            | AgentCommand::OrElse(_)
+            | AgentCommand::Claim(_)
+            | AgentCommand::DeadLetters { .. }
+            | AgentCommand::Repair { .. }
+            | AgentCommand::RequireNewestFormat,
+        ) => {
+            return Decided::Neutral;
+        }
+        Err(_) => return Decided::Unchanged,
+    };
+    let context = &deciding.context;
+    let (id, module) = match deciding_module(deciding, key) {
+        Ok(found) => found,
+        Err(undecided) => return undecided.into(),
+    };
+    let Basis::Known { value: current, is_settled, .. } = deciding.basis else { return Decided::Later };
+    let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
+    // Once the handler has run, the caller's command is needed only by a hook (user code that runs after the commit).
+    // So omit the command from the log entry if the module has no hook.
+    let has_hook = context.environment::<Registry>().is_some_and(|registry| registry.hook(id.module()).is_some());
+    let called = if has_hook { &command.command[..] } else { &[] };
+    let mut decision = if deciding.is_overdue {
+        decide_timed_out(deciding, &id)
+    } else if find_refusal(context, current, &command).is_some() {
+        // Skip the handler, because the replicas will refuse the command. See `find_refusal` for the reasons.
+        //
+        // The log entry still needs a decision, so use a placeholder that is valid only in Raft term 0. No leader has
+        // that term, so the placeholder is never applied. If the replicas unexpectedly do not refuse the command, they
+        // reject the placeholder, and the leader decides the command again.
+        Decision::new(StateName::Unnamed { term: 0 }, deciding, (known, &[]), Err(HandlerError::Failed(String::new())))
+    } else {
+        let Some(on) = StateName::of(known, is_settled, context.term()) else { return Decided::Later };
+        let at = moment(context, Duration::from_millis(command.tick_millis));
+        let state = known.and_then(AgentCell::stored);
+        let inputs = Inputs { id: &id, moment: at, context, rows: known.map(|cell| &cell.rows) };
+        let code = || {
+            let outcome = module.command(inputs, state, (command.version, &command.command), &caller);
+            outcome.map(|outcome| outcome.answering(&caller, then))
+        };
+        match run_handler(deciding, (&id, module), (on, state), code) {
+            Ok(handled) => {
+                let fitting = |handled: HandlerOutcome| {
+                    handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
+                };
+                Decision::new(on, deciding, (known, called), check_growth(may_grow, known, handled).and_then(fitting))
+            }
+            Err(undecided) => return undecided.into(),
+        }
+    };
+    let Outcome { next, reply, .. } = run_decided(context, current, key, &command, decision.clone());
+    // A sink's answer makes room by removing its effect, which this prediction ignores.
+    if reply == AgentReply::Refused(Refusal::TooManyEffects)
+        && answers.is_none()
+        && is_worth_omitting(context, &decision)
+    {
+        // While other commands are in flight, the predicted outbox may contain effects that are already done.
+        if !is_settled {
+            return Decided::Later;
+        }
+        decision.outcome = Err(HandlerError::OutboxFull);
+    }
+    if !has_hook || decision.outcome.is_err() {
+        command.command = Vec::new();
+    }
+    decision.answers = answers.map(Box::new);
+    let command = match (reason, &mut decision.outcome) {
+        (Some(mut reason), Ok(outcome)) if outcome.next != StateChange::Refuse => {
+            if outcome.bytes() + command.command.len() + MAX_MESSAGE_BYTES + MAX_HEAD_BYTES > deciding.max_bytes {
+                reason.command.iter_mut().for_each(|called| called.bytes = None);
+            }
+            let rows = outcome.rows.take();
+            AgentCommand::Recorded { decision: Box::new((decision, rows, reason)), command }
+        }
+        _ => AgentCommand::Decided { decision: Box::new(decision), command }.with_rows(),
+    };
+    Decided::Command { command, next }
+}
+
+/// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
+fn is_worth_omitting(context: &Context<'_>, decision: &Decision) -> bool {
+    let is_large = decision.outcome.as_ref().is_ok_and(|outcome| outcome.bytes() > MAX_REFUSED_BYTES);
+    is_large && written_version(context) >= LOSSLESS_SINCE
+}
+
+/// Decides a timeout that is due: runs its handler, and returns the decision together with the cell that the agent will
+/// have if the decision is applied.
+pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> Decided<AgentCell> {
+    let context = &deciding.context;
+    let Basis::Known { value: Some(cell), is_settled, .. } = deciding.basis else { return Decided::Later };
+    let at = cell.moment(context);
+    let due = match cell.schedule {
+        // The agent was restored from a backup, and its timer is paused for a limited time (`restoring.rs`). This
+        // timeout marks the end of the pause, so no handler runs.
+        _ if cell.held_until().is_some() => return Decided::Unchanged,
+        _ if cell.rewinding().is_some() => return Decided::Unchanged,
+        Schedule::Timeout { due } if due <= at.tick() => due,
+        // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.
+        Schedule::Deactivate { due, .. } if due <= at.tick() => return Decided::Unchanged,
+        _ => return Decided::Later,
+    };
+    let mut decision = match decide_handler(deciding, cell, is_settled, at, key) {
+        Ok(decision) => decision,
+        // Record the timeout as failed. It is then retried after a pause, and does not block the timeouts of other
+        // agents.
+        Err(Undecided::Elsewhere(reason)) => {
+            Decision::new(StateName::Any, deciding, (None, &[]), Err(HandlerError::Failed(reason)))
+        }
+        Err(undecided) => return undecided.into(),
+    };
+    let stored = match decision.clone().into_outcome(Some(cell)) {
+        Ok(Ok(handled)) => due_timeout::store(context, cell, at, handled, decision.name),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(reason) => Err(reason),
+    };
+    if stored.is_err() && is_settled && is_worth_omitting(context, &decision) {
+        decision.outcome = Err(HandlerError::OutboxFull);
+    }
+    let next = match stored {
+        Ok(Outcome { next, .. }) => next,
+        Err(_) => Next::Set(AgentCell { schedule: cell.retried(at), ..cell.clone() }),
+    };
+    let decided = DecidedTimeout { decision, due };
+    Decided::Command { command: AgentCommand::DecidedTimeout(Box::new(decided)).with_rows(), next }
+}
+
+fn decide_handler(
+    deciding: &Deciding<'_, AgentCell>,
+    cell: &AgentCell,
+    is_settled: bool,
+    at: Moment,
+    key: &str,
+) -> Result<Decision, Undecided> {
+    let context = &deciding.context;
+    let (id, module) = deciding_module(deciding, key)?;
+    if deciding.is_overdue {
+        return Ok(decide_timed_out(deciding, &id));
+    }
+    let (Some(state), Some(on)) = (cell.stored(), StateName::of(Some(cell), is_settled, context.term())) else {
+        return Err(Undecided::Later);
+    };
+    let inputs = Inputs { id: &id, moment: at, context, rows: Some(&cell.rows) };
+    let handled = run_handler(deciding, (&id, module), (on, Some(state)), || {
+        module.timeout(inputs, state, cell.outbox.as_deref())
+    })?;
+    Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
+}
+
+/// Runs a handler. The parameter `on` is the name of the state that the handler sees. Returns the handler's result if
+/// the leader may write that result to the log. Otherwise, returns an `Undecided` that says what to do with the command
+/// instead.
+fn run_handler(
+    deciding: &Deciding<'_, AgentCell>,
+    (id, module): (&AgentId, &dyn Module),
+    (on, state): (StateName, Option<StoredState<'_>>),
+    code: impl FnOnce() -> Handled,
+) -> Result<Handled, Undecided> {
+    let context = &deciding.context;
+    // A decision on an unnamed state writes the whole state to the log, even if the handler does not change it.
+    if let (StateName::Unnamed { .. }, Some(state)) = (on, state) {
+        check_may_log(context, module, state.version)?;
+    }
+    let handled = run_code(deciding, id, module, code)?.and_then(|outcome| outcome.check_format(context));
+    match &handled {
+        handled if written_version(context) < ROWS_SINCE && needs_rows_format(handled) => {
+            return Err(Undecided::Elsewhere(format!(
+                "agent {id} needs newer data formats than the sender has used: {UPGRADE_FIRST}"
+            )));
+        }
+        Ok(outcome) if outcome.is_newer => check_may_log(context, module, outcome.version)?,
+        Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),
+        Err(HandlerError::Outdated(_)) if is_in_use_everywhere(context, id, module) => {}
+        Err(HandlerError::Unable(reason) | HandlerError::Outdated(reason)) => {
+            if state.is_some_and(|state| state.version > module.version()) {
+                report_newer_state(context, id);
+            }
+            return Err(leave_to_other_replica(deciding, format!("agent {id}: {reason}")));
+        }
+        _ => {}
+    }
+    Ok(handled)
+}
+
+/// Checks whether the leader may write a state of `version` to the log. This is always allowed if the whole cluster
+/// already uses `version`. Otherwise, the older program could not read the state after a rollback. The result then
+/// depends on whether the module uses `versions!()`.
+///
+/// A module without `versions!()` may have been written for an early release of dist-agent. Those releases guaranteed
+/// that the upgrade of a module could always be rolled back. To keep that guarantee, the state is not logged, and each
+/// replica runs the handler instead.
+///
+/// A module with `versions!()` was written for a later release, so its handler need not be deterministic. Replicas that
+/// each ran the handler could get different results. So the leader logs the state, even though the older program cannot
+/// read it. The exception is a *hold*, which the operator sets to keep a rollback possible. During a hold, the command
+/// is refused.
+fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Result<(), Undecided> {
+    if version <= FIRST_VERSION {
+        return Ok(());
+    }
+    // For a short time, a shard's leader may not yet know which versions the other nodes run, or whether there is a
+    // hold. In that case, postpone the decision.
+    let in_use = context.environment::<Registry>().and_then(|registry| registry.in_use(module.name()));
+    let InUse { version: in_use, is_held } = in_use.ok_or(Undecided::Later)?;
+    match (version <= in_use, module.knows_versions(), is_held) {
+        (true, ..) | (false, true, false) => Ok(()),
+        (false, false, _) => Err(Undecided::Unchanged),
+        (false, true, true) => Err(Undecided::Elsewhere(format!(
+            "the new state needs version {version} of module {:?}, because it has a new field or Agent::downgrade is \
+             missing, and upgrades are on hold: end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}",
+            module.name()
+        ))),
+    }
+}
+
+/// Runs code of a module, unless too many slow handlers of the module are running.
+fn run_code(
+    deciding: &Deciding<'_, AgentCell>,
+    id: &AgentId,
+    module: &dyn Module,
+    code: impl FnOnce() -> Handled,
+) -> Result<Handled, Undecided> {
+    let running = deciding.context.environment::<Registry>().map(|registry| &registry.running);
+    let _running = match running.map(|running| running.begin(module.name(), deciding.now)) {
+        Some(None) => return Err(leave_to_other_replica(deciding, running_handlers::refusal(id.module()))),
+        begun => begun.flatten(),
+    };
+    // Catch panics here as well, because decoding the state and the command can also call the user's code.
+    Ok(catch_panic(id, code).and_then(|handled| handled))
+}
+
+/// Returns the agent's id and module. If this node does not know the module, returns an `Undecided` that says what to
+/// do with the command instead.
+fn deciding_module<'a>(deciding: &Deciding<'a, AgentCell>, key: &str) -> Result<(AgentId, &'a dyn Module), Undecided> {
+    let context = &deciding.context;
+    if let Some((id, module)) = find_module(context, key) {
+        return Ok((id, module));
+    }
+    let module = AgentId::from_stored(key).map(|id| id.module().to_owned()).unwrap_or_default();
+    match context.environment::<Registry>().is_some_and(|registry| registry.is_retired(&module)) {
+        true => Err(Undecided::Unchanged),
+        false => Err(leave_to_other_replica(
+            deciding,
+            format!(
+                "the program of this node does not know the module {module:?}: run a program that has the module, or \
+                 retire the module (Registry::retire)"
+            ),
+        )),
+    }
+}
+
+/// Refuses the command on this node. Also requests a leadership transfer, because another replica may be able to run
+/// the handler.
+fn leave_to_other_replica(deciding: &Deciding<'_, AgentCell>, reason: String) -> Undecided {
+    deciding.hands_over.set(true);
+    Undecided::Elsewhere(reason)
+}
+
+/// The decision on a command whose handler has not returned within its time limit.
+fn decide_timed_out(deciding: &Deciding<'_, AgentCell>, id: &AgentId) -> Decision {
+    let limit = <AgentCell as raft_kv::KeyedValue>::decision_limit(&deciding.context);
+    tracing::error!(%id, ?limit, "a handler exceeded its time limit; its thread may stay blocked until a restart");
+    let reason = format!("the code of agent {id} has not returned within {limit:?}");
+    Decision::new(StateName::Any, deciding, (None, &[]), Err(HandlerError::Failed(reason)))
+}
+
+#[cfg(test)]
+mod tests;

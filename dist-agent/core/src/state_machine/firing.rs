@@ -1,0 +1,193 @@
+//! Runs an agent's timeout. If the agent has named timers, the commands of the due ones run one after the other, and
+//! their outcomes are combined. A timer that fails is postponed and reported, so it does not block the others.
+
+use std::time::Duration;
+
+use raft_kv::Rows;
+use rafted_value::{Context, encode_to_vec};
+
+use super::registry::Registry;
+use crate::agent::Agent;
+use crate::agent::module::calling::{Inputs, Ran, command, encode_outcome};
+use crate::agent::module::catch_panic;
+use crate::agent::versions::conversions::read;
+use crate::caller::Caller;
+use crate::state_machine::local_state::failed_timeouts::key_of_timer;
+use crate::stored::effects::EffectKind;
+use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
+use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS};
+use crate::stored::outcome::{HandlerOutcome, StateChange};
+use crate::stored::state::{HandlerError, StoredState, failed};
+use crate::stored::timers::TIMEOUT_RETRY_AFTER;
+
+/// The due timers of an agent share one outcome, up to this size and this time. The others fire at the next tick.
+const MAX_SHARED_BYTES: usize = 512 << 10;
+const MAX_SHARED_TIME: Duration = Duration::from_millis(200);
+
+/// After this many failures, the other timers of the agent wait for the next tick. Postponing a timer writes rows, so
+/// a large backlog would otherwise fill the log while a sink is down.
+const MAX_FAILURES_PER_TICK: usize = 100;
+
+/// The maximum size of one timer's outcome. It leaves room in the log entry for other timers and agents.
+const MAX_TIMER_BYTES: usize = 7 << 20;
+
+pub(crate) fn timeout<A: Agent>(
+    inputs: Inputs<'_>,
+    state: StoredState<'_>,
+    outbox: Option<&Outbox>,
+) -> Result<HandlerOutcome, HandlerError> {
+    if let Some(rows) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) {
+        return fire_timers(inputs, (state, rows), outbox, command::<A>);
+    }
+    let (written, state) = (state.version, read::<A>(state)?);
+    catch_panic(inputs.id, || {
+        encode_outcome(state.handle_timeout_at(inputs.moment, inputs.id), written, |()| {
+            encode_to_vec(&()).map_err(failed)
+        })
+    })?
+}
+
+type RunCommand = fn(Inputs<'_>, Option<StoredState<'_>>, (u32, &[u8]), &Caller) -> Ran;
+
+fn fire_timers(
+    inputs: Inputs<'_>,
+    (state, before): (StoredState<'_>, &Rows),
+    outbox: Option<&Outbox>,
+    run: RunCommand,
+) -> Result<HandlerOutcome, HandlerError> {
+    let clock = || inputs.context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default();
+    let (now, began) = (inputs.moment.log_time(), clock());
+    // `rows` has its writes in `table`, for the next timer. `logged` collects the same writes for the log.
+    let (mut rows, mut logged) = (before.clone(), before.clone());
+    let (mut table, seed) = (inputs.context.table().cloned().unwrap_or_default(), inputs.context.table_seed());
+    let (mut all, mut bytes, mut room) =
+        (HandlerOutcome::unchanged(state), 0, outbox.map_or(MAX_EFFECT_BYTES, Outbox::room));
+    let mut failure_count = 0;
+    for (name, _) in inputs.timers().after(None).take(MAX_READ_TIMERS).take_while(|(_, due)| *due <= now) {
+        let current = Inputs { context: &inputs.context.with_table(&table, seed), ..inputs };
+        let mut one =
+            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), run, &mut failure_count)?;
+        let Some(changes) = one.rows.take() else { continue };
+        let size = changes.bytes() + one.outgoing_bytes();
+        if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
+            break;
+        }
+        (logged, rows) = (logged.with((*changes).clone()), rows.with(*changes));
+        (bytes, room) = (bytes + size, room - one.effect_bytes());
+        rows.write_to(&mut table, inputs.id.as_stored());
+        all.append(one);
+        if matches!(all.next, StateChange::Remove | StateChange::Erase)
+            || failure_count == MAX_FAILURES_PER_TICK
+            || clock().saturating_sub(began) > MAX_SHARED_TIME
+        {
+            break;
+        }
+    }
+    let timers = Inputs { context: &inputs.context.with_table(&table, seed), rows: Some(&rows), ..inputs }.timers();
+    let rows = logged.changes_since(before).map(Box::new);
+    Ok(HandlerOutcome { on_tick: inputs.timeout_at(timers.earliest()), rows, ..all })
+}
+
+/// Fires or postpones one timer. Changes nothing if an earlier timer has cancelled or moved it. Reports only the
+/// first failure of a tick, so that one agent cannot crowd the others out of the health report.
+fn fire(
+    inputs: Inputs<'_>,
+    (state, rows): (StoredState<'_>, &Rows),
+    (name, room): (&str, usize),
+    run: RunCommand,
+    failure_count: &mut usize,
+) -> Result<HandlerOutcome, HandlerError> {
+    let (inputs, now) = (Inputs { rows: Some(rows), ..inputs }, inputs.moment.log_time());
+    let with_timers = |timers: NamedTimers| {
+        let mut rows = rows.clone();
+        rows.store(inputs.context, TIMERS, timers.0).map(|()| rows).map_err(failed)
+    };
+    let with_rows =
+        |(outcome, after): (_, Rows)| HandlerOutcome { rows: after.changes_since(rows).map(Box::new), ..outcome };
+    let Some((call, timers)) = inputs.timers().fire(name, now) else { return Ok(HandlerOutcome::unchanged(state)) };
+    let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
+    let ran =
+        run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller).map(with_rows);
+    let failures = inputs.context.environment::<Registry>().map(|registry| &registry.failed_timeouts);
+    let timer = key_of_timer(inputs.id.as_stored(), name);
+    match ran.and_then(|one| {
+        one.check_sizes(inputs.context, state, room).and_then(|()| one.check_hold(inputs)).map(|()| one)
+    }) {
+        Err(
+            error @ (HandlerError::Failed(_)
+            | HandlerError::Malformed(_)
+            | HandlerError::OutboxFull
+            | HandlerError::Exists),
+        ) => {
+            let is_first = *failure_count == 0;
+            *failure_count += 1;
+            // A sink that is down may hold up many timers, and is logged already.
+            if is_first && error != HandlerError::OutboxFull {
+                tracing::warn!(
+                    id = inputs.id.as_stored(),
+                    name,
+                    reason = error.to_string(),
+                    "timer could not run; will retry"
+                );
+            }
+            if let Some(failures) = failures.filter(|_| is_first) {
+                failures.failed(&timer, now, format!("the timer {name:?}: {error}"));
+            }
+            let postponed = with_timers(inputs.timers().postponed(name, now.saturating_add(TIMEOUT_RETRY_AFTER))?)?;
+            Ok(with_rows((HandlerOutcome::unchanged(state), postponed)))
+        }
+        result => {
+            failures.inspect(|failures| failures.ran(&timer));
+            result
+        }
+    }
+}
+
+impl HandlerOutcome {
+    fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
+        let (reply, on_tick, effects, told, rows) = Default::default();
+        Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows }
+    }
+
+    fn next_state(&self) -> Option<StoredState<'_>> {
+        let StateChange::Set(bytes) = &self.next else { return None };
+        Some(StoredState { version: self.version, form: self.form, bytes })
+    }
+
+    /// Checks the sizes that could make the whole timeout fail. `room` is the number of bytes that effects may have.
+    fn check_sizes(&self, context: &Context<'_>, before: StoredState<'_>, room: usize) -> Result<(), HandlerError> {
+        self.too_large(context, Some(before))
+            .map_or_else(|| check_size(context, &self.effects), Err)
+            .map_err(failed)?;
+        if self.bytes() > MAX_TIMER_BYTES {
+            return Err(failed(format!("it writes {} bytes, and at most {MAX_TIMER_BYTES} are allowed", self.bytes())));
+        }
+        if self.effect_bytes() > room { Err(HandlerError::OutboxFull) } else { Ok(()) }
+    }
+
+    fn check_hold(&self, inputs: Inputs<'_>) -> Result<(), HandlerError> {
+        let registry = inputs.context.environment::<Registry>().filter(|_| self.is_newer);
+        match registry.and_then(|registry| registry.in_use(inputs.id.module())) {
+            Some(in_use) if in_use.is_held && in_use.version < self.version => Err(failed(format!(
+                "it needs version {}, and upgrades are on hold: run `ctl upgrade hold --end`",
+                self.version
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn effect_bytes(&self) -> usize {
+        self.effects.iter().map(EffectKind::bytes).sum()
+    }
+
+    fn append(&mut self, later: Self) {
+        if !matches!(later.next, StateChange::Keep | StateChange::Refuse) {
+            (self.next, self.version, self.form) = (later.next, later.version, later.form);
+            self.is_newer |= later.is_newer;
+        }
+        self.effects.extend(later.effects);
+        if let Some(told) = later.told {
+            self.told = Some(self.told.take().into_iter().flatten().chain(told).collect());
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! *Erases* an agent: ends it, and makes its shard delete its history and its remembered replies.
+
+use raft_kv::{Next, Outcome, Recorder};
+use rafted_value::Context;
+
+use crate::state_machine::settling;
+use crate::stored::history::Task;
+use crate::stored::message::{AgentCell, AgentReply, Extras, Refusal, refuse};
+
+/// Erases an agent at a caller's request.
+pub(crate) fn erase(
+    current: Option<&AgentCell>,
+    (incarnation, force): (u64, bool),
+    recorder: &mut Recorder,
+) -> Outcome<AgentCell, AgentReply> {
+    if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
+        return refuse(Refusal::OldIncarnation);
+    }
+    let current = current.filter(|cell| !force && cell.activation.incarnation == incarnation);
+    if let Err(reason) = check_letters(current) {
+        return refuse(Refusal::Malformed(reason));
+    }
+    if current.and_then(|cell| cell.outbox.as_ref()).is_some_and(|outbox| !outbox.waiting.is_empty()) {
+        return refuse(Refusal::TooManyEffects);
+    }
+    recorder.erases = true;
+    Outcome::remove(AgentReply::Dropped)
+}
+
+/// Fails if the agent has dead letters. They may stand for money, so only a person may drop them.
+pub(crate) fn check_letters(cell: Option<&AgentCell>) -> Result<(), String> {
+    match cell.and_then(|cell| cell.outbox.as_ref()).map_or(0, |outbox| outbox.kept_letters().count()) {
+        0 => Ok(()),
+        count => Err(format!(
+            "the agent cannot be erased, because it has {count} dead letters: send or drop them (`ctl dead-letters`), \
+             or force the erasure"
+        )),
+    }
+}
+
+/// Turns the next cell of an agent that its handler has ended into one that [`finish`] erases.
+pub(crate) fn mark(next: &mut Next<AgentCell>, incarnation: u64) {
+    let cell = if let Next::Set(cell) = next { cell.clone() } else { AgentCell::blank(incarnation) };
+    *next = Next::Set(cell.with_task(Some(Task::Erase)));
+}
+
+/// If a handler has erased the agent, keeps only its pending effects. The cell is deleted once they are carried out.
+pub(crate) fn finish(context: &Context<'_>, next: &mut Next<AgentCell>, recorder: &mut Recorder) {
+    let Next::Set(cell) = next else { return };
+    if cell.task() == Some(&Task::Erase) {
+        let mut outbox = cell.outbox.take().filter(|outbox| !outbox.waiting.is_empty());
+        outbox.iter_mut().for_each(|outbox| outbox.dead.clear());
+        let cell = AgentCell { outbox, extras: Extras::new(None, cell.claims().to_vec()), ..cell.clone() };
+        (*next, recorder.erases) = (settling::store(context, cell, ()).next, true);
+    }
+}

@@ -1,0 +1,197 @@
+//! Two real shards with their deciders. The test plays Raft, and moves the upper half of the hashes between the shards.
+
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
+
+use raft_kv::{
+    Cursor, Frozen, HashRange, HistoryAnswer, HistoryQuery, KeepHistory, KeyHash, Once, Phase, Precondition, Run,
+    ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step, StepTaken, Transfer,
+};
+use rafted_value::{
+    Context, DeciderHarness, Decision, HarnessCommand, HarnessRound, LogTime, Value, decode, encode_to_vec,
+};
+
+use crate::Agent;
+use crate::state_machine::history::reading::{Answer, Query};
+use crate::state_machine::registry::{InUse, Registry};
+use crate::stored::history::{RewindRequest, Rewound};
+use crate::stored::message::{AgentCell, AgentCommand, AgentReply, SlotGrant, UserCommand};
+
+type Shard = raft_kv::Shard<AgentCell>;
+type Command = ShardCommand<AgentCommand>;
+
+/// An agent's version and state, and the name, totals, counter and rows of each collection.
+pub(super) type Content = Option<(u32, Vec<u8>, Vec<(String, [u64; 3], Vec<(Vec<u8>, Arc<[u8]>)>)>)>;
+
+const MIDDLE: KeyHash = KeyHash(1 << 31);
+
+pub(super) struct World {
+    pub(super) shards: [Shard; 2],
+    /// The time in ms. It also numbers rounds and log entries.
+    pub(super) clock: u64,
+    pub(super) moves: u64,
+    /// The last command in the log.
+    pub(super) logged: Option<Command>,
+    registry: Arc<Registry>,
+    /// The shard that owns the upper half.
+    upper: usize,
+}
+
+impl World {
+    pub(super) fn new<A: Agent>(keep_ms: u64) -> Self {
+        let (shards, registry) = (Default::default(), Arc::new(Registry::new()));
+        let mut world = Self { shards, clock: 1 << 40, moves: 0, logged: None, registry, upper: 0 };
+        world.deploy::<A>();
+        world.take(0, Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL });
+        world.keep(keep_ms);
+        world
+    }
+
+    pub(super) fn deploy<A: Agent>(&mut self) {
+        let mut registry = Registry::new();
+        registry.register::<A>().unwrap();
+        registry.learn_versions_from(Box::new(|_| Some(InUse { version: A::VERSION, is_held: false })));
+        self.registry = Arc::new(registry);
+    }
+
+    pub(super) fn keep(&mut self, keep_ms: u64) {
+        for (shard, hash) in [(0, KeyHash(0)), (self.upper, MIDDLE)] {
+            self.log(shard, ShardCommand::KeepHistory(Box::new(KeepHistory { hash, group: "book".into(), keep_ms })));
+        }
+    }
+
+    pub(super) fn now(&self) -> LogTime {
+        LogTime::from_millis(self.clock)
+    }
+
+    pub(super) fn call<A: Agent>(
+        &mut self,
+        key: &str,
+        command: &A::Command,
+        once: Option<Once>,
+    ) -> ShardReply<AgentReply> {
+        let (grant, command) = (Some(SlotGrant { reservation: 1, use_by: u64::MAX }), encode_to_vec(command).unwrap());
+        let command = UserCommand { incarnation: 1, version: A::VERSION, tick_millis: 1, grant, origin: None, command };
+        self.run(key, AgentCommand::FromProgram(command), once)
+    }
+
+    pub(super) fn send(&mut self, key: &str, command: AgentCommand) -> AgentReply {
+        let ShardReply::Ran(ran) = self.run(key, command, None) else { panic!("{key} is not served") };
+        ran.reply
+    }
+
+    /// Takes the first step of a rewind.
+    pub(super) fn begin_rewind(&mut self, key: &str, to: LogTime) -> Rewound {
+        let newest = self.history(key, u64::MAX, 1).shown.first().map_or(0, |shown| shown.id);
+        match self.send(key, AgentCommand::Rewind(RewindRequest { incarnation: 1, to, newest })) {
+            AgentReply::Rewound(rewound) => rewound,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    pub(super) fn pass(&mut self, millis: u64) {
+        self.clock += millis;
+        (0..=self.upper).for_each(|shard| drop(self.log(shard, ShardCommand::Tick { limit: 100 })));
+    }
+
+    pub(super) fn restart(&mut self) {
+        self.shards = decode(&encode_to_vec(&self.shards).unwrap()).unwrap();
+    }
+
+    pub(super) fn cell(&self, key: &str) -> Option<&AgentCell> {
+        self.shards[self.owner(key)].value(key)
+    }
+
+    pub(super) fn content(&self, key: &str) -> Content {
+        let (cell, context) = (self.cell(key)?, self.context().with_table(self.shards[self.owner(key)].table(), 0));
+        let collections = cell.rows.collections().map(|(name, count, bytes)| {
+            let rows = cell.rows.open(&context, key, name);
+            (name.to_owned(), [count, bytes, rows.counter()], rows.range(Unbounded, Unbounded).collect())
+        });
+        Some((cell.version, cell.state.clone()?, collections.collect()))
+    }
+
+    pub(super) fn history(&self, key: &str, end: u64, limit: u32) -> Answer {
+        let query = encode_to_vec(&Query { incarnation: 1, first: 0, end, limit, counts: false }).unwrap();
+        let query = ShardQuery::History(Box::new(HistoryQuery::Read { key: key.into(), query }));
+        let ShardAnswer::History(answer) = self.shards[self.owner(key)].query_in(&self.context(), query) else {
+            panic!()
+        };
+        let HistoryAnswer::Read(answer) = *answer else { panic!() };
+        decode(&answer).unwrap()
+    }
+
+    /// Takes the next step of a split or merge. Returns whether that has ended.
+    pub(super) fn advance_move(&mut self) -> bool {
+        let (source, target, workflow) = (self.upper, 1 - self.upper, self.moves + 2);
+        let transfer = Transfer { workflow, range: HashRange::new(MIDDLE, HashRange::ALL.upper()).unwrap() };
+        let Phase::Sending { round, .. } = self.shards[source].stats().phase else {
+            self.take(target, Step::Receive { id: ShardId { keyspace: 1, shard: workflow * target as u64 }, transfer });
+            self.take(source, Step::Send { transfer });
+            return false;
+        };
+        if self.copy_chunk(round) {
+            return false;
+        }
+        let StepTaken { round, last_version, log_time, .. } =
+            self.take(source, Step::Freeze { workflow, finished: round });
+        while self.copy_chunk(round) {}
+        self.take(target, Step::Own { workflow, frozen: Frozen { round, last_version, log_time } });
+        self.take(source, Step::Drop { workflow, target: None });
+        while self.take(source, Step::Sweep).unswept > 0 {}
+        if source == 1 {
+            self.shards[1] = Shard::default();
+        }
+        (self.upper, self.moves) = (target, self.moves + 1);
+        true
+    }
+
+    pub(super) fn remove_prefix(&mut self, key: &str) {
+        self.log(self.owner(key), ShardCommand::RemovePrefix { prefix: key.into(), limit: 1 });
+    }
+
+    fn copy_chunk(&mut self, round: u32) -> bool {
+        let Phase::Receiving { progress, .. } = self.shards[1 - self.upper].stats().phase else { panic!() };
+        let from = if progress.round < round { Cursor::Start } else { progress.cursor };
+        let query = ShardQuery::Export { workflow: self.moves + 2, round, chunk: progress.next_chunk, from };
+        let ShardAnswer::Exported(chunk) = self.shards[self.upper].query(query) else { return false };
+        matches!(self.log(1 - self.upper, ShardCommand::Install(chunk)), ShardReply::Taken(Ok(_)))
+    }
+
+    fn owner(&self, key: &str) -> usize {
+        if KeyHash::of(key) < MIDDLE { 0 } else { self.upper }
+    }
+
+    fn context(&self) -> Context<'_> {
+        Context::new(self.now(), self.clock, Some(&*self.registry))
+    }
+
+    fn run(&mut self, key: &str, command: AgentCommand, once: Option<Once>) -> ShardReply<AgentReply> {
+        self.log(
+            self.owner(key),
+            ShardCommand::Run(Run { key: key.into(), precondition: Precondition::None, once, command }),
+        )
+    }
+
+    fn take(&mut self, shard: usize, step: Step) -> StepTaken {
+        let ShardReply::Taken(taken) = self.log(shard, ShardCommand::Take(step)) else { panic!() };
+        taken.unwrap()
+    }
+
+    /// Decides a command, and applies it.
+    fn log(&mut self, shard: usize, command: Command) -> ShardReply<AgentReply> {
+        self.clock += 2;
+        let (number, log_time) = (self.clock, self.now());
+        let mut leader = DeciderHarness::<Shard>::new().unwrap().with_environment(self.registry.clone());
+        let round = HarnessRound { number, ended: number - 1, term: 1, is_current: true, log_time };
+        let candidate = HarnessCommand { id: number.into(), rejected_in: None, command: command.clone() };
+        let command = match leader.decide(&self.shards[shard], round, vec![candidate]).unwrap().remove(0).unwrap() {
+            Decision::Decided(decided) => decided,
+            Decision::Unchanged => command,
+            _ => panic!("the command was not decided"),
+        };
+        self.logged = Some(command.clone());
+        let context = Context::new(log_time, number, Some(&*self.registry)).with_term(1).with_version(Shard::VERSION);
+        self.shards[shard].command_in(&context, command)
+    }
+}

@@ -1,0 +1,86 @@
+//! This node's knowledge about effects that fail. It covers the shards that the node leads, and is not replicated.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rafted_value::LogTime;
+
+use crate::state_machine::size_warning::NearLimit;
+
+/// Routine refusals (`dead_letter.rs`) are reported until there has been none for this long.
+const REFUSALS_REPORTED_FOR: Duration = Duration::from_secs(3_600);
+
+/// The address of a sending agent, and its target.
+type Lane = (Arc<str>, Arc<str>);
+
+#[derive(Debug, Default)]
+pub struct EffectHealth {
+    /// Why the last attempt failed, for each lane that is being retried.
+    pub(crate) failures: Mutex<BTreeMap<Lane, String>>,
+    /// The result of the latest search for dead letters.
+    pub kept: Mutex<KeptLetters>,
+    /// The agents that the same search has found to be near a size limit.
+    pub near_limit: Mutex<Vec<NearLimit>>,
+    refusals: Mutex<Option<Refusals>>,
+}
+
+/// A summary of the dead letters that wait for an operator.
+#[derive(Debug, Clone, Default)]
+pub struct KeptLetters {
+    pub agents: u64,
+    pub letters: u64,
+    /// The address of one of the agents, and the reason of its newest letter.
+    pub example: Option<(String, String)>,
+}
+
+/// A summary of recent routine refusals.
+#[derive(Debug, Clone, Default)]
+pub struct Refusals {
+    pub since: LogTime,
+    last: LogTime,
+    pub refused: u64,
+    pub dropped: u64,
+    /// The address of the latest sender.
+    pub agent: String,
+}
+
+impl EffectHealth {
+    /// Returns the targets to which an agent's effects are being retried, each with the reason.
+    pub(crate) fn failures_of(&self, agent: &str) -> Vec<(String, String)> {
+        let failures = self.failures.lock();
+        let own = failures.range((Arc::from(agent), Arc::default())..).take_while(|((from, _), _)| **from == *agent);
+        own.map(|((_, target), reason)| (target.to_string(), reason.clone())).collect()
+    }
+
+    /// Counts an agent's new routine refusals, and the ones that it has dropped.
+    pub(crate) fn count_refusals(&self, agent: &str, refused: u64, dropped: u64, now: LogTime) {
+        if refused + dropped == 0 {
+            return;
+        }
+        metrics::counter!("dist_agent_routine_refusals_total").increment(refused);
+        metrics::counter!("dist_agent_dropped_refusals_total").increment(dropped);
+        let mut known = self.refusals.lock();
+        let before = known.take().filter(|known| known.is_recent(now));
+        let before = before.unwrap_or(Refusals { since: now, ..Refusals::default() });
+        if before.refused == 0 && refused > 0 {
+            tracing::warn!(agent, "a target has refused an effect, which is now a dead letter; health counts the rest");
+        }
+        if before.dropped == 0 && dropped > 0 {
+            tracing::warn!(agent, "old refused effects are dropped; to keep them, set Agent::KEEPS_REFUSED_EFFECTS");
+        }
+        let (refused, dropped) = (before.refused + refused, before.dropped + dropped);
+        *known = Some(Refusals { since: before.since, last: now, refused, dropped, agent: agent.to_owned() });
+    }
+
+    pub fn refusals(&self, now: LogTime) -> Option<Refusals> {
+        self.refusals.lock().clone().filter(|known| known.is_recent(now))
+    }
+}
+
+impl Refusals {
+    fn is_recent(&self, now: LogTime) -> bool {
+        now <= self.last.saturating_add(REFUSALS_REPORTED_FOR)
+    }
+}

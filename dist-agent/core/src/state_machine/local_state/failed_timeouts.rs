@@ -1,0 +1,79 @@
+//! Records the agents whose timeout handlers recently failed on this node. The node's health report lists these agents.
+//! The records are not replicated: each node keeps its own. All times are in log time, the cluster's own clock, which
+//! stays close to wall-clock time.
+
+use std::collections::BTreeMap;
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rafted_value::LogTime;
+
+/// The maximum number of recorded agents. While the map is full, failures of agents that have no entry yet are ignored.
+const MAX_AGENTS: usize = 1_024;
+
+/// Agents whose timeouts could not run.
+#[derive(Debug, Default)]
+pub(crate) struct FailedTimeouts {
+    agents: Mutex<BTreeMap<String, FailedTimeout>>,
+}
+
+/// A timeout that could not run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedTimeout {
+    /// The time of the first failure in the current series of failures, as recorded by this process. A success ends the
+    /// series.
+    pub since: LogTime,
+    /// The time of the latest failure.
+    pub(crate) last: LogTime,
+    /// The reason for the latest failure.
+    pub reason: String,
+}
+
+/// Returns the key under which the failure of a named timer is recorded.
+pub(crate) fn key_of_timer(agent: &str, timer: &str) -> String {
+    format!("#{:016x} {agent}", raft_kv::fingerprint(timer.as_bytes()))
+}
+
+impl FailedTimeouts {
+    pub(crate) fn failed(&self, key: &str, now: LogTime, reason: String) {
+        let mut agents = self.agents.lock();
+        let since = agents.get(key).map_or(now, |failed| failed.since);
+        if agents.len() < MAX_AGENTS || agents.contains_key(key) {
+            agents.insert(key.to_owned(), FailedTimeout { since, last: now, reason });
+        }
+    }
+
+    pub(crate) fn ran(&self, key: &str) {
+        self.agents.lock().remove(key);
+    }
+
+    /// Returns the agents whose timeouts still fail. First removes each entry whose latest failure is older than
+    /// `expiry`. A failed timeout is retried regularly, and each failure updates its entry. So an old entry means that
+    /// the retries have stopped: the agent was removed, or has set a new timeout.
+    pub(crate) fn recent(&self, now: LogTime, expiry: Duration) -> BTreeMap<String, FailedTimeout> {
+        let mut agents = self.agents.lock();
+        agents.retain(|_, failed| failed.last.saturating_add(expiry) >= now);
+        let agent = |key: &str| {
+            key.strip_prefix('#').and_then(|key| key.split_once(' ')).map_or(key, |(_, agent)| agent).to_owned()
+        };
+        agents.iter().map(|(key, failed)| (agent(key), failed.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_listed_until_the_timeout_succeeds_or_the_entry_expires() {
+        let (failed, at) = (FailedTimeouts::default(), LogTime::from_millis);
+        failed.failed("a", at(1_000), "one".into());
+        failed.failed("a", at(2_000), "two".into());
+        failed.failed("b", at(2_000), "one".into());
+        failed.ran("b");
+        let expected = FailedTimeout { since: at(1_000), last: at(2_000), reason: "two".into() };
+        assert_eq!(failed.recent(at(4_000), Duration::from_secs(2)), [("a".to_owned(), expected)].into());
+        assert!(failed.recent(at(4_001), Duration::from_secs(2)).is_empty());
+    }
+}

@@ -1,0 +1,313 @@
+//! The registry of modules (agent types), which maps each module's name to its type-erased code. `AgentCell`, the
+//! replicated type of all agents, gets the registry from `Context::environment`, so no global variable is needed.
+
+mod builder;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use rafted_value::{Clock, LogTime};
+
+use super::local_state::effect_health::EffectHealth;
+use super::local_state::evicted_messages::EvictedMessages;
+use super::local_state::failed_timeouts::FailedTimeouts;
+use super::local_state::module_events::ModuleEvents;
+use super::local_state::new_effects::NewEffects;
+use super::local_state::running_handlers::RunningHandlers;
+use crate::agent::Agent;
+use crate::agent::effects::{AnySink, Sink};
+use crate::agent::hook::{self, AgentHook, AnyHook};
+use crate::agent::module::{Module, oldest_read, shared_module_of};
+use crate::agent::versions::conversions::{ModuleType, read_former_state};
+use crate::agent::versions::known_types::KnownTypes;
+use crate::config::DEFAULT_HANDLER_LIMIT;
+use crate::id::{IdError, check_name};
+
+pub use self::builder::RegistryBuilder;
+
+/// The modules that a node knows. All nodes of a cluster need the same modules.
+#[derive(Clone, Default)]
+pub struct Registry {
+    modules: BTreeMap<&'static str, Arc<dyn Module>>,
+    /// For each module, the oldest version whose states it can read.
+    oldest_states: BTreeMap<&'static str, u32>,
+    pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
+    sinks: BTreeMap<String, AnySink>,
+    /// A *sink* is code that passes data to an external system. In a command to a built-in module, a client may name
+    /// only the sinks in this set. The other sinks assume that every payload comes from the program's own handlers.
+    pub public_sinks: BTreeSet<String>,
+    retired: BTreeSet<String>,
+    /// The agents on this node that have new effects (outgoing messages).
+    pub(crate) new_effects: Arc<NewEffects>,
+    pub(crate) evicted_messages: Arc<EvictedMessages>,
+    pub effect_health: Arc<EffectHealth>,
+    /// For each module that is served over HTTP, the function that writes its replies as JSON.
+    pub shown_replies: BTreeMap<&'static str, ShowReply>,
+    in_use: Arc<RwLock<Option<VersionInUse>>>,
+    /// The timeouts that recently failed on this node.
+    pub(crate) failed_timeouts: Arc<FailedTimeouts>,
+    /// The handlers that are currently running.
+    pub(crate) running: Arc<RunningHandlers>,
+    /// Normally only the leader runs a handler, but during some upgrades every replica does. For each module, this
+    /// field records when this node last ran a handler because of such an upgrade.
+    pub on_replicas: Arc<ModuleEvents>,
+    /// Records for each module when this node last found a stored state in an unexpected format.
+    pub other_forms: Arc<ModuleEvents>,
+    /// Records for each module when this node last found a state that only a newer program can read.
+    #[doc(hidden)]
+    pub newer_states: Arc<ModuleEvents>,
+    handler_limit: Arc<OnceLock<Duration>>,
+    /// The node's clock, from which queries get their time.
+    clock: Arc<OnceLock<Arc<dyn Clock>>>,
+    /// The node's data directory, if the node has one. A file in that directory lists the state and message types of
+    /// all programs that have run there. The `bool` is `true` if the file already listed all of this program's types
+    /// when the node started.
+    directory: Arc<OnceLock<(PathBuf, bool)>>,
+}
+
+pub(crate) type ShowReply = fn(&[u8]) -> Option<String>;
+
+/// The maximum total length of the type fingerprints that a node publishes.
+const MAX_TYPE_NAMES_BYTES: usize = 4 << 10;
+
+/// A function that takes a module's name, and returns the version of that module that the cluster may use.
+pub(crate) type VersionInUse = Box<dyn Fn(&str) -> Option<InUse> + Send + Sync>;
+
+/// The version of a module that the cluster may use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InUse {
+    /// The newest version that all nodes support, or 0 if it is not known. An operator can put upgrades on *hold* to
+    /// keep a rollback possible. During a hold, this field is limited to the version that all nodes supported when the
+    /// hold began.
+    pub(crate) version: u32,
+    /// Whether upgrades are on hold.
+    pub(crate) is_held: bool,
+}
+
+/// Why a module cannot be registered.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RegisterError {
+    /// The name is not allowed.
+    #[error(transparent)]
+    Name(#[from] IdError),
+    /// The version is 0; versions begin with 1.
+    #[error("the module {module:?} has version 0: versions start at 1")]
+    NoVersion {
+        /// The name of the module.
+        module: &'static str,
+    },
+    /// Another agent type is already registered under this name.
+    #[error("the module {module:?} is registered already: give each agent type a MODULE of its own")]
+    Twice {
+        /// The name of the module.
+        module: &'static str,
+    },
+}
+
+impl Registry {
+    /// Creates an empty registry.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds the module of `A`.
+    pub fn register<A: Agent>(&mut self) -> Result<(), RegisterError> {
+        if let Some(result) = A::register_successor(self) {
+            return result;
+        }
+        check_name("module", A::MODULE)?;
+        if A::VERSION == 0 {
+            return Err(RegisterError::NoVersion { module: A::MODULE });
+        }
+        if self.modules.contains_key(A::MODULE) {
+            return Err(RegisterError::Twice { module: A::MODULE });
+        }
+        self.modules.insert(A::MODULE, shared_module_of::<A>());
+        self.oldest_states
+            .insert(A::MODULE, oldest_read(A::VERSION, |version| read_former_state::<A>(version, &[]).map(drop)));
+        Ok(())
+    }
+
+    /// Adds the module of `A` with a hook. A hook is your own code that runs after each command or timeout. It runs
+    /// only on the node that leads the agent's shard.
+    pub fn register_with<A: Agent>(&mut self, hook: impl AgentHook<A>) -> Result<(), RegisterError> {
+        self.register::<A>()?;
+        self.hooks.insert(A::MODULE, hook::erased::<A>(hook));
+        Ok(())
+    }
+
+    /// Adds a sink, which passes the data from [`Effect::deliver`](crate::Effect::deliver) to an external system.
+    /// Replaces any existing sink with the same name.
+    pub fn sink(&mut self, name: &str, sink: impl Sink) -> Result<(), RegisterError> {
+        self.add_sink(name, AnySink::new(sink))
+    }
+
+    pub(crate) fn add_sink(&mut self, name: &str, sink: AnySink) -> Result<(), RegisterError> {
+        check_name("sink", name)?;
+        self.sinks.insert(name.to_owned(), sink);
+        Ok(())
+    }
+
+    /// Declares that a module has no agents any more, and that its code has been removed permanently. The module's
+    /// commands that are still in the log are then skipped. Without this call, a replica stops when it reaches a
+    /// command for an unknown module. It cannot skip that command, because other nodes may know the module and run the
+    /// command, and the replicas would then diverge.
+    pub fn retire(&mut self, module: &str) -> Result<(), RegisterError> {
+        check_name("module", module)?;
+        self.retired.insert(module.to_owned());
+        Ok(())
+    }
+
+    /// The names of the modules, sorted.
+    pub fn modules(&self) -> impl Iterator<Item = &'static str> {
+        self.modules.keys().copied()
+    }
+
+    /// Lists the modules and their versions, as comma-separated `name:oldest-current` entries. `oldest` is the oldest
+    /// version whose commands the module can read. This node publishes the list to the other nodes.
+    pub(crate) fn versions(&self) -> String {
+        let entries =
+            self.modules.iter().map(|(name, module)| format!("{name}:{}-{}", module.oldest(), module.version()));
+        entries.collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the modules that can no longer read states of version 1, as comma-separated `name:oldest` entries.
+    /// `oldest` is the oldest version whose states the module can read. This node publishes the list.
+    pub(crate) fn oldest_states(&self) -> String {
+        let dropped = self.oldest_states.iter().filter(|(_, oldest)| **oldest > 1);
+        dropped.map(|(name, oldest)| format!("{name}:{oldest}")).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the oldest version of a module's state that this program can read.
+    pub(crate) fn oldest_state(&self, module: &str) -> u32 {
+        self.oldest_states.get(module).copied().unwrap_or(1)
+    }
+
+    /// Describes the state and message types of every module, in each version that this program knows.
+    fn types(&self) -> KnownTypes {
+        let mut known = KnownTypes::default();
+        for (name, module) in &self.modules {
+            for ModuleType { part, version, description } in module.types() {
+                known.insert(name, version, part, description);
+            }
+        }
+        known
+    }
+
+    /// For each module that uses `versions!`, returns a fingerprint of its current state and message types. Other nodes
+    /// compare these fingerprints with their own.
+    pub(crate) fn type_fingerprints(&self) -> String {
+        let mut text = String::new();
+        for (name, module) in &self.modules {
+            let types = module.types().into_iter().filter(|known| known.version == module.version());
+            let stored: Vec<String> = types.map(|known| known.description.stored()).collect();
+            let is_known = module.knows_versions();
+            let more = format!(
+                "{name}:{}:{:08x},",
+                module.version(),
+                raft_kv::fingerprint(stored.join("\n").as_bytes()) as u32
+            );
+            if is_known && text.len() + more.len() <= MAX_TYPE_NAMES_BYTES {
+                text.push_str(&more);
+            }
+        }
+        text
+    }
+
+    /// Compares this program's types with the types recorded in the data directory. Returns an error if the same
+    /// version of a module has different types in the program and in the record. Also remembers the directory for
+    /// [`Self::store_types`].
+    pub(crate) fn check_types(&self, directory: &Path) -> Result<(), String> {
+        let before = KnownTypes::read(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+        let types = self.types();
+        // Ignore the result: a registry belongs to one node, so the directory is set only once.
+        let _ = self.directory.set((directory.to_owned(), types.are_in(&before)));
+        types.conflict_with(&before).map_or(Ok(()), Err)
+    }
+
+    /// Whether this node has already run this program, or another program with the same state and message types.
+    pub(crate) fn has_run_here(&self) -> bool {
+        self.directory.get().is_some_and(|(_, has_run)| *has_run)
+    }
+
+    /// Stores the types in the data directory, so that later programs can compare their types with the stored ones.
+    pub(crate) fn store_types(&self) {
+        let Some((directory, _)) = self.directory.get() else { return };
+        if let Err(error) = self.types().write(directory) {
+            tracing::warn!(
+                directory = %directory.display(),
+                %error,
+                "failed to store the types of the modules; a later change to these types may go undetected"
+            );
+        }
+    }
+
+    /// Sets the time limit for handlers. Only the first call has an effect.
+    pub(crate) fn limit_handlers(&self, limit: Duration) {
+        // Ignore the result: a node has only one configuration, so the limit never changes.
+        let _ = self.handler_limit.set(limit);
+    }
+
+    /// The time limit for handlers.
+    pub(crate) fn handler_limit(&self) -> Duration {
+        self.handler_limit.get().copied().unwrap_or(DEFAULT_HANDLER_LIMIT)
+    }
+
+    /// Sets the node's clock. Only the first call has an effect.
+    pub(crate) fn use_clock(&self, clock: Arc<dyn Clock>) {
+        self.clock.get_or_init(|| clock);
+    }
+
+    /// Reads the node's monotonic clock. Returns zero until the clock is set.
+    pub(crate) fn monotonic_time(&self) -> Duration {
+        self.clock.get().map_or(Duration::ZERO, |clock| clock.monotonic())
+    }
+
+    /// Returns the time that a query handler sees: the node's wall-clock time, but at least `logged`. `logged` is the
+    /// time of the shard's last command, which may be long ago.
+    pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
+        self.clock.get().map_or(logged, |clock| clock.wall().max(logged))
+    }
+
+    /// Sets the function that returns the newest version of a module that all nodes support.
+    pub(crate) fn learn_versions_from(&self, in_use: VersionInUse) {
+        *self.in_use.write() = Some(in_use);
+    }
+
+    /// Returns the version of the module that the cluster may use, or `None` while this node's agents are not running.
+    pub(crate) fn in_use(&self, module: &str) -> Option<InUse> {
+        self.in_use.read().as_ref()?(module)
+    }
+
+    pub(crate) fn hook(&self, module: &str) -> Option<&Arc<dyn AnyHook>> {
+        self.hooks.get(module)
+    }
+
+    pub(crate) fn sink_of(&self, name: &str) -> Option<&AnySink> {
+        self.sinks.get(name)
+    }
+
+    pub(crate) fn is_retired(&self, module: &str) -> bool {
+        self.retired.contains(module)
+    }
+
+    pub(crate) fn shared_module(&self, name: &str) -> Option<Arc<dyn Module>> {
+        self.modules.get(name).cloned()
+    }
+
+    pub fn module(&self, name: &str) -> Option<&dyn Module> {
+        self.modules.get(name).map(AsRef::as_ref)
+    }
+}
+
+impl std::fmt::Debug for Registry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.modules.keys()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,201 @@
+//! The commands that restore an agent from a backup. An agent is stored as a *cell*, which holds its state, its timer
+//! and its *effects* (outgoing messages). A *dead letter* is an effect that is kept, but is no longer sent
+//! automatically.
+//!
+//! A restored agent must not send a command to an agent that is not restored yet. The command would create the target
+//! with a new state. The restore would then find that the target exists, and would not write its saved state. So an
+//! agent with a timeout or with waiting effects is *held* until all agents are restored. A held agent runs commands,
+//! but its timer and its effects wait.
+//!
+//! ```text
+//!   RestoreHeld --> held --- Release, or HELD_FOR has passed ---> its timer and its effects continue
+//! ```
+
+use std::time::Duration;
+
+use raft_kv::{Outcome, written_version};
+use rafted_value::{Context, LogTime};
+
+use crate::forms::KEEPS_LETTERS_SINCE;
+use crate::state_machine::settling;
+use crate::stored::effects::outbox::Outbox;
+use crate::stored::message::{Activation, AgentCell, AgentReply, NO_RESERVATION, Refusal, Restore, Restored, refuse};
+use crate::stored::timers::Schedule;
+
+/// A held agent is released after this time, even if its restore never ends.
+const HELD_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+impl AgentCell {
+    /// If the agent is held, returns the time at which the hold ends automatically.
+    pub(super) fn held_until(&self) -> Option<LogTime> {
+        Some(self.outbox.as_ref()?.held_since()?.saturating_add(HELD_FOR))
+    }
+
+    /// Whether this saved agent could send commands to other agents without first receiving a command.
+    fn must_be_held(&self) -> bool {
+        matches!(self.schedule, Schedule::Timeout { .. }) || self.outbox.iter().any(|outbox| !outbox.waiting.is_empty())
+    }
+
+    /// If the agent is held, returns the cell to put into a new backup. A held agent is still being restored, so it is
+    /// not yet known whether its restored effects may be sent. The returned cell therefore has them as dead letters.
+    pub(crate) fn without_hold(&self) -> Option<Self> {
+        let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);
+        Some(Self { outbox: self.outbox.clone()?.released(&context, false), ..self.clone() })
+    }
+}
+
+/// Restores an agent. With `holds`, the agent is held if it has a timeout or waiting effects. Without `holds`, its
+/// waiting effects become dead letters.
+pub(super) fn restore(
+    context: &Context<'_>,
+    (key, current): (&str, Option<&AgentCell>),
+    saved: &Restore,
+    holds: bool,
+) -> Outcome<AgentCell, AgentReply> {
+    let incarnation = saved.incarnation;
+    if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
+        return refuse(Refusal::OldIncarnation);
+    }
+    let (active, cell) =
+        (current.filter(|cell| cell.activation.incarnation == incarnation), AgentCell::from_saved(&saved.cell));
+    // Whether the existing agent still matches the backup. The states must be equal. If the saved agent has a timeout
+    // or waiting effects, the existing agent must also be held. An agent that is not held has been running, and may
+    // already have sent the saved effects.
+    let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
+        (&active.state, active.rows.stamp()) == (&saved.state, saved.rows.stamp())
+            && (active.held_until().is_some() || !saved.must_be_held())
+    };
+    let was_changed = active.is_some_and(|active| !cell.as_ref().is_ok_and(|cell| is_as_saved(active, cell)));
+    let reply = |is_written, cell: &AgentCell| match holds {
+        true => AgentReply::RestoredHeld(Restored { is_written, was_changed, is_held: cell.held_until().is_some() }),
+        false => AgentReply::Restored { is_written },
+    };
+    if let Some(kept) = active.filter(|_| !saved.replace) {
+        return Outcome::keep(reply(false, kept));
+    }
+    let mut cell = match cell {
+        Ok(cell) => cell,
+        Err(error) => return refuse(Refusal::Malformed(error.to_string())),
+    };
+    // A repeated command finds no staged rows, because the first one has used them.
+    let same_rows = active.map(|active| active.rows.clone()).filter(|rows| rows.stamp() == cell.rows.stamp());
+    let Some(rows) = cell.rows.restored(context, key).or(same_rows) else {
+        return refuse(Refusal::Malformed("not all of its rows have arrived: run the restore again".to_owned()));
+    };
+    cell.rows = rows;
+    cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
+    cell.outbox = match holds && cell.must_be_held() {
+        true => Some(Outbox::held(cell.outbox, context)),
+        false => cell.outbox.and_then(|outbox| outbox.restored(context)),
+    };
+    let reply = reply(true, &cell);
+    match written_version(context) >= KEEPS_LETTERS_SINCE {
+        true => settling::store(context, cell, reply),
+        false => Outcome::set(cell, reply),
+    }
+}
+
+/// Lets the timer and the effects of a held agent continue. If `sends_effects` is `false`, the effects from the backup
+/// become dead letters.
+pub(super) fn release<R>(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    sends_effects: bool,
+    reply: R,
+) -> Outcome<AgentCell, R> {
+    let Some(cell) = current.filter(|cell| cell.held_until().is_some()) else { return Outcome::keep(reply) };
+    let mut cell = cell.clone();
+    cell.outbox = cell.outbox.and_then(|outbox| outbox.released(context, sends_effects));
+    settling::store(context, cell, reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::{KeyedValue as _, Next};
+
+    use super::*;
+    use crate::stored::effects::EffectKind;
+
+    fn at(millis: u64) -> Context<'static> {
+        Context::new(LogTime::from_millis(millis), millis, None).with_version(KEEPS_LETTERS_SINCE)
+    }
+
+    fn to_agent(key: &str) -> EffectKind {
+        EffectKind::Command { quota: "q".into(), module: "m".into(), key: key.into(), version: 1, command: Vec::new() }
+    }
+
+    fn to_sink() -> EffectKind {
+        EffectKind::Deliver { sink: "s".into(), payload: Vec::new() }
+    }
+
+    fn saved(schedule: Schedule, effects: Vec<EffectKind>) -> Restore {
+        let (activation, state) = (Activation { incarnation: 1, reservation: 1 }, Some(vec![1]));
+        let (outbox, extras) = (Outbox::with(None, &at(1), effects, 1).unwrap(), None);
+        let cell = AgentCell {
+            activation,
+            version: 1,
+            tick_millis: 1,
+            schedule,
+            state,
+            outbox,
+            name: 0,
+            form: 0,
+            extras,
+            rows: Default::default(),
+        };
+        Restore { incarnation: 1, cell: cell.to_saved().unwrap(), replace: false }
+    }
+
+    fn stored<R>(outcome: Outcome<AgentCell, R>) -> AgentCell {
+        let Next::Set(cell) = outcome.next else { panic!("the cell is not stored") };
+        cell
+    }
+
+    /// Returns the waiting effects and the dead letters.
+    fn effects(cell: &AgentCell) -> (Vec<EffectKind>, Vec<EffectKind>) {
+        let Outbox { waiting, dead, .. } = *cell.outbox.clone().unwrap();
+        (waiting.into_iter().map(|effect| effect.kind).collect(), dead.into_iter().map(|letter| letter.kind).collect())
+    }
+
+    #[test]
+    fn effects_wait_for_the_release_and_only_saved_ones_can_become_dead_letters() {
+        let mut held =
+            stored(restore(&at(5), ("k", None), &saved(Schedule::Idle, vec![to_sink(), to_agent("a")]), true));
+        held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_agent("new")], 1).unwrap();
+        assert!(!held.outbox.as_ref().unwrap().has_effects_to_send());
+        let sent = stored(release(&at(7), Some(&held), true, ()));
+        assert_eq!(effects(&sent), (vec![to_agent("a"), to_agent("new")], vec![to_sink()]));
+        assert!(sent.has_work() && sent.outbox.as_ref().unwrap().epoch.index == 7, "the effects get new names");
+        assert!(matches!(release(&at(8), Some(&sent), false, ()).next, Next::Keep), "a second release does nothing");
+        let not_sent = stored(release(&at(7), Some(&held), false, ()));
+        assert_eq!(effects(&not_sent), (vec![to_agent("new")], vec![to_sink(), to_agent("a")]));
+        let backed_up = held.without_hold().unwrap();
+        assert_eq!((effects(&backed_up), backed_up.held_until()), (effects(&not_sent), None));
+    }
+
+    #[test]
+    fn a_timeout_waits_for_the_release_but_not_forever() {
+        let held = stored(restore(&at(5), ("k", None), &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
+        let end = held.deadline().unwrap();
+        assert_eq!(end, LogTime::from_millis(5).saturating_add(HELD_FOR));
+        let expired = AgentCell::timeout(&at(end.as_millis()), &held, "q/m/k");
+        for released in [stored(expired), stored(release(&at(6), Some(&held), true, ()))] {
+            assert_eq!((released.deadline(), released.outbox), (Some(LogTime::from_millis(2)), None));
+        }
+    }
+
+    #[test]
+    fn an_existing_agent_is_compared_with_the_saved_one() {
+        let saved = saved(Schedule::Idle, vec![to_agent("a")]);
+        let held = stored(restore(&at(5), ("k", None), &saved, true));
+        let other = AgentCell { state: Some(vec![2]), ..held.clone() };
+        let released = stored(release(&at(6), Some(&held), true, ()));
+        for (existing, was_changed) in [(held, false), (other, true), (released, true)] {
+            for replace in [false, true] {
+                let reply = restore(&at(7), ("k", Some(&existing)), &Restore { replace, ..saved.clone() }, true).reply;
+                let is_held = replace || existing.held_until().is_some();
+                assert_eq!(reply, AgentReply::RestoredHeld(Restored { is_written: replace, was_changed, is_held }));
+            }
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! The lowest layer: the types that agents store in the log, in snapshots and in rows, with their rules. It knows no
+//! user's type. **Never reorder the variants or fields of these types**, because their order is their encoding.
+#![allow(missing_docs, reason = "public only for the node")]
+
+pub(crate) mod saved_cell;
+pub(crate) mod call;
+pub mod message;
+pub mod outcome;
+pub mod history;
+pub(crate) mod sender;
+pub(crate) mod named_timers;
+pub mod effects;
+pub mod listeners;
+pub mod timers;
+pub mod state;
+pub(crate) mod patch;

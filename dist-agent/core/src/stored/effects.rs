@@ -1,0 +1,87 @@
+//! An *effect* as it is stored: a command to another agent, or a delivery to an external system.
+
+pub mod outbox;
+pub mod dead_letter;
+mod follow_ups;
+
+use std::fmt;
+
+use crate::id::AgentId;
+
+pub(crate) use self::follow_ups::{FollowUps, Linked, VersionedCommand};
+
+rafted_value::messages! {
+    /// The kind of an effect, with its target.
+    #[derive(Eq)]
+    pub enum EffectKind {
+        /// A command to an agent. `module` is the target's agent type. `version` is the version of that agent type for
+        /// which `command` is encoded.
+        Command { quota: String, module: String, key: String, version: u32, command: Vec<u8> },
+        /// A delivery to the sink that is registered under the name `sink`.
+        Deliver { sink: String, payload: Vec<u8> },
+        /// A command to an agent that has follow-ups, or that is one (`follow_ups.rs`).
+        Linked(Box<Linked>),
+    }
+}
+
+impl EffectKind {
+    pub(crate) fn to(target: &AgentId, VersionedCommand { version, bytes }: VersionedCommand) -> Self {
+        let [quota, module, key] = [target.quota(), target.module(), target.key()].map(str::to_owned);
+        Self::Command { quota, module, key, version, command: bytes }
+    }
+
+    /// If the target is an agent, returns the version and the bytes of the command.
+    pub fn command(&self) -> Option<(u32, &[u8])> {
+        match self {
+            Self::Command { version, command, .. } => Some((*version, command)),
+            Self::Linked(linked) => Some((linked.command.version, &linked.command.bytes)),
+            Self::Deliver { .. } => None,
+        }
+    }
+
+    /// Returns the encoded command, or the payload for the sink.
+    pub fn payload(&self) -> &[u8] {
+        match self {
+            Self::Command { command: payload, .. } | Self::Deliver { payload, .. } => payload,
+            Self::Linked(linked) => &linked.command.bytes,
+        }
+    }
+
+    /// Returns the address of the target agent, or the name of the sink. An agent's effects to the same target are
+    /// carried out in order.
+    pub fn target(&self) -> String {
+        match self {
+            Self::Command { quota, module, key, .. } => format!("{quota}/{module}/{key}"),
+            Self::Deliver { sink, .. } => sink.clone(),
+            Self::Linked(linked) => linked.target.clone(),
+        }
+    }
+
+    /// Whether `target` equals [`Self::target`]. This method does not allocate.
+    pub(crate) fn has_target(&self, target: &str) -> bool {
+        match self {
+            Self::Command { quota, module, key, .. } => {
+                target.splitn(3, '/').eq([quota, module, key].map(String::as_str))
+            }
+            Self::Deliver { sink, .. } => sink == target,
+            Self::Linked(linked) => linked.target == target,
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Command { quota, module, key, command, .. } => quota.len() + module.len() + key.len() + command.len(),
+            Self::Deliver { sink, payload } => sink.len() + payload.len(),
+            Self::Linked(linked) => linked.bytes(),
+        }
+    }
+}
+
+impl fmt::Display for EffectKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Command { .. } | Self::Linked(_) => write!(f, "a command to {}", self.target()),
+            Self::Deliver { sink, .. } => write!(f, "a delivery to {sink}"),
+        }
+    }
+}

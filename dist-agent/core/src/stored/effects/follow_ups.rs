@@ -1,0 +1,120 @@
+//! Answers between agents. A command to another agent can carry two *follow-ups*, which are commands for its sender.
+//!
+//! ```text
+//!   the target runs the command      --> in the same commit, its outbox gets `then`, with the reply
+//!   the target commits its rejection --> one command replaces the effect in the sender's outbox with `or_else`
+//! ```
+//!
+//! From then on, a follow-up is an ordinary effect. So it runs once, survives crashes and restores, and becomes a dead
+//! letter if it fails. But it has its own room in the outbox, and begins a new chain of effects. It also has its
+//! own *lane* to its target. Otherwise it could wait behind a call that is waiting for the follow-up's room.
+
+use super::EffectKind;
+use crate::agent::module::Module;
+use crate::stored::state::HandlerError;
+
+rafted_value::messages! {
+    /// A command, encoded in one version of its module.
+    #[derive(Eq)]
+    pub struct VersionedCommand { pub(crate) version: u32, pub(crate) bytes: Vec<u8> }
+
+    #[derive(Eq)]
+    pub struct Linked {
+        /// The address of the agent.
+        pub(super) target: String,
+        pub(super) command: VersionedCommand,
+        link: Link,
+    }
+
+    #[derive(Eq)]
+    enum Link {
+        Has(FollowUps),
+        /// The command is a follow-up. If it is `then`, it is still missing this reply.
+        Is { reply: Option<Vec<u8>> },
+    }
+
+    #[derive(Eq, Default)]
+    pub(crate) struct FollowUps {
+        pub(crate) then: Option<VersionedCommand>,
+        pub(crate) or_else: Option<VersionedCommand>,
+    }
+}
+
+impl Linked {
+    pub(super) fn bytes(&self) -> usize {
+        let link = match &self.link {
+            Link::Has(FollowUps { then, or_else }) => then.iter().chain(or_else).map(|call| call.bytes.len()).sum(),
+            Link::Is { reply } => reply.as_ref().map_or(0, Vec::len),
+        };
+        self.target.len() + self.command.bytes.len() + link
+    }
+}
+
+impl EffectKind {
+    pub(crate) fn follow_up(target: &str, command: VersionedCommand, reply: Option<Vec<u8>>) -> Self {
+        Self::Linked(Box::new(Linked { target: target.to_owned(), command, link: Link::Is { reply } }))
+    }
+
+    pub(crate) fn is_follow_up(&self) -> bool {
+        matches!(self.link(), Some(Link::Is { .. }))
+    }
+
+    /// Returns the name of the effect's lane among those of its sender.
+    pub fn lane(&self) -> String {
+        self.qualified(self.target())
+    }
+
+    /// Returns the name under which the target remembers the effects of this lane. It is a stored form.
+    pub(crate) fn sequence(&self, sender: &str) -> String {
+        self.qualified(sender.to_owned())
+    }
+
+    fn qualified(&self, agent: String) -> String {
+        if self.is_follow_up() { format!("answer:{agent}") } else { agent }
+    }
+
+    pub(crate) fn follow_ups(&self) -> &FollowUps {
+        if let Some(Link::Has(follow_ups)) = self.link() {
+            follow_ups
+        } else {
+            &FollowUps { then: None, or_else: None }
+        }
+    }
+
+    /// Returns `None` if this effect cannot have follow-ups.
+    pub(crate) fn follow_ups_mut(&mut self) -> Option<&mut FollowUps> {
+        if let Self::Command { version, command, .. } = self {
+            let command = VersionedCommand { version: *version, bytes: std::mem::take(command) };
+            *self = Self::Linked(Box::new(Linked {
+                target: self.target(),
+                command,
+                link: Link::Has(FollowUps::default()),
+            }));
+        }
+        let Self::Linked(linked) = self else { return None };
+        if let Link::Has(follow_ups) = &mut linked.link { Some(follow_ups) } else { None }
+    }
+
+    /// Returns the command to send, with its version. `sender` is the module of the agent that has this effect.
+    pub(crate) fn completed(
+        &self,
+        sender: Option<&dyn Module>,
+        target: &dyn Module,
+    ) -> Result<(u32, Vec<u8>), HandlerError> {
+        let ((version, command), newest) = (self.command().unwrap_or_default(), target.version());
+        let converted = match self.link() {
+            Some(Link::Is { reply: Some(reply) }) => {
+                let sender = sender.ok_or_else(|| HandlerError::Unable("the sender's module is unknown".to_owned()))?;
+                Some(target.insert_reply((version, command), sender.reply_for_agent(reply.clone())?)?)
+            }
+            // A reply has the version of its command, so an older command would lose the reply's new fields.
+            Some(Link::Has(FollowUps { then: Some(_), .. })) => target.downgrade(version, newest, command),
+            _ => None,
+        };
+        Ok(converted.map_or_else(|| (version, command.to_vec()), |command| (newest, command)))
+    }
+
+    fn link(&self) -> Option<&Link> {
+        if let Self::Linked(linked) = self { Some(&linked.link) } else { None }
+    }
+}

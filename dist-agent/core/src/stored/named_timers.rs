@@ -1,0 +1,125 @@
+//! The named timers of an agent. They are rows of a hidden collection, so they are committed, moved and saved like any
+//! rows. The agent's one timeout (`timers.rs`) is set to the earliest of them.
+//!
+//! ```text
+//!   'd' | due time | name   -->  nothing
+//!   'n' | name              -->  the `StoredTimer`
+//! ```
+
+use std::ops::Bound::{Excluded, Unbounded};
+
+use raft_kv::Collection;
+use rafted_value::{LogTime, decode, encode};
+
+use crate::stored::effects::VersionedCommand;
+use crate::stored::state::{HandlerError, failed};
+
+/// The name of the collection. No field can have this name.
+pub(crate) const TIMERS: &str = "#timers";
+
+/// An agent can have any number of timers. A listing, a tick and the history of an agent's end read at most this many.
+pub(crate) const MAX_READ_TIMERS: usize = 10_000;
+const MAX_NAME_BYTES: usize = 256;
+
+rafted_value::messages! {
+    pub(crate) struct StoredTimer {
+        pub(crate) due: LogTime,
+        /// The first due time, from which the periods are counted.
+        pub(crate) first: LogTime,
+        /// The period in ms; 0 if the timer fires only once.
+        pub(crate) period: u64,
+        pub(crate) command: VersionedCommand,
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct NamedTimers(pub(crate) Collection);
+
+impl NamedTimers {
+    /// Returns the names with their due times, the earliest first, beginning after `last`.
+    pub(crate) fn after(&self, last: Option<&(String, LogTime)>) -> impl Iterator<Item = (String, LogTime)> + use<'_> {
+        let last = last.map(|(name, due)| by_time(*due, name));
+        self.0.range(last.as_deref().map_or(Unbounded, Excluded), Excluded(b"n")).filter_map(|(key, _)| {
+            let (due, name) = key[1..].split_first_chunk()?;
+            Some((String::from_utf8_lossy(name).into_owned(), LogTime::from_millis(u64::from_be_bytes(*due))))
+        })
+    }
+
+    pub(crate) fn earliest(&self) -> Option<LogTime> {
+        self.after(None).next().map(|(_, due)| due)
+    }
+
+    pub(crate) fn set(&mut self, name: &str, timer: &StoredTimer) -> Result<(), HandlerError> {
+        if name.len() > MAX_NAME_BYTES {
+            return Err(HandlerError::Malformed(format!(
+                "a timer's name may have {MAX_NAME_BYTES} bytes, but this one has {}: shorten it",
+                name.len()
+            )));
+        }
+        self.cancel(name);
+        let stored = self.0.put(&by_name(name), &encode(timer).map_err(failed)?);
+        let stored = stored.and_then(|()| self.0.put(&by_time(timer.due, name), &[]));
+        stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))
+    }
+
+    pub(crate) fn cancel(&mut self, name: &str) -> Option<StoredTimer> {
+        let timer: StoredTimer = decode(&self.0.remove(&by_name(name))?).ok()?;
+        self.0.remove(&by_time(timer.due, name));
+        Some(timer)
+    }
+
+    pub(crate) fn postponed(mut self, name: &str, due: LogTime) -> Result<Self, HandlerError> {
+        self.cancel(name).map_or(Ok(()), |timer| self.set(name, &StoredTimer { due, ..timer })).map(|()| self)
+    }
+
+    /// If the timer is due, returns its command, and the timers after it has fired. A repeating timer skips the periods
+    /// that it has missed.
+    pub(crate) fn fire(mut self, name: &str, now: LogTime) -> Option<(VersionedCommand, Self)> {
+        Some((self.advance(name, now)?, self))
+    }
+
+    /// If the timer is due, treats it as fired, and returns `true`. If its handler has set it again, the successor is
+    /// in `later`, and replaces it.
+    pub(crate) fn skip(&mut self, name: &str, now: LogTime, later: &Self) -> bool {
+        let was_due = self.advance(name, now).is_some();
+        if let Some(successor) = later.get(name).filter(|_| was_due && self.get(name).is_none()) {
+            self.set(name, &successor).expect("the timer was stored before, and replaces another one");
+        }
+        was_due
+    }
+
+    fn get(&self, name: &str) -> Option<StoredTimer> {
+        decode(&self.0.get(&by_name(name))?).ok()
+    }
+
+    fn advance(&mut self, name: &str, now: LogTime) -> Option<VersionedCommand> {
+        let mut timer = self.get(name).filter(|timer| timer.due <= now)?;
+        self.cancel(name);
+        if let Some(late) = now.as_millis().saturating_sub(timer.first.as_millis()).checked_rem(timer.period) {
+            timer.due = LogTime::from_millis(now.as_millis().saturating_add(timer.period - late));
+            self.set(name, &timer).ok()?;
+        }
+        Some(timer.command)
+    }
+}
+
+impl StoredTimer {
+    /// Whether this timer has replaced `before` because its command has failed.
+    pub(crate) fn is_retry_of(&self, before: &Self) -> bool {
+        let late = self.due.as_millis().saturating_sub(self.first.as_millis()).checked_rem(self.period);
+        self.first == before.first && late != Some(0)
+    }
+}
+
+/// Returns the name and the timer in a row, unless the row belongs to the index by time.
+pub(crate) fn read_timer(key: &[u8], value: &[u8]) -> Option<(String, StoredTimer)> {
+    Some((String::from_utf8_lossy(key.strip_prefix(b"n")?).into_owned(), decode(value).ok()?))
+}
+
+fn by_name(name: &str) -> Vec<u8> {
+    [b"n", name.as_bytes()].concat()
+}
+
+fn by_time(due: LogTime, name: &str) -> Vec<u8> {
+    [b"d", &due.as_millis().to_be_bytes()[..], name.as_bytes()].concat()
+}

@@ -1,0 +1,105 @@
+//! The encoded outcome of a handler, as the leader logs it.
+
+use raft_kv::{RowChanges, written_version};
+use rafted_value::Context;
+
+use crate::caller::Caller;
+use crate::error::cause::UPGRADE_FIRST;
+use crate::forms::{HISTORY_SINCE, RETRIES_TIMEOUTS_SINCE};
+use crate::stored::effects::{EffectKind, VersionedCommand};
+use crate::stored::listeners;
+use crate::stored::listeners::feed::Told;
+use crate::stored::state::{HandlerError, StoredState};
+use crate::stored::timers::OnTick;
+
+/// The maximum size of a state that a command may set. It is less than `MAX_SENT_BYTES`, to leave room for the
+/// agent's effects and dead letters (effects that failed permanently).
+pub const MAX_STATE_BYTES: usize = 6 << 20;
+
+rafted_value::messages! {
+    /// The change that a handler makes to the state.
+    #[derive(Eq)]
+    pub enum StateChange<S> {
+        /// The state is unchanged. An agent that does not exist is not created.
+        Keep,
+        /// The state is replaced by this value.
+        Set(S),
+        /// The agent ends.
+        Remove,
+        /// The state is unchanged, and the command does not count as run.
+        Refuse,
+        /// The state is replaced by this value, but the command does not count as run. Needs the data formats 4.
+        SetAndRefuse(S),
+        /// Like `Remove`, but the agent's history, messages and remembered replies are deleted, too.
+        Erase,
+    }
+}
+
+rafted_value::messages! {
+    /// The outcome of a handler, with the state and the reply encoded.
+    pub struct HandlerOutcome {
+        pub next: StateChange<Vec<u8>>,
+        /// The module version in whose format the next state is encoded.
+        pub(crate) version: u32,
+        /// The id of the next state's format ([`state_format_id`]).
+        pub(crate) form: u32,
+        /// Normally, `version` is the command's version or the previous state's version, whichever is higher. If that
+        /// version cannot represent the next state, a newer version is used, and this field is `true`. Programs that
+        /// lack the newer version cannot read the state.
+        pub(crate) is_newer: bool,
+        pub reply: Vec<u8>,
+        pub on_tick: OnTick,
+        pub(crate) effects: Vec<EffectKind>,
+        /// The messages for listeners. `None` is encoded as zeros, which take less space in the log than an empty list.
+        pub(crate) told: Option<Box<[Told]>>,
+        /// The layout of this struct is released, so the log has these changes beside it (`AgentCommand::with_rows`).
+        #[rkyv(with = rkyv::with::Skip)]
+        pub(crate) rows: Option<Box<RowChanges>>,
+    }
+}
+
+impl HandlerOutcome {
+    /// Refuses an outcome that the format of the current log entry does not allow. Call this right after a handler.
+    pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
+        listeners::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
+        if self.next == StateChange::Erase && written_version(context) < HISTORY_SINCE {
+            return Err(HandlerError::Malformed(format!("erasing an agent needs newer data formats: {UPGRADE_FIRST}")));
+        }
+        Ok(self)
+    }
+
+    /// Returns an error message if the next state is too large to send to another node or to store in a backup. A state
+    /// that already exceeds the limit may keep its size or shrink.
+    pub(crate) fn too_large(&self, context: &Context<'_>, before: Option<StoredState<'_>>) -> Option<String> {
+        let StateChange::Set(next) = &self.next else { return None };
+        let largest = before.map_or(0, |state| state.bytes.len()).max(MAX_STATE_BYTES);
+        let is_refused = written_version(context) >= RETRIES_TIMEOUTS_SINCE && next.len() > largest;
+        is_refused.then(|| {
+            format!(
+                "the agent's state would have {} bytes, and at most {MAX_STATE_BYTES} are allowed: keep data that \
+                 grows in a List or a Map",
+                next.len()
+            )
+        })
+    }
+
+    /// If the caller has asked for the reply, adds the effect that sends it. The reply is thus committed with the outcome.
+    pub(crate) fn answering(mut self, caller: &Caller, then: Option<VersionedCommand>) -> Self {
+        let is_refusal = matches!(self.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
+        if let (Caller::Agent(caller), Some(then), false) = (caller, then, is_refusal) {
+            self.effects.push(EffectKind::follow_up(caller.as_stored(), then, Some(self.reply.clone())));
+        }
+        self
+    }
+
+    /// The total size of the state, the reply, the rows, the effects and the messages.
+    pub(crate) fn bytes(&self) -> usize {
+        let state =
+            if let StateChange::Set(state) | StateChange::SetAndRefuse(state) = &self.next { state.len() } else { 0 };
+        state + self.reply.len() + self.rows.as_ref().map_or(0, |rows| rows.bytes()) + self.outgoing_bytes()
+    }
+
+    pub(crate) fn outgoing_bytes(&self) -> usize {
+        self.effects.iter().map(EffectKind::bytes).chain(self.told.iter().flatten().map(Told::size)).sum()
+    }
+}

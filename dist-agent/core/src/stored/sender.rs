@@ -1,0 +1,39 @@
+//! The encoding of a [`Caller`] in a command.
+
+use dist_agent_api::Role;
+
+use super::effects::VersionedCommand;
+use super::effects::outbox::EffectId;
+use crate::caller::Caller;
+use crate::id::AgentId;
+
+/// All roles. [`Sender::Client`] encodes a role as its index in this array.
+pub(super) const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
+
+rafted_value::messages! {
+    /// The sender of a command.
+    pub enum Sender {
+        Agent(String),
+        Sink { name: String, answers: Option<EffectId> },
+        Client { name: Option<String>, role: u8 },
+        /// An agent that gets the reply in the command `then`.
+        Asking { agent: String, then: VersionedCommand },
+        /// The subject of an end user's token.
+        User(String),
+    }
+}
+
+impl From<Sender> for Caller {
+    fn from(sender: Sender) -> Self {
+        match sender {
+            Sender::Agent(agent) | Sender::Asking { agent, .. } => {
+                AgentId::from_stored(&agent).map_or(Self::Unknown, Self::Agent)
+            }
+            Sender::User(subject) => Self::User { subject },
+            Sender::Sink { name, .. } => Self::Sink(name),
+            Sender::Client { name, role } => {
+                ROLES.get(usize::from(role)).map_or(Self::Unknown, |&role| Self::Client { name, role })
+            }
+        }
+    }
+}
