@@ -72,8 +72,7 @@ use crate::stored::history::{Cause, Reason};
 use crate::stored::listeners::feed::{Feed, Position};
 use crate::stored::listeners::stored_feed::StoredFeed;
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Decision, Outgoing, Refusal, Repair, TYPE_NAME,
-    UserCommand, refuse,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Outgoing, Refusal, Repair, TYPE_NAME, refuse,
 };
 use crate::stored::saved_cell::{CellWithoutRows, SavedCell};
 use crate::stored::state::HandlerError;
@@ -121,8 +120,7 @@ impl KeyedValue for AgentCell {
     /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
     /// large because JSON grows when it is encoded.
     fn may_be_large(command: &AgentCommand) -> bool {
-        use AgentCommand::{From, FromProgram, Restore, RestoreHeld, User, WithoutGrowth};
-        matches!(command, Restore(_) | RestoreHeld(_) | User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. })
+        matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_)) || command.undecided().is_some()
     }
 
     fn shares_entries(_: u32) -> bool {
@@ -324,10 +322,16 @@ impl AgentCell {
         command: AgentCommand,
         recorder: &mut Recorder,
     ) -> Outcome<Self, AgentReply> {
-        let reason = recorder.earliest.and_then(|_| Reason::of(&command));
-        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
-            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
-            None => run(context, current, key, command, recorder),
+        let command = Call::try_from(command);
+        let reason = recorder.earliest.and_then(|_| match &command {
+            Ok(call) => Some(call.reason()),
+            Err(other) => other.cause().map(Reason::from),
+        });
+        let mut outcome = match (command, current.filter(|cell| cell.rewinding().is_some())) {
+            (Ok(call), None) => run_call(context, current, key, call),
+            (Ok(_), Some(_)) => refuse(Refusal::Rewinding),
+            (Err(other), None) => run(context, current, key, other, recorder),
+            (Err(other), Some(cell)) => run_during_rewind(context, cell, key, other, recorder),
         };
         let reply = match &outcome.reply {
             AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
@@ -416,7 +420,7 @@ fn run_during_rewind(
     if matches!(command, AgentCommand::Rewind(_) | AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
         return run(context, Some(cell), key, command, recorder);
     }
-    if Reason::of(&command).is_some() {
+    if command.cause().is_some() {
         return refuse(Refusal::Rewinding);
     }
     let outcome = run(context, Some(cell), key, command, recorder);
@@ -428,6 +432,7 @@ fn run_during_rewind(
     Outcome { next: Next::Set(next.with_task(cell.task().cloned())), ..outcome }
 }
 
+/// Runs a command that is no call.
 fn run(
     context: &Context<'_>,
     current: Option<&AgentCell>,
@@ -435,19 +440,7 @@ fn run(
     command: AgentCommand,
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
-    let apply = |mut decision: Decision, command: UserCommand| match decision.answers.take() {
-        None => run_decided(context, current, key, &command, decision),
-        Some(effect) => settling::answer(context, current, (*effect, command.incarnation), |settled| {
-            run_decided(context, settled, key, &command, decision)
-        }),
-    };
     match command {
-        AgentCommand::Decided { decision, command } => apply(*decision, command),
-        AgentCommand::DecidedWithRows { decision, command } => apply(decision.0.with(decision.1), command),
-        AgentCommand::Recorded { decision, command } => match *decision {
-            (decision, Some(rows), _) => apply(decision.with(rows), command),
-            (decision, None, _) => apply(decision, command),
-        },
         AgentCommand::Rewind(request) => rewinding::step(context, (key, current), request, recorder),
         AgentCommand::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
         AgentCommand::DecidedTimeout(decided) => match current {
@@ -455,7 +448,7 @@ fn run(
             None => refuse(Refusal::TooLate),
         },
         AgentCommand::TimeoutWithRows(mut decided, rows) => {
-            decided.decision = decided.decision.with(rows);
+            decided.decision = decided.decision.with(Some(rows));
             run(context, current, key, AgentCommand::DecidedTimeout(decided), recorder)
         }
         AgentCommand::OrElse(effect) => settling::or_else(context, (key, current), effect),
@@ -478,18 +471,24 @@ fn run(
             restoring::release(context, current, sends_effects, AgentReply::Released)
         }
         AgentCommand::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
-        AgentCommand::User(_)
-        | AgentCommand::FromProgram(_)
-        | AgentCommand::From { .. }
-        | AgentCommand::WithoutGrowth { .. } => {
-            let may_grow = command.may_grow();
-            let Ok(call) = Call::try_from(command) else { return refuse(Refusal::UnknownModule) };
-            let run = |current: Option<&AgentCell>| run_user_command(context, current, key, &call, may_grow);
-            match call.answers {
-                None => run(current),
-                Some(effect) => settling::answer(context, current, (effect, call.command.incarnation), run),
-            }
-        }
+        _ => refuse(Refusal::UnknownModule),
+    }
+}
+
+fn run_call(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    key: &str,
+    mut call: Call,
+) -> Outcome<AgentCell, AgentReply> {
+    let decision = call.decision.take();
+    let run = |current: Option<&AgentCell>| match decision {
+        Some(decision) => run_decided(context, current, key, &call.command, decision),
+        None => run_user_command(context, current, key, &call),
+    };
+    match call.answers {
+        None => run(current),
+        Some(effect) => settling::answer(context, current, (effect, call.command.incarnation), run),
     }
 }
 
@@ -517,8 +516,7 @@ fn run_user_command(
     context: &Context<'_>,
     current: Option<&AgentCell>,
     key: &str,
-    Call { caller, command, then, .. }: &Call,
-    may_grow: bool,
+    Call { caller, command, then, may_grow, .. }: &Call,
 ) -> Outcome<AgentCell, AgentReply> {
     if let Some(refusal) = find_refusal(context, current, command) {
         return refuse(refusal);
@@ -542,7 +540,7 @@ fn run_user_command(
         caller,
     );
     let outcome = outcome.and_then(|outcome| outcome.check_format(context));
-    let outcome = check_growth(may_grow, known, outcome);
+    let outcome = check_growth(*may_grow, known, outcome);
     report_on_replica(context, &id, &outcome);
     match &outcome {
         // Let the command fail without stopping the replica. The command has this program's module version, so all

@@ -504,8 +504,8 @@ impl<'a> CommandExecution<'a> {
             command: self.command.clone(),
         };
         let then = self.effect.as_ref().and_then(|effect| effect.then.clone());
-        let command = AgentCommand::from(Call { caller: self.caller.clone(), answers: self.answers, then, command });
-        let command = if self.full.is_some() { command.without_growth() } else { command };
+        let (answers, may_grow) = (self.answers, self.full.is_none());
+        let command = AgentCommand::from(Call { answers, then, may_grow, ..Call::new(self.caller.clone(), command) });
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(permit) = permit {
             request = request.admitted(permit);

@@ -42,11 +42,10 @@ use crate::agent::versions::FIRST_VERSION;
 use crate::error::cause::UPGRADE_FIRST;
 use crate::forms::{HISTORY_SINCE, LOSSLESS_SINCE, ROWS_SINCE};
 use crate::id::AgentId;
-use crate::state_machine::history::recording::MAX_MESSAGE_BYTES;
 use crate::stored::call::Call;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::check_size;
-use crate::stored::history::Reason;
+use crate::stored::history::MAX_MESSAGE_BYTES;
 use crate::stored::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::patch;
@@ -163,11 +162,8 @@ impl From<Undecided> for Decided<AgentCell> {
 /// Decides a command: runs its handler, and returns the decision together with the cell that the agent will have if the
 /// decision is applied.
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
-    let may_grow = command.may_grow();
-    let has_history = deciding.has_history && written_version(&deciding.context) >= HISTORY_SINCE;
-    let reason = has_history.then(|| Reason::of(&command)).flatten();
-    let Call { caller, answers, then, mut command } = match Call::try_from(command) {
-        Ok(call) => call,
+    let mut call = match Call::try_from(command) {
+        Ok(call) if call.decision.is_none() => call,
         // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
         // based on that state stay valid.
         Err(
@@ -180,9 +176,11 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         ) => {
             return Decided::Neutral;
         }
-        Err(_) => return Decided::Unchanged,
+        _ => return Decided::Unchanged,
     };
     let context = &deciding.context;
+    let reason = (deciding.has_history && written_version(context) >= HISTORY_SINCE).then(|| call.reason());
+    let (then, command) = (call.then.take(), &call.command);
     let (id, module) = match deciding_module(deciding, key) {
         Ok(found) => found,
         Err(undecided) => return undecided.into(),
@@ -195,7 +193,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
     let called = if has_hook { &command.command[..] } else { &[] };
     let mut decision = if deciding.is_overdue {
         decide_timed_out(deciding, &id)
-    } else if find_refusal(context, current, &command).is_some() {
+    } else if find_refusal(context, current, command).is_some() {
         // Skip the handler, because the replicas will refuse the command. See `find_refusal` for the reasons.
         //
         // The log entry still needs a decision, so use a placeholder that is valid only in Raft term 0. No leader has
@@ -208,23 +206,24 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         let state = known.and_then(AgentCell::stored);
         let inputs = Inputs { id: &id, moment: at, context, rows: known.map(|cell| &cell.rows) };
         let code = || {
-            let outcome = module.command(inputs, state, (command.version, &command.command), &caller);
-            outcome.map(|outcome| outcome.answering(&caller, then))
+            let outcome = module.command(inputs, state, (command.version, &command.command), &call.caller);
+            outcome.map(|outcome| outcome.answering(&call.caller, then))
         };
         match run_handler(deciding, (&id, module), (on, state), code) {
             Ok(handled) => {
                 let fitting = |handled: HandlerOutcome| {
                     handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
                 };
-                Decision::new(on, deciding, (known, called), check_growth(may_grow, known, handled).and_then(fitting))
+                let handled = check_growth(call.may_grow, known, handled).and_then(fitting);
+                Decision::new(on, deciding, (known, called), handled)
             }
             Err(undecided) => return undecided.into(),
         }
     };
-    let Outcome { next, reply, .. } = run_decided(context, current, key, &command, decision.clone());
+    let Outcome { next, reply, .. } = run_decided(context, current, key, command, decision.clone());
     // A sink's answer makes room by removing its effect, which this prediction ignores.
     if reply == AgentReply::Refused(Refusal::TooManyEffects)
-        && answers.is_none()
+        && call.answers.is_none()
         && is_worth_omitting(context, &decision)
     {
         // While other commands are in flight, the predicted outbox may contain effects that are already done.
@@ -234,20 +233,17 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         decision.outcome = Err(HandlerError::OutboxFull);
     }
     if !has_hook || decision.outcome.is_err() {
-        command.command = Vec::new();
+        call.command.command = Vec::new();
     }
-    decision.answers = answers.map(Box::new);
-    let command = match (reason, &mut decision.outcome) {
-        (Some(mut reason), Ok(outcome)) if outcome.next != StateChange::Refuse => {
-            if outcome.bytes() + command.command.len() + MAX_MESSAGE_BYTES + MAX_HEAD_BYTES > deciding.max_bytes {
-                reason.command.iter_mut().for_each(|called| called.bytes = None);
-            }
-            let rows = outcome.rows.take();
-            AgentCommand::Recorded { decision: Box::new((decision, rows, reason)), command }
+    if let (Some(mut reason), Ok(outcome)) = (reason, &decision.outcome)
+        && outcome.next != StateChange::Refuse
+    {
+        if outcome.bytes() + call.command.command.len() + MAX_MESSAGE_BYTES + MAX_HEAD_BYTES > deciding.max_bytes {
+            reason.command.iter_mut().for_each(|called| called.bytes = None);
         }
-        _ => AgentCommand::Decided { decision: Box::new(decision), command }.with_rows(),
-    };
-    Decided::Command { command, next }
+        call.recorded = Some(reason);
+    }
+    Decided::Command { command: Call { decision: Some(decision), ..call }.into(), next }
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
@@ -293,8 +289,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Ok(Outcome { next, .. }) => next,
         Err(_) => Next::Set(AgentCell { schedule: cell.retried(at), ..cell.clone() }),
     };
-    let decided = DecidedTimeout { decision, due };
-    Decided::Command { command: AgentCommand::DecidedTimeout(Box::new(decided)).with_rows(), next }
+    Decided::Command { command: AgentCommand::timeout(Box::new(DecidedTimeout { decision, due })), next }
 }
 
 fn decide_handler(

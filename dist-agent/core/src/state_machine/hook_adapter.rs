@@ -33,17 +33,8 @@ impl HookAdapter {
 
 impl KeyedHook<AgentCell> for HookAdapter {
     async fn command_ran(&self, key: &KeyEvent<'_, AgentCell>, command: &AgentCommand, reply: &AgentReply) {
-        let command = match command {
-            AgentCommand::User(command)
-            | AgentCommand::FromProgram(command)
-            | AgentCommand::From { command, .. }
-            | AgentCommand::WithoutGrowth { command, .. }
-            | AgentCommand::DecidedWithRows { command, .. }
-            | AgentCommand::Recorded { command, .. }
-            | AgentCommand::Decided { command, .. } => command,
-            _ => return,
-        };
-        if let AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) = reply {
+        if let (Some(command), AgentReply::Ran { reply, .. } | AgentReply::Declined(reply)) = (command.called(), reply)
+        {
             self.dispatch(key, RanBytes::Command { version: command.version, command: &command.command, reply }).await;
         }
     }

@@ -9,6 +9,9 @@ use rafted_value::LogTime;
 use super::sender::Sender;
 use super::timers::Schedule;
 
+/// An entry has only the size of a larger command or reply.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 10;
+
 rafted_value::messages! {
     /// The kind of a [`Change`].
     #[derive(Copy, Eq)]

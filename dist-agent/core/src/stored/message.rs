@@ -18,7 +18,7 @@ use super::timers::{Moment, Schedule, TIMEOUT_RETRY_AFTER, ticks_of};
 use crate::forms::KEEPS_LETTERS_SINCE;
 use crate::stored::effects::dead_letter::LETTERS_KEPT_FOR;
 use crate::stored::effects::outbox::{Buried, EffectId, Outbox, OutboxEpoch};
-use crate::stored::history::{Reason, RewindRequest, Rewinding, Rewound, Task};
+use crate::stored::history::{Cause, Reason, RewindRequest, Rewinding, Rewound, Task};
 use crate::stored::listeners::feed::{Feed, KEPT_AFTER_END};
 use crate::stored::listeners::stored_feed::StoredFeed;
 use crate::stored::state::{HandlerError, StoredState};
@@ -105,7 +105,7 @@ rafted_value::messages! {
         pub reservation: u64,
     }
 
-    /// A command for an agent.
+    /// A command for an agent. Convert the variants with a [`UserCommand`] to a `Call`, instead of matching them.
     pub enum AgentCommand {
         /// A command for the module's handler, from an unknown caller.
         User(UserCommand),
@@ -393,19 +393,22 @@ rafted_value::messages! {
 }
 
 impl AgentCommand {
-    /// Moves the row changes of a decision to where they are encoded.
-    pub(crate) fn with_rows(self) -> Self {
-        let take = |decision: &mut Decision| decision.outcome.as_mut().ok()?.rows.take();
+    /// Returns the variant for a decided timeout.
+    pub(crate) fn timeout(mut decided: Box<DecidedTimeout>) -> Self {
+        match decided.decision.take_rows() {
+            Some(rows) => Self::TimeoutWithRows(decided, rows),
+            None => Self::DecidedTimeout(decided),
+        }
+    }
+
+    /// Returns the cause that a history gets for a command that is no call (`call.rs`). Returns `None` if the command
+    /// changes at most the agent's pending effects, or writes the history itself.
+    pub(crate) fn cause(&self) -> Option<Cause> {
         match self {
-            Self::Decided { mut decision, command } => match take(&mut decision) {
-                Some(rows) => Self::DecidedWithRows { decision: Box::new((*decision, rows)), command },
-                None => Self::Decided { decision, command },
-            },
-            Self::DecidedTimeout(mut decided) => match take(&mut decided.decision) {
-                Some(rows) => Self::TimeoutWithRows(decided, rows),
-                None => Self::DecidedTimeout(decided),
-            },
-            other => other,
+            Self::DecidedTimeout(_) | Self::TimeoutWithRows(..) => Some(Cause::Timer),
+            Self::Drop { .. } => Some(Cause::End),
+            Self::Restore(_) | Self::RestoreHeld(_) => Some(Cause::Restore),
+            _ => None,
         }
     }
 }
@@ -419,9 +422,14 @@ impl AgentReply {
 }
 
 impl Decision {
-    /// Reverses [`AgentCommand::with_rows`].
-    pub(crate) fn with(self, rows: Box<RowChanges>) -> Self {
-        Self { outcome: self.outcome.map(|outcome| HandlerOutcome { rows: Some(rows), ..outcome }), ..self }
+    /// Takes the row changes out of the outcome, because they are encoded beside it.
+    pub(super) fn take_rows(&mut self) -> Option<Box<RowChanges>> {
+        self.outcome.as_mut().ok()?.rows.take()
+    }
+
+    /// Reverses [`Self::take_rows`].
+    pub(crate) fn with(self, rows: Option<Box<RowChanges>>) -> Self {
+        Self { outcome: self.outcome.map(|outcome| HandlerOutcome { rows, ..outcome }), ..self }
     }
 }
 

@@ -52,7 +52,7 @@ rafted_value::messages! {
         pub(crate) effects: Vec<EffectKind>,
         /// The messages for listeners. `None` is encoded as zeros, which take less space in the log than an empty list.
         pub(crate) told: Option<Box<[Told]>>,
-        /// The layout of this struct is released, so the log has these changes beside it (`AgentCommand::with_rows`).
+        /// The layout of this struct is released, so the log has these changes beside it (`Decision::take_rows`).
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) rows: Option<Box<RowChanges>>,
     }

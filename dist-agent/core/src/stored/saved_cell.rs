@@ -5,7 +5,6 @@ use raft_kv::{OlderForm, Rows};
 use rafted_value::{WireError, decode, encode_to_vec};
 
 use super::message::{Activation, AgentCell, AgentCommand, Claim, Extras};
-use super::sender::Sender;
 use super::timers::Schedule;
 use crate::stored::effects::outbox::Outbox;
 use crate::stored::listeners::feed::Feed;
@@ -89,18 +88,7 @@ impl OlderForm<AgentCell> for SavedCell {
 
     fn upgrade(self) -> AgentCell {
         let Self { activation, version, tick_millis, schedule, state, outbox } = self;
-        AgentCell {
-            activation,
-            version,
-            tick_millis,
-            schedule,
-            state,
-            outbox,
-            name: 0,
-            form: 0,
-            extras: None,
-            rows: Rows::default(),
-        }
+        AgentCell { activation, version, tick_millis, schedule, state, outbox, ..AgentCell::blank(0) }
     }
 
     fn downgrade(value: &AgentCell) -> Option<Self> {
@@ -117,10 +105,8 @@ impl OlderForm<AgentCell> for SavedCell {
         use AgentCommand::*;
         match command {
             _ if needs_version_5(command) => None,
-            User(_) | Drop { .. } | Settle { .. } | Restore(_) => Some(command.clone()),
-            From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
-            FromProgram(command) | From { command, .. } => Some(User(command.clone())),
-            _ => None,
+            Drop { .. } | Settle { .. } | Restore(_) => Some(command.clone()),
+            _ => command.without_caller(),
         }
     }
 }
@@ -157,11 +143,9 @@ impl OlderForm<AgentCell> for CellWithoutRows {
 fn needs_version_5(command: &AgentCommand) -> bool {
     use AgentCommand::*;
     match command {
-        Repair { .. } | WithoutGrowth { .. } | DecidedWithRows { .. } | TimeoutWithRows(..) | OrElse(_) => true,
-        Recorded { .. } | Rewind(_) | Erase { .. } => true,
-        From { sender, .. } => matches!(**sender, Sender::Asking { .. } | Sender::User(_)),
+        Repair { .. } | TimeoutWithRows(..) | OrElse(_) | Rewind(_) | Erase { .. } => true,
         Restore(saved) | RestoreHeld(saved) => is_of_version_5(&saved.cell),
-        _ => false,
+        _ => command.is_call_of_version_5(),
     }
 }
 

@@ -8,7 +8,7 @@ use crate::caller::Caller;
 use crate::id::AgentId;
 
 /// All roles. [`Sender::Client`] encodes a role as its index in this array.
-pub(super) const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
+const ROLES: [Role; 3] = [Role::Read, Role::Write, Role::Admin];
 
 rafted_value::messages! {
     /// The sender of a command.
@@ -20,6 +20,21 @@ rafted_value::messages! {
         Asking { agent: String, then: VersionedCommand },
         /// The subject of an end user's token.
         User(String),
+    }
+}
+
+impl Sender {
+    /// Returns `None` for Rust code, and for an unknown caller.
+    pub(super) fn new(caller: Caller, answers: Option<EffectId>, then: Option<VersionedCommand>) -> Option<Self> {
+        let index = |role| (0..).zip(ROLES).find(|(_, known)| *known == role).map_or(0, |(at, _)| at);
+        Some(match (caller, then) {
+            (Caller::Program | Caller::Unknown, _) => return None,
+            (Caller::Agent(id), Some(then)) => Self::Asking { agent: id.stored(), then },
+            (Caller::Agent(id), None) => Self::Agent(id.stored()),
+            (Caller::User { subject }, _) => Self::User(subject),
+            (Caller::Sink(name), _) => Self::Sink { name, answers },
+            (Caller::Client { name, role }, _) => Self::Client { name, role: index(role) },
+        })
     }
 }
 

@@ -141,7 +141,7 @@ impl TestShard {
         let sender = if let Caller::Agent(sender) = &caller { sender.module() } else { "" };
         let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
         let is_kept = sender.is_some_and(Module::keeps_refused_effects);
-        let reply = self.run(id.as_stored(), Call { caller: caller.clone(), answers: None, then, command }.into())?;
+        let reply = self.run(id.as_stored(), Call { then, ..Call::new(caller.clone(), command) }.into())?;
         if let (Caller::Agent(sender), Some((effect, _)), Some(_), true) =
             (&caller, effect, or_else, reply.is_rejection())
         {

@@ -4,15 +4,13 @@
 use raft_kv::{HistoryEntry, Next, RowWrite, Rows, fingerprint};
 use rafted_value::{Context, LogTime, encode_to_vec};
 
-use crate::stored::history::{Before, Cause, Details, Encoded, Entry, Reason, RowChange, SentEffect, TimerChange};
-use crate::stored::message::{AgentCell, AgentCommand};
+use crate::stored::history::{
+    Before, Cause, Details, Encoded, Entry, MAX_MESSAGE_BYTES, Reason, RowChange, SentEffect, TimerChange,
+};
+use crate::stored::message::AgentCell;
 use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS, read_timer};
 use crate::stored::patch;
-use crate::stored::sender::Sender;
 use crate::stored::timers::{Schedule, tick_begins};
-
-/// An entry has only the size of a larger command or reply.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 /// An entry shows only the size of a larger row or effect.
 const MAX_ITEM_BYTES: usize = 2 << 10;
@@ -22,39 +20,6 @@ const MAX_SHOWN_ROWS: usize = 20;
 
 /// About one in this many entries has the whole state, so that no reader needs many patches.
 const ENTRIES_PER_WHOLE_STATE: u64 = 64;
-
-impl Reason {
-    /// Returns `None` if the command changes at most the agent's pending effects.
-    pub(crate) fn of(command: &AgentCommand) -> Option<Self> {
-        use AgentCommand::*;
-        let (sender, command) = match command {
-            Recorded { decision, .. } => return Some(decision.2.clone()),
-            DecidedTimeout(_) | TimeoutWithRows(..) => return Some(Cause::Timer.into()),
-            Drop { .. } => return Some(Cause::End.into()),
-            Restore(_) | RestoreHeld(_) => return Some(Cause::Restore.into()),
-            User(command) | Decided { command, .. } | DecidedWithRows { command, .. } => (None, command),
-            FromProgram(command) => (Some(None), command),
-            From { sender, command } => (Some(Some(&**sender)), command),
-            WithoutGrowth { sender, command } => (Some(Option::as_ref(sender)), command),
-            Settle { .. } | Claim(_) | DeadLetters { .. } | Release { .. } | RequireNewestFormat | Repair { .. } => {
-                return None;
-            }
-            OrElse(_) | Rewind(_) | Erase { .. } => return None,
-        };
-        let short = |sender: &Sender| match sender {
-            Sender::Asking { agent, .. } => Box::new(Sender::Agent(agent.clone())),
-            other => Box::new(other.clone()),
-        };
-        let is_answer = matches!(sender, Some(Some(Sender::Sink { answers: Some(_), .. })));
-        let is_known = sender.is_some() || !command.command.is_empty();
-        Some(Self {
-            cause: Cause::Command,
-            sender: sender.map(|sender| sender.map(short)),
-            command: is_known.then(|| Encoded::new(command.version, &command.command, MAX_MESSAGE_BYTES)),
-            is_effect: is_answer || command.origin.is_some_and(|origin| origin.hops > 0),
-        })
-    }
-}
 
 /// Returns the encoded entry, or `None` if nothing has changed.
 pub(crate) fn entry(

@@ -80,7 +80,7 @@ impl Key {
     }
 
     fn run(&mut self, command: CartCommand, answers: Option<EffectId>) -> AgentReply {
-        self.apply(Call { caller: Caller::Sink("stock".into()), answers, then: None, command: user(&command) }.into())
+        self.apply(Call { answers, ..Call::new(Caller::Sink("stock".into()), user(&command)) }.into())
     }
 
     /// Lets time pass, and returns whether the cell still exists.
@@ -154,7 +154,7 @@ fn an_answer_runs_only_while_its_effect_waits() {
 fn an_answer_to_an_agent_of_a_deleted_quota_only_removes_its_effect() {
     let mut key = Key::new(AgentCell::VERSION);
     let (answers, command) = (Some(key.check_out()), UserCommand { incarnation: 2, ..user(&CartCommand::Add) });
-    let reply = key.apply(Call { caller: Caller::Sink("stock".into()), answers, then: None, command }.into());
+    let reply = key.apply(Call { answers, ..Call::new(Caller::Sink("stock".into()), command) }.into());
     assert_eq!((reply, key.cell), (AgentReply::Refused(Refusal::TooLate), None));
 }
 
@@ -187,12 +187,7 @@ fn each_caller_survives_its_encoding() {
         Caller::User { subject: "ann".into() },
     ];
     for caller in clients.into_iter().chain(others).chain([Caller::Program, Caller::Unknown]) {
-        let command = AgentCommand::from(Call {
-            caller: caller.clone(),
-            answers: None,
-            then: None,
-            command: user(&CartCommand::Add),
-        });
+        let command = AgentCommand::from(Call { answers: None, ..Call::new(caller.clone(), user(&CartCommand::Add)) });
         assert_eq!(Call::try_from(command).ok().map(|call| call.caller), Some(caller));
     }
 }
@@ -206,7 +201,6 @@ fn an_answer_may_have_effects_while_thousands_of_effects_wait() {
     cell.outbox = Outbox::with(cell.outbox.as_deref(), &Context::new(LogTime::default(), 0, None), more, 1).unwrap();
     assert_eq!(key.run(CartCommand::CheckOut, None), AgentReply::Refused(Refusal::TooManyEffects));
     let command = UserCommand { origin: Some(agent::message::Origin::FINAL), ..user(&CartCommand::CheckOut) };
-    let reply =
-        key.apply(Call { caller: Caller::Sink("stock".into()), answers: Some(effect), then: None, command }.into());
+    let reply = key.apply(Call { answers: Some(effect), ..Call::new(Caller::Sink("stock".into()), command) }.into());
     assert!(matches!(reply, AgentReply::Ran { .. }), "{reply:?}");
 }
