@@ -190,7 +190,7 @@ impl Agents {
     ) -> Result<(FleetBuilder, KeyedTypes), FleetError> {
         fleet.directory().map_or(Ok(()), |directory| registry.check_types(directory)).map_err(FleetError::Setting)?;
         let fleet = nodes::publish(fleet, &registry, config);
-        registry.limit_handlers(config.handler_limit());
+        registry.local.handler_limit.get_or_init(|| config.handler_limit());
         let types = match !registry.hooks.is_empty() {
             true => types.with_hook::<AgentCell>(Some(registry.clone()), HookAdapter::new(registry)),
             false => types.with_environment::<AgentCell>(registry),
@@ -209,7 +209,7 @@ impl Agents {
 
     pub(crate) async fn on_node(kv: Kv, registry: Arc<Registry>, config: AgentsConfig, owner: NodeOwner) -> Self {
         registry.store_types();
-        registry.use_clock(kv.fleet().store().clock().clone());
+        registry.local.clock.get_or_init(|| kv.fleet().store().clock().clone());
         make_quota_group(kv.fleet(), &config).await;
         let keyspace = make_keyspace(&kv, &config).await;
         let source = Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() };
@@ -219,7 +219,9 @@ impl Agents {
         let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
         data_limit::enforce(&mut tasks, &kv, &config);
-        supervise(&mut tasks, node, "message sweeper", &registry.evicted_messages, |kept| kept.sweep_regularly());
+        supervise(&mut tasks, node, "message sweeper", &registry.local, |local| async move {
+            local.evicted_messages.sweep_regularly().await
+        });
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);
         let Inner { keyspace, quotas, report_health, .. } = &*agents.inner;
@@ -227,11 +229,8 @@ impl Agents {
         supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas, health)| {
             QuotaReporter::new(kv, keyspace, quotas, health).run()
         });
-        let weak = Arc::downgrade(&agents.inner.nodes);
-        agents
-            .inner
-            .registry
-            .learn_versions_from(Box::new(move |module| weak.upgrade().map(|nodes| nodes.published().in_use(module))));
+        let (local, weak) = (&agents.inner.registry.local, Arc::downgrade(&agents.inner.nodes));
+        local.learn_versions_from(Box::new(move |module| Some(weak.upgrade()?.published().in_use(module))));
         let sending = (Arc::downgrade(&agents.inner), kv.clone(), config);
         supervise(&mut tasks, node, "effect sender", &sending, |(agents, kv, config)| {
             EffectSender::new(agents, kv, config).run()
@@ -447,8 +446,12 @@ impl Agents {
         let Some(kv) = self.kv() else { return BTreeMap::new() };
         let led = kv.led_shards::<AgentCell>(AGENTS_KEYSPACE);
         let is_led = |group: &str| led.iter().any(|shard| shard.group() == group);
-        let mut failed =
-            self.inner.registry.failed_timeouts.recent(kv.fleet().store().clock().wall(), TIMEOUT_RETRY_AFTER * 3);
+        let mut failed = self
+            .inner
+            .registry
+            .local
+            .failed_timeouts
+            .recent(kv.fleet().store().clock().wall(), TIMEOUT_RETRY_AFTER * 3);
         failed.retain(|key, _| kv.shard_of(AGENTS_KEYSPACE, key).is_some_and(|group| is_led(&group)));
         failed
     }
@@ -535,7 +538,7 @@ impl std::fmt::Debug for Agents {
 }
 
 impl Inner {
-    pub(crate) fn registered(&self, id: &AgentId) -> Result<&dyn Module, AgentError> {
+    pub(crate) fn registered(&self, id: &AgentId) -> Result<&'static dyn Module, AgentError> {
         self.registry.module(id.module()).ok_or_else(|| self.unknown_module(id))
     }
 

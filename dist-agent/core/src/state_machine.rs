@@ -44,7 +44,7 @@ mod decision;
 mod due_timeout;
 mod restoring;
 pub(crate) mod results;
-pub(crate) mod firing;
+mod firing;
 pub(crate) mod history;
 mod settling;
 pub mod registry;
@@ -59,7 +59,8 @@ use raft_kv::{
 use rafted_value::{Context, LogTime};
 
 use self::history::{erasing, reading, recording, rewinding};
-use self::registry::Registry;
+use self::local_state::LocalState;
+use self::registry::local;
 use self::results::{
     check_growth, find_module, find_refusal, moment, report_newer_state, report_on_replica, report_other_format,
     run_decided, run_handled, unknown_module,
@@ -140,7 +141,7 @@ impl KeyedValue for AgentCell {
     }
 
     fn decision_limit(context: &Context<'_>) -> Duration {
-        context.environment::<Registry>().map_or(DEFAULT_HANDLER_LIMIT, Registry::handler_limit)
+        local(context).map_or(DEFAULT_HANDLER_LIMIT, LocalState::handler_limit)
     }
 
     /// Never called. A command needs the registry, so [`KeyedValue::command_in`] handles it and gets the registry from
@@ -216,7 +217,7 @@ impl AgentCell {
 
     pub(crate) fn query_time(context: &Context<'_>) -> LogTime {
         let logged = context.log_time();
-        context.environment::<Registry>().map_or(logged, |registry| registry.query_time(logged))
+        local(context).map_or(logged, |local| local.query_time(logged))
     }
 
     fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
@@ -243,13 +244,13 @@ impl AgentCell {
                     return AgentAnswer::Told(Box::new(Feed::empty_at(feed.newest.end())));
                 }
                 let kept = feed.after(context, key, after);
-                return AgentAnswer::Told(Box::new(match context.environment::<Registry>() {
-                    Some(registry) if kept.begin() != after => registry.evicted_messages.after(key, &kept, after),
+                return AgentAnswer::Told(Box::new(match local(context) {
+                    Some(local) if kept.begin() != after => local.evicted_messages.after(key, &kept, after),
                     _ => kept,
                 }));
             }
             AgentQuery::EffectFailures => {
-                let failures = context.environment::<Registry>().map(|known| known.effect_health.failures_of(key));
+                let failures = local(context).map(|local| local.effect_health.failures_of(key));
                 return AgentAnswer::EffectFailures(failures.unwrap_or_default());
             }
             AgentQuery::Effects => {
@@ -292,7 +293,7 @@ impl AgentCell {
     }
 
     fn scan_clock(context: &Context<'_>) -> std::time::Duration {
-        context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default()
+        local(context).map(LocalState::monotonic_time).unwrap_or_default()
     }
 
     fn side_rows(&self) -> Option<&Rows> {
@@ -495,10 +496,10 @@ fn run_call(
 /// Reports the targets of the agent's new effects to the task that carries effects out.
 fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &str, next: &Next<AgentCell>) {
     if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next
-        && let Some(registry) = context.environment::<Registry>()
+        && let Some(local) = local(context)
     {
         let added = outbox.added_since(before.and_then(|cell| cell.outbox.as_deref()));
-        registry.new_effects.report(key, added.iter().map(|effect| effect.kind.lane()));
+        local.new_effects.report(key, added.iter().map(|effect| effect.kind.lane()));
     }
 }
 
@@ -506,9 +507,9 @@ fn report_new_effects(context: &Context<'_>, before: Option<&AgentCell>, key: &s
 fn store_messages(context: &Context<'_>, key: &str, next: &mut Next<AgentCell>) {
     if let Next::Set(cell) = next
         && let Some(evicted) = cell.feed_mut().and_then(|feed| feed.apply(context, key))
-        && let Some(registry) = context.environment::<Registry>()
+        && let Some(local) = local(context)
     {
-        registry.evicted_messages.add(key, evicted);
+        local.evicted_messages.add(key, evicted);
     }
 }
 

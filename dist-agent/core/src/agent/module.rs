@@ -1,29 +1,27 @@
 //! A *module* is an agent type with its types erased, so that the runtime can call it with encoded arguments.
 #![allow(missing_docs, reason = "public only for the node")]
 
-pub(crate) mod calling;
+mod calling;
 
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
 use raft_kv::Rows;
 use rafted_value::{UpgradeError, decode, encode_to_vec};
 
 use super::Agent;
-use super::versions::conversions::{self, ModuleType, read, read_command, write_command};
+use super::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::error::cause::NOT_ALLOWED;
 use crate::id::{AgentId, MAX_NAME_BYTES};
-use crate::state_machine::firing;
-use crate::stored::effects::outbox::Outbox;
+use crate::stored::effects::EffectKind;
 use crate::stored::outcome::HandlerOutcome;
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
 
-pub use self::calling::Inputs;
+pub use self::calling::{Inputs, Ran};
 
 /// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.
 pub trait Module: Send + Sync {
@@ -57,13 +55,12 @@ pub trait Module: Send + Sync {
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
     fn check(&self, id: &AgentId, state: StoredState<'_>) -> Result<(), HandlerError>;
-    fn command(
-        &self,
-        inputs: Inputs<'_>,
-        state: Option<StoredState<'_>>,
-        command: (u32, &[u8]),
-        caller: &Caller,
-    ) -> Result<HandlerOutcome, HandlerError>;
+    /// The oldest version whose states the module can read.
+    fn oldest_state(&self) -> u32;
+    /// Returns the code for data of this version: this module, or one that it has replaced (`Upgrade`).
+    fn code_for(&self, version: u32) -> &'static dyn Module;
+    /// Runs a command with this code, and returns the rows afterwards.
+    fn run(&self, inputs: Inputs<'_>, state: Option<StoredState<'_>>, command: (u32, &[u8]), caller: &Caller) -> Ran;
     /// Decodes a reply for [`Self::insert_reply`] of the calling agent's module.
     fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError>;
 
@@ -72,13 +69,6 @@ pub trait Module: Send + Sync {
 
     /// Converts a command from version `from` to the format of version `to`, which is usually an earlier one.
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
-    /// If this is a built-in module, converts a command of an earlier `version` to the newest one. The public types of
-    /// such a module may be those of its first version. A command of that version would store the state in that
-    /// version, too, and lose what only the newest version can record.
-    fn raised_command(&self, version: u32, command: &[u8]) -> Option<Vec<u8>> {
-        let is_outdated = version < self.version() && self.newest_version_forms() > self.forms();
-        is_outdated.then(|| self.downgrade(version, self.version(), command)).flatten()
-    }
     /// Converts a command to the oldest format that can represent it. For a given command, the resulting bytes are the
     /// same in every version of the module. Nodes compare a hash of these bytes to recognize a retry of the command.
     /// This works even if the retry comes from a node that runs a different version. Returns `None` if no earlier
@@ -86,12 +76,8 @@ pub trait Module: Send + Sync {
     fn oldest_form(&self, command: &[u8]) -> Option<Vec<u8>>;
     /// Converts a reply from any version's format to the module's current format.
     fn read_reply(&self, reply: Vec<u8>) -> Result<Vec<u8>, HandlerError>;
-    fn timeout(
-        &self,
-        inputs: Inputs<'_>,
-        state: StoredState<'_>,
-        outbox: Option<&Outbox>,
-    ) -> Result<HandlerOutcome, HandlerError>;
+    /// Runs the timeout handler of an agent without named timers.
+    fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError>;
     /// Whether the module can answer queries of `version` on a state of the version `state`.
     fn answers(&self, version: u32, state: u32) -> bool;
     /// Runs a query. The answer is encoded for the same version as the query.
@@ -107,6 +93,49 @@ pub trait Module: Send + Sync {
     fn types(&self) -> Vec<ModuleType>;
 }
 
+impl dyn Module + '_ {
+    /// Runs a command with the code that can read the command and the state.
+    pub fn command(
+        &self,
+        inputs: Inputs<'_>,
+        state: Option<StoredState<'_>>,
+        command: (u32, &[u8]),
+        caller: &Caller,
+    ) -> Result<HandlerOutcome, HandlerError> {
+        let code = self.code_for(state.map_or(0, |state| state.version).max(command.0));
+        let (outcome, rows) = code.run(inputs, state, command, caller)?;
+        let rows = rows.changes_since(inputs.rows.unwrap_or(&Rows::default())).map(Box::new);
+        Ok(HandlerOutcome { rows, ..outcome })
+    }
+
+    /// If this is a built-in module, converts a command of an earlier `version` to the newest one. The public types of
+    /// such a module may be those of its first version. A command of that version would store the state in that
+    /// version, too, and lose what only the newest version can record.
+    pub(crate) fn raised_command(&self, version: u32, command: &[u8]) -> Option<Vec<u8>> {
+        let is_outdated = version < self.version() && self.newest_version_forms() > self.forms();
+        is_outdated.then(|| self.downgrade(version, self.version(), command)).flatten()
+    }
+
+    /// Returns the command of an effect for this module, with its version. `sender` is the module that has sent it.
+    pub(crate) fn command_of(
+        &self,
+        effect: &EffectKind,
+        sender: Option<&dyn Module>,
+    ) -> Result<(u32, Vec<u8>), HandlerError> {
+        let ((version, command), newest) = (effect.command().unwrap_or_default(), self.version());
+        let converted = match effect.missing_reply() {
+            Some(reply) => {
+                let sender = sender.ok_or_else(|| HandlerError::Unable("the sender's module is unknown".to_owned()))?;
+                Some(self.insert_reply((version, command), sender.reply_for_agent(reply.to_vec())?)?)
+            }
+            // A reply has the version of its command, so an older command would lose the reply's new fields.
+            None if effect.follow_ups().then.is_some() => self.downgrade(version, newest, command),
+            None => None,
+        };
+        Ok(converted.map_or_else(|| (version, command.to_vec()), |command| (newest, command)))
+    }
+}
+
 /// The maximum number of earlier versions that [`oldest_read`] tries.
 const MAX_OLDER_VERSIONS: usize = 256;
 
@@ -118,13 +147,8 @@ impl std::fmt::Debug for dyn Module {
     }
 }
 
-/// Like [`module_of`], but returns an `Arc`, for callers that need to own the module.
-pub(crate) fn shared_module_of<A: Agent>() -> Arc<dyn Module> {
-    Arc::new(TypedModule::<A>(PhantomData))
-}
-
 /// Returns the type-erased module of `A`. `A` does not have to be registered.
-pub(crate) fn module_of<A: Agent>() -> &'static dyn Module {
+pub(crate) const fn module_of<A: Agent>() -> &'static dyn Module {
     &TypedModule::<A>(PhantomData)
 }
 
@@ -133,7 +157,7 @@ pub(crate) fn module_of<A: Agent>() -> &'static dyn Module {
 pub struct Successor(pub(crate) &'static dyn Module);
 
 impl Successor {
-    pub fn of<A: Agent>() -> Self {
+    pub const fn of<A: Agent>() -> Self {
         Self(module_of::<A>())
     }
 }
@@ -218,21 +242,16 @@ impl<A: Agent> Module for TypedModule<A> {
         catch_panic(id, || read::<A>(state).map(drop))?
     }
 
-    fn command(
-        &self,
-        inputs: Inputs<'_>,
-        state: Option<StoredState<'_>>,
-        (version, command): (u32, &[u8]),
-        caller: &Caller,
-    ) -> Result<HandlerOutcome, HandlerError> {
-        if let Some(former) = former::<A>(state.map_or(version, |state| state.version.max(version))) {
-            return former.command(inputs, state, (version, command), caller);
-        }
-        let (outcome, rows) = calling::command::<A>(inputs, state, (version, command), caller)?;
-        Ok(HandlerOutcome {
-            rows: rows.changes_since(inputs.rows.unwrap_or(&Rows::default())).map(Box::new),
-            ..outcome
-        })
+    fn oldest_state(&self) -> u32 {
+        oldest_read(A::VERSION, |version| read_former_state::<A>(version, &[]).map(drop))
+    }
+
+    fn code_for(&self, version: u32) -> &'static dyn Module {
+        former::<A>(version).map_or(module_of::<A>(), |former| former.code_for(version))
+    }
+
+    fn run(&self, inputs: Inputs<'_>, state: Option<StoredState<'_>>, command: (u32, &[u8]), caller: &Caller) -> Ran {
+        calling::command::<A>(inputs, state, command, caller)
     }
 
     fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError> {
@@ -265,14 +284,10 @@ impl<A: Agent> Module for TypedModule<A> {
         conversions::read_reply::<A>(reply)
     }
 
-    fn timeout(
-        &self,
-        inputs: Inputs<'_>,
-        state: StoredState<'_>,
-        outbox: Option<&Outbox>,
-    ) -> Result<HandlerOutcome, HandlerError> {
-        former::<A>(state.version)
-            .map_or_else(|| firing::timeout::<A>(inputs, state, outbox), |former| former.timeout(inputs, state, outbox))
+    fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError> {
+        let (written, state) = (state.version, read::<A>(state)?);
+        let run = || state.handle_timeout_at(inputs.moment, inputs.id);
+        catch_panic(inputs.id, || calling::encode_outcome(run(), written, |()| encode_to_vec(&()).map_err(failed)))?
     }
 
     fn answers(&self, version: u32, state: u32) -> bool {
@@ -329,7 +344,7 @@ fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTree
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`
 /// tries to decode empty input in the given version, so it usually fails even for a supported version. Only the error
 /// `UnknownVersion` means that a version is unsupported.
-pub(crate) fn oldest_read(newest: u32, read: impl Fn(u32) -> Result<(), UpgradeError>) -> u32 {
+fn oldest_read(newest: u32, read: impl Fn(u32) -> Result<(), UpgradeError>) -> u32 {
     let is_unknown = |version: &u32| {
         let read = catch_unwind(AssertUnwindSafe(|| read(*version)));
         matches!(read, Ok(Err(UpgradeError::UnknownVersion { .. })))

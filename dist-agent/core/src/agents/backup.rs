@@ -261,7 +261,7 @@ mod tests {
             "{failed:?}"
         );
 
-        let failed_timeouts = || inner.registry.failed_timeouts.recent(LogTime::default(), timeout);
+        let failed_timeouts = || inner.registry.local.failed_timeouts.recent(LogTime::default(), timeout);
         let fails = async {
             while !failed_timeouts().contains_key(key) {
                 tokio::time::sleep(Duration::from_millis(20)).await;

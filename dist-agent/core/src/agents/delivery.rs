@@ -28,7 +28,8 @@ use self::schedule::{EffectSchedule, LaneId, TurnEnd};
 use self::turn::{TurnReport, run_turns};
 use crate::agents::{Agents, Inner};
 use crate::config::AgentsConfig;
-use crate::state_machine::local_state::effect_health::{EffectHealth, KeptLetters};
+use crate::state_machine::local_state::LocalState;
+use crate::state_machine::local_state::effect_health::KeptLetters;
 use crate::state_machine::registry::Registry;
 use crate::state_machine::size_warning::NearLimit;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
@@ -55,7 +56,7 @@ pub(crate) struct EffectSender {
     schedule: EffectSchedule,
     turns: JoinSet<()>,
     records: TargetRecords,
-    health: Arc<EffectHealth>,
+    local: Arc<LocalState>,
     /// The sinks whose failure was logged recently, each with the time of that warning.
     warned: BTreeMap<Arc<str>, Instant>,
 }
@@ -63,8 +64,8 @@ pub(crate) struct EffectSender {
 impl EffectSender {
     pub(crate) fn new(agents: Weak<Inner>, kv: Kv, config: AgentsConfig) -> Self {
         let (schedule, config) = (EffectSchedule::new(config.clone()), Arc::new(config));
-        let health = agents.upgrade().map(|agents| agents.registry.effect_health.clone()).unwrap_or_default();
-        health.failures.lock().clear();
+        let local = agents.upgrade().map(|agents| agents.registry.local.clone()).unwrap_or_default();
+        local.effect_health.failures.lock().clear();
         Self {
             agents,
             kv,
@@ -72,7 +73,7 @@ impl EffectSender {
             schedule,
             turns: JoinSet::new(),
             records: TargetRecords::default(),
-            health,
+            local,
             warned: BTreeMap::new(),
         }
     }
@@ -80,7 +81,7 @@ impl EffectSender {
     /// Runs until this future is dropped, or until all `Agents` handles are dropped.
     pub(crate) async fn run(mut self) {
         let Some(registry) = self.agents.upgrade().map(|agents| agents.registry.clone()) else { return };
-        let new_effects = registry.new_effects.clone();
+        let local = self.local.clone();
         // This channel needs no limit, because each running turn sends only one report.
         let (report, mut reports) = mpsc::unbounded_channel();
         let (results, mut searched) = mpsc::channel(1);
@@ -93,7 +94,7 @@ impl EffectSender {
         loop {
             let next_turn = self.schedule.next_due(Instant::now().into_std()).map(Instant::from_std);
             tokio::select! {
-                new = new_effects.take() => self.add_new(new),
+                new = local.new_effects.take() => self.add_new(new),
                 Some(first) = reports.recv() => {
                     std::iter::successors(Some(first), |_| reports.try_recv().ok()).for_each(|turn| self.ended(turn));
                 }
@@ -160,8 +161,8 @@ impl EffectSender {
         let (now, agent) = (Instant::now(), lane.agent.clone());
         let failed_lane = (agent.clone(), lane.target.clone());
         match &end {
-            TurnEnd::Failed(reason) => self.health.failures.lock().insert(failed_lane, reason.clone()),
-            _ => self.health.failures.lock().remove(&failed_lane),
+            TurnEnd::Failed(reason) => self.local.effect_health.failures.lock().insert(failed_lane, reason.clone()),
+            _ => self.local.effect_health.failures.lock().remove(&failed_lane),
         };
         self.records.track(&lane, record);
         if let TurnEnd::Failed(reason) = &end
@@ -179,7 +180,7 @@ impl EffectSender {
 /// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`. Also counts the
 /// dead letters in these shards.
 async fn search_forever(kv: Kv, registry: Arc<Registry>, results: mpsc::Sender<Found>) {
-    let (being_read, health) = (BeingRead::default(), &registry.effect_health);
+    let (being_read, health) = (BeingRead::default(), &registry.local.effect_health);
     loop {
         let mut large = Vec::new();
         let (mut lanes, mut kept, mut is_complete) = (0, KeptLetters::default(), true);

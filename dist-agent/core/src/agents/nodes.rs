@@ -25,7 +25,8 @@ use crate::agents::data_limit::{FullNode, full_nodes};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::error::cause::UPGRADE_FIRST;
-use crate::state_machine::registry::{InUse, Registry};
+use crate::state_machine::local_state::InUse;
+use crate::state_machine::registry::Registry;
 
 /// The attribute in which a node publishes its modules and their versions.
 const MODULES_ATTRIBUTE: &str = "agents.modules";

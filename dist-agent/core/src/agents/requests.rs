@@ -16,7 +16,7 @@ use super::{AgentWatch, Agents, Cost, TypedWatch, malformed};
 use crate::agent::Agent;
 use crate::agent::listeners::Tells;
 use crate::agent::methods::{Answers, TakesCommands, TakesQueries};
-use crate::agent::module::{module_of, shared_module_of};
+use crate::agent::module::module_of;
 use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
@@ -55,7 +55,7 @@ impl<A: Agent> AgentHandle<A> {
 
     fn watch_bytes(&self, query: &A::Query) -> Result<AgentWatch, AgentError> {
         let query = encode_to_vec(query).map_err(|error| malformed(&self.id, error.to_string()))?;
-        Ok(AgentWatch::new(&self.agents, &self.id, shared_module_of::<A>(), Some(query)))
+        Ok(AgentWatch::new(&self.agents, &self.id, module_of::<A>(), Some(query)))
     }
 
     /// Runs a query as a linearizable read. A query never creates the agent. Await the returned request to send it. You

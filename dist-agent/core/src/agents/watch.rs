@@ -1,7 +1,6 @@
 //! Watches. A watch returns an agent's answer to a query immediately, and again after each change.
 
 use std::marker::PhantomData;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv::{Watch, fingerprint};
@@ -27,7 +26,7 @@ const RETRY_NEWEST_AFTER: Duration = Duration::from_secs(5);
 pub struct AgentWatch {
     agents: Agents,
     id: AgentId,
-    module: Arc<dyn Module>,
+    module: &'static dyn Module,
     query: Option<Vec<u8>>,
     adapted: Option<AdaptedQuery>,
     watch: Option<Watch<AgentCell>>,
@@ -59,13 +58,12 @@ impl Agents {
     /// answer changes. You can also watch an agent that does not exist yet. If `query` is `None`, the watch returns an
     /// empty answer after each write to the agent.
     pub fn watch_bytes(&self, id: &AgentId, query: Option<Vec<u8>>) -> Result<AgentWatch, AgentError> {
-        let module = self.inner.registry.shared_module(id.module());
-        Ok(AgentWatch::new(self, id, module.ok_or_else(|| self.inner.unknown_module(id))?, query))
+        Ok(AgentWatch::new(self, id, self.inner.registered(id)?, query))
     }
 }
 
 impl AgentWatch {
-    pub(super) fn new(agents: &Agents, id: &AgentId, module: Arc<dyn Module>, query: Option<Vec<u8>>) -> Self {
+    pub(super) fn new(agents: &Agents, id: &AgentId, module: &'static dyn Module, query: Option<Vec<u8>>) -> Self {
         Self { agents: agents.clone(), id: id.clone(), module, query, adapted: None, watch: None, last: None }
     }
 
@@ -115,7 +113,7 @@ impl AgentWatch {
                     self.watch = None;
                     continue;
                 }
-                Some((answer, changed)) => match answered(&self.id, &*self.module, version, answer) {
+                Some((answer, changed)) => match answered(&self.id, self.module, version, answer) {
                     Err(AgentError::AgentNotFound { .. }) => None,
                     answer => Some((answer?, changed)),
                 },

@@ -12,7 +12,8 @@ use super::tests::{blocks, samples};
 use crate::blob::Blob;
 use crate::node_support::backup::Block;
 use crate::state_machine::history::reading::{Answer, Query};
-use crate::state_machine::registry::{InUse, Registry};
+use crate::state_machine::local_state::InUse;
+use crate::state_machine::registry::Registry;
 use crate::stored::history::{Cause, Rewound, Stage};
 use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal, UserQuery};
 use crate::stored::sender::Sender;
@@ -126,7 +127,7 @@ impl Replica {
         registry.register::<Shop>().unwrap();
         registry.register::<safe::Safe>().unwrap();
         registry.register::<Door>().unwrap();
-        registry.learn_versions_from(Box::new(|_| Some(InUse { version: 1, is_held: false })));
+        registry.local.learn_versions_from(Box::new(|_| Some(InUse { version: 1, is_held: false })));
         Self { shard, registry, index }
     }
 

@@ -30,13 +30,13 @@ use std::time::Duration;
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
-use super::due_timeout;
-use super::local_state::running_handlers;
-use super::registry::{InUse, Registry};
+use super::local_state::{InUse, running_handlers};
+use super::registry::{Registry, local};
 use super::results::{
     check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_newer_state, report_other_format,
     run_decided,
 };
+use super::{due_timeout, firing};
 use crate::agent::module::{Inputs, Module, catch_panic};
 use crate::agent::versions::FIRST_VERSION;
 use crate::error::cause::UPGRADE_FIRST;
@@ -309,7 +309,7 @@ fn decide_handler(
     };
     let inputs = Inputs { id: &id, moment: at, context, rows: Some(&cell.rows) };
     let handled = run_handler(deciding, (&id, module), (on, Some(state)), || {
-        module.timeout(inputs, state, cell.outbox.as_deref())
+        firing::timeout(module, inputs, state, cell.outbox.as_deref())
     })?;
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
@@ -367,7 +367,7 @@ fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Re
     }
     // For a short time, a shard's leader may not yet know which versions the other nodes run, or whether there is a
     // hold. In that case, postpone the decision.
-    let in_use = context.environment::<Registry>().and_then(|registry| registry.in_use(module.name()));
+    let in_use = local(context).and_then(|local| local.in_use(module.name()));
     let InUse { version: in_use, is_held } = in_use.ok_or(Undecided::Later)?;
     match (version <= in_use, module.knows_versions(), is_held) {
         (true, ..) | (false, true, false) => Ok(()),
@@ -387,7 +387,7 @@ fn run_code(
     module: &dyn Module,
     code: impl FnOnce() -> Handled,
 ) -> Result<Handled, Undecided> {
-    let running = deciding.context.environment::<Registry>().map(|registry| &registry.running);
+    let running = local(&deciding.context).map(|local| &local.running);
     let _running = match running.map(|running| running.begin(module.name(), deciding.now)) {
         Some(None) => return Err(leave_to_other_replica(deciding, running_handlers::refusal(id.module()))),
         begun => begun.flatten(),

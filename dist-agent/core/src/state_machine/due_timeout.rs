@@ -7,7 +7,7 @@
 use raft_kv::{Outcome, written_version};
 use rafted_value::Context;
 
-use super::registry::Registry;
+use super::registry::local;
 use super::results::{find_module, is_in_use_everywhere, report_on_replica, take_outgoing, unknown_module, unreadable};
 use crate::agent::module::Inputs;
 use crate::forms::RETRIES_TIMEOUTS_SINCE;
@@ -28,7 +28,8 @@ pub(super) fn run(context: &Context<'_>, cell: &AgentCell, key: &str, moment: Mo
         return retry_later(context, cell, key, moment, "only the leader may run named timers");
     }
     let handled = module
-        .timeout(Inputs::without_rows(&id, moment, context), state, None)
+        .code_for(state.version)
+        .timeout(Inputs::without_rows(&id, moment, context), state)
         .and_then(|outcome| outcome.check_format(context));
     report_on_replica(context, &id, &handled);
     let handled = match handled {
@@ -85,8 +86,8 @@ fn finish(
         handled.map_err(|error| error.to_string()).and_then(|handled| store(context, cell, moment, handled, name));
     match stored {
         Ok(outcome) => {
-            if let Some(registry) = context.environment::<Registry>() {
-                registry.failed_timeouts.ran(key);
+            if let Some(local) = local(context) {
+                local.failed_timeouts.ran(key);
             }
             outcome
         }
@@ -142,8 +143,8 @@ fn retry_later(
     reason: &str,
 ) -> Outcome<AgentCell, ()> {
     tracing::warn!(id = key, reason, "timeout could not run; will retry");
-    if let Some(registry) = context.environment::<Registry>() {
-        registry.failed_timeouts.failed(key, moment.log_time(), reason.to_owned());
+    if let Some(local) = local(context) {
+        local.failed_timeouts.failed(key, moment.log_time(), reason.to_owned());
     }
     with_schedule(cell, cell.retried(moment))
 }

@@ -4,13 +4,11 @@
 use std::time::Duration;
 
 use raft_kv::Rows;
-use rafted_value::{Context, encode_to_vec};
+use rafted_value::Context;
 
-use super::registry::Registry;
-use crate::agent::Agent;
-use crate::agent::module::calling::{Inputs, Ran, command, encode_outcome};
-use crate::agent::module::catch_panic;
-use crate::agent::versions::conversions::read;
+use super::local_state::LocalState;
+use super::registry::local;
+use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
 use crate::stored::effects::EffectKind;
@@ -31,31 +29,18 @@ const MAX_FAILURES_PER_TICK: usize = 100;
 /// The maximum size of one timer's outcome. It leaves room in the log entry for other timers and agents.
 const MAX_TIMER_BYTES: usize = 7 << 20;
 
-pub(crate) fn timeout<A: Agent>(
+/// Runs an agent's due timers, or else its timeout handler.
+pub(super) fn timeout(
+    module: &dyn Module,
     inputs: Inputs<'_>,
     state: StoredState<'_>,
     outbox: Option<&Outbox>,
 ) -> Result<HandlerOutcome, HandlerError> {
-    if let Some(rows) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) {
-        return fire_timers(inputs, (state, rows), outbox, command::<A>);
-    }
-    let (written, state) = (state.version, read::<A>(state)?);
-    catch_panic(inputs.id, || {
-        encode_outcome(state.handle_timeout_at(inputs.moment, inputs.id), written, |()| {
-            encode_to_vec(&()).map_err(failed)
-        })
-    })?
-}
-
-type RunCommand = fn(Inputs<'_>, Option<StoredState<'_>>, (u32, &[u8]), &Caller) -> Ran;
-
-fn fire_timers(
-    inputs: Inputs<'_>,
-    (state, before): (StoredState<'_>, &Rows),
-    outbox: Option<&Outbox>,
-    run: RunCommand,
-) -> Result<HandlerOutcome, HandlerError> {
-    let clock = || inputs.context.environment::<Registry>().map(Registry::monotonic_time).unwrap_or_default();
+    let code = module.code_for(state.version);
+    let Some(before) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) else {
+        return code.timeout(inputs, state);
+    };
+    let clock = || local(inputs.context).map(LocalState::monotonic_time).unwrap_or_default();
     let (now, began) = (inputs.moment.log_time(), clock());
     // `rows` has its writes in `table`, for the next timer. `logged` collects the same writes for the log.
     let (mut rows, mut logged) = (before.clone(), before.clone());
@@ -66,7 +51,7 @@ fn fire_timers(
     for (name, _) in inputs.timers().after(None).take(MAX_READ_TIMERS).take_while(|(_, due)| *due <= now) {
         let current = Inputs { context: &inputs.context.with_table(&table, seed), ..inputs };
         let mut one =
-            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), run, &mut failure_count)?;
+            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), code, &mut failure_count)?;
         let Some(changes) = one.rows.take() else { continue };
         let size = changes.bytes() + one.outgoing_bytes();
         if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
@@ -94,7 +79,7 @@ fn fire(
     inputs: Inputs<'_>,
     (state, rows): (StoredState<'_>, &Rows),
     (name, room): (&str, usize),
-    run: RunCommand,
+    code: &dyn Module,
     failure_count: &mut usize,
 ) -> Result<HandlerOutcome, HandlerError> {
     let (inputs, now) = (Inputs { rows: Some(rows), ..inputs }, inputs.moment.log_time());
@@ -106,9 +91,10 @@ fn fire(
         |(outcome, after): (_, Rows)| HandlerOutcome { rows: after.changes_since(rows).map(Box::new), ..outcome };
     let Some((call, timers)) = inputs.timers().fire(name, now) else { return Ok(HandlerOutcome::unchanged(state)) };
     let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
-    let ran =
-        run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller).map(with_rows);
-    let failures = inputs.context.environment::<Registry>().map(|registry| &registry.failed_timeouts);
+    let ran = code
+        .run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller)
+        .map(with_rows);
+    let failures = local(inputs.context).map(|local| &local.failed_timeouts);
     let timer = key_of_timer(inputs.id.as_stored(), name);
     match ran.and_then(|one| {
         one.check_sizes(inputs.context, state, room).and_then(|()| one.check_hold(inputs)).map(|()| one)
@@ -166,8 +152,8 @@ impl HandlerOutcome {
     }
 
     fn check_hold(&self, inputs: Inputs<'_>) -> Result<(), HandlerError> {
-        let registry = inputs.context.environment::<Registry>().filter(|_| self.is_newer);
-        match registry.and_then(|registry| registry.in_use(inputs.id.module())) {
+        let local = local(inputs.context).filter(|_| self.is_newer);
+        match local.and_then(|local| local.in_use(inputs.id.module())) {
             Some(in_use) if in_use.is_held && in_use.version < self.version => Err(failed(format!(
                 "it needs version {}, and upgrades are on hold: run `ctl upgrade hold --end`",
                 self.version

@@ -6,3 +6,89 @@ pub(crate) mod evicted_messages;
 pub mod failed_timeouts;
 pub(crate) mod running_handlers;
 pub(crate) mod module_events;
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use rafted_value::{Clock, LogTime};
+
+use self::effect_health::EffectHealth;
+use self::evicted_messages::EvictedMessages;
+use self::failed_timeouts::FailedTimeouts;
+use self::module_events::ModuleEvents;
+use self::new_effects::NewEffects;
+use self::running_handlers::RunningHandlers;
+use crate::config::DEFAULT_HANDLER_LIMIT;
+
+/// The data that the state machine exchanges with the node's tasks and with its health report.
+#[derive(Default)]
+#[allow(missing_debug_implementations, reason = "programs cannot name this type")]
+pub struct LocalState {
+    /// The agents on this node that have new effects (outgoing messages).
+    pub(crate) new_effects: NewEffects,
+    pub effect_health: EffectHealth,
+    pub(crate) evicted_messages: EvictedMessages,
+    /// The timeouts that recently failed on this node.
+    pub(crate) failed_timeouts: FailedTimeouts,
+    /// The handlers that are currently running.
+    pub(super) running: RunningHandlers,
+    /// Normally only the leader runs a handler, but during some upgrades every replica does. For each module, this
+    /// field records when this node last ran a handler because of such an upgrade.
+    pub on_replicas: ModuleEvents,
+    /// Records for each module when this node last found a stored state in an unexpected format.
+    pub other_forms: ModuleEvents,
+    /// Records for each module when this node last found a state that only a newer program can read.
+    pub newer_states: ModuleEvents,
+    in_use: RwLock<Option<VersionInUse>>,
+    pub(crate) handler_limit: OnceLock<Duration>,
+    /// The node's clock, from which queries get their time.
+    pub(crate) clock: OnceLock<Arc<dyn Clock>>,
+    /// The node's data directory, if the node has one. A file in that directory lists the state and message types of
+    /// all programs that have run there. The `bool` is `true` if the file already listed all of this program's types
+    /// when the node started.
+    pub(super) directory: OnceLock<(PathBuf, bool)>,
+}
+
+/// A function that takes a module's name, and returns the version of that module that the cluster may use.
+pub(crate) type VersionInUse = Box<dyn Fn(&str) -> Option<InUse> + Send + Sync>;
+
+/// The version of a module that the cluster may use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InUse {
+    /// The newest version that all nodes support, or 0 if it is not known. An operator can put upgrades on *hold* to
+    /// keep a rollback possible. During a hold, this field is limited to the version that all nodes supported when the
+    /// hold began.
+    pub(crate) version: u32,
+    /// Whether upgrades are on hold.
+    pub(crate) is_held: bool,
+}
+
+impl LocalState {
+    /// The time limit for handlers.
+    pub(crate) fn handler_limit(&self) -> Duration {
+        self.handler_limit.get().copied().unwrap_or(DEFAULT_HANDLER_LIMIT)
+    }
+
+    /// Reads the node's monotonic clock. Returns zero until the clock is set.
+    pub(crate) fn monotonic_time(&self) -> Duration {
+        self.clock.get().map_or(Duration::ZERO, |clock| clock.monotonic())
+    }
+
+    /// Returns the time that a query handler sees: the node's wall-clock time, but at least `logged`. `logged` is the
+    /// time of the shard's last command, which may be long ago.
+    pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
+        self.clock.get().map_or(logged, |clock| clock.wall().max(logged))
+    }
+
+    /// Sets the function that returns the newest version of a module that all nodes support.
+    pub(crate) fn learn_versions_from(&self, in_use: VersionInUse) {
+        *self.in_use.write() = Some(in_use);
+    }
+
+    /// Returns the version of the module that the cluster may use, or `None` while this node's agents are not running.
+    pub(crate) fn in_use(&self, module: &str) -> Option<InUse> {
+        self.in_use.read().as_ref()?(module)
+    }
+}

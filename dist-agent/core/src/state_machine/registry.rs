@@ -4,34 +4,26 @@
 mod builder;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::path::Path;
+use std::sync::Arc;
 
-use parking_lot::RwLock;
-use rafted_value::{Clock, LogTime};
+use rafted_value::Context;
 
-use super::local_state::effect_health::EffectHealth;
-use super::local_state::evicted_messages::EvictedMessages;
-use super::local_state::failed_timeouts::FailedTimeouts;
-use super::local_state::module_events::ModuleEvents;
-use super::local_state::new_effects::NewEffects;
-use super::local_state::running_handlers::RunningHandlers;
+use super::local_state::LocalState;
 use crate::agent::Agent;
 use crate::agent::effects::{AnySink, Sink};
 use crate::agent::hook::{self, AgentHook, AnyHook};
-use crate::agent::module::{Module, oldest_read, shared_module_of};
-use crate::agent::versions::conversions::{ModuleType, read_former_state};
+use crate::agent::module::{Module, module_of};
+use crate::agent::versions::conversions::ModuleType;
 use crate::agent::versions::known_types::KnownTypes;
-use crate::config::DEFAULT_HANDLER_LIMIT;
 use crate::id::{IdError, check_name};
 
 pub use self::builder::RegistryBuilder;
 
-/// The modules that a node knows. All nodes of a cluster need the same modules.
+/// The modules that a node knows. All nodes of a cluster need the same modules. They are fixed once the node starts.
 #[derive(Clone, Default)]
 pub struct Registry {
-    modules: BTreeMap<&'static str, Arc<dyn Module>>,
+    modules: BTreeMap<&'static str, &'static dyn Module>,
     /// For each module, the oldest version whose states it can read.
     oldest_states: BTreeMap<&'static str, u32>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
@@ -40,52 +32,16 @@ pub struct Registry {
     /// only the sinks in this set. The other sinks assume that every payload comes from the program's own handlers.
     pub public_sinks: BTreeSet<String>,
     retired: BTreeSet<String>,
-    /// The agents on this node that have new effects (outgoing messages).
-    pub(crate) new_effects: Arc<NewEffects>,
-    pub(crate) evicted_messages: Arc<EvictedMessages>,
-    pub effect_health: Arc<EffectHealth>,
     /// For each module that is served over HTTP, the function that writes its replies as JSON.
     pub shown_replies: BTreeMap<&'static str, ShowReply>,
-    in_use: Arc<RwLock<Option<VersionInUse>>>,
-    /// The timeouts that recently failed on this node.
-    pub(crate) failed_timeouts: Arc<FailedTimeouts>,
-    /// The handlers that are currently running.
-    pub(crate) running: Arc<RunningHandlers>,
-    /// Normally only the leader runs a handler, but during some upgrades every replica does. For each module, this
-    /// field records when this node last ran a handler because of such an upgrade.
-    pub on_replicas: Arc<ModuleEvents>,
-    /// Records for each module when this node last found a stored state in an unexpected format.
-    pub other_forms: Arc<ModuleEvents>,
-    /// Records for each module when this node last found a state that only a newer program can read.
-    #[doc(hidden)]
-    pub newer_states: Arc<ModuleEvents>,
-    handler_limit: Arc<OnceLock<Duration>>,
-    /// The node's clock, from which queries get their time.
-    clock: Arc<OnceLock<Arc<dyn Clock>>>,
-    /// The node's data directory, if the node has one. A file in that directory lists the state and message types of
-    /// all programs that have run there. The `bool` is `true` if the file already listed all of this program's types
-    /// when the node started.
-    directory: Arc<OnceLock<(PathBuf, bool)>>,
+    /// Everything that changes while the node runs.
+    pub local: Arc<LocalState>,
 }
 
 pub(crate) type ShowReply = fn(&[u8]) -> Option<String>;
 
 /// The maximum total length of the type fingerprints that a node publishes.
 const MAX_TYPE_NAMES_BYTES: usize = 4 << 10;
-
-/// A function that takes a module's name, and returns the version of that module that the cluster may use.
-pub(crate) type VersionInUse = Box<dyn Fn(&str) -> Option<InUse> + Send + Sync>;
-
-/// The version of a module that the cluster may use.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct InUse {
-    /// The newest version that all nodes support, or 0 if it is not known. An operator can put upgrades on *hold* to
-    /// keep a rollback possible. During a hold, this field is limited to the version that all nodes supported when the
-    /// hold began.
-    pub(crate) version: u32,
-    /// Whether upgrades are on hold.
-    pub(crate) is_held: bool,
-}
 
 /// Why a module cannot be registered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -115,19 +71,20 @@ impl Registry {
 
     /// Adds the module of `A`.
     pub fn register<A: Agent>(&mut self) -> Result<(), RegisterError> {
-        if let Some(result) = A::register_successor(self) {
-            return result;
+        self.add(module_of::<A>())
+    }
+
+    fn add(&mut self, code: &'static dyn Module) -> Result<(), RegisterError> {
+        let (code, module) = (code.successor().unwrap_or(code), code.name());
+        check_name("module", module)?;
+        if code.version() == 0 {
+            return Err(RegisterError::NoVersion { module });
         }
-        check_name("module", A::MODULE)?;
-        if A::VERSION == 0 {
-            return Err(RegisterError::NoVersion { module: A::MODULE });
+        if self.modules.contains_key(module) {
+            return Err(RegisterError::Twice { module });
         }
-        if self.modules.contains_key(A::MODULE) {
-            return Err(RegisterError::Twice { module: A::MODULE });
-        }
-        self.modules.insert(A::MODULE, shared_module_of::<A>());
-        self.oldest_states
-            .insert(A::MODULE, oldest_read(A::VERSION, |version| read_former_state::<A>(version, &[]).map(drop)));
+        self.modules.insert(module, code);
+        self.oldest_states.insert(module, code.oldest_state());
         Ok(())
     }
 
@@ -224,18 +181,18 @@ impl Registry {
         let before = KnownTypes::read(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
         let types = self.types();
         // Ignore the result: a registry belongs to one node, so the directory is set only once.
-        let _ = self.directory.set((directory.to_owned(), types.are_in(&before)));
+        let _ = self.local.directory.set((directory.to_owned(), types.are_in(&before)));
         types.conflict_with(&before).map_or(Ok(()), Err)
     }
 
     /// Whether this node has already run this program, or another program with the same state and message types.
     pub(crate) fn has_run_here(&self) -> bool {
-        self.directory.get().is_some_and(|(_, has_run)| *has_run)
+        self.local.directory.get().is_some_and(|(_, has_run)| *has_run)
     }
 
     /// Stores the types in the data directory, so that later programs can compare their types with the stored ones.
     pub(crate) fn store_types(&self) {
-        let Some((directory, _)) = self.directory.get() else { return };
+        let Some((directory, _)) = self.local.directory.get() else { return };
         if let Err(error) = self.types().write(directory) {
             tracing::warn!(
                 directory = %directory.display(),
@@ -243,43 +200,6 @@ impl Registry {
                 "failed to store the types of the modules; a later change to these types may go undetected"
             );
         }
-    }
-
-    /// Sets the time limit for handlers. Only the first call has an effect.
-    pub(crate) fn limit_handlers(&self, limit: Duration) {
-        // Ignore the result: a node has only one configuration, so the limit never changes.
-        let _ = self.handler_limit.set(limit);
-    }
-
-    /// The time limit for handlers.
-    pub(crate) fn handler_limit(&self) -> Duration {
-        self.handler_limit.get().copied().unwrap_or(DEFAULT_HANDLER_LIMIT)
-    }
-
-    /// Sets the node's clock. Only the first call has an effect.
-    pub(crate) fn use_clock(&self, clock: Arc<dyn Clock>) {
-        self.clock.get_or_init(|| clock);
-    }
-
-    /// Reads the node's monotonic clock. Returns zero until the clock is set.
-    pub(crate) fn monotonic_time(&self) -> Duration {
-        self.clock.get().map_or(Duration::ZERO, |clock| clock.monotonic())
-    }
-
-    /// Returns the time that a query handler sees: the node's wall-clock time, but at least `logged`. `logged` is the
-    /// time of the shard's last command, which may be long ago.
-    pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
-        self.clock.get().map_or(logged, |clock| clock.wall().max(logged))
-    }
-
-    /// Sets the function that returns the newest version of a module that all nodes support.
-    pub(crate) fn learn_versions_from(&self, in_use: VersionInUse) {
-        *self.in_use.write() = Some(in_use);
-    }
-
-    /// Returns the version of the module that the cluster may use, or `None` while this node's agents are not running.
-    pub(crate) fn in_use(&self, module: &str) -> Option<InUse> {
-        self.in_use.read().as_ref()?(module)
     }
 
     pub(crate) fn hook(&self, module: &str) -> Option<&Arc<dyn AnyHook>> {
@@ -294,13 +214,14 @@ impl Registry {
         self.retired.contains(module)
     }
 
-    pub(crate) fn shared_module(&self, name: &str) -> Option<Arc<dyn Module>> {
-        self.modules.get(name).cloned()
+    pub fn module(&self, name: &str) -> Option<&'static dyn Module> {
+        self.modules.get(name).copied()
     }
+}
 
-    pub fn module(&self, name: &str) -> Option<&dyn Module> {
-        self.modules.get(name).map(AsRef::as_ref)
-    }
+/// Returns the running state of the node on which a command or query runs.
+pub(super) fn local<'a>(context: &Context<'a>) -> Option<&'a LocalState> {
+    Some(&context.environment::<Registry>()?.local)
 }
 
 impl std::fmt::Debug for Registry {

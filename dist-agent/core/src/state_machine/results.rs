@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_kv::{Outcome, Rows, written_version};
 use rafted_value::Context;
 
-use super::registry::Registry;
+use super::registry::{Registry, local};
 use crate::agent::module::Module;
 use crate::forms::{LOSSLESS_SINCE, REFUSES_SINCE, TELLS_SINCE};
 use crate::id::AgentId;
@@ -293,8 +293,7 @@ fn activate(
 pub(crate) fn report_on_replica(context: &Context<'_>, id: &AgentId, result: &Result<HandlerOutcome, HandlerError>) {
     let module = id.module();
     metrics::counter!("dist_agent_handlers_on_replicas_total", "module" => module.to_owned()).increment(1);
-    if context.environment::<Registry>().is_some_and(|registry| registry.on_replicas.record(module, context.log_time()))
-    {
+    if local(context).is_some_and(|local| local.on_replicas.record(module, context.log_time())) {
         tracing::warn!(
             module,
             "every replica runs handlers of this module, so they must be deterministic until the upgrade is complete: \
@@ -309,24 +308,23 @@ pub(crate) fn report_on_replica(context: &Context<'_>, id: &AgentId, result: &Re
 /// Records that a state of the agent's module has an unexpected format, so that this node's health report lists the
 /// module.
 pub(crate) fn report_other_format(context: &Context<'_>, id: &AgentId) {
-    if let Some(registry) = context.environment::<Registry>() {
-        registry.other_forms.record(id.module(), context.log_time());
+    if let Some(local) = local(context) {
+        local.other_forms.record(id.module(), context.log_time());
     }
 }
 
 /// Records that a newer program has written a state of the agent's module, so that this node's health report lists the
 /// module.
 pub(crate) fn report_newer_state(context: &Context<'_>, id: &AgentId) {
-    if let Some(registry) = context.environment::<Registry>() {
-        registry.newer_states.record(id.module(), context.log_time());
+    if let Some(local) = local(context) {
+        local.newer_states.record(id.module(), context.log_time());
     }
 }
 
 /// Whether every node runs the same version of the module as this node, or a newer version. In that case, a state that
 /// is too old for this replica is also too old for all other replicas.
 pub(crate) fn is_in_use_everywhere(context: &Context<'_>, id: &AgentId, module: &dyn Module) -> bool {
-    let registry = context.environment::<Registry>();
-    registry.and_then(|registry| registry.in_use(id.module())).is_some_and(|in_use| in_use.version >= module.version())
+    local(context).and_then(|it| it.in_use(id.module())).is_some_and(|in_use| in_use.version >= module.version())
 }
 
 /// Returns the error message for an agent whose state has a version that this program no longer reads.

@@ -7,7 +7,7 @@
 use raft_kv::{Next, Outcome};
 use rafted_value::Context;
 
-use crate::state_machine::registry::Registry;
+use super::registry::local;
 use crate::stored::effects::outbox::{EffectId, Outbox, OutboxEpoch};
 use crate::stored::message::{AgentCell, AgentReply, Claim, ClaimRequest, Extras, Outgoing, Refusal, Repair, refuse};
 
@@ -125,12 +125,12 @@ pub(crate) fn repair(
 /// Deletes the cell of an ended agent, whose time has run out. An earlier release may have set that time for dead
 /// letters that must now be kept.
 pub(crate) fn expire(context: &Context<'_>, key: &str, cell: &AgentCell) -> Outcome<AgentCell, ()> {
-    match (cell.outbox.as_deref(), context.environment::<Registry>()) {
+    match (cell.outbox.as_deref(), local(context)) {
         (Some(outbox), _) if outbox.is_lossless(context) && outbox.must_stay(context) => {
             return store(context, cell.clone(), ());
         }
-        (Some(outbox), Some(registry)) if outbox.has_only_refusals() => {
-            registry.effect_health.count_refusals(key, 0, outbox.dead.len() as u64, context.log_time());
+        (Some(outbox), Some(local)) if outbox.has_only_refusals() => {
+            local.effect_health.count_refusals(key, 0, outbox.dead.len() as u64, context.log_time());
         }
         _ => {}
     }

@@ -7,12 +7,13 @@ use super::*;
 use crate::agent::{self, Agent};
 use crate::forms::SAVED_VERSION;
 use crate::id::AgentId;
+use crate::state_machine::registry::Registry;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::{Outbox, OutboxEpoch};
 use crate::stored::message::*;
 use crate::stored::outcome::{HandlerOutcome, MAX_STATE_BYTES, StateChange};
 use crate::stored::state::StoredState;
-use crate::stored::timers::OnTick;
+use crate::stored::timers::{OnTick, TIMEOUT_RETRY_AFTER};
 
 rafted_value::messages! {
     /// Counts commands and timeouts, and sets its timer as each command requests.
@@ -346,14 +347,14 @@ fn a_timeout_that_fails_is_tried_again_after_a_pause() {
     key.pass_seconds(1);
     let due = Schedule::Timeout { due: 11 + TIMEOUT_RETRY_AFTER.as_secs() };
     assert_eq!(key.cell.as_ref().unwrap().schedule, due);
-    let failed = || key.registry.failed_timeouts.recent(LogTime::from_millis(key.now), TIMEOUT_RETRY_AFTER);
+    let failed = || key.registry.local.failed_timeouts.recent(LogTime::from_millis(key.now), TIMEOUT_RETRY_AFTER);
     assert!(failed()["acme/probe/k"].reason.contains("panicked"));
     // Simulate a fix of the bug that made the timeout handler panic.
     key.run(ProbeCommand::Count);
     key.cell.as_mut().unwrap().state = Some(encode(&Probe { count: 1, timeouts: 0 }).unwrap().to_vec());
     key.pass_seconds(TIMEOUT_RETRY_AFTER.as_secs());
     assert_eq!(key.state(), Some((1, 1)));
-    assert!(key.registry.failed_timeouts.recent(LogTime::default(), TIMEOUT_RETRY_AFTER).is_empty());
+    assert!(key.registry.local.failed_timeouts.recent(LogTime::default(), TIMEOUT_RETRY_AFTER).is_empty());
 }
 
 #[test]
@@ -479,8 +480,9 @@ fn a_state_that_no_node_reads_is_an_error_of_its_agent_alone() {
     let answer = key.query(query());
     assert!(matches!(&answer, Some(AgentAnswer::Failed(reason)) if reason.contains("version 1")), "{answer:?}");
 
-    key.registry
-        .learn_versions_from(Box::new(|_| Some(crate::state_machine::registry::InUse { version: 2, is_held: false })));
+    key.registry.local.learn_versions_from(Box::new(|_| {
+        Some(crate::state_machine::local_state::InUse { version: 2, is_held: false })
+    }));
     key.pass_seconds(1);
     let cell = key.cell.clone().unwrap();
     assert_eq!(cell.schedule, Schedule::Timeout { due: 11 + TIMEOUT_RETRY_AFTER.as_secs() }, "the timeout stays due");

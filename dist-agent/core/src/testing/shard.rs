@@ -16,7 +16,8 @@ use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
-use crate::state_machine::registry::{InUse, RegisterError, Registry};
+use crate::state_machine::local_state::InUse;
+use crate::state_machine::registry::{RegisterError, Registry};
 use crate::stored::call::Call;
 use crate::stored::effects::FollowUps;
 use crate::stored::effects::outbox::{EffectId, PendingEffect, check_hops};
@@ -127,8 +128,8 @@ impl TestShard {
         (caller, effect): (Caller, Option<(EffectId, &PendingEffect)>),
     ) -> Result<Vec<u8>, AgentError> {
         module.check_caller(id, (version, &command), &caller, &BTreeSet::new())?;
-        let registered = self.modules.get(id.module()).and_then(|registry| registry.shared_module(id.module()));
-        let raised = registered.as_deref().and_then(|module| {
+        let registered = self.modules.get(id.module()).and_then(|registry| registry.module(id.module()));
+        let raised = registered.and_then(|module| {
             module.raised_command(version, &command).map(|command| (module, module.version(), command))
         });
         let (module, version, command) = raised.unwrap_or((module, version, command));
@@ -196,15 +197,15 @@ impl TestShard {
     }
 
     fn carry_out(&mut self, sender: &str, id: EffectId, effect: &PendingEffect) -> Result<(), AgentError> {
-        let module = |agent: &AgentId| self.modules.get(agent.module())?.shared_module(agent.module());
+        let module = |agent: &AgentId| self.modules.get(agent.module())?.module(agent.module());
         let (sender, target) = (AgentId::from_stored(sender)?, AgentId::from_stored(&effect.kind.target()).ok());
         let Some((to, target)) = target.as_ref().and_then(module).zip(target) else {
             self.sent.push(Effect(Ok(effect.kind.clone())));
             return Ok(());
         };
-        let command = effect.kind.completed(module(&sender).as_deref(), &*to);
+        let command = to.command_of(&effect.kind, module(&sender));
         let command = command.map_err(|error| AgentError::AgentFailed { reason: error.to_string() })?;
-        self.command(&target, &*to, command, (Caller::Agent(sender), Some((id, effect)))).map(drop)
+        self.command(&target, to, command, (Caller::Agent(sender), Some((id, effect)))).map(drop)
     }
 
     /// Runs a command in the same two steps as a shard: the leader decides the outcome, and then a replica applies it.
@@ -232,8 +233,9 @@ impl TestShard {
             Decided::Command { command, .. } => AgentCell::command_in(&context, Some(agent), key, command).next,
             _ => AgentCell::timeout(&context, agent, key).next,
         };
-        let failed =
-            context.environment::<Registry>().map(|module| module.failed_timeouts.recent(self.now, Duration::ZERO));
+        let failed = context
+            .environment::<Registry>()
+            .map(|module| module.local.failed_timeouts.recent(self.now, Duration::ZERO));
         if let Some((_, failed)) = failed.and_then(|mut failed| failed.pop_first()) {
             panic!("the timeout of agent {key} has failed: {}", failed.reason);
         }
@@ -296,6 +298,6 @@ fn registry<A: Agent>() -> Registry {
     let mut registry = Registry::new();
     registry.register::<A>().unwrap_or_else(|error| panic!("{error}"));
     let version = registry.module(A::MODULE).map_or(A::VERSION, Module::version);
-    registry.learn_versions_from(Box::new(move |_| Some(InUse { version, is_held: false })));
+    registry.local.learn_versions_from(Box::new(move |_| Some(InUse { version, is_held: false })));
     registry
 }

@@ -138,8 +138,8 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let slow = slow_disk(node, &measurements.sync_times());
     let effects = effects::of_this_node(serving, now);
     let timeouts = failed_timeouts(node, &serving.agents.failed_timeouts());
-    let forms = changed_forms(node, &serving.agents.registry().other_forms.modules_since(LogTime::default()));
-    let newer = newer_states(node, &serving.agents.registry().newer_states.modules_since(LogTime::default()));
+    let forms = changed_forms(node, &serving.agents.registry().local.other_forms.modules_since(LogTime::default()));
+    let newer = newer_states(node, &serving.agents.registry().local.newer_states.modules_since(LogTime::default()));
     let certificates = measurements.certificates();
     let certificates = certificates.iter().filter_map(|certificate| expiring_certificate(node, certificate, now));
     let fleet = serving.fleet();

@@ -74,7 +74,7 @@ fn describe(serving: &Serving, is_stale: bool) -> Upgrade {
         releases_at_ms: upgrade.releases_at.map(|at| at.as_millis()),
         nodes,
         keeping_log: upgrade.keeping_log.clone(),
-        modules_on_replicas: serving.agents.registry().on_replicas.modules_since(recent),
+        modules_on_replicas: serving.agents.registry().local.on_replicas.modules_since(recent),
         problems: problems(&upgrade, Duration::from_millis(fleet.store().clock().wall().as_millis())),
         stale: is_stale,
     }

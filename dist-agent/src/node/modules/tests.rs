@@ -100,7 +100,6 @@ impl Harness {
             .timeout(
                 Inputs::without_rows(&self.id, self.moment(), &context()),
                 StoredState { version: 1, form: 0, bytes },
-                None,
             )
             .unwrap();
         self.schedule = Schedule::after_timeout(handled.on_tick, self.now / 1_000);

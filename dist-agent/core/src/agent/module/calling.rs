@@ -86,7 +86,7 @@ impl<'a> Inputs<'a> {
     }
 }
 
-pub(crate) fn query<A: Agent>(
+pub(super) fn query<A: Agent>(
     inputs: Inputs<'_>,
     state: StoredState<'_>,
     query: A::Query,
@@ -96,9 +96,9 @@ pub(crate) fn query<A: Agent>(
 }
 
 /// The outcome of a command, and the agent's rows afterwards.
-pub(crate) type Ran = Result<(HandlerOutcome, Rows), HandlerError>;
+pub type Ran = Result<(HandlerOutcome, Rows), HandlerError>;
 
-pub(crate) fn command<A: Agent>(
+pub(super) fn command<A: Agent>(
     inputs: Inputs<'_>,
     stored: Option<StoredState<'_>>,
     (version, command): (u32, &[u8]),
@@ -182,7 +182,7 @@ fn clear_former_collections<A: Agent>(inputs: Inputs<'_>, state: &mut A, rows: &
 
 /// Encodes the outcome of a handler. The next state is written in the format of `version`. If that would lose data, the
 /// state is written in a newer format instead.
-pub(crate) fn encode_outcome<A: Agent, R>(
+pub(super) fn encode_outcome<A: Agent, R>(
     outcome: Outcome<A, R>,
     mut version: u32,
     write_reply: impl FnOnce(&R) -> Result<Vec<u8>, HandlerError>,

@@ -199,8 +199,8 @@ impl Agents {
         if buried.letters > 0 {
             metrics::counter!("dist_agent_dead_letters_total").increment(buried.letters - buried.routine);
             let (registry, agent) = (&self.inner.registry, id.as_stored());
-            let now = registry.query_time(LogTime::default());
-            registry.effect_health.count_refusals(agent, buried.routine, buried.dropped, now);
+            let now = registry.local.query_time(LogTime::default());
+            registry.local.effect_health.count_refusals(agent, buried.routine, buried.dropped, now);
         }
     }
 }

@@ -298,7 +298,7 @@ impl<'a> Sender<'a> {
         let id = AgentId::from_stored(&kind.target()).map_err(|error| NotDelivered::Never(error.to_string()))?;
         let module = inner.registered(&id).map_err(not_delivered)?;
         let (version, command) =
-            kind.completed(inner.registry.module(self.id.module()), module).map_err(|error| match error {
+            module.command_of(&kind, inner.registry.module(self.id.module())).map_err(|error| match error {
                 HandlerError::Malformed(reason) => NotDelivered::Never(reason),
                 error => NotDelivered::Later(error.to_string()),
             })?;

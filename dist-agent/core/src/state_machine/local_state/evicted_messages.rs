@@ -71,7 +71,7 @@ impl EvictedMessages {
     }
 
     /// Drops the messages as they grow old. It runs as long as the node does.
-    pub(crate) async fn sweep_regularly(self: Arc<Self>) {
+    pub(crate) async fn sweep_regularly(&self) {
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
             self.sweep();

@@ -5,6 +5,7 @@ use rafted_value::{LogTime, UpgradeError, decode, encode};
 use super::*;
 use crate::agent::Outcome;
 use crate::agent::module::Inputs;
+use crate::caller::Caller;
 use crate::id::AgentId;
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed};
@@ -194,8 +195,7 @@ fn a_state_is_written_in_the_command_version_but_never_downgraded() {
 fn a_state_of_another_version_asks_for_an_upgrade() {
     let stored = StoredState { version: 9, form: 0, bytes: &[] };
     let registry = registry();
-    let result =
-        registry.module("sum").unwrap().timeout(Inputs::without_rows(&id(), moment(), &context()), stored, None);
+    let result = registry.module("sum").unwrap().timeout(Inputs::without_rows(&id(), moment(), &context()), stored);
     let Err(HandlerError::Unable(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("version 9"), "{reason}");
 }

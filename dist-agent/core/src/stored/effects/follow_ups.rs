@@ -10,8 +10,6 @@
 //! own *lane* to its target. Otherwise it could wait behind a call that is waiting for the follow-up's room.
 
 use super::EffectKind;
-use crate::agent::module::Module;
-use crate::stored::state::HandlerError;
 
 rafted_value::messages! {
     /// A command, encoded in one version of its module.
@@ -95,23 +93,9 @@ impl EffectKind {
         if let Link::Has(follow_ups) = &mut linked.link { Some(follow_ups) } else { None }
     }
 
-    /// Returns the command to send, with its version. `sender` is the module of the agent that has this effect.
-    pub(crate) fn completed(
-        &self,
-        sender: Option<&dyn Module>,
-        target: &dyn Module,
-    ) -> Result<(u32, Vec<u8>), HandlerError> {
-        let ((version, command), newest) = (self.command().unwrap_or_default(), target.version());
-        let converted = match self.link() {
-            Some(Link::Is { reply: Some(reply) }) => {
-                let sender = sender.ok_or_else(|| HandlerError::Unable("the sender's module is unknown".to_owned()))?;
-                Some(target.insert_reply((version, command), sender.reply_for_agent(reply.clone())?)?)
-            }
-            // A reply has the version of its command, so an older command would lose the reply's new fields.
-            Some(Link::Has(FollowUps { then: Some(_), .. })) => target.downgrade(version, newest, command),
-            _ => None,
-        };
-        Ok(converted.map_or_else(|| (version, command.to_vec()), |command| (newest, command)))
+    /// If this is the follow-up `then`, returns the reply that its command still needs.
+    pub(crate) fn missing_reply(&self) -> Option<&[u8]> {
+        if let Link::Is { reply } = self.link()? { reply.as_deref() } else { None }
     }
 
     fn link(&self) -> Option<&Link> {

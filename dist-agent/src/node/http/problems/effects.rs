@@ -9,7 +9,7 @@ use dist_agent_core::state_machine::size_warning::NearLimit;
 use super::{BuildProblem as _, Problem, Serving, Severity, time};
 
 pub(super) fn of_this_node(serving: &Serving, now: SystemTime) -> impl Iterator<Item = Problem> {
-    let (node, health) = (serving.fleet().name().as_str(), &serving.agents.registry().effect_health);
+    let (node, health) = (serving.fleet().name().as_str(), &serving.agents.registry().local.effect_health);
     let stuck = serving.agents.stuck_effects().map(|stuck| stuck_effects(node, &stuck, now));
     let refusals = health.refusals(serving.fleet().store().clock().wall());
     let kept = dead_letters(node, &health.kept.lock());

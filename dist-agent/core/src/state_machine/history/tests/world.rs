@@ -13,7 +13,8 @@ use rafted_value::{
 
 use crate::Agent;
 use crate::state_machine::history::reading::{Answer, Query};
-use crate::state_machine::registry::{InUse, Registry};
+use crate::state_machine::local_state::InUse;
+use crate::state_machine::registry::Registry;
 use crate::stored::history::{RewindRequest, Rewound};
 use crate::stored::message::{AgentCell, AgentCommand, AgentReply, SlotGrant, UserCommand};
 
@@ -50,7 +51,7 @@ impl World {
     pub(super) fn deploy<A: Agent>(&mut self) {
         let mut registry = Registry::new();
         registry.register::<A>().unwrap();
-        registry.learn_versions_from(Box::new(|_| Some(InUse { version: A::VERSION, is_held: false })));
+        registry.local.learn_versions_from(Box::new(|_| Some(InUse { version: A::VERSION, is_held: false })));
         self.registry = Arc::new(registry);
     }
 
