@@ -19,7 +19,6 @@ use crate::agent::methods::context::Context;
 use crate::agent::versions::Versions;
 use crate::caller::Caller;
 use crate::id::AgentId;
-use crate::state_machine::registry::{RegisterError, Registry};
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::listeners::feed::Told;
 use crate::stored::outcome::StateChange;
@@ -86,6 +85,9 @@ pub trait Agent: Wire {
     /// cannot express it. Only built-in agent types set this.
     #[doc(hidden)]
     const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
+    /// The properties that only built-in agent types have.
+    #[doc(hidden)]
+    const BUILT_IN: module::BuiltIn<Self> = module::BuiltIn::NONE;
     /// The type of commands, which can change an agent.
     type Command: Wire;
     /// The reply to a command.
@@ -247,31 +249,6 @@ pub trait Agent: Wire {
         None
     }
 
-    /// If `reply` means that the command was invalid, returns the reason. The command then changes nothing, and its
-    /// caller gets [`AgentError::Malformed`](crate::AgentError::Malformed) instead of the reply.
-    #[doc(hidden)]
-    fn invalid_command(reply: &Self::Reply) -> Option<&str> {
-        let _ = reply;
-        None
-    }
-
-    /// Whether `command` may run even while a node has reached its data limit. The cluster refuses most commands during
-    /// that time. Return `true` only for commands that add little data.
-    #[doc(hidden)]
-    fn runs_when_full(command: &Self::Command) -> bool {
-        let _ = command;
-        false
-    }
-
-    /// Returns the names of the sinks that `command` delivers to. A sink is a connection to an external system. The
-    /// node checks these names, because an HTTP client may use only sinks that the operator has configured. Only
-    /// built-in agent types implement this method.
-    #[doc(hidden)]
-    fn named_sinks(command: &Self::Command) -> Vec<&str> {
-        let _ = command;
-        Vec::new()
-    }
-
     /// Decodes a command that was encoded for a different [`Agent::VERSION`]. Commands of earlier versions stay in the
     /// log, and an upgraded program may replay them. A replayed command must have the same outcome as it had in the
     /// older program.
@@ -303,20 +280,6 @@ pub trait Agent: Wire {
     /// serve an agent whose state has the new format. To prevent such states, set a hold.
     fn downgrade(&self, version: u32) -> Option<Vec<u8>> {
         let _ = version;
-        None
-    }
-
-    /// Registers the type that runs in place of this one, if there is such a type. A built-in module keeps its public
-    /// types unchanged, so its later versions have their own types. Only built-in agent types implement this method.
-    #[doc(hidden)]
-    fn register_successor(registry: &mut Registry) -> Option<Result<(), RegisterError>> {
-        let _ = registry;
-        None
-    }
-
-    /// The module that `register_successor` registers. Clients need it, too, although they register nothing.
-    #[doc(hidden)]
-    fn successor() -> Option<module::Successor> {
         None
     }
 

@@ -17,6 +17,7 @@ use fleet_workers::{Saved, StateStore, StateStoreError, StateStoreFuture};
 use rafted_value::{Wire, decode};
 use tokio::sync::Mutex;
 
+use crate::agent::module::BuiltIn;
 use crate::agent::{Agent, Outcome};
 use crate::agents::{AgentHandle, Agents};
 use crate::config::DEFAULT_TIMEOUT;
@@ -224,9 +225,7 @@ impl Agent for WorkerState {
 
     /// These commands run even while a node is at its data limit. Otherwise a worker could not start after a crash, and
     /// would lose its state when it moves to another node.
-    fn runs_when_full(_: &Self::Command) -> bool {
-        true
-    }
+    const BUILT_IN: BuiltIn<Self> = BuiltIn { runs_when_full: |_| true, ..BuiltIn::NONE };
 
     fn handle_command(_: &AgentId, state: Option<&Self>, command: StateCommand) -> Outcome<Self, StateReply> {
         let greatest = state.map_or(0, |state| state.greatest);

@@ -162,6 +162,27 @@ impl Successor {
     }
 }
 
+/// The properties that only built-in agent types have.
+#[allow(missing_debug_implementations, reason = "programs cannot name this type")]
+pub struct BuiltIn<A: Agent> {
+    /// If a reply means that the command was invalid, returns the reason. The command then changes nothing, and its
+    /// caller gets [`AgentError::Malformed`] instead of the reply.
+    pub invalid_command: fn(&A::Reply) -> Option<&str>,
+    /// Whether a command may run even while a node has reached its data limit. The cluster refuses most commands during
+    /// that time. Return `true` only for commands that add little data.
+    pub runs_when_full: fn(&A::Command) -> bool,
+    /// Returns the sinks that a command delivers to. An HTTP client may use only sinks that the operator has configured.
+    pub named_sinks: fn(&A::Command) -> Vec<&str>,
+    /// The module that runs in place of this one. A built-in module keeps its public types unchanged, so its later
+    /// versions have their own types.
+    pub successor: Option<Successor>,
+}
+
+impl<A: Agent> BuiltIn<A> {
+    pub const NONE: Self =
+        Self { invalid_command: |_| None, runs_when_full: |_| false, named_sinks: |_| Vec::new(), successor: None };
+}
+
 /// Returns the module's former code (`Upgrade`), if that code knows this version.
 fn former<A: Agent>(version: u32) -> Option<&'static dyn Module> {
     A::former().map(|former| former.0).filter(|former| version <= former.version())
@@ -202,7 +223,7 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 
     fn successor(&self) -> Option<&'static dyn Module> {
-        A::successor().map(|successor| successor.0)
+        A::BUILT_IN.successor.map(|successor| successor.0)
     }
 
     fn newest_version_forms(&self) -> u32 {
@@ -210,7 +231,7 @@ impl<A: Agent> Module for TypedModule<A> {
     }
 
     fn runs_when_full(&self, command: &[u8]) -> bool {
-        read_command::<A>(A::VERSION, command).is_ok_and(|command| A::runs_when_full(&command))
+        read_command::<A>(A::VERSION, command).is_ok_and(|command| (A::BUILT_IN.runs_when_full)(&command))
     }
 
     fn check_caller(
@@ -336,7 +357,7 @@ fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTree
     if matches!(caller, Caller::Program | Caller::Agent(_)) {
         return None;
     }
-    let sink = A::named_sinks(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
+    let sink = (A::BUILT_IN.named_sinks)(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
     let shown: String = sink.chars().take(MAX_NAME_BYTES).collect();
     Some(format!("this node has no HTTP sink {shown:?}: correct the name, or start the nodes with --sink NAME=URL"))
 }

@@ -24,6 +24,7 @@ use super::invalid::{
 use super::messages::{AtEnd, BudgetQuery, BudgetReply, HoldPage, Left, OpenHold, Settle, Units};
 use super::wide::{BudgetAnswer, BudgetCommand, Limits, Reserve, Take, Usage};
 use crate::agent::effects::Effect;
+use crate::agent::module::BuiltIn;
 use crate::agent::{Agent, Outcome};
 use crate::forms::{BUDGET_FORMS, WIDE_BUDGET_FORMS};
 use crate::id::AgentId;
@@ -107,26 +108,24 @@ impl Agent for WideBudget {
         }
     }
 
-    /// While a node stores its maximum amount of data, the cluster refuses commands that add data. But units that were
-    /// really used must still be charged, and holds must be able to end.
-    fn runs_when_full(command: &BudgetCommand) -> bool {
-        use BudgetCommand::{Drop, Extend, Release, Settle};
-        matches!(command, Settle(_) | Extend { .. } | Release { .. } | Drop(_))
-    }
-
-    fn named_sinks(command: &BudgetCommand) -> Vec<&str> {
-        let limits = match command {
-            BudgetCommand::Set(limits) => limits,
-            BudgetCommand::Take(take) => &take.limits,
-            BudgetCommand::Reserve(reserve) => &reserve.limits,
-            _ => return Vec::new(),
-        };
-        limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
-    }
-
-    fn invalid_command(reply: &BudgetReply) -> Option<&str> {
-        if let BudgetReply::Invalid(reason) = reply { Some(reason) } else { None }
-    }
+    const BUILT_IN: BuiltIn<Self> = BuiltIn {
+        invalid_command: |reply| if let BudgetReply::Invalid(reason) = reply { Some(reason) } else { None },
+        // Units that were really used must be charged even on a full node, and holds must be able to end.
+        runs_when_full: |command| {
+            use BudgetCommand::{Drop, Extend, Release, Settle};
+            matches!(command, Settle(_) | Extend { .. } | Release { .. } | Drop(_))
+        },
+        named_sinks: |command| {
+            let limits = match command {
+                BudgetCommand::Set(limits) => limits,
+                BudgetCommand::Take(take) => &take.limits,
+                BudgetCommand::Reserve(reserve) => &reserve.limits,
+                _ => return Vec::new(),
+            };
+            limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
+        },
+        successor: None,
+    };
 }
 
 impl WideBudget {

@@ -142,7 +142,7 @@ pub(crate) fn not_shown(module: &str) -> String {
     format!("the type {module} does not show its state: build the node with .show_state() for it")
 }
 
-/// Whether `A` is [`Budget`], in whose place a node runs [`WideBudget`]: see [`Agent::register_successor`].
+/// Whether `A` is [`Budget`], in whose place a node runs [`WideBudget`].
 fn is_budget<A: Agent>() -> bool {
     TypeId::of::<A>() == TypeId::of::<Budget>()
 }

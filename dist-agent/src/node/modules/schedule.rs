@@ -6,6 +6,7 @@ pub(crate) use self::timers::Schedule;
 mod timers {
     use std::time::Duration;
 
+    use dist_agent_core::agent::module::BuiltIn;
     #[foreign]
     use serde_json::Value;
 
@@ -108,17 +109,15 @@ mod timers {
     }
 
     impl Agent for Schedule {
-        fn named_sinks(command: &ScheduleCommand) -> Vec<&str> {
-            match command {
+        const BUILT_IN: BuiltIn<Self> = BuiltIn {
+            named_sinks: |command| match command {
                 ScheduleCommand::Set { sink, .. } | ScheduleCommand::Fire { sink, .. } => {
                     Vec::from_iter(sink.as_deref())
                 }
                 _ => Vec::new(),
-            }
-        }
-
-        fn invalid_command(reply: &ScheduleReply) -> Option<&str> {
-            if let ScheduleReply::__SetRefused(reason) = reply { Some(reason) } else { None }
-        }
+            },
+            invalid_command: |reply| if let ScheduleReply::__SetRefused(reason) = reply { Some(reason) } else { None },
+            ..BuiltIn::NONE
+        };
     }
 }

@@ -9,6 +9,7 @@
 
 use dist_agent_core::agent::effects::Effect;
 use dist_agent_core::agent::methods::description::Description;
+use dist_agent_core::agent::module::BuiltIn;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::forms::OUTGOING_FORMS;
 use dist_agent_core::generated::schemars::{self, JsonSchema};
@@ -125,9 +126,10 @@ impl Agent for SinkTimer {
         Fired(self.fired.clone())
     }
 
-    fn named_sinks(SinkTimerCommand::After(after): &SinkTimerCommand) -> Vec<&str> {
-        after.sink.as_deref().into_iter().collect()
-    }
+    const BUILT_IN: BuiltIn<Self> = BuiltIn {
+        named_sinks: |SinkTimerCommand::After(after)| Vec::from_iter(after.sink.as_deref()),
+        ..BuiltIn::NONE
+    };
 }
 
 impl SinkTimer {

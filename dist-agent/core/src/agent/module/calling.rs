@@ -115,7 +115,7 @@ pub(super) fn command<A: Agent>(
             A::handle_command_in(cx, state, command)
         });
         let (mut outcome, is_committed) = (outcome?, actions.is_committed);
-        if let Some(reason) = A::invalid_command(&outcome.reply) {
+        if let Some(reason) = (A::BUILT_IN.invalid_command)(&outcome.reply) {
             return Err(HandlerError::Malformed(reason.to_owned()));
         }
         let (mut rows, mut needed) = (inputs.rows.cloned().unwrap_or_default(), written);

@@ -8,7 +8,7 @@ use quota::Meter;
 use rafted_value::{UpgradeError, Wire, decode};
 
 use super::WideBudget;
-use crate::agent::module::{Successor, module_of};
+use crate::agent::module::{BuiltIn, Successor};
 use crate::agent::versions::{Forms, Part, Types, Versioned};
 use crate::agent::{Agent, Outcome};
 use crate::budget::account::Account;
@@ -18,7 +18,6 @@ use crate::budget::messages::{BudgetAnswer, BudgetCommand, BudgetQuery, BudgetRe
 use crate::budget::notices::{FirstNotices, Notices};
 use crate::budget::wide;
 use crate::id::AgentId;
-use crate::state_machine::registry::{RegisterError, Registry};
 use crate::stored::outcome::StateChange;
 use crate::stored::timers::Moment;
 
@@ -89,31 +88,20 @@ impl Agent for Budget {
         read_later::<wide::BudgetCommand, _>(version, bytes)
     }
 
-    fn runs_when_full(command: &BudgetCommand) -> bool {
-        WideBudget::runs_when_full(&command.clone().into())
-    }
-
-    fn named_sinks(command: &BudgetCommand) -> Vec<&str> {
-        let limits = match command {
-            BudgetCommand::Set(limits) => limits,
-            BudgetCommand::Take(take) => &take.limits,
-            BudgetCommand::Reserve(reserve) => &reserve.limits,
-            _ => return Vec::new(),
-        };
-        limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
-    }
-
-    fn invalid_command(reply: &BudgetReply) -> Option<&str> {
-        WideBudget::invalid_command(reply)
-    }
-
-    fn register_successor(registry: &mut Registry) -> Option<Result<(), RegisterError>> {
-        Some(registry.register::<WideBudget>())
-    }
-
-    fn successor() -> Option<Successor> {
-        Some(Successor(module_of::<WideBudget>()))
-    }
+    const BUILT_IN: BuiltIn<Self> = BuiltIn {
+        invalid_command: WideBudget::BUILT_IN.invalid_command,
+        runs_when_full: |command| (WideBudget::BUILT_IN.runs_when_full)(&command.clone().into()),
+        named_sinks: |command| {
+            let limits = match command {
+                BudgetCommand::Set(limits) => limits,
+                BudgetCommand::Take(take) => &take.limits,
+                BudgetCommand::Reserve(reserve) => &reserve.limits,
+                _ => return Vec::new(),
+            };
+            limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
+        },
+        successor: Some(Successor::of::<WideBudget>()),
+    };
 }
 
 /// Shows the use of each limit at the time when the budget was last stored.
