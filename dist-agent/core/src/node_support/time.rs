@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use dist_agent_api::rfc3339;
 use rafted_value::LogTime;
+use time::{Date, Month, OffsetDateTime};
 
 /// Each unit's milliseconds and names.
 const UNITS: [(u64, &[&str]); 5] = [
@@ -86,12 +87,9 @@ fn below(digits: &str, end: i64) -> Option<i64> {
 /// Parses a date. Returns days since 1970.
 fn days(date: &str) -> Option<i64> {
     let [year, month, day] = Vec::from_iter(date.split('-'))[..] else { return None };
-    let leap_day = |year: i64| i64::from(year % 4 == 0 && (year % 100 != 0 || year % 400 == 0));
-    let year = below(year, 10_000).filter(|year| *year >= 1970)?;
-    let lengths = [31, 28 + leap_day(year), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let (length, earlier) = lengths[..below(month, 13)? as usize].split_last()?;
-    let day = below(day, length + 1).filter(|day| *day > 0)?;
-    Some((1970..year).map(|year| 365 + leap_day(year)).sum::<i64>() + earlier.iter().sum::<i64>() + day - 1)
+    let (year, month) = (below(year, 10_000).filter(|year| *year >= 1970)?, Month::try_from(below(month, 13)? as u8));
+    let date = Date::from_calendar_date(year as i32, month.ok()?, below(day, 32)? as u8).ok()?;
+    Some((date - OffsetDateTime::UNIX_EPOCH.date()).whole_days())
 }
 
 /// Parses a zone. Returns its minutes ahead of UTC.
