@@ -9,7 +9,6 @@
 //! ```
 
 mod scrubbing;
-mod config;
 mod initial_value;
 mod unsafe_recovery;
 mod founder_promises;
@@ -17,6 +16,7 @@ mod boot_history;
 mod apply_threads;
 #[cfg(any(test, feature = "test-store"))]
 mod simulated;
+mod config;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

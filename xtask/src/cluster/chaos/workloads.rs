@@ -15,12 +15,13 @@ mod transfers;
 mod workers;
 
 mod run;
+mod sink_server;
 
 use std::{sync::atomic::Ordering, thread};
 
 use anyhow::Result;
 
-pub use self::{large_values::warm_up, run::Run, sinks::Sink};
+pub use self::{large_values::warm_up, run::Run, sink_server::Sink};
 use super::super::signals;
 
 struct Workload {
