@@ -65,7 +65,7 @@ impl AgentCell {
     }
 
     /// Decodes a `SavedCell`. The `name` of the result is 0.
-    pub(crate) fn from_saved(bytes: &[u8]) -> Result<Self, WireError> {
+    pub fn from_saved(bytes: &[u8]) -> Result<Self, WireError> {
         match bytes.strip_suffix(WITH_ROWS) {
             Some(bytes) => {
                 decode(bytes).map(|(form, cell, rows): (_, SavedCell, _)| Self { form, rows, ..cell.upgrade() })

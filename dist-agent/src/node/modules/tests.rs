@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dist_agent_core::agent::module::Inputs;
 use dist_agent_core::state_machine::registry::Registry;
+use dist_agent_core::stored::message::AgentCell;
 use dist_agent_core::stored::outcome::StateChange;
 use dist_agent_core::stored::state::StoredState;
 use dist_agent_core::stored::timers::{Moment, Schedule};
@@ -202,6 +203,50 @@ fn a_timer_fires_its_notes_in_order_of_due_time() {
         ("pass", json!(9), json!(null)),
         ("query", json!("fired"), json!(["soon", "late", ["late", 2]])),
     ]);
+}
+
+#[test]
+fn agents_that_a_release_has_stored_answer_as_they_did() {
+    /// Returns the agent's named timer `daily`, as it is stored.
+    fn check<A: HttpAgent>(query: Value, expected: Value) -> Option<Vec<u8>> {
+        let harness = Harness::new::<A>();
+        let hex =
+            include_str!("fourth_forms.txt").lines().find_map(|line| line.strip_prefix(A::MODULE)).unwrap().trim();
+        let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
+        let (cell, key) = (AgentCell::from_saved(&Vec::from_iter(bytes)).unwrap(), harness.id.as_stored());
+        let (mut table, empty) = (rafted_value::Table::default(), context());
+        let mut rows = cell.rows.restored(&empty.with_table(&table, 1), key).unwrap();
+        rows.write_to(&mut table, key);
+        let context = &empty.with_table(&table, 1);
+        let inputs = Inputs { id: &harness.id, moment: harness.moment(), context, rows: Some(&rows) };
+        let state = StoredState { version: cell.version, form: cell.form, bytes: cell.state.as_ref().unwrap() };
+        let (module, codec) = (harness.registry.module(A::MODULE).unwrap(), harness.codecs.get(A::MODULE).unwrap());
+        let query = codec.query(query.to_string().as_bytes(), Integers::Exact).unwrap();
+        let answer = module.query(inputs, state, (module.query_version(), &query)).unwrap();
+        let answer: Value = serde_json::from_str(codec.answer(&answer).unwrap().unwrap().get()).unwrap();
+        assert_eq!(answer, expected, "{}", A::MODULE);
+        rows.open(context, key, "#timers").get(b"ndaily").map(|row| row.to_vec())
+    }
+    check::<Counter>(json!("get"), json!(5));
+    check::<Register>(json!("get"), json!({"a": [1, null]}));
+    check::<Log>(json!({"from": 0}), json!(["first"]));
+    check::<Lease>(json!("owner"), json!("ann"));
+    check::<Topic>(json!("count"), json!(1));
+    check::<SinkTimer>(json!("fired"), json!(["soon"]));
+    check::<JsonList>(
+        json!({"oldest": {}}),
+        json!({"items": [{"number": 1, "value": {"a": [1.5, null]}}], "next": null}),
+    );
+    let limit = json!({"units": 9, "plan": true});
+    let usage = json!({"limit": limit, "used": 2, "held": 0, "added": 0, "left": 7, "resets_at_ms": null});
+    check::<dist_agent_core::budget::WideBudget>(json!("usage"), json!({"usage": {"tokens": usage}}));
+    let fired = json!([[0, {"name": "past", "at_ms": 1_798_705_054_001_u64, "note": "fired"}]]);
+    check::<super::Schedule>(json!({"fired": {}}), fired);
+    let timer = check::<super::Schedule>(json!("pending"), json!([{"name": "daily", "at_ms": 4_000_000_000_000_u64}]));
+    let fire = json!({"fire": {"name": "daily", "sink": "mail", "note": {"n": 1}}}).to_string();
+    let codecs = Harness::new::<super::Schedule>().codecs;
+    let fire = codecs.get("schedule").unwrap().command(fire.as_bytes(), Integers::Exact).unwrap();
+    assert!(timer.unwrap().starts_with(&fire), "the timer's command must keep its encoding");
 }
 
 #[test]

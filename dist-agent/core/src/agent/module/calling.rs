@@ -22,11 +22,11 @@ use crate::stored::timers::{Moment, OnTick};
 /// The inputs of a handler, apart from the state and the request.
 #[derive(Clone, Copy)]
 pub struct Inputs<'a> {
-    pub(crate) id: &'a AgentId,
-    pub(crate) moment: Moment,
-    pub(crate) context: &'a rafted_value::Context<'a>,
+    pub id: &'a AgentId,
+    pub moment: Moment,
+    pub context: &'a rafted_value::Context<'a>,
     /// `None` if the agent has no cell.
-    pub(crate) rows: Option<&'a Rows>,
+    pub rows: Option<&'a Rows>,
 }
 
 impl<'a> Inputs<'a> {
