@@ -31,157 +31,95 @@ macro_rules! unchanged {
 unchanged!(u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64, bool, char, String, (), Duration);
 unchanged!(Uuid, LogTime, AgentId, Foreign);
 
-/// The formats of an array.
-pub struct ArrayForms<F, const N: usize>(PhantomData<F>);
-
-impl<F: Forms, const N: usize> Forms for ArrayForms<F, N> {
-    type Latest = [F::Latest; N];
-    type Form = [F::Form; N];
-    type Older = ArrayForms<F::Older, N>;
-
-    fn read(form: Self::Form) -> Self::Latest {
-        form.map(F::read)
-    }
-
-    fn write(latest: Self::Latest) -> Option<Self::Form> {
-        let written: Option<Vec<F::Form>> = latest.into_iter().map(F::write).collect();
-        written?.try_into().ok()
-    }
-
-    fn describe(types: &mut Types) -> String {
-        format!("[{}; {N}]", F::describe(types))
-    }
-}
-
-impl<T: Versioned, const N: usize> Versioned for [T; N] {
-    const NUMBER: u32 = T::NUMBER;
-    const CHANGES: bool = T::CHANGES;
-    type Forms = ArrayForms<T::Forms, N>;
-
-    fn fits(&self, version: u32) -> bool {
-        self.iter().all(|one| one.fits(version))
-    }
-
-    fn describe(types: &mut Types) -> String {
-        format!("[{}; {N}]", T::describe(types))
-    }
-}
-
-/// Implements [`Versioned`] for collections with a single element type.
+/// Implements the traits for a container of one element type. `read` and `write` convert the container with the
+/// element's formats `F`. `items` iterates over the elements, and `describe` gets the description of their type.
 macro_rules! of_one {
-    ($($forms:ident: $container:ident;)*) => {
-        $(
-            /// The formats of the collection, made of the formats of its elements.
-            pub struct $forms<F>(PhantomData<F>);
+    (
+        $forms:ident for $container:ident $(<$length:ident>)?,
+        read: |$form:ident| $read:expr,
+        write: |$latest:ident| $write:expr,
+        items: |$all:ident| $items:expr,
+        describe: |$element:ident| $describe:expr,
+    ) => {
+        pub struct $forms<F $(, const $length: usize)?>(PhantomData<F>);
 
-            impl<F: Forms> Forms for $forms<F> {
-                type Latest = $container<F::Latest>;
-                type Form = $container<F::Form>;
-                type Older = $forms<F::Older>;
+        impl<F: Forms $(, const $length: usize)?> Forms for $forms<F $(, $length)?> {
+            type Latest = $container<F::Latest $(, $length)?>;
+            type Form = $container<F::Form $(, $length)?>;
+            type Older = $forms<F::Older $(, $length)?>;
 
-                fn read(form: Self::Form) -> Self::Latest {
-                    form.into_iter().map(F::read).collect()
-                }
-
-                fn write(latest: Self::Latest) -> Option<Self::Form> {
-                    latest.into_iter().map(F::write).collect()
-                }
-
-                fn describe(types: &mut Types) -> String {
-                    format!("{}<{}>", stringify!($container), F::describe(types))
-                }
+            fn read($form: Self::Form) -> Self::Latest {
+                $read
             }
 
-            impl<T: Versioned> Versioned for $container<T> {
-                const NUMBER: u32 = T::NUMBER;
-                const CHANGES: bool = T::CHANGES;
-                type Forms = $forms<T::Forms>;
-
-                fn fits(&self, version: u32) -> bool {
-                    self.iter().all(|one| one.fits(version))
-                }
-
-                fn describe(types: &mut Types) -> String {
-                    format!("{}<{}>", stringify!($container), T::describe(types))
-                }
+            fn write($latest: Self::Latest) -> Option<Self::Form> {
+                $write
             }
-        )*
+
+            fn describe(types: &mut Types) -> String {
+                let $element = F::describe(types);
+                $describe
+            }
+        }
+
+        impl<T: Versioned $(, const $length: usize)?> Versioned for $container<T $(, $length)?> {
+            const NUMBER: u32 = T::NUMBER;
+            const CHANGES: bool = T::CHANGES;
+            type Forms = $forms<T::Forms $(, $length)?>;
+
+            fn fits(&self, version: u32) -> bool {
+                let $all = self;
+                $items.all(|one: &T| one.fits(version))
+            }
+
+            fn describe(types: &mut Types) -> String {
+                let $element = T::describe(types);
+                $describe
+            }
+        }
     };
 }
 
+type Array<T, const N: usize> = [T; N];
+
 of_one! {
-    VecForms: Vec;
-    DequeForms: VecDeque;
+    ArrayForms for Array<N>,
+    read: |form| form.map(F::read),
+    write: |latest| latest.into_iter().map(F::write).collect::<Option<Vec<_>>>()?.try_into().ok(),
+    items: |array| array.iter(),
+    describe: |element| format!("[{element}; {N}]"),
 }
 
-/// The formats of an option.
-pub struct OptionForms<F>(PhantomData<F>);
-
-impl<F: Forms> Forms for OptionForms<F> {
-    type Latest = Option<F::Latest>;
-    type Form = Option<F::Form>;
-    type Older = OptionForms<F::Older>;
-
-    fn read(form: Self::Form) -> Self::Latest {
-        form.map(F::read)
-    }
-
-    fn write(latest: Self::Latest) -> Option<Self::Form> {
-        latest.map_or(Some(None), |latest| F::write(latest).map(Some))
-    }
-
-    fn describe(types: &mut Types) -> String {
-        format!("Option<{}>", F::describe(types))
-    }
+of_one! {
+    VecForms for Vec,
+    read: |form| form.into_iter().map(F::read).collect(),
+    write: |latest| latest.into_iter().map(F::write).collect(),
+    items: |list| list.iter(),
+    describe: |element| format!("Vec<{element}>"),
 }
 
-impl<T: Versioned> Versioned for Option<T> {
-    const NUMBER: u32 = T::NUMBER;
-    const CHANGES: bool = T::CHANGES;
-    type Forms = OptionForms<T::Forms>;
-
-    fn fits(&self, version: u32) -> bool {
-        self.as_ref().is_none_or(|one| one.fits(version))
-    }
-
-    fn describe(types: &mut Types) -> String {
-        format!("Option<{}>", T::describe(types))
-    }
+of_one! {
+    DequeForms for VecDeque,
+    read: |form| form.into_iter().map(F::read).collect(),
+    write: |latest| latest.into_iter().map(F::write).collect(),
+    items: |list| list.iter(),
+    describe: |element| format!("VecDeque<{element}>"),
 }
 
-/// The formats of a box.
-pub struct BoxForms<F>(PhantomData<F>);
-
-impl<F: Forms> Forms for BoxForms<F> {
-    type Latest = Box<F::Latest>;
-    type Form = Box<F::Form>;
-    type Older = BoxForms<F::Older>;
-
-    fn read(form: Self::Form) -> Self::Latest {
-        Box::new(F::read(*form))
-    }
-
-    fn write(latest: Self::Latest) -> Option<Self::Form> {
-        F::write(*latest).map(Box::new)
-    }
-
-    fn describe(types: &mut Types) -> String {
-        F::describe(types)
-    }
+of_one! {
+    OptionForms for Option,
+    read: |form| form.map(F::read),
+    write: |latest| latest.map_or(Some(None), |latest| F::write(latest).map(Some)),
+    items: |option| option.iter(),
+    describe: |element| format!("Option<{element}>"),
 }
 
-impl<T: Versioned> Versioned for Box<T> {
-    const NUMBER: u32 = T::NUMBER;
-    const CHANGES: bool = T::CHANGES;
-    type Forms = BoxForms<T::Forms>;
-
-    fn fits(&self, version: u32) -> bool {
-        (**self).fits(version)
-    }
-
-    fn describe(types: &mut Types) -> String {
-        T::describe(types)
-    }
+of_one! {
+    BoxForms for Box,
+    read: |form| Box::new(F::read(*form)),
+    write: |latest| F::write(*latest).map(Box::new),
+    items: |boxed| std::iter::once(&**boxed),
+    describe: |element| element,
 }
 
 /// The formats of a result.
