@@ -608,7 +608,16 @@ fn not_found(id: &AgentId) -> AgentError {
 }
 
 fn malformed(id: &AgentId, reason: String) -> AgentError {
-    AgentError::Malformed { module: id.module().to_owned(), reason }
+    invalid(id.module(), reason)
+}
+
+fn invalid(module: &str, reason: String) -> AgentError {
+    AgentError::Malformed { module: module.to_owned(), reason }
+}
+
+/// Returns the time until a deadline.
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
 /// Converts an answer from the format of `version` to the module's newest format.

@@ -62,8 +62,8 @@ use self::history::{erasing, reading, recording, rewinding};
 use self::local_state::LocalState;
 use self::registry::local;
 use self::results::{
-    check_growth, find_module, find_refusal, moment, report_newer_state, report_on_replica, report_other_format,
-    run_decided, run_handled, unknown_module,
+    check_growth, find_module, find_refusal, report_newer_state, report_on_replica, report_other_format, run_decided,
+    run_handled, unknown_module,
 };
 use crate::agent::module::Inputs;
 use crate::config::DEFAULT_HANDLER_LIMIT;
@@ -527,7 +527,7 @@ fn run_user_command(
         return refuse(Refusal::UnknownModule);
     };
     let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
-    let moment = moment(context, Duration::from_millis(command.tick_millis));
+    let moment = command.moment(context);
     // Methods need not be deterministic. Only a sender that still writes older formats can get here.
     if then.is_some() || known.is_some_and(|cell| cell.rows.stamp() != 0) {
         return Outcome::keep(AgentReply::Failed(

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
-use super::{Agents, as_not_happened, not_found, unexpected_answer};
+use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery};
@@ -93,8 +93,4 @@ impl Agents {
             Err(error) => Err(error.into()),
         }
     }
-}
-
-fn left(deadline: Instant) -> Duration {
-    deadline.saturating_duration_since(Instant::now())
 }

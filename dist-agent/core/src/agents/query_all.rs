@@ -15,7 +15,7 @@ use rafted_value::{deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
 
 use super::replies::{AnswerPart, OfMethod, Whole, answered};
-use super::{Agents, other_version};
+use super::{Agents, invalid, other_version};
 use crate::agent::Agent;
 use crate::agent::methods::{Answers, Methods, TakesQueries};
 use crate::agent::module::{Module, module_of};
@@ -298,10 +298,6 @@ fn read(answer: KeyAnswer) -> Result<AgentAnswer, AgentError> {
 
 fn unreadable(error: impl fmt::Display) -> AgentError {
     AgentError::AgentFailed { reason: format!("its answer cannot be read: {error}") }
-}
-
-fn invalid(module: &str, reason: String) -> AgentError {
-    AgentError::Malformed { module: module.to_owned(), reason }
 }
 
 #[cfg(test)]

@@ -25,16 +25,13 @@
 //!
 //! [`Agent::downgrade`]: crate::Agent::downgrade
 
-use std::time::Duration;
-
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
 use super::local_state::{InUse, running_handlers};
 use super::registry::{Registry, local};
 use super::results::{
-    check_growth, find_module, find_refusal, is_in_use_everywhere, moment, report_newer_state, report_other_format,
-    run_decided,
+    check_growth, find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
 };
 use super::{due_timeout, firing};
 use crate::agent::module::{Inputs, Module, catch_panic};
@@ -202,7 +199,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         Decision::new(StateName::Unnamed { term: 0 }, deciding, (known, &[]), Err(HandlerError::Failed(String::new())))
     } else {
         let Some(on) = StateName::of(known, is_settled, context.term()) else { return Decided::Later };
-        let at = moment(context, Duration::from_millis(command.tick_millis));
+        let at = command.moment(context);
         let state = known.and_then(AgentCell::stored);
         let inputs = Inputs { id: &id, moment: at, context, rows: known.map(|cell| &cell.rows) };
         let code = || {

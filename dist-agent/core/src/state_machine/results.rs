@@ -5,8 +5,6 @@
 //! 0 if the state is unnamed. A *quota* is a tenant with a limited number of *slots*, one for each agent. A *module* is
 //! an agent type.
 
-use std::time::Duration;
-
 use raft_kv::{Outcome, Rows, written_version};
 use rafted_value::Context;
 
@@ -160,7 +158,7 @@ pub(crate) fn run_handled(
     let Ok(outgoing) = take_outgoing(context, known, &mut handled, command.origin) else {
         return refuse(Refusal::TooManyEffects);
     };
-    let moment = moment(context, Duration::from_millis(command.tick_millis));
+    let moment = command.moment(context);
     let ran = command.origin.is_some() || !matches!(handled.next, StateChange::SetAndRefuse(_));
     let mut outcome = match known.filter(|cell| !needs_slot || cell.takes_slot()) {
         Some(cell) => Outcome { ran, ..change(context, cell, (handled, outgoing), command, moment, name) },
@@ -229,7 +227,7 @@ fn change(
     let tick_millis = command.tick_millis;
     // The timer of an ended agent only deletes its cell. If the agent is created again, it must not inherit that timer.
     let before = if cell.state.is_some() { cell.schedule } else { Schedule::Idle };
-    let counted = before.rescaled(cell.tick_interval(), Duration::from_millis(tick_millis));
+    let counted = before.rescaled(cell.tick_interval(), moment.tick_interval);
     let schedule = counted.after_command(handled.on_tick, moment.tick());
     let (version, state, form) = match handled.next {
         StateChange::Refuse => return Outcome::keep(reply),
@@ -344,10 +342,6 @@ pub(crate) fn unknown_module(context: &Context<'_>, key: &str) {
              module (Registry::retire)"
         ));
     }
-}
-
-pub(crate) fn moment(context: &Context<'_>, interval: Duration) -> Moment {
-    Moment { log_time: context.log_time(), tick_interval: interval }
 }
 
 pub(crate) fn find_module<'a>(context: &Context<'a>, key: &str) -> Option<(AgentId, &'a dyn Module)> {

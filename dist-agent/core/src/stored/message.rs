@@ -433,6 +433,12 @@ impl Decision {
     }
 }
 
+impl UserCommand {
+    pub(crate) fn moment(&self, context: &Context<'_>) -> Moment {
+        Moment::new(context.log_time(), Duration::from_millis(self.tick_millis))
+    }
+}
+
 impl Origin {
     /// Marks a command whose refusal is final. Normally, if a handler refuses a command, a retry with the same
     /// idempotency key runs the handler again. With this mark, the agent remembers the refusal, and a retry gets the

@@ -7,7 +7,7 @@ use rafted_value::{Backoff, LogTime, deadline_in, decode, encode_to_vec};
 use tokio::time::Instant;
 
 use crate::agents::history::{ALL_MODULES, Change, MAX_KEPT_FOR, MAX_PAGE, Page, Plan, Setting};
-use crate::agents::{Agents, malformed, unexpected_answer};
+use crate::agents::{Agents, invalid, left, malformed, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::forms::HISTORY_FORMS;
@@ -259,14 +259,6 @@ fn check_time(module: &str, to: LogTime, earliest: Option<LogTime>, now: LogTime
     Err(invalid(module, reason))
 }
 
-fn invalid(module: &str, reason: String) -> AgentError {
-    AgentError::Malformed { module: module.to_owned(), reason }
-}
-
 fn text(time: LogTime) -> String {
     dist_agent_api::rfc3339(UNIX_EPOCH + Duration::from_millis(time.as_millis()))
-}
-
-fn left(deadline: Instant) -> Duration {
-    deadline.saturating_duration_since(Instant::now())
 }
