@@ -208,7 +208,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(context, &prefix, limit),
             ShardCommand::ForgetClient { key, client, after } => self.forget_client(now, &key, &client, after),
             ShardCommand::StageRows(page) => self.stage_rows(context, &page),
-            ShardCommand::RestoreRequests(page) => self.restore_requests(now, &page),
+            ShardCommand::RestoreRequests(page) => self.restore_requests(context, &page),
             ShardCommand::KeepHistory(rule) => self.keep_history(now, &rule),
             ShardCommand::Take(step) => Ok(ShardReply::Taken(self.take(context, step))),
             ShardCommand::Install(chunk) => Ok(ShardReply::Taken(self.install(context, chunk))),

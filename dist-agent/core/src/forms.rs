@@ -4,7 +4,7 @@
 use rafted_value::VersionByForms;
 
 /// An agent as its shard stores it (`AgentCell`).
-pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5]);
+pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 5]);
 /// `SavedCell`, which backups use, too.
 pub(crate) const SAVED_VERSION: u32 = CELL.at(1);
 /// Handlers normally run only on the leader.
@@ -28,12 +28,12 @@ pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
 pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
 
 /// The value of a plain key.
-pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3]);
+pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
 /// Commands treat an expired key as missing.
 pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
-pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4]);
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 4]);
 /// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
 pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
 

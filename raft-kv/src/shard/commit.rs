@@ -108,7 +108,7 @@ impl<K: KeyedValue> Shard<K> {
             self.histories.record::<K>(&mut self.rows, &mut tracker, (key, next_version), entry, &kept);
         }
         if recorder.erases {
-            self.begin_erasure(hash, key, now);
+            self.begin_erasure(context, hash, key);
         }
 
         // The hook.

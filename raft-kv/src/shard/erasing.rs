@@ -1,15 +1,18 @@
-//! *Erases* what outlives a key's value: its history, its remembered replies, and the key's text in its records of
-//! requests. The records stay as rows, which contain only hashes. So a repeated request still does not run again.
+//! *Erases* what outlives a key's value: its history, the rows of its unfinished restores, its remembered replies, and
+//! the key's text in its records of requests. The records stay as rows, which contain only hashes. So a repeated
+//! request still does not run again.
 //!
 //! A key may have millions of such rows. So an *erasure* is a row with a position, and each command of the shard
 //! advances it. Commands for the key wait until the erasure has ended.
 
-use rafted_value::LogTime;
+use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::histories::prefix_of;
 use super::moves::Tracker;
 use super::requests::receipts_prefix;
+use super::version::has_format;
+use crate::forms::FULL_ERASURE_SINCE;
 use crate::hash::KeyHash;
 use crate::history::layout::{cost_of, is_history, key_id_of};
 use crate::keyed_value::KeyedValue;
@@ -19,13 +22,17 @@ use crate::rows::layout::{Space, after_prefix, hash_of};
 pub(super) const ERASED_PER_COMMAND: usize = 128;
 
 impl<K: KeyedValue> Shard<K> {
-    pub(super) fn begin_erasure(&mut self, hash: KeyHash, key: &str, now: LogTime) {
+    pub(super) fn begin_erasure(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) {
+        let (now, is_full) = (context.log_time(), has_format(context, FULL_ERASURE_SINCE));
         self.parker().wake_clients(hash, key);
         let mut requests = self.requests(now);
         requests.replace_pages(hash, key);
-        requests.replace_windows(hash, key);
+        requests.replace_windows(hash, key, is_full);
         let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
         self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&[]));
+        if is_full {
+            self.rows.drop_staged(&mut tracker, hash);
+        }
     }
 
     pub(super) fn is_being_erased(&self, key: &str) -> bool {
@@ -65,3 +72,6 @@ impl<K: KeyedValue> Shard<K> {
 fn erasure_of<K: KeyedValue>(key: &str) -> Vec<u8> {
     Space::Erasures.counterpart(&prefix_of::<K>(key))
 }
+
+#[cfg(test)]
+mod tests;

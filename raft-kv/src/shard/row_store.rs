@@ -197,6 +197,18 @@ impl RowStore {
         self.write(tracker, &Staged::key(hash, page.stamp), Some(&staged.to_bytes()));
     }
 
+    /// Turns the staged rows of a hash into garbage. They do not name their key, so this also affects another key with
+    /// the same hash. A restore of that key then fails, and can be repeated.
+    pub(super) fn drop_staged(&mut self, tracker: &mut Tracker<'_>, hash: KeyHash) {
+        let prefix = Space::Staged.key(hash, &[]);
+        for (key, staged) in Vec::from_iter(self.table.range(&prefix, &after_prefix(&prefix))) {
+            if let Some(start) = Staged::read(&staged).map(|staged| rows_prefix(hash, staged.generation)) {
+                self.add_garbage(tracker, &start, &after_prefix(&start));
+            }
+            self.write(tracker, &key, None);
+        }
+    }
+
     /// Whether a tick would delete garbage, or continue an erasure.
     pub(super) fn has_garbage(&self, ownership: &Ownership, now: LogTime) -> bool {
         self.resting(ownership, Space::Garbage).next().is_some()

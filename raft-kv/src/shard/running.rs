@@ -9,6 +9,8 @@ use super::history_messages::KeepHistory;
 use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, StagedRows, clamp_limit};
 use super::moves::{Moved, Tracker};
 use super::requests::{KeptReply, KeyRequests, Mark, Named, Position, RequestCells as _, RequestId, Rules, window_of};
+use super::version::has_format;
+use crate::forms::FULL_ERASURE_SINCE;
 use crate::hash::KeyHash;
 use crate::history::{first_version_after, time_of_version};
 use crate::keyed_value::{KeyedValue, Outcome};
@@ -131,8 +133,8 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     /// Adds saved records of requests, up to the first one that the shard does not serve.
-    pub(super) fn restore_requests(&mut self, now: LogTime, entries: &RowBatch) -> Reply<K> {
-        let mut count = 0;
+    pub(super) fn restore_requests(&mut self, context: &Context<'_>, entries: &RowBatch) -> Reply<K> {
+        let (now, mut count) = (context.log_time(), 0);
         for (entry, value) in entries.iter() {
             let hash = hash_of(entry);
             match self.tracker(now).check_rate(hash) {
@@ -143,7 +145,7 @@ impl<K: KeyedValue> Shard<K> {
             if let Some((_, key)) = window_of(entry) {
                 self.parker().wake_clients(hash, key);
             }
-            self.requests(now).restore(entry, value.unwrap_or_default());
+            self.requests(now).restore(entry, value.unwrap_or_default(), has_format(context, FULL_ERASURE_SINCE));
         }
         Ok(ShardReply::RestoredRequests(count))
     }

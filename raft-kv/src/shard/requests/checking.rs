@@ -99,8 +99,9 @@ impl<'a> KeyRequests<'a> {
         let clients = self.in_cell.map(|in_cell| &in_cell.clients);
         let has_window = clients.is_some_and(|clients| clients.knows(self.key, &named.client, now));
         let lowest = || Some(clients?.get(self.key)?.windows_from(&named.client).first()?.requests().next()?.0);
-        let is_outside_window = !has_window || Some(named.serial) < lowest();
-        let slot = is_outside_window.then(|| self.slot(Space::Receipts, &named.client));
+        // A restore may have brought back a window whose serials are below those of an erased one.
+        let needs_row = rules.always_checks_erasure || !has_window || Some(named.serial) < lowest();
+        let slot = needs_row.then(|| self.slot(Space::Receipts, &named.client));
         if let Some(highest) = slot.as_ref().and_then(|slot| slot.erased_up_to(now)) {
             return (if named.serial <= highest { Verdict::Refused(Refused::SerialTooOld) } else { verdict }, None);
         }

@@ -37,12 +37,15 @@ pub(crate) struct Rules {
     pub(super) max_receipts: usize,
     /// Whether new receipts are rows (`receipt_rows.rs`). Their number then has no limit.
     pub(super) has_rows: bool,
+    /// Whether a serial within a client's window is compared with the one that an erasure has kept, too.
+    pub(super) always_checks_erasure: bool,
 }
 
 impl Rules {
     pub(crate) fn new(retention: Retention, has_receipts: bool) -> Self {
         let has_receipts = has_receipts && retention != Retention::FirstRelease;
-        Self { retention, max_receipts: if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 }, has_rows: false }
+        let max_receipts = if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 };
+        Self { retention, max_receipts, has_rows: false, always_checks_erasure: true }
     }
 
     pub(crate) fn gives_receipt(self, named: &Named) -> bool {

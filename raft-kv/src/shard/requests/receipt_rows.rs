@@ -13,7 +13,7 @@ use ring::digest::{Context as Hasher, SHA256};
 use super::named_requests::Rules;
 use super::receipts::{NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
-use crate::forms::{RECEIPT_ROWS_SINCE, RECEIPTS_SINCE};
+use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE};
 use crate::hash::KeyHash;
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 use crate::shard::version::{format_of, has_format};
@@ -98,7 +98,8 @@ impl ReceiptRows {
     pub(crate) fn rules(&self, context: &Context<'_>, retention: Retention) -> Rules {
         let has_rows = self.is_in_use || has_format(context, RECEIPT_ROWS_SINCE);
         let retention = retention.at_most(if has_rows { MAX_KEPT_FOR } else { KEPT_FOR });
-        Rules { has_rows, ..Rules::new(retention, has_format(context, RECEIPTS_SINCE)) }
+        let always_checks_erasure = has_format(context, FULL_ERASURE_SINCE);
+        Rules { has_rows, always_checks_erasure, ..Rules::new(retention, has_format(context, RECEIPTS_SINCE)) }
     }
 
     /// Resets the totals, after the table was dropped.

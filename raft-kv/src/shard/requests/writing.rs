@@ -83,17 +83,21 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         has_window || is_in_page || has_row
     }
 
-    /// Adds an entry of a backup (`saved_requests.rs`). Existing records stay as they are.
-    pub(crate) fn restore(&mut self, entry: &[u8], value: &[u8]) {
+    /// Adds an entry of a backup (`saved_requests.rs`). Existing records stay as they are. But with `keeps_highest`, the
+    /// serial that an erasure has kept replaces a lower one.
+    pub(crate) fn restore(&mut self, entry: &[u8], value: &[u8], keeps_highest: bool) {
         let (hash, now) = (hash_of(entry), self.tracker.now);
         if let Some((client, key)) = window_of(entry) {
             for receipt in Receipt::all(value).filter(|receipt| !has_expired(receipt.time(), now)) {
                 self.add_to_window(hash, key, (client, receipt.name() as u64), receipt);
             }
             self.tracker.mark_key(hash, key);
-        } else if is_receipt(entry) && Slot::new(Vec::new(), Some(value)).live(now).is_some() {
+        } else if is_receipt(entry)
+            && let saved = Slot::new(Vec::new(), Some(value))
+            && saved.live(now).is_some()
+        {
             let slot = self.rows.find(self.table, entry.to_vec());
-            if slot.live(now).is_none() {
+            if slot.live(now).is_none() || (keeps_highest && saved.erased_up_to(now) > slot.erased_up_to(now)) {
                 self.write(slot, Some(value));
             }
         }
@@ -117,15 +121,17 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     }
 
     /// For an erasure: replaces each client's window with a row that has its highest serial (`Slot::erased_up_to`).
-    pub(crate) fn replace_windows(&mut self, hash: KeyHash, key: &str) {
+    /// With `keeps_highest`, the higher serial of an earlier erasure stays.
+    pub(crate) fn replace_windows(&mut self, hash: KeyHash, key: &str, keeps_highest: bool) {
         if self.cells.requests(hash).is_none_or(|in_cell| in_cell.clients.get(key).is_none()) {
             return;
         }
         let (clients, now) =
             (self.cells.change_requests(hash, |in_cell| in_cell.clients.take(&Key::new(key))), self.tracker.now);
         for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
-            let highest = window.requests().map(|(serial, ..)| serial).max().unwrap_or(0);
             let slot = self.receipt_slot(key, hash_name(&window.name));
+            let earlier = slot.erased_up_to(now).filter(|_| keeps_highest);
+            let highest = window.requests().map(|(serial, ..)| serial).chain(earlier).max().unwrap_or(0);
             let time = slot.live(now).map_or(window.used, |earlier| earlier.time().max(window.used));
             self.write(slot, Some(value_of(&Receipt::encode_mark(0, [highest, 0], time, &[]))));
         }

@@ -1,0 +1,121 @@
+//! Tests erasures together with restores. The logs of forms 4 must replay as they ran, with their faults.
+
+use rafted_value::{Context, LogTime, Value as _};
+
+use crate::hash::HashRange;
+use crate::keyed_value::{Extension, KeyedValue, Outcome};
+use crate::rows::batch::RowBatch;
+use crate::shard::{
+    Once, Precondition, RequestCursor, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply,
+    StagedRows, Step,
+};
+
+rafted_value::messages! { struct Erasable; }
+
+impl KeyedValue for Erasable {
+    const NAME: &'static str = "erasable";
+    /// Whether the command erases the key.
+    type Command = bool;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    const EXTENSION: Extension<Self> = Extension {
+        recorded_command: |_, _, _, erases, recorder| {
+            recorder.erases = erases;
+            Outcome::remove(())
+        },
+        ..Extension::NONE
+    };
+
+    fn command(_: Option<&Self>, _: &str, _: bool) -> Outcome<Self, ()> {
+        unreachable!("the extension runs the commands")
+    }
+
+    fn query(&self, _: &str, (): ()) {}
+}
+
+struct World {
+    shard: Shard<Erasable>,
+    context: Context<'static>,
+}
+
+impl World {
+    fn new(forms: u32) -> Self {
+        let context = Context::new(LogTime::from_millis(1 << 40), 1, None);
+        let mut world =
+            Self { shard: Shard::default(), context: context.with_version(Shard::<Erasable>::version_in(forms)) };
+        world.send(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
+        world
+    }
+
+    fn send(&mut self, command: ShardCommand<bool>) -> ShardReply<()> {
+        self.shard.command_in(&self.context, command)
+    }
+
+    fn erase(&mut self) {
+        self.send(ShardCommand::Run(Run {
+            key: "k".into(),
+            precondition: Precondition::None,
+            once: None,
+            command: true,
+        }));
+    }
+
+    /// Returns whether the request has run now.
+    fn request(&mut self, serial: u64) -> bool {
+        let once = Some(Once { client: "web".into(), serial, fingerprint: 1 });
+        let run = Run { key: "k".into(), precondition: Precondition::None, once, command: false };
+        matches!(self.send(ShardCommand::Run(run)), ShardReply::Ran(ran) if !ran.repeated)
+    }
+
+    /// Returns the command that restores the current records of requests.
+    fn save(&self) -> ShardCommand<bool> {
+        let answer = self.shard.query_in(&self.context, ShardQuery::SavedRequests(Box::new(RequestCursor::START)));
+        let ShardAnswer::SavedRequests(page) = answer else { panic!("{answer:?}") };
+        ShardCommand::RestoreRequests(Box::new(page.entries))
+    }
+}
+
+#[test]
+fn a_request_stays_known_after_an_erasure_and_a_restore() {
+    for (forms, is_erased_again) in [(4, false), (4, true), (5, false), (5, true)] {
+        let mut world = World::new(forms);
+        assert!(world.request(1));
+        let restore = world.save();
+        assert!(world.request(2));
+        world.erase();
+        world.send(restore);
+        if is_erased_again {
+            world.erase();
+        }
+        assert_eq!((world.request(2), world.request(3)), (forms == 4, true), "forms {forms}");
+    }
+}
+
+#[test]
+fn a_restore_raises_the_serial_that_an_erasure_has_kept() {
+    for forms in [4, 5] {
+        let [mut older, mut newer] = [(); 2].map(|()| World::new(forms));
+        assert!(older.request(1) && newer.request(2));
+        older.erase();
+        newer.erase();
+        older.send(newer.save());
+        assert_eq!((older.request(2), older.request(3)), (forms == 4, true), "forms {forms}");
+    }
+}
+
+#[test]
+fn an_erasure_drops_the_rows_of_an_unfinished_restore() {
+    for forms in [4, 5] {
+        let (mut world, mut rows) = (World::new(forms), RowBatch::default());
+        rows.push(b"collection and key", Some(b"secret"));
+        for (key, stamp) in [("k", 1), ("k", 2), ("other", 3)] {
+            world.send(ShardCommand::StageRows(Box::new(StagedRows { key: key.into(), stamp, rows: rows.clone() })));
+        }
+        world.erase();
+        world.send(ShardCommand::Tick { limit: 1 });
+        let left = world.shard.table().rows().filter(|(_, row)| **row == *b"secret").count();
+        assert_eq!(left, if forms == 4 { 3 } else { 1 }, "forms {forms}");
+    }
+}
