@@ -32,3 +32,5 @@ pub(crate) const HISTORY_SINCE: u32 = SHARD.at(4);
 pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);
 /// A restore cannot hide or lower the serial that an erasure has kept, and an erasure drops staged rows (`erasing.rs`).
 pub(crate) const FULL_ERASURE_SINCE: u32 = SHARD.at(5);
+/// A value that returns to earlier rows keeps the counters of its collections (`Rows::keep_counters`).
+pub(crate) const KEEPS_COUNTERS_SINCE: u32 = SHARD.at(5);

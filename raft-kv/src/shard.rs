@@ -105,7 +105,7 @@ pub use self::requests::{
 };
 pub use self::tally::{KeyCount, Tally};
 pub(crate) use self::version::reads_schema;
-pub use self::version::written_version;
+pub use self::version::{keeps_counters, written_version};
 
 /// The keys of one hash range, which a shard's group replicates.
 #[derive(Debug, Clone)]

@@ -25,7 +25,7 @@ rafted_value::messages! {
         pub(super) bytes: u64,
         /// The rows below this key are garbage.
         pub(super) floor: Vec<u8>,
-        counter: u64,
+        pub(super) counter: u64,
     }
 }
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use rafted_value::Context;
 
 use super::batch::RowBatch;
-use super::{Rows, draw_id};
+use super::collection::Head;
+use super::{Directory, Rows, draw_id};
 use crate::hash::KeyHash;
 
 /// A write that a command is about to make.
@@ -62,6 +63,22 @@ impl Rows {
         let mut draft = self.clone();
         draft.0.iter_mut().for_each(|directory| directory.generation = draw_id(context, directory.generation));
         draft
+    }
+
+    /// Raises the counter of each collection to the one that it has in `later`, so that no number is used twice. The
+    /// rows must not be stored yet. Their stamp stays the same, because a restore finds its staged rows by it.
+    #[doc(hidden)]
+    pub fn keep_counters(&mut self, context: &Context<'_>, later: &Self) {
+        for Head { name, id, counter, .. } in later.heads().iter().filter(|head| head.counter > 0) {
+            // A missing collection gets a new id, because a draft may contain stray rows with the later one.
+            let id = draw_id(context, *id);
+            let new = || Box::new(Directory { generation: id, stamp: id, ..Directory::default() });
+            let heads = &mut self.0.get_or_insert_with(new).heads;
+            match heads.iter_mut().find(|head| head.name == *name) {
+                Some(head) => head.counter = head.counter.max(*counter),
+                None => heads.push(Head { name: name.clone(), id, counter: *counter, ..Head::default() }),
+            }
+        }
     }
 
     /// Adds writes from [`Rows::page`] or [`Rows::undo`] to a draft. The totals stay the same.

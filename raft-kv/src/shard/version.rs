@@ -3,7 +3,7 @@
 
 use rafted_value::{Context, UpgradeError};
 
-use crate::forms::{FIRST_FORMAT, FORMAT};
+use crate::forms::{FIRST_FORMAT, FORMAT, KEEPS_COUNTERS_SINCE};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
 pub(super) const SCHEMA_BITS: u32 = 16;
@@ -14,6 +14,11 @@ pub(super) const SCHEMA_MASK: u32 = (1 << SCHEMA_BITS) - 1;
 /// results for its commands and timeouts.
 pub fn written_version(context: &Context<'_>) -> u32 {
     context.written_version().unwrap_or(0) & SCHEMA_MASK
+}
+
+/// Whether the current command may call `Rows::keep_counters`. Replicas with an older program would not do that.
+pub fn keeps_counters(context: &Context<'_>) -> bool {
+    has_format(context, KEEPS_COUNTERS_SINCE)
 }
 
 pub(super) const fn join(format: u32, schema: u32) -> u32 {

@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, written_version};
+use raft_kv::{Outcome, keeps_counters, written_version};
 use rafted_value::{Context, LogTime};
 
 use crate::forms::KEEPS_LETTERS_SINCE;
@@ -83,6 +83,9 @@ pub(super) fn restore(
         return refuse(Refusal::Malformed("not all of its rows have arrived: run the restore again".to_owned()));
     };
     cell.rows = rows;
+    if let Some(active) = active.filter(|_| keeps_counters(context)) {
+        cell.rows.keep_counters(context, &active.rows);
+    }
     cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
     cell.outbox = match holds && cell.must_be_held() {
         true => Some(Outbox::held(cell.outbox, context)),

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, Recorder, RowBatch, Rows, first_version_after};
+use raft_kv::{Outcome, Recorder, RowBatch, Rows, first_version_after, keeps_counters};
 use rafted_value::Context;
 
 use super::entries::Entries;
@@ -103,9 +103,11 @@ struct Step<'a> {
 
 impl Step<'_> {
     fn begin(&self, request: RewindRequest) -> Rewinding {
-        let draft = (self.target.rows != self.cell.rows).then(|| self.target.rows.draft(self.context));
-        let has_rows = draft.as_ref().is_some_and(|draft| draft.bytes() > 0);
-        let stage = if has_rows { Stage::Copying(Vec::new()) } else { Stage::Timers(0) };
+        let mut draft = (self.target.rows != self.cell.rows).then(|| self.target.rows.draft(self.context));
+        draft.iter_mut().for_each(|draft| self.keep_counters(draft, &self.cell.rows));
+        // Even without rows to copy, the entries may have higher counters.
+        let is_built = draft.as_ref().is_some_and(|draft| draft.bytes() > 0 || keeps_counters(self.context));
+        let stage = if is_built { Stage::Copying(Vec::new()) } else { Stage::Timers(0) };
         Rewinding { request, draft, stage, has_fired: false, next_step: self.context.log_time() }
     }
 
@@ -134,9 +136,17 @@ impl Step<'_> {
         self.left = self.left.saturating_sub(writes.0.len() + writes.iter().count() * BYTES_PER_ROW);
     }
 
+    /// A reader may still know the numbers that a list has used in the undone changes.
+    fn keep_counters(&self, draft: &mut Rows, later: &Rows) {
+        if keeps_counters(self.context) {
+            draft.keep_counters(self.context, later);
+        }
+    }
+
     fn undo(&mut self, draft: &mut Rows, end: u64) -> Stage {
         let entries = self.entries;
         for (id, entry, stored) in entries.newest_first(0, end) {
+            entry.before.iter().for_each(|before| self.keep_counters(draft, &before.rows));
             if let Some((before, details)) = entry.before.zip(entry.details)
                 && before.rows.has_place_of(&self.target.rows)
             {

@@ -46,6 +46,12 @@ mod first {
             std::mem::replace(&mut self.text, text)
         }
 
+        pub fn append(&mut self) {
+            self.list.push(0);
+        }
+
+        pub fn nothing(&mut self) {}
+
         pub fn plan(&mut self, cx: &mut Context<Self>) {
             for name in ["once", "cancelled"] {
                 cx.timer(name).after(Duration::from_secs(10)).write(name.to_owned());
@@ -163,7 +169,8 @@ fn check_rewinds(seed: u64) {
                 let recent = Vec::from_iter(points.range(LogTime::from_millis(world.clock - keep / 2)..));
                 let Some(&(to, expected)) = recent.get(edit as usize % recent.len().max(1)) else { continue };
                 steps += rewind(&mut world, key, *to);
-                assert!(world.content(key) == *expected, "seed {seed}, round {round}: {key} differs");
+                let expected = with_counters_of(points.range(*to..).map(|(_, later)| later), expected.clone());
+                assert!(world.content(key) == expected, "seed {seed}, round {round}: {key} differs");
             }
             _ => {
                 let reply = match round {
@@ -185,6 +192,19 @@ fn check_rewinds(seed: u64) {
     assert!(contents.iter().eq(points.iter().filter_map(|points| points.values().last())), "live rows were deleted");
     let live: usize = contents.iter().flatten().flat_map(|content| &content.2).map(|rows| rows.2.len()).sum();
     assert_eq!(world.shards.iter().map(|shard| shard.table().rows().count()).sum::<usize>(), live);
+}
+
+/// Raises the counters of an agent's collections to the highest later ones.
+fn with_counters_of<'a>(later: impl Iterator<Item = &'a Content>, content: Content) -> Content {
+    let (version, state, mut collections) = content?;
+    for (name, [.., counter], _) in later.flatten().flat_map(|content| &content.2).filter(|later| later.1[2] > 0) {
+        match collections.iter_mut().find(|known| known.0 == *name) {
+            Some((_, [.., known], _)) => *known = *counter.max(known),
+            None => collections.push((name.clone(), [0, 0, *counter], Vec::new())),
+        }
+    }
+    collections.sort();
+    Some((version, state, collections))
 }
 
 /// Checks the states that the pages show.
@@ -217,6 +237,40 @@ fn write(world: &mut World, key: &str, text: &str, once: Option<(&str, u64)>) ->
     let once = once.map(|(client, serial)| Once { client: client.into(), serial, fingerprint: 0 });
     let once = once.map(|once| once.kept_for(Duration::from_millis(DAY)));
     world.call::<Book>(key, &BookCommand::Write { text: text.into() }, once)
+}
+
+/// The logs of forms 4 must replay as they ran, so only later commands keep the numbers.
+#[test]
+fn a_list_uses_no_number_twice_after_a_rewind_or_a_restore() {
+    for (forms, is_rewound, has_ended, before, expected) in [
+        (5, true, false, 0, 3),
+        (5, true, false, 2, 5),
+        (5, true, true, 0, 3),
+        (5, true, true, 2, 5),
+        (5, false, false, 0, 3),
+        (5, false, false, 2, 5),
+        (4, true, false, 2, 2),
+        (4, false, false, 2, 2),
+    ] {
+        let mut world = World::new::<Book>(DAY);
+        world.forms = forms;
+        let append = |world: &mut World| drop(world.call::<Book>(KEY, &BookCommand::Append {}, None));
+        world.call::<Book>(KEY, &BookCommand::Nothing {}, None);
+        (0..before).for_each(|_| append(&mut world));
+        let (then, restore) = (world.now(), world.save(KEY));
+        (0..3).for_each(|_| append(&mut world));
+        if has_ended {
+            world.send(KEY, AgentCommand::Drop { incarnation: 1 });
+        }
+        if is_rewound {
+            rewind(&mut world, KEY, then);
+        } else {
+            world.send(KEY, restore);
+        }
+        append(&mut world);
+        let (_, [len, ..], rows) = world.content(KEY).unwrap().2.remove(0);
+        assert_eq!((len, &rows.last().unwrap().0[..]), (before + 1, &u64::to_be_bytes(expected)[..]), "forms {forms}");
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use raft_kv::{
     ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step, StepTaken, Transfer,
 };
 use rafted_value::{
-    Context, DeciderHarness, Decision, HarnessCommand, HarnessRound, LogTime, Value, decode, encode_to_vec,
+    Context, DeciderHarness, Decision, Forms, HarnessCommand, HarnessRound, LogTime, Value, decode, encode_to_vec,
 };
 
 use crate::Agent;
@@ -16,7 +16,9 @@ use crate::state_machine::history::reading::{Answer, Query};
 use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::Registry;
 use crate::stored::history::{RewindRequest, Rewound};
-use crate::stored::message::{AgentCell, AgentCommand, AgentReply, SlotGrant, UserCommand};
+use crate::stored::message::{
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Restore, SlotGrant, UserCommand,
+};
 
 type Shard = raft_kv::Shard<AgentCell>;
 type Command = ShardCommand<AgentCommand>;
@@ -31,6 +33,8 @@ pub(super) struct World {
     /// The time in ms. It also numbers rounds and log entries.
     pub(super) clock: u64,
     pub(super) moves: u64,
+    /// The forms in which commands are written.
+    pub(super) forms: u32,
     /// The last command in the log.
     pub(super) logged: Option<Command>,
     registry: Arc<Registry>,
@@ -41,7 +45,8 @@ pub(super) struct World {
 impl World {
     pub(super) fn new<A: Agent>(keep_ms: u64) -> Self {
         let (shards, registry) = (Default::default(), Arc::new(Registry::new()));
-        let mut world = Self { shards, clock: 1 << 40, moves: 0, logged: None, registry, upper: 0 };
+        let mut world =
+            Self { shards, clock: 1 << 40, moves: 0, forms: Forms::NEWEST, logged: None, registry, upper: 0 };
         world.deploy::<A>();
         world.take(0, Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL });
         world.keep(keep_ms);
@@ -109,7 +114,17 @@ impl World {
             let rows = cell.rows.open(&context, key, name);
             (name.to_owned(), [count, bytes, rows.counter()], rows.range(Unbounded, Unbounded).collect())
         });
-        Some((cell.version, cell.state.clone()?, collections.collect()))
+        let mut collections = Vec::from_iter(collections);
+        collections.sort();
+        Some((cell.version, cell.state.clone()?, collections))
+    }
+
+    /// Returns the command that restores the agent as it is now.
+    pub(super) fn save(&self, key: &str) -> AgentCommand {
+        let query = ShardQuery::Get { key: key.into(), query: AgentQuery::Cell };
+        let answer = self.shards[self.owner(key)].query_in(&self.context(), query);
+        let ShardAnswer::Got { answer: AgentAnswer::Cell { cell, .. }, .. } = answer else { panic!("{answer:?}") };
+        AgentCommand::Restore(Restore { incarnation: 1, cell, replace: true })
     }
 
     pub(super) fn history(&self, key: &str, end: u64, limit: u32) -> Answer {
@@ -192,7 +207,7 @@ impl World {
             _ => panic!("the command was not decided"),
         };
         self.logged = Some(command.clone());
-        let context = Context::new(log_time, number, Some(&*self.registry)).with_term(1).with_version(Shard::VERSION);
-        self.shards[shard].command_in(&context, command)
+        let context = Context::new(log_time, number, Some(&*self.registry)).with_term(1);
+        self.shards[shard].command_in(&context.with_version(Shard::version_in(self.forms)), command)
     }
 }
