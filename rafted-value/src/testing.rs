@@ -4,8 +4,7 @@
 //!
 //! Unit tests are at the end of the file that they test. `value_harness` and `decider_harness` are also compiled
 //! without `cfg(test)`, because other crates use them to test their values and deciders. A *decider* is code that runs
-//! on the leader before a command is written to the log. `early_flush` is a planted bug for the simulation of all
-//! layers. Everything else in this module is compiled only for this crate's tests.
+//! on the leader before a command is written to the log. Everything else in this module is compiled only for tests.
 
 #[cfg(test)]
 mod command_costs;
@@ -19,8 +18,6 @@ mod thread_races;
 pub(crate) mod simulation;
 #[cfg(test)]
 pub(crate) mod single_replica;
-#[cfg(any(test, feature = "test-store"))]
-pub(crate) mod early_flush;
 pub(crate) mod value_harness;
 pub(crate) mod decider_harness;
 

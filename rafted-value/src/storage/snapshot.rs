@@ -18,6 +18,8 @@
 
 mod verify;
 mod with_table;
+#[cfg(any(test, feature = "test-store"))]
+pub(crate) mod early_flush;
 mod content;
 mod rows;
 mod format;

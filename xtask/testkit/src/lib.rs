@@ -5,9 +5,9 @@
 #[cfg(feature = "fleet")]
 pub mod faults;
 #[cfg(feature = "fleet")]
-pub mod fleet;
-#[cfg(feature = "fleet")]
 pub mod machines;
+#[cfg(feature = "fleet")]
+pub mod fleet;
 #[cfg(feature = "metrics")]
 pub mod recorder;
 pub mod relay;

@@ -65,7 +65,7 @@ impl SnapshotStore {
         let flush = self.threads.run(move || table.flush(&turn, &copy, id));
         let (body, base) = if rows.base::<TreeBase>().is_some() {
             #[cfg(any(test, feature = "test-store"))]
-            let flush = crate::testing::early_flush::finish_if_planted(flush).await;
+            let flush = super::early_flush::finish_if_planted(flush).await;
             (self.write(content, rows.clone(), id).await?, flush.await?)
         } else {
             // No snapshot names a new tree yet, so the tree can be written first.

@@ -1,4 +1,4 @@
-//! What one agent must contain, according to the manual. This file uses no code of the product.
+//! The content that one agent must have, according to the manual.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -52,7 +52,7 @@ pub struct Model {
     pub awaited: BTreeSet<u64>,
 }
 
-/// What a backup has of an agent. It may also contain some of the awaited events.
+/// An agent in a backup. The backup may also contain some of the awaited events.
 #[derive(Debug, Clone)]
 pub struct Saved {
     state: State,

@@ -1,5 +1,5 @@
 //! A planted bug, which the simulation of all layers must find: a table is flushed before its snapshot is durable.
-//! Unlike the bugs in `simulation/plant.rs`, it changes the order of two steps, so no interface can inject it.
+//! Unlike the bugs in `testing/`, it changes the order of two steps, so no interface can inject it.
 
 use std::cell::Cell;
 use std::future::ready;
