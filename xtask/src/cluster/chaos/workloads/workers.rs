@@ -1,5 +1,5 @@
 //! Clients of *live workers*, which are supervised async tasks that any node can look up by name. Each worker counts
-//! its requests, and saves the count before it replies. The program `dist-agent/tests/programs/chaos.rs` has the
+//! its requests, and saves the count before it replies. The program `dist-agent/tests/test_node/chaos.rs` has the
 //! workers and their route.
 
 use std::{sync::atomic::Ordering, time::Instant};
