@@ -173,7 +173,7 @@ pub fn run_upgrade(options: &UpgradeOptions) -> ExitCode {
 fn chaos(options: &ChaosOptions) -> Result<()> {
     signals::install().context("cannot install signal handlers")?;
     let old = options.upgrade_from.as_deref().map(|old| program(Some(old), NODE, false)).transpose()?;
-    let new = program(options.program.as_deref(), CHAOS_NODE, !options.debug)?;
+    let new = test_program(options.program.as_deref(), "chaos", !options.debug)?;
     let upgrade_to = old.is_some().then_some(new.as_path());
     if old.is_none() {
         println!("skipped: upgrades and rollbacks (pass --upgrade-from OLD_PROGRAM)");
@@ -239,7 +239,7 @@ fn environment(machines: Option<Machines>, sink: String, max_memory: Vec<String>
 
 fn year(options: &ChaosOptions) -> Result<()> {
     signals::install().context("cannot install signal handlers")?;
-    let program = program(options.program.as_deref(), YEAR_NODE, !options.debug)?;
+    let program = test_program(options.program.as_deref(), "year", !options.debug)?;
     signals::check()?;
     let temporary = tempfile::Builder::new().prefix("xtask-year-").tempdir()?;
     let plan = chaos::year::Plan {
@@ -308,11 +308,8 @@ const SLEEP_AFTER: &str = "5s";
 
 /// The cargo target of the standard node, as it is shipped to users.
 const NODE: &[&str] = &["--bin", "dist-agent"];
-/// The cargo target of the node for `cargo xtask chaos`. It adds live workers (supervised async tasks) to the standard
-/// node. It also adds an agent type whose handlers draw random numbers.
-const CHAOS_NODE: &[&str] = &["--example", "chaos", "--features", "dist-agent/workers"];
-/// The cargo target of the chat service for `cargo xtask chaos --year`.
-const YEAR_NODE: &[&str] = &["--example", "year"];
+/// The cargo target with the programs in `dist-agent/tests/test_node`.
+const TEST_NODE: &[&str] = &["--example", "test_node", "--features", "dist-agent/workers"];
 
 /// Builds the standard node in debug mode, and returns its path.
 pub fn debug_node() -> Result<PathBuf> {
@@ -321,7 +318,16 @@ pub fn debug_node() -> Result<PathBuf> {
 
 /// Builds the chat service in debug mode, and returns its path.
 pub fn debug_year_node() -> Result<PathBuf> {
-    program(None, YEAR_NODE, false)
+    test_program(None, "year", false)
+}
+
+/// Like [`program`], but builds the program `name` of [`TEST_NODE`].
+fn test_program(given: Option<&Path>, name: &str, release: bool) -> Result<PathBuf> {
+    let path = program(given, TEST_NODE, release)?;
+    if given.is_some() {
+        return Ok(path);
+    }
+    testkit::link_program(&path, name).with_context(|| format!("cannot create the link {name} to {}", path.display()))
 }
 
 /// Returns the path of the nodes' executable: `given` if it is set, and otherwise a fresh build of `target`.

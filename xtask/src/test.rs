@@ -188,7 +188,7 @@ fn program(words: &[&str]) -> Command {
     }
     let mut command = Command::new(words[0]);
     command.args(&words[1..]).current_dir(workspace::root());
-    workspace::remove_cargo_run_variables(&mut command);
+    testkit::remove_cargo_run_variables(&mut command);
     command
 }
 

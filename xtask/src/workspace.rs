@@ -21,9 +21,6 @@ pub fn target_directory() -> Option<PathBuf> {
     Some(env::current_exe().ok()?.parent()?.parent()?.to_owned())
 }
 
-/// The prefixes of the environment variables that `cargo run` sets for the program that it starts.
-const CARGO_RUN_VARIABLES: [&str; 4] = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_"];
-
 thread_local! {
     static HAS_LOW_PRIORITY: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
@@ -46,20 +43,8 @@ pub fn cargo(arguments: &[&str]) -> Command {
     if let Some(target) = target_directory() {
         command.env("CARGO_TARGET_DIR", target);
     }
-    remove_cargo_run_variables(&mut command);
+    testkit::remove_cargo_run_variables(&mut command);
     command
-}
-
-/// Removes the environment variables that `cargo run` has set for xtask. Otherwise, a build through xtask would have
-/// these variables, but a build through plain cargo would not. Some build scripts, such as that of the crate `ring`,
-/// read them. So each switch between xtask and plain cargo would rerun those scripts, and rebuild all crates that
-/// depend on them.
-pub fn remove_cargo_run_variables(command: &mut Command) {
-    for (name, _) in env::vars_os() {
-        if name.to_str().is_some_and(|name| CARGO_RUN_VARIABLES.iter().any(|prefix| name.starts_with(prefix))) {
-            command.env_remove(name);
-        }
-    }
 }
 
 /// The environment variable from which cargo reads extra compiler flags.

@@ -5,9 +5,6 @@
 //! (`consistent` or `available`). If the name is free, the request first starts a worker whose count is `start`. The
 //! answer's header `X-Counted` has the three numbers of [`Counted`].
 
-#[allow(dead_code, reason = "nothing calls its `main`")]
-#[path = "trait_bank.rs"]
-mod bank;
 mod ledger;
 mod raffle;
 
@@ -111,12 +108,12 @@ async fn count(
     }
 }
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     let registries = Arc::new(OnceLock::new());
     let routes = Router::new().route("/count/{mode}/{name}/{start}", post(count)).with_state(registries.clone());
     let node = Node::builder().built_in_modules().agent::<Raffle>().show_state::<Raffle>().router(|_| routes);
     let node = node.agent::<Ledger>().show_state::<Ledger>();
-    let node = node.agent::<bank::Account>().workers(|node| async move {
+    let node = node.agent::<crate::trait_bank::Account>().workers(|node| async move {
         let (fleet, store) = (node.fleet(), node.state_store("counters")?);
         let workers = Workers::builder().fleet(fleet).kind::<Counter>().start().await?;
         let consistent = workers.registry(fleet, "consistent").consistent().state_store(store.clone()).await?;

@@ -190,7 +190,7 @@ mod account {
     }
 }
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     if let Some(code) = std::env::var_os("ACCOUNTS") {
         let node = Node::builder().built_in_modules().agent::<account::Account>();
         return if code == "hidden" { node.main() } else { node.show_state::<account::Account>().main() };

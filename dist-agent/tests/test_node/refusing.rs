@@ -1,6 +1,5 @@
 //! A node for the tests of HTTP clients. Its shop has a constructor, and commands and queries that refuse.
 
-#[path = "refusing/odd.rs"]
 mod odd;
 
 #[dist_agent::agent("shop")]
@@ -48,6 +47,6 @@ mod shop {
     }
 }
 
-fn main() -> std::process::ExitCode {
+pub fn main() -> std::process::ExitCode {
     dist_agent::Node::builder().agent::<shop::Shop>().agent::<odd::Odd>().main()
 }

@@ -48,6 +48,6 @@ impl Agent for Account {
     }
 }
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     Node::builder().agent::<Account>().main()
 }

@@ -125,7 +125,7 @@ fn compress(archive: &[u8], path: &Path) -> Result<()> {
 fn smoke_test(folder: &Path) -> Result<()> {
     fs::write(folder.join("trial"), SMOKE_TEST_SCRIPT)?;
     let mut dev = Command::new(folder.join("dist-agent"));
-    workspace::remove_cargo_run_variables(&mut dev);
+    testkit::remove_cargo_run_variables(&mut dev);
     run(dev.args(["dev", "--script", "trial"]).current_dir(folder))
 }
 

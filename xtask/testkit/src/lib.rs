@@ -12,10 +12,12 @@ pub mod fleet;
 pub mod recorder;
 pub mod relay;
 mod process;
+mod executables;
 mod machine;
 mod random;
 pub mod wait;
 
-pub use crate::machine::{copy_directory, example, free_tcp, free_udp, number_from};
+pub use crate::executables::{example, link_program, remove_cargo_run_variables};
+pub use crate::machine::{copy_directory, free_tcp, free_udp, number_from};
 pub use crate::process::Process;
 pub use crate::random::Random;

@@ -1,25 +1,9 @@
-//! The resources of the machine that tests use: executables, ports, environment variables and directories.
+//! The resources of the machine that tests use: ports, environment variables and directories.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
-
-/// Returns the path of an example of the crate under test. `cargo test` builds the examples together with the tests. If
-/// only the test executable was built, this function builds the example.
-pub fn example(name: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let profile = test.parent().unwrap().parent().unwrap();
-    let path = profile.join("examples").join(name);
-    if !path.exists() {
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--quiet", "--all-features", "--example", name]);
-        cargo.args(profile.ends_with("release").then_some("--release"));
-        assert!(cargo.status().unwrap().success(), "the example {name} cannot be built");
-    }
-    path
-}
 
 /// Returns a UDP port that is not in use.
 pub fn free_udp() -> SocketAddr {

@@ -54,6 +54,8 @@ class Node:
         self, program: str, arguments: list[str], http_port: int, log: Path, tls: ssl.SSLContext | None
     ) -> None:
         self.command = [program, "node", "--http", f"127.0.0.1:{http_port}", *arguments]
+        # `refusing` is one of the programs in `test_node`, which selects a program by `argv[0]`.
+        self.executable = Path(program).with_name("test_node") if Path(program).name == "refusing" else program
         self.log = log
         self.process: subprocess.Popen[bytes] | None = None
         self._port, self._tls = http_port, tls
@@ -64,7 +66,9 @@ class Node:
 
     def start(self) -> None:
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self.command, stdout=log, stderr=log, preexec_fn=end_with_parent)
+            self.process = subprocess.Popen(
+                self.command, executable=self.executable, stdout=log, stderr=log, preexec_fn=end_with_parent
+            )
 
     def kill(self) -> None:
         if self.process is not None:

@@ -41,7 +41,7 @@ pub mod agent {
         #[since(2)]
         pub fn star(&mut self, number: u64) {
             self.turns.update(number, |turn| turn.stars += 1);
-            if *crate::RELEASE == "bad" {
+            if *crate::year::RELEASE == "bad" {
                 self.turns.keep_last(0);
             }
         }

@@ -50,7 +50,7 @@ pub mod agent {
         #[since(2)]
         pub fn subscribe(&mut self, cx: &mut Context<Self>) -> Result<u64, String> {
             self.months += 1;
-            if *crate::RELEASE == "bad" {
+            if *crate::year::RELEASE == "bad" {
                 self.book(cx, -self.balance, "subscription".into())?;
             } else {
                 self.book(cx, -10, "subscription".into())?;

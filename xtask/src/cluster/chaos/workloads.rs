@@ -85,7 +85,7 @@ fn run_one(run: &Run<'_>, workload: &Workload) -> Result<String> {
         run.pause()?;
     }
     if workload.needs == Needs::ChaosProgram && !run.has_module(raffles::MODULE)? {
-        return Ok("skipped, because the nodes do not run the example `chaos`".to_owned());
+        return Ok("skipped, because the nodes do not run the test program `chaos`".to_owned());
     }
     (workload.run)(run)
 }

@@ -2,11 +2,7 @@
 //! `version_2.rs` and `version_3.rs`, which are three successive versions of the same file. `#[since(N)]` marks each
 //! field or command that was added in version N.
 //!
-//! ```text
-//! DESK_VERSION=1 cargo run -p dist-agent --features node --example desk -- dev
-//! > command default ticket t1 {"open": {"title": "no tea"}}
-//! > query default ticket t1 null
-//! ```
+//! The environment variable `DESK_VERSION` selects the version. The default is 3.
 
 mod version_1;
 mod version_2;
@@ -16,7 +12,7 @@ use std::process::ExitCode;
 
 use dist_agent::Node;
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     match std::env::var("DESK_VERSION").as_deref() {
         Ok("1") => Node::builder().agent::<version_1::Ticket>().main(),
         Ok("2") => Node::builder().agent::<version_2::Ticket>().main(),

@@ -17,10 +17,6 @@ use serde_json::Value;
 /// With a longer timeout, a new leader would wait before it repeats a call.
 const SINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The allocator that the manual recommends.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 static RELEASE: LazyLock<String> = LazyLock::new(|| match env::var_os("YEAR_RELEASE_FILE") {
     Some(file) => fs::read_to_string(file).expect("YEAR_RELEASE_FILE must name a readable file"),
     None => "3".to_owned(),
@@ -35,7 +31,7 @@ fn answer(delivery: &Delivery) -> String {
 
 macro_rules! release {
     ($name:ident, $user:literal, $conversation:literal) => {
-        #[path = "."]
+        #[path = "year"]
         mod $name {
             #[path = $conversation]
             mod conversation;
@@ -68,7 +64,7 @@ release!(first, "../../../examples/saas/user.rs", "../../../examples/saas/conver
 release!(second, "user.rs", "../../../examples/saas/conversation.rs");
 release!(third, "user.rs", "conversation.rs");
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     match RELEASE.as_str() {
         "1" => first::main(),
         "2" => second::main(),
