@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raft_kv::{Keyspace, KvError, Policy};
 
 use crate::harness::{DEADLINE, connect, eventually, simulated, start_all, stop, stop_all, within};
-use crate::values::{Fixed, List, ListCommand};
+use crate::values::{List, ListCommand, Versions};
 
 const WRITERS: usize = 8;
 
@@ -87,7 +87,7 @@ async fn a_client_learns_of_keyspaces_as_they_come_and_go() {
     drop(client);
     let missing = KvError::KeyspaceNotFound { name: "lists".into() };
     assert_eq!(lists.query("a", ()).await, Err(missing.clone()));
-    nodes[0].create_keyspace::<Fixed>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
+    nodes[0].create_keyspace::<Versions>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
     assert!(matches!(lists.query("a", ()).await, Err(KvError::WrongType { .. })));
     nodes[0].delete_keyspace("lists").await.unwrap();
     nodes[0].create_keyspace::<List>("lists", policy(2)).timeout(DEADLINE).await.unwrap();

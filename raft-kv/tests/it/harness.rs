@@ -5,7 +5,7 @@ use std::time::Duration;
 use raft_kv::{Client, KeyedTypes, Keyspace, Kv, ShardId};
 pub use testkit::fleet::World;
 
-use crate::values::{Fixed, List, Slow};
+use crate::values::{List, Versions};
 
 /// The timeout for each wait in a test.
 pub const DEADLINE: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ pub async fn connect(world: &World, name: &str) -> Client {
 }
 
 pub async fn start_all(world: &World) -> Vec<Kv> {
-    start_all_with(world, || KeyedTypes::new().with::<List>().with::<Fixed>().with::<Slow>()).await
+    start_all_with(world, || KeyedTypes::new().with::<List>().with::<Versions>()).await
 }
 
 /// Starts all nodes with these types, and waits until each node is ready to serve keyspaces.

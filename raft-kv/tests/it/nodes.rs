@@ -9,7 +9,7 @@ use raft_kv::{Kv, KvError, Page, Phase, Policy, Precondition, PutOutcome, ShardI
 use tokio::time::Instant;
 
 use crate::harness::{DEADLINE, eventually, lists, real, shard_groups, simulated, start_all, stop, stop_all, within};
-use crate::values::{HELD, List, ListCommand, POISON, Slow, WAITS};
+use crate::values::{HELD, List, ListCommand, POISON, WAITS};
 
 fn policy(shards: u32) -> Policy {
     Policy::new().with_shards(shards..=64).unwrap()
@@ -171,7 +171,7 @@ async fn keyspaces_are_created_changed_and_recreated() {
     assert_eq!(second.put_keyspace("lists", "list", changed.clone()).await, Ok(PutOutcome::Changed));
     let info = third.keyspace_info("lists").await.unwrap();
     assert_eq!((info.policy, info.shards, info.is_serving), (changed, 2, true));
-    assert_eq!(first.put_keyspace("fixed", "fixed", policy(2)).timeout(DEADLINE).await, Ok(PutOutcome::Created));
+    assert_eq!(first.put_keyspace("fixed", "versions", policy(2)).timeout(DEADLINE).await, Ok(PutOutcome::Created));
     let fixed = KvError::FixedShards { keyspace: "fixed".into(), shards: 2 };
     assert_eq!(third.set_policy("fixed", policy(3)).await, Err(fixed), "the keys of this type cannot move");
     within("delete", first.delete_keyspace("fixed").into_future()).await.unwrap();
@@ -325,13 +325,13 @@ async fn keys_outlive_a_restart_of_all_nodes() {
 async fn a_command_that_takes_long_holds_up_no_other_shard_nor_any_task_of_its_node() {
     let world = real(1);
     let nodes = start_all(&world).await;
-    let slow = nodes[0].create_keyspace::<Slow>("slow", policy(2)).timeout(DEADLINE).await.unwrap();
+    let slow = nodes[0].create_keyspace::<List>("slow", policy(2)).timeout(DEADLINE).await.unwrap();
     let shard = |key: &str| nodes[0].shard_of("slow", key).unwrap();
     let other = (0..).map(|number| format!("k{number}")).find(|key| shard(key) != shard("held")).unwrap();
     let small = Policy::new().with_shards(1..=2).unwrap().with_max_keys_per_shard(10).unwrap();
     nodes[0].create_keyspace::<List>("lists", small).timeout(DEADLINE).await.unwrap();
     HELD.store(true, Ordering::SeqCst);
-    let command = tokio::spawn(slow.command("held", ()).timeout(DEADLINE).into_future());
+    let command = tokio::spawn(slow.command("held", ListCommand::Look).timeout(DEADLINE).into_future());
     eventually("the command runs", || WAITS.load(Ordering::SeqCst)).await;
     for number in 0..20 {
         lists(&nodes[0]).command(&format!("k{number}"), ListCommand::Append(number)).await.unwrap();
@@ -340,7 +340,7 @@ async fn a_command_that_takes_long_holds_up_no_other_shard_nor_any_task_of_its_n
     let mut last = Instant::now();
     while nodes[0].keyspace_info("lists").await.unwrap().shards < 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        slow.command(&other, ()).await.unwrap();
+        slow.command(&other, ListCommand::Look).await.unwrap();
         assert!(last.elapsed() < Duration::from_secs(2), "the node was blocked for {:?}", last.elapsed());
         last = Instant::now();
         assert!(!command.is_finished(), "the blocked command ended before a shard was split");

@@ -1,9 +1,10 @@
-//! The `KeyedValue` types that the tests use.
+//! The `KeyedValue` types that the tests use. Each type compiles `Shard` and the Raft group around it again, so give an
+//! existing type a new behaviour before you add one.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv::{KeyedValue, Outcome};
+use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForm, OlderForms, Outcome, written_version};
 use rafted_value::{Context, LogTime};
 
 rafted_value::messages! {
@@ -27,6 +28,24 @@ rafted_value::messages! {
 /// Appending this number panics.
 pub const POISON: u32 = 0xdead_beef;
 
+/// The timeout of a list changes nothing if its key begins with this prefix.
+pub const STUBBORN: &str = "stubborn";
+
+/// While this is set, commands to the list with the key "held" block.
+pub static HELD: AtomicBool = AtomicBool::new(false);
+/// Set as soon as a command blocks.
+pub static WAITS: AtomicBool = AtomicBool::new(false);
+/// The maximum time that a command blocks. The limit ensures that a stalled test fails instead of hanging.
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
+
+fn wait_while_held() {
+    let begun = Instant::now();
+    while HELD.load(Ordering::SeqCst) && begun.elapsed() < LONGEST_WAIT {
+        WAITS.store(true, Ordering::SeqCst);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 impl KeyedValue for List {
     const NAME: &'static str = "list";
     const PARKS: bool = true;
@@ -35,7 +54,10 @@ impl KeyedValue for List {
     type Query = ();
     type Answer = Vec<u32>;
 
-    fn command(current: Option<&Self>, _key: &str, command: ListCommand) -> Outcome<Self, u64> {
+    fn command(current: Option<&Self>, key: &str, command: ListCommand) -> Outcome<Self, u64> {
+        if key == "held" {
+            wait_while_held();
+        }
         let mut list = current.cloned().unwrap_or(Self { items: Vec::new(), until: None });
         let length = list.items.len() as u64;
         match command {
@@ -69,8 +91,8 @@ impl KeyedValue for List {
         self.until.map(LogTime::from_millis)
     }
 
-    fn timeout(_: &Context<'_>, _: &Self, _key: &str) -> Outcome<Self, ()> {
-        Outcome::remove(())
+    fn timeout(_: &Context<'_>, _: &Self, key: &str) -> Outcome<Self, ()> {
+        if key.starts_with(STUBBORN) { Outcome::keep(()) } else { Outcome::remove(()) }
     }
 
     fn account(key: &str) -> Option<&str> {
@@ -79,52 +101,69 @@ impl KeyedValue for List {
 }
 
 rafted_value::messages! {
-    /// A value whose keys cannot move to another shard.
-    pub struct Fixed {}
+    /// For each command, the versions in which it was decided and applied. An undecided command has 0. The keys of
+    /// this type cannot move to another shard.
+    pub struct Versions(Vec<(u32, u32)>);
 }
 
-impl KeyedValue for Fixed {
-    const NAME: &'static str = "fixed";
+impl KeyedValue for Versions {
+    const NAME: &'static str = "versions";
+    const VERSION: u32 = 2;
     const MOVES: bool = false;
-    type Command = ();
+    const DECIDES: bool = true;
+    const DECIDES_SINCE: u32 = 1;
+    type Command = u32;
     type Reply = ();
     type Query = ();
-    type Answer = ();
+    type Answer = Vec<(u32, u32)>;
 
-    fn command(_: Option<&Self>, _key: &str, (): ()) -> Outcome<Self, ()> {
-        Outcome::keep(())
+    /// The upgrade to version 2 is never released.
+    fn version_in(_: u32) -> u32 {
+        1
     }
 
-    fn query(&self, _key: &str, (): ()) {}
-}
-
-rafted_value::messages! {
-    /// A value whose commands on the key "held" block while [`HELD`] is set.
-    pub struct Slow {}
-}
-
-/// While this is set, commands of [`Slow`] on the key "held" block.
-pub static HELD: AtomicBool = AtomicBool::new(false);
-/// Set as soon as a command of [`Slow`] blocks.
-pub static WAITS: AtomicBool = AtomicBool::new(false);
-/// The maximum time that a command blocks. The limit ensures that a stalled test fails instead of hanging.
-const LONGEST_WAIT: Duration = Duration::from_secs(10);
-
-impl KeyedValue for Slow {
-    const NAME: &'static str = "slow";
-    type Command = ();
-    type Reply = ();
-    type Query = ();
-    type Answer = ();
-
-    fn command(_: Option<&Self>, key: &str, (): ()) -> Outcome<Self, ()> {
-        let begun = Instant::now();
-        while key == "held" && HELD.load(Ordering::SeqCst) && begun.elapsed() < LONGEST_WAIT {
-            WAITS.store(true, Ordering::SeqCst);
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        Outcome::keep(())
+    fn older<F: OlderForms<Self>>(_: u32, forms: F) -> F::Found {
+        forms.form::<Self>()
     }
 
-    fn query(&self, _key: &str, (): ()) {}
+    fn decide(deciding: &Deciding<'_, Self>, key: &str, _: u32) -> Decided<Self> {
+        Self::decide_timeout(deciding, key)
+    }
+
+    fn decide_timeout(deciding: &Deciding<'_, Self>, _: &str) -> Decided<Self> {
+        Decided::Command { command: written_version(&deciding.context), next: Next::Keep }
+    }
+
+    fn command(_: Option<&Self>, _: &str, _: u32) -> Outcome<Self, ()> {
+        unreachable!("shards call `command_in`")
+    }
+
+    fn command_in(context: &Context<'_>, current: Option<&Self>, _: &str, decided: u32) -> Outcome<Self, ()> {
+        let earlier = current.into_iter().flat_map(|known| known.0.clone());
+        Outcome::set(Self(earlier.chain([(decided, written_version(context))]).collect()), ())
+    }
+
+    fn query(&self, _: &str, (): ()) -> Self::Answer {
+        self.0.clone()
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        (self.0.len() == 1).then(|| LogTime::from_millis(1))
+    }
+}
+
+impl OlderForm<Self> for Versions {
+    type Command = u32;
+
+    fn upgrade(self) -> Self {
+        self
+    }
+
+    fn upgrade_command(command: u32) -> u32 {
+        command
+    }
+
+    fn downgrade_command(command: &u32) -> Option<u32> {
+        Some(*command)
+    }
 }
