@@ -17,7 +17,7 @@ use crate::mailbox::Returned;
 use crate::on_drop::OnDrop;
 use crate::stop_reason::StopReason;
 use crate::supervisor_task::Report;
-use crate::worker::core::{BoxFuture, Core, WorkerContext};
+use crate::worker::core::{BoxFuture, Core, WorkerContext, spawn};
 use crate::worker::inbox::Inbox;
 use crate::worker::{Failure, Origin, Worker};
 
@@ -32,7 +32,7 @@ pub(crate) fn start<W: Worker>(
     core.begin_instance(report.instance);
     let startup: BoxFuture<_> = Box::pin(startup(core.clone(), args, lifecycle));
     let mut task = InstanceTask { startup: Some(startup), core: core.clone(), report };
-    tokio::spawn(async move { run_instance(&mut task).await }).abort_handle()
+    spawn(async move { run_instance(&mut task).await }).abort_handle()
 }
 
 type Startup<W> = (W, Option<oneshot::Receiver<()>>);

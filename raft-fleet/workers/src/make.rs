@@ -151,7 +151,7 @@ impl<W: Worker> LocalGroup<W> {
                 }
             }
         };
-        self.setup(|setup| setup.sizing.spawn(checks));
+        self.setup(|setup| setup.sizing.spawn(Box::pin(checks) as BoxFuture<()>));
     }
 }
 

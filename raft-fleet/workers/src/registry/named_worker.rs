@@ -16,7 +16,7 @@ use crate::stop_reason::StopReason;
 use crate::supervisor_task::NewWorker;
 use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
-use crate::worker::core::{BoxFuture, Core, StateSaver};
+use crate::worker::core::{BoxFuture, Core, StateSaver, spawn};
 use crate::worker::{Failure, Origin, Worker};
 
 /// The lifecycle handler of one named worker. To save memory, the handler has no task of its own: there can be a
@@ -102,9 +102,9 @@ impl<W: MovableWorker> LifecycleHandler<W> for NamedWorker<W> {
             self.is_first
         };
         if let Some(slot) = self.slot.clone().filter(|_| is_over)
-            && let Ok(runtime) = Handle::try_current()
+            && Handle::try_current().is_ok()
         {
-            runtime.spawn(async move { slot.delete().await });
+            spawn(async move { slot.delete().await });
         }
     }
 }

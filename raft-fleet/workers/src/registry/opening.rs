@@ -22,7 +22,7 @@ use crate::names::lease::TAKEOVER;
 use crate::names::run::ProcessId;
 use crate::on_drop::OnDrop;
 use crate::state_store::StateStore;
-use crate::worker::core::BoxFuture;
+use crate::worker::core::{BoxFuture, spawn};
 use crate::workers::Workers;
 
 /// The maximum number of waiting calls from other nodes.
@@ -166,7 +166,7 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         let Some(position) = context.add_shutdown_target(registry.clone()) else {
             return Err(RegistryError::ShutDown(name));
         };
-        tokio::spawn({
+        spawn({
             let (service, context) = (Service::new(registry.clone()), context.clone());
             async move {
                 service.run(inputs, mailbox).await;
@@ -180,8 +180,8 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         let begun = OnDrop::new({
             let registry = registry.clone();
             move || {
-                if let Ok(runtime) = Handle::try_current() {
-                    runtime.spawn(async move { registry.close().await });
+                if Handle::try_current().is_ok() {
+                    spawn(async move { registry.close().await });
                 }
             }
         });
@@ -201,7 +201,7 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         outcome?;
         if mode == Mode::Consistent {
             let registry = registry.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 // Before running workers, wait until all earlier leases (time-limited permissions to run workers) have
                 // expired. Checking the list of nodes would not be enough: a recently removed node is no longer listed,
                 // but may still hold a lease.

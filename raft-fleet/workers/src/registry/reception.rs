@@ -12,6 +12,7 @@ use super::registry_node::{MovableWorker, RegistryNode};
 use super::remote_handle::forward;
 use crate::names::call::Answer;
 use crate::wire::read;
+use crate::worker::core::spawn;
 
 /// The number of permits in the semaphore that limits how many calls can wait for the directory. Each call takes
 /// `1 + size / BYTES_PER_PERMIT` permits. If too few permits are free, the caller has to retry.
@@ -70,7 +71,7 @@ fn receive_state<W: MovableWorker>(registry: &Arc<RegistryNode<W>>, incoming: In
         return;
     };
     let registry = registry.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         let taken = Taken(registry.resolve_conflict(&handed_over).await);
         drop(room);
         // Ignore a send error: the caller may no longer be waiting.
@@ -89,7 +90,7 @@ fn receive_message<W: MovableWorker>(registry: &Arc<RegistryNode<W>>, incoming: 
         return registry.context.undelivered(W::KIND, why, read::<W::Message>(&message.message).ok());
     };
     let registry = registry.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         let _room = room;
         if !incoming.is_call() {
             return forward(registry, message).await;

@@ -39,7 +39,7 @@ use crate::stop_reason::StopReason;
 use crate::supervisor::When;
 use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
-use crate::worker::core::{BoxFuture, Core, Ref};
+use crate::worker::core::{BoxFuture, Core, Ref, spawn};
 use crate::worker::{Handoff, Worker};
 
 /// The pause before a retry. It gives other nodes time to learn of the latest changes.
@@ -418,7 +418,7 @@ impl<W: Worker> RegistryNode<W> {
     pub(super) fn add(&self, name: &Name, token: u64, core: &Arc<Core<W>>) {
         let known = self.workers.lock().insert(name.clone(), token, HostedRun::Running(core.clone()));
         if let Some(HostedRun::Ending(ending)) = known {
-            tokio::spawn(end(core.clone(), ending));
+            spawn(end(core.clone(), ending));
         }
     }
 
@@ -486,7 +486,7 @@ impl<W: Worker> RegistryNode<W> {
             // this function.
             core.mailbox.end(ending.clone());
             if core.supervisor.is_none() {
-                tokio::spawn(end_inbox(core.clone(), ending.clone(), within));
+                spawn(end_inbox(core.clone(), ending.clone(), within));
             }
         }
     }

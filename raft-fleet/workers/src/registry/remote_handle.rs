@@ -21,7 +21,7 @@ use crate::stop_reason::StopReason;
 use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
 use crate::worker::Worker;
-use crate::worker::core::{BoxFuture, Delivered, Ref, RefTarget, RemoteHandle, RemoteRecipient};
+use crate::worker::core::{BoxFuture, Delivered, Ref, RefTarget, RemoteHandle, RemoteRecipient, spawn};
 
 /// The backoff between two lookups of a worker. A lookup is repeated if the worker is not on the expected node, for
 /// example because the worker is still starting.
@@ -52,12 +52,11 @@ impl<W: MovableWorker> ByName<W> {
 
     /// Looks the worker up in the background, so that the next `try_tell` reaches it.
     fn look_up_later(&self) {
-        let Ok(runtime) = Handle::try_current() else { return };
-        if self.location.is_looking_up.swap(true, Ordering::Relaxed) {
+        if Handle::try_current().is_err() || self.location.is_looking_up.swap(true, Ordering::Relaxed) {
             return;
         }
         let (registry, name, location) = (self.registry.clone(), self.name.clone(), self.location.clone());
-        runtime.spawn(async move {
+        spawn(async move {
             if let Ok(Some(run)) = registry.find(&name, Instant::now() + DEFAULT_TIMEOUT).await {
                 *location.host.lock() = Some(run.host);
             }

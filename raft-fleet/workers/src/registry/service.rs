@@ -34,7 +34,7 @@ use crate::names::slots::Slot;
 use crate::stop_reason::StopReason;
 use crate::supervisor_task::NewWorker;
 use crate::worker::Worker;
-use crate::worker::core::Core;
+use crate::worker::core::{Core, spawn};
 
 const TICK: Duration = Duration::from_millis(100);
 /// How often a node checks, with a linearizable read, that its copy of the cluster's list of nodes is up to date.
@@ -84,10 +84,10 @@ impl<W: MovableWorker> Service<W> {
     /// about to restart them.
     pub(super) async fn run(mut self, mut inputs: UnboundedReceiver<Input<W>>, mailbox: Mailbox) {
         let (sender, asked) = unbounded_channel();
-        let receiving = tokio::spawn(receive(self.registry.clone(), mailbox, sender));
-        tokio::spawn(read_periodically(self.registry.clone(), self.began));
+        let receiving = spawn(receive(self.registry.clone(), mailbox, sender));
+        spawn(read_periodically(self.registry.clone(), self.began));
         if self.registry.settings.mode == Mode::Consistent {
-            tokio::spawn(watchdog(self.registry.clone(), self.began));
+            spawn(watchdog(self.registry.clone(), self.began));
         }
         self.serve(&mut inputs, asked).await;
         // First close the mailbox, which frees the registry's name. Only then drop `inputs`, which wakes the callers
@@ -243,7 +243,7 @@ impl<W: MovableWorker> Service<W> {
                 let Some(address) = registry.address(to) else {
                     return self.events.push_back(Event::Answered { id, answer: None });
                 };
-                tokio::spawn(async move {
+                spawn(async move {
                     let directory_call = DirectoryCall { from: registry.here, clock, call };
                     let input = match ask(&registry, &address, directory_call, time_limit).await {
                         Some(DirectoryAnswer { clock, answer }) => Input::Answered { id, clock, answer },
@@ -260,9 +260,9 @@ impl<W: MovableWorker> Service<W> {
             Effect::End { name, token, why } => {
                 let successor = matches!(why, EndReason::Moved | EndReason::Conflict)
                     .then(|| ByName::reference(&registry, &name, None));
-                tokio::spawn(registry.end(name, token, why, successor));
+                spawn(registry.end(name, token, why, successor));
             }
-            Effect::Freeze { name, token } => drop(tokio::spawn(registry.freeze(name, token))),
+            Effect::Freeze { name, token } => drop(spawn(registry.freeze(name, token))),
             Effect::Resume { name, token } => registry.resume(&name, token),
             Effect::Stop { by } => {
                 registry.is_cut_off.store(true, Ordering::Relaxed);
@@ -279,7 +279,7 @@ impl<W: MovableWorker> Service<W> {
                 self.attaching.remove(&core.number);
                 if let Answer::Registered(run) = &answer {
                     self.registry.add(&name, run.token, &core);
-                    tokio::spawn(self.registry.clone().follow(name, run.token, core));
+                    spawn(self.registry.clone().follow(name, run.token, core));
                 }
                 let _ = asker.send(answer);
             }

@@ -28,6 +28,12 @@ pub(crate) type MailOf<W> = Envelope<<W as Worker>::Message, <W as Worker>::Repl
 pub(crate) type CommonOf<W> = Common<<W as Worker>::Message, <W as Worker>::Reply>;
 pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// Spawns a task whose type depends on the kind of worker. Without the box, tokio's task code would be compiled again
+/// for each kind.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(Box::pin(task) as BoxFuture<()>)
+}
+
 /// The state that all instances of one worker share.
 pub(crate) struct Core<W: Worker> {
     pub(crate) number: u64,
