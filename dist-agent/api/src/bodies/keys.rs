@@ -18,8 +18,10 @@ answers! {
     Policy {
         #[schemars(range(min = 1, max = 4_096))] min_shards?: u32,
         max_shards?: u32, replicas?: u32, max_keys_per_shard?: u64, max_bytes_per_shard?: u64,
-        /// A shard that gets more commands and queries per second is split. With the special value 700000, a shard is
-        /// split if it uses 70 % of a core.
+        /// If true, a shard is split if it uses 70 % of a core, every node gets a share of the shards, and `min_shards`
+        /// is 1 by default. Only requests have this field. Answers show it as a `max_load_per_shard` of 700000.
+        follows_cluster?: bool,
+        /// A shard that gets more commands and queries per second is split. 700000 stands for `follows_cluster`.
         max_load_per_shard?: u64,
         missing_query_load?: u32, merge_ratio?: f64,
         /// The minimum time before a shard is split or merged again, unless it exceeds twice a limit.

@@ -1,7 +1,5 @@
 //! The routes for keyspaces and their shards.
 
-use std::collections::BTreeMap;
-
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -12,8 +10,7 @@ use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, Kv, KvError, Policy, PutOutcome};
-use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::Shared;
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
@@ -136,8 +133,22 @@ fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
         return Ok(None);
     }
     // Accept only a JSON object. serde would also accept an array, and take its items as the fields in order.
-    let fields: BTreeMap<String, IgnoredAny> = from_json(body)?;
-    if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) }
+    let mut fields: Map<String, Value> = from_json(body)?;
+    let Some(follows_cluster) = fields.remove("follows_cluster") else {
+        return if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) };
+    };
+    // A policy is stored, shown and backed up without this field, so that earlier releases can read it.
+    if from_json::<Option<bool>>(follows_cluster.to_string().as_bytes())? == Some(true) {
+        let by_load = Policy::by_load();
+        fields.entry("min_shards").or_insert(json!(by_load.shards().start()));
+        let max_load = fields.entry("max_load_per_shard").or_insert(json!(by_load.max_load_per_shard()));
+        if *max_load != by_load.max_load_per_shard() {
+            let message =
+                format!("follows_cluster limits CPU time, not requests: omit max_load_per_shard = {max_load}");
+            return Err(ApiError::invalid(message));
+        }
+    }
+    from_json(json!(fields).to_string().as_bytes()).map(Some)
 }
 
 async fn reading<T>(options: &Options, request: impl Future<Output = Result<T, KvError>>) -> Result<T, ApiError> {
@@ -166,6 +177,20 @@ mod tests {
         }
         for wrong in ["", "a3", "+00000a3", "000000A3", "0000000g", "000000001"] {
             assert_eq!(hash_of(wrong).unwrap_err().code, Code::InvalidRequest, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn a_policy_can_follow_the_cluster_by_name() {
+        let by_load = Ok(Some(Policy::by_load()));
+        assert_eq!(read(r#"{"follows_cluster": true}"#), by_load);
+        assert_eq!(read(r#"{"min_shards": 1, "max_load_per_shard": 700000}"#), by_load);
+        assert_eq!(read(r#"{"follows_cluster": true, "max_load_per_shard": 700000}"#), by_load);
+        let own = Policy::by_load().with_shards(4..=1_024).unwrap().with_replicas(5).unwrap();
+        assert_eq!(read(r#"{"follows_cluster": true, "min_shards": 4, "replicas": 5}"#), Ok(Some(own)));
+        assert_eq!(read(r#"{"follows_cluster": false}"#), Ok(Some(Policy::default())));
+        for wrong in [r#"{"follows_cluster": 1}"#, r#"{"follows_cluster": true, "max_load_per_shard": 500}"#] {
+            assert_eq!(read(wrong), Err(Code::InvalidRequest), "{wrong}");
         }
     }
 
