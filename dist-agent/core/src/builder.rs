@@ -291,7 +291,9 @@ impl AgentsBuilder {
             if bytes < MIN_MAX_MEMORY_BYTES {
                 return Err(FleetError::Setting(format!("max_memory_bytes = {bytes} is not allowed: at least 1 MiB")));
             }
-            fleet = fleet.store_config(StoreConfig::default().with_memory_bytes(bytes));
+            fleet = fleet.store_config(
+                StoreConfig::default().with_memory_bytes(bytes).with_max_data(self.config.max_data_bytes()),
+            );
         }
         if let Some(period) = self.erase_within {
             let config = FleetConfig::builder().erase_within(period).build();

@@ -327,7 +327,8 @@ async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
         builder = builder.advertise(address_of("--advertise", advertise).await?);
     }
     builder = args.others.apply_to(builder).network_thread(threads::are_several(args.threads));
-    builder = builder.store_config(StoreConfig::default().with_memory_bytes(args.max_memory()));
+    builder =
+        builder.store_config(StoreConfig::default().with_memory_bytes(args.max_memory()).with_max_data(args.max_data));
     Ok(match &args.data_dir {
         Some(directory) => builder.data_dir(directory),
         None => builder.in_memory(),

@@ -96,18 +96,8 @@ fn an_agent_is_ended_and_a_backup_keeps_the_times_of_keys() {
 
 #[test]
 #[ignore = "long"]
-fn keys_expire_although_their_leader_is_killed_and_a_full_node_stops_writes_until_it_has_room() {
+fn keys_expire_although_their_leader_is_killed() {
     let mut cluster = Cluster::start(3, false, &[]);
-    let killed = keys_expire_although_their_leader_is_killed(&mut cluster);
-    cluster.nodes[killed].set("DIST_AGENT_MAX_DATA", "2MiB");
-    cluster.nodes[killed].start();
-    cluster.nodes[killed].wait_until_ready();
-    assert_eq!(read_lock(cluster.client(killed), "printer"), 404);
-    a_full_node_stops_writes(&mut cluster, killed);
-}
-
-/// Returns the index of the killed node.
-fn keys_expire_although_their_leader_is_killed(cluster: &mut Cluster) -> usize {
     let client = cluster.client(0).clone();
     put_keyspace(&client, "locks", 1);
     put_lock(&client, "kept", &[(EXPIRES, "1000")]).expect(204);
@@ -136,11 +126,29 @@ fn keys_expire_although_their_leader_is_killed(cluster: &mut Cluster) -> usize {
         (found == [404, 404]).then_some(())
     });
     assert_eq!(read_lock(others[0], "kept"), 200, "a write without the header ends the expiry");
-    leader
+    cluster.nodes[leader].start();
+    cluster.nodes[leader].wait_until_ready();
+    assert_eq!(read_lock(cluster.client(leader), "printer"), 404);
 }
 
-/// `small` is the index of a node with a limit of 2 MiB.
-fn a_full_node_stops_writes(cluster: &mut Cluster, small: usize) {
+#[test]
+fn a_node_moves_data_to_its_disk_before_it_reaches_its_data_limit() {
+    let cluster = Cluster::start(1, false, &["--max-data", "2MiB", "--max-memory", "1GiB"]);
+    let client = cluster.client(0);
+    put_keyspace(client, "data", 1);
+    let value = || (0..100 << 10).map(|_| rand::random()).collect::<Vec<u8>>();
+    for number in 0..60 {
+        client.put(&format!("/v1/kv/data/k{number}"), value()).expect(204);
+    }
+    until(TIMEOUT, "most data is on the disk", || metric(client, "dist_agent_table_disk_bytes") > Some(4 << 20));
+    assert!(!cluster.nodes[0].logged().contains("this node is full"));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_full_node_stops_writes_until_it_has_room() {
+    let (program, small) = (env!("CARGO_BIN_EXE_dist-agent").as_ref(), 1);
+    let mut cluster = Cluster::with_flags_for_each(program, &[], true, &[&[], &["--max-data", "2MiB"], &[]]);
     let (client, name) = (cluster.client(small + 1).clone(), format!("n{}", small + 1));
     let put = |key: &str, kibibytes: usize| client.put(&format!("/v1/kv/data/{key}"), vec![7; kibibytes << 10]);
     let add_key = |client: &Client| client.put(&format!("/v1/kv/data/{}", rand::random::<u64>()), "");

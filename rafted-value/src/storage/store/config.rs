@@ -18,6 +18,7 @@ use crate::storage::wal::{MAX_SEGMENT_BYTES, WalConfig};
 pub struct StoreConfig {
     log: WalConfig,
     pub(super) memory_bytes: Option<u64>,
+    max_data_bytes: Option<u64>,
     #[cfg(any(test, feature = "test-store"))]
     pub(super) has_free_threads: bool,
     #[cfg(any(test, feature = "test-store"))]
@@ -78,8 +79,14 @@ impl StoreConfig {
         Self { memory_bytes: Some(bytes), ..self }
     }
 
+    /// Moves data to the disk early enough that the data in memory stays below this size, too.
+    #[doc(hidden)]
+    pub fn with_max_data(self, max_data_bytes: Option<u64>) -> Self {
+        Self { max_data_bytes, ..self }
+    }
+
     pub(super) fn shares(&self) -> Shares {
-        Shares::of(self.memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES))
+        Shares::within(self.memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES), self.max_data_bytes.unwrap_or(u64::MAX))
     }
 
     /// Makes blocking work start immediately in tests with virtual time (feature `test-store`). By default, the store

@@ -29,10 +29,17 @@ pub(crate) struct Shares {
 
 impl Shares {
     pub(crate) fn of(total: u64) -> Self {
+        Self::within(total, u64::MAX)
+    }
+
+    /// Like [`Self::of`], but movable data and changes together get at most 60 % of `max_data`. The rest is for bursts,
+    /// and for data that cannot move.
+    pub(crate) fn within(total: u64, max_data: u64) -> Self {
         let free = total.saturating_sub(RESERVED_BYTES);
         let free = free - THREAD_CACHE_BYTES.min(free / 2);
         let share = |divisor: u64| (free / divisor).max(MIN_SHARE_BYTES);
-        Self { total, movable: free / 7, changes: share(10), cache: share(12), log_cache: share(24) }
+        let (movable, changes) = ((free / 7).min(max_data / 3), share(10).min(max_data / 4));
+        Self { total, movable, changes, cache: share(12), log_cache: share(24) }
     }
 
     /// Returns the size from which a table's changes are worth a file.
