@@ -24,12 +24,12 @@ use super::http::call_routes::CallRoutes;
 use super::http::connections::{self, Routes};
 use super::http::own_routes::OwnRoutes;
 use super::http::readiness::Readiness;
-use super::http::state::{HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
+use super::http::state::{COMMIT_ATTRIBUTE, HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
 use super::http::{Admission, Shared, SharedState, peers, router, sampling};
 use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
-use super::settings::{HttpArgs, NodeArgs};
+use super::settings::{COMMIT, HttpArgs, NodeArgs};
 use super::threads;
 
 /// Why a node failed to start, or stopped without being asked to.
@@ -122,8 +122,8 @@ impl Server {
         let node = LocalNode::start(builder, types, parts.registry, config).await?;
         let fleet = node.kv().fleet();
         let threads = if threads::are_several(args.threads) { "several" } else { "one" };
-        let (name, address) = (fleet.name(), fleet.address());
-        tracing::info!(node = %name, %address, http = %http_address, threads, "the node is running");
+        let (name, address, commit, forms) = (fleet.name(), fleet.address(), COMMIT, rafted_value::Forms::NEWEST);
+        tracing::info!(node = %name, %address, http = %http_address, threads, commit, forms, "the node is running");
         let mut tasks = certificates::maintain(args, identity, fleet.endpoint().clone());
         shared.set_fleet(fleet.clone());
         tasks.spawn(peers::serve(shared.clone(), fleet.clone()));
@@ -251,7 +251,9 @@ fn warn_of_useless_limits(args: &NodeArgs) {
 /// Adds the attributes that the node publishes about itself.
 fn with_attributes(builder: FleetBuilder, args: &NodeArgs, http: SocketAddr) -> FleetBuilder {
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-    builder
+    COMMIT
+        .into_iter()
+        .fold(builder, |builder, commit| builder.attribute(COMMIT_ATTRIBUTE, commit))
         .attribute(HTTP_ATTRIBUTE, &args.published_http(http))
         .attribute(VERSION_ATTRIBUTE, env!("CARGO_PKG_VERSION"))
         .attribute(STARTED_ATTRIBUTE, &started.to_string())

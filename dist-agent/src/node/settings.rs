@@ -15,6 +15,7 @@ pub(crate) mod toml_file;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
@@ -27,7 +28,7 @@ use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_ctl::arguments::{CtlArgs, Output};
 use dist_agent_dev::nodes::NODES_VARIABLE;
 use raft_fleet::FleetConfig;
-use rafted_value::ReplicaId;
+use rafted_value::{Forms, ReplicaId};
 
 use self::host_address::host_address;
 use self::sizes::{max_data, max_memory, size};
@@ -40,9 +41,19 @@ pub(crate) use self::sink_url::SinkUrl;
 pub(crate) use self::sinks::SinkArgs;
 pub(crate) use self::times::SleepAfter;
 
+/// The commit that this crate was built from. `cargo xtask dist` sets the variable. Other builds do not ask git,
+/// because each commit would then rebuild the crate.
+pub(crate) const COMMIT: Option<&str> = option_env!("DIST_AGENT_COMMIT");
+
+/// The text of `--version`. Several releases have the same version number, and differ in the other two lines.
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
+    format!("{}\ncommit {}\nforms {}", env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"), Forms::NEWEST)
+});
+
 /// The whole command line.
 #[derive(Debug, Parser)]
-#[command(name = "dist-agent", version, about = "Replicated agents for stateful services, without a database")]
+#[command(name = "dist-agent", version, long_version = LONG_VERSION.as_str())]
+#[command(about = "Replicated agents for stateful services, without a database")]
 pub(crate) struct CommandLine {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -144,8 +155,8 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "DIST_AGENT_MAX_MEMORY", value_name = "SIZE", value_parser = max_memory)]
     pub(crate) max_memory: Option<u64>,
     /// The maximum size of the data that this node has in memory, such as 512MiB or 10GiB. Data that is only on the
-    /// disk does not count. While a node is at its limit, the cluster refuses writes. With --memory, a third of the
-    /// machine's memory is a good value. By default, there is no limit
+    /// disk does not count, and the node moves data there early enough. While a node is at its limit, the cluster
+    /// refuses writes. With --memory, a third of the machine's memory is a good value. By default, there is no limit
     #[arg(long, env = "DIST_AGENT_MAX_DATA", value_name = "SIZE", value_parser = max_data)]
     pub(crate) max_data: Option<u64>,
     /// How long the node keeps serving after it gets the signal to stop. Give a time such as 5s, at most 1h. Meanwhile,

@@ -25,6 +25,14 @@ fn a_wrong_command_line_is_exit_code_2_and_help_is_0() {
 }
 
 #[test]
+fn the_long_version_adds_the_commit_and_the_forms() {
+    let short = format!("dist-agent {}\n", env!("CARGO_PKG_VERSION"));
+    let (commit, forms) = (option_env!("DIST_AGENT_COMMIT").unwrap_or("unknown"), rafted_value::Forms::NEWEST);
+    assert_eq!(run(&["--version"]), (0, format!("{short}commit {commit}\nforms {forms}\n")));
+    assert_eq!(run(&["-V"]), (0, short));
+}
+
+#[test]
 fn a_port_in_use_is_named() {
     let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let (udp_used, tcp_used) = (udp.local_addr().unwrap().to_string(), tcp.local_addr().unwrap().to_string());

@@ -34,6 +34,9 @@ const SMOKE_TEST_SCRIPT: &str = "command default counter c1 {\"add\":1}\ncount 1
 /// The name of the software bill of materials in the archive.
 const BILL_OF_MATERIALS: &str = "dist-agent.cdx.json";
 
+/// The variable from which the node's build takes the commit that `--version` shows.
+pub(super) const COMMIT_VARIABLE: &str = "DIST_AGENT_COMMIT";
+
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUM_TOOLS: [&[&str]; 2] = [&["sha256sum"], &["shasum", "--algorithm", "256"]];
 
@@ -81,6 +84,13 @@ fn target() -> Result<String> {
     Ok(output(Command::new("rustc").args(["--print", "host-tuple"]))?.trim().to_owned())
 }
 
+/// Returns [`COMMIT_VARIABLE`] if it is set. Otherwise asks git, which appends `-dirty` if files have been changed.
+pub(super) fn commit() -> String {
+    let mut git = Command::new("git");
+    git.args(["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]).current_dir(workspace::root());
+    env::var(COMMIT_VARIABLE).or_else(|_| output(&mut git)).map_or("unknown".to_owned(), |text| text.trim().to_owned())
+}
+
 fn build(target: &str) -> Result<PathBuf> {
     // Remap the source paths that panic messages contain, so that the executable does not depend on where it was built.
     let cargo_home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
@@ -104,6 +114,7 @@ fn build(target: &str) -> Result<PathBuf> {
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).env("CARGO_PROFILE_RELEASE_STRIP", "symbols");
     // The C code of mimalloc contains `__DATE__` and `__TIME__`. This variable makes the C compiler use a fixed time.
     cargo.env("SOURCE_DATE_EPOCH", tar::MODIFICATION_TIME.to_string());
+    cargo.env(COMMIT_VARIABLE, commit());
     let artifacts = workspace::build(cargo)?.artifacts;
     let programs = artifacts.iter().filter_map(|artifact| artifact["executable"].as_str());
     programs.map(PathBuf::from).next_back().context("cargo built no program")
@@ -123,6 +134,8 @@ fn compress(archive: &[u8], path: &Path) -> Result<()> {
 
 /// Runs a cluster in the folder of the unpacked archive.
 fn smoke_test(folder: &Path) -> Result<()> {
+    let version = output(Command::new(folder.join("dist-agent")).arg("--version"))?;
+    ensure!(version.contains(&commit()), "`--version` does not show the commit {}:\n{version}", commit());
     fs::write(folder.join("trial"), SMOKE_TEST_SCRIPT)?;
     let mut dev = Command::new(folder.join("dist-agent"));
     testkit::remove_cargo_run_variables(&mut dev);

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{
     packages::{copy_repository, directory, remove},
-    program::archive_name,
+    program::{COMMIT_VARIABLE, archive_name, commit},
 };
 use crate::workspace::{self, run};
 
@@ -24,6 +24,8 @@ pub(super) fn compare() -> Result<()> {
     let (sources, target) = (elsewhere.join("sources"), elsewhere.join("built"));
     copy_repository(&sources)?;
     let mut cargo = workspace::cargo(&["run", "--locked", "--package", "xtask", "--", "dist"]);
+    // Git would report the copy as changed, because it has files in place of symbolic links.
+    cargo.env(COMMIT_VARIABLE, commit());
     run(cargo.current_dir(&sources).env("CARGO_TARGET_DIR", &target).env("CARGO_HOME", elsewhere.join("downloads")))?;
     let second = target.join("dist").join(&name);
     ensure!(

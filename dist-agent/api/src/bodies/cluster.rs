@@ -25,6 +25,8 @@ answers! {
         since: String,
         /// The version of dist-agent in the node's program.
         version: Option<String>,
+        /// The commit of dist-agent in the node's program, if the build has recorded it.
+        commit?: String,
         started_at: Option<String>,
         /// The version of each module on the node.
         modules: BTreeMap<String, u32>,

@@ -17,6 +17,9 @@ pub(crate) const HTTP_ATTRIBUTE: &str = "http";
 /// The attribute in which a node publishes the version of its program.
 pub(crate) const VERSION_ATTRIBUTE: &str = "version";
 
+/// The attribute in which a node publishes the commit of its program, if it is known.
+pub(crate) const COMMIT_ATTRIBUTE: &str = "commit";
+
 /// The attribute in which a node publishes the start time of its process, in ms since 1970.
 pub(crate) const STARTED_ATTRIBUTE: &str = "started";
 
@@ -57,6 +60,7 @@ impl Serving {
                 left: node.drain.map(|drain| drain.replicas),
                 since: time(node.since.as_millis()),
                 version: node.attributes.get(VERSION_ATTRIBUTE).cloned(),
+                commit: node.attributes.get(COMMIT_ATTRIBUTE).cloned(),
                 started_at: started.map(time),
                 modules: modules_of(&node).into_iter().map(|(name, version)| (name.to_owned(), version)).collect(),
                 replicas: count(&|group| group.members.contains(&node.name)),
