@@ -5,11 +5,10 @@ use std::convert::Infallible;
 use dist_agent_api::bodies::{ListenQuery, WatchQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
-use dist_agent_dev::table::for_terminal;
 use serde_json::value::RawValue;
 
 use super::requests::with_max_age;
-use super::{Answer, Client, CtlError, events, input, write_out};
+use super::{Answer, Client, CtlError, events, input, print_text};
 use crate::arguments::{AgentArgs, ListenArgs, MaxAgeArgs, OnceArgs, Output};
 
 /// Sends a command with an idempotency key, so that it runs only once, and prints the reply.
@@ -54,7 +53,7 @@ fn id(agent: &AgentArgs) -> [&str; 3] {
 }
 
 fn print(text: &str) -> Result<(), CtlError> {
-    write_out(std::io::stdout().lock(), for_terminal(&format!("{text}\n")).as_bytes())
+    print_text(&format!("{text}\n"))
 }
 
 /// Returns the text to print: the whole `body` for JSON output, or only its `value` for human-readable output.

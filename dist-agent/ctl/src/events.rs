@@ -11,11 +11,10 @@ use dist_agent_api::bodies::{AgentEvent, EventBody};
 use dist_agent_api::routes;
 use dist_agent_client::{Event, Seen};
 use dist_agent_core::node_support::own_name::own_name;
-use dist_agent_dev::table::for_terminal;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::{Client, CtlError, write_out};
+use super::{Client, CtlError, print_text};
 use crate::arguments::Output;
 
 /// The members of a JSON object as unparsed text, so that numbers keep all their digits.
@@ -61,15 +60,9 @@ fn shown(event: &Event, output: Output, show: fn(&str) -> String) -> String {
 fn follow(client: &Client, path: &str, line: impl Fn(&Event) -> Option<String>) -> Result<Infallible, CtlError> {
     exit_when_pipe_closes();
     let failed = client.follow(path, |seen| {
-        let event = match seen {
-            Seen::Event(event) => event,
-            Seen::Lost(node) => {
-                eprintln!("{} ctl: the event stream from {node} has ended; reconnecting", own_name());
-                return ControlFlow::Continue(());
-            }
-        };
+        let Seen::Event(event) = seen else { return ControlFlow::Continue(()) };
         let Some(line) = line(event) else { return ControlFlow::Continue(()) };
-        match write_out(std::io::stdout().lock(), for_terminal(&format!("{line}\n")).as_bytes()) {
+        match print_text(&format!("{line}\n")) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => ControlFlow::Break(error),
         }

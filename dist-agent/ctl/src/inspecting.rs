@@ -3,10 +3,9 @@
 use dist_agent_api::bodies::{MethodRow, ModuleRow, Row, RowPageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
-use dist_agent_dev::table::for_terminal;
 use serde_json::json;
 
-use super::{Answer, Client, CtlError, write_out};
+use super::{Answer, Client, CtlError, print_text};
 use crate::arguments::{AgentName, Output, RowArgs};
 use crate::table::table;
 
@@ -36,7 +35,7 @@ pub(super) fn rows(client: &Client, args: &RowArgs, output: Output) -> Result<()
         let query = RowPageQuery { cursor, limit: u32::try_from(left.min(MAX_PAGE_ROWS)).ok(), reverse: *reverse };
         let call = routes::ROWS.at(&[quota, module, key, collection]).query(&query);
         let page = call.answer(&client.read(Request::of(&call))?.body)?;
-        write_out(std::io::stdout().lock(), for_terminal(&String::from_iter(page.rows.iter().map(line))).as_bytes())?;
+        print_text(&String::from_iter(page.rows.iter().map(line)))?;
         (cursor, left) = (page.next, left.saturating_sub(page.rows.len() as u64));
         if cursor.is_none() || left == 0 {
             return Ok(());

@@ -294,7 +294,7 @@ fn print(answer: &Answer, output: Output) -> Result<(), CtlError> {
         Output::Json => format!("{}\n", answer.json),
         Output::Table => answer.text.clone(),
     };
-    write_out(std::io::stdout().lock(), for_terminal(&text).as_bytes())
+    print_text(&text)
 }
 
 /// Prints one item of a long answer: as a line of JSON, or as `text`.
@@ -303,7 +303,12 @@ fn print_item(output: Output, item: &impl serde::Serialize, text: impl FnOnce() 
         Output::Json => serde_json::to_string(item)? + "\n",
         Output::Table => text(),
     };
-    write_out(std::io::stdout().lock(), for_terminal(&text).as_bytes())
+    print_text(&text)
+}
+
+/// Prints text that may come from users, without its control characters.
+fn print_text(text: &str) -> Result<(), CtlError> {
+    write_out(std::io::stdout().lock(), for_terminal(text).as_bytes())
 }
 
 /// Writes the answer of a command that has already run.

@@ -10,13 +10,12 @@ use dist_agent_api::bodies::{KeyAnswer, PageQuery};
 use dist_agent_api::{Code, routes};
 use dist_agent_client::Request;
 use dist_agent_core::node_support::own_name::own_name;
-use dist_agent_dev::table::for_terminal;
 use raft_kv::with_pauses;
 use serde_json::value::RawValue;
 
 use super::events::{Members, exit_when_pipe_closes};
 use super::requests::failed;
-use super::{Client, CtlError, input, write_out};
+use super::{Client, CtlError, input, print_text};
 use crate::arguments::{Output, QueryAllArgs, Ranking};
 
 /// The maximum number of characters of an answer that an error message shows.
@@ -44,11 +43,11 @@ pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Resul
                 Some(top) => top.add(&row, |number| line(&row, Some(number), output)),
             }
         }
-        write_out(std::io::stdout().lock(), for_terminal(&lines).as_bytes())?;
+        print_text(&lines)?;
         next = page.next.map(|cursor| PageQuery { cursor: Some(cursor), limit: None });
     }
     if let Some(top) = top {
-        write_out(std::io::stdout().lock(), for_terminal(&top.finish()?).as_bytes())?;
+        print_text(&top.finish()?)?;
     }
     first_failure.map_or(Ok(()), |first| Err(CtlError::NotAllAnswered { failures, first }))
 }

@@ -10,6 +10,7 @@ use dist_agent_api::headers::Header;
 use dist_agent_api::{Call, Code, routes};
 use dist_agent_client::{Kind, Problem, Request, Seen, Waits};
 use dist_agent_core::error::IdempotencyKey;
+use dist_agent_core::node_support::own_name::own_name;
 use serde_json::Value;
 
 use super::{Answer, Client, CtlError};
@@ -108,11 +109,15 @@ impl Client {
         u32::try_from(self.urls.len()).unwrap_or(u32::MAX)
     }
 
-    /// Passes each event of a stream to `see`, until `see` returns `Break`.
-    pub(super) fn follow<T>(&self, path: &str, see: impl FnMut(Seen<'_>) -> ControlFlow<T>) -> Result<T, CtlError> {
-        self.http
-            .follow(&self.once_per_node(Request::get(path), self.node_timeout), see)
-            .map_err(|problem| failed(problem, None))
+    /// Passes each event of a stream to `see`, until `see` returns `Break`. Reports each lost connection.
+    pub(super) fn follow<T>(&self, path: &str, mut see: impl FnMut(Seen<'_>) -> ControlFlow<T>) -> Result<T, CtlError> {
+        let ended = self.http.follow(&self.once_per_node(Request::get(path), self.node_timeout), |seen| {
+            if let Seen::Lost(node) = &seen {
+                eprintln!("{} ctl: the event stream from {node} has ended; reconnecting", own_name());
+            }
+            see(seen)
+        });
+        ended.map_err(|problem| failed(problem, None))
     }
 }
 

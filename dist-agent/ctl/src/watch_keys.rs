@@ -8,12 +8,10 @@ use std::ops::ControlFlow;
 use dist_agent_api::bodies::{KeyEvent, KeyListQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Seen;
-use dist_agent_core::node_support::own_name::own_name;
-use dist_agent_dev::table::for_terminal;
 use serde::Serialize;
 
 use super::query_all::printable;
-use super::{Client, CtlError, events, write_out};
+use super::{Client, CtlError, events, print_text};
 use crate::arguments::Output;
 
 /// One line of the output.
@@ -48,16 +46,10 @@ pub(super) fn run(client: &Client, keyspace: &str, prefix: &str, output: Output)
                 let KeyEvent { key, etag } = serde_json::from_str(&event.data)?;
                 let (key, etag) = (key.unwrap_or_default(), etag.unwrap_or_default());
                 for change in printed.news(Change { event: event.name.clone(), key, etag }) {
-                    write_out(
-                        std::io::stdout().lock(),
-                        for_terminal(&format!("{}\n", change.line(output)?)).as_bytes(),
-                    )?;
+                    print_text(&format!("{}\n", change.line(output)?))?;
                 }
             }
-            Seen::Lost(node) => {
-                eprintln!("{} ctl: the event stream from {node} has ended; reconnecting", own_name());
-                printed.earlier.append(&mut printed.current);
-            }
+            Seen::Lost(_) => printed.earlier.append(&mut printed.current),
         }
         Ok(())
     };

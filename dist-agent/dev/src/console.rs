@@ -237,7 +237,7 @@ impl<'a> Console<'a> {
     /// Pauses nodes with SIGSTOP, and prints a confirmation.
     fn pause(&mut self, which: &NodeSelection) -> Result<()> {
         for name in self.selected_nodes(which, |status| matches!(status, ProcessStatus::Running { .. })) {
-            self.nodes.pause(&name, self.client)?;
+            self.nodes.set_paused(&name, true, self.client)?;
             println!("{name} paused (SIGSTOP)");
         }
         Ok(())
@@ -246,7 +246,7 @@ impl<'a> Console<'a> {
     /// Resumes nodes with SIGCONT, and prints a confirmation.
     fn resume(&mut self, which: &NodeSelection) -> Result<()> {
         for name in self.selected_nodes(which, |status| matches!(status, ProcessStatus::Paused { .. })) {
-            self.nodes.resume(&name, self.client)?;
+            self.nodes.set_paused(&name, false, self.client)?;
             println!("{name} resumed (SIGCONT)");
         }
         Ok(())

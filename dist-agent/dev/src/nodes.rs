@@ -288,18 +288,11 @@ impl Nodes {
         Ok(())
     }
 
-    /// Pauses a node with SIGSTOP.
-    pub fn pause(&mut self, name: &str, client: &Client) -> Result<()> {
-        let index = self.index(name)?;
-        self.nodes[index].process.pause().with_context(|| format!("cannot pause {name}"))?;
-        client.set_available(name, false);
-        Ok(())
-    }
-
-    pub fn resume(&mut self, name: &str, client: &Client) -> Result<()> {
-        let index = self.index(name)?;
-        self.nodes[index].process.resume().with_context(|| format!("cannot resume {name}"))?;
-        client.set_available(name, true);
+    /// Pauses a node with SIGSTOP, or resumes it with SIGCONT.
+    pub fn set_paused(&mut self, name: &str, pauses: bool, client: &Client) -> Result<()> {
+        let (index, verb) = (self.index(name)?, if pauses { "pause" } else { "resume" });
+        self.nodes[index].process.set_paused(pauses).with_context(|| format!("cannot {verb} {name}"))?;
+        client.set_available(name, !pauses);
         Ok(())
     }
 

@@ -174,31 +174,16 @@ impl Process {
         Ok(())
     }
 
-    /// Sends SIGSTOP.
-    pub fn pause(&mut self) -> Result<()> {
+    /// Sends SIGSTOP if `pauses` is true, and otherwise SIGCONT.
+    pub fn set_paused(&mut self, pauses: bool) -> Result<()> {
         self.poll_exit();
-        match &mut self.state {
-            State::Alive { is_paused: true, .. } => bail!("the process is already paused"),
-            State::Alive { child, is_paused, .. } => {
-                send(child, Signal::Pause)?;
-                *is_paused = true;
-                Ok(())
-            }
-            _ => bail!("the process is not running"),
+        let State::Alive { child, is_paused, .. } = &mut self.state else { bail!("the process is not running") };
+        if *is_paused == pauses {
+            bail!("the process is {} paused", if pauses { "already" } else { "not" });
         }
-    }
-
-    /// Sends SIGCONT.
-    pub fn resume(&mut self) -> Result<()> {
-        self.poll_exit();
-        match &mut self.state {
-            State::Alive { child, is_paused, .. } if *is_paused => {
-                send(child, Signal::Resume)?;
-                *is_paused = false;
-                Ok(())
-            }
-            _ => bail!("the process is not paused"),
-        }
+        send(child, if pauses { Signal::Pause } else { Signal::Resume })?;
+        *is_paused = pauses;
+        Ok(())
     }
 
     /// Sends SIGTERM, and does not wait. A paused process is resumed first.
@@ -206,7 +191,7 @@ impl Process {
         if let State::Alive { is_paused: true, .. } = self.state {
             // Ignore an error: either the process has already exited, or the caller will kill it when `wait_stopped`
             // times out.
-            let _ = self.resume();
+            let _ = self.set_paused(false);
         }
         if let State::Alive { child, is_paused: false, .. } = &self.state {
             let _ = send(child, Signal::Stop);
@@ -384,7 +369,7 @@ mod tests {
         let mut cooperative = process(directory.path(), "trap 'exit 0' TERM; echo up; while :; do sleep 0.01; done");
         cooperative.start().unwrap();
         wait_until("the trap is set", || cooperative.log_tail(1) == "up");
-        cooperative.pause().unwrap();
+        cooperative.set_paused(true).unwrap();
         assert!(matches!(cooperative.status(), ProcessStatus::Paused { .. }));
         cooperative.send_stop();
         assert!(cooperative.wait_stopped(Instant::now() + Duration::from_secs(10), || false));
@@ -405,7 +390,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut process = process(directory.path(), "exec sleep 600");
         let pid = process.start().unwrap();
-        process.pause().unwrap();
+        process.set_paused(true).unwrap();
         assert!(is_alive(pid));
         drop(process);
         assert!(!is_alive(pid));
@@ -415,12 +400,12 @@ mod tests {
     fn pause_and_resume_fail_in_the_wrong_state() {
         let directory = tempfile::tempdir().unwrap();
         let mut process = process(directory.path(), "exec sleep 600");
-        assert!(process.pause().is_err());
+        assert!(process.set_paused(true).is_err());
         process.start().unwrap();
-        assert!(process.resume().is_err());
-        process.pause().unwrap();
-        assert!(process.pause().is_err());
-        process.resume().unwrap();
+        assert!(process.set_paused(false).is_err());
+        process.set_paused(true).unwrap();
+        assert!(process.set_paused(true).is_err());
+        process.set_paused(false).unwrap();
         assert!(matches!(process.status(), ProcessStatus::Running { .. }));
     }
 }

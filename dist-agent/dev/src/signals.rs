@@ -14,8 +14,7 @@ static OTHERS: AtomicUsize = AtomicUsize::new(0);
 #[cfg(unix)]
 pub fn install() -> std::io::Result<()> {
     use signal_hook::consts::{SIGHUP, SIGINT};
-    let mut signals = listen()?;
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
+    listen(move |mut signals| {
         for signal in signals.forever() {
             match signal {
                 SIGINT => interrupt(),
@@ -26,22 +25,19 @@ pub fn install() -> std::io::Result<()> {
                 _ => drop(OTHERS.fetch_add(1, Ordering::SeqCst)),
             }
         }
-    })?;
-    Ok(())
+    })
 }
 
 /// Installs a handler that runs `clean` on the first SIGINT, SIGTERM or SIGHUP. The handler then ends the process with
 /// the signal's default action.
 #[cfg(unix)]
 pub fn before_end(clean: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    let mut signals = listen()?;
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
+    listen(move |mut signals| {
         if let Some(signal) = signals.forever().next() {
             clean();
             let _ = signal_hook::low_level::emulate_default_handler(signal);
         }
-    })?;
-    Ok(())
+    })
 }
 
 /// Does nothing on systems other than Unix, so the process ends without running `clean`.
@@ -50,15 +46,15 @@ pub fn before_end(_clean: impl FnOnce() + Send + 'static) -> std::io::Result<()>
     Ok(())
 }
 
-/// Subscribes to SIGINT and SIGTERM, and to SIGHUP unless it is ignored.
+/// Subscribes to SIGINT and SIGTERM, and to SIGHUP unless it is ignored. Runs `handle` on a new thread.
 #[cfg(unix)]
-fn listen() -> std::io::Result<signal_hook::iterator::Signals> {
+fn listen(handle: impl FnOnce(signal_hook::iterator::Signals) + Send + 'static) -> std::io::Result<()> {
     use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
     let signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM])?;
     if !ignores_hangups() {
         signals.add_signal(SIGHUP)?;
     }
-    Ok(signals)
+    std::thread::Builder::new().name("signals".into()).spawn(move || handle(signals)).map(drop)
 }
 
 /// Whether this process ignores SIGHUP. The standard library has no API for this. So this function starts a child,

@@ -105,10 +105,7 @@ pub(super) async fn listen(
     let (position, resumed) = events.join(last, || View::of(&serving));
     let greeting = Some(ClusterEvent::Listening { node: serving.fleet().name().to_string(), resumed });
     let stream = EventStream { serving: shared.serving.clone(), shared, position, greeting, _permit: permit };
-    let sent = stream::unfold(stream, |mut stream| async move {
-        let event = stream.next().await?;
-        Some((event, stream))
-    });
+    let sent = stream::unfold(stream, |mut stream| async move { Some((stream.next().await?, stream)) });
     Ok(Answer::stream(respond(sent)))
 }
 

@@ -5,6 +5,7 @@
 mod damage;
 mod effects;
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -324,7 +325,7 @@ fn old_programs(nodes: &[ListedNode], groups: &[GroupInfo]) -> Vec<Problem> {
     nodes.iter().zip(&known).filter_map(problem).collect()
 }
 
-fn named(names: &[&str]) -> String {
+fn named(names: &[impl Borrow<str>]) -> String {
     let more = if names.len() > MAX_NAMED { ", and others" } else { "" };
     format!("{}{more}", names[..names.len().min(MAX_NAMED)].join(", "))
 }
@@ -416,26 +417,24 @@ fn failed_timeouts(node: &str, failed: &BTreeMap<String, FailedTimeout>) -> Opti
 /// Returns a problem unless `modules` is empty. `modules` lists the modules (agent types) whose state type was changed
 /// without raising the module's `VERSION`.
 fn changed_forms(node: &str, modules: &[String]) -> Option<Problem> {
-    let names: Vec<&str> = modules.iter().map(String::as_str).collect();
     let message = format!(
         "in the program of {node}, the state types of {} differ from those of the stored states, but VERSION was not \
          raised. The agents answer with errors, but their data is intact. Start the earlier program, or raise \
          VERSION and convert the earlier states in Agent::upgrade",
-        named(&names)
+        named(modules)
     );
-    (!names.is_empty()).then(|| Problem::new(Severity::Critical, "state_form_changed", node, message))
+    (!modules.is_empty()).then(|| Problem::new(Severity::Critical, "state_form_changed", node, message))
 }
 
 /// Returns a problem unless `modules` is empty. `modules` lists the modules of the agents that this node could not
 /// serve, because a newer program has written their states.
 fn newer_states(node: &str, modules: &[String]) -> Option<Problem> {
-    let names: Vec<&str> = modules.iter().map(String::as_str).collect();
     let message = format!(
         "the program of {node} is too old: a newer version has written agents of {}. Their data is intact, but they \
          answer only while a node with that version leads their shard. Start the newer program on {node}",
-        named(&names)
+        named(modules)
     );
-    (!names.is_empty()).then(|| Problem::new(Severity::Warning, "program_too_old", node, message))
+    (!modules.is_empty()).then(|| Problem::new(Severity::Warning, "program_too_old", node, message))
 }
 
 fn expiring_certificate(node: &str, certificate: &CertificateExpiry, now: SystemTime) -> Option<Problem> {

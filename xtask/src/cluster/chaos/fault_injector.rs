@@ -299,7 +299,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                 State::Down { until }
             }
             Fault::Pause(node) => {
-                self.plan.nodes.pause(node, self.plan.client)?;
+                self.plan.nodes.set_paused(node, true, self.plan.client)?;
                 State::Paused { until }
             }
             Fault::Split(_) | Fault::Deafen(_) | Fault::Silence(_) | Fault::Cut(..) => {
@@ -444,7 +444,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                 State::Starting { since: now }
             }
             State::Paused { until } if now >= until => {
-                self.plan.nodes.resume(&node, self.plan.client)?;
+                self.plan.nodes.set_paused(&node, false, self.plan.client)?;
                 return Ok(None);
             }
             State::Cut { until, .. } if now >= until => {

@@ -66,10 +66,7 @@ pub(in crate::node::http) async fn watch(
     let first = Some(watch.next().await?);
     let known = headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()).map(str::to_owned);
     let stream = WatchStream { watch, codec, first, known, serving: shared.serving.clone(), _permit: permit };
-    let sent = stream::unfold(stream, |mut stream| async move {
-        let event = stream.next().await?;
-        Some((event, stream))
-    });
+    let sent = stream::unfold(stream, |mut stream| async move { Some((stream.next().await?, stream)) });
     Ok(respond(sent))
 }
 
