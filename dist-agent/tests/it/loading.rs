@@ -121,6 +121,7 @@ fn an_answer_has_a_bounded_size() {
     fill();
     let results = send_unordered(client, &slow, &items);
     assert!(results.iter().all(|result| result["reply"] == large || result["error"] == "not_run"), "a reply is lost");
+    assert!(results.iter().any(|result| result["reply"] == large), "no command has run");
 }
 
 #[test]

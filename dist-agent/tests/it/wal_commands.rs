@@ -47,7 +47,7 @@ fn the_log_of_a_stopped_node_is_inspected_and_verified() {
     let unknown = wal(&["inspect", &dir, "--replica", "1"]);
     assert!(unknown.status.code() == Some(2) && text(&unknown).contains("has no replica"), "{}", text(&unknown));
     let printed = text(&wal(&["inspect", &dir]));
-    assert!(printed.contains("SEGMENT") || printed.contains("FILE"), "{printed}");
+    assert!(printed.contains(inspected["segments"][0]["file"].as_str().unwrap()), "{printed}");
     let verified = wal(&["verify", &dir]);
     assert!(verified.status.success() && text(&verified).contains("no damage"), "{}", text(&verified));
 
