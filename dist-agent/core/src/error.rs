@@ -114,7 +114,10 @@ pub enum AgentError {
     /// The idempotency key is too old. A key can consist of a client name and a serial number, and an agent remembers
     /// only the highest serial numbers of each client. This key's number is lower than all of those. The request was
     /// not run this time, but it may have run earlier.
-    #[error("the serial of the idempotency key {key} is too old: the request was not run now, but may have run before")]
+    #[error(
+        "the serial of the idempotency key {key} is too old: the request was not run now, but may have run before. If \
+         your numbers do not increase, write / instead of : in new keys"
+    )]
     SerialTooOld {
         /// The key.
         key: IdempotencyKey,
