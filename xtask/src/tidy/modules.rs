@@ -2,32 +2,42 @@
 //! level of the module tree.
 //!
 //! For example, suppose that the module `c::d` uses `crate::a::b`. The two paths first differ at the siblings `c` and
-//! `a`, so `a` must be declared after `c`. A module may always use its ancestors and descendants. If the crate root
-//! re-exports a name from a module, using that name counts as using that module.
+//! `a`, so `a` must be declared after `c`. A module may always use its descendants, and the items that its ancestors
+//! define. A name that an ancestor has only imported counts as a use of the module that it comes from.
+//!
+//! So each import leads either to an ancestor, or to a later file. Every cycle therefore passes through a file `x.rs`,
+//! and stays within its folder `x/`. Two folders beside each other can never import each other.
 
 use std::collections::BTreeMap;
 
 use super::source::{Source, Violation, find_word, line_of};
 
-/// The topics of `dist-agent-core` span two layers. Each has the rank of the module `agent`, except for the submodule
-/// that is named here, if any, which has the rank of `agents`.
-const TOPICS: [(&str, &str); 6] = [
-    ("history", "-"),
-    ("methods", "-"),
-    ("collections", "-"),
-    ("effects", "delivery"),
-    ("listeners", "listening"),
-    ("versions", "nodes"),
-];
+/// The maximum number of imports through which a name is followed. Only invalid code needs more.
+const MAX_IMPORTS_FOLLOWED: u32 = 16;
 
-/// The modules of one crate.
+/// The names of a path, such as `[a, b]` for `a::b`. A glob ends with [`GLOB`].
+type Path = Vec<String>;
+
+const GLOB: &str = "*";
+
+/// The modules of one crate. The root is the empty path.
+#[derive(Default)]
 struct Tree<'a> {
-    /// The children of each module in the order of their declarations. The root is the empty path.
-    children: BTreeMap<Vec<String>, Vec<String>>,
-    /// The names that the crate root re-exports, each with the path of the module that it comes from.
-    reexports: BTreeMap<String, Vec<String>>,
+    /// The children of each module in the order of their declarations.
+    children: BTreeMap<Path, Vec<String>>,
+    /// The names that each module imports, each with its path as written. A name may be [`GLOB`].
+    imports: BTreeMap<Path, Vec<(String, Path)>>,
     /// Every module that has a file.
-    files: Vec<(Vec<String>, &'a Source)>,
+    files: Vec<(Path, &'a Source)>,
+}
+
+/// One path of a `use` tree.
+struct Leaf {
+    /// The byte offset of the last name.
+    at: usize,
+    path: Path,
+    /// The name after `as`, or else the last name.
+    name: String,
 }
 
 /// Returns a violation for each place where a module uses a module that is declared earlier.
@@ -37,12 +47,13 @@ pub fn check(sources: &[Source]) -> Vec<Violation> {
         crates.entry(source.crate_name()).or_default().push(source);
     }
     let mut violations: Vec<_> = crates.values().flat_map(|files| tree(files).violations()).collect();
+    violations.sort();
     violations.dedup();
     violations
 }
 
 fn tree<'a>(sources: &[&'a Source]) -> Tree<'a> {
-    let mut tree = Tree { children: BTreeMap::new(), reexports: BTreeMap::new(), files: Vec::new() };
+    let mut tree = Tree::default();
     let has_lib = sources.iter().any(|source| source.in_src() == Some("lib.rs"));
     for source in sources {
         let path = module_path(source.in_src().unwrap_or_default());
@@ -56,9 +67,7 @@ fn tree<'a>(sources: &[&'a Source]) -> Tree<'a> {
         } else {
             known.splice(0..0, declared);
         }
-        if path.is_empty() {
-            tree.reexports.extend(reexports(&source.shipped));
-        }
+        tree.imports.entry(path.clone()).or_default().extend(imports(&source.shipped));
         tree.files.push((path, source));
     }
     tree
@@ -91,73 +100,77 @@ impl Tree<'_> {
 
     /// Checks whether the module `own` may use the module `target`. If not, returns the names of the two sibling
     /// modules at which the paths first differ: first the name from `own`, then the name from `target`.
-    fn wrong_order(&self, own: &[String], target: &[String]) -> Option<(String, String)> {
+    fn wrong_order<'p>(&self, own: &'p [String], target: &'p [String]) -> Option<(&'p str, &'p str)> {
         let depth = own.iter().zip(target).take_while(|(own, target)| own == target).count();
-        let (user, used) = match (self.rank(own)?, self.rank(target)?) {
-            (user, used) if depth == 0 || user != used => return self.misplaced(&[], user, used),
-            _ => (own.get(depth)?, target.get(depth)?),
-        };
-        self.misplaced(&own[..depth], user, used)
+        let (user, used, siblings) = (own.get(depth)?, target.get(depth)?, self.children.get(&own[..depth])?);
+        let place = |name: &String| siblings.iter().position(|sibling| sibling == name);
+        (place(used)? < place(user)?).then_some((user.as_str(), used.as_str()))
     }
 
-    /// Returns the top-level module whose place in the order counts for `path`.
-    fn rank<'p>(&self, path: &'p [String]) -> Option<&'p str> {
-        let (first, has_topics) = (path.first()?, self.is_declared(&["agents".to_owned()]));
-        Some(match TOPICS.iter().find(|(topic, _)| has_topics && topic == first) {
-            Some((_, upper)) if path.get(1).is_some_and(|second| second == upper) => "agents",
-            Some(_) => "agent",
-            None => first,
-        })
-    }
-
-    fn misplaced(&self, parent: &[String], user: &str, used: &str) -> Option<(String, String)> {
-        let siblings = self.children.get(parent)?;
-        let place = |name: &str| siblings.iter().position(|sibling| sibling == name);
-        (place(used)? < place(user)?).then(|| (user.to_owned(), used.to_owned()))
-    }
-
-    /// Returns the modules that a file refers to through `crate::` or `super::`, each with the byte offset of the
-    /// reference.
-    fn used(&self, own: &[String], code: &str) -> Vec<(usize, Vec<String>)> {
+    /// Returns the modules that a file refers to, each with the byte offset of the reference.
+    fn used(&self, own: &[String], code: &str) -> Vec<(usize, Path)> {
+        let module = |path: &[String]| self.resolve(own, own.to_vec(), path, MAX_IMPORTS_FOLLOWED);
+        // A path can also begin with a name under which the file has imported an ancestor.
+        let ancestors = self.imports_of(own).filter(|(name, path)| name != GLOB && own.starts_with(&module(path)));
+        let starts = ["crate", "super"].into_iter().chain(ancestors.map(|(name, _)| name.as_str()));
         let mut used = Vec::new();
-        for at in find_word(code, "crate::") {
-            if code[..at].ends_with('$') || code[..at].ends_with("::") {
-                continue;
-            }
-            for (offset, names) in paths(code, at + "crate::".len()) {
-                let target = match names.first().and_then(|name| self.reexports.get(name)) {
-                    Some(module) if !self.is_module(&names[..1]) => module.clone(),
-                    _ => names,
-                };
-                used.push((offset, self.module_part(target)));
-            }
-        }
-        for at in find_word(code, "super::") {
-            if code[..at].ends_with("::") {
-                continue; // This path was handled at its first `super::`.
-            }
-            let (mut base, mut start) = (own.to_vec(), at);
-            while code[start..].starts_with("super::") {
-                base.pop();
-                start += "super::".len();
-            }
-            for (offset, names) in paths(code, start) {
-                used.push((offset, self.module_part([base.clone(), names].concat())));
+        for start in starts.map(|name| format!("{name}::")) {
+            for at in find_word(code, &start).filter(|at| !code[..*at].ends_with('$') && !code[..*at].ends_with("::")) {
+                for Leaf { at, path, name } in leaves(code, at) {
+                    let target = module(&path);
+                    if name == GLOB && target.len() < own.len() && own.starts_with(&target) {
+                        // Any word of the file may be a name that the glob has brought in.
+                        let words = code.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+                        let of = |word: &str| self.resolve(own, target.clone(), &[word.into()], MAX_IMPORTS_FOLLOWED);
+                        used.extend(words.filter(|word| !word.is_empty()).map(|word| (at, of(word))));
+                    }
+                    used.push((at, target));
+                }
             }
         }
         used
     }
 
-    fn is_module(&self, path: &[String]) -> bool {
-        self.is_declared(path)
+    /// Returns the module that `own` uses through a path that is written in `module`. It follows the imports of `own`
+    /// and its ancestors. The imports of any other module are checked where they are written.
+    fn resolve(&self, own: &[String], mut module: Path, path: &[String], imports_left: u32) -> Path {
+        for (at, name) in path.iter().enumerate() {
+            match name.as_str() {
+                "crate" => module.clear(),
+                "super" => drop(module.pop()),
+                _ if self.children.get(&module).is_some_and(|known| known.contains(name)) => module.push(name.clone()),
+                _ if name == GLOB || !own.starts_with(&module) || imports_left == 0 => break,
+                _ => {
+                    let follow = |path: &[String]| self.resolve(own, module.clone(), path, imports_left - 1);
+                    if let Some((_, import)) = self.imports_of(&module).find(|(known, _)| known == name) {
+                        return follow(&[&import[..], &path[at + 1..]].concat());
+                    }
+                    let globs = self.imports_of(&module).filter(|(known, _)| known == GLOB);
+                    let mut sources = globs.map(|(_, glob)| self.resolve(own, module.clone(), glob, 0));
+                    if let Some(source) = sources.find(|source| *source != module && self.has_name(source, name)) {
+                        return self.resolve(own, source, &path[at..], imports_left - 1);
+                    }
+                    // The first name is that of another crate. A later one may be a module without its own file.
+                    if at == 0 {
+                        break;
+                    }
+                }
+            }
+        }
+        module
     }
 
-    /// Returns the longest prefix of `path` that is a module.
-    fn module_part(&self, mut path: Vec<String>) -> Vec<String> {
-        while !self.is_module(&path) {
-            path.pop();
-        }
-        path
+    fn imports_of(&self, module: &[String]) -> impl Iterator<Item = &(String, Path)> {
+        self.imports.get(module).into_iter().flatten()
+    }
+
+    /// Whether the module defines this name, or imports it.
+    fn has_name(&self, module: &[String], name: &str) -> bool {
+        let definitions =
+            ["struct", "enum", "trait", "type", "fn", "const", "static", "mod"].map(|kind| format!("{kind} {name}"));
+        let defines = |code: &str| definitions.iter().any(|words| find_word(code, words).next().is_some());
+        self.files.iter().any(|(path, source)| path == module && defines(&source.shipped))
+            || self.imports_of(module).any(|(known, _)| known == name)
     }
 }
 
@@ -186,38 +199,46 @@ fn declared_modules(code: &str) -> Vec<String> {
     modules
 }
 
-/// Maps each re-exported name to its module. For example, `pub use a::{B, c::D};` maps `B` to `a`, and `D` to `a::c`.
-fn reexports(code: &str) -> BTreeMap<String, Vec<String>> {
-    let mut names = BTreeMap::new();
-    for at in find_word(code, "pub use") {
-        let mut start = at + "pub use".len();
-        start += code[start..].len() - code[start..].trim_start().len();
-        for prefix in ["crate::", "self::"] {
-            start += if code[start..].starts_with(prefix) { prefix.len() } else { 0 };
-        }
-        for (_, mut path) in paths(code, start) {
-            if let Some(name) = path.pop() {
-                names.insert(name, path);
-            }
-        }
-    }
-    names
+/// Returns the names that a file imports, each with its path.
+fn imports(code: &str) -> impl Iterator<Item = (String, Path)> {
+    find_word(code, "use").flat_map(|at| leaves(code, at + "use".len())).map(|leaf| (leaf.name, leaf.path))
+}
+
+/// Returns the number of `mod x { … }` blocks around a byte offset.
+fn inline_depth(code: &str, at: usize) -> usize {
+    let is_open = |start: &usize| {
+        let after = code[start + 3..at].trim_start();
+        let Some(body) = after[identifier(after).len()..].trim_start().strip_prefix('{') else { return false };
+        let depth = body.bytes().try_fold(0_u32, |depth, byte| match byte {
+            b'{' => Some(depth + 1),
+            b'}' => depth.checked_sub(1),
+            _ => Some(depth),
+        });
+        depth.is_some()
+    };
+    find_word(&code[..at], "mod").filter(is_open).count()
 }
 
 fn identifier(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-/// Parses the `use` tree at the offset `start`, such as `a::B` or `{a::B, c}`. Returns its paths, each with the offset
-/// of its last segment.
-fn paths(code: &str, start: usize) -> Vec<(usize, Vec<String>)> {
+/// Parses the `use` tree at the offset `start`, such as `a::B` or `{a::B, c}`. The paths are relative to the file's
+/// module, even if the tree is in a `mod x { … }` block.
+fn leaves(code: &str, start: usize) -> Vec<Leaf> {
     let mut found = Vec::new();
     branch(code, start, &[], &mut found);
+    for leaf in &mut found {
+        let supers = leaf.path.iter().take_while(|name| *name == "super").count();
+        if supers > 0 {
+            leaf.path.drain(..supers.min(inline_depth(code, start)));
+        }
+    }
     found
 }
 
 /// Parses one branch of a `use` tree, and adds its paths to `found`. Returns the offset after the branch.
-fn branch(code: &str, start: usize, prefix: &[String], found: &mut Vec<(usize, Vec<String>)>) -> usize {
+fn branch(code: &str, start: usize, prefix: &[String], found: &mut Vec<Leaf>) -> usize {
     let skip = |at: usize| at + (code[at..].len() - code[at..].trim_start().len());
     let mut at = skip(start);
     if code[at..].starts_with('{') {
@@ -235,7 +256,7 @@ fn branch(code: &str, start: usize, prefix: &[String], found: &mut Vec<(usize, V
         }
         return (at + 1).min(code.len());
     }
-    let name = identifier(&code[at..]);
+    let name = if code[at..].starts_with(GLOB) { GLOB.to_owned() } else { identifier(&code[at..]) };
     let end = at + name.len();
     let mut path = prefix.to_vec();
     if !name.is_empty() && name != "self" {
@@ -244,7 +265,9 @@ fn branch(code: &str, start: usize, prefix: &[String], found: &mut Vec<(usize, V
     if code[end..].starts_with("::") && !code[end..].starts_with("::<") {
         return branch(code, end + 2, &path, found);
     }
-    found.push((at.min(code.len().saturating_sub(1)), path));
+    let alias = code[end..].strip_prefix(" as ").map(identifier);
+    let name = alias.or_else(|| path.last().cloned()).unwrap_or_default();
+    found.push(Leaf { at, path, name });
     end
 }
 
@@ -301,6 +324,47 @@ mod tests {
                     assert!(found[0].starts_with(&start), "{file} {code:?}: {found:?}");
                 }
             }
+        }
+    }
+
+    /// The folders `upper/` and `lower/` are beside each other, and `upper/a.rs` uses `lower`. So each of these uses
+    /// would close a cycle.
+    #[test]
+    fn no_name_leads_back_to_an_earlier_folder() {
+        let found = |lib: &str, parent: &str, code: &str| {
+            let files = [
+                ("lib.rs", format!("mod parent;\n{lib}")),
+                ("parent.rs", format!("pub mod upper;\nmod lower;\npub struct Own;\n{parent}")),
+                ("parent/upper.rs", "mod a;\npub struct Up;".to_owned()),
+                ("parent/upper/a.rs", "use crate::parent::lower::Low;".to_owned()),
+                ("parent/lower.rs", "mod b;\npub struct Low;".to_owned()),
+                ("parent/lower/b.rs", code.to_owned()),
+            ];
+            let violations = check(&files.map(|(path, text)| Source::new(&format!("a/src/{path}"), &text)));
+            Vec::from_iter(violations.iter().map(ToString::to_string))
+        };
+        // (code in `lib.rs`, code in `parent.rs`, code in `parent/lower/b.rs`)
+        let cycles = [
+            ("", "pub use self::upper::Up;", "use crate::parent::Up;"),
+            ("", "use upper::Up;", "fn f(_:super::super::Up) {}"),
+            ("", "use crate::parent::upper::{Up as Other};", "use crate::parent::Other;"),
+            ("", "pub use self::upper::*;", "use crate::parent::Up;"),
+            ("", "use self::upper::Up;", "use super::super::*;\nfn f(_: Up) {}"),
+            ("", "", "use crate::parent::*;\nfn f(_: upper::Up) {}"),
+            ("", "", "use crate::parent;\nfn f(_: parent::upper::Up) {}"),
+            ("", "", "use crate as root;\nfn f(_: root::parent::upper::Up) {}"),
+            ("", "", "mod inner { use super::super::super::upper::Up; }"),
+            ("pub(crate) use parent::upper::Up;", "", "use crate::Up;"),
+            ("pub use parent::Up;", "pub use upper::Up;", "use crate::Up;"),
+            ("pub use parent::upper::*;", "", "use crate::Up;"),
+            ("pub mod public { pub use crate::parent::upper::Up; }", "", "use crate::public::Up;"),
+        ];
+        for (lib, parent, code) in cycles {
+            let found = found(lib, parent, code);
+            assert!(matches!(&found[..], [one] if one.contains("`lower` uses `upper`")), "{code:?}: {found:?}");
+        }
+        for code in ["use crate::parent::{Own, Low};", "use crate::parent::*;\nfn f(_: Own) {}", "use other::Up;"] {
+            assert_eq!(found("", "pub use self::upper::*;\nuse self::lower::Low;", code), [""; 0], "{code}");
         }
     }
 
