@@ -33,6 +33,7 @@ pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
+pub(crate) type RpcResult<T> = Result<T, openraft::errors::RPCError<Types>>;
 type Payload = openraft::EntryPayload<EntryData, Membership>;
 
 /// The bytes of an entry with one command (`sessions/command_envelope.rs`), or with several (`shared_entry.rs`).

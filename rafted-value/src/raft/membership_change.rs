@@ -16,7 +16,7 @@ use openraft::raft::Precondition;
 use crate::error::{InitializeError, MembersError};
 use crate::membership::plan::is_close;
 use crate::raft::state_machine::Raft;
-use crate::raft_types::{Types, log_id, position};
+use crate::raft_types::{LogId, Types, log_id, position};
 use crate::status::{LogPosition, Member, Members, ReplicaId, Status};
 
 /// Makes one change on the leader. `expected` is the log position of the membership that the caller saw. If the change
@@ -103,23 +103,21 @@ pub(crate) fn check_voters(status: &Status, voters: &BTreeSet<ReplicaId>) -> Res
 }
 
 fn members_error(error: RaftError<Types, ClientWriteError<Types>>, expected: Option<LogPosition>) -> MembersError {
+    let RaftError::APIError(error) = error else { return MembersError::Unknown(error.to_string()) };
+    let changed = |found: Option<LogId>| MembersError::Changed { expected, found: found.map(position) };
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => {
+        ClientWriteError::ForwardToLeader(to) => {
             MembersError::NotLeader { leader: to.leader_id.and_then(ReplicaId::new) }
         }
-        RaftError::APIError(ClientWriteError::PreconditionFailed(
-            PreconditionFailed::LastMembershipLogIdMismatch { actual, .. },
-        )) => MembersError::Changed { expected, found: actual.map(position) },
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(progress))) => {
-            MembersError::Changed { expected, found: progress.membership_log_id.map(position) }
+        ClientWriteError::PreconditionFailed(PreconditionFailed::LastMembershipLogIdMismatch { actual, .. }) => {
+            changed(actual)
         }
-        // The leader is not established before it has committed an entry.
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(
-            _,
-        ))) => MembersError::NotLeader { leader: None },
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            MembersError::NotAllowed(error.to_string())
-        }
+        ClientWriteError::ChangeMembershipError(error) => match error {
+            ChangeMembershipError::InProgress(progress) => changed(progress.membership_log_id),
+            // The leader is not established before it has committed an entry.
+            ChangeMembershipError::UncommittedLeaderLog(_) => MembersError::NotLeader { leader: None },
+            other => MembersError::NotAllowed(other.to_string()),
+        },
         other => MembersError::Unknown(other.to_string()),
     }
 }

@@ -27,7 +27,7 @@ use self::commit_coalescing::Coalescing;
 use self::pipeline::{Follower, Pipeline};
 use self::round_trips::RoundTrips;
 use crate::raft::state_machine::Snapshot;
-use crate::raft_types::{Types, Vote, encode_payload};
+use crate::raft_types::{RpcResult, Types, Vote, encode_payload};
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::runtime::round_window::RoundWindow;
@@ -82,7 +82,7 @@ impl RaftClient {
         self.network.sender.request(ReplicaId::new(self.to), body)
     }
 
-    async fn call(&self, body: RequestBody, what: RPCTypes, timeout: Duration) -> Result<Answer, RPCError<Types>> {
+    async fn call(&self, body: RequestBody, what: RPCTypes, timeout: Duration) -> RpcResult<Answer> {
         let answer = self.network.transport.call(&self.node, self.request(body), timeout).await;
         self.decode_answer(answer, what, timeout)
     }
@@ -92,7 +92,7 @@ impl RaftClient {
         answer: Result<bytes::Bytes, TransportError>,
         action: RPCTypes,
         timeout: Duration,
-    ) -> Result<Answer, RPCError<Types>> {
+    ) -> RpcResult<Answer> {
         match answer {
             Ok(bytes) => match Answer::decode(bytes) {
                 // The node does not host the replica. Treat the replica as unreachable, so that the node's answer never
@@ -120,7 +120,7 @@ impl RaftClient {
     }
 }
 
-fn vote_response(answer: Answer) -> Result<VoteResponse<Types>, RPCError<Types>> {
+fn vote_response(answer: Answer) -> RpcResult<VoteResponse<Types>> {
     match answer {
         Answer::Vote { vote, granted, last } => Ok(VoteResponse { vote, vote_granted: granted, last_log_id: last }),
         other => Err(RaftClient::unexpected(&other)),
@@ -132,11 +132,7 @@ impl Follower for RaftClient {
         self.network.round_trips.is_long(self.to)
     }
 
-    async fn append(
-        &self,
-        rpc: AppendEntriesRequest<Types>,
-        timeout: Duration,
-    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+    async fn append(&self, rpc: AppendEntriesRequest<Types>, timeout: Duration) -> RpcResult<AppendResult<Types>> {
         let timeout = if rpc.entries.is_empty() { timeout } else { timeout.max(MIN_APPEND_TIMEOUT) };
         let entries = rpc
             .entries
@@ -173,7 +169,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+    ) -> RpcResult<AppendResult<Types>> {
         self.append(rpc, option.hard_ttl()).await
     }
 
@@ -181,7 +177,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
@@ -191,22 +187,14 @@ impl RaftNetworkV2<Types> for RaftClient {
         Box::pin(std::future::ready(Ok(reports)))
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<Types>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
         let transfer =
             rpc.leadership_transfer_from.is_some() || self.network.sender.is_takeover(rpc.vote.leader_id.term);
         let body = RequestBody::Vote { vote: rpc.vote, last: rpc.last_log_id, transfer };
         vote_response(self.call(body, RPCTypes::Vote, option.hard_ttl()).await?)
     }
 
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<Types>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
         let body = RequestBody::PreVote { vote: rpc.vote, last: rpc.last_log_id, transfer: false };
         vote_response(self.call(body, RPCTypes::Vote, option.hard_ttl()).await?)
     }
@@ -218,17 +206,10 @@ impl RaftNetworkV2<Types> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sent = tokio::select! {
+        tokio::select! {
             biased;
-            closed = cancel => return Err(StreamingError::Closed(closed)),
-            sent = self.send(vote, snapshot.meta, snapshot.snapshot) => sent,
-        };
-        match sent {
-            Ok(vote) => Ok(SnapshotResponse::new(vote)),
-            Err(RPCError::Timeout(error)) => Err(error.into()),
-            Err(RPCError::Unreachable(error)) => Err(error.into()),
-            Err(RPCError::Network(error)) => Err(error.into()),
-            Err(other) => Err(NetworkError::from_string(other).into()),
+            closed = cancel => Err(StreamingError::Closed(closed)),
+            sent = self.send(vote, snapshot.meta, snapshot.snapshot) => Ok(SnapshotResponse::new(sent?)),
         }
     }
 
@@ -236,7 +217,7 @@ impl RaftNetworkV2<Types> for RaftClient {
         &mut self,
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+    ) -> RpcResult<TransferLeaderResponse<Types>> {
         let body = RequestBody::TransferLeader {
             from: *request.from_leader(),
             to: *request.to_node_id(),

@@ -36,6 +36,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use super::{RejoinState, UntypedReplica};
 use crate::raft_types::{Types, position};
 use crate::replica::hibernation::Sleeper;
+use crate::replica::peers::known_leader;
 use crate::rpc::{Answer, RequestBody};
 use crate::status::{LogPosition, ReplicaId, Role};
 
@@ -114,12 +115,8 @@ impl UntypedReplica {
     /// Puts the leader to sleep. Call this after the other members have fallen asleep. Returns `false` if there was any
     /// activity since [`Self::at_rest`] returned `rest`.
     pub fn fall_asleep(&self, rest: &IdleState) -> bool {
-        let metrics = self.inner.raft.metrics();
-        let (term, leads) = {
-            let metrics = metrics.borrow_watched();
-            (metrics.current_term, metrics.state.is_leader())
-        };
-        leads && term == rest.term && self.inner.sleeper.sleep_unless_active_since(rest.activity)
+        let still_leads = self.leads() && self.leader_and_term() == Some((rest.leader, rest.term));
+        still_leads && self.inner.sleeper.sleep_unless_active_since(rest.activity)
     }
 
     /// Puts a member to sleep if it follows `leader` in `term`, its log ends at `last`, and it has applied all entries.
@@ -149,10 +146,7 @@ impl UntypedReplica {
 
     /// The name of the leader's node, as far as this replica knows. The leader may be this replica.
     pub fn leader_node(&self) -> Option<String> {
-        let metrics = self.inner.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
-        metrics.membership_config.membership().get_node(&leader).map(|member| member.name.clone())
+        known_leader(&self.inner.raft).map(|(_, member)| member.name)
     }
 
     /// The leader and the current term, as far as this replica knows. The leader may be this replica.

@@ -16,11 +16,10 @@ use std::time::Duration;
 use futures_util::stream::{self, Fuse, FuturesOrdered};
 use futures_util::{Stream, StreamExt};
 use openraft::EntryPayload;
-use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use super::commit_coalescing::Coalescing;
-use crate::raft_types::{LogId, Types};
+use crate::raft_types::{LogId, RpcResult, Types};
 use crate::runtime::watch;
 
 /// The maximum number of requests in flight. This is twice what `replica/batch_policy.rs` proposes in a round trip.
@@ -31,7 +30,7 @@ const MAX_BYTES_IN_FLIGHT: usize = 256 << 10;
 const MIN_PIPELINED_TIMEOUT: Duration = super::MIN_APPEND_TIMEOUT.saturating_mul(2);
 
 type Request = AppendEntriesRequest<Types>;
-type Response = Result<AppendResult<Types>, RPCError<Types>>;
+type Response = RpcResult<AppendResult<Types>>;
 
 /// The receiver of a stream's requests.
 pub(super) trait Follower: Sync {

@@ -29,7 +29,7 @@ use openraft::network::RPCTypes;
 use tokio::time::Instant;
 
 use super::{BACKOFF_ASLEEP, RaftClient};
-use crate::raft_types::{SnapshotMeta, Types, Vote};
+use crate::raft_types::{RpcResult, SnapshotMeta, Vote};
 use crate::rpc::{Answer, RequestBody, SnapshotForm, SnapshotId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
 use crate::transport::Body;
@@ -55,12 +55,7 @@ const UNREADABLE_PAUSE: Duration = Duration::from_secs(5);
 
 impl RaftClient {
     /// Sends a snapshot, and returns the receiver's vote.
-    pub(super) async fn send(
-        &self,
-        vote: Vote,
-        meta: SnapshotMeta,
-        mut body: SnapshotBody,
-    ) -> Result<Vote, RPCError<Types>> {
+    pub(super) async fn send(&self, vote: Vote, meta: SnapshotMeta, mut body: SnapshotBody) -> RpcResult<Vote> {
         let (mut id, form) = self.read_own(body.identity().await).await?;
         let mut progress = TransferProgress { offset: 0, at: Instant::now(), is_export: body.needs_export() };
         loop {
@@ -107,7 +102,7 @@ impl RaftClient {
     }
 
     /// If this node has failed to read its snapshot, reports that, and pauses.
-    async fn read_own<T>(&self, read: io::Result<T>) -> Result<T, RPCError<Types>> {
+    async fn read_own<T>(&self, read: io::Result<T>) -> RpcResult<T> {
         if let Err(error) = &read {
             let (group, node) = (self.network.sender.group(), &self.node);
             tracing::error!(%group, %node, %error, "snapshot not sent: it cannot be read");
@@ -133,7 +128,7 @@ impl RaftClient {
         (id, form): (SnapshotId, SnapshotForm),
         body: &SnapshotBody,
         progress: &mut TransferProgress,
-    ) -> Result<Attempt, RPCError<Types>> {
+    ) -> RpcResult<Attempt> {
         let offer = RequestBody::SnapshotOffer { vote, meta: meta.clone(), id, form };
         let offset = match self.call(offer, RPCTypes::InstallSnapshot, OFFER_TIMEOUT).await? {
             Answer::SnapshotAt { .. } if body.needs_export() => return Ok(Attempt::Wanted),
@@ -164,7 +159,7 @@ enum Attempt {
     Unreadable(String),
 }
 
-fn classify_answer(answer: Answer, progress: &mut TransferProgress) -> Result<Attempt, RPCError<Types>> {
+fn classify_answer(answer: Answer, progress: &mut TransferProgress) -> RpcResult<Attempt> {
     match answer {
         Answer::Snapshot { vote } => Ok(Attempt::Installed(vote)),
         Answer::SnapshotUnreadable { reason } => Ok(Attempt::Unreadable(reason)),
