@@ -76,7 +76,9 @@ impl UntypedReplica {
         };
         let log =
             LogStore::new(store.wal().clone(), replica.get(), store.threads().clone()).into_writer(claim, log_end);
-        let raft = start_core(&spec, &core_config, network, log, machine).await?;
+        let config = core_config.to_openraft(&spec.group).validate().map_err(|error| not_started(&spec, &error))?;
+        let raft = Raft::new(replica.get(), Arc::new(config), network, log, machine).await;
+        let raft = raft.map_err(|error| not_started(&spec, &error))?;
         let sleeper = Arc::new(Sleeper::new(raft.clone(), clock.clone(), asleep));
         if rejoin_state == RejoinState::Participates {
             sleeper.allow_elections();
@@ -176,18 +178,6 @@ async fn read_stored(
         }
     };
     store.threads().run(read).await.map_err(|error| not_started(spec, &error))?
-}
-
-async fn start_core(
-    spec: &ReplicaSpec,
-    config: &GroupConfig,
-    network: Network,
-    log: LogStore,
-    machine: Machine,
-) -> Result<Raft, StartError> {
-    let config = config.to_openraft(&spec.group).validate().map_err(|error| not_started(spec, &error))?;
-    let started = Raft::new(spec.replica.get(), Arc::new(config), network, log, machine).await;
-    started.map_err(|error| not_started(spec, &error))
 }
 
 fn not_started(spec: &ReplicaSpec, error: &dyn Display) -> StartError {
