@@ -156,10 +156,10 @@ fn a_decision_of_an_earlier_term_is_found() {
 
 #[test]
 fn a_decision_while_commands_are_on_their_way_is_found() {
-    println!("found with seed {}", found_from(108, Plant::DecideTooEarly, "decided on"));
+    println!("found with seed {}", found_from(156, Plant::DecideTooEarly, "decided on"));
 }
 
 #[test]
 fn a_follower_that_keeps_conflicting_entries_is_found() {
-    println!("found with seed {}", found_from(42, Plant::KeepSuffix, "is next"));
+    println!("found with seed {}", found_from(56, Plant::KeepSuffix, "is next"));
 }

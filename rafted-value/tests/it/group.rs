@@ -162,7 +162,10 @@ async fn the_leader_is_replaced_on_request() {
     let old = cluster.wait_leader().await;
     let target = THREE.iter().find(|name| **name != old).unwrap();
     let id = cluster.nodes[*target].replica.spec().replica;
-    cluster.nodes[&old].replica.transfer_leader(id).await.unwrap();
+    let leader = &cluster.nodes[&old].replica;
+    // The command has needed only one follower, which may be the other one.
+    eventually("the target has caught up", || leader.is_caught_up(&leader.status(), id)).await;
+    leader.transfer_leader(id).await.unwrap();
     eventually("the target becomes the leader", || cluster.nodes[*target].replica.status().role == Role::Leader).await;
     cluster.add(&old, 2).await.unwrap();
     cluster.shutdown().await;

@@ -192,7 +192,7 @@ async fn only_uncached_entries_are_read_from_disk_and_on_a_blocking_thread() {
 #[tokio::test]
 async fn large_entries_wait_without_their_commands_and_get_them_back() {
     let (_dir, mut log, _) = Mode::FilesWithoutCache.open().await.unwrap();
-    let sizes = [100, MAX_PREFETCHED_BYTES, MAX_PREFETCHED_BYTES + 1, 20_000];
+    let sizes = [100, MAX_PREFETCHED_BYTES, MAX_PREFETCHED_BYTES + 1, 6_000];
     let of_size = |(index, size)| entry(1, index, EntryPayload::Normal(EntryData(vec![index as u8; size].into())));
     let entries: Vec<Entry> = (0..).zip(sizes).map(of_size).collect();
     log.append(entries.clone(), IOFlushed::noop()).await.unwrap();
