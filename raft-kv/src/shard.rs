@@ -104,6 +104,7 @@ pub use self::requests::{
     MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, TEXT, WINDOW,
 };
 pub use self::tally::{KeyCount, Tally};
+pub(crate) use self::version::has_format;
 pub(crate) use self::version::reads_schema;
 pub use self::version::{keeps_counters, written_version};
 

@@ -35,7 +35,7 @@ pub(super) fn schema_of(version: u32) -> Option<u32> {
 }
 
 /// Whether the current command has the format `since`, or a later one.
-pub(super) fn has_format(context: &Context<'_>, since: u32) -> bool {
+pub(crate) fn has_format(context: &Context<'_>, since: u32) -> bool {
     context.written_version().is_none_or(|version| format_of(version) >= since)
 }
 

@@ -11,12 +11,13 @@ use raft_fleet::{Fleet, FleetBuilder, FleetError, LocalReplica};
 use rafted_value::{BoxFuture, Context, Forms};
 
 use crate::error::check_name;
+use crate::forms::SHARD;
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
-use crate::shard::{Shard, ShardActivity, ShardMemory, ShardStats, written_version};
+use crate::shard::{Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
 use crate::types::shard_groups::{FleetShards, ShardGroups};
@@ -214,10 +215,10 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         // no timeout is due, as soon as the upgrade is *released*, which means that it can no longer be rolled back.
         // Skip this `Tick` while an operator has put upgrades on *hold*, because a hold keeps the shard on its current
         // format.
-        let released = K::version_in(fleet.written_forms());
-        let is_behind = released > K::version_in(Forms::FIRST)
-            && shard.read(|_, context| written_version(context) < released)?
-            && !fleet.upgrade().is_held;
+        let (schema, format) = (K::version_in(fleet.written_forms()), SHARD.at(fleet.written_forms()));
+        let is_behind = shard.read(|_, context| {
+            (schema > K::version_in(Forms::FIRST) && written_version(context) < schema) || !has_format(context, format)
+        })? && !fleet.upgrade().is_held;
         (is_due || is_behind).then(|| Box::pin(async move { shard.run_timeouts().await }) as BoxFuture<()>)
     }
 
