@@ -94,11 +94,14 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
             self.tracker.mark_key(hash, key);
         } else if is_receipt(entry)
             && let saved = Slot::new(Vec::new(), Some(value))
-            && saved.live(now).is_some()
+            && let Some(receipt) = saved.live(now)
         {
             let slot = self.rows.find(self.table, entry.to_vec());
-            if slot.live(now).is_none() || (keeps_highest && saved.erased_up_to(now) > slot.erased_up_to(now)) {
+            let is_higher = |serial: &u64| keeps_highest && Some(*serial) > slot.erased_up_to(now);
+            if slot.live(now).is_none() {
                 self.write(slot, Some(value));
+            } else if let Some(highest) = saved.erased_up_to(now).filter(is_higher) {
+                self.write_erased(slot, highest, receipt.time());
             }
         }
     }
@@ -132,9 +135,14 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
             let slot = self.receipt_slot(key, hash_name(&window.name));
             let earlier = slot.erased_up_to(now).filter(|_| keeps_highest);
             let highest = window.requests().map(|(serial, ..)| serial).chain(earlier).max().unwrap_or(0);
-            let time = slot.live(now).map_or(window.used, |earlier| earlier.time().max(window.used));
-            self.write(slot, Some(value_of(&Receipt::encode_mark(0, [highest, 0], time, &[]))));
+            self.write_erased(slot, highest, window.used);
         }
+    }
+
+    /// Writes the highest serial of an erased window. The row lasts at least as long as before.
+    fn write_erased(&mut self, slot: Slot, highest: u64, time: LogTime) {
+        let time = slot.live(self.tracker.now).map_or(time, |earlier| earlier.time().max(time));
+        self.write(slot, Some(value_of(&Receipt::encode_mark(0, [highest, 0], time, &[]))));
     }
 
     /// For an erasure: removes the reply from the row of a receipt or mark.
