@@ -66,7 +66,7 @@ impl Rows {
     }
 
     /// Raises the counter of each collection to the one that it has in `later`, so that no number is used twice. The
-    /// rows must not be stored yet. Their stamp stays the same, because a restore finds its staged rows by it.
+    /// rows must not be stored yet. If they have a stamp, it stays, because a restore finds its staged rows by it.
     #[doc(hidden)]
     pub fn keep_counters(&mut self, context: &Context<'_>, later: &Self) {
         for Head { name, id, counter, .. } in later.heads().iter().filter(|head| head.counter > 0) {

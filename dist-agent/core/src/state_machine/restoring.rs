@@ -62,7 +62,9 @@ pub(super) fn restore(
     // or waiting effects, the existing agent must also be held. An agent that is not held has been running, and may
     // already have sent the saved effects.
     let is_as_saved = |active: &AgentCell, saved: &AgentCell| {
-        (&active.state, active.rows.stamp()) == (&saved.state, saved.rows.stamp())
+        let has_only_counters = keeps_counters(context) && saved.rows.stamp() == 0 && active.rows.bytes() == 0;
+        active.state == saved.state
+            && (active.rows.stamp() == saved.rows.stamp() || has_only_counters)
             && (active.held_until().is_some() || !saved.must_be_held())
     };
     let was_changed = active.is_some_and(|active| !cell.as_ref().is_ok_and(|cell| is_as_saved(active, cell)));

@@ -103,7 +103,10 @@ struct Step<'a> {
 
 impl Step<'_> {
     fn begin(&self, request: RewindRequest) -> Rewinding {
-        let mut draft = (self.target.rows != self.cell.rows).then(|| self.target.rows.draft(self.context));
+        // If the agent has no rows now, and had none then, it may still have had some in between.
+        let may_differ =
+            self.target.rows != self.cell.rows || (self.target.rows.stamp() == 0 && keeps_counters(self.context));
+        let mut draft = may_differ.then(|| self.target.rows.draft(self.context));
         draft.iter_mut().for_each(|draft| self.keep_counters(draft, &self.cell.rows));
         // Even without rows to copy, the entries may have higher counters.
         let is_built = draft.as_ref().is_some_and(|draft| draft.bytes() > 0 || keeps_counters(self.context));

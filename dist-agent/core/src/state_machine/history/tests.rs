@@ -265,7 +265,10 @@ fn a_list_uses_no_number_twice_after_a_rewind_or_a_restore() {
         if is_rewound {
             rewind(&mut world, KEY, then);
         } else {
-            world.send(KEY, restore);
+            world.send(KEY, restore.clone());
+            let AgentCommand::Restore(restore) = restore else { panic!() };
+            let repeated = world.send(KEY, AgentCommand::RestoreHeld(restore));
+            assert!(matches!(repeated, AgentReply::RestoredHeld(restored) if !restored.was_changed), "{repeated:?}");
         }
         append(&mut world);
         let (_, [len, ..], rows) = world.content(KEY).unwrap().2.remove(0);
