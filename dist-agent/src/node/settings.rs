@@ -15,7 +15,6 @@ pub(crate) mod toml_file;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
@@ -45,14 +44,14 @@ pub(crate) use self::times::SleepAfter;
 /// because each commit would then rebuild the crate.
 pub(crate) const COMMIT: Option<&str> = option_env!("DIST_AGENT_COMMIT");
 
-/// The text of `--version`. Several releases have the same version number, and differ in the other two lines.
-static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
-    format!("{}\ncommit {}\nforms {}", env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"), Forms::NEWEST)
-});
+/// The last line of `--help`. Several releases have the same version number, and scripts parse `--version`.
+fn build() -> String {
+    format!("Built from commit {}, with forms {}.", COMMIT.unwrap_or("unknown"), Forms::NEWEST)
+}
 
 /// The whole command line.
 #[derive(Debug, Parser)]
-#[command(name = "dist-agent", version, long_version = LONG_VERSION.as_str())]
+#[command(name = "dist-agent", version, after_help = build())]
 #[command(about = "Replicated agents for stateful services, without a database")]
 pub(crate) struct CommandLine {
     #[command(subcommand)]

@@ -25,11 +25,11 @@ fn a_wrong_command_line_is_exit_code_2_and_help_is_0() {
 }
 
 #[test]
-fn the_long_version_adds_the_commit_and_the_forms() {
+fn the_help_has_the_commit_and_the_forms() {
     let short = format!("dist-agent {}\n", env!("CARGO_PKG_VERSION"));
     let (commit, forms) = (option_env!("DIST_AGENT_COMMIT").unwrap_or("unknown"), rafted_value::Forms::NEWEST);
-    assert_eq!(run(&["--version"]), (0, format!("{short}commit {commit}\nforms {forms}\n")));
-    assert_eq!(run(&["-V"]), (0, short));
+    assert!(run(&["--help"]).1.ends_with(&format!("Built from commit {commit}, with forms {forms}.\n")));
+    assert_eq!(run(&["--version"]), (0, short));
 }
 
 #[test]

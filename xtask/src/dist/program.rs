@@ -34,7 +34,7 @@ const SMOKE_TEST_SCRIPT: &str = "command default counter c1 {\"add\":1}\ncount 1
 /// The name of the software bill of materials in the archive.
 const BILL_OF_MATERIALS: &str = "dist-agent.cdx.json";
 
-/// The variable from which the node's build takes the commit that `--version` shows.
+/// The variable from which the node's build takes the commit that `--help` shows.
 pub(super) const COMMIT_VARIABLE: &str = "DIST_AGENT_COMMIT";
 
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -134,8 +134,8 @@ fn compress(archive: &[u8], path: &Path) -> Result<()> {
 
 /// Runs a cluster in the folder of the unpacked archive.
 fn smoke_test(folder: &Path) -> Result<()> {
-    let version = output(Command::new(folder.join("dist-agent")).arg("--version"))?;
-    ensure!(version.contains(&commit()), "`--version` does not show the commit {}:\n{version}", commit());
+    let help = output(Command::new(folder.join("dist-agent")).arg("--help"))?;
+    ensure!(help.contains(&commit()), "`--help` does not show the commit {}:\n{help}", commit());
     fs::write(folder.join("trial"), SMOKE_TEST_SCRIPT)?;
     let mut dev = Command::new(folder.join("dist-agent"));
     testkit::remove_cargo_run_variables(&mut dev);
