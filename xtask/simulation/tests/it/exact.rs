@@ -58,11 +58,15 @@ pub async fn check_purge(cluster: &Cluster<'_>, erased: &[u64], mut random: Rand
         report => Err(format!("{report:?}")),
     };
     PATIENT.until("the purge ends", is_done).await;
+    let mut has_found_others = false;
     for node in 0..cluster.world.count() {
         for (path, bytes) in cluster.faults.disk(node).files() {
-            let found = subject::secrets_in(&bytes).find(|secret| erased.contains(secret));
-            assert_eq!(found, None, "an erased secret has survived the purge in {}", path.display());
+            for secret in subject::secrets_in(&bytes) {
+                assert!(!erased.contains(&secret), "the secret {secret} has survived the purge in {}", path.display());
+                has_found_others = true;
+            }
         }
     }
+    assert!(has_found_others, "the search is blind, because each pair has ended with a note");
     cluster.note(format!("no file has one of the {} erased secrets", erased.len()));
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dist_agent::stored::message::{AgentCell, AgentQuery};
-use raft_kv::{HashRange, Shard, ShardAnswer, ShardQuery, fingerprint};
+use raft_kv::{Shard, ShardAnswer, ShardQuery, Tenure, fingerprint};
 use rafted_value::{Context, LogTime, Value as _, encode_to_vec};
 use testkit::faults::Nodes as _;
 
@@ -58,7 +58,7 @@ pub async fn compare(cluster: &Cluster<'_>) {
         Ok(groups)
     };
     let groups = PATIENT.until("the replicas are equal", check).await;
-    assert!(!groups.is_empty());
+    assert!(groups.values().any(|replicas| replicas[0].1.contains_key("the range")), "no shard was compared");
     for (group, replicas) in groups {
         cluster.note(format!("the replicas of {group} have {} equal entries", replicas[0].1.len()));
     }
@@ -69,10 +69,12 @@ fn content(shard: &Shard<AgentCell>, now: LogTime) -> BTreeMap<String, u64> {
     let rows = shard.table().range(&[], &[PARKED_ROWS]);
     let mut content = BTreeMap::from_iter(rows.map(|(key, row)| (format!("row {key:x?}"), fingerprint(&row))));
     content.insert("the number of keys".into(), shard.stats().keys);
-    let (range, mut after) = (shard.tenure().map_or(HashRange::ALL, |tenure| tenure.range), None);
+    let (Some(Tenure { range, .. }), mut after) = (shard.tenure(), None) else { return content };
+    content.insert("the range".into(), range.lower().0.into());
     loop {
         let scan = ShardQuery::Scan { range, after, limit: 100, query: encode_to_vec(&AgentQuery::Cell).ok() };
-        let ShardAnswer::Scanned(page) = shard.query_in(&Context::new(now, 0, None), scan) else { return content };
+        let answer = shard.query_in(&Context::new(now, 0, None), scan);
+        let ShardAnswer::Scanned(page) = answer else { panic!("a replica cannot be scanned: {answer:?}") };
         content.extend(page.keys.into_iter().map(|(key, cell)| (key, fingerprint(&encode_to_vec(&cell).unwrap()))));
         after = page.next;
         if after.is_none() {

@@ -144,6 +144,7 @@ impl Driver<'_> {
                 self.read(at).await;
             }
         }
+        self.act(0, Action::Note { bytes: 0 }).await;
         self.settle().await;
         if plan.has(Feature::Rewind) {
             self.check_history(0).await;
