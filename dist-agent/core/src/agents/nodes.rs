@@ -154,7 +154,7 @@ impl Agents {
 
 impl Nodes {
     /// Refuses a request that needs the data formats `forms`, unless the cluster writes them. `feature` is the name of
-    /// the feature that needs them, such as "a key that expires". Unlike [`ClusterModules::check_forms`], this method
+    /// the feature that needs them, such as "a key that expires". Unlike `ClusterModules::check_forms`, this method
     /// refreshes the cached attributes before it refuses. In a new cluster, it waits up to `timeout` until the formats
     /// are released.
     pub async fn require_forms(&self, forms: u32, feature: &str, timeout: Duration) -> Result<(), AgentError> {

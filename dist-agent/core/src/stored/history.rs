@@ -13,7 +13,7 @@ use super::timers::Schedule;
 pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 rafted_value::messages! {
-    /// The kind of a [`Change`].
+    /// The kind of a [`Change`](crate::agents::history::Change).
     #[derive(Copy, Eq)]
     #[non_exhaustive]
     pub enum Cause {
@@ -42,7 +42,7 @@ rafted_value::messages! {
         pub bytes: Option<Vec<u8>>,
     }
 
-    /// An effect in a [`Change`].
+    /// An effect in a [`Change`](crate::agents::history::Change).
     #[non_exhaustive]
     pub struct SentEffect {
         /// The agent or sink, as in lists of waiting effects.
@@ -53,7 +53,7 @@ rafted_value::messages! {
         pub content: Encoded,
     }
 
-    /// A timer in a [`Change`].
+    /// A timer in a [`Change`](crate::agents::history::Change).
     #[non_exhaustive]
     pub struct TimerChange {
         /// The timer's name. It is empty for the timeout of an agent on the trait.
