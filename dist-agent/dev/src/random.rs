@@ -1,15 +1,7 @@
 //! Two random number generators. [`Random`] takes a seed, for tests that must be repeatable. The free functions need no
 //! seed, and are used to pick a node or to make a unique name.
 
-use std::{
-    cell::Cell,
-    hash::{BuildHasher, RandomState},
-};
-
-thread_local! {
-    /// The state of the xorshift generator. It must not be zero, because xorshift would then return only zeros.
-    static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(0_u8) | 1);
-}
+use std::hash::{BuildHasher, RandomState};
 
 /// A seeded random number generator (SplitMix64: Steele, Lea and Flood, 2014).
 #[derive(Debug, Clone)]
@@ -29,16 +21,9 @@ impl Random {
     }
 }
 
-/// Returns a random number (xorshift64: G. Marsaglia, "Xorshift RNGs", 2003).
+/// Returns a random number. Each `RandomState` has its own keys, so each call gives another hash.
 pub fn number() -> u64 {
-    STATE.with(|state| {
-        let mut x = state.get();
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        state.set(x);
-        x
-    })
+    RandomState::new().hash_one(())
 }
 
 /// Returns a random number below `bound`; 0 if `bound` is 0.
