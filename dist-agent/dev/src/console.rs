@@ -402,9 +402,9 @@ impl<'a> Console<'a> {
         let groups = self.client.list("/v1/groups", "groups")?;
         let keyspaces = self.client.list("/v1/keyspaces", "keyspaces")?;
         let mut shards = Vec::new();
-        for keyspace in view::keyspace_names(&keyspaces) {
-            let path = format!("/v1/keyspaces/{}/shards", escaped(&keyspace));
-            shards.push((keyspace, self.client.list(&path, "shards")?));
+        for keyspace in keyspaces.iter().filter_map(|row| row["name"].as_str()) {
+            let path = format!("/v1/keyspaces/{}/shards", escaped(keyspace));
+            shards.push((keyspace.to_owned(), self.client.list(&path, "shards")?));
         }
         Ok(View::new(&nodes, &groups, &shards))
     }
@@ -579,7 +579,7 @@ fn is_input_pipe_or_socket() -> bool {
     false
 }
 
-/// Waits for a signal, and then returns the `Interrupted` error.
+/// Waits for a signal, and then returns the error of `signals::check`.
 fn wait_for_signal() -> Result<()> {
     loop {
         signals::check()?;

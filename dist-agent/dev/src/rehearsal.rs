@@ -101,8 +101,8 @@ pub fn run(console: &mut Console<'_>, plan: &Plan, new: &Path) -> Result<()> {
     for line in &plan.lines {
         if let Err(problem) = client.send(&line.request(&format!("{:x}:1", random::number())), || false) {
             signals::check()?;
-            let number = line.number;
-            let wrong = format!("line {number}, {line}, fails with the old program, before any upgrade: {problem}");
+            let Line { number, text, .. } = line;
+            let wrong = format!("line {number}, {text}, fails with the old program, before any upgrade: {problem}");
             return Err(Reported(wrong).into());
         }
     }

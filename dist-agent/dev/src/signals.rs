@@ -95,20 +95,6 @@ pub fn interrupted() -> bool {
 
 /// Returns an error if the user has asked this process to end.
 pub fn check() -> anyhow::Result<()> {
-    if interrupted() {
-        return Err(Interrupted.into());
-    }
+    anyhow::ensure!(!interrupted(), "interrupted");
     Ok(())
 }
-
-/// The error that [`check`] returns after the user has asked this process to end.
-#[derive(Clone, Copy, Debug)]
-pub struct Interrupted;
-
-impl std::fmt::Display for Interrupted {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "interrupted")
-    }
-}
-
-impl std::error::Error for Interrupted {}

@@ -108,16 +108,6 @@ impl Shard {
     }
 }
 
-/// Returns the keyspace names from the array that `/v1/keyspaces` returns. Each entry is either a string or an object
-/// that contains the name.
-pub fn keyspace_names(keyspaces: &[Value]) -> Vec<String> {
-    let name = |keyspace: &Value| match keyspace {
-        Value::String(name) => Some(name.clone()),
-        other => ["keyspace", "name"].iter().find_map(|field| other[*field].as_str()).map(str::to_owned),
-    };
-    keyspaces.iter().filter_map(name).collect()
-}
-
 fn range(value: &Value) -> Option<RangeInclusive<u32>> {
     let hash = |field: &str| u32::try_from(value[field].as_u64()?).ok();
     Some(hash("lower")?..=hash("upper")?)
@@ -181,11 +171,5 @@ mod tests {
         let view = view();
         assert_eq!((&view.shards[0].range, &view.shards[2].range), (&Some(0..=7), &None));
         assert_eq!(view.shards[1].phase, "-");
-    }
-
-    #[test]
-    fn a_keyspace_entry_is_a_name_or_an_object_with_a_name() {
-        let array = [json!("a"), json!({"name": "b"}), json!({"keyspace": "c", "name": "x"}), json!(4)];
-        assert_eq!(keyspace_names(&array), ["a", "b", "c"]);
     }
 }

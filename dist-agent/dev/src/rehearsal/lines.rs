@@ -1,7 +1,7 @@
 //! Commands and queries that clients repeat while the nodes are upgraded.
 
 use std::{
-    fmt, fs,
+    fs,
     path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
@@ -26,18 +26,12 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Line {
     pub number: usize,
-    text: String,
+    pub text: String,
     pub quota: String,
     pub module: String,
     path: String,
     body: String,
     is_command: bool,
-}
-
-impl fmt::Display for Line {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
 }
 
 /// Reads a script. Returns an error if it contains anything other than `command` and `query` lines, or if it is empty.
@@ -123,7 +117,7 @@ mod tests {
         ];
         for (text, path, body) in rows {
             let line = line(text).unwrap();
-            assert_eq!((&*line.path, &*line.body, &*line.to_string()), (path, body, text));
+            assert_eq!((&*line.path, &*line.body, &*line.text), (path, body, text));
         }
     }
 
