@@ -180,14 +180,14 @@ impl<'a> Console<'a> {
         match command {
             Command::Help if self.judge.is_some() => println!("{HELP}\n{JUDGE_HELP}"),
             Command::Help => println!("{HELP}"),
-            Command::Stat => self.stat()?,
+            Command::Stat => self.view().map(|view| self.print_nodes(Some(&view)))?,
             Command::Fill { count } => self.fill(*count)?,
             Command::Check => ensure!(self.check()?.is_clean(), "acknowledged writes are missing"),
             Command::Kill(which) => self.kill(which)?,
             Command::Start { which, program: None } => self.start(which)?,
             Command::Start { which, program: Some(program) } => self.start_with(which, program)?,
-            Command::Pause(which) => self.pause(which)?,
-            Command::Resume(which) => self.resume(which)?,
+            Command::Pause(which) => self.set_paused(which, true)?,
+            Command::Resume(which) => self.set_paused(which, false)?,
             Command::Put { key, value } => {
                 self.load.ensure_demo()?;
                 self.load.put(key, value.as_bytes())?;
@@ -234,20 +234,15 @@ impl<'a> Console<'a> {
         Ok(down_nodes.is_none())
     }
 
-    /// Pauses nodes with SIGSTOP, and prints a confirmation.
-    fn pause(&mut self, which: &NodeSelection) -> Result<()> {
-        for name in self.selected_nodes(which, |status| matches!(status, ProcessStatus::Running { .. })) {
-            self.nodes.set_paused(&name, true, self.client)?;
-            println!("{name} paused (SIGSTOP)");
-        }
-        Ok(())
-    }
-
-    /// Resumes nodes with SIGCONT, and prints a confirmation.
-    fn resume(&mut self, which: &NodeSelection) -> Result<()> {
-        for name in self.selected_nodes(which, |status| matches!(status, ProcessStatus::Paused { .. })) {
-            self.nodes.set_paused(&name, false, self.client)?;
-            println!("{name} resumed (SIGCONT)");
+    /// Pauses nodes with SIGSTOP or resumes them with SIGCONT, and prints a confirmation.
+    fn set_paused(&mut self, which: &NodeSelection, pauses: bool) -> Result<()> {
+        let names = match pauses {
+            true => self.selected_nodes(which, |status| matches!(status, ProcessStatus::Running { .. })),
+            false => self.selected_nodes(which, |status| matches!(status, ProcessStatus::Paused { .. })),
+        };
+        for name in names {
+            self.nodes.set_paused(&name, pauses, self.client)?;
+            println!("{name} {}", if pauses { "paused (SIGSTOP)" } else { "resumed (SIGCONT)" });
         }
         Ok(())
     }
@@ -323,12 +318,6 @@ impl<'a> Console<'a> {
     /// lasts at most `LEADERS_DEADLINE`.
     pub fn settled_stat(&mut self) -> Result<()> {
         let view = self.settled_view()?;
-        self.print_nodes(Some(&view));
-        Ok(())
-    }
-
-    fn stat(&mut self) -> Result<()> {
-        let view = self.view()?;
         self.print_nodes(Some(&view));
         Ok(())
     }

@@ -44,9 +44,7 @@ pub enum LeaveMode {
 pub fn run(nodes: &mut Nodes, client: &Client, node: &str, mode: LeaveMode) -> Result<()> {
     let statuses = nodes.statuses();
     let runs = |status: &ProcessStatus| matches!(status, ProcessStatus::Running { .. });
-    let Some((.., own)) = statuses.iter().find(|(name, ..)| name == node) else {
-        bail!("no node is named {node:?}: the nodes are {}", nodes.names().join(", "));
-    };
+    let (.., own) = &statuses[nodes.index(node)?];
     match (mode, own) {
         (LeaveMode::Drained, ProcessStatus::Running { .. }) => {}
         (LeaveMode::Drained, ProcessStatus::Paused { .. }) => bail!("{node} is paused: `resume` it first"),

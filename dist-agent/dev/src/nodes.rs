@@ -348,7 +348,7 @@ impl Nodes {
         Ok(())
     }
 
-    fn index(&self, name: &str) -> Result<usize> {
+    pub(crate) fn index(&self, name: &str) -> Result<usize> {
         let index = self.nodes.iter().position(|node| node.name == name);
         index.ok_or_else(|| anyhow!("no node is named {name:?}: the nodes are {}", self.names().join(", ")))
     }
