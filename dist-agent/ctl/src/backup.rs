@@ -2,7 +2,6 @@
 
 mod progress;
 
-use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
@@ -21,6 +20,7 @@ use dist_agent_dev::signals;
 use serde_json::json;
 
 pub(super) use self::progress::{Counts, Progress};
+use super::load::with_suffix;
 use super::requests::Answered;
 use super::{Answer, Client, CtlError};
 
@@ -142,10 +142,8 @@ fn resolve_links(file: &Path) -> PathBuf {
 
 /// Writes the backup to a temporary file, and then renames it to `file`. So `file` never contains a partial backup.
 fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, CtlError> {
-    let mut partial = OsString::from(file);
     // Two backups to the same file must not share the temporary file. In containers, they may have the same process id.
-    partial.push(format!(".{:08x}.partial", RandomState::new().hash_one(()) as u32));
-    let partial = PathBuf::from(partial);
+    let partial = with_suffix(file, &format!(".{:08x}.partial", RandomState::new().hash_one(()) as u32));
     let failed = |error: io::Error| file_error(&partial, &error);
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;

@@ -167,7 +167,7 @@ pub fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>) -> Ex
     };
     let result = answered.and_then(|answer| {
         let Some(answer) = answer else { return Ok(()) };
-        let printed = print(&answer, args.output);
+        let printed = print_item(args.output, &answer.json, || answer.text);
         // If both the command and the printing failed, report the command's failure.
         answer.failure.map_or(printed, Err)
     });
@@ -289,15 +289,7 @@ fn stale_note(is_stale: bool) -> &'static str {
     if is_stale { STALE } else { "" }
 }
 
-fn print(answer: &Answer, output: Output) -> Result<(), CtlError> {
-    let text = match output {
-        Output::Json => format!("{}\n", answer.json),
-        Output::Table => answer.text.clone(),
-    };
-    print_text(&text)
-}
-
-/// Prints one item of a long answer: as a line of JSON, or as `text`.
+/// Prints an answer, or one item of a long answer: as a line of JSON, or as `text`.
 fn print_item(output: Output, item: &impl serde::Serialize, text: impl FnOnce() -> String) -> Result<(), CtlError> {
     let text = match output {
         Output::Json => serde_json::to_string(item)? + "\n",

@@ -117,7 +117,7 @@ fn check_unchanged(path: &Path, file: &File, original: &Metadata) -> Result<(), 
 /// The advice that is printed if a node rejects the retry of a line.
 const MAY_HAVE_RUN: &str = "an earlier attempt may have run this line, so check its agent before you load it again";
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);
     name.into()

@@ -11,7 +11,7 @@ use dist_agent_client::Seen;
 use serde::Serialize;
 
 use super::query_all::printable;
-use super::{Client, CtlError, events, print_text};
+use super::{Client, CtlError, events, print_item};
 use crate::arguments::Output;
 
 /// One line of the output.
@@ -46,7 +46,7 @@ pub(super) fn run(client: &Client, keyspace: &str, prefix: &str, output: Output)
                 let KeyEvent { key, etag } = serde_json::from_str(&event.data)?;
                 let (key, etag) = (key.unwrap_or_default(), etag.unwrap_or_default());
                 for change in printed.news(Change { event: event.name.clone(), key, etag }) {
-                    print_text(&format!("{}\n", change.line(output)?))?;
+                    print_item(output, &change, || change.line())?;
                 }
             }
             Seen::Lost(_) => printed.earlier.append(&mut printed.current),
@@ -81,13 +81,8 @@ impl Printed {
 }
 
 impl Change {
-    fn line(&self, output: Output) -> Result<String, serde_json::Error> {
-        match output {
-            Output::Json => serde_json::to_string(self),
-            Output::Table => {
-                let columns = [&self.event, &self.key, &self.etag].into_iter().filter(|text| !text.is_empty());
-                Ok(columns.map(|text| printable(text)).collect::<Vec<_>>().join("\t"))
-            }
-        }
+    fn line(&self) -> String {
+        let columns = [&self.event, &self.key, &self.etag].into_iter().filter(|text| !text.is_empty());
+        columns.map(|text| printable(text)).collect::<Vec<_>>().join("\t") + "\n"
     }
 }
