@@ -27,6 +27,7 @@ mod upgrade;
 mod status_line;
 mod requests;
 pub mod table;
+pub mod percent;
 pub mod arguments;
 
 use std::io::{ErrorKind, Write};

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::percent;
+
 /// How many definitions may be merged into each other. The bound ends a circle of them.
 const MAX_MERGED_DEFINITIONS: usize = 4;
 
@@ -49,7 +51,8 @@ impl Definitions<'_> {
 
     /// Returns the definition to which a schema refers.
     pub(super) fn target(&self, schema: &Value) -> Option<&(String, &Value)> {
-        self.0.get(percent_decoded(schema["$ref"].as_str()?.rsplit('/').next()?)?.as_str())
+        let name = percent::decoded(schema["$ref"].as_str()?.rsplit('/').next()?);
+        self.0.get(str::from_utf8(&name).ok()?)
     }
 
     /// A value must fit all parts of a schema. Tagged enums and flattened fields have several parts.
@@ -139,17 +142,6 @@ fn both(first: Shape, second: Shape) -> Shape {
         }
         _ => Shape::Any,
     }
-}
-
-fn percent_decoded(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next()?);
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8(bytes).ok()
 }
 
 pub(super) fn doc_of(schema: &Value) -> String {

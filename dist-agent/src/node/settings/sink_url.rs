@@ -5,6 +5,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use dist_agent_ctl::percent::decoded;
 use hyper::header::HeaderValue;
 use hyper::http::uri::PathAndQuery;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -102,20 +103,6 @@ fn secrets(target: &PathAndQuery, credentials: [&str; 2]) -> Vec<String> {
     let written = whole.chain(parts).filter(|secret| !["", "/"].contains(secret));
     let both_forms = |secret: &str| [secret.to_owned(), String::from_utf8_lossy(&decoded(secret)).into_owned()];
     written.flat_map(both_forms).collect()
-}
-
-/// Decodes percent-encoding. A `%` without two hexadecimal digits stands for itself.
-fn decoded(text: &str) -> Vec<u8> {
-    let mut pieces = text.split('%');
-    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
-    for piece in pieces {
-        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => bytes.extend([byte].into_iter().chain(piece.bytes().skip(2))),
-            None => bytes.extend([b'%'].into_iter().chain(piece.bytes())),
-        }
-    }
-    bytes
 }
 
 #[cfg(test)]
