@@ -120,7 +120,7 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     problems.extend(without_leader);
     // The timestamps in the list of nodes come from the cluster's clock. Compare them with that clock, because this
     // machine's clock may differ.
-    let now = time(fleet.store().clock().wall());
+    let now = SystemTime::from(fleet.store().clock().wall());
     problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
     problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
     problems.extend(fleet.disk_faults().iter().map(faulty_disk));
@@ -175,7 +175,7 @@ fn overdue_purge(fleet: &Fleet) -> Option<Problem> {
     let message = format!(
         "the files of {node} may contain data that was deleted more than --erase-within ago. Its purge {progress}"
     );
-    Some(Problem::new(Severity::Warning, "purge_overdue", node, message).since(time(since)))
+    Some(Problem::new(Severity::Warning, "purge_overdue", node, message).since(since.into()))
 }
 
 fn refused_streams(node: &str, streams: &StreamLimit) -> Option<Problem> {
@@ -240,7 +240,7 @@ fn cut_off(node: &str) -> Problem {
 /// reachable. A recovery can lose data, so it is suggested only if the reachable members are too few for a majority.
 fn leaderless_group(name: &str, members: &[&str], answering: usize, since: LogTime) -> Problem {
     let nodes = members.join(", ");
-    let problem = |message| Problem::new(Severity::Critical, "group_leaderless", name, message).since(time(since));
+    let problem = |message| Problem::new(Severity::Critical, "group_leaderless", name, message).since(since.into());
     if answering * 2 > members.len() {
         return problem(format!(
             "{name} has no leader, and answers no requests, although a majority of {nodes} is reachable: its \
@@ -274,7 +274,7 @@ fn unreachable_node(node: &ListedNode, groups: &[GroupInfo]) -> Option<Problem> 
         ("node_unreachable", message)
     };
     let problem = Problem::new(Severity::Warning, code, name, message);
-    Some(problem.since(time(since)).command(format!("ctl remove {name}")))
+    Some(problem.since(since.into()).command(format!("ctl remove {name}")))
 }
 
 fn stalled_drain(node: &ListedNode, now: SystemTime) -> Option<Problem> {
@@ -283,7 +283,7 @@ fn stalled_drain(node: &ListedNode, now: SystemTime) -> Option<Problem> {
 }
 
 fn long_drain(name: &str, drain: DrainProgress, now: SystemTime) -> Option<Problem> {
-    let since = time(drain.since);
+    let since = SystemTime::from(drain.since);
     let stalled = now.duration_since(since).ok().filter(|stalled| *stalled >= DRAIN_TIMEOUT)?;
     let message = format!(
         "{name} is draining, and has had {} replicas left for {} min. Unless a large shard is being copied, look for \
@@ -411,7 +411,7 @@ fn failed_timeouts(node: &str, failed: &BTreeMap<String, FailedTimeout>) -> Opti
         failed.len(),
         TIMEOUT_RETRY_AFTER.as_secs()
     );
-    Some(Problem::new(Severity::Warning, "timeouts_fail", node, message).since(time(*since)))
+    Some(Problem::new(Severity::Warning, "timeouts_fail", node, message).since(SystemTime::from(*since)))
 }
 
 /// Returns a problem unless `modules` is empty. `modules` lists the modules (agent types) whose state type was changed
@@ -462,10 +462,6 @@ fn upgrades(node: &str, upgrade: &UpgradeInfo, now: LogTime) -> Vec<Problem> {
     let words = upgrade::problems(upgrade, Duration::from_millis(now.as_millis()));
     let problem = |message| Problem::new(Severity::Warning, "upgrade", node, message);
     words.into_iter().map(|message| problem(message).command("ctl upgrade status".to_owned())).collect()
-}
-
-fn time(time: LogTime) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(time.as_millis())
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! The handles that HTTP handlers use while the node serves requests, with methods that read the cluster's nodes, Raft
 //! groups and shards.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use dist_agent_api::rfc3339;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::nodes::modules_of;
+use dist_agent_core::node_support::time::time_text;
 use raft_fleet::{Fleet, GroupInfo, GroupState, NodeInfo, NodeState, ReplicaProblem};
 use raft_kv::{KeyHash, Kv, KvError, Phase, ShardInfo};
+use rafted_value::LogTime;
 
 use dist_agent_api::bodies::{DrainRow, GroupRow, NodeRow, RangeRow, ShardRow};
 
@@ -58,17 +59,17 @@ impl Serving {
                 state: node_state(node.state).into(),
                 http: node.attributes.get(HTTP_ATTRIBUTE).cloned().unwrap_or_default(),
                 left: node.drain.map(|drain| drain.replicas),
-                since: time(node.since.as_millis()),
+                since: time_text(node.since),
                 version: node.attributes.get(VERSION_ATTRIBUTE).cloned(),
                 commit: node.attributes.get(COMMIT_ATTRIBUTE).cloned(),
-                started_at: started.map(time),
+                started_at: started.map(LogTime::from_millis).map(time_text),
                 modules: modules_of(&node).into_iter().map(|(name, version)| (name.to_owned(), version)).collect(),
                 replicas: count(&|group| group.members.contains(&node.name)),
                 leads: count(&|group| group.leader.as_ref().is_some_and(|leader| leader.as_str() == node.name)),
                 drain: node.drain.map(|drain| DrainRow {
                     replicas: drain.replicas,
                     leaderships: drain.leaderships,
-                    since: time(drain.since.as_millis()),
+                    since: time_text(drain.since),
                 }),
                 name: node.name,
                 zone: node.zone,
@@ -119,11 +120,6 @@ pub(super) fn group_state(state: GroupState) -> &'static str {
         GroupState::Hibernating => "hibernating",
         GroupState::Forming | GroupState::Leaderless | GroupState::Recovering => "leaderless",
     }
-}
-
-/// Formats a time, given in ms since 1970, as RFC 3339.
-fn time(millis: u64) -> String {
-    rfc3339(SystemTime::UNIX_EPOCH + Duration::from_millis(millis))
 }
 
 fn shard_row(shard: ShardInfo) -> ShardRow {

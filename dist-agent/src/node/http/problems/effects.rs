@@ -6,7 +6,7 @@ use dist_agent_core::agents::delivery::schedule::StuckEffects;
 use dist_agent_core::state_machine::local_state::effect_health::{KeptLetters, Refusals};
 use dist_agent_core::state_machine::size_warning::NearLimit;
 
-use super::{BuildProblem as _, Problem, Serving, Severity, time};
+use super::{BuildProblem as _, Problem, Serving, Severity};
 
 pub(super) fn of_this_node(serving: &Serving, now: SystemTime) -> impl Iterator<Item = Problem> {
     let (node, health) = (serving.fleet().name().as_str(), &serving.agents.registry().local.effect_health);
@@ -58,7 +58,7 @@ fn refused_effects(node: &str, Refusals { since, refused, dropped, agent, .. }: 
          {dropped} such letters were dropped. If they must be kept, set Agent::KEEPS_REFUSED_EFFECTS"
     );
     let problem = Problem::new(Severity::Warning, "effects_refused", node, message);
-    problem.since(time(*since)).command(listing("dead-letters", agent))
+    problem.since(SystemTime::from(*since)).command(listing("dead-letters", agent))
 }
 
 /// Returns the `ctl` command for the quota and the module of `agent`. Unlike a key, these names are safe in a shell.
