@@ -194,18 +194,13 @@ fn group_changes(
 }
 
 fn keyspace_changes(before: Option<&KnownShards>, after: Option<&KnownShards>, changes: &mut Vec<ClusterEvent>) {
-    let (before, after) = match (before, after) {
-        (Some(before), Some(after)) => (before, after),
-        (Some(before), None) => {
-            changes.push(ClusterEvent::KeyspaceDeleted { keyspace: before.keyspace.clone() });
-            return;
-        }
-        (None, Some(after)) => {
-            changes
-                .push(ClusterEvent::KeyspaceCreated { keyspace: after.keyspace.clone(), shards: after.shards.len() });
-            return;
-        }
-        (None, None) => return,
+    let (Some(before), Some(after)) = (before, after) else {
+        changes.extend(before.map(|before| ClusterEvent::KeyspaceDeleted { keyspace: before.keyspace.clone() }));
+        changes.extend(after.map(|after| ClusterEvent::KeyspaceCreated {
+            keyspace: after.keyspace.clone(),
+            shards: after.shards.len(),
+        }));
+        return;
     };
     // In most checks, no shard has moved.
     if before.shards == after.shards {
