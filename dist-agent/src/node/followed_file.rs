@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -95,11 +95,7 @@ async fn read_again<T, E>(
 }
 
 fn contents(files: &[PathBuf]) -> Contents {
-    let hash = |bytes: Vec<u8>| {
-        let mut hasher = DefaultHasher::new();
-        hasher.write(&bytes);
-        hasher.finish()
-    };
+    let hash = |bytes: Vec<u8>| BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes);
     files.iter().map(|file| std::fs::read(file).ok().map(hash)).collect()
 }
 
