@@ -15,14 +15,14 @@ use crate::arguments::{AgentArgs, ListenArgs, MaxAgeArgs, OnceArgs, Output};
 pub(super) fn command(client: &Client, agent: &AgentArgs, once: &OnceArgs, output: Output) -> Result<(), CtlError> {
     let call = routes::COMMAND.at(&id(agent)).bytes(input::json(&agent.json)?);
     let body = client.once(Request::of(&call), once)?.body;
-    print(shown(&body, &call.answer(&body)?.reply, output)?)
+    print_text(&format!("{}\n", shown(&body, &call.answer(&body)?.reply, output)?))
 }
 
 /// Sends a query, and prints the answer.
 pub(super) fn query(client: &Client, agent: &AgentArgs, age: MaxAgeArgs, output: Output) -> Result<(), CtlError> {
     let call = routes::QUERY.at(&id(agent)).bytes(input::json(&agent.json)?);
     let body = client.read(with_max_age(Request::of(&call), age))?.body;
-    print(shown(&body, &call.answer(&body)?.answer, output)?)
+    print_text(&format!("{}\n", shown(&body, &call.answer(&body)?.answer, output)?))
 }
 
 /// Prints the answer to a query now and after each change, until the program is interrupted.
@@ -50,10 +50,6 @@ pub(super) fn end(
 
 fn id(agent: &AgentArgs) -> [&str; 3] {
     [&agent.quota, &agent.module, &agent.key]
-}
-
-fn print(text: &str) -> Result<(), CtlError> {
-    print_text(&format!("{text}\n"))
 }
 
 /// Returns the text to print: the whole `body` for JSON output, or only its `value` for human-readable output.

@@ -26,7 +26,7 @@ impl Addresses {
 /// consecutive ports from `first`.
 pub fn addresses(count: usize, listen: Option<u16>, http: Option<u16>) -> Result<Vec<Addresses>> {
     // Hold all sockets until all ports are known, so that no port is picked twice.
-    let mut held = (Vec::new(), Vec::new());
+    let mut held = Vec::new();
     let mut addresses = Vec::new();
     for index in 0..count {
         let socket = UdpSocket::bind(address(listen, index)?);
@@ -34,8 +34,7 @@ pub fn addresses(count: usize, listen: Option<u16>, http: Option<u16>) -> Result
         let listener = TcpListener::bind(address(http, index)?);
         let listener = listener.with_context(|| in_use("--http-port", "TCP", http, index))?;
         addresses.push(Addresses { listen: socket.local_addr()?, http: listener.local_addr()?, advertise: None });
-        held.0.push(socket);
-        held.1.push(listener);
+        held.push((socket, listener));
     }
     Ok(addresses)
 }
