@@ -145,6 +145,10 @@ impl Tree<'_> {
                     if let Some((_, import)) = self.imports_of(&module).find(|(known, _)| known == name) {
                         return follow(&[&import[..], &path[at + 1..]].concat());
                     }
+                    // The module's own items hide those of its globs.
+                    if self.has_name(&module, name) {
+                        break;
+                    }
                     let globs = self.imports_of(&module).filter(|(known, _)| known == GLOB);
                     let mut sources = globs.map(|(_, glob)| self.resolve(own, module.clone(), glob, 0));
                     if let Some(source) = sources.find(|source| *source != module && self.has_name(source, name)) {
@@ -366,6 +370,16 @@ mod tests {
         for code in ["use crate::parent::{Own, Low};", "use crate::parent::*;\nfn f(_: Own) {}", "use other::Up;"] {
             assert_eq!(found("", "pub use self::upper::*;\nuse self::lower::Low;", code), [""; 0], "{code}");
         }
+    }
+
+    #[test]
+    fn a_parents_own_item_is_not_taken_for_one_of_its_globs() {
+        let files = [
+            ("lib.rs", "mod first;\nmod second;\npub use self::first::*;\npub struct Own;"),
+            ("first.rs", "use super::Own;"),
+            ("second.rs", "use super::Own;"),
+        ];
+        assert!(check(&files.map(|(path, text)| Source::new(&format!("a/src/{path}"), text))).is_empty());
     }
 
     #[test]
