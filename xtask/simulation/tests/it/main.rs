@@ -36,7 +36,7 @@ const MAX_REAL_TIME: Duration = Duration::from_secs(900);
 
 #[test]
 fn one_seed() {
-    let (seed, has_plant) = (number_from("SIMULATION_SEED", 1), std::env::var_os(PLANT).is_some());
+    let (seed, has_plant) = (number_from("SIMULATION_SEED", 2), std::env::var_os(PLANT).is_some());
     if std::env::var_os(IS_CHILD).is_some() {
         run_here(seed as u64, has_plant);
     }
@@ -48,8 +48,10 @@ fn one_seed() {
 #[test]
 #[ignore = "long"]
 fn many_seeds() {
-    let seeds = (number_from("SIMULATION_SEED", 10)..).take(number_from("SIMULATION_SEEDS", 8));
-    let runs = seeds.map(|seed| Run::of(seed, false)).inspect(|run| println!("seed {}: {}", run.seed, run.verdict()));
+    let runs = seeds(&[30, 47, 86, 138, 140, 179])
+        .into_iter()
+        .map(|seed| Run::of(seed, false))
+        .inspect(|run| println!("seed {}: {}", run.seed, run.verdict()));
     let failed: Vec<_> = runs.filter_map(|run| run.finding.is_some().then_some(run.seed)).collect();
     assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
 }
@@ -58,7 +60,7 @@ fn many_seeds() {
 #[ignore = "long"]
 fn the_same_seed_gives_the_same_trace() {
     let mut traces = Vec::new();
-    for seed in (number_from("SIMULATION_SEED", 2)..).take(number_from("SIMULATION_SEEDS", 3)) {
+    for seed in seeds(&[8, 16, 68]) {
         let [first, second] = [(); 2].map(|()| Run::of(seed, false));
         first.assert_passed();
         let difference = first.trace.lines().zip(second.trace.lines()).find(|(one, other)| one != other);
@@ -83,6 +85,15 @@ fn a_flush_before_its_snapshot_is_found() {
     let found = runs.find(|run| run.finding.is_some()).expect("a seed finds the planted bug");
     println!("{}", found.verdict());
     Run::of(found.seed, false).assert_passed();
+}
+
+/// Returns the seeds that the variables ask for. The usual ones have short runs with many features, because a debug
+/// build is slow.
+fn seeds(usual: &[usize]) -> Vec<usize> {
+    if ["SIMULATION_SEED", "SIMULATION_SEEDS"].iter().all(|name| std::env::var_os(name).is_none()) {
+        return usual.to_vec();
+    }
+    (number_from("SIMULATION_SEED", 0)..).take(number_from("SIMULATION_SEEDS", usual.len())).collect()
 }
 
 /// The result of a child process.
