@@ -160,16 +160,23 @@ impl Nodes for Cluster<'_> {
         }
         self.note(format!("{} starts", self.world.name(node)));
         let serving = Arc::downgrade(self.nodes.borrow_mut()[node].insert(Serving::default()));
+        let disk = self.faults.disk(node);
         let store =
             self.plan.memory_bytes[node].into_iter().fold(StoreConfig::default(), StoreConfig::with_memory_bytes);
-        let builder =
-            self.world.builder(node).store_config(store.with_faulty_disk(self.faults.disk(node), SEGMENT_BYTES));
+        let builder = self.world.builder(node).store_config(store.with_faulty_disk(disk.clone(), SEGMENT_BYTES));
         let config = AgentsConfig::default().with_tick_interval(Duration::from_millis(100)).unwrap();
         let (registry, config) = (Arc::new((self.modules)()), config.with_shards(1).unwrap());
         let (builder, types) = Agents::register(builder, KeyedTypes::new(), registry.clone(), &config).unwrap();
         self.machines.handle(node).spawn(async move {
-            let fleet = builder.start().await.unwrap();
-            fleet.ready().await.unwrap();
+            let ready = async {
+                let fleet = builder.start().await?;
+                fleet.ready().await.map(|()| fleet)
+            };
+            let fleet = match ready.await {
+                // The power has failed during the start, so the machine is about to be reset.
+                Err(_) if disk.crashed() => return,
+                fleet => fleet.expect("the node starts"),
+            };
             let agents = Agents::start(Kv::start(fleet, types), registry, config).await;
             serving.upgrade().inspect(|serving| *serving.lock() = Some(agents.clone()));
             // Keep a handle, so that the node ends together with its machine.
