@@ -52,7 +52,7 @@ fn commands() -> Vec<Command> {
     let survivors = vec![Survivor { member, last }];
     let recovery = Recovery { ended: incarnation, term: 2, chosen: 71, last, survivors };
     let nodes = [("n1", "z1"), ("n2", "z0"), ("n3", "z1"), ("n4", "z0"), ("n5", "z1")];
-    let places = placement::place("g", nodes.into_iter(), 5).into_iter().map(|name| name[1..].parse().unwrap());
+    let places = placement::place("g", nodes, 5).into_iter().map(|name| name[1..].parse().unwrap());
     let founders = places.map(|id: u64| (name(id), id, 70 + id)).collect();
     commands.extend([
         add("g", 3, None),

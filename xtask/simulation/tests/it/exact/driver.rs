@@ -80,14 +80,16 @@ struct Sent {
     outcome: Outcome,
 }
 
+/// The content that a backup must have of an agent, and the secrets that it may have.
+type InBackup = (Saved, Range<u64>);
+
 struct Driver<'a> {
     requests: Requests<'a>,
     agents: [Agent<'a>; 2],
     next_id: u64,
     deliveries: &'a Deliveries,
     awaited_deliveries: BTreeSet<u64>,
-    /// The last backup, with what it must have of each agent, and the secrets that it may have.
-    backup: Option<(Arc<Backup>, [(Saved, Range<u64>); 2])>,
+    backup: Option<(Arc<Backup>, [InBackup; 2])>,
     /// A restore turns pending deliveries into dead letters.
     may_have_dead_letters: bool,
 }

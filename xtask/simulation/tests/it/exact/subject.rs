@@ -140,7 +140,7 @@ mod agent {
                 Action::Remove { number } => drop(self.items.remove(number)),
                 Action::KeepLast { count } => self.items.keep_last(count),
                 Action::Clear => self.items.clear(),
-                Action::Put { key, bytes } => drop(self.entries.put(key, text(secret, id, bytes))),
+                Action::Put { key, bytes } => self.entries.put(key, text(secret, id, bytes)),
                 Action::Delete { key } => drop(self.entries.remove(&key)),
                 Action::Remind { after_ms } => {
                     cx.timer((id + ARRIVAL).to_string()).after(Duration::from_millis(after_ms)).arrive(id + ARRIVAL);
