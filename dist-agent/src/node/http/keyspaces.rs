@@ -134,21 +134,24 @@ fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
     }
     // Accept only a JSON object. serde would also accept an array, and take its items as the fields in order.
     let mut fields: Map<String, Value> = from_json(body)?;
-    let Some(follows_cluster) = fields.remove("follows_cluster") else {
+    // A policy is stored, shown and backed up without this field, so that earlier releases can read it.
+    let Some(given) = fields.remove("follows_cluster") else {
         return if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) };
     };
-    // A policy is stored, shown and backed up without this field, so that earlier releases can read it.
-    if from_json::<Option<bool>>(follows_cluster.to_string().as_bytes())? == Some(true) {
+    let wrong = || ApiError::invalid(format!("follows_cluster is {given}: give true or false, or omit it"));
+    let follows_cluster = given.as_bool().ok_or_else(wrong)?;
+    if follows_cluster {
         let by_load = Policy::by_load();
         fields.entry("min_shards").or_insert(json!(by_load.shards().start()));
-        let max_load = fields.entry("max_load_per_shard").or_insert(json!(by_load.max_load_per_shard()));
-        if *max_load != by_load.max_load_per_shard() {
-            let message =
-                format!("follows_cluster limits CPU time, not requests: omit max_load_per_shard = {max_load}");
-            return Err(ApiError::invalid(message));
-        }
+        fields.entry("max_load_per_shard").or_insert(json!(by_load.max_load_per_shard()));
     }
-    from_json(json!(fields).to_string().as_bytes()).map(Some)
+    let policy: Policy = from_json(json!(fields).to_string().as_bytes())?;
+    if (policy.max_load_per_shard() == Policy::by_load().max_load_per_shard()) != follows_cluster {
+        let load = policy.max_load_per_shard();
+        let message = format!("follows_cluster = {given} contradicts max_load_per_shard = {load}: omit one of them");
+        return Err(ApiError::invalid(message));
+    }
+    Ok(Some(policy))
 }
 
 async fn reading<T>(options: &Options, request: impl Future<Output = Result<T, KvError>>) -> Result<T, ApiError> {
@@ -189,7 +192,12 @@ mod tests {
         let own = Policy::by_load().with_shards(4..=1_024).unwrap().with_replicas(5).unwrap();
         assert_eq!(read(r#"{"follows_cluster": true, "min_shards": 4, "replicas": 5}"#), Ok(Some(own)));
         assert_eq!(read(r#"{"follows_cluster": false}"#), Ok(Some(Policy::default())));
-        for wrong in [r#"{"follows_cluster": 1}"#, r#"{"follows_cluster": true, "max_load_per_shard": 500}"#] {
+        for wrong in [
+            r#"{"follows_cluster": 1}"#,
+            r#"{"follows_cluster": null}"#,
+            r#"{"follows_cluster": true, "max_load_per_shard": 500}"#,
+            r#"{"follows_cluster": false, "max_load_per_shard": 700000}"#,
+        ] {
             assert_eq!(read(wrong), Err(Code::InvalidRequest), "{wrong}");
         }
     }
