@@ -60,6 +60,8 @@ pub struct Faults<'a> {
     world: &'a World,
     machines: &'a Machines,
     disks: RefCell<Vec<FaultyDisk>>,
+    /// The capacity of each disk that is full.
+    capacities: RefCell<Vec<Option<u64>>>,
 }
 
 /// The test's side of a round.
@@ -75,7 +77,8 @@ pub trait Nodes {
 impl<'a> Faults<'a> {
     /// Gives each node an empty simulated disk.
     pub fn new(world: &'a World, machines: &'a Machines) -> Self {
-        Self { world, machines, disks: RefCell::new((0..world.count()).map(|_| FaultyDisk::default()).collect()) }
+        let disks = RefCell::new((0..world.count()).map(|_| FaultyDisk::default()).collect());
+        Self { world, machines, disks, capacities: RefCell::new(vec![None; world.count()]) }
     }
 
     /// Returns a node's disk. It is replaced whenever the node loses power.
@@ -120,7 +123,7 @@ impl<'a> Faults<'a> {
                 self.cut_power(node, &mut random, nodes);
             }
             Fault::Blackout => (0..count).for_each(|node| self.cut_power(node, &mut random, nodes)),
-            Fault::FullDisk => disk.set_capacity(Some(disk.used_bytes() + random.below(2) as u64 * LITTLE_ROOM_BYTES)),
+            Fault::FullDisk => self.limit(node, Some(disk.used_bytes() + random.below(2) as u64 * LITTLE_ROOM_BYTES)),
             Fault::SlowDisk => disk.set_delay(random.ms(50..300)),
             Fault::HungDisk => disk.set_delay(Duration::MAX),
         }
@@ -133,9 +136,14 @@ impl<'a> Faults<'a> {
             Fault::WrongClock => self.world.set_clock(node, 0),
             Fault::TornWrite => nodes.start(node),
             Fault::Blackout => (0..count).for_each(|node| nodes.start(node)),
-            Fault::FullDisk => self.disk(node).set_capacity(None),
+            Fault::FullDisk => self.limit(node, None),
             Fault::SlowDisk | Fault::HungDisk => disk.set_delay(Duration::ZERO),
         }
+    }
+
+    fn limit(&self, node: usize, capacity: Option<u64>) {
+        self.capacities.borrow_mut()[node] = capacity;
+        self.disk(node).set_capacity(capacity);
     }
 
     fn cut_power(&self, node: usize, random: &mut Random, nodes: &dyn Nodes) {
@@ -143,6 +151,9 @@ impl<'a> Faults<'a> {
         let disk = self.disk(node);
         disk.cut_power_after(0);
         self.disks.borrow_mut()[node] = disk.restart(random.number());
+        // Deleted files may return. A real file system would not have given their space to other files.
+        let capacity = self.capacities.borrow()[node];
+        self.limit(node, capacity.map(|capacity| capacity.max(self.disk(node).used_bytes())));
         self.world.net().crash(address(node));
         nodes.forget(node);
         self.machines.reset(node);
