@@ -146,10 +146,8 @@ impl Tree<'_> {
                         return follow(&[&import[..], &path[at + 1..]].concat());
                     }
                     // The module's own items hide those of its globs.
-                    if self.has_name(&module, name) {
-                        break;
-                    }
-                    let globs = self.imports_of(&module).filter(|(known, _)| known == GLOB);
+                    let is_own = self.has_name(&module, name);
+                    let globs = self.imports_of(&module).filter(|(known, _)| known == GLOB && !is_own);
                     let mut sources = globs.map(|(_, glob)| self.resolve(own, module.clone(), glob, 0));
                     if let Some(source) = sources.find(|source| *source != module && self.has_name(source, name)) {
                         return self.resolve(own, source, &path[at..], imports_left - 1);
