@@ -94,7 +94,25 @@ pub(crate) fn advice(error: &io::Error) -> &'static str {
 /// more for its connections and for the files of its groups.
 pub(crate) use system::allow_open_files;
 
-/// The operating system's file system.
+/// Creates a directory. On Unix, only its owner can enter it, which also protects files that a library creates in it.
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    let builder = &mut fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(builder, 0o700);
+    builder.create(dir)
+}
+
+/// Returns options that open a file for writing, and create it if it is missing. On Unix, only the owner can use the
+/// new file.
+fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// The operating system's file system. New files and directories are private. Existing ones keep their permissions.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RealDisk;
 
@@ -108,7 +126,7 @@ impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
         for dir in missing.into_iter().rev() {
-            match fs::create_dir(dir) {
+            match create_private_dir(dir) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 _ => {}
             }
@@ -123,9 +141,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true);
-        Ok(Arc::new(options.open(path)?))
+        Ok(Arc::new(private_file().read(true).truncate(true).open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -239,7 +255,7 @@ mod system {
     }
 
     pub(super) fn lock(path: &Path) -> io::Result<LockedFile> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+        let file = private_file().open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(LockedFile(file))
     }
@@ -388,6 +404,20 @@ mod tests {
             drop(held);
             assert!(RealDisk.lock(&path).is_ok());
         }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn new_files_and_directories_are_private() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+        RealDisk.create_dir_all(&at("one/two")).unwrap();
+        RealDisk.create(&at("file")).unwrap();
+        RealDisk.lock(&at("lock")).unwrap();
+        let mode = |name| at(name).metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!([".", "one", "one/two", "file", "lock"].map(mode), [0o755, 0o700, 0o700, 0o600, 0o600]);
     }
 
     #[test]

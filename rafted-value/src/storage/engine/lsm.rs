@@ -28,7 +28,7 @@ use lsm_tree::{
 use parking_lot::{Mutex, RwLock};
 
 use super::{CacheStats, Change, Engine, FileStats, Files, Row, View};
-use crate::disk::{self, Disk, RealDisk};
+use crate::disk::{self, Disk, RealDisk, create_private_dir};
 
 /// The size at which a compaction begins a new file.
 const FILE_BYTES: u64 = 32 << 20;
@@ -132,7 +132,10 @@ impl LsmEngine {
 impl Engine for LsmEngine {
     fn create(&self, name: &str) -> io::Result<Box<dyn Files>> {
         let dir = self.dir.join(name);
-        RealDisk.create_dir_all(&self.dir).and_then(|()| fs::create_dir(&dir)).map_err(|error| named(&dir, error))?;
+        RealDisk
+            .create_dir_all(&self.dir)
+            .and_then(|()| create_private_dir(&dir))
+            .map_err(|error| named(&dir, error))?;
         // Sync the parent, too. An earlier call may have created `self.dir`, and failed before its sync.
         call(&dir, || Ok(RealDisk.sync_dir(&self.dir.join("..")).and_then(|()| RealDisk.sync_dir(&self.dir))?))
             .and_then(|()| self.load(name))
