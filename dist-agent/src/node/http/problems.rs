@@ -64,7 +64,7 @@ const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 3_600);
 const MAX_NAMED: usize = 5;
 
 /// Builds a [`Problem`].
-trait BuildProblem {
+pub(super) trait BuildProblem {
     fn new(severity: Severity, code: &str, subject: &str, message: String) -> Self;
     fn since(self, since: SystemTime) -> Self;
     fn command(self, command: String) -> Self;
