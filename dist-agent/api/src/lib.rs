@@ -16,6 +16,6 @@ mod role;
 pub use crate::{code::Code, role::Role, timestamp::rfc3339};
 #[cfg(feature = "json")]
 pub use crate::{
-    openapi::openapi,
+    openapi::{openapi, portable_schema},
     route::{Call, Endpoint, Route, escaped},
 };

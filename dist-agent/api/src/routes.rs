@@ -28,6 +28,7 @@ macro_rules! routes {
             $(#[doc = $doc])+
             pub const $name: Endpoint<$query, $body, $answer> = Endpoint {
                 route: &Route {
+                    name: stringify!($name),
                     $($field: $value,)*
                     ..Route::new::<$query, $body, $answer>((stringify!($method), $path), $role, concat!($($doc),+))
                 },
