@@ -25,6 +25,7 @@ mod redundancy;
 mod top;
 mod upgrade;
 mod status_line;
+mod confirmation;
 mod requests;
 pub mod table;
 pub mod percent;
@@ -226,7 +227,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
         CtlCommand::Effects(args) => effects::waiting(client, args),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
-        CtlCommand::History(HistoryCommand::Keep { module, keep }) => history::keep(client, module, keep),
+        CtlCommand::History(HistoryCommand::Keep { module, keep, yes }) => history::keep(client, module, keep, *yes),
         CtlCommand::History(HistoryCommand::List) => history::list(client),
         CtlCommand::History(HistoryCommand::Show(show)) => {
             return history::show(client, show, args.output).map(|()| None);

@@ -12,7 +12,7 @@ use dist_agent_dev::table::escape_controls;
 use serde_json::json;
 use tempfile::SpooledTempFile;
 
-use super::{Answer, Client, CtlError, changes, print_item};
+use super::{Answer, Client, CtlError, changes, confirmation, print_item};
 use crate::arguments::{Output, RewindArgs};
 use crate::status_line::StatusLine;
 
@@ -182,7 +182,7 @@ impl Run<'_> {
     }
 
     fn confirm(&self) -> Result<(), CtlError> {
-        if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
+        if !confirmation::is_possible() {
             return Err(CtlError::Input(format!(
                 "nothing was rewound: to confirm, repeat this command with --to {} --yes",
                 self.to
@@ -191,9 +191,8 @@ impl Run<'_> {
         if self.output == Output::Json || !std::io::stdout().is_terminal() {
             eprint!("{}", self.summary());
         }
-        eprint!("Rewind {}? Type yes: ", agents(self.planned));
-        let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-        if answer.trim().eq_ignore_ascii_case("yes") { Ok(()) } else { Err(nothing_rewound("the answer was not yes")) }
+        let question = format!("Rewind {}?", agents(self.planned));
+        if confirmation::ask(&question) { Ok(()) } else { Err(nothing_rewound("the answer was not yes")) }
     }
 
     fn apply(&mut self) -> Result<(), CtlError> {

@@ -19,6 +19,9 @@ pub(crate) enum HistoryCommand {
         /// How long each change is kept, such as 12h or 30d. Older changes are deleted, and `off` deletes all
         #[arg(value_name = "TIME|off", value_parser = |given: &str| history_duration(given).map(|_| given.to_owned()))]
         keep: String,
+        /// Shorten the time without asking. `ctl` asks only on a terminal
+        #[arg(long)]
+        yes: bool,
     },
     /// Lists how long the history of each module is kept, and the earliest time for a rewind
     List,
