@@ -18,6 +18,8 @@ pub(crate) trait DiskFile: Send + Sync {
     /// Makes the file's content durable, so that it survives a power loss. If the file has grown, this includes its new
     /// length.
     fn sync(&self) -> io::Result<()>;
+    /// Asks the system to drop the file from its page cache, so that the next reads test the disk itself.
+    fn drop_cache(&self) {}
 }
 
 /// Files and directories. Creating, renaming or removing a file is durable only after [`Disk::sync_dir`].
@@ -93,6 +95,15 @@ pub(crate) fn advice(error: &io::Error) -> &'static str {
 /// Raises the process's limit of open files as far as the system allows. The default is often 1,024, but a node needs
 /// more for its connections and for the files of its groups.
 pub(crate) use system::allow_open_files;
+
+/// Returns the process's limit of open files, if it has one.
+#[cfg(feature = "disk")]
+pub(crate) fn max_open_files() -> Option<u64> {
+    #[cfg(unix)]
+    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    None
+}
 
 /// Creates a directory. On Unix, only its owner can enter it, which also protects files that a library creates in it.
 pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
@@ -190,6 +201,12 @@ impl Disk for RealDisk {
 }
 
 impl DiskFile for File {
+    #[cfg(target_os = "linux")]
+    fn drop_cache(&self) {
+        // If this fails, reads use the cache.
+        let _ = rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }

@@ -191,7 +191,9 @@ impl FaultyDisk {
         self.inner.lock().used_bytes()
     }
 
-    pub(crate) fn flip_bit(&self, path: &Path, offset: u64) {
+    /// Flips the lowest bit of one byte of a file.
+    #[doc(hidden)]
+    pub fn flip_bit(&self, path: &Path, offset: u64) {
         self.change(path, |content| content[offset as usize] ^= 1);
     }
 

@@ -36,6 +36,9 @@ pub(crate) type Row = (Arc<[u8]>, Arc<[u8]>);
 /// A key and its new value. `None` deletes the row.
 pub(crate) type Change = (Arc<[u8]>, Option<Arc<[u8]>>);
 
+/// Checks every byte of one file, and returns the file's size.
+pub(crate) type FileCheck = Box<dyn FnOnce() -> io::Result<u64> + Send>;
+
 /// The files of all tables of a node, and their common cache.
 pub(crate) trait Engine: Send + Sync {
     /// Creates an empty table that survives a crash. Returns `AlreadyExists` if `list` contains the name.
@@ -47,8 +50,13 @@ pub(crate) trait Engine: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Returns the names of all tables, including incomplete ones.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Checks every byte of a table that is not open, and changes nothing. Returns the size of its files.
-    fn verify(&self, name: &str) -> io::Result<u64>;
+    /// Returns a check for each file of a table, which may be open and changing. A check changes nothing, and keeps no
+    /// file on the disk. If a compaction has replaced its file meanwhile, the check passes.
+    fn checks(&self, name: &str) -> io::Result<Vec<FileCheck>>;
+    /// Runs all checks of a table, and returns the size of its files.
+    fn verify(&self, name: &str) -> io::Result<u64> {
+        self.checks(name)?.into_iter().map(|check| check()).sum()
+    }
     fn cache(&self) -> CacheStats;
 }
 

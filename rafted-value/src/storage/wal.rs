@@ -31,6 +31,7 @@
 #[cfg(any(test, feature = "test-store"))]
 mod in_task;
 mod scrub;
+mod verify;
 mod wake;
 mod appender;
 mod inspect;
