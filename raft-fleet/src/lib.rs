@@ -8,6 +8,7 @@ mod fleet;
 mod node_rpc;
 mod groups;
 mod node_membership;
+mod verification;
 mod purge;
 mod disk_monitor;
 mod hibernation;
