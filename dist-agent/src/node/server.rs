@@ -319,6 +319,7 @@ async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
     let config = FleetConfig::builder()
         .min_replicas(args.replicas)
         .erase_within(args.erase_within)
+        .verify_every(args.verify_every)
         .build()?
         .with_sleep_after(args.sleep_after.0)?
         .with_release_after(args.release_after)

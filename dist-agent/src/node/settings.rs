@@ -148,6 +148,9 @@ pub(crate) struct NodeArgs {
     /// rewrites its changed data three times in this period
     #[arg(long, env = "DIST_AGENT_ERASE_WITHIN", value_name = "TIME", default_value = "7d", value_parser = erase_within)]
     pub(crate) erase_within: Duration,
+    /// How often the node slowly reads all its files to find damage, such as 6h or 7d
+    #[arg(long, env = "DIST_AGENT_VERIFY_EVERY", value_name = "TIME", default_value = "24h", value_parser = duration)]
+    pub(crate) verify_every: Duration,
     /// The memory of the whole node, such as 512MiB or 10GiB. To stay within it, the node moves idle data to its data
     /// directory. It needs about 64MiB without any data. The default is three quarters of the cgroup's limit, or
     /// otherwise half of the machine's memory

@@ -27,6 +27,7 @@ const DISK_FAULTS: &str = "raft_fleet_disk_faults";
 const MEMORY_LIMIT: &str = "dist_agent_memory_limit_bytes";
 const DATA: &str = "dist_agent_data_bytes";
 /// A gauge, with the label `file`.
+const FILES_VERIFIED: &str = "dist_agent_files_verified_timestamp_seconds";
 const CERTIFICATE_END: &str = "dist_agent_certificate_end_timestamp_seconds";
 const STUCK_EFFECTS: &str = "dist_agent_stuck_effects";
 const STREAMS: &str = "dist_agent_streams";
@@ -56,7 +57,9 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         }
     }
     if let Some(stats) = &usage.tables {
-        tables(&mut text, stats);
+        // The tables themselves know only the damage that a read has met.
+        let damaged = serving.iter().flat_map(|serving| serving.fleet().damaged_replicas());
+        tables(&mut text, stats, damaged.filter(|replica| !replica.is_deleted).count());
     }
     let certificates = measurements.certificates();
     if !certificates.is_empty() {
@@ -73,6 +76,15 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         let groups: Vec<&str> = serving.fleet().groups().iter().map(|group| group_state(group.state)).collect();
         by_state(&mut text, "raft_fleet_groups", &GROUP_STATES, &groups);
         disk_faults(&mut text, &serving.fleet().disk_faults());
+        if let Some(verification) = serving.fleet().file_verification() {
+            head(&mut text, FILES_VERIFIED, "gauge");
+            line(
+                &mut text,
+                FILES_VERIFIED,
+                "",
+                (verification.verified_at.unwrap_or_default().as_millis() / 1_000) as f64,
+            );
+        }
         let stuck = serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents);
         for (name, count) in [
             (STUCK_EFFECTS, stuck),
@@ -88,7 +100,7 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
     text
 }
 
-fn tables(text: &mut String, tables: &TableStats) {
+fn tables(text: &mut String, tables: &TableStats, damaged_replicas: usize) {
     for (name, kind, value) in [
         ("dist_agent_max_memory_bytes", "gauge", tables.max_memory_bytes),
         ("dist_agent_active_bytes", "gauge", tables.active_bytes),
@@ -99,7 +111,7 @@ fn tables(text: &mut String, tables: &TableStats) {
         ("dist_agent_table_disk_bytes", "gauge", tables.disk_bytes),
         ("dist_agent_disk_reserve_bytes", "gauge", disk_reserve(tables)),
         ("dist_agent_stalled_tables", "gauge", tables.stalled.len() as u64),
-        ("dist_agent_damaged_tables", "gauge", tables.damaged.len() as u64),
+        ("dist_agent_damaged_tables", "gauge", tables.damaged.len().max(damaged_replicas) as u64),
     ] {
         head(text, name, kind);
         line(text, name, "", value as f64);

@@ -39,6 +39,10 @@ const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_table_disk_bytes", "size of the files of tables, which hold rows and idle data"),
     ("dist_agent_disk_reserve_bytes", "free disk space below which the cluster refuses new data"),
     ("dist_agent_stalled_tables", "tables whose files cannot be written or compacted for now"),
+    (
+        "dist_agent_files_verified_timestamp_seconds",
+        "when the last complete verification of the node's files began; 0 before the first",
+    ),
     ("dist_agent_damaged_tables", "damaged tables whose replicas are not yet replaced"),
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),

@@ -161,7 +161,7 @@ pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
     let (mut stopped, damaged) = (fleet.stopped_replicas(), fleet.damaged_replicas());
     stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
     let damaged = damaged.iter().map(|replica| damage::of_replica(fleet, replica));
-    damaged.chain(stopped_replicas(fleet.name().as_str(), &stopped)).collect()
+    damaged.chain(damage::of_verification(fleet)).chain(stopped_replicas(fleet.name().as_str(), &stopped)).collect()
 }
 
 fn stale_file(node: &str, what: &str) -> Problem {
