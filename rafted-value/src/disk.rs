@@ -55,6 +55,12 @@ pub(crate) trait Disk: Send + Sync {
     /// Disables copy-on-write for new files in `dir`, so that these files can be overwritten even on a full disk. (With
     /// copy-on-write, overwriting needs free blocks.) Does nothing if the file system has no such option.
     fn overwrite_in_place(&self, _dir: &Path) {}
+    /// Frees the space of a part of a file that is never read again. Does nothing if the file system cannot do that.
+    fn discard(&self, _path: &Path, _offset: u64, _length: u64) {}
+    /// Returns the space that a file takes, or a directory with all its content. Unreadable parts count as empty.
+    fn occupied_bytes(&self, path: &Path) -> u64 {
+        self.open_to_read(path).and_then(|file| file.len()).unwrap_or(0)
+    }
     /// The additional virtual time that writing a batch of the log takes.
     #[cfg(any(test, feature = "test-store"))]
     fn delay(&self) -> std::time::Duration {
@@ -128,6 +134,30 @@ fn private_file() -> OpenOptions {
 pub(crate) struct RealDisk;
 
 impl Disk for RealDisk {
+    #[cfg(target_os = "linux")]
+    fn discard(&self, path: &Path, offset: u64, length: u64) {
+        use rustix::fs::{FallocateFlags, fallocate};
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let file = OpenOptions::new().write(true).open(path);
+        if let Err(error) = file.and_then(|file| Ok(fallocate(file, flags, offset, length)?)) {
+            tracing::trace!(path = %path.display(), %error, "cannot free a part of the file");
+        }
+    }
+
+    fn occupied_bytes(&self, path: &Path) -> u64 {
+        match fs::symlink_metadata(path) {
+            Ok(found) if found.is_dir() => {
+                let entries = fs::read_dir(path).into_iter().flatten().flatten();
+                entries.map(|entry| self.occupied_bytes(&entry.path())).sum()
+            }
+            #[cfg(unix)]
+            Ok(found) => found.len().min(std::os::unix::fs::MetadataExt::blocks(&found) * 512),
+            #[cfg(not(unix))]
+            Ok(found) => found.len(),
+            Err(_) => 0,
+        }
+    }
+
     fn overwrite_in_place(&self, dir: &Path) {
         if let Err(error) = system::overwrite_in_place(dir) {
             tracing::trace!(dir = %dir.display(), %error, "cannot disable copy-on-write for the directory");

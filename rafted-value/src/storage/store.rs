@@ -9,6 +9,7 @@
 //! ```
 
 mod verifying;
+mod space;
 mod scrubbing;
 mod initial_value;
 mod unsafe_recovery;
