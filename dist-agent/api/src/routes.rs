@@ -109,6 +109,9 @@ routes! {
 
     /// Lists how long the history of each module is kept.
     HISTORY_SETTINGS = GET "/v1/history", ADMIN, agents::history::settings((), ()) -> HistorySettings, errors: &[409];
+    /// Measures the history of each quota and module. This reads all histories, so it may need a long timeout.
+    HISTORY_USAGE = GET "/v1/history_usage", ADMIN,
+        agents::history::usage(HistoryUsageQuery, ()) -> HistoryUsage, errors: &[409];
     /// Sets how long the changes of a module's agents are kept. The module `*` stands for all without a setting.
     KEEP_HISTORY = PUT "/v1/history/{module}", ADMIN, agents::history::keep((), KeepHistory) -> (), statuses: &[204];
     /// Reads a page of an agent's changes, the newest first. Values are included only if the module shows its state.

@@ -67,6 +67,8 @@ pub const ROWS_FORMS: u32 = 4;
 pub const HISTORY_FORMS: u32 = 4;
 /// Idempotency keys can be kept for more than a day, and backups contain them.
 pub const LASTING_KEYS_FORMS: u32 = 4;
+/// Shards can measure their histories.
+pub(crate) const HISTORY_USAGE_FORMS: u32 = 5;
 
 #[cfg(test)]
 #[cfg(feature = "node")]

@@ -4,6 +4,7 @@ mod agent_requests;
 mod inspecting;
 mod types;
 mod history;
+mod history_usage;
 mod rewind;
 mod changes;
 mod erasure;
@@ -229,6 +230,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
         CtlCommand::History(HistoryCommand::Keep { module, keep, yes }) => history::keep(client, module, keep, *yes),
         CtlCommand::History(HistoryCommand::List) => history::list(client),
+        CtlCommand::History(HistoryCommand::Usage { quota }) => history_usage::run(client, quota.clone()),
         CtlCommand::History(HistoryCommand::Show(show)) => {
             return history::show(client, show, args.output).map(|()| None);
         }

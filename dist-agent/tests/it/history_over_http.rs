@@ -4,6 +4,7 @@ mod erasing;
 mod reading;
 mod rewinding;
 mod story;
+mod usage;
 
 use serde_json::{Value, json};
 

@@ -10,6 +10,10 @@ requests! {
         /// How long each change is kept, such as `30d`. The value `off` deletes the history.
         keep: String,
     }
+    HistoryUsageQuery {
+        /// Lists only the histories of this quota.
+        quota?: String,
+    }
     ChangedQuery {
         /// A time with its zone, or a time such as `10m ago`. For later pages, send `since` of the first answer.
         since: String,
@@ -40,6 +44,10 @@ requests! {
 }
 
 answers! {
+    /// The largest 1,000 histories, the largest first. `bytes` also includes those that are left out.
+    HistoryUsage { histories: Vec<HistorySize>, bytes: u64 }
+    /// `bytes` is the space on each replica, with the deleted rows that the history keeps.
+    HistorySize { quota: String, module: String, bytes: u64 }
     HistorySettings { modules: Vec<HistorySetting> }
     /// The module `*` stands for all modules without a setting. `earliest` is the earliest time for a rewind.
     HistorySetting { module: String, keep: String, earliest: Option<String> }

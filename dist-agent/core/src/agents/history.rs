@@ -2,6 +2,7 @@
 //! operator *rewind* the agent to an earlier time. `Agents::keep_history` switches it on for a module.
 
 mod requests;
+mod usage;
 
 use std::time::Duration;
 

@@ -25,6 +25,11 @@ pub(crate) enum HistoryCommand {
     },
     /// Lists how long the history of each module is kept, and the earliest time for a rewind
     List,
+    /// Lists the bytes that the history of each quota and module takes, the largest first. Reads all histories
+    Usage {
+        /// List only the histories of this quota
+        quota: Option<String>,
+    },
     /// Prints the changes of an agent, the newest first
     Show(ShowArgs),
 }

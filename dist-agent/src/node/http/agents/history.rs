@@ -10,10 +10,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{
-    CAUSES, ChangedAgents, ChangedQuery, HistoryPage, HistorySetting, HistorySettings, KeepHistory, PageQuery, Rewind,
-    RewindOutcome, RewindPlan, RewindQuery, RewindResult,
+    CAUSES, ChangedAgents, ChangedQuery, HistoryPage, HistorySetting, HistorySettings, HistorySize, HistoryUsage,
+    HistoryUsageQuery, KeepHistory, PageQuery, Rewind, RewindOutcome, RewindPlan, RewindQuery, RewindResult,
 };
-use dist_agent_core::agents::history::{Change, Plan, Setting};
+use dist_agent_core::agents::history::{Change, MAX_PAGE, Plan, Setting};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
@@ -44,6 +44,18 @@ pub(in crate::node::http) async fn settings(
         earliest: earliest.map(time_text),
     };
     Answer::json(&HistorySettings { modules: settings.into_iter().map(row).collect() })
+}
+
+pub(in crate::node::http) async fn usage(
+    State(shared): State<Shared>,
+    ApiQuery(asked): ApiQuery<HistoryUsageQuery>,
+    options: Options,
+) -> Result<Answer<HistoryUsage>, ApiError> {
+    let mut usage = shared.serving()?.agents.history_usage(options.timeout()).await?;
+    usage.retain(|((quota, _), _)| asked.quota.as_ref().is_none_or(|asked| asked == quota));
+    let bytes = usage.iter().map(|(_, bytes)| bytes).sum();
+    let rows = usage.into_iter().map(|((quota, module), bytes)| HistorySize { quota, module, bytes });
+    Answer::json(&HistoryUsage { histories: rows.take(MAX_PAGE as usize).collect(), bytes })
 }
 
 pub(in crate::node::http) async fn keep(
