@@ -278,6 +278,9 @@ pub struct Deciding<'a, V> {
     /// Whether the key has a history.
     #[doc(hidden)]
     pub has_history: bool,
+    /// How long the shard will remember the command, if the command has an id.
+    #[doc(hidden)]
+    pub remembered_for: Option<Duration>,
 }
 
 impl<'a, V> Deciding<'a, V> {
@@ -293,6 +296,7 @@ impl<'a, V> Deciding<'a, V> {
             is_overdue: false,
             hands_over,
             has_history: false,
+            remembered_for: None,
         }
     }
 }

@@ -231,6 +231,11 @@ impl Agents {
         });
         let (local, weak) = (&agents.inner.registry.local, Arc::downgrade(&agents.inner.nodes));
         local.learn_versions_from(Box::new(move |module| Some(weak.upgrade()?.published().in_use(module))));
+        let weak = Arc::downgrade(&agents.inner);
+        local.learn_disk_room_from(Box::new(move |key| {
+            let inner = weak.upgrade()?;
+            Some(inner.nodes.published().room.on_disks(|| inner.keyspace.group_of(key)))
+        }));
         let sending = (Arc::downgrade(&agents.inner), kv.clone(), config);
         supervise(&mut tasks, node, "effect sender", &sending, |(agents, kv, config)| {
             EffectSender::new(agents, kv, config).run()

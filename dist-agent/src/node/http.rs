@@ -310,7 +310,10 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
         return Err(ApiError::new(Code::NotReady, "this node is about to stop: ask another node"));
     }
     let fleet = serving.fleet();
-    if let Some(fault) = fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str()) {
+    // A node with a full disk stays ready. If all disks are full, clients must still be able to read and delete.
+    if let Some(fault) =
+        fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str() && !fault.is_full())
+    {
         return Err(ApiError::new(Code::NotReady, problems::describe_disk_fault(fault)));
     }
     // `/readyz` has no authentication or rate limit, so check the leaders at most once a second.

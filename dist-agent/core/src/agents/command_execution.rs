@@ -63,6 +63,8 @@ pub(crate) struct CommandExecution<'a> {
     effect: Option<Box<SentEffect>>,
     /// While a node or the quota is full, the error for this command in case it would add data.
     full: Option<Box<AgentError>>,
+    /// Whether the cause of `full` is a disk. The leader then decides whether the idempotency key has room.
+    lacks_disk: bool,
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
     began: Instant,
@@ -139,6 +141,7 @@ impl<'a> CommandExecution<'a> {
             caller: Caller::Program,
             effect: None,
             full: None,
+            lacks_disk: false,
             answers: None,
             began,
             timeout,
@@ -220,7 +223,7 @@ impl<'a> CommandExecution<'a> {
             self.timeout = self.left();
         }
         let published = self.agents.nodes.published();
-        if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
+        if !published.writes_forms(self.module.newest_version_forms()) || published.room.full_node(|| None).is_some() {
             Box::pin(self.check_cluster()).await?;
             Box::pin(self.convert_for_rollback()).await?;
             self.timeout = self.left();
@@ -242,7 +245,7 @@ impl<'a> CommandExecution<'a> {
                 self.check_quota(&terms);
                 terms.incarnation
             };
-            if self.full.is_some() {
+            if self.full.is_some() && !self.lacks_disk {
                 Box::pin(self.check_lasting_key()).await?;
             }
             let range = match self.agents.keyspace.range_of(self.id.as_stored()) {
@@ -327,13 +330,12 @@ impl<'a> CommandExecution<'a> {
     async fn check_cluster(&mut self) -> Result<(), AgentError> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
-        let Err(full) = nodes.published().check_room() else { return Ok(()) };
-        if self.runs_when_full() {
-            return Ok(());
-        }
         let published = nodes.published();
-        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || published.has_room_for_records()) {
-            self.full = Some(Box::new(full));
+        let node = published.room.full_node(|| self.agents.keyspace.group_of(self.id.as_stored()));
+        let Some(node) = node.filter(|_| !self.runs_when_full()) else { return Ok(()) };
+        let (full, lacks_disk) = (node.refusal(), node.lacks_disk());
+        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || lacks_disk || node.has_room_for_records()) {
+            (self.full, self.lacks_disk) = (Some(Box::new(full)), lacks_disk);
             return Ok(());
         }
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.

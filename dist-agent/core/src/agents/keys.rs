@@ -142,11 +142,14 @@ impl Agents {
         deadline: Instant,
     ) -> Result<(), KeysError> {
         let published = self.nodes().published();
-        let Err(full) = published.check_room() else { return Ok(()) };
+        let Some(full) = published.room.full_node(|| keyspace.group_of(key)) else { return Ok(()) };
         let left = || deadline.saturating_duration_since(Instant::now());
-        if name.is_none() || published.has_room_for_records() {
+        let may_renew = name.is_none() || full.has_room_for_records();
+        if may_renew || full.lacks_disk() {
             match keyspace.query(key, ()).timeout(left()).await {
-                Ok(current) if bytes.len() <= current.len() => return Ok(()),
+                Ok(current) if bytes.len() < current.len() || may_renew && bytes.len() == current.len() => {
+                    return Ok(());
+                }
                 Ok(_) | Err(KvError::KeyNotFound { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -154,7 +157,7 @@ impl Agents {
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's result.
         match name {
             Some(name) if name.is_remembered(keyspace, key, left()).await => Ok(()),
-            _ => Err(KeysError::Refused(full)),
+            _ => Err(KeysError::Refused(full.refusal())),
         }
     }
 }

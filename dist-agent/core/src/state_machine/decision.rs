@@ -25,13 +25,15 @@
 //!
 //! [`Agent::downgrade`]: crate::Agent::downgrade
 
+mod full_disks;
+
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
 use super::local_state::{InUse, running_handlers};
 use super::registry::{Registry, local};
 use super::results::{
-    check_growth, find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
+    find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
 };
 use super::{due_timeout, firing};
 use crate::agent::module::{Inputs, Module, catch_panic};
@@ -211,7 +213,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
                 let fitting = |handled: HandlerOutcome| {
                     handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
                 };
-                let handled = check_growth(call.may_grow, known, handled).and_then(fitting);
+                let handled = full_disks::check_room(deciding, (key, known), call.may_grow, handled).and_then(fitting);
                 Decision::new(on, deciding, (known, called), handled)
             }
             Err(undecided) => return undecided.into(),
@@ -260,6 +262,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         // timeout marks the end of the pause, so no handler runs.
         _ if cell.held_until().is_some() => return Decided::Unchanged,
         _ if cell.rewinding().is_some() => return Decided::Unchanged,
+        Schedule::Timeout { .. } if full_disks::delays_timers(deciding, key) => return Decided::Later,
         Schedule::Timeout { due } if due <= at.tick() => due,
         // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.
         Schedule::Deactivate { due, .. } if due <= at.tick() => return Decided::Unchanged,

@@ -132,7 +132,11 @@ fn disk_faults(text: &mut String, faults: &[DiskFault]) {
         head(text, DISK_FAULTS, "gauge");
     }
     for fault in faults {
-        let state = if fault.failure.is_some() { "failed" } else { "hung" };
+        let state = match fault.failure {
+            Some(_) => "failed",
+            None if fault.is_full() => "full",
+            None => "hung",
+        };
         line(text, DISK_FAULTS, &format!("node=\"{}\",state=\"{state}\"", escape(&fault.node)), 1.0);
     }
 }

@@ -110,7 +110,10 @@ impl Agents {
         if plan.effects_sent + plan.effects_received > 0 && !despite_effects {
             return Ok(Rewound::HasEffects);
         }
-        self.inner.nodes.published().check_room()?;
+        if let Some(full) = self.inner.nodes.published().room.full_node(|| self.inner.keyspace.group_of(id.as_stored()))
+        {
+            return Err(full.refusal());
+        }
         loop {
             let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Rewind(request));
             match command.timeout(left(deadline)).await? {
