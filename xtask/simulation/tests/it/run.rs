@@ -9,7 +9,7 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use raft_fleet::FleetConfig;
 use raft_kv::{Policy, fingerprint};
 use testkit::Random;
-use testkit::faults::Nodes as _;
+use testkit::faults::{Fault, Nodes as _};
 use testkit::fleet::World;
 use testkit::machines::Machines;
 use tokio::time::{Instant, sleep};
@@ -72,6 +72,9 @@ async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, mut random:
     let (erased, _) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads));
     if cluster.plan.has(Feature::Purge) {
         exact::check_purge(cluster, &erased, seed()).await;
+    }
+    if cluster.plan.faults.contains(&Fault::FullDisk) {
+        accounts::on_full_disks(cluster, seed()).await;
     }
     replicas::compare(cluster).await;
 }
