@@ -234,14 +234,14 @@ pub struct FileVerification {
     pub log_damage: Option<String>,
 }
 
-/// A disk that hangs or has failed, as its node has reported.
+/// A disk that hangs, is full or has failed, as its node has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskFault {
     /// The name of the node.
     pub node: String,
-    /// The error with which the node has stopped; `None` if the disk hangs.
+    /// The error with which the node has stopped; `None` if the disk hangs or is full.
     pub failure: Option<String>,
-    /// How long the node's write had been waiting at the time of the last report; zero for a failure.
+    /// How long the node's write had been waiting at the time of the last report; zero unless the disk hangs.
     pub waited: Duration,
 }

@@ -94,8 +94,8 @@ impl Fleet {
         })
     }
 
-    /// Returns the disks in the cluster that hang, or have failed in the last ten minutes, sorted by node. A disk hangs
-    /// if a write to the log has waited for 5 s. Other nodes then take over the groups that its node leads.
+    /// Returns the disks in the cluster that hang, are full, or have failed in the last ten minutes, sorted by node. A
+    /// disk hangs if a write to the log has waited for 5 s. Other nodes take over the groups that such a node leads.
     pub fn disk_faults(&self) -> Vec<DiskFault> {
         self.node().disk_faults.all()
     }

@@ -37,7 +37,7 @@ const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_table_cache_hits_total", "blocks of tables that were found in the cache"),
     ("dist_agent_table_cache_misses_total", "blocks of tables that were read from files"),
     ("dist_agent_table_disk_bytes", "size of the files of tables, which hold rows and idle data"),
-    ("dist_agent_disk_reserve_bytes", "free disk space below which the cluster refuses new data"),
+    ("dist_agent_disk_reserve_bytes", "free disk space below which the disk counts as nearly full"),
     ("dist_agent_stalled_tables", "tables whose files cannot be written or compacted for now"),
     (
         "dist_agent_files_verified_timestamp_seconds",
@@ -47,7 +47,7 @@ const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),
     ("raft_fleet_groups", "groups of the cluster, as this node knows them"),
-    ("raft_fleet_disk_faults", "1 for each node whose disk hangs, or has failed in the last ten minutes"),
+    ("raft_fleet_disk_faults", "1 for each node whose disk hangs, is full, or has failed in the last ten minutes"),
     ("process_cpu_seconds_total", "processor time that the process has used"),
     ("process_resident_memory_bytes", "memory that the process uses"),
     ("process_virtual_memory_bytes", "address space that the process has reserved"),
