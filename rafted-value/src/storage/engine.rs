@@ -10,7 +10,7 @@ mod lsm;
 mod simulated;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Returns the engine for the real disk, which keeps each table in a subdirectory of `dir`. This call does no I/O.
@@ -23,6 +23,17 @@ pub(crate) fn system(dir: PathBuf, cache_bytes: u64) -> Option<Arc<dyn Engine>> 
 #[cfg(not(feature = "disk"))]
 pub(crate) fn system(_dir: PathBuf, _cache_bytes: u64) -> Option<Arc<dyn Engine>> {
     None
+}
+
+/// Opens the table in `dir` for a salvage, and adds a line to `damage` for each damaged place.
+#[cfg(feature = "disk")]
+pub(crate) fn remains(dir: &Path, damage: &mut Vec<String>) -> io::Result<Box<dyn Remains>> {
+    Ok(Box::new(lsm::remains::TreeRemains::read(dir, damage)))
+}
+
+#[cfg(not(feature = "disk"))]
+pub(crate) fn remains(_dir: &Path, _damage: &mut Vec<String>) -> io::Result<Box<dyn Remains>> {
+    Err(io::Error::other("this program cannot read tables; build it with the feature `disk`"))
 }
 
 /// Returns an engine for tests, which keeps each table in one file in `dir`.
@@ -83,6 +94,17 @@ pub(crate) trait View: Send + Sync {
     /// Returns the rows from `start` up to, but not including, `end`. The iterator ends after an error.
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = io::Result<Row>>>;
 }
+
+/// The rows of a damaged table. A row is returned only if no damaged block can have replaced or deleted it.
+pub(crate) trait Remains: Send + Sync {
+    fn get(&self, key: &[u8]) -> Result<Option<Arc<[u8]>>, Unreadable>;
+    /// Like [`View::range`], but the iterator continues after an error.
+    fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = Result<Row, Unreadable>> + '_>;
+}
+
+/// A damaged block may have had the wanted rows.
+#[cfg_attr(not(feature = "disk"), allow(dead_code, reason = "only the engine finds damaged blocks"))]
+pub(crate) struct Unreadable;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FileStats {

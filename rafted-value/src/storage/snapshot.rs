@@ -17,6 +17,7 @@
 //! in-memory store, which has no files and keeps whole snapshots in memory.
 
 mod verify;
+mod remains;
 mod space;
 mod with_table;
 #[cfg(any(test, feature = "test-store"))]
@@ -59,6 +60,7 @@ use crate::value::table::Table;
 
 pub(crate) use self::content::Content;
 pub(crate) use self::partial_transfers::Refusal;
+pub(crate) use self::remains::read_remains;
 pub use self::transfer_limits::SnapshotLimits;
 pub(crate) use self::transfer_limits::SnapshotThrottle;
 pub(crate) use self::verify::verify;

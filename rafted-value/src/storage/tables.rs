@@ -10,6 +10,7 @@
 
 mod space;
 mod replica_table;
+mod salvaged_base;
 mod tree;
 mod shares;
 
@@ -23,6 +24,7 @@ use tokio::sync::Semaphore;
 
 use self::replica_table::TableState;
 pub(crate) use self::replica_table::{ReplicaTable, Turn};
+pub(crate) use self::salvaged_base::SalvagedBase;
 pub(crate) use self::shares::Shares;
 use self::tree::Folder;
 pub(crate) use self::tree::{Tree, TreeBase};

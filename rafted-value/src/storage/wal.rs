@@ -36,6 +36,7 @@ mod verify;
 mod wake;
 mod appender;
 mod inspect;
+mod remains;
 mod recovery;
 mod replay;
 mod segment_survey;
@@ -73,6 +74,7 @@ pub(crate) use self::config::WalConfig;
 pub use self::error::WalError;
 pub(crate) use self::inspect::LogView;
 pub use self::inspect::{InspectedSegment, LogEnd, SegmentState};
+pub(crate) use self::remains::LogRemains;
 pub use self::summary::WalStats;
 pub(crate) use self::summary::{
     Done, LogEntry, Pinned, ReplicaLogState, ReplicaRecord, SnapshotPointer, VoteRecord, until_written,

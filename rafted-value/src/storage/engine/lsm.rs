@@ -5,6 +5,7 @@
 //! This file uses parts of the library that are hidden from its documentation, and `checks.rs` reads its file format.
 //! So the library's version is pinned. Before you raise it, run the engine's tests, including the long ones.
 
+pub(super) mod remains;
 mod checks;
 
 use std::collections::BTreeSet;

@@ -77,23 +77,30 @@ pub(super) fn current_for(dir: &Path, id: u64) -> io::Result<Vec<u8>> {
 
 /// Checks the newest version file, and returns the path and the checksum of each of its data files.
 fn data_files(dir: &Path) -> io::Result<Vec<(PathBuf, u128)>> {
+    Ok(runs(dir)?.concat())
+}
+
+/// Like [`data_files`], by runs. The newest run comes first.
+pub(super) fn runs(dir: &Path) -> io::Result<Vec<Vec<(PathBuf, u128)>>> {
     let (id, expected) = read_current(dir)?;
     reading(&version_path(dir, id), |file| {
         check_whole(file, expected)?;
         let list = section(file, b"tables")?;
         let list = &mut list.as_slice();
-        let mut files = Vec::new();
+        let mut runs = Vec::new();
         for _level in 0..u8::from_le_bytes(take(list)?) {
             for _run in 0..u8::from_le_bytes(take(list)?) {
+                let mut files = Vec::new();
                 for _file in 0..u32::from_le_bytes(take(list)?) {
                     let id = u64::from_le_bytes(take(list)?);
                     let [_checksum_type] = take(list)?;
                     files.push((data_path(dir, id), u128::from_le_bytes(take(list)?)));
                     let _sequence_number = u64::from_le_bytes(take(list)?);
                 }
+                runs.push(files);
             }
         }
-        Ok(files)
+        Ok(runs)
     })
 }
 
@@ -104,7 +111,7 @@ fn check_whole(file: &File, expected: u128) -> io::Result<u64> {
 }
 
 /// Reads and checks the list of a file's sections.
-fn table_of_contents(file: &File) -> io::Result<Vec<u8>> {
+pub(super) fn table_of_contents(file: &File) -> io::Result<Vec<u8>> {
     let end = file.len()?.saturating_sub(TRAILER_BYTES as u64);
     let mut trailer = [0; TRAILER_BYTES];
     file.read_at(&mut trailer, end)?;
