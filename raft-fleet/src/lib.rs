@@ -89,5 +89,6 @@ pub use crate::{
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
     fleet::purging::PurgeReport,
+    replicas::stored_type_name,
     upgrade::{awaits_first_release, held_note, released_forms},
 };

@@ -557,6 +557,11 @@ fn failed(error: impl std::fmt::Display) -> ReplicaError {
     ReplicaError::Other(error.to_string())
 }
 
+/// Returns the name of a replica's type, given the `detail` that its store keeps.
+pub fn stored_type_name(detail: &[u8]) -> Option<String> {
+    rafted_value::decode::<ReplicaMetadata>(detail).ok().map(|detail| detail.type_name)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
