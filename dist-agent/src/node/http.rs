@@ -18,7 +18,7 @@ mod expiry;
 mod numbers;
 pub(crate) mod peers;
 mod problems;
-mod quotas;
+pub(crate) mod quotas;
 mod recovery;
 mod upgrade;
 mod workers;

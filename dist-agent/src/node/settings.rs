@@ -78,6 +78,18 @@ pub(crate) enum Command {
     Ctl(Box<CtlArgs>),
     /// Inspects the write-ahead log of a stopped node, or verifies all its data
     Wal(WalArgs),
+    /// Writes a backup from the data directories of stopped nodes, even if their files are damaged
+    ///
+    /// It changes nothing in the directories, and prints one line of JSON for each agent or key that it cannot read. It
+    /// exits with 0 if the file is complete, with 1 if data may be missing from it, and with 2 if it wrote no file.
+    Salvage {
+        /// All data directories that are left of the cluster, or copies of them
+        #[arg(required = true, value_name = "DIR")]
+        dirs: Vec<PathBuf>,
+        /// The backup file, which must not exist yet
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
     /// Recovers the cluster after its cluster group has permanently lost its majority. The cluster group is the Raft
     /// group that lists all nodes and groups. Stop all nodes first
     #[command(subcommand, after_help = CLUSTER_RECOVERY_STEPS.replace("dist-agent", own_name()))]

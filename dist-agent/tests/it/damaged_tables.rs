@@ -1,5 +1,7 @@
 //! Flips bits in the files of the real storage engine, on running and on stopped nodes.
 
+mod salvaging;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};

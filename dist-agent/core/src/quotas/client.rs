@@ -511,6 +511,15 @@ impl Quotas {
 /// A quota, with its bytes if the cluster counts them.
 type Entry = (QuotaEntry, Option<QuotaBytes>);
 
+/// Returns all quotas of a group that is not running, each with its incarnation.
+pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, (Quota, Option<QuotaBytes>))> {
+    group.sized_entries().map(|(name, sized)| {
+        let QuotaEntry { incarnation, limit, used, rate, .. } = sized.entry;
+        let quota = Quota { name: name.to_owned(), limit, rate: rate.and_then(RateLimit::rate), count: used };
+        (incarnation, (quota, Some(QuotaBytes { used: sized.bytes, max: sized.max_bytes })))
+    })
+}
+
 fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, AgentError> {
     match answer {
         QuotaGroupAnswer::Quota(entry) => Ok(entry.map(|entry| (entry, None))),
