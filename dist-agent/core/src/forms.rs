@@ -4,7 +4,7 @@
 use rafted_value::VersionByForms;
 
 /// An agent as its shard stores it (`AgentCell`).
-pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 5]);
+pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6]);
 /// `SavedCell`, which backups use, too.
 pub(crate) const SAVED_VERSION: u32 = CELL.at(1);
 /// Handlers normally run only on the leader.
@@ -26,6 +26,8 @@ pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
 pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
 /// A decision can name its reason, and can erase the agent.
 pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
+/// A delivery from a backup keeps its id.
+pub(crate) const KEEPS_DELIVERY_IDS_SINCE: u32 = CELL.at(KEPT_DELIVERY_IDS_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
@@ -69,6 +71,10 @@ pub const HISTORY_FORMS: u32 = 4;
 pub const LASTING_KEYS_FORMS: u32 = 4;
 /// Shards can measure their histories.
 pub(crate) const HISTORY_USAGE_FORMS: u32 = 5;
+/// An outbox can have deliveries that keep an earlier id.
+pub(crate) const KEPT_DELIVERY_IDS_FORMS: u32 = 5;
+/// A rewind can bring back the timers that have fired.
+pub(crate) const REFIRING_FORMS: u32 = 5;
 
 #[cfg(test)]
 #[cfg(feature = "node")]

@@ -123,3 +123,11 @@ pub struct Plan {
     /// The state after the rewind.
     pub then: Option<Encoded>,
 }
+
+impl Plan {
+    /// Whether a timer has made one of the changes. Returns `None` if `undone` has too few changes to decide that.
+    pub fn undoes_timer(&self) -> Option<bool> {
+        let is_shown = self.undone.iter().any(|change| change.cause == Cause::Timer);
+        (is_shown || self.changes == self.undone.len() as u64).then_some(is_shown)
+    }
+}

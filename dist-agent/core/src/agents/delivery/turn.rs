@@ -291,8 +291,9 @@ impl<'a> Sender<'a> {
         let PendingEffect { serial, hops, kind } = effect;
         check_hops(hops).map_err(NotDelivered::Never)?;
         let (inner, effect) = (&self.agents.inner, self.effect_id(serial));
-        if let EffectKind::Deliver { sink, payload } = kind {
-            let id = effect.name(self.id.as_stored());
+        let kept_id = kind.kept_id();
+        if let EffectKind::Deliver { sink, payload } | EffectKind::DeliverAs { sink, payload, .. } = kind {
+            let id = kept_id.unwrap_or(effect).name(self.id.as_stored());
             return self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await;
         }
         let id = AgentId::from_stored(&kind.target()).map_err(|error| NotDelivered::Never(error.to_string()))?;
