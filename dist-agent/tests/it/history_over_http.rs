@@ -1,5 +1,6 @@
 //! Tests the histories of agents, rewinds and erasure, through HTTP and `ctl`.
 
+mod all_modules;
 mod erasing;
 mod reading;
 mod rewinding;
