@@ -169,7 +169,8 @@ impl Nodes for Cluster<'_> {
         let builder = self.world.builder(node).store_config(store.with_faulty_disk(disk.clone(), SEGMENT_BYTES));
         let config = AgentsConfig::default().with_tick_interval(Duration::from_millis(100)).unwrap();
         let (registry, config) = (Arc::new((self.modules)()), config.with_shards(1).unwrap());
-        let (builder, types) = Agents::register(builder, KeyedTypes::new(), registry.clone(), &config).unwrap();
+        let types = KeyedTypes::new().with::<dist_agent::blob::Blob>();
+        let (builder, types) = Agents::register(builder, types, registry.clone(), &config).unwrap();
         self.machines.handle(node).spawn(async move {
             let ready = async {
                 let fleet = builder.start().await?;

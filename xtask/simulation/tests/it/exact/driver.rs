@@ -255,7 +255,7 @@ impl Driver<'_> {
     /// Waits until all timers, calls and deliveries have arrived.
     async fn settle(&mut self) {
         let check = async || {
-            self.awaited_deliveries.retain(|id| !self.deliveries.0.lock().contains(id));
+            self.awaited_deliveries.retain(|id| !self.deliveries.0.lock().contains_key(id));
             let mut waiting = self.awaited_deliveries.len();
             for at in [0, 1] {
                 self.read(at).await;
@@ -297,20 +297,25 @@ impl Driver<'_> {
         let first_undone = changes[changes.len().saturating_sub(undone as usize)].time;
         let to = LogTime::from_millis(first_undone.as_millis() - 1);
         let kept = changes.partition_point(|change| change.time <= to);
-        self.note(at, format!("is rewound to {kept} of {} changes", changes.len()));
+        let refires = self.requests.random.percent(50);
+        self.note(at, format!("is rewound to {kept} of {} changes; refires: {refires}", changes.len()));
         let Agent { id, model, messages, .. } = &mut self.agents[at];
         messages.end_era();
         let request = |agents: Agents| {
             let id = id.clone();
             async move {
-                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
+                let outcome = match refires {
+                    true => agents.rewind_and_refire(&id, to, newest, true, TIMEOUT).await?,
+                    false => agents.rewind(&id, to, newest, true, TIMEOUT).await?,
+                };
+                match outcome {
                     Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
                     outcome => Ok(outcome),
                 }
             }
         };
         assert_eq!(self.requests.operate("a rewind", request).await, Rewound::Done);
-        model.rewind(kept);
+        model.rewind(kept, refires);
         self.read(at).await;
     }
 
@@ -385,6 +390,21 @@ impl Driver<'_> {
         let ids = self.ids();
         self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.clone())).await;
         self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);
+        if self.may_have_dead_letters && self.requests.random.percent(70) {
+            self.send_letters().await;
+        }
+    }
+
+    /// Sends the restored deliveries again. The sink checks their ids.
+    async fn send_letters(&mut self) {
+        for at in [0, 1] {
+            let request = |agents: Agents| {
+                let id = self.agents[at].id.clone();
+                async move { agents.send_dead_letters(&id, TIMEOUT).await }
+            };
+            let letters = self.requests.operate("a repeat of dead letters", request).await;
+            self.note(at, format!("sends {} dead letters", letters.sent));
+        }
     }
 
     /// Begins a restore that never ends. The agents stay as they are, but the old rows are back on the disks.

@@ -163,13 +163,15 @@ impl Model {
         self.push(None);
     }
 
-    /// Undoes all changes but the first `kept`. All reminders must have fired, and they stay fired. A list never uses a
-    /// number twice.
-    pub fn rewind(&mut self, kept: usize) {
+    /// Undoes all changes but the first `kept`. All reminders must have fired, and they stay fired unless the rewind
+    /// `refires`. A list never uses a number twice.
+    pub fn rewind(&mut self, kept: usize, refires: bool) {
         let states = self.history[kept.saturating_sub(1)..].iter().filter_map(|change| change.after.as_ref());
         let next_number = states.map(|state| state.next_number).max().unwrap_or(0);
         let then = self.history[..kept].last().and_then(|change| change.after.clone());
-        self.push(then.map(|then| State { next_number, reminders: BTreeSet::new(), ..then }));
+        let reminders = then.as_ref().filter(|_| refires).map(|then| then.reminders.clone()).unwrap_or_default();
+        self.awaited.extend(&reminders);
+        self.push(then.map(|then| State { next_number, reminders, ..then }));
     }
 
     pub fn save(&self) -> Option<Saved> {
