@@ -64,6 +64,7 @@ use crate::agent::module::Module;
 use crate::agents::active_agents::ActiveAgents;
 use crate::agents::delivery::EffectSender;
 use crate::agents::delivery::schedule::{SinkPauses, StuckEffects};
+use crate::agents::delivery::sink_gate::SinkGate;
 use crate::agents::nodes::{Nodes, Source};
 use crate::agents::request_counts::{RequestCounts, RequestKind, TypeTotals};
 use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
@@ -117,6 +118,7 @@ pub(crate) struct Inner {
     pub(crate) stuck: Mutex<Option<StuckEffects>>,
     report_health: ReportHealth,
     pub(crate) sink_pauses: Mutex<SinkPauses>,
+    sink_gate: SinkGate,
     pub(crate) hubs: listening::Hubs,
     pub(crate) switched_shards: listening::SwitchedShards,
     access: Access,
@@ -236,6 +238,7 @@ impl Agents {
             let inner = weak.upgrade()?;
             Some(inner.nodes.published().room.on_disks(|| inner.keyspace.group_of(key)))
         }));
+        agents.inner.sink_gate.stop_timeout.get_or_init(|| config.sink_stop_timeout());
         let sending = (Arc::downgrade(&agents.inner), kv.clone(), config);
         supervise(&mut tasks, node, "effect sender", &sending, |(agents, kv, config)| {
             EffectSender::new(agents, kv, config).run()
@@ -311,6 +314,7 @@ impl Agents {
             stuck: Mutex::default(),
             report_health: ReportHealth::default(),
             sink_pauses: Mutex::default(),
+            sink_gate: SinkGate::default(),
             hubs: listening::Hubs::default(),
             switched_shards: listening::SwitchedShards::default(),
             access,
@@ -520,7 +524,10 @@ impl Agents {
     /// [`Agents::builder`], the call stops the agents, the keyspaces and the fleet. If the node was started with
     /// `NodeBuilder` or [`Agents::start`], the call stops only the background tasks for quotas and effects. In a
     /// process that is not a node, the call closes the connections.
+    ///
+    /// A node first lets its running calls of sinks finish; see [`AgentsConfig::with_sink_stop_timeout`].
     pub async fn shutdown(&self) {
+        self.finish_sink_calls(Duration::ZERO).await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         // Give the unused slots back to their quotas. Otherwise other nodes would have to wait until the slots expire.

@@ -188,8 +188,11 @@ impl Server {
 
     /// Stops the program's tasks and live workers while the node still serves. Workers save their states and move to
     /// other nodes. Returns the errors of the tasks that fail meanwhile. Call this before [`Server::stop`].
+    ///
+    /// Then lets the running calls of sinks finish. The node still serves, because a sink may send requests to it.
     pub(crate) async fn end_own_code(&mut self) -> Vec<OwnCodeError> {
         tracing::info!("the node is stopping");
+        let began = tokio::time::Instant::now();
         self.shared.announce_stop();
         // Abort the startup task first, and wait until it has finished. Otherwise, it could still start tasks, or
         // report that the node serves.
@@ -197,7 +200,12 @@ impl Server {
         if !self.starting.is_finished() {
             let _ = (&mut self.starting).await;
         }
-        self.own_tasks.end().await
+        let errors = self.own_tasks.end().await;
+        let serving = self.serving.borrow().clone();
+        if let Some(serving) = serving {
+            serving.agents.finish_sink_calls(began.elapsed()).await;
+        }
+        errors
     }
 
     /// Stops the node. The node accepts no more requests, finishes the requests in flight, and hands its leaderships
