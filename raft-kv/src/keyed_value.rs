@@ -281,6 +281,9 @@ pub struct Deciding<'a, V> {
     /// How long the shard will remember the command, if the command has an id.
     #[doc(hidden)]
     pub remembered_for: Option<Duration>,
+    /// For a timeout, the value in the leader's replica. Unlike a prediction, it has the changes of neutral commands.
+    #[doc(hidden)]
+    pub applied: Option<&'a V>,
 }
 
 impl<'a, V> Deciding<'a, V> {
@@ -297,6 +300,7 @@ impl<'a, V> Deciding<'a, V> {
             hands_over,
             has_history: false,
             remembered_for: None,
+            applied: None,
         }
     }
 }

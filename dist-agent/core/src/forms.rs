@@ -28,6 +28,8 @@ pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
 pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
 /// A delivery from a backup keeps its id.
 pub(crate) const KEEPS_DELIVERY_IDS_SINCE: u32 = CELL.at(KEPT_DELIVERY_IDS_FORMS);
+/// A timer can be declared, and its deliveries can be withdrawn.
+pub(crate) const DECLARED_TIMERS_SINCE: u32 = CELL.at(DECLARED_TIMERS_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
@@ -75,6 +77,8 @@ pub(crate) const HISTORY_USAGE_FORMS: u32 = 5;
 pub(crate) const KEPT_DELIVERY_IDS_FORMS: u32 = 5;
 /// A rewind can bring back the timers that have fired.
 pub(crate) const REFIRING_FORMS: u32 = 5;
+/// Timers can be declared.
+pub const DECLARED_TIMERS_FORMS: u32 = 5;
 
 #[cfg(test)]
 #[cfg(feature = "node")]

@@ -255,7 +255,8 @@ impl AgentCell {
                 return AgentAnswer::EffectFailures(failures.unwrap_or_default());
             }
             AgentQuery::Effects => {
-                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
+                let outbox = self.outbox.clone().map(|outbox| outbox.unmarked());
+                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox };
             }
         };
         if self.activation.incarnation != query.incarnation {

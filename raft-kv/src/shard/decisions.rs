@@ -210,10 +210,11 @@ impl<K: KeyedValue> Turn<'_, K> {
         decide: impl FnOnce(&Deciding<'_, K>) -> Decided<K>,
     ) -> InTime<Planned<K::Command>> {
         let call = Call { key, id: self.id, round: self.round.number(), began: self.round.monotonic() };
+        let due = applied.as_ref().filter(|_| self.id == TIMEOUT_ID).cloned();
         let Some((inputs, late)) = self.plan.lock().begin(self.round, call, applied, self.table) else {
             return Ok(Planned::Busy);
         };
-        match late.map_or_else(|| self.run(&inputs, call.began, decide), Ok) {
+        match late.map_or_else(|| self.run(&inputs, due.as_ref().map(|record| &record.value), call.began, decide), Ok) {
             Ok(decided) => Ok(self.plan.lock().record(call, inputs, decided)),
             Err(Late(decided)) => {
                 let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.into_rows() };
@@ -227,6 +228,7 @@ impl<K: KeyedValue> Turn<'_, K> {
     fn run(
         &self,
         inputs: &Inputs<K>,
+        applied: Option<&K>,
         now: Duration,
         decide: impl FnOnce(&Deciding<'_, K>) -> Decided<K>,
     ) -> Result<Decided<K>, Late<Decided<K>>> {
@@ -234,8 +236,18 @@ impl<K: KeyedValue> Turn<'_, K> {
         let context = self.round.context().with_table(inputs.table().unwrap_or(&no_rows), random);
         let (basis, max_bytes, &Inputs { is_overdue, has_history, .. }) = (inputs.basis(), self.max_bytes, inputs);
         let remembered_for = self.remembered_for;
-        let deciding =
-            Deciding { basis, remembered_for, context, now, random, max_bytes, is_overdue, hands_over, has_history };
+        let deciding = Deciding {
+            basis,
+            remembered_for,
+            context,
+            now,
+            random,
+            max_bytes,
+            is_overdue,
+            hands_over,
+            has_history,
+            applied,
+        };
         // The `KeyedValue` implementation should catch panics in user code, and return them as results. A panic that
         // reaches this point is a bug in that implementation. The command then goes into the log unchanged.
         let code = || catch_unwind(AssertUnwindSafe(|| decide(&deciding))).unwrap_or(Decided::Unchanged);

@@ -21,6 +21,7 @@ use crate::stored::effects::EffectKind;
 use crate::stored::outcome::HandlerOutcome;
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
 
+pub(crate) use self::calling::too_early_to_declare;
 pub use self::calling::{Inputs, Ran};
 
 /// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.

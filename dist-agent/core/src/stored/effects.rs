@@ -1,5 +1,6 @@
 //! An *effect* as it is stored: a command to another agent, or a delivery to an external system.
 
+pub(crate) mod timer_runs;
 pub mod outbox;
 pub mod dead_letter;
 mod follow_ups;
@@ -25,6 +26,10 @@ rafted_value::messages! {
         /// A delivery whose sink always gets this `id`, because it may have received the delivery before a restore.
         /// The box keeps the alignment of this enum.
         DeliverAs { sink: String, payload: Vec<u8>, id: Box<EffectId> },
+        /// A delivery that a run of a declared timer has made (`timer_runs.rs`).
+        TimerRun { sink: String, payload: Vec<u8>, timer: String },
+        /// Removes the waiting deliveries of a timer. Only outcomes contain this variant, and outboxes never do.
+        Withdraw { timer: String },
     }
 }
 
@@ -49,7 +54,7 @@ impl EffectKind {
 
     /// Whether programs before forms 5 cannot read this effect.
     pub(crate) fn needs_version_6(&self) -> bool {
-        matches!(self, Self::DeliverAs { .. })
+        matches!(self, Self::DeliverAs { .. } | Self::TimerRun { .. })
     }
 
     /// If the target is an agent, returns the version and the bytes of the command.
@@ -57,7 +62,7 @@ impl EffectKind {
         match self {
             Self::Command { version, command, .. } => Some((*version, command)),
             Self::Linked(linked) => Some((linked.command.version, &linked.command.bytes)),
-            Self::Deliver { .. } | Self::DeliverAs { .. } => None,
+            Self::Deliver { .. } | Self::DeliverAs { .. } | Self::TimerRun { .. } | Self::Withdraw { .. } => None,
         }
     }
 
@@ -66,7 +71,9 @@ impl EffectKind {
         match self {
             Self::Command { command: payload, .. }
             | Self::Deliver { payload, .. }
-            | Self::DeliverAs { payload, .. } => payload,
+            | Self::DeliverAs { payload, .. }
+            | Self::TimerRun { payload, .. } => payload,
+            Self::Withdraw { .. } => &[],
             Self::Linked(linked) => &linked.command.bytes,
         }
     }
@@ -76,7 +83,8 @@ impl EffectKind {
     pub fn target(&self) -> String {
         match self {
             Self::Command { quota, module, key, .. } => format!("{quota}/{module}/{key}"),
-            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } => sink.clone(),
+            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => sink.clone(),
+            Self::Withdraw { .. } => String::new(),
             Self::Linked(linked) => linked.target.clone(),
         }
     }
@@ -87,7 +95,8 @@ impl EffectKind {
             Self::Command { quota, module, key, .. } => {
                 target.splitn(3, '/').eq([quota, module, key].map(String::as_str))
             }
-            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } => sink == target,
+            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => sink == target,
+            Self::Withdraw { .. } => false,
             Self::Linked(linked) => linked.target == target,
         }
     }
@@ -96,6 +105,8 @@ impl EffectKind {
         match self {
             Self::Command { quota, module, key, command, .. } => quota.len() + module.len() + key.len() + command.len(),
             Self::Deliver { sink, payload } | Self::DeliverAs { sink, payload, .. } => sink.len() + payload.len(),
+            Self::TimerRun { sink, payload, timer } => sink.len() + payload.len() + timer.len(),
+            Self::Withdraw { .. } => 0,
             Self::Linked(linked) => linked.bytes(),
         }
     }
@@ -105,7 +116,10 @@ impl fmt::Display for EffectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Command { .. } | Self::Linked(_) => write!(f, "a command to {}", self.target()),
-            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } => write!(f, "a delivery to {sink}"),
+            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => {
+                write!(f, "a delivery to {sink}")
+            }
+            Self::Withdraw { timer } => write!(f, "the cancellation of the timer {timer:?}"),
         }
     }
 }

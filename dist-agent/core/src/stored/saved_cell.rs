@@ -50,6 +50,7 @@ impl AgentCell {
     }
 
     pub(crate) fn into_saved(mut self) -> Result<Vec<u8>, WireError> {
+        self.outbox = self.outbox.map(Outbox::unmarked);
         match std::mem::take(&mut self.rows) {
             rows if rows.stamp() == 0 => encode_to_vec(&SavedCell::from(self)),
             rows => Ok([&encode_to_vec(&(self.form, SavedCell::from(self), rows))?, WITH_ROWS].concat()),
