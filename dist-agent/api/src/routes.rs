@@ -213,6 +213,10 @@ routes! {
     /// `Next-Cursor` has the cursor of the next block.
     BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409],
         answer_headers: &[NEXT_CURSOR];
+    /// Records that a restore begins. Until its end, it is a problem in `GET /v1/health`. It is safe to retry.
+    BEGIN_RESTORE = POST "/v1/restore/begin", ADMIN, restore::begin((), BeginRestore) -> RestoreState;
+    /// Records that a restore has ended, and lifts its block on clients. It is safe to retry.
+    END_RESTORE = POST "/v1/restore/end", ADMIN, restore::end((), EndRestore) -> RestoreState;
     /// Restores one block of a backup. It is safe to retry after any error.
     RESTORE = POST "/v1/restore", ADMIN, restore::restore(RestoreQuery, ()) -> RestoreCounts,
         takes_bytes: true, errors: &[404];

@@ -35,6 +35,7 @@ pub struct AgentsConfig {
     /// The minimum number of shards. With `None`, the number of shards adapts to the load.
     shards: Option<u32>,
     replicas: u32,
+    pub(crate) awaits_restore: bool,
     handler_limit: Duration,
     max_data_bytes: Option<u64>,
     sink_patience: PerSink<Duration>,
@@ -84,6 +85,7 @@ impl Default for AgentsConfig {
             shards: None,
             // With three replicas, no data is lost if one of their nodes fails.
             replicas: 3,
+            awaits_restore: false,
             handler_limit: DEFAULT_HANDLER_LIMIT,
             // A good limit depends on what else the process and the machine keep in memory.
             max_data_bytes: None,
@@ -157,6 +159,14 @@ impl AgentsConfig {
         }
         self.max_data_bytes = Some(bytes);
         Ok(self)
+    }
+
+    /// Sets whether a new cluster refuses the writes of clients until a backup is restored. An existing cluster ignores
+    /// this setting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_awaited_restore(self, awaits_restore: bool) -> Self {
+        Self { awaits_restore, ..self }
     }
 
     /// Sets the *patience* of a sink: the time limit for one call, 100 ms to 1 hour. A call that takes longer is

@@ -37,9 +37,13 @@ pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
 pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
-pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 4]);
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5]);
 /// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
 pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
+/// The quota group records unfinished restores.
+pub(crate) const RESTORES_SINCE: u32 = QUOTAS.at(RESTORES_FORMS);
+/// Restores are recorded, and can block clients.
+pub(crate) const RESTORES_FORMS: u32 = 5;
 
 /// Commands name their caller. Agents have listeners. A node can claim an effect. A sink can answer an agent. Dead
 /// letters can be resent or dropped. The module `timer` can call a sink.

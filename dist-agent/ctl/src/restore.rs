@@ -9,6 +9,7 @@
 //! compare the agents outside the part.
 
 pub(super) mod offline;
+mod record;
 mod releasing;
 mod only;
 mod row_check;
@@ -29,6 +30,8 @@ use serde_json::json;
 
 pub(super) use self::only::Only;
 use self::only::Part;
+use self::record::Record;
+pub(super) use self::record::end_all;
 use self::releasing::{Held, Source, Targets};
 use self::row_check::RowCheck;
 use self::window::Window;
@@ -42,6 +45,13 @@ const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a
     Everything outside the part keeps what it has sent or received since the backup, and restored timers fire again. \
     Agents that were created since the backup stay. --replace drops the current pending effects and dead letters of \
     the replaced agents. Check the transfers between the part and the rest.";
+
+/// The flags of a restore.
+#[derive(Clone, Copy)]
+pub(super) struct How {
+    pub(super) replace: bool,
+    pub(super) block_clients: bool,
+}
 
 /// The items that cannot be restored, each with the reason.
 #[derive(Debug, Default)]
@@ -152,11 +162,13 @@ fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals)
 
 /// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
 /// kept, or overwritten with the same data.
-pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) -> Result<Answer, CtlError> {
+pub(super) fn restore(client: &Client, file: &Path, how: How, only: &Only) -> Result<Answer, CtlError> {
+    let How { replace, block_clients } = how;
     let mut survey = survey(client, file, only)?;
     let has_senders = !survey.targets.is_empty();
     let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
     signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
+    let record = Record::begin(client, (file, survey.moment), only, block_clients)?;
     let totals = send_all(client, file, &mut survey, RestoreQuery { replace, ..RestoreQuery::default() })?;
     let Totals { moment, restored, kept, expired, failed, held, changed } = totals;
     let may_send = survey.part.is_whole() && changed == 0 && failed.count == 0;
@@ -186,7 +198,11 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) 
     } else if effects_sent.is_some() {
         text += "commands between agents that were under way at the backup now continue\n";
     }
-    let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
+    let mut failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
+    match record.map_or(Ok(""), |record| record.end(client, failure.is_some())) {
+        Ok(line) => text += line,
+        Err(error) => failure = failure.or(Some(CtlError::NotEnded(Box::new(error)))),
+    }
     Ok(Answer { json, text, failure })
 }
 

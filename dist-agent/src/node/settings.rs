@@ -306,6 +306,7 @@ impl NodeArgs {
     /// The settings of the agents.
     pub(crate) fn agents(&self) -> Result<AgentsConfig, ConfigError> {
         let config = self.sinks.apply_to(AgentsConfig::default().with_tick_interval(self.tick_interval)?)?;
+        let config = config.with_awaited_restore(self.others.await_restore);
         match self.max_data {
             Some(bytes) => config.with_max_data_bytes(bytes),
             None => Ok(config),

@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, Permit, fingerprint};
 use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
@@ -15,7 +16,7 @@ use crate::agent::module::Module;
 use crate::agents::nodes::{ClusterModules, UPGRADE_HOLD};
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
-use crate::error::cause::{ASK_ANOTHER_NODE, Cause, UPGRADE_FIRST};
+use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
 use crate::id::AgentId;
@@ -348,7 +349,7 @@ impl<'a> CommandExecution<'a> {
     /// If the quota has reached its byte limit, prevents the command from adding data.
     fn check_quota(&mut self, terms: &Terms) {
         // An earlier attempt may have seen other terms.
-        self.full.take_if(|full| Cause::of(full) == Some(Cause::QuotaFull));
+        self.full.take_if(|full| full.refusal_reason() == Some(RefusalReason::QuotaBytes));
         if let (Room::Full { bytes, max_bytes }, None) = (terms.room, &self.full)
             && !self.runs_when_full()
         {
@@ -398,7 +399,7 @@ impl<'a> CommandExecution<'a> {
 
     /// Repeats a failed conversion with the nodes' latest versions, because an upgrade or its hold may just have ended.
     async fn convert_after_upgrade(&mut self, error: AgentError) -> Result<(), AgentError> {
-        if Cause::of(&error) != Some(Cause::UpgradePending) {
+        if error.refusal_reason() != Some(RefusalReason::UpgradePending) {
             return Err(error);
         }
         let published = self.agents.nodes.latest(self.left()).await;

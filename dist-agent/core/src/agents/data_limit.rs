@@ -16,6 +16,7 @@ mod disk;
 use std::fmt;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_fleet::{Fleet, NodeInfo, NodeState, supervise};
 use raft_kv::{DataMeter, Kv};
 use rafted_value::LogTime;
@@ -53,9 +54,6 @@ const MIN_MOVABLE_PERCENT: u64 = 5;
 /// How long a node waits for the cluster to store a change of its attribute. After this timeout, the node continues to
 /// measure, while the change is still sent in the background.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The retry delay that is suggested to callers while a node is full.
-const FULL_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A node that has no room for new data. Its `Display` output explains the problem and the remedies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -219,7 +217,8 @@ impl FullNode {
 
     /// The error for a request that may add data.
     pub(crate) fn refusal(&self) -> AgentError {
-        AgentError::Overloaded { reason: self.to_string(), retry_after: FULL_RETRY_AFTER }
+        let reason = if self.lacks_disk() { RefusalReason::DiskNearlyFull } else { RefusalReason::DataFull };
+        AgentError::refusing(reason, self.to_string())
     }
 }
 

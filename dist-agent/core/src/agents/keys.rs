@@ -99,7 +99,7 @@ pub enum KeysError {
         version: Option<u64>,
     },
     /// The cluster refuses the write for now. This happens if a node has reached its limit for data, and the write
-    /// adds a key or makes a value longer.
+    /// adds a key or makes a value longer. It also happens while a restore blocks the clients.
     ///
     /// Watches and expiring keys also get this error while the cluster can still be rolled back to a release of
     /// dist-agent that does not support them.
@@ -275,6 +275,7 @@ impl KeyPutRequest {
         if bytes.len() > MAX_VALUE_BYTES {
             return Err(KeysError::TooLarge { bytes: bytes.len() });
         }
+        keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::Refused)?;
         let millis = lifetime.map(lifetime_millis).transpose()?;
         keys.agents.check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
         let command = match millis {
@@ -316,7 +317,14 @@ impl IntoFuture for KeyDeleteRequest {
         let Self { keys, key, condition } = self;
         Box::pin(async move {
             check_key(&key)?;
-            Ok(keys.keyspace.command(&key, BlobCommand::Delete).require(condition).timeout(keys.timeout).await?)
+            let deadline = deadline_in(keys.timeout);
+            keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::Refused)?;
+            Ok(keys
+                .keyspace
+                .command(&key, BlobCommand::Delete)
+                .require(condition)
+                .timeout(super::left(deadline))
+                .await?)
         })
     }
 }

@@ -1,11 +1,15 @@
 //! Renders the metrics that are not recorded through the `metrics` crate. The output is in Prometheus' text format, and
 //! is built each time a client reads the metrics.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
+use dist_agent_api::RefusalReason;
+use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_core::agents::data_limit::disk_reserve;
 use dist_agent_core::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
+use dist_agent_core::error::refusal::Refused;
 use raft_fleet::DiskFault;
 use rafted_value::TableStats;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
@@ -20,6 +24,10 @@ use crate::node::measuring::machine::process_metrics;
 const COMMAND_SECONDS: &str = "dist_agent_command_seconds";
 /// A counter, with the labels `module` and `code`.
 const REQUESTS: &str = "dist_agent_requests_total";
+/// A counter, with the labels `reason` and `caller`.
+const REFUSED: &str = "dist_agent_refused_requests_total";
+/// A gauge, with the labels `code` and `severity`.
+const PROBLEMS: &str = "dist_agent_problems";
 const DISK_FREE: &str = "dist_agent_disk_free_bytes";
 const DISK_SIZE: &str = "dist_agent_disk_size_bytes";
 /// A gauge, with the labels `node` and `state`.
@@ -97,7 +105,33 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         }
         requests(&mut text, &serving.agents.requests().totals());
     }
+    refusals(&mut text);
     text
+}
+
+/// Renders the gauge of problems. It has no list of codes, so that it cannot miss a new one.
+pub(super) fn problems(problems: &[Problem]) -> String {
+    let (mut text, mut counts) = (String::new(), BTreeMap::<_, f64>::new());
+    for Problem { code, severity, .. } in problems {
+        let severity = if *severity == Severity::Critical { "critical" } else { "warning" };
+        *counts.entry((code, severity)).or_default() += 1.0;
+    }
+    head(&mut text, PROBLEMS, "gauge");
+    for ((code, severity), count) in counts {
+        line(&mut text, PROBLEMS, &format!("code=\"{code}\",severity=\"{severity}\""), count);
+    }
+    text
+}
+
+/// Also writes the series that are 0, because Prometheus does not count the first value of a series as an increase.
+fn refusals(text: &mut String) {
+    head(text, REFUSED, "counter");
+    for &reason in RefusalReason::ALL {
+        for (caller, refused) in [("http", Refused::Http), ("program", Refused::Program)] {
+            let labels = format!("reason=\"{}\",caller=\"{caller}\"", reason.name());
+            line(text, REFUSED, &labels, refused.total(reason) as f64);
+        }
+    }
 }
 
 fn tables(text: &mut String, tables: &TableStats, damaged_replicas: usize) {

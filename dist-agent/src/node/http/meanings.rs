@@ -1,7 +1,9 @@
 //! The help texts of the metrics. A test checks that docs/reference/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/reference/metrics.md.
-const MEANINGS: [(&str, &str); 73] = [
+const MEANINGS: &[(&str, &str)] = &[
+    ("dist_agent_problems", "problems that this node knows: its own, and those of the whole cluster"),
+    ("dist_agent_refused_requests_total", "requests that a limit or a temporary condition has refused"),
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -111,7 +113,7 @@ pub(super) fn of(name: &str) -> &'static str {
 /// Registers the help texts with the global metrics recorder. `describe_counter!` works for gauges and histograms, too,
 /// because the recorder ignores the type in a description.
 pub(crate) fn describe() {
-    for (name, meaning) in MEANINGS {
+    for &(name, meaning) in MEANINGS {
         metrics::describe_counter!(name, meaning);
     }
 }

@@ -4,6 +4,7 @@
 
 mod plain_keys;
 mod driver;
+mod unfinished;
 mod backups;
 mod listening;
 mod requests;

@@ -15,6 +15,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use raft_fleet::Fleet;
@@ -32,7 +33,6 @@ use crate::agents::delivery::schedule::{LaneId, TurnEnd};
 use crate::agents::delivery::sink_gate::SinkPermit;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::error::cause::Cause;
 use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
 use crate::stored::effects::EffectKind;
@@ -385,7 +385,7 @@ impl<'a> Sender<'a> {
         // The answer may add effects, which need room in the outbox. A full outbox gets room when effects of other
         // lanes finish. The effects of this lane cannot finish, because they wait behind the current effect. So if
         // there is no other lane, the failure is permanent.
-        let is_full = Cause::of(&error) == Some(Cause::TooManyEffects);
+        let is_full = error.refusal_reason() == Some(RefusalReason::PendingEffects);
         Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
             true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),
             false => NotDelivered::Later(format!("its answer: {error}")),

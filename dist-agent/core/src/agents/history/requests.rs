@@ -179,7 +179,8 @@ impl Agents {
     pub async fn erase(&self, id: &AgentId, force: bool, timeout: Duration) -> Result<(), AgentError> {
         let (deadline, mut backoff) = (deadline_in(timeout), ERASE_BACKOFF);
         self.inner.nodes.require_forms(HISTORY_FORMS, "erasing an agent", timeout).await?;
-        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await?;
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
+        let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         loop {
             let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Erase { incarnation, force });
             match (command.timeout(left(deadline)).await?, backoff.step()) {

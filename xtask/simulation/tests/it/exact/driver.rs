@@ -17,6 +17,7 @@ use super::listening::Messages;
 use super::model::{Command, Kind, Model, Saved};
 use super::requests::{Outcome, Requests, TIMEOUT, handle};
 use super::subject::{ANSWER, ARRIVAL, Action, IDS_PER_COMMAND, REFUSAL, Reply, Subject, is_refused};
+use super::unfinished::Unfinished;
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::Feature;
 
@@ -379,6 +380,7 @@ impl Driver<'_> {
     async fn restore(&mut self) {
         let Some((backup, saved)) = self.backup.clone() else { return };
         self.settle().await;
+        let unfinished = Unfinished::begin(&mut self.requests, self.agents[0].id.clone()).await;
         self.note(0, "and its partner are restored".into());
         self.agents.iter().for_each(|agent| agent.messages.end_era());
         self.requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
@@ -389,6 +391,7 @@ impl Driver<'_> {
         }
         let ids = self.ids();
         self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.clone())).await;
+        unfinished.end(&mut self.requests).await;
         self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);
         if self.may_have_dead_letters && self.requests.random.percent(70) {
             self.send_letters().await;
