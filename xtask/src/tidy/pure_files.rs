@@ -199,6 +199,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "stored/call.rs",
             "stored/message.rs",
             "stored/effects/outbox.rs",
+            "stored/effects/timer_runs.rs",
             "state_machine/results.rs",
             "state_machine/history/recording.rs",
             "state_machine/history/rewinding.rs",

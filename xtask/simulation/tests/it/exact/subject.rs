@@ -9,6 +9,8 @@ use testkit::Random;
 pub use self::agent::{Action, Digest, Reply, Subject, SubjectHandle, View};
 
 pub const SINK: &str = "deliveries";
+/// A declared timer that repeats quickly. Its sink has the same name, and no node has that sink.
+pub const BEAT: &str = "beat";
 /// No run lasts this long.
 pub const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -58,7 +60,7 @@ mod agent {
 
     use dist_agent::{Context, List, Map};
 
-    use super::{ANSWER, ARRIVAL, HOUR, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
+    use super::{ANSWER, ARRIVAL, BEAT, HOUR, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
 
     #[derive(Default)]
     pub struct Subject {
@@ -100,6 +102,8 @@ mod agent {
         Toggle {
             name: String,
         },
+        /// Declares the timer `BEAT`.
+        Declare,
         Call {
             to: String,
         },
@@ -150,6 +154,7 @@ mod agent {
                         cx.timer(name).after(HOUR).arrive(id + ARRIVAL);
                     }
                 }
+                Action::Declare => cx.timer(BEAT).declared().every(Duration::from_millis(500)).beat(),
                 Action::Call { to } => {
                     let call = cx.to::<Self>(&to).receive(id + ARRIVAL);
                     call.then(|me| me.arrive(id + ANSWER)).or_else(|me| me.arrive(id + REFUSAL));
@@ -169,6 +174,10 @@ mod agent {
         pub fn arrive(&mut self, event: u64) {
             self.journal.push(event);
             self.stamp = mixed(self.stamp, event);
+        }
+
+        pub fn beat(&mut self, cx: &mut Context<Self>) {
+            cx.deliver(BEAT, self.note.clone());
         }
 
         pub fn receive(&mut self, call: u64) -> Result<(), ()> {
