@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dist_agent_core::agents::NodeOwner;
 use dist_agent_core::agents::data_limit::Size;
+use dist_agent_core::agents::{Agents, NodeOwner};
 use dist_agent_core::config::ConfigError;
 use dist_agent_core::local_node::LocalNode;
 use dist_agent_core::memory_limit::memory_limit;
@@ -141,6 +141,13 @@ impl Server {
             own_routes.set(own_start.router(&handle)?);
             serves.send_replace(Some(Arc::new(serving)));
             tracing::info!("the node serves requests");
+            // During a block, the first command of the program's tasks would fail, and could stop the node. So they
+            // wait. The node becomes ready meanwhile, so that a load balancer lets the restore through.
+            tokio::select! {
+                biased;
+                () = until_unblocked(handle.agents()) => {}
+                () = follow_replicas(&serves, &not_ready_reason) => return Ok(()),
+            }
             if let Some(workers_started) = own_start.begin(handle) {
                 not_ready_reason.send_replace(Some("its workers are starting".to_owned()));
                 // If the workers fail to start, their task reports the error.
@@ -278,6 +285,16 @@ async fn refused(starting: &mut JoinHandle<Result<(), ServerError>>) -> ServerEr
     }
     std::future::pending().await
 }
+
+/// Waits while a restore blocks the writes of clients.
+async fn until_unblocked(agents: &Agents) {
+    // With a timeout of zero, the check uses the last answer, and renews it in the background.
+    while agents.quotas().check_unblocked(Duration::ZERO).await.is_err() {
+        tokio::time::sleep(BLOCK_CHECK_INTERVAL).await;
+    }
+}
+
+const BLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Keeps the readiness in `not_ready_reason` up to date until the node stops. The node is ready if it has all its
 /// assigned replicas, and they are running.
