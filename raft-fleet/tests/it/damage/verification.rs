@@ -56,10 +56,14 @@ async fn a_damaged_replica_runs_while_its_group_needs_it() {
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn a_missing_snapshot_is_written_again_from_memory() {
-    let world = verifying_world();
-    let (mut fleets, node) = filled(&world, 1, 2).await;
-    // The snapshot of a second flush has the new rows, so it needs a file.
-    add(&fleets[node], 2).await;
+    // Without a limit on memory, the rows stay in the snapshot.
+    let world = verifying_world().with(|_, builder| builder.store_config(StoreConfig::default()));
+    let mut fleets = world.start_all(0..3).await;
+    fleets[0].add_group::<Rows>("g", 1).await.unwrap();
+    for rows in [4, 0, 0, 0, 0, 0, 0, 0, 0, 0] {
+        add(&fleets[0], rows).await;
+    }
+    let node = fleets.iter().position(|fleet| !fleet.store().replicas_of("g").is_empty()).unwrap();
     two_passes(&fleets[node]).await;
     let file = fs::read_dir(world.directory(node).join("snapshots")).unwrap().next().unwrap().unwrap().path();
     fs::remove_file(file).unwrap();
