@@ -169,9 +169,13 @@ pub(super) fn restore(client: &Client, file: &Path, how: How, only: &Only) -> Re
     let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
     signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
     let record = Record::begin(client, (file, survey.moment), only, block_clients)?;
-    let totals = send_all(client, file, &mut survey, RestoreQuery { replace, ..RestoreQuery::default() })?;
+    // Effects pass the block, and would create the missing agents with empty states. So during a block, the agents of
+    // any backup are held, and they are released only if all are restored.
+    let hold = record.as_ref().is_some_and(|record| record.blocks_clients);
+    let totals = send_all(client, file, &mut survey, RestoreQuery { replace, hold, ..RestoreQuery::default() })?;
     let Totals { moment, restored, kept, expired, failed, held, changed } = totals;
-    let may_send = survey.part.is_whole() && changed == 0 && failed.count == 0;
+    let held = if hold && failed.count > 0 { Held::default() } else { held };
+    let may_send = moment.is_some() && survey.part.is_whole() && changed == 0 && failed.count == 0;
     let released = held.release(client, Source { file, moment, part: &survey.part }, survey.targets, may_send);
     let is_as_saved = released.map_err(|error| CtlError::Unfinished(Box::new(error)))?;
     let (effects_sent, failed) = (held.has_senders.then_some(is_as_saved), failed.into_list());
@@ -184,11 +188,12 @@ pub(super) fn restore(client: &Client, file: &Path, how: How, only: &Only) -> Re
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
     let not_sent_because = match effects_sent {
+        _ if hold && !failed.is_empty() => None,
+        _ if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         Some(false) if !survey.part.is_whole() => Some("only a part of the backup is restored"),
         Some(false) if !failed.is_empty() => Some("not everything is restored"),
         Some(false) if replace => Some("the cluster had agents that differ from the backup, or a block was sent twice"),
         Some(false) => Some("the cluster had agents that differ from the backup"),
-        None if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         _ => None,
     };
     if let Some(reason) = not_sent_because {
@@ -241,7 +246,7 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
         (false, false) => "searched",
     };
     let mut totals = Totals { moment: survey.moment, ..Totals::default() };
-    let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
+    let (query, mut may_hold) = (RestoreQuery { hold: query.hold || survey.moment.is_some(), ..query }, false);
     let (mut rows, mut has_skipped_keys) = (RowCheck::default(), false);
     let may_have_changed = AtomicBool::new(false);
     let attempt = |block: &Block| {

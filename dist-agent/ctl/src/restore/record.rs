@@ -14,10 +14,14 @@ use crate::{Answer, Client, CtlError};
 const STILL_BLOCKED: &str = "clients are still blocked: `ctl status` names the restore for which they wait. To let them \
     in with the data that the cluster has now, run `ctl restore --end`\n";
 
+const INCOMPLETE: &str = "clients are still blocked, and the restored timers and effects wait for up to a day: correct \
+    the cause, and restore again. To do without the failed items, run `ctl restore --end`, and then restore again \
+    without --block-clients\n";
+
 /// A restore that the cluster has recorded.
 pub(super) struct Record {
     name: String,
-    blocks_clients: bool,
+    pub(super) blocks_clients: bool,
 }
 
 impl Record {
@@ -50,7 +54,10 @@ impl Record {
     /// Ends the restore, and returns a line for the operator. If items have failed, blocked clients stay blocked,
     /// because their commands would create the missing agents with empty states.
     pub(super) fn end(self, client: &Client, has_failures: bool) -> Result<&'static str, CtlError> {
-        if (self.blocks_clients && has_failures) || end(client, Some(self.name))?.clients_blocked {
+        if self.blocks_clients && has_failures {
+            return Ok(INCOMPLETE);
+        }
+        if end(client, Some(self.name))?.clients_blocked {
             return Ok(STILL_BLOCKED);
         }
         Ok(if self.blocks_clients { "clients can write again\n" } else { "" })
@@ -59,8 +66,8 @@ impl Record {
 
 /// `ctl restore --end`.
 pub(crate) fn end_all(client: &Client) -> Result<Answer, CtlError> {
-    let text = "the cluster waits for no restore, and clients can write\nif a restore was interrupted, the timers and \
-                effects of its agents wait for up to a day\n";
+    let text = "the cluster waits for no restore, and clients can write\nif a restore was unfinished, the timers and \
+                effects of its agents wait until you repeat it, or for up to a day\n";
     Ok(Answer::new(text.to_owned(), json!(end(client, None)?)))
 }
 

@@ -4,6 +4,8 @@ use std::io::{BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
 
+use dist_agent_core::agents::CELL_VERSIONS;
+use dist_agent_core::node_support::backup::Block;
 use serde_json::{Value, json};
 
 use super::start;
@@ -128,4 +130,30 @@ fn a_new_cluster_blocks_its_clients_through_restarts_until_its_restore_has_ended
     restart(&mut cluster);
     assert_eq!(add_one(cluster.client(leader)), 1_002);
     expect_problems(cluster.client(leader), &[]);
+}
+
+#[test]
+#[ignore = "long"]
+fn an_agent_that_cannot_be_restored_keeps_clients_and_timers_waiting() {
+    let (old, file) = saved();
+    old.client(0).command("schedule/s", r#"{"set": {"name": "t", "every_ms": 1000}}"#).expect(200);
+    succeed(old.client(0), &format!("backup {file} --no-pause"));
+    let (whole, end) = (std::fs::read(&file).unwrap(), Block::End.to_bytes());
+    let lost = Block::Agents { version: CELL_VERSIONS[0], agents: vec![("q/counter/lost".into(), Vec::new())] };
+    std::fs::write(&file, [&whole[..whole.len() - end.len()], &lost.to_bytes()[..], &end[..]].concat()).unwrap();
+    let cluster = Cluster::start(1, true, &["--await-restore"]);
+    let client = cluster.client(0);
+    let (code, text) = ctl(client, &format!("restore {file}"));
+    assert!(code == 1 && text.contains("q/counter/lost") && text.contains("still blocked"), "{text}");
+    let version = || client.get("/v1/agents/q/schedule/s").expect(200).json()["version"].take();
+    let restored = version();
+    // These two commands take three periods of the timer, because they wait for the caches of all processes.
+    assert!(succeed(client, &format!("restore {file} --only q2")).contains("still blocked"));
+    expect_blocked(client);
+    succeed(client, "restore --end");
+    assert_eq!(version(), restored);
+    assert_eq!(ctl(client, &format!("restore {file}")).0, 1);
+    let released = version();
+    until(START, "the timer fires", || version() != released);
+    expect_problems(client, &[]);
 }

@@ -1,6 +1,8 @@
 //! Finds the replicas on reachable nodes on which their groups cannot rely. It uses the same survey as
 //! `/v1/redundancy`. A survey asks all nodes, so only one node repeats it: the reachable one with the lowest name.
+//! During an upgrade, the nodes with the newest program come first, because earlier releases run no surveys.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -40,7 +42,9 @@ pub(super) async fn follow(lagging: &Mutex<LaggingReplicas>, fleet: &Fleet) {
         let nodes =
             list.nodes.iter().filter(|node| node.unreachable_since.is_none() && node.info.state != NodeState::Dead);
         let reachable: BTreeSet<&str> = nodes.map(|node| node.info.name.as_str()).collect();
-        if reachable.first() != Some(&fleet.name().as_str()) {
+        let candidates = fleet.upgrade().nodes.into_iter().filter(|node| reachable.contains(node.name.as_str()));
+        let surveyor = candidates.map(|node| (Reverse(node.reads), node.name)).min();
+        if surveyor.is_none_or(|(_, name)| name != fleet.name().as_str()) {
             lagging.lock().0.clear();
         } else if let Some(groups) = fleet.group_replicas(SURVEY_TIMEOUT).await {
             lagging.lock().observe(&groups, &reachable, Instant::now());
