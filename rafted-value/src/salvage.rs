@@ -91,7 +91,17 @@ impl Salvage {
         if let [one, other, ..] = &Vec::from_iter(clusters.values())[..] {
             return Err(io::Error::other(format!("{one} and {other} belong to different clusters: leave one out")));
         }
-        salvage.groups.values_mut().for_each(|remnants| remnants.sort_by_key(|remnant| Reverse(remnant.end())));
+        for (group, mut remnants) in std::mem::take(&mut salvage.groups) {
+            remnants.sort_by_key(|remnant| Reverse(remnant.end()));
+            let incarnation = remnants[0].record.incarnation;
+            // A new replica that has received nothing must not hide the copy that it replaces.
+            remnants.retain(|remnant| remnant.end().1.is_some());
+            let Some(newest) = remnants.first() else { continue };
+            if newest.record.incarnation < incarnation {
+                salvage.add_loss(&group, "only replicas from before a recovery are left, so an older state is saved");
+            }
+            salvage.groups.insert(group, remnants);
+        }
         Ok(salvage)
     }
 
@@ -235,7 +245,9 @@ impl Salvage {
             |remnant: &Remnant| remnant.state.committed.is_some_and(|committed| index <= committed.index);
         logs.filter(|remnant| last_term(remnant) == newest_term || is_committed(remnant))
             .filter_map(|remnant| self.directories[remnant.directory].log.entry(remnant.record.replica, index))
-            .find(|entry| entry.term >= term)
+            .filter(|entry| entry.term >= term)
+            // A damaged log may have lost the record that has truncated its entry.
+            .max_by_key(|entry| entry.term)
     }
 }
 

@@ -9,17 +9,19 @@ const SECTOR_BYTES: usize = 4096;
 /// The polynomial of CRC32C, with its lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82F6_3B78;
 
-/// Reads a whole file. Sectors that the disk cannot read become zeros, which the file's checksums reveal.
-pub(super) fn read_around_errors(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
+/// Reads a whole file. Sectors that the disk cannot read become zeros. Also returns whether there were any.
+pub(super) fn read_around_errors(file: &dyn DiskFile) -> io::Result<(Vec<u8>, bool)> {
+    let mut has_bad_sectors = false;
     let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
     if file.read_at(&mut bytes, 0).is_err() {
         for (sector, offset) in bytes.chunks_mut(SECTOR_BYTES).zip((0..).step_by(SECTOR_BYTES)) {
             if file.read_at(sector, offset).is_err() {
                 sector.fill(0);
+                has_bad_sectors = true;
             }
         }
     }
-    Ok(bytes)
+    Ok((bytes, has_bad_sectors))
 }
 
 pub(super) fn flip(bytes: &mut [u8], bit: usize) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes};
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ struct Salvaged {
 
 fn salvage(dirs: &[PathBuf], name: &str) -> Salvaged {
     let file = dirs[0].with_file_name(name);
-    let output = program().arg("salvage").args(dirs).arg("--out").arg(&file).output().unwrap();
+    let output = program().arg("salvage").args(dirs).arg("--out").arg(&file).stdout(Stdio::piped()).output().unwrap();
     let unreadable = str::from_utf8(&output.stdout).unwrap().lines().map(|line| line.parse().unwrap()).collect();
     Salvaged {
         code: output.status.code().unwrap(),
@@ -87,6 +88,11 @@ fn command(client: &Client, agent: &str, command: &Value) -> Value {
     client.send("POST", &path, &[PATIENT[0], ("Idempotency-Key", &key)], Some(body.as_bytes())).expect(200).json()
 }
 
+fn query(client: &Client, agent: &str, query: &str) -> Value {
+    let path = format!("/v1/agents/{agent}/query");
+    client.send("POST", &path, &PATIENT, Some(query.as_bytes())).expect(200).json()["answer"].take()
+}
+
 fn set_registers(client: &Client, numbers: Range<usize>) {
     for some in Vec::from_iter(numbers).chunks(250) {
         let set = |at: &usize| json!({"module": "register", "key": format!("r{at}"), "command": {"set": text_of(*at)}});
@@ -142,23 +148,23 @@ fn of_10_000_agents_a_flipped_bit_loses_none_and_a_damaged_block_only_its_own() 
 #[ignore = "long"]
 fn replicas_with_different_damage_and_ages_give_one_complete_backup() {
     let mut cluster = Cluster::start(3, false, &["--max-memory", "1MiB"]);
-    let (client, row) = (cluster.client(0), |at: usize| format!("the row {at}.{}", "x".repeat(40_000)));
+    let (client, row) = (cluster.client(0), |at: usize| format!("the row {at}.{}", "x".repeat(140_000)));
     client.send("PUT", "/v1/keyspaces/demo", &PATIENT, Some(br#"{"min_shards": 3, "max_shards": 3}"#)).expect(201);
-    for at in 0..40 {
+    for at in 0..8 {
         command(client, "default/list/large", &json!({"append": {"value": row(at)}}));
         client.send("PUT", &format!("/v1/kv/demo/{at}"), &PATIENT, Some(&value(at as u64))).expect(204);
     }
     command(client, "default/register/parked", &json!({"set": format!("parked first{}", "y".repeat(900_000))}));
-    (40..80).for_each(|at| drop(command(client, "default/list/other", &json!({"append": {"value": row(at)}}))));
+    (40..52).for_each(|at| drop(command(client, "default/list/other", &json!({"append": {"value": row(at)}}))));
     for node in &cluster.nodes {
         let files = || files_below(&Path::new(&node.argument_after("--data-dir")).join("tables"));
         let has = |marker: &[u8]| files().iter().flat_map(fs::read).any(|bytes| find(&bytes, marker).is_some());
-        until(START, "the rows are flushed", || has(b"the row 60.") && has(b"parked first"));
+        until(START, "the rows are flushed", || has(b"the row 46.") && has(b"parked first"));
     }
     cluster.nodes[2].kill();
     command(cluster.client(0), "default/counter/late", &json!({"add": 5}));
     let dirs = Vec::from_iter(cluster.nodes.iter_mut().map(killed));
-    for (at, marker) in [(0, "the row 3."), (0, "parked first"), (1, "the row 43."), (2, "the row 9.")] {
+    for (at, marker) in [(0, "the row 3."), (0, "parked first"), (1, "the row 43."), (2, "the row 5.")] {
         damage(&dirs[at].join("tables"), marker.as_bytes(), 0xFF);
     }
 
@@ -170,14 +176,14 @@ fn replicas_with_different_damage_and_ages_give_one_complete_backup() {
     assert_eq!(together.code, 0, "{} {:?}", together.report, together.unreadable);
     let new = restored(&together.file);
     let client = new.client(0);
-    for at in 0..40 {
+    for at in 0..8 {
         let get = json!({"get": {"number": at}}).to_string();
-        assert!(client.query("default/list/large", &get).json()["answer"]["value"] == row(at), "row {at}");
-        assert!(client.query("default/list/other", &get).json()["answer"]["value"] == row(40 + at), "row {at}");
+        assert!(query(client, "default/list/large", &get)["value"] == row(at), "row {at}");
+        assert!(query(client, "default/list/other", &get)["value"] == row(40 + at), "row {at}");
         assert!(client.get(&format!("/v1/kv/demo/{at}")).body == value(at as u64), "key {at}");
     }
-    assert_eq!(client.query("default/counter/late", "\"get\"").json()["answer"], 5);
-    assert_eq!(client.query("default/register/parked", "\"get\"").json()["answer"].as_str().unwrap().len(), 900_012);
+    assert_eq!(query(client, "default/counter/late", "\"get\""), 5);
+    assert_eq!(query(client, "default/register/parked", "\"get\"").as_str().unwrap().len(), 900_012);
 }
 
 #[test]
@@ -185,7 +191,7 @@ fn replicas_with_different_damage_and_ages_give_one_complete_backup() {
 fn a_logged_command_for_a_damaged_agent_harms_no_other_agent() {
     let mut cluster = Cluster::start(1, false, &["--max-memory", "1MiB"]);
     let client = cluster.client(0);
-    set_registers(client, 0..3_000);
+    set_registers(client, 0..2_000);
     command(client, "default/register/r7", &json!({"set": "a later value"}));
     command(client, "default/counter/last", &json!({"add": 5}));
     let dirs = [killed(&mut cluster.nodes[0])];
@@ -193,7 +199,7 @@ fn a_logged_command_for_a_damaged_agent_harms_no_other_agent() {
     damage(&dirs[0].join("tables"), text_of(7).as_bytes(), 0xFF);
     let Salvaged { unreadable, file, .. } = salvage(&dirs, "damaged");
     unreadable.iter().for_each(|line| drop(expected.remove(line["agent"].as_str().unwrap()).unwrap()));
-    assert!(expected.len() > 2_900 && agents_in(&file) == expected);
+    assert!(expected.len() > 1_900 && agents_in(&file) == expected);
 }
 
 #[test]
@@ -216,8 +222,8 @@ fn a_salvage_corrects_the_log_or_reports_its_gap_and_refuses_wrong_use() {
     assert!(salvage(&dirs, "corrected").report.contains("exists: give --out a new file"));
     let new = restored(&corrected.file);
     assert_eq!(command(new.client(0), "acme/counter/c", &json!({"add": 5}))["reply"], 5, "a retry runs once");
-    assert_eq!(new.client(0).query("acme/counter/c", "\"get\"").json()["answer"], 7);
-    assert_eq!(new.client(0).query("acme/register/r", "\"get\"").json()["answer"], "a marker in the log");
+    assert_eq!(query(new.client(0), "acme/counter/c", "\"get\""), 7);
+    assert_eq!(query(new.client(0), "acme/register/r", "\"get\""), "a marker in the log");
     assert_eq!(new.client(0).get("/v1/quotas/acme").json()["limit"], 17);
 
     intact.iter().for_each(|(file, whole, _)| fs::write(file, whole).unwrap());

@@ -22,7 +22,7 @@ pub(crate) fn read_remains(
     let mut bytes = pointer.inline.clone();
     if !pointer.file.is_empty() {
         let path = dir.join("snapshots").join(&pointer.file);
-        let mut content = correction::read_around_errors(&*RealDisk.open_to_read(&path)?)?;
+        let (mut content, _) = correction::read_around_errors(&*RealDisk.open_to_read(&path)?)?;
         let corrected = |bit: usize| format!("{}, byte {}: a flipped bit was corrected", path.display(), bit / 8);
         damage.extend(correct(&mut content).into_iter().map(corrected));
         bytes = content.into();

@@ -38,6 +38,7 @@ struct Segment {
     file: Arc<dyn DiskFile>,
     header: SegmentHeader,
     flipped_bits: Vec<usize>,
+    has_bad_sectors: bool,
 }
 
 /// The valid batches of a segment, each with the offset of its body.
@@ -70,8 +71,9 @@ impl LogRemains {
                     log.index.apply(found.replica, &found.record, location, None);
                 }
             }
-            if use_number == newest_use && is_partial_batch(&bytes, end, use_number) {
-                log.damage.push(format!("{path}, byte {end}: the last write is incomplete, as after a power loss"));
+            // At the end of the log, no later batch reveals a gap.
+            if use_number == newest_use && (segment.has_bad_sectors || is_partial_batch(&bytes, end, use_number)) {
+                log.add_gap(format!("{path}, byte {end}: the end is damaged, or was torn by a power loss"));
             }
             let corrected = |bit: &usize| format!("{path}, byte {}: a flipped bit was corrected", bit / 8);
             log.damage.extend(segment.flipped_bits.iter().map(corrected));
@@ -124,7 +126,10 @@ impl LogRemains {
         let mut segments = BTreeMap::new();
         for (path, file, mut header) in files {
             if header.is_none() {
-                let bytes = correction::read_around_errors(&*file)?;
+                let (bytes, has_bad_sectors) = correction::read_around_errors(&*file)?;
+                if has_bad_sectors {
+                    self.add_gap(format!("{}: the disk cannot read a part", path.display()));
+                }
                 // Without a batch, the node has stopped while it created the file.
                 let Some(first) = find_magic(&bytes, FIRST) else { continue };
                 header = salt.and_then(|salt| header_from_batch(&bytes, first, salt));
@@ -136,7 +141,10 @@ impl LogRemains {
                 return Err(io::Error::other(mixed));
             }
             if let Some(header) = header.filter(|header| header.use_number != UNUSED) {
-                segments.insert(header.use_number, Segment { path, file, header, flipped_bits: Vec::new() });
+                segments.insert(
+                    header.use_number,
+                    Segment { path, file, header, flipped_bits: Vec::new(), has_bad_sectors: false },
+                );
             }
         }
         Ok(segments)
@@ -153,8 +161,9 @@ fn header_from_batch(bytes: &[u8], at: usize, salt: Salt) -> Option<SegmentHeade
 impl Segment {
     /// Returns the corrected content, and its batches.
     fn scan(&mut self) -> io::Result<(Vec<u8>, Batches)> {
-        let (mut bytes, mut batches) = (correction::read_around_errors(&*self.file)?, Batches::new());
-        let (mut next, mut expected) = (Some(FIRST), self.header.first_sequence);
+        let (mut bytes, has_bad_sectors) = correction::read_around_errors(&*self.file)?;
+        let (mut next, mut expected, mut batches) = (Some(FIRST), self.header.first_sequence, Batches::new());
+        self.has_bad_sectors = has_bad_sectors;
         self.flipped_bits.clear();
         while let Some(at) = next {
             if let Some(batch) = self.batch_at(&mut bytes, at).filter(|batch| batch.sequence >= expected) {

@@ -72,7 +72,7 @@ impl TreeRemains {
 
 fn add_file(run: &mut Vec<Part>, path: &Arc<Path>, damage: &mut Vec<String>) {
     let read = File::open(path).and_then(|file| correction::read_around_errors(&file));
-    let Ok(mut bytes) = read.inspect_err(|error| damage.push(format!("{}: {error}", path.display()))) else {
+    let Ok((mut bytes, _)) = read.inspect_err(|error| damage.push(format!("{}: {error}", path.display()))) else {
         return add_hole(run, None);
     };
     let (mut at, mut failures, mut opened) = (0, 0, None);
