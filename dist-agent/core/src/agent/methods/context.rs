@@ -165,7 +165,8 @@ impl<'a, A: Methods> Timer<'a, A> {
     /// - Otherwise, times in the past are left out. [`every_from`](Self::every_from) begins at its next time, and
     ///   [`at`](Self::at) with a past time leaves no timer.
     /// - While a [delivery](Context::deliver) of its last run is pending, a repeating timer skips its periods.
-    /// - [`cancel`](Self::cancel) also drops the timer's pending deliveries. A running call of the sink may finish.
+    /// - [`cancel`](Self::cancel) also drops the timer's pending deliveries. A running call of the sink may finish,
+    ///   but its answer is dropped.
     ///
     /// In a cluster with forms 4, the command is refused until the upgrade is released.
     pub fn declared(self) -> Self {
