@@ -80,8 +80,8 @@ impl UntypedReplica {
     ) -> Result<oneshot::Receiver<Result<Bytes, ProposeError>>, ProposeError> {
         let group = &self.inner.spec.group;
         // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's
-        // core.
-        if !self.inner.store.wal().has_room(Purpose::Command, command.len()) {
+        // core. A follower must name the leader instead, whose disk may have room.
+        if !self.inner.store.wal().has_room(Purpose::Command, command.len()) && self.leads() {
             return Err(refused(NotHappened::DiskFull { group: group.clone() }));
         }
         let overloaded = || refused(NotHappened::Overloaded { group: group.clone(), queued });

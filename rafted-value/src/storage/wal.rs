@@ -397,6 +397,19 @@ impl Wal {
         self.handle.shared.wake_appender();
     }
 
+    /// Calls [`Wal::lend_space`], unless more bytes are missing than all files of the log have. A loan causes extra
+    /// snapshots, so it must have a chance to help.
+    pub(crate) fn lend_space_for(&self, missing_bytes: u64) {
+        let state = self.state_lock();
+        let Backing::Files { record_bytes, .. } = state.backing else { return };
+        // A record may fill half a file.
+        let bytes = (state.readers.len() + state.counters.spares) as u64 * 2 * record_bytes as u64;
+        drop(state);
+        if missing_bytes <= bytes {
+            self.lend_space();
+        }
+    }
+
     /// Calls [`Wal::lend_space`] if this error is due to a full disk.
     pub(crate) fn lend_space_after(&self, error: &io::Error) {
         if is_full(error) {

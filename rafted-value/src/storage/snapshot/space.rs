@@ -42,13 +42,14 @@ impl SnapshotStore {
         let bytes = if bytes > MAX_INLINE_BYTES as u64 { bytes } else { 0 };
         let assumed = self.throttle.parts.unfit(ASSUMED_FOR).remove(&self.replica).unwrap_or(0);
         let needed = bytes.max(assumed);
-        if needed == 0 || needed <= self.log_size().await.1 {
+        let room = if needed == 0 { 0 } else { self.log_size().await.1 };
+        if needed <= room {
             return true;
         }
         if bytes > assumed {
             self.note_unfit(bytes);
         }
-        self.wal.lend_space();
+        self.wal.lend_space_for(needed - room);
         false
     }
 

@@ -139,7 +139,7 @@ impl SnapshotBody {
         }
         let (needed, (_, room)) = (base.tree.bytes(), store.log_size().await);
         if needed > room {
-            store.wal.lend_space();
+            store.wal.lend_space_for(needed - room);
             return Err(io::Error::other(format!("its copy needs {needed} bytes, but the disk has {room} free")));
         }
         let (source, waiting) = (self.0.source.clone(), Arc::new(()));

@@ -214,7 +214,7 @@ impl ReplicaTable {
     }
 
     fn lacks_room(&self, needed: u64, room: u64) -> io::Error {
-        self.wal.lend_space();
+        self.wal.lend_space_for(needed.saturating_sub(room));
         io::Error::other(format!("that needs {needed} bytes, but the disk has {room} free"))
     }
 }
