@@ -34,8 +34,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// later attempt gets their results.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 const VERIFY_POLL: Duration = Duration::from_millis(100);
-/// A survivor's verification counts for this long, and only if it has ended after the group lost its leader.
-const MAX_VERIFICATION_AGE: Duration = Duration::from_secs(600);
 
 impl Fleet {
     /// Lists the groups that have had no leader for a while. Each entry shows the state of the group's replicas on
@@ -211,8 +209,9 @@ impl Fleet {
             if let Some(group) = view.group(name)
                 && matches!(diagnose(&view, &found, name, group), GroupDiagnosis::Recoverable(_))
             {
+                // A verification counts if it has ended after the group lost its leader.
                 let age = leaderless.get(name).map_or(Duration::ZERO, |since| purge::age(node, *since));
-                survivors.extend(found.of(name, group).map(|report| (report.clone(), age.min(MAX_VERIFICATION_AGE))));
+                survivors.extend(found.of(name, group).map(|report| (report.clone(), age)));
             }
         }
         while !survivors.is_empty() && began.elapsed() < VERIFY_TIMEOUT {

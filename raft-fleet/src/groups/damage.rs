@@ -13,7 +13,8 @@
 //!
 //! If a read meets damage, the replica must stop immediately. If only a verification has found the damage, the replica
 //! runs until the others have a verified majority without it. Otherwise the verification would cause an outage. Running
-//! is safe, because each read checks its block.
+//! is safe, because each read checks its block. If too many replicas are damaged for such a majority, but the leader is
+//! intact, they stop one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -87,10 +88,13 @@ async fn settle(node: &Node, since: &BTreeMap<(ReplicaId, bool), Instant>) {
     let reports = survey(node, &groups).await.reports;
     for (stored, is_kept, since) in waiting {
         let Some((others, size)) = other_voters(&node.view.get(), &reports, &stored) else { continue };
+        let leader = others.iter().find(|report| report.leads).map(|report| report.replica);
         let asked = others.into_iter().map(|report| (report, since.elapsed())).collect();
-        let found: Vec<_> = verdicts(node, asked).await.into_values().collect();
+        let found = verdicts(node, asked).await;
+        let may_stop = !is_kept && leader.is_some_and(|leader| stops_first(stored.replica.get(), leader, &found, size));
+        let found: Vec<_> = found.into_values().collect();
         let is_in_doubt = node.replicas.copies.state.lock().requested.contains(&stored.replica);
-        if is_in_doubt || !is_dispensable(&found, size) {
+        if is_in_doubt || !(may_stop || is_dispensable(&found, size)) {
             continue;
         }
         if !is_kept {
@@ -121,6 +125,14 @@ fn is_dispensable(verdicts: &[Verdict], size: usize) -> bool {
     let count = |wanted| verdicts.iter().filter(|verdict| **verdict == wanted).count();
     let intact = count(Verdict::Intact { runs: true });
     intact * 2 > size || intact + count(Verdict::Unsupported) >= size
+}
+
+/// Whether `own` is the next of several damaged followers to be rebuilt. Those with higher ids keep voting meanwhile.
+fn stops_first(own: u64, leader: u64, verdicts: &BTreeMap<u64, Verdict>, size: usize) -> bool {
+    let intact = Verdict::Intact { runs: true };
+    let staying =
+        verdicts.iter().filter(|(id, found)| **found == intact || (**found == Verdict::Damaged && **id > own));
+    verdicts.get(&leader) == Some(&intact) && staying.count() * 2 > size
 }
 
 #[cfg(test)]

@@ -116,3 +116,15 @@ async fn abandoned_copies_stay_if_the_survivor_fails_and_a_purge_names_them() {
     eventually("a removed group keeps no copy", || !damaged.iter().any(|(_, file)| file.exists())).await;
     shutdown_all(fleets).await;
 }
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn two_followers_with_unread_damage_are_rebuilt_one_after_the_other() {
+    let world = verifying_world();
+    let (fleets, intact) = filled(&world, 3, 2).await;
+    two_passes(&fleets[intact]).await;
+    let files: Vec<_> = (0..3).filter(|node| *node != intact).map(|node| flip(&world, node)).collect();
+    eventually("the damaged files are deleted", || !files.iter().any(|file| file.exists())).await;
+    assert_eq!(add(&fleets[intact], 0).await, 2);
+    shutdown_all(fleets).await;
+}
