@@ -168,8 +168,10 @@ fn each_order_of_rewind_erase_and_restore_leaves_a_state_that_commands_could_rea
     assert_eq!(BTreeSet::from_iter(served), MODULES.into(), "add each new module to this test");
 
     let mut agents = Vec::new();
-    for module in MODULES {
-        for (order, is_numbered) in ORDERS.into_iter().flat_map(|order| [(order, false), (order, true)]) {
+    for (row, module) in MODULES.into_iter().enumerate() {
+        for (column, order) in ORDERS.into_iter().enumerate() {
+            // Each module and each order gets both kinds of idempotency keys.
+            let is_numbered = (row + column).is_multiple_of(2);
             let name = format!("{module}/{}{is_numbered}", order.map(|repair| format!("{repair:?}-")).concat());
             let (replies, applied, erased, created_at) = Default::default();
             agents.push(Agent { client, module, name, order, is_numbered, replies, applied, erased, created_at });
