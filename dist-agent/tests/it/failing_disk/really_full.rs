@@ -50,7 +50,7 @@ fn advice(client: &Client) -> Option<String> {
 
 #[test]
 #[ignore = "long"]
-fn after_a_restart_on_three_full_disks_the_advice_of_health_brings_the_service_back() {
+fn heavy_after_a_restart_on_three_full_disks_the_advice_of_health_brings_the_service_back() {
     let mut cluster = Cluster::start(3, false, &["--max-memory", "256MiB"]);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     let mounts = cluster.nodes.iter().map(|node| Mount::new(node.argument_after("--data-dir")));
