@@ -117,15 +117,23 @@ mod tests {
     async fn a_replica_that_lags_on_a_reachable_node_is_a_problem_until_it_has_caught_up() {
         let world = World::new(3).awake().with(|_, node| node.register::<Empty>("empty").unwrap());
         let (fleets, lagging) = (world.start_all(0..3).await, Mutex::<LaggingReplicas>::default());
-        for group in 0..8 {
-            fleets[0].add_group_of_type(&format!("g{group}"), "empty", 3).await.unwrap();
-        }
+        // The leader of the cluster group decides which nodes are unreachable, so it must keep both its links.
+        let preferred = |group: &str| fleets[0].places(group, 3).remove(0);
+        let is_monitor = |fleet: &Fleet| {
+            fleet.leads_cluster() && fleets[0].nodes().len() == 3 && preferred("cluster") == fleet.name().as_str()
+        };
+        let monitor = WAIT.until("the cluster group settles", async || fleets.iter().position(is_monitor)).await;
+        let (leader, follower) = ((monitor + 1) % 3, (monitor + 2) % 3);
+        let group = (0..).map(|number| format!("g{number}")).find(|group| preferred(group) == world.name(leader));
+        fleets[0].add_group_of_type(&group.unwrap(), "empty", 3).await.unwrap();
         let story = async {
-            // Both nodes still reach the first one, so no node is unreachable, and each group has a leader.
-            world.net().cut(world.address(1), world.address(2));
+            tokio::time::sleep(2 * SURVEY_PAUSE).await;
+            assert_eq!(lagging.lock().problems(), []);
+            world.net().cut(world.address(leader), world.address(follower));
             let began = Instant::now();
-            let problem = WAIT.until("a problem", async || lagging.lock().problems().pop()).await;
-            assert!(began.elapsed() >= MIN_LAG && problem.subject != world.name(0), "{problem:?}");
+            let state = || format!("{:?} {:?}", fleets[0].nodes(), fleets[0].groups());
+            let problem = WAIT.until("a problem", async || lagging.lock().problems().pop().ok_or_else(state)).await;
+            assert!(began.elapsed() >= MIN_LAG && problem.subject != world.name(monitor), "{problem:?}");
             assert_eq!(problem.code, "replica_lagging");
             world.net().heal_all();
             WAIT.until("no problem", async || lagging.lock().problems().is_empty().then_some(())).await;
