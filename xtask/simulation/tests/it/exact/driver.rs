@@ -380,8 +380,11 @@ impl Driver<'_> {
         agent.erased_secrets = agent.secrets.clone().collect();
     }
 
-    /// Takes a backup while timers and calls may be under way.
+    /// Takes a backup while timers, calls and deliveries may be under way.
     async fn save(&mut self) {
+        if self.requests.cluster.plan.has(Feature::Effects) && self.requests.random.percent(70) {
+            self.act(0, Action::Deliver).await;
+        }
         self.read(0).await;
         self.read(1).await;
         let saved = self.agents.each_ref().map(|agent| Some((agent.model.save()?, agent.secrets.clone())));
