@@ -220,7 +220,11 @@ impl Agent for Lease {
         query::<Json>("owner"),
     ]));
     // Without its timeout, a rewound lease would be held for ever.
-    const BUILT_IN: BuiltIn<Self> = BuiltIn { always_refires: true, ..BuiltIn::NONE };
+    const BUILT_IN: BuiltIn<Self> = BuiltIn {
+        always_refires: true,
+        runs_when_full: |command| matches!(command, LeaseCommand::Release(_)),
+        ..BuiltIn::NONE
+    };
     type Command = LeaseCommand;
     type Reply = bool;
     type Query = LeaseQuery;

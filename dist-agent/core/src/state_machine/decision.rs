@@ -264,7 +264,6 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         // timeout marks the end of the pause, so no handler runs.
         _ if cell.held_until().is_some() => return Decided::Unchanged,
         _ if cell.rewinding().is_some() => return Decided::Unchanged,
-        Schedule::Timeout { .. } if full_disks::delays_timers(deciding, key) => return Decided::Later,
         Schedule::Timeout { due } if due <= at.tick() => due,
         // A deactivation deletes an idle agent without running a handler, so there is nothing to decide.
         Schedule::Deactivate { due, .. } if due <= at.tick() => return Decided::Unchanged,
@@ -317,6 +316,9 @@ fn decide_handler(
     let handled = run_handler(deciding, (&id, module), (on, Some(state)), || {
         firing::timeout(module, inputs, state, cell.outbox.as_deref(), &undelivered)
     })?;
+    if full_disks::delays_timeout(deciding, (key, cell), &handled) {
+        return Err(Undecided::Later);
+    }
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
 

@@ -13,7 +13,7 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 messages! {
     pub struct Note { bytes: Vec<u8>, has_fired: bool }
-    pub enum Edit { Write(u32), WriteAndSend(u32), SetTimer, Nothing }
+    pub enum Edit { Write(u32), WriteAndSend(u32), SetTimer(u32), Nothing }
 }
 
 impl Agent for Note {
@@ -33,7 +33,7 @@ impl Agent for Note {
             Edit::WriteAndSend(length) => {
                 write(length).effect(Effect::command::<Self>(id.quota(), "b", &Edit::Nothing))
             }
-            Edit::SetTimer => write(0).on_tick(OnTick::Timeout { ticks: 50 }),
+            Edit::SetTimer(length) => write(length).on_tick(OnTick::Timeout { ticks: 50 }),
             Edit::Nothing => Outcome::keep(()),
         }
     }
@@ -43,7 +43,7 @@ impl Agent for Note {
     }
 
     fn handle_timeout(&self, _: &AgentId) -> Outcome<Self, ()> {
-        Outcome::set(Self { has_fired: true, ..self.clone() }, ())
+        Outcome::set(Self { has_fired: true, bytes: Vec::new() }, ())
     }
 }
 
@@ -106,17 +106,18 @@ async fn a_shard_takes_new_data_while_a_majority_has_room_even_if_its_leader_is_
 async fn recorded_changes_and_timers_wait_for_room_but_removals_run() {
     let (_site, nodes, disks) = start(1).await;
     let agents = &nodes[0].agents;
-    let has_fired = async || agents.agent::<Note>("default", "timer").unwrap().query(()).await.unwrap();
+    let has_fired = async |key: &str| agents.agent::<Note>("default", key).unwrap().query(()).await.unwrap();
     agents.keep_history("note", DAY, TIMEOUT).await.unwrap();
-    assert!(has_room(agents, "a", Edit::Write(800)).await && has_room(agents, "timer", Edit::SetTimer).await);
+    assert!(has_room(agents, "a", Edit::Write(800)).await && has_room(agents, "timer", Edit::SetTimer(0)).await);
+    assert!(has_room(agents, "shrinking", Edit::SetTimer(80)).await);
     leave_free(&disks[0], 100).await;
     assert!(!has_room(agents, "a", Edit::Write(800)).await);
     assert!(has_room(agents, "a", Edit::Nothing).await && has_room(agents, "a", Edit::Write(400)).await);
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert!(!has_fired().await);
+    assert!(!has_fired("timer").await && has_fired("shrinking").await);
 
     agents.keep_history("note", Duration::ZERO, TIMEOUT).await.unwrap();
-    eventually("the timer fires", true, has_fired).await;
+    eventually("the timer fires", true, async || has_fired("timer").await).await;
     assert!(has_room(agents, "a", Edit::Write(400)).await);
 
     leave_free(&disks[0], 0).await;

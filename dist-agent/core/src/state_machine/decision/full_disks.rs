@@ -35,13 +35,18 @@ pub(super) fn check_room(
     check_growth(may_grow, cell, handled)
 }
 
-/// Whether an agent's due timers must wait for room. A repeating timer would otherwise use up the whole reserve.
-pub(super) fn delays_timers(deciding: &Deciding<'_, AgentCell>, key: &str) -> bool {
-    match room_of(deciding, key) {
+/// Whether a timeout with this result must wait for room. A repeating timer would otherwise use up the whole reserve.
+pub(super) fn delays_timeout(
+    deciding: &Deciding<'_, AgentCell>,
+    (key, cell): (&str, &AgentCell),
+    handled: &Handled,
+) -> bool {
+    let lacks_room = match room_of(deciding, key) {
         DiskRoom::Enough => false,
         DiskRoom::Low => deciding.has_history,
         DiskRoom::Exhausted => true,
-    }
+    };
+    lacks_room && !handled.as_ref().is_ok_and(|outcome| removes_data(outcome, cell))
 }
 
 fn room_of(deciding: &Deciding<'_, AgentCell>, key: &str) -> DiskRoom {

@@ -15,7 +15,8 @@ pub(super) fn nearly_full(full: &FullNode, stops_writes: bool) -> Problem {
     };
     let message = format!(
         "{full}. {state}. A history keeps deleted data: find the largest with `ctl history usage`, and delete it with \
-         `ctl history keep MODULE off`. After any deletion, run `ctl purge` to free the space"
+         `ctl history keep MODULE off`. After any deletion, run `ctl purge` to free the space. Histories can be \
+         measured only once an upgrade is released; until then, list their settings"
     );
     Problem::new(Severity::Critical, "disk_nearly_full", &full.name, message).command("ctl history usage".to_owned())
 }
