@@ -52,4 +52,4 @@ def test_a_generated_client_sends_commands(address: str, tmp_path: Path, monkeyp
             assert counter("acme", "c1", body=models.CounterCommandAdd(2), idempotency_key="once", **common).reply == 2
         assert general("acme", "counter", "c1", body={"add": 3}, **common).reply == 5
         without_time = models.ScheduleCommandSet.from_dict({"set": {"name": "reminder"}})
-        assert "has no time" in schedule("acme", "s1", body=without_time, **common).refusal
+        assert "has no time" in schedule("acme", "s1", body=without_time, **common).message
