@@ -1,6 +1,6 @@
 //! `ctl restore`: restores a backup file or a part of it, several blocks at a time.
 //!
-//! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
+//! A backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
 //! timers and their effects (outgoing messages). The second pass releases the timers and effects.
 //!
 //! The cluster may already have agents that differ from their saved copies. In that case, some saved effects may have
@@ -169,16 +169,16 @@ pub(super) fn restore(client: &Client, file: &Path, how: How, only: &Only) -> Re
     let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
     signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
     let record = Record::begin(client, (file, survey.moment), only, block_clients)?;
-    // Effects pass the block, and would create the missing agents with empty states. So during a block, the agents of
-    // any backup are held, and they are released only if all are restored.
-    let hold = record.as_ref().is_some_and(|record| record.blocks_clients);
+    // Effects would create the missing agents with empty states, even during a block. So a recorded restore holds the
+    // agents of any backup. During a block, it releases them only if all are restored.
+    let (hold, is_blocking) = (record.is_some(), record.as_ref().is_some_and(|record| record.blocks_clients));
     let totals = send_all(client, file, &mut survey, RestoreQuery { replace, hold, ..RestoreQuery::default() })?;
     let Totals { moment, restored, kept, expired, failed, held, changed } = totals;
-    let held = if hold && failed.count > 0 { Held::default() } else { held };
+    let held = if is_blocking && failed.count > 0 { Held::default() } else { held };
     let may_send = moment.is_some() && survey.part.is_whole() && changed == 0 && failed.count == 0;
     let released = held.release(client, Source { file, moment, part: &survey.part }, survey.targets, may_send);
     let is_as_saved = released.map_err(|error| CtlError::Unfinished(Box::new(error)))?;
-    let (effects_sent, failed) = (held.has_senders.then_some(is_as_saved), failed.into_list());
+    let (effects_sent, failed) = (moment.and(held.has_senders.then_some(is_as_saved)), failed.into_list());
     let json = json!({
         "restored": restored, "kept": kept, "expired": expired, "failed": failed,
         "moment": moment.map(time_text), "effects_sent": effects_sent,
@@ -188,7 +188,7 @@ pub(super) fn restore(client: &Client, file: &Path, how: How, only: &Only) -> Re
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
     let not_sent_because = match effects_sent {
-        _ if hold && !failed.is_empty() => None,
+        _ if is_blocking && !failed.is_empty() => None,
         _ if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         Some(false) if !survey.part.is_whole() => Some("only a part of the backup is restored"),
         Some(false) if !failed.is_empty() => Some("not everything is restored"),
