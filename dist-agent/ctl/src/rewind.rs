@@ -27,7 +27,7 @@ const MAX_PLAN_MEMORY: usize = 8 << 20;
 /// The pause between two requests for a rewind that is still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const MONEY: &str = "A rewind recalls no effect, and sends none again, so it can create or destroy money.";
+const MONEY: &str = "A rewind itself recalls no effect, and sends none again, so it can create or destroy money.";
 
 /// An agent's key, and the id of its newest change.
 type Planned = (String, u64);
