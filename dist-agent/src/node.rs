@@ -18,7 +18,6 @@ mod program;
 mod server;
 mod own_code;
 mod http_sink;
-pub(crate) mod cli;
 mod http;
 mod measuring;
 mod certificates;
@@ -27,6 +26,7 @@ mod followed_file;
 mod traces;
 mod threads;
 mod current_task;
+pub(crate) mod cli;
 mod settings;
 mod json;
 

@@ -8,7 +8,6 @@ mod fleet;
 mod node_rpc;
 mod groups;
 mod node_membership;
-mod verification;
 mod purge;
 mod disk_monitor;
 mod hibernation;
@@ -89,6 +88,5 @@ pub use crate::{
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
     fleet::purging::PurgeReport,
-    replicas::stored_type_name,
     upgrade::{awaits_first_release, held_note, released_forms},
 };

@@ -12,4 +12,3 @@ pub(crate) mod tables;
 pub(crate) mod engine;
 pub(crate) mod node_file;
 pub(crate) mod wal;
-mod correction;

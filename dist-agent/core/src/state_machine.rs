@@ -114,7 +114,6 @@ impl KeyedValue for AgentCell {
         match version {
             SAVED_VERSION => forms.form::<SavedCell>(),
             4 => forms.form::<CellWithoutRows>(),
-            5 => forms.form::<Self>(),
             _ => forms.unknown(),
         }
     }
@@ -255,8 +254,7 @@ impl AgentCell {
                 return AgentAnswer::EffectFailures(failures.unwrap_or_default());
             }
             AgentQuery::Effects => {
-                let outbox = self.outbox.clone().map(|outbox| outbox.unmarked());
-                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox };
+                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
             }
         };
         if self.activation.incarnation != query.incarnation {
@@ -351,9 +349,7 @@ impl AgentCell {
         recorder: &mut Recorder,
     ) -> Outcome<Self, ()> {
         if let Some(running) = current.rewinding() {
-            let next =
-                rewinding::step(context, (key, Some(current)), (running.request, current.refires_timers()), recorder)
-                    .next;
+            let next = rewinding::step(context, (key, Some(current)), running.request, recorder).next;
             return Outcome { next, ..Outcome::keep(()) };
         }
         let moment = current.moment(context);
@@ -422,8 +418,7 @@ fn run_during_rewind(
     command: AgentCommand,
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
-    let is_step = matches!(command, AgentCommand::Rewind(_) | AgentCommand::RewindAndRefire(_));
-    if is_step || matches!(command, AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
+    if matches!(command, AgentCommand::Rewind(_) | AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
         return run(context, Some(cell), key, command, recorder);
     }
     if command.cause().is_some() {
@@ -447,8 +442,7 @@ fn run(
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
     match command {
-        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), (request, false), recorder),
-        AgentCommand::RewindAndRefire(request) => rewinding::step(context, (key, current), (request, true), recorder),
+        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), request, recorder),
         AgentCommand::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
         AgentCommand::DecidedTimeout(decided) => match current {
             Some(cell) => due_timeout::run_decided(context, cell, key, *decided),

@@ -2,9 +2,6 @@
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod in_cluster;
-#[cfg(target_os = "linux")]
-mod really_full;
-mod full;
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Tests the metrics of a node.
 
-mod problems;
-
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 

@@ -4,7 +4,7 @@
 //! ```text
 //! sender                                     this replica
 //!   offer(snapshot, its format) ------------->
-//!   <----- at offset | busy | not needed | disk full | not readable
+//!   <----- at offset | busy | not needed | not readable
 //!   bytes from offset ----------------------->  store (storage/snapshot/partial_transfers.rs), validate, install
 //!   <----- installed
 //! ```
@@ -62,8 +62,7 @@ impl SnapshotReceiver {
             return self.not_readable(id, reason);
         }
         match self.snapshots.offset(id) {
-            Some(offset) if self.snapshots.can_receive(id.length - offset).await => Answer::SnapshotAt { offset },
-            Some(_) => self.disk_full(),
+            Some(offset) => Answer::SnapshotAt { offset },
             None => Answer::SnapshotBusy,
         }
     }
@@ -87,14 +86,12 @@ impl SnapshotReceiver {
             Err(ReceiveError::Refused(Refusal::Busy)) => return Answer::SnapshotBusy,
             Err(ReceiveError::Refused(Refusal::At(offset))) => return Answer::SnapshotAt { offset },
             Err(ReceiveError::Failed(error)) if disk::is_full(&error) => {
-                self.snapshots.note_overflow(id.length);
-                return self.disk_full();
+                return Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() });
             }
             Err(ReceiveError::Failed(error)) if disk::is_out_of_files(&error) => return Answer::SnapshotBusy,
             Err(ReceiveError::Unreadable(reason)) => return self.not_readable(id, reason),
             Err(ReceiveError::Failed(error)) => return self.stopped(&error),
         };
-        self.snapshots.note_received();
         match self.raft.install_full_snapshot(vote, openraft::storage::Snapshot { meta, snapshot }).await {
             Ok(response) => Answer::Snapshot { vote: response.vote },
             Err(error) => self.stopped(&error),
@@ -112,7 +109,7 @@ impl SnapshotReceiver {
         // Check for a full disk first. The next check may call `confirm_when_durable`, which needs free space to make
         // the applied entries durable.
         if self.snapshots.is_full() {
-            return Some(self.disk_full());
+            return Some(Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() }));
         }
         let is_here = applied >= meta.last_log_id.map_or(0, |last| last.index + 1);
         if is_here { Some(self.confirm_when_durable(own).await) } else { None }
@@ -133,10 +130,6 @@ impl SnapshotReceiver {
             tracing::error!(group = %self.group, reason, "snapshot rejected: this program cannot read it, and the replica falls behind");
         }
         Answer::SnapshotUnreadable { reason }
-    }
-
-    fn disk_full(&self) -> Answer {
-        Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() })
     }
 
     fn stopped(&self, error: &dyn std::fmt::Display) -> Answer {

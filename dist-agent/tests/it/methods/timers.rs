@@ -1,7 +1,5 @@
 //! Tests named timers.
 
-mod declared;
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dist_agent_api::RefusalReason;
 use raft_kv::{HashRange, Tenure};
 use tokio::time::Instant;
 
@@ -23,7 +22,7 @@ impl Quotas {
         while let Some((_, quota)) = left.first() {
             if Instant::now() >= deadline {
                 let reason = format!("the agents of the deleted quota {quota:?} are still being removed");
-                return Err(AgentError::refusing(RefusalReason::QuotaDeletion, reason));
+                return Err(AgentError::Overloaded { reason, retry_after: POLL_INTERVAL });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             left = &left & &self.deleted(timeout).await?;
