@@ -3,6 +3,15 @@
 groups:
   - name: dist-agent
     rules:
+      # This rule covers every problem of `/v1/health`, and takes the label `severity` from the problem. Some of the
+      # other rules report the same faults sooner, or with more detail. To ignore a problem, add `{code!="CODE"}`.
+      - alert: DistAgentProblem
+        expr: max by (job, code, severity) (dist_agent_problems) > 0
+        for: 5m
+        annotations:
+          summary: "The cluster has the problem {{ $labels.code }}"
+          description: "`dist-agent ctl status` describes the problem and its remedy."
+
       - alert: DistAgentNodeDown
         expr: up{job="dist-agent"} == 0
         for: 2m
@@ -95,6 +104,18 @@ groups:
           description: >-
             The system kills a node that runs out of memory. Give the node more memory, lower `--max-memory`, add nodes,
             or delete data. To refuse writes in time, set `--max-data`.
+
+      # In a container without a memory limit, the previous rule compares the node with its whole host. `--max-memory`
+      # is no hard limit, so this rule allows 20 % more.
+      - alert: DistAgentMemoryAbovePlan
+        expr: process_resident_memory_bytes / dist_agent_max_memory_bytes > 1.2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its `--max-memory`"
+          description: >-
+            If its host runs short of memory, the node may be evicted or killed. Give the node more memory and raise
+            `--max-memory`, or add nodes.
 
       - alert: DistAgentCertificateEnds
         expr: dist_agent_certificate_end_timestamp_seconds - time() < 14 * 86400

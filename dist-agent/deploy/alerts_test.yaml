@@ -179,3 +179,32 @@ tests:
         exp_samples:
           - { value: 1, labels: '{alertname="DistAgentDeadLetters"}' }
           - { value: 1, labels: '{alertname="DistAgentEffectsRefused"}' }
+
+  - name: each lasting problem fires one alert with its severity, and so does a node that outgrows its plan
+    interval: 1m
+    input_series:
+      - series: 'dist_agent_problems{job="dist-agent", instance="n1:8101", code="data_full", severity="critical"}'
+        values: 1x9
+      - series: 'dist_agent_problems{job="dist-agent", instance="n2:8101", code="data_full", severity="critical"}'
+        values: 1x9
+      - series: 'dist_agent_problems{job="dist-agent", instance="n2:8101", code="requests_refused", severity="warning"}'
+        values: 1x9
+      - series: 'dist_agent_problems{job="dist-agent", instance="n2:8101", code="node_unreachable", severity="warning"}'
+        values: _x7 1x2
+      - series: 'process_resident_memory_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 1000x9
+      - series: 'dist_agent_max_memory_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 768x9
+      - series: 'dist_agent_memory_limit_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 64000x9
+      - series: 'process_resident_memory_bytes{job="dist-agent", instance="n2:8101"}'
+        values: 800x9
+      - series: 'dist_agent_max_memory_bytes{job="dist-agent", instance="n2:8101"}'
+        values: 768x9
+    promql_expr_test:
+      - expr: sum by (alertname, code, instance, severity) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - { value: 1, labels: '{alertname="DistAgentProblem", code="data_full", severity="critical"}' }
+          - { value: 1, labels: '{alertname="DistAgentProblem", code="requests_refused", severity="warning"}' }
+          - { value: 1, labels: '{alertname="DistAgentMemoryAbovePlan", instance="n1:8101", severity="warning"}' }

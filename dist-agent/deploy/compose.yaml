@@ -4,6 +4,8 @@ name: dist-agent
 x-node: &node
   image: dist-agent:0.1.0
   pull_policy: never # you build the image locally; an image with this name in a registry would be a stranger's
+  # A node plans with three quarters of this limit. Without a limit, each would plan with half of the machine's memory.
+  mem_limit: 1g
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

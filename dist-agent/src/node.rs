@@ -18,6 +18,7 @@ mod program;
 mod server;
 mod own_code;
 mod http_sink;
+pub(crate) mod cli;
 mod http;
 mod measuring;
 mod certificates;
@@ -26,7 +27,6 @@ mod followed_file;
 mod traces;
 mod threads;
 mod current_task;
-pub(crate) mod cli;
 mod settings;
 mod json;
 

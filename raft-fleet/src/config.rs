@@ -29,6 +29,7 @@ pub struct FleetConfig {
     release_after: Duration,
     max_kept_log_bytes: u64,
     erase_within: Duration,
+    verify_every: Duration,
 }
 
 /// A builder for [`FleetConfig`], returned by [`FleetConfig::builder`]. [`FleetConfigBuilder::build`] reports the first
@@ -82,6 +83,8 @@ impl Default for FleetConfig {
             max_kept_log_bytes: 10 << 30,
             // Each purge rewrites all tables that have changed, so it should be rare.
             erase_within: Duration::from_secs(7 * 24 * 3_600),
+            // Two disks rarely fail on the same day, and reading all files once a day costs little.
+            verify_every: Duration::from_secs(24 * 3_600),
         }
     }
 }
@@ -207,6 +210,11 @@ impl FleetConfig {
         self.erase_within
     }
 
+    /// How often the node verifies its files.
+    pub fn verify_every(&self) -> Duration {
+        self.verify_every
+    }
+
     /// How long a group must be idle before it hibernates; `None` for never.
     pub fn sleep_after(&self) -> Option<Duration> {
         self.sleep_after
@@ -300,6 +308,13 @@ impl FleetConfigBuilder {
         self.set(|config| Ok(FleetConfig { erase_within: period?, ..config }))
     }
 
+    /// Sets how often the node reads all its files to find damage: at least 1 s (default 24 h). The node reads 8 MiB/s,
+    /// or faster if its tables would otherwise take more than half of this time.
+    pub fn verify_every(self, interval: Duration) -> Self {
+        let interval = at_least("verify_every", interval, Duration::from_secs(1), "at least 1 s");
+        self.set(|config| Ok(FleetConfig { verify_every: interval?, ..config }))
+    }
+
     /// Returns the settings, or an error for the first value that is not allowed.
     pub fn build(self) -> Result<FleetConfig, ConfigError> {
         self.config
@@ -352,6 +367,7 @@ mod tests {
             .release_after(second)
             .max_kept_log_bytes(7)
             .erase_within(120 * second)
+            .verify_every(second)
             .build();
         let expected = FleetConfig {
             group: GroupConfig::default(),
@@ -364,6 +380,7 @@ mod tests {
             release_after: second,
             max_kept_log_bytes: 7,
             erase_within: 120 * second,
+            verify_every: second,
         };
         assert_eq!(built, Ok(expected));
         assert_eq!(FleetConfig::builder().build(), Ok(FleetConfig::default()));

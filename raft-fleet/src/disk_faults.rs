@@ -22,6 +22,13 @@ pub(crate) struct DiskFaults {
     by_node: Mutex<BTreeMap<String, (DiskFault, Instant)>>,
 }
 
+impl DiskFault {
+    /// Whether the disk works, but is so full that the node's log accepts no commands.
+    pub fn is_full(&self) -> bool {
+        self.failure.is_none() && self.waited.is_zero()
+    }
+}
+
 impl DiskFaults {
     pub(crate) fn record(&self, node: &str, DiskReport { failure, waited_ms }: DiskReport) {
         let expires = Instant::now() + if failure.is_some() { FAILURE_KEPT_FOR } else { HUNG_KEPT_FOR };
@@ -38,12 +45,18 @@ impl DiskFaults {
         self.by_node.lock().values().map(|(fault, _)| fault.clone()).collect()
     }
 
-    /// Returns the nodes whose disks hang.
+    /// Returns the nodes whose disks hang, or are full.
     pub(crate) fn hung(&self) -> Vec<String> {
         self.all().into_iter().filter(|fault| fault.failure.is_none()).map(|fault| fault.node).collect()
     }
 
+    /// Whether the node's disk hangs. A node with a full disk still votes, so it does not count.
     pub(crate) fn is_hung(&self, node: &str) -> bool {
+        self.by_node.lock().get(node).is_some_and(|(fault, _)| fault.failure.is_none() && !fault.is_full())
+    }
+
+    /// Whether the node's disk hangs, or is full.
+    pub(crate) fn stores_nothing(&self, node: &str) -> bool {
         self.by_node.lock().get(node).is_some_and(|(fault, _)| fault.failure.is_none())
     }
 }

@@ -1,7 +1,8 @@
-//! Detects that this node's disk hangs, and takes over the groups of other nodes whose disks hang.
+//! Detects that this node's disk hangs or is full, and takes over the groups of other nodes with such disks.
 //!
 //! ```text
 //! a write waits for 5 s --> the node reports that to all nodes, every second --> they elect other leaders
+//! the log is full -------> the same, with a waiting time of zero
 //! the reports end -------> the node's replicas catch up, and get their leaderships back
 //! a write fails ---------> the node reports the error once, and stops
 //! ```
@@ -43,6 +44,8 @@ pub(crate) async fn watch_own_disk(node: Arc<Node>) {
         if waited >= HUNG_AFTER {
             let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
             report(&node, DiskReport { failure: None, waited_ms }).await;
+        } else if node.store.is_log_full() {
+            report(&node, DiskReport { failure: None, waited_ms: 0 }).await;
         } else if written != batches {
             (batches, written_at) = (written, Instant::now());
         } else if written_at.elapsed() >= PROBE_AFTER && node.is_running() {
@@ -72,13 +75,17 @@ pub(crate) async fn avoid_hung_disks(node: Arc<Node>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let hung = node.disk_faults.hung();
         for name in hung_since.keys().filter(|name| !hung.contains(name)) {
-            tracing::info!(node = %node.name, "{name} no longer reports that its disk hangs");
+            tracing::info!(node = %node.name, "{name} no longer reports that its disk hangs or is full");
             on_node_back(&node, name, false).await;
             node.replicas.all().iter().for_each(|hosted| node.replicas.dirty.mark(hosted.id()));
         }
         hung_since.retain(|name, _| hung.contains(name));
         for name in &hung {
             let since = *hung_since.entry(name.clone()).or_insert_with(|| {
+                if !node.disk_faults.is_hung(name) {
+                    tracing::error!(node = %node.name, "the disk of {name} is full: free some space on it");
+                    return Instant::now();
+                }
                 tracing::error!(
                     node = %node.name,
                     "the disk of {name} hangs: a write has waited for over {HUNG_AFTER:?}. If it is not full, and the \
@@ -96,12 +103,15 @@ pub(crate) async fn avoid_hung_disks(node: Arc<Node>) {
 /// Whether this replica should ask for votes to replace a leader on the node `hung`. Without a majority of healthy
 /// voters, the election would fail, and would depose a leader that can still answer queries.
 fn should_take_over(node: &Node, hosted: &Hosted, hung: &str, hung_for: Duration) -> bool {
-    if hosted.replica.leader_node().as_deref() != Some(hung) || !node.disk_faults.is_hung(hung) {
+    if hosted.replica.leader_node().as_deref() != Some(hung) || !node.disk_faults.stores_nothing(hung) {
         return false;
     }
     let members = hosted.replica.status().members;
     let names = members.replicas.values().map(|member| member.name.clone());
-    let healthy: BTreeSet<String> = names.filter(|name| !is_unreachable(node, name)).collect();
+    let healthy: BTreeSet<String> =
+        names.filter(|name| !is_unreachable(node, name) && !node.disk_faults.stores_nothing(name)).collect();
     let has_turn = |rank: usize| hung_for >= ELECTION_TURN * rank as u32;
-    hold_majority(&members, &healthy) && election_rank(node, hosted, Some(hung)).is_some_and(has_turn)
+    healthy.contains(node.name.as_str())
+        && hold_majority(&members, &healthy)
+        && election_rank(node, hosted, Some(hung)).is_some_and(has_turn)
 }

@@ -215,18 +215,33 @@ pub struct DamagedReplica {
     pub group: String,
     /// A description of the damage.
     pub reason: String,
-    /// Whether the replica was deleted, because its group no longer needs it.
+    /// Whether the damaged files were deleted, because the group no longer needs them.
     pub is_deleted: bool,
+    /// Whether the replica still runs on the damaged files. It stops when a read meets the damage, or when the other
+    /// replicas have a verified majority.
+    pub is_running: bool,
 }
 
-/// A disk that hangs or has failed, as its node has reported.
+/// The state of the [verification](crate::FleetConfigBuilder::verify_every) of this node's files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FileVerification {
+    /// When the last complete verification began; `None` before the first has ended.
+    pub verified_at: Option<rafted_value::LogTime>,
+    /// How long the node has been trying to complete the next verification; zero if none is due.
+    pub running_for: Duration,
+    /// The damage in the node's write-ahead log. A node with a damaged log cannot start again.
+    pub log_damage: Option<String>,
+}
+
+/// A disk that hangs, is full or has failed, as its node has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskFault {
     /// The name of the node.
     pub node: String,
-    /// The error with which the node has stopped; `None` if the disk hangs.
+    /// The error with which the node has stopped; `None` if the disk hangs or is full.
     pub failure: Option<String>,
-    /// How long the node's write had been waiting at the time of the last report; zero for a failure.
+    /// How long the node's write had been waiting at the time of the last report; zero unless the disk hangs.
     pub waited: Duration,
 }

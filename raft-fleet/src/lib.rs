@@ -8,6 +8,7 @@ mod fleet;
 mod node_rpc;
 mod groups;
 mod node_membership;
+mod verification;
 mod purge;
 mod disk_monitor;
 mod hibernation;
@@ -88,5 +89,6 @@ pub use crate::{
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
     fleet::purging::PurgeReport,
+    replicas::stored_type_name,
     upgrade::{awaits_first_release, held_note, released_forms},
 };

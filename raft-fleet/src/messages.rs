@@ -326,6 +326,26 @@ messages! {
         Failed(String),
     }
 
+    /// Asks a node whether the files of its replicas are intact. Only for nodes that read `VERIFY_FORMS`.
+    pub(crate) struct AskVerified {
+        /// The id of each replica, and how many ms ago its verification may have ended.
+        pub(crate) replicas: Vec<(u64, u64)>,
+    }
+
+    pub(crate) struct Verified {
+        /// The verdict on each requested replica that the node has.
+        pub(crate) verdicts: Vec<(u64, Verdict)>,
+    }
+
+    #[derive(Copy, Eq)]
+    pub(crate) enum Verdict {
+        Pending,
+        Intact { runs: bool },
+        Damaged,
+        /// The node's program is too old to verify its files.
+        Unsupported,
+    }
+
     /// The sender gets no answer from `node`, and asks whether the receiver has the same problem.
     pub(crate) struct IsSilent {
         pub(crate) node: String,
@@ -382,5 +402,6 @@ message_types! {
     22 IsSilent => Silence,
     23 DiskReport => (),
     24 AskPurge => PurgeProgress,
+    27 AskVerified => Verified,
     30 PollState => PollStateReply,
 }

@@ -24,6 +24,8 @@ const PAUSE_SHARE: u32 = 8;
 const MAX_FAULT_TIME: Duration = Duration::from_secs(30);
 /// A purge is also stuck if it has waited this long for other work, such as a backup.
 const MAX_WAIT: Duration = Duration::from_secs(1_800);
+/// The maximum number of kept replicas that a stuck purge names.
+const MAX_NAMED: usize = 20;
 /// The timeout for updating this node's copy of the cluster's state.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -106,7 +108,9 @@ async fn advance(node: &Node, scrubber: &mut Scrubber, began: LogTime) -> Result
         Some(())
     };
     let is_current = matches!(tokio::time::timeout(VIEW_TIMEOUT, is_current).await, Ok(Some(())));
-    let replicas: Vec<UntypedReplica> = node.replicas.all().into_iter().map(|hosted| hosted.replica).collect();
+    let mut replicas: Vec<UntypedReplica> = node.replicas.all().into_iter().map(|hosted| hosted.replica).collect();
+    // A rewrite would meet the damage, and stop a replica that its group still needs.
+    replicas.retain(|replica| !node.replicas.copies.is_damaged(replica.spec().replica));
     let (covered, checked) = (replicas.iter().map(UntypedReplica::origin).collect(), check_stored(node, &replicas));
     // Despite a fault, purge as much as possible.
     checked.and(scrubber.advance(replicas).await)?;
@@ -125,6 +129,17 @@ async fn advance(node: &Node, scrubber: &mut Scrubber, began: LogTime) -> Result
 fn check_stored(node: &Node, running: &[UntypedReplica]) -> Result<(), ScrubDelay> {
     let running: BTreeSet<_> = running.iter().map(|replica| replica.spec().replica).collect();
     let view = node.view.get();
+    let mut kept = node.replicas.stored();
+    kept.retain(|stored| node.replicas.copies.is_kept(stored.replica));
+    if !kept.is_empty() {
+        let names = kept.iter().take(MAX_NAMED).map(|stored| format!("{} of {}", stored.replica, stored.group));
+        return Err(ScrubDelay::fault(format!(
+            "damaged or abandoned replicas are kept until a majority of their group has verified its own files: {} \
+             ({} in all); start the nodes that are down, and check the cluster's health",
+            names.collect::<Vec<_>>().join(", "),
+            kept.len()
+        )));
+    }
     for stored in node.replicas.stored() {
         let fault = |what| Err(ScrubDelay::fault(format!("the replica of {} {what}", stored.group)));
         if stored.group != CLUSTER_GROUP && view.group(&stored.group).is_none() {

@@ -14,7 +14,7 @@
 //! Each recovery starts a new incarnation (epoch) of the recovered group. The recovery is recorded in the cluster
 //! group, the Raft group that stores which nodes and groups exist. Replicas of the new incarnation do not answer
 //! replicas of the old one. The plan *abandons* all replicas except the survivors. As soon as a node learns of the
-//! recovery, it stops its abandoned replica and deletes it. But a node that is cut off does not learn of the recovery,
+//! recovery, it stops its abandoned replica for good. But a node that is cut off does not learn of the recovery,
 //! and may continue to serve its old data. So before you apply a plan, make sure that the nodes with abandoned replicas
 //! have stopped, and are not merely unreachable.
 //!
@@ -26,10 +26,9 @@
 //! have.
 //!
 //! The nodes of a lost majority may return later. Their entries are not merged into the recovered group: that group has
-//! new entries by then, and conflicts could not be resolved automatically. The replicas on these nodes are deleted.
-//! Keeping them would cause two problems. First, all groups on a node share one log, and these replicas would prevent
-//! the node from deleting old segments of that log. Second, the node could never be drained (emptied of replicas). To
-//! avoid these problems, an operator would have to remove the replicas by hand on each node.
+//! new entries by then, and conflicts could not be resolved automatically. The replicas on these nodes are deleted
+//! once a majority of the recovered group has verified its files (`groups/damage.rs`). They cannot stay for ever: the
+//! node's log would keep copying their records, and the node could never be drained (emptied of replicas).
 //!
 //! The printed plan warns of the deletion, and advises copying the data directory to keep the data. The cluster group
 //! is an exception: its abandoned replicas stay on disk, unused. They are few and small, and an operator recovers that
@@ -61,7 +60,7 @@ messages! {
         pub(crate) cluster: ClusterKey,
         /// The groups that have at least one surviving replica.
         pub groups: Vec<GroupRecovery>,
-        /// The groups that have no surviving replica on the nodes that answer.
+        /// The groups that have no intact replica on the nodes that answer, or whose replicas are still being verified.
         pub hopeless: Vec<UnrecoverableGroup>,
         /// The number of leaderless groups that were left out because of the limit [`MAX_PLANNED_GROUPS`].
         pub left_out: u64,
@@ -77,7 +76,8 @@ messages! {
         /// The nodes whose replicas continue.
         pub survivors: Vec<String>,
         /// The replicas that the plan abandons. If their nodes return, the group ignores these replicas, and they are
-        /// deleted. To keep their data, copy the data directories before you start these nodes.
+        /// deleted once a majority of the group has verified its own files. To keep their data for longer, copy the
+        /// data directories before you start these nodes.
         pub fenced: Vec<FencedReplica>,
         /// The number of entries in the log that is kept.
         pub entries: u64,
@@ -177,7 +177,7 @@ pub(crate) enum GroupDiagnosis {
     BeingRecovered,
     /// The group lost its majority, and can be recovered.
     Recoverable(Box<GroupRecovery>),
-    /// No replica of the group is left.
+    /// No replica of the group is known to be intact.
     Hopeless(String),
 }
 
@@ -187,11 +187,13 @@ pub(crate) struct Survey {
     pub(crate) reports: Vec<Report>,
     /// The ids of the data directories whose nodes answered.
     pub(crate) answered: BTreeSet<u64>,
+    /// The replicas whose verification was requested, but has no result yet.
+    pub(crate) unverified: BTreeSet<u64>,
 }
 
 impl Survey {
     /// The reports of the group's replicas, including survivors that have not joined the new incarnation yet.
-    fn of<'a>(&'a self, name: &'a str, group: &'a GroupRecord) -> impl Iterator<Item = &'a Report> {
+    pub(crate) fn of<'a>(&'a self, name: &'a str, group: &'a GroupRecord) -> impl Iterator<Item = &'a Report> {
         let spared = group.spared();
         let is_spared =
             move |report: &Report| report.incarnation < group.incarnation && spared.contains(&report.replica);
@@ -230,10 +232,15 @@ pub(crate) fn diagnose(cluster: &Cluster, survey: &Survey, name: &str, group: &G
         Ok(plan) => plan,
         Err(PlanError::MajoritySurvives { .. }) => return GroupDiagnosis::CanElect,
         Err(PlanError::NoReports) => {
-            return GroupDiagnosis::Hopeless("no reachable node has a replica of the group".into());
+            return GroupDiagnosis::Hopeless("no reachable node has a replica of the group that is intact".into());
         }
         Err(error) => return GroupDiagnosis::Hopeless(error.to_string()),
     };
+    if let Some(Report { node, .. }) = own.iter().find(|report| survey.unverified.contains(&report.replica)) {
+        return GroupDiagnosis::Hopeless(format!(
+            "not yet, because {node} is still verifying its files; try again soon"
+        ));
+    }
     let recovery = Recovery::new(&plan, group.incarnation);
     let lost = plan.lost.iter().map(|(&id, member)| MemberRecord::new(id, member));
     let fenced = lost.map(|member| FencedReplica {
@@ -345,6 +352,7 @@ impl fmt::Display for GroupRecovery {
         let fenced = self.fenced.iter().map(|fenced| format!("{} ({})", fenced.node, fenced.absence));
         writeln!(f, "  given up: {}", fenced.collect::<Vec<_>>().join(", "))?;
         writeln!(f, "    their replicas are deleted when these nodes return: to keep the data, copy it first")?;
+        writeln!(f, "    the deletion waits until a majority of the group has verified its own files")?;
         writeln!(f, "  {} entries of unknown outcome will be committed", self.uncertain_entries)?;
         if self.may_lose_acknowledged {
             writeln!(f, "  acknowledged commands MAY BE LOST: a majority may have had them without the survivors")

@@ -3,6 +3,7 @@
 //! when the group is recovered after losing its majority. The cluster group is the Raft group that stores which nodes
 //! and groups exist.
 
+mod copies;
 pub(crate) mod wake_queue;
 pub(crate) mod rollback_gate;
 
@@ -20,6 +21,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::copies::Copies;
 use crate::cluster::replica_report::LogEnd;
 use crate::cluster::{CLUSTER_GROUP, InitialValue, is_set_aside};
 use crate::messages::StoppedAt;
@@ -127,6 +129,7 @@ pub(crate) struct Replicas {
     past_damage: Mutex<Vec<(Instant, ReplicaFailure)>>,
     /// Is notified when a replica has stopped, or has failed to start.
     pub(crate) ended: Arc<Notify>,
+    pub(crate) copies: Copies,
 }
 
 /// A replica that failed to start, or has stopped unexpectedly.
@@ -195,6 +198,7 @@ impl Replicas {
             failures: Mutex::default(),
             past_damage: Mutex::default(),
             ended: Arc::default(),
+            copies: Copies::default(),
         }
     }
 
@@ -305,6 +309,9 @@ impl Replicas {
         let (group, incarnation) = (stored.group.clone(), stored.incarnation);
         let hosted = self.open(stored).await.inspect_err(|error| {
             let (reason, is_damaged) = (error.to_string(), matches!(error, ReplicaError::Damaged(_)));
+            if is_damaged {
+                self.copies.note_damage(id, reason.clone());
+            }
             self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged });
             self.ended.notify_one();
         })?;
@@ -395,6 +402,7 @@ impl Replicas {
             // The file may have been missing. If it exists, the node's next start removes it.
             tracing::warn!(replica = %id, %error, "a file of a deleted replica was not removed");
         }
+        self.copies.forget(id);
         let damage = self.failures.lock().remove(&id).filter(|failure| failure.is_damaged);
         self.past_damage().extend(damage.map(|failure| (Instant::now(), failure)));
         self.dirty.mark(id);
@@ -415,6 +423,7 @@ impl Replicas {
         {
             let _permit = self.changing.acquire_many(ALL_PERMITS).await.map_err(failed)?;
             self.store.recover(plan).await.map_err(failed)?;
+            self.copies.state.lock().kept.remove(&id);
         }
         self.start(id).await.map(drop)
     }
@@ -472,17 +481,41 @@ impl Replicas {
     pub(crate) async fn stop_damaged(&self) {
         let damaged = self.store.table_stats().map(|stats| stats.damaged).unwrap_or_default();
         for (id, reason) in damaged.into_iter().filter(|(id, _)| !self.is_damaged(*id)) {
-            let Ok(_permit) = self.changing.acquire_many(ALL_PERMITS).await else { return };
-            let Some(StoredReplica { group, incarnation, .. }) = self.stored_as(id) else { continue };
-            tracing::error!(group, replica = %id, reason, "replica is damaged; asking its group to replace it");
-            self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: true });
-            if let Some(hosted) = self.withdraw(id) {
-                hosted.replica.shutdown().await;
-            }
-            self.dirty.mark(id);
+            self.copies.note_damage(id, reason);
+            self.stop_if_damaged(id).await;
         }
     }
 
+    /// If a replica's files are known to be damaged, stops it, so that its group replaces it. Its data stays.
+    pub(crate) async fn stop_if_damaged(&self, id: ReplicaId) {
+        let Ok(_permit) = self.changing.acquire_many(ALL_PERMITS).await else { return };
+        let Some(StoredReplica { group, incarnation, .. }) = self.stored_as(id) else { return self.copies.forget(id) };
+        let reason = self.copies.state.lock().damaged.get(&id).cloned();
+        let Some(reason) = reason.filter(|_| !self.is_damaged(id)) else { return };
+        tracing::error!(group, replica = %id, reason, "replica is damaged; asking its group to replace it");
+        self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: true });
+        if let Some(hosted) = self.withdraw(id) {
+            hosted.replica.shutdown().await;
+        }
+        self.dirty.mark(id);
+        self.ended.notify_one();
+    }
+
+    /// Gives up a damaged or abandoned replica, but keeps its files until `groups/damage.rs` deletes them.
+    pub(crate) async fn keep(&self, id: ReplicaId) {
+        if self.copies.state.lock().kept.insert(id) {
+            tracing::info!(replica = %id, "keeping an unused replica until a majority has verified its own files");
+            self.stop_if_damaged(id).await;
+            self.copies.to_settle.notify_one();
+        }
+    }
+
+    /// Whether a stored replica's group must treat it as lost.
+    pub(crate) fn is_given_up(&self, id: ReplicaId) -> bool {
+        self.is_damaged(id) || self.copies.is_kept(id)
+    }
+
+    /// Whether a replica was stopped because of damage.
     pub(crate) fn is_damaged(&self, id: ReplicaId) -> bool {
         self.failures.lock().get(&id).is_some_and(|failure| failure.is_damaged)
     }
@@ -522,6 +555,11 @@ impl Replicas {
 
 fn failed(error: impl std::fmt::Display) -> ReplicaError {
     ReplicaError::Other(error.to_string())
+}
+
+/// Returns the name of a replica's type, given the `detail` that its store keeps.
+pub fn stored_type_name(detail: &[u8]) -> Option<String> {
+    rafted_value::decode::<ReplicaMetadata>(detail).ok().map(|detail| detail.type_name)
 }
 
 #[cfg(test)]

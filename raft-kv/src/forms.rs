@@ -34,3 +34,5 @@ pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);
 pub(crate) const FULL_ERASURE_SINCE: u32 = SHARD.at(5);
 /// A value that returns to earlier rows keeps the counters of its collections (`Rows::keep_counters`).
 pub(crate) const KEEPS_COUNTERS_SINCE: u32 = SHARD.at(5);
+/// The windows of a key without a value can be rows (`window_rows.rs`).
+pub(crate) const WINDOW_ROWS_SINCE: u32 = SHARD.at(5);

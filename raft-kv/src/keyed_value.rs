@@ -278,6 +278,12 @@ pub struct Deciding<'a, V> {
     /// Whether the key has a history.
     #[doc(hidden)]
     pub has_history: bool,
+    /// How long the shard will remember the command, if the command has an id.
+    #[doc(hidden)]
+    pub remembered_for: Option<Duration>,
+    /// For a timeout, the value in the leader's replica. Unlike a prediction, it has the changes of neutral commands.
+    #[doc(hidden)]
+    pub applied: Option<&'a V>,
 }
 
 impl<'a, V> Deciding<'a, V> {
@@ -293,6 +299,8 @@ impl<'a, V> Deciding<'a, V> {
             is_overdue: false,
             hands_over,
             has_history: false,
+            remembered_for: None,
+            applied: None,
         }
     }
 }

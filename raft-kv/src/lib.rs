@@ -6,6 +6,8 @@
 #![doc = include_str!("../README.md")]
 
 mod former_names;
+#[doc(hidden)]
+pub mod salvage;
 mod kv;
 mod rebalancing;
 mod ticker;

@@ -314,9 +314,15 @@ impl RowChanges {
 
     /// Whether the changes make these rows larger.
     pub fn enlarge(&self, rows: &Rows) -> bool {
+        self.growth_bytes(rows) > 0
+    }
+
+    /// Returns how much larger the changes make these rows. The result is negative if the rows shrink.
+    #[doc(hidden)]
+    pub fn growth_bytes(&self, rows: &Rows) -> i64 {
         let size = |head: &Head| head.bytes + head.len * OVERHEAD_BYTES_PER_ROW;
         let replaced = rows.heads().iter().filter(|old| self.changed.heads.iter().any(|new| new.name == old.name));
-        self.changed.heads.iter().map(size).sum::<u64>() > replaced.map(size).sum()
+        self.changed.heads.iter().map(size).sum::<u64>() as i64 - replaced.map(size).sum::<u64>() as i64
     }
 }
 

@@ -25,6 +25,7 @@
 // These modules add methods to `Shard`, or read all of it.
 mod activity;
 mod counting;
+mod salvaging;
 mod queries;
 mod pieces;
 mod splitting;
@@ -103,6 +104,7 @@ pub use self::requests::{
     KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
     MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, TEXT, WINDOW,
 };
+pub(crate) use self::salvaging::{Doubts, KeyRemains};
 pub use self::tally::{KeyCount, Tally};
 pub(crate) use self::version::has_format;
 pub(crate) use self::version::reads_schema;

@@ -18,6 +18,8 @@ pub(crate) trait DiskFile: Send + Sync {
     /// Makes the file's content durable, so that it survives a power loss. If the file has grown, this includes its new
     /// length.
     fn sync(&self) -> io::Result<()>;
+    /// Asks the system to drop the file from its page cache, so that the next reads test the disk itself.
+    fn drop_cache(&self) {}
 }
 
 /// Files and directories. Creating, renaming or removing a file is durable only after [`Disk::sync_dir`].
@@ -53,6 +55,12 @@ pub(crate) trait Disk: Send + Sync {
     /// Disables copy-on-write for new files in `dir`, so that these files can be overwritten even on a full disk. (With
     /// copy-on-write, overwriting needs free blocks.) Does nothing if the file system has no such option.
     fn overwrite_in_place(&self, _dir: &Path) {}
+    /// Frees the space of a part of a file that is never read again. Does nothing if the file system cannot do that.
+    fn discard(&self, _path: &Path, _offset: u64, _length: u64) {}
+    /// Returns the space that a file takes, or a directory with all its content. Unreadable parts count as empty.
+    fn occupied_bytes(&self, path: &Path) -> u64 {
+        self.open_to_read(path).and_then(|file| file.len()).unwrap_or(0)
+    }
     /// The additional virtual time that writing a batch of the log takes.
     #[cfg(any(test, feature = "test-store"))]
     fn delay(&self) -> std::time::Duration {
@@ -94,11 +102,62 @@ pub(crate) fn advice(error: &io::Error) -> &'static str {
 /// more for its connections and for the files of its groups.
 pub(crate) use system::allow_open_files;
 
-/// The operating system's file system.
+/// Returns the process's limit of open files, if it has one.
+#[cfg(feature = "disk")]
+pub(crate) fn max_open_files() -> Option<u64> {
+    #[cfg(unix)]
+    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    None
+}
+
+/// Creates a directory. On Unix, only its owner can enter it, which also protects files that a library creates in it.
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    let builder = &mut fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(builder, 0o700);
+    builder.create(dir)
+}
+
+/// Returns options that open a file for writing, and create it if it is missing. On Unix, only the owner can use the
+/// new file.
+fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// The operating system's file system. New files and directories are private. Existing ones keep their permissions.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RealDisk;
 
 impl Disk for RealDisk {
+    #[cfg(target_os = "linux")]
+    fn discard(&self, path: &Path, offset: u64, length: u64) {
+        use rustix::fs::{FallocateFlags, fallocate};
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let file = OpenOptions::new().write(true).open(path);
+        if let Err(error) = file.and_then(|file| Ok(fallocate(file, flags, offset, length)?)) {
+            tracing::trace!(path = %path.display(), %error, "cannot free a part of the file");
+        }
+    }
+
+    fn occupied_bytes(&self, path: &Path) -> u64 {
+        match fs::symlink_metadata(path) {
+            Ok(found) if found.is_dir() => {
+                let entries = fs::read_dir(path).into_iter().flatten().flatten();
+                entries.map(|entry| self.occupied_bytes(&entry.path())).sum()
+            }
+            #[cfg(unix)]
+            Ok(found) => found.len().min(std::os::unix::fs::MetadataExt::blocks(&found) * 512),
+            #[cfg(not(unix))]
+            Ok(found) => found.len(),
+            Err(_) => 0,
+        }
+    }
+
     fn overwrite_in_place(&self, dir: &Path) {
         if let Err(error) = system::overwrite_in_place(dir) {
             tracing::trace!(dir = %dir.display(), %error, "cannot disable copy-on-write for the directory");
@@ -108,7 +167,7 @@ impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
         for dir in missing.into_iter().rev() {
-            match fs::create_dir(dir) {
+            match create_private_dir(dir) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 _ => {}
             }
@@ -123,9 +182,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true);
-        Ok(Arc::new(options.open(path)?))
+        Ok(Arc::new(private_file().read(true).truncate(true).open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -174,6 +231,12 @@ impl Disk for RealDisk {
 }
 
 impl DiskFile for File {
+    #[cfg(target_os = "linux")]
+    fn drop_cache(&self) {
+        // If this fails, reads use the cache.
+        let _ = rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
@@ -239,7 +302,7 @@ mod system {
     }
 
     pub(super) fn lock(path: &Path) -> io::Result<LockedFile> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+        let file = private_file().open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(LockedFile(file))
     }
@@ -388,6 +451,20 @@ mod tests {
             drop(held);
             assert!(RealDisk.lock(&path).is_ok());
         }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn new_files_and_directories_are_private() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+        RealDisk.create_dir_all(&at("one/two")).unwrap();
+        RealDisk.create(&at("file")).unwrap();
+        RealDisk.lock(&at("lock")).unwrap();
+        let mode = |name| at(name).metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!([".", "one", "one/two", "file", "lock"].map(mode), [0o755, 0o700, 0o700, 0o600, 0o600]);
     }
 
     #[test]

@@ -12,6 +12,8 @@ mod testing;
 mod standalone;
 #[cfg(feature = "quic")]
 mod quic;
+#[doc(hidden)]
+pub mod salvage;
 mod client;
 mod request;
 mod replica;

@@ -12,3 +12,4 @@ pub(crate) mod tables;
 pub(crate) mod engine;
 pub(crate) mod node_file;
 pub(crate) mod wal;
+mod correction;

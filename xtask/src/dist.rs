@@ -10,6 +10,7 @@
 mod outside;
 mod second_build;
 mod program;
+mod static_linking;
 mod pip_and_npm;
 mod packages;
 
@@ -31,7 +32,8 @@ pub struct Options {
     crates: bool,
     /// Build everything, and test it. The packages for pip and npm are installed and used in an empty folder. Those for
     /// crates.io are used by a crate outside the workspace, with the newest versions of all dependencies. They must
-    /// also compile with the lowest allowed versions of their direct dependencies
+    /// also compile with the lowest allowed versions of their direct dependencies. On Linux, the program must resolve
+    /// host names among the libraries of a second distribution
     #[arg(long, conflicts_with = "crates")]
     check: bool,
     /// Check that the release archive is reproducible: build it again in another folder, and compare it with the
@@ -46,13 +48,16 @@ pub fn run(options: &Options) -> ExitCode {
         Options { check: true, .. } => check(),
         Options { crates: true, .. } => packages::pack().map(drop),
         Options { reproduce: true, .. } => second_build::compare(),
-        _ => program::pack(),
+        _ => program::pack().map(drop),
     };
     exit_code(made)
 }
 
 fn check() -> anyhow::Result<()> {
-    program::pack()?;
+    let program = program::pack()?;
+    if cfg!(target_os = "linux") {
+        static_linking::check(&program)?;
+    }
     pip_and_npm::check()?;
     outside::check()
 }

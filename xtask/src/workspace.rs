@@ -91,9 +91,17 @@ pub struct Built {
 }
 
 /// Runs a cargo build command, and shows its progress and diagnostics on the terminal.
-pub fn build(mut cargo: Command) -> Result<Built> {
+pub fn build(cargo: Command) -> Result<Built> {
+    build_with(cargo, &[])
+}
+
+/// Like [`build`], for `cargo rustc`. The compiler gets `flags` only for the last crate.
+pub fn build_with(mut cargo: Command, flags: &[&str]) -> Result<Built> {
     let ansi = if io::stderr().is_terminal() { "-diagnostic-rendered-ansi" } else { "" };
     cargo.arg(format!("--message-format=json{ansi}")).stdout(Stdio::piped());
+    if !flags.is_empty() {
+        cargo.arg("--").args(flags);
+    }
     let mut child = cargo.spawn().context("cannot run cargo")?;
     let output = child.stdout.take().context("cannot read cargo's output")?;
     let mut built = Built { artifacts: Vec::new(), warnings: 0 };

@@ -10,12 +10,13 @@ mod route;
 pub mod bodies;
 pub mod headers;
 mod timestamp;
+mod refusal;
 mod code;
 mod role;
 
-pub use crate::{code::Code, role::Role, timestamp::rfc3339};
+pub use crate::{code::Code, refusal::RefusalReason, role::Role, timestamp::rfc3339};
 #[cfg(feature = "json")]
 pub use crate::{
-    openapi::openapi,
+    openapi::{openapi, portable_schema},
     route::{Call, Endpoint, Route, escaped},
 };

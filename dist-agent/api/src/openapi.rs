@@ -1,7 +1,8 @@
 //! Generates the OpenAPI description from the table of routes. The library schemars makes the schemas of the bodies.
 
-use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
+use schemars::transform::{ReplaceBoolSchemas, Transform as _};
+use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use crate::bodies::{ErrorBody, RATE_PATTERN};
@@ -34,17 +35,28 @@ pub fn openapi() -> Value {
         let names: Vec<_> = codes.iter().map(|code| code.name()).collect();
         errors[format!("e{}", codes[0].status())] = json!({"description": names.join(", "), "content": content});
     }
+    let schemas = answers.take_definitions(true).into_iter().map(|(name, schema)| (name, portable_schema(schema)));
     json!({
         "openapi": "3.1.0",
         "info": {"title": "dist-agent", "version": "1", "description": ABOUT},
         "security": [{}, {"token": []}, {"password": []}, {"certificate": []}],
         "paths": paths,
-        "components": {"schemas": answers.take_definitions(true), "responses": errors, "securitySchemes": {
+        "components": {"schemas": Value::from_iter(schemas), "responses": errors, "securitySchemes": {
             "token": {"type": "http", "scheme": "bearer"},
             "password": {"type": "http", "scheme": "basic", "description": "A token, with any user name."},
             "certificate": {"type": "mutualTLS"},
         }},
     })
+}
+
+/// Replaces each subschema `true` with `{}`. Both allow any value, but common generators of clients fail on `true`.
+pub fn portable_schema(schema: impl Into<Value>) -> Value {
+    let (mut value, mut replace) = (schema.into(), ReplaceBoolSchemas::default());
+    replace.skip_additional_properties = true;
+    if let Ok(schema) = <&mut Schema>::try_from(&mut value) {
+        replace.transform(schema);
+    }
+    value
 }
 
 fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut SchemaGenerator) -> Value {
@@ -57,8 +69,10 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut Schema
     let parameters: Value = parameters.chain(token).chain(route.headers.iter().copied().map(header)).collect();
     let summary = description.split(". ").next();
     let mut operation = json!({"summary": summary, "description": description, "parameters": parameters});
+    operation["operationId"] = route.name.to_lowercase().into();
     let bytes = route.takes_bytes.then(|| json!({BYTES: other_content(BYTES)}));
-    if let Some(content) = body(requests).map(|schema| json!({"application/json": {"schema": schema}})).or(bytes) {
+    let body = body(requests).map(portable_schema);
+    if let Some(content) = body.map(|schema| json!({"application/json": {"schema": schema}})).or(bytes) {
         let schema = &content["application/json"]["schema"];
         let is_optional = schema["type"] == "object" && schema["required"].is_null();
         operation["requestBody"] = json!({"required": !is_optional, "content": content});
@@ -85,7 +99,7 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut Schema
         }
     }
     if let Some(schema) = answer(answers) {
-        responses["200"]["content"]["application/json"] = json!({"schema": schema});
+        responses["200"]["content"]["application/json"] = json!({"schema": portable_schema(schema)});
     }
     if let Some(media) = route.media {
         responses["200"]["content"][media] = other_content(media);
@@ -98,7 +112,7 @@ fn other_content(media: &str) -> Value {
 }
 
 fn query_parameter(query: &Value, (name, schema): (&String, &Value)) -> Value {
-    let mut schema = schema.clone();
+    let mut schema = portable_schema(schema.clone());
     // The type of an `Option` is `[TYPE, "null"]`, but a URL cannot contain null.
     if let Some(single) = schema["type"].get(0).cloned() {
         schema["type"] = single;

@@ -32,6 +32,8 @@ pub struct Route {
     pub is_early: bool,
     /// Whether end users may use the route. Its handler must check what their token allows.
     pub is_for_users: bool,
+    /// The name of the route's constant. Generated clients name their functions after it, so it must not change.
+    pub(crate) name: &'static str,
     pub(crate) description: &'static str,
     pub(crate) headers: &'static [Header],
     pub(crate) answer_headers: &'static [&'static str],
@@ -58,6 +60,7 @@ impl Route {
             first_field: A::FIRST_FIELD,
             is_early: false,
             is_for_users: false,
+            name: "",
             description,
             headers: &[],
             answer_headers: &[],

@@ -28,6 +28,7 @@ macro_rules! routes {
             $(#[doc = $doc])+
             pub const $name: Endpoint<$query, $body, $answer> = Endpoint {
                 route: &Route {
+                    name: stringify!($name),
                     $($field: $value,)*
                     ..Route::new::<$query, $body, $answer>((stringify!($method), $path), $role, concat!($($doc),+))
                 },
@@ -108,6 +109,9 @@ routes! {
 
     /// Lists how long the history of each module is kept.
     HISTORY_SETTINGS = GET "/v1/history", ADMIN, agents::history::settings((), ()) -> HistorySettings, errors: &[409];
+    /// Measures the history of each quota and module. This reads all histories, so it may need a long timeout.
+    HISTORY_USAGE = GET "/v1/history_usage", ADMIN,
+        agents::history::usage(HistoryUsageQuery, ()) -> HistoryUsage, errors: &[409];
     /// Sets how long the changes of a module's agents are kept. The module `*` stands for all without a setting.
     KEEP_HISTORY = PUT "/v1/history/{module}", ADMIN, agents::history::keep((), KeepHistory) -> (), statuses: &[204];
     /// Reads a page of an agent's changes, the newest first. Values are included only if the module shows its state.
@@ -209,6 +213,10 @@ routes! {
     /// `Next-Cursor` has the cursor of the next block.
     BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409],
         answer_headers: &[NEXT_CURSOR];
+    /// Records that a restore begins. Until its end, it is a problem in `GET /v1/health`. It is safe to retry.
+    BEGIN_RESTORE = POST "/v1/restore/begin", ADMIN, restore::begin((), BeginRestore) -> RestoreState;
+    /// Records that a restore has ended, and lifts its block on clients. It is safe to retry.
+    END_RESTORE = POST "/v1/restore/end", ADMIN, restore::end((), EndRestore) -> RestoreState;
     /// Restores one block of a backup. It is safe to retry after any error.
     RESTORE = POST "/v1/restore", ADMIN, restore::restore(RestoreQuery, ()) -> RestoreCounts,
         takes_bytes: true, errors: &[404];

@@ -29,6 +29,7 @@ mod requests;
 pub mod listening;
 mod query_all;
 mod listing;
+mod restores;
 mod backup;
 pub mod history;
 mod ending;
@@ -49,6 +50,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_api::{Code, RefusalReason};
 use parking_lot::Mutex;
 use quota::{Limiter, Rate, TakeError};
 use raft_fleet::batched_comm::Identity;
@@ -64,13 +66,14 @@ use crate::agent::module::Module;
 use crate::agents::active_agents::ActiveAgents;
 use crate::agents::delivery::EffectSender;
 use crate::agents::delivery::schedule::{SinkPauses, StuckEffects};
+use crate::agents::delivery::sink_gate::SinkGate;
 use crate::agents::nodes::{Nodes, Source};
 use crate::agents::request_counts::{RequestCounts, RequestKind, TypeTotals};
 use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::cause::{ASK_ANOTHER_NODE, REPLY_GONE};
-use crate::error::{AgentError, COMMAND_TOKENS, IdempotencyKey, UNKNOWN_ROOM_WAIT};
+use crate::error::{AgentError, COMMAND_TOKENS, IdempotencyKey};
 use crate::id::{AgentId, IdError};
 use crate::quotas::client::Quotas;
 use crate::quotas::state::{self, QuotaGroup};
@@ -117,6 +120,7 @@ pub(crate) struct Inner {
     pub(crate) stuck: Mutex<Option<StuckEffects>>,
     report_health: ReportHealth,
     pub(crate) sink_pauses: Mutex<SinkPauses>,
+    sink_gate: SinkGate,
     pub(crate) hubs: listening::Hubs,
     pub(crate) switched_shards: listening::SwitchedShards,
     access: Access,
@@ -164,9 +168,6 @@ const DEFAULT_RATE: Rate = match Rate::new(Duration::from_millis(100), 10) {
     Ok(rate) => rate,
     Err(_) => panic!("the default rate must have a nonzero interval and token count"),
 };
-
-/// The retry delay that is suggested to callers when the limiter has reached its maximum number of token buckets.
-const OVERLOADED_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// One page of a list of agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -231,6 +232,12 @@ impl Agents {
         });
         let (local, weak) = (&agents.inner.registry.local, Arc::downgrade(&agents.inner.nodes));
         local.learn_versions_from(Box::new(move |module| Some(weak.upgrade()?.published().in_use(module))));
+        let weak = Arc::downgrade(&agents.inner);
+        local.learn_disk_room_from(Box::new(move |key| {
+            let inner = weak.upgrade()?;
+            Some(inner.nodes.published().room.on_disks(|| inner.keyspace.group_of(key)))
+        }));
+        agents.inner.sink_gate.stop_timeout.get_or_init(|| config.sink_stop_timeout());
         let sending = (Arc::downgrade(&agents.inner), kv.clone(), config);
         supervise(&mut tasks, node, "effect sender", &sending, |(agents, kv, config)| {
             EffectSender::new(agents, kv, config).run()
@@ -306,6 +313,7 @@ impl Agents {
             stuck: Mutex::default(),
             report_health: ReportHealth::default(),
             sink_pauses: Mutex::default(),
+            sink_gate: SinkGate::default(),
             hubs: listening::Hubs::default(),
             switched_shards: listening::SwitchedShards::default(),
             access,
@@ -372,15 +380,13 @@ impl Agents {
     pub fn check_rate(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), AgentError> {
         self.inner.limiter.take_with_rate(id.stored(), what.tokens(), rate).map_err(|refused| match refused {
             TakeError::Wait { retry_after } => AgentError::RateLimited { id: Box::new(id.clone()), retry_after },
-            TakeError::TooManyBuckets { .. } => {
-                AgentError::Overloaded { reason: refused.to_string(), retry_after: OVERLOADED_RETRY_AFTER }
-            }
+            TakeError::TooManyBuckets { .. } => AgentError::refusing(RefusalReason::RateBuckets, refused.to_string()),
             _ => AgentError::Malformed { module: id.module().to_owned(), reason: refused.to_string() },
         })
     }
 
     /// Applies the rate limit to a request. Uses the rate `given`, or the quota's rate if `given` is `None`. If neither
-    /// rate is set, the request is always admitted.
+    /// rate is set, there is no limit. Also refuses a command while a restore blocks the clients.
     #[doc(hidden)]
     pub async fn admit(
         &self,
@@ -389,9 +395,13 @@ impl Agents {
         what: Cost,
         timeout: Duration,
     ) -> Result<(), AgentError> {
-        let rate = match given {
-            Some(rate) => Ok(Some(rate)),
-            None => self.inner.quotas.terms(id.quota(), timeout).await.map(|terms| terms.rate).map_err(as_not_happened),
+        let rate = match (given, what) {
+            (Some(rate), Cost::Query) => Ok(Some(rate)),
+            _ => {
+                let terms = self.inner.quotas.terms(id.quota(), timeout).await.map_err(as_not_happened);
+                let terms = if what == Cost::Command { self.inner.quotas.unless_blocked(terms) } else { terms };
+                terms.map(|terms| given.or(terms.rate))
+            }
         };
         self.admit_at(id, rate, what, timeout)
     }
@@ -409,7 +419,7 @@ impl Agents {
             // Requests are normally counted when they are sent. This refused request is never sent, so count it here.
             // If the quota group did not answer in time, record the whole timeout as the request's duration. Otherwise,
             // record zero.
-            let took = if let AgentError::NotHappened { .. } = error { timeout } else { Duration::ZERO };
+            let took = if error.code() == Code::NoLeader { timeout } else { Duration::ZERO };
             let kind = if what == Cost::Command { RequestKind::Command } else { RequestKind::Query };
             self.inner.counts.count(id.module(), kind, took, &admitted);
         }
@@ -466,10 +476,12 @@ impl Agents {
         key: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<Vec<u8>, AgentError> {
-        self.command_from(Caller::Program, id, command, key, timeout).await
+        let deadline = rafted_value::deadline_in(timeout);
+        self.inner.quotas.check_unblocked(timeout).await?;
+        self.command_from(Caller::Program, id, command, key, left(deadline)).await
     }
 
-    /// Like [`Agents::command_bytes`], for any caller.
+    /// Like [`Agents::command_bytes`], for any caller. For a client, call [`Agents::admit`] first.
     #[doc(hidden)]
     pub async fn command_from(
         &self,
@@ -494,7 +506,7 @@ impl Agents {
     /// Returns the number of removed agents. Agents that are created while this method runs may survive.
     pub async fn remove_all(&self, quota: &str, module: Option<&str>, timeout: Duration) -> Result<u64, AgentError> {
         let prefix = AgentId::prefix(quota, module)?;
-        let (_, left) = self.incarnation(quota, timeout).await?;
+        let (_, left) = self.inner.quotas.unless_blocked(self.incarnation(quota, timeout).await)?;
         Ok(self.inner.keyspace.remove_prefix(&prefix).timeout(left).await?)
     }
 
@@ -515,7 +527,10 @@ impl Agents {
     /// [`Agents::builder`], the call stops the agents, the keyspaces and the fleet. If the node was started with
     /// `NodeBuilder` or [`Agents::start`], the call stops only the background tasks for quotas and effects. In a
     /// process that is not a node, the call closes the connections.
+    ///
+    /// A node first lets its running calls of sinks finish; see [`AgentsConfig::with_sink_stop_timeout`].
     pub async fn shutdown(&self) {
+        self.finish_sink_calls(Duration::ZERO).await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         // Give the unused slots back to their quotas. Otherwise other nodes would have to wait until the slots expire.
@@ -560,7 +575,7 @@ fn manage_quotas(process: &str, quotas: &Quotas) -> JoinSet<()> {
 /// Creates the quota group, unless another node has already created it. A new group contains the quota `default`. If a
 /// user deletes that quota, it is not created again.
 async fn make_quota_group(fleet: &Fleet, config: &AgentsConfig) {
-    let first = QuotaGroup::first();
+    let first = if config.awaits_restore { QuotaGroup::awaiting_restore() } else { QuotaGroup::first() };
     loop {
         match fleet.add_group_with_value(state::GROUP_NAME, config.replicas(), &first).await {
             Ok(()) | Err(GroupError::AlreadyExists { .. } | GroupError::NoLeader { .. }) => return,
@@ -648,7 +663,7 @@ impl From<KvError> for AgentError {
             KvError::SerialTooOld { .. } => Self::Unknown { reason },
             KvError::Failed(reason) => Self::AgentFailed { reason },
             KvError::InvalidKey { bytes } => Self::Id(IdError::Key { bytes }),
-            KvError::TooManyClients => Self::Overloaded { reason, retry_after: UNKNOWN_ROOM_WAIT },
+            KvError::TooManyClients => Self::refusing(RefusalReason::IdempotencyKeys, reason),
             _ => Self::NotHappened { reason },
         }
     }

@@ -64,6 +64,7 @@ impl KeyedValue for Blob {
     const EXTENSION: Extension<Self> = Extension {
         query_time: |context| context.query_time(),
         expires_since: Some(HIDES_EXPIRED_SINCE),
+        hides_deleted_keys: true,
         ..Extension::NONE
     };
     type Command = BlobCommand;

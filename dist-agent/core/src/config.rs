@@ -19,6 +19,9 @@ const MIN_DATA_LIMIT_BYTES: u64 = 1 << 20;
 /// system. This time limit is called the sink's *patience*.
 pub(crate) const SINK_PATIENCES: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3_600);
 
+/// With this time, a node stops within the 30 s that Kubernetes allows by default.
+const DEFAULT_SINK_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The default number of concurrent calls of one sink on one node.
 const DEFAULT_SINK_CONCURRENCY: u32 = 256;
 
@@ -32,10 +35,12 @@ pub struct AgentsConfig {
     /// The minimum number of shards. With `None`, the number of shards adapts to the load.
     shards: Option<u32>,
     replicas: u32,
+    pub(crate) awaits_restore: bool,
     handler_limit: Duration,
     max_data_bytes: Option<u64>,
     sink_patience: PerSink<Duration>,
     sink_concurrency: PerSink<u32>,
+    sink_stop_timeout: Duration,
 }
 
 /// A setting that can have one value for all sinks, and other values for single sinks.
@@ -80,12 +85,14 @@ impl Default for AgentsConfig {
             shards: None,
             // With three replicas, no data is lost if one of their nodes fails.
             replicas: 3,
+            awaits_restore: false,
             handler_limit: DEFAULT_HANDLER_LIMIT,
             // A good limit depends on what else the process and the machine keep in memory.
             max_data_bytes: None,
             // Each sink has its own default patience, which depends on how the sink was added.
             sink_patience: PerSink::default(),
             sink_concurrency: PerSink::default(),
+            sink_stop_timeout: DEFAULT_SINK_STOP_TIMEOUT,
         }
     }
 }
@@ -154,6 +161,14 @@ impl AgentsConfig {
         Ok(self)
     }
 
+    /// Sets whether a new cluster refuses the writes of clients until a backup is restored. An existing cluster ignores
+    /// this setting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_awaited_restore(self, awaits_restore: bool) -> Self {
+        Self { awaits_restore, ..self }
+    }
+
     /// Sets the *patience* of a sink: the time limit for one call, 100 ms to 1 hour. A call that takes longer is
     /// cancelled and retried. With `None` as `sink`, the setting applies to all sinks that have no setting of their
     /// own. The setting overrides the patience that was given when the sink was added.
@@ -175,6 +190,22 @@ impl AgentsConfig {
         }
         self.sink_concurrency.set(sink, calls);
         Ok(self)
+    }
+
+    /// Sets how long a stopping node waits for its running calls of sinks, 0 to 1 hour. Default: 10 s. The node begins
+    /// no further calls meanwhile. A call that takes longer is cancelled, and the agent's next leader repeats it.
+    pub fn with_sink_stop_timeout(mut self, timeout: Duration) -> Result<Self, ConfigError> {
+        if timeout > *SINK_PATIENCES.end() {
+            let given = format!("{timeout:?}");
+            return Err(ConfigError { setting: "sink_stop_timeout", given, allowed: "0 to 1 hour" });
+        }
+        self.sink_stop_timeout = timeout;
+        Ok(self)
+    }
+
+    /// How long a stopping node waits for its running calls of sinks.
+    pub fn sink_stop_timeout(&self) -> Duration {
+        self.sink_stop_timeout
     }
 
     /// The time limit for one call of this sink, if one is set.

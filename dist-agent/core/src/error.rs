@@ -1,6 +1,7 @@
 //! Errors of requests to agents and to quotas (tenants). Each error shows the caller whether the request may have taken
 //! effect.
 
+pub mod refusal;
 pub(crate) mod cause;
 
 use std::time::Duration;
@@ -16,10 +17,6 @@ use crate::id::{AgentId, IdError};
 
 /// The number of tokens that a command costs under a rate limit. A query costs 1.
 pub(crate) const COMMAND_TOKENS: u32 = 3;
-
-/// The retry delay that is suggested if an agent has no room for another idempotency key, and the real waiting time is
-/// unknown.
-pub(crate) const UNKNOWN_ROOM_WAIT: Duration = Duration::from_secs(60);
 
 const MAY_HAVE_HAPPENED: &str = "the request may or may not have happened: ";
 
@@ -149,17 +146,17 @@ impl AgentError {
     /// The code with which the HTTP interface reports this error. It is more precise than the variant. For example, it
     /// distinguishes a missing leader from an unfinished upgrade, during which a retry is useless.
     pub fn code(&self) -> Code {
+        if let Some(reason) = self.refusal_reason() {
+            return reason.code();
+        }
         match (self, Cause::of(self)) {
-            (_, Some(Cause::UpgradePending)) => Code::UpgradePending,
-            (_, Some(Cause::OtherVersion)) => Code::OtherVersion,
-            (_, Some(Cause::LeaderUnable)) => Code::NotReady,
             (_, Some(Cause::Exists)) => Code::AlreadyExists,
             (_, Some(Cause::NotAllowed)) => Code::Forbidden,
             (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,
             (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,
             (Self::UnknownModule { .. }, _) => Code::UnknownModule,
             (Self::QuotaNotFound { .. }, _) => Code::QuotaNotFound,
-            (Self::QuotaLimitReached { .. }, _) | (_, Some(Cause::QuotaFull)) => Code::QuotaLimitReached,
+            (Self::QuotaLimitReached { .. }, _) => Code::QuotaLimitReached,
             (Self::AgentNotFound { .. }, _) => Code::AgentNotFound,
             (Self::AgentFailed { .. }, _) => Code::AgentFailed,
             (Self::TooLarge { .. }, _) => Code::TooLarge,

@@ -4,7 +4,7 @@
 use rafted_value::VersionByForms;
 
 /// An agent as its shard stores it (`AgentCell`).
-pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 5]);
+pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6]);
 /// `SavedCell`, which backups use, too.
 pub(crate) const SAVED_VERSION: u32 = CELL.at(1);
 /// Handlers normally run only on the leader.
@@ -26,6 +26,10 @@ pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
 pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
 /// A decision can name its reason, and can erase the agent.
 pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
+/// A delivery from a backup keeps its id.
+pub(crate) const KEEPS_DELIVERY_IDS_SINCE: u32 = CELL.at(KEPT_DELIVERY_IDS_FORMS);
+/// A timer can be declared, and its deliveries can be withdrawn.
+pub(crate) const DECLARED_TIMERS_SINCE: u32 = CELL.at(DECLARED_TIMERS_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
@@ -33,9 +37,13 @@ pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
 pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
-pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 4]);
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5]);
 /// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
 pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
+/// The quota group records unfinished restores.
+pub(crate) const RESTORES_SINCE: u32 = QUOTAS.at(RESTORES_FORMS);
+/// Restores are recorded, and can block clients.
+pub(crate) const RESTORES_FORMS: u32 = 5;
 
 /// Commands name their caller. Agents have listeners. A node can claim an effect. A sink can answer an agent. Dead
 /// letters can be resent or dropped. The module `timer` can call a sink.
@@ -67,6 +75,14 @@ pub const ROWS_FORMS: u32 = 4;
 pub const HISTORY_FORMS: u32 = 4;
 /// Idempotency keys can be kept for more than a day, and backups contain them.
 pub const LASTING_KEYS_FORMS: u32 = 4;
+/// Shards can measure their histories.
+pub(crate) const HISTORY_USAGE_FORMS: u32 = 5;
+/// An outbox can have deliveries that keep an earlier id.
+pub(crate) const KEPT_DELIVERY_IDS_FORMS: u32 = 5;
+/// A rewind can bring back the timers that have fired.
+pub(crate) const REFIRING_FORMS: u32 = 5;
+/// Timers can be declared.
+pub const DECLARED_TIMERS_FORMS: u32 = 5;
 
 #[cfg(test)]
 #[cfg(feature = "node")]

@@ -83,8 +83,8 @@ pub async fn check_leaders(kv: &Kv, quotas: &Quotas) -> Result<(), String> {
         return Err("this node is currently not part of its cluster".to_owned());
     }
     let quotas = async {
-        let probe = quotas.list(None, 1, PROBE_TIMEOUT).await;
-        probe.map(drop).map_err(|error| format!("the group that stores the quotas does not answer: {error}"))
+        let probe = quotas.probe(PROBE_TIMEOUT).await;
+        probe.map_err(|error| format!("the group that stores the quotas does not answer: {error}"))
     };
     let keyspaces = async {
         match tokio::time::timeout(PROBE_TIMEOUT, kv.keyspaces()).await {

@@ -106,7 +106,8 @@ impl Version {
     fn limit_of(self, cgroup: &Path) -> Option<u64> {
         let number = |file: &str| read(&cgroup.join(file)).trim().parse().ok();
         match self {
-            Self::Two => number("memory.max"),
+            // Above `memory.high`, the kernel slows the process down so much that a node is of no use.
+            Self::Two => ["memory.max", "memory.high"].into_iter().filter_map(number).min(),
             Self::One => {
                 // This field also reflects the limits of ancestor cgroups, which are invisible inside a container.
                 let inherited = field(&read(&cgroup.join("memory.stat")), "hierarchical_memory_limit ");
@@ -176,6 +177,14 @@ mod tests {
         assert_eq!((nested("100", "max"), nested("max", "max")), (Some(100), Some(MACHINE)));
         assert_eq!(nested("max", "99999999999"), Some(MACHINE));
         assert_eq!(limit_in(Path::new("/no/such/place")), None);
+    }
+
+    #[test]
+    fn the_limit_at_which_the_kernel_throttles_counts() {
+        let with = |high, max| {
+            limit("0::/a", &["/ /cg rw - cgroup2 cgroup2 rw"], &[("a/memory.high", high), ("a/memory.max", max)])
+        };
+        assert_eq!([with("100", "max"), with("100", "200"), with("200", "100"), with("max", "100")], [Some(100); 4]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 pub mod http_caller;
 pub mod http_error;
+pub mod salvage;
 pub mod backup;
 pub mod text_file;
 pub mod compressed;

@@ -114,6 +114,7 @@ impl KeyedValue for AgentCell {
         match version {
             SAVED_VERSION => forms.form::<SavedCell>(),
             4 => forms.form::<CellWithoutRows>(),
+            5 => forms.form::<Self>(),
             _ => forms.unknown(),
         }
     }
@@ -254,7 +255,8 @@ impl AgentCell {
                 return AgentAnswer::EffectFailures(failures.unwrap_or_default());
             }
             AgentQuery::Effects => {
-                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox: self.outbox.clone() };
+                let outbox = self.outbox.clone().map(|outbox| outbox.unmarked());
+                return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox };
             }
         };
         if self.activation.incarnation != query.incarnation {
@@ -349,7 +351,9 @@ impl AgentCell {
         recorder: &mut Recorder,
     ) -> Outcome<Self, ()> {
         if let Some(running) = current.rewinding() {
-            let next = rewinding::step(context, (key, Some(current)), running.request, recorder).next;
+            let next =
+                rewinding::step(context, (key, Some(current)), (running.request, current.refires_timers()), recorder)
+                    .next;
             return Outcome { next, ..Outcome::keep(()) };
         }
         let moment = current.moment(context);
@@ -418,7 +422,8 @@ fn run_during_rewind(
     command: AgentCommand,
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
-    if matches!(command, AgentCommand::Rewind(_) | AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
+    let is_step = matches!(command, AgentCommand::Rewind(_) | AgentCommand::RewindAndRefire(_));
+    if is_step || matches!(command, AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
         return run(context, Some(cell), key, command, recorder);
     }
     if command.cause().is_some() {
@@ -442,7 +447,8 @@ fn run(
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
     match command {
-        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), request, recorder),
+        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), (request, false), recorder),
+        AgentCommand::RewindAndRefire(request) => rewinding::step(context, (key, current), (request, true), recorder),
         AgentCommand::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
         AgentCommand::DecidedTimeout(decided) => match current {
             Some(cell) => due_timeout::run_decided(context, cell, key, *decided),

@@ -155,6 +155,13 @@ impl TestAgents {
         std::mem::take(&mut self.shard.borrow_mut().sent)
     }
 
+    /// Begins or ends an outage of a sink. During the outage, its deliveries stay pending in their agents, so
+    /// [`TestAgents::take_effects`] does not return them.
+    #[track_caller]
+    pub fn set_sink_down(&self, sink: &str, is_down: bool) {
+        self.shard.borrow_mut().set_sink_down(sink, is_down);
+    }
+
     /// Replaces the module `A::MODULE` with its new version `A`, as if all nodes had been upgraded. The module's agents
     /// keep their stored bytes, and [`Agent::upgrade`] converts them. The test fails if the state of any agent cannot
     /// be read.

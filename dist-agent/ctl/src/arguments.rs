@@ -264,7 +264,14 @@ pub(crate) enum CtlCommand {
     /// Restores a backup. If the restore is interrupted, run it again
     Restore {
         /// The file that `backup` wrote
-        file: PathBuf,
+        #[arg(required_unless_present = "end")]
+        file: Option<PathBuf>,
+        /// Refuse the writes of all clients with status 503 until the restore has ended, even if it is interrupted
+        #[arg(long, conflicts_with_all = ["check", "dry_run"])]
+        block_clients: bool,
+        /// Restore nothing. Give up all unfinished or awaited restores, and let clients write again
+        #[arg(long, conflicts_with_all = ["file", "block_clients", "replace", "check", "dry_run", "only", "only_keyspace"])]
+        end: bool,
         /// Overwrite data that already exists in the cluster. By default, existing data is kept
         #[arg(long)]
         replace: bool,

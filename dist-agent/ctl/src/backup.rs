@@ -147,7 +147,7 @@ fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, Ct
     let failed = |error: io::Error| file_error(&partial, &error);
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;
-    let attempt = || write(client, &partial, File::create(&partial).map_err(failed)?, wanted);
+    let attempt = || write(client, &partial, create_private(&partial).map_err(failed)?, wanted);
     let mut saved = attempt();
     for _ in 1..MAX_BEGINNINGS {
         let Err(CtlError::Refused { detail: Some(Detail::BackUpAgain), message, .. }) = &saved else { break };
@@ -159,6 +159,14 @@ fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, Ct
         Ok(saved)
     });
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
+}
+
+/// Creates an empty file. On Unix, only its owner can read it.
+fn create_private(file: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.write(true).create(true).truncate(true).open(file)
 }
 
 /// Writes all blocks.

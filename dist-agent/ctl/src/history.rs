@@ -1,26 +1,52 @@
 //! `ctl history`: switches the history of a module on or off, and prints the changes of an agent.
 
+use std::time::Duration;
+
 use dist_agent_api::bodies::{KeepHistory, PageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
 use dist_agent_core::agents::history::ALL_MODULES;
-use dist_agent_core::node_support::duration::OFF;
+use dist_agent_core::node_support::duration::{OFF, history_duration};
+use dist_agent_core::node_support::time::{duration_in_words, duration_text};
 use dist_agent_dev::table::for_terminal;
 
-use super::{Answer, Client, CtlError, changes, print_item};
+use super::{Answer, Client, CtlError, changes, confirmation, print_item};
 use crate::arguments::{AgentName, Output, ShowArgs};
 use crate::table::table;
 
 /// The number of changes that one request reads.
 const PAGE_CHANGES: u64 = 100;
 
-pub(super) fn keep(client: &Client, module: &str, keep: &str) -> Result<Answer, CtlError> {
-    client.ask(&routes::KEEP_HISTORY.at(&[module]).json(&KeepHistory { keep: keep.to_owned() }))?;
-    let module = if module == ALL_MODULES { "each module without a setting of its own" } else { module };
-    Ok(Answer::message(match keep {
-        OFF => format!("the history of {module} is switched off, and its changes are being deleted"),
-        _ => format!("the history of {module} keeps each change for {keep}, and deletes older ones"),
+/// Sets how long a history is kept. On a terminal, a shorter time needs a confirmation.
+pub(super) fn keep(client: &Client, module: &str, given: &str, is_confirmed: bool) -> Result<Answer, CtlError> {
+    let time = history_duration(given).map_err(CtlError::Input)?;
+    let subject = if module == ALL_MODULES { "each module without a setting of its own" } else { module };
+    let words = duration_in_words(time);
+    if !is_confirmed && confirmation::is_possible() {
+        let before = kept_for(client, module)?;
+        let deleted = if time.is_zero() { "all changes".to_owned() } else { format!("all changes older than {words}") };
+        let question = format!(
+            "The history of {subject} is kept for {}, and no backup contains it.\nDelete {deleted}?",
+            duration_in_words(before)
+        );
+        if time < before && !confirmation::ask(&question) {
+            return Err(CtlError::Input("nothing was changed, because the answer was not yes".to_owned()));
+        }
+    }
+    // Older nodes accept only the short spelling.
+    let keep = if time.is_zero() { OFF.to_owned() } else { duration_text(time) };
+    client.ask(&routes::KEEP_HISTORY.at(&[module]).json(&KeepHistory { keep }))?;
+    Ok(Answer::message(match given {
+        OFF => format!("the history of {subject} is switched off, and its changes are being deleted"),
+        _ => format!("the history of {subject} keeps each change for {given}, and deletes older ones (after {words})"),
     }))
+}
+
+/// Returns the time that applies to a module now. It is zero if the module has no history.
+fn kept_for(client: &Client, module: &str) -> Result<Duration, CtlError> {
+    let settings = client.ask(&routes::HISTORY_SETTINGS.at(&[]))?.body.modules;
+    let setting = [module, ALL_MODULES].into_iter().find_map(|name| settings.iter().find(|one| one.module == name));
+    setting.map_or(Ok(Duration::ZERO), |setting| history_duration(&setting.keep).map_err(CtlError::Input))
 }
 
 pub(super) fn list(client: &Client) -> Result<Answer, CtlError> {

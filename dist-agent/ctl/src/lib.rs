@@ -4,6 +4,7 @@ mod agent_requests;
 mod inspecting;
 mod types;
 mod history;
+mod history_usage;
 mod rewind;
 mod changes;
 mod erasure;
@@ -25,6 +26,7 @@ mod redundancy;
 mod top;
 mod upgrade;
 mod status_line;
+mod confirmation;
 mod requests;
 pub mod table;
 pub mod percent;
@@ -119,6 +121,11 @@ enum CtlError {
         "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait"
     )]
     Unfinished(Box<CtlError>),
+    /// A restore has written all its data, but could not report its end to the cluster.
+    #[error(
+        "{0}\nThe restore is finished, so do not repeat it. But the cluster may still wait: run `ctl restore --end`"
+    )]
+    NotEnded(Box<CtlError>),
     /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
     #[error("not everything can be restored: {0}")]
     NotRestorable(String),
@@ -160,7 +167,7 @@ pub fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>) -> Ex
         _ => REQUEST_TIMEOUT,
     };
     let answered = match &args.command {
-        CtlCommand::Restore { file, check: true, .. } => {
+        CtlCommand::Restore { file: Some(file), check: true, .. } => {
             registry.map_err(CtlError::from).and_then(|registry| restore::offline::check(&registry, file)).map(Some)
         }
         _ => Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials)
@@ -226,8 +233,9 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
         CtlCommand::Effects(args) => effects::waiting(client, args),
         CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
-        CtlCommand::History(HistoryCommand::Keep { module, keep }) => history::keep(client, module, keep),
+        CtlCommand::History(HistoryCommand::Keep { module, keep, yes }) => history::keep(client, module, keep, *yes),
         CtlCommand::History(HistoryCommand::List) => history::list(client),
+        CtlCommand::History(HistoryCommand::Usage { quota }) => history_usage::run(client, quota.clone()),
         CtlCommand::History(HistoryCommand::Show(show)) => {
             return history::show(client, show, args.output).map(|()| None);
         }
@@ -273,12 +281,13 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Backup { file, without, no_pause } => {
             return backup::save(client, file, backup::Wanted { without, pauses: !no_pause });
         }
-        CtlCommand::Restore { file, replace, dry_run, only, only_keyspace, .. } => {
+        CtlCommand::Restore { file: None, .. } => restore::end_all(client),
+        CtlCommand::Restore { file: Some(file), block_clients, replace, dry_run, only, only_keyspace, .. } => {
             let only = restore::Only::new(only, only_keyspace)?;
             if *dry_run {
                 restore::dry_run(client, file, &only)
             } else {
-                restore::restore(client, file, *replace, &only)
+                restore::restore(client, file, restore::How { replace: *replace, block_clients: *block_clients }, &only)
             }
         }
         CtlCommand::Events => match events::print(client, args.output)? {},

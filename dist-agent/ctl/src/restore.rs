@@ -1,6 +1,6 @@
 //! `ctl restore`: restores a backup file or a part of it, several blocks at a time.
 //!
-//! A point-in-time backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
+//! A backup is restored in two passes. The first pass writes the agents, and *holds* (pauses) their
 //! timers and their effects (outgoing messages). The second pass releases the timers and effects.
 //!
 //! The cluster may already have agents that differ from their saved copies. In that case, some saved effects may have
@@ -9,6 +9,7 @@
 //! compare the agents outside the part.
 
 pub(super) mod offline;
+mod record;
 mod releasing;
 mod only;
 mod row_check;
@@ -29,6 +30,8 @@ use serde_json::json;
 
 pub(super) use self::only::Only;
 use self::only::Part;
+use self::record::Record;
+pub(super) use self::record::end_all;
 use self::releasing::{Held, Source, Targets};
 use self::row_check::RowCheck;
 use self::window::Window;
@@ -42,6 +45,13 @@ const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a
     Everything outside the part keeps what it has sent or received since the backup, and restored timers fire again. \
     Agents that were created since the backup stay. --replace drops the current pending effects and dead letters of \
     the replaced agents. Check the transfers between the part and the rest.";
+
+/// The flags of a restore.
+#[derive(Clone, Copy)]
+pub(super) struct How {
+    pub(super) replace: bool,
+    pub(super) block_clients: bool,
+}
 
 /// The items that cannot be restored, each with the reason.
 #[derive(Debug, Default)]
@@ -152,17 +162,23 @@ fn checked(Totals { moment, restored: restorable, expired, failed, .. }: Totals)
 
 /// Restores a backup. An interrupted restore can be repeated: agents and keys that were already restored are either
 /// kept, or overwritten with the same data.
-pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) -> Result<Answer, CtlError> {
+pub(super) fn restore(client: &Client, file: &Path, how: How, only: &Only) -> Result<Answer, CtlError> {
+    let How { replace, block_clients } = how;
     let mut survey = survey(client, file, only)?;
     let has_senders = !survey.targets.is_empty();
     let interrupted = || eprintln!("\nthe restore is not finished: run the same command again");
     signals::before_end(interrupted).map_err(|error| file_error(file, &error))?;
-    let totals = send_all(client, file, &mut survey, RestoreQuery { replace, ..RestoreQuery::default() })?;
+    let record = Record::begin(client, (file, survey.moment), only, block_clients)?;
+    // Effects would create the missing agents with empty states, even during a block. So a recorded restore holds the
+    // agents of any backup. During a block, it releases them only if all are restored.
+    let (hold, is_blocking) = (record.is_some(), record.as_ref().is_some_and(|record| record.blocks_clients));
+    let totals = send_all(client, file, &mut survey, RestoreQuery { replace, hold, ..RestoreQuery::default() })?;
     let Totals { moment, restored, kept, expired, failed, held, changed } = totals;
-    let may_send = survey.part.is_whole() && changed == 0 && failed.count == 0;
+    let held = if is_blocking && failed.count > 0 { Held::default() } else { held };
+    let may_send = moment.is_some() && survey.part.is_whole() && changed == 0 && failed.count == 0;
     let released = held.release(client, Source { file, moment, part: &survey.part }, survey.targets, may_send);
     let is_as_saved = released.map_err(|error| CtlError::Unfinished(Box::new(error)))?;
-    let (effects_sent, failed) = (held.has_senders.then_some(is_as_saved), failed.into_list());
+    let (effects_sent, failed) = (moment.and(held.has_senders.then_some(is_as_saved)), failed.into_list());
     let json = json!({
         "restored": restored, "kept": kept, "expired": expired, "failed": failed,
         "moment": moment.map(time_text), "effects_sent": effects_sent,
@@ -172,11 +188,12 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) 
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
     let not_sent_because = match effects_sent {
+        _ if is_blocking && !failed.is_empty() => None,
+        _ if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         Some(false) if !survey.part.is_whole() => Some("only a part of the backup is restored"),
         Some(false) if !failed.is_empty() => Some("not everything is restored"),
         Some(false) if replace => Some("the cluster had agents that differ from the backup, or a block was sent twice"),
         Some(false) => Some("the cluster had agents that differ from the backup"),
-        None if moment.is_none() && has_senders => Some("the backup does not belong to one moment"),
         _ => None,
     };
     if let Some(reason) = not_sent_because {
@@ -186,7 +203,11 @@ pub(super) fn restore(client: &Client, file: &Path, replace: bool, only: &Only) 
     } else if effects_sent.is_some() {
         text += "commands between agents that were under way at the backup now continue\n";
     }
-    let failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
+    let mut failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failed.join("; ")));
+    match record.map_or(Ok(""), |record| record.end(client, failure.is_some())) {
+        Ok(line) => text += line,
+        Err(error) => failure = failure.or(Some(CtlError::NotEnded(Box::new(error)))),
+    }
     Ok(Answer { json, text, failure })
 }
 
@@ -225,7 +246,7 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
         (false, false) => "searched",
     };
     let mut totals = Totals { moment: survey.moment, ..Totals::default() };
-    let (query, mut may_hold) = (RestoreQuery { hold: survey.moment.is_some(), ..query }, false);
+    let (query, mut may_hold) = (RestoreQuery { hold: query.hold || survey.moment.is_some(), ..query }, false);
     let (mut rows, mut has_skipped_keys) = (RowCheck::default(), false);
     let may_have_changed = AtomicBool::new(false);
     let attempt = |block: &Block| {

@@ -12,7 +12,7 @@ use dist_agent_dev::table::escape_controls;
 use serde_json::json;
 use tempfile::SpooledTempFile;
 
-use super::{Answer, Client, CtlError, changes, print_item};
+use super::{Answer, Client, CtlError, changes, confirmation, print_item};
 use crate::arguments::{Output, RewindArgs};
 use crate::status_line::StatusLine;
 
@@ -27,7 +27,7 @@ const MAX_PLAN_MEMORY: usize = 8 << 20;
 /// The pause between two requests for a rewind that is still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const MONEY: &str = "A rewind recalls no effect, and sends none again, so it can create or destroy money.";
+const MONEY: &str = "A rewind itself recalls no effect, and sends none again, so it can create or destroy money.";
 
 /// An agent's key, and the id of its newest change.
 type Planned = (String, u64);
@@ -128,8 +128,18 @@ impl Run<'_> {
 
     fn plan_one(&self, key: &str) -> Result<RewindPlan, CtlError> {
         let RewindArgs { quota, module, command, cause, .. } = self.args;
-        let query = RewindQuery { to: self.to.clone(), command: command.clone(), cause: cause.clone() };
+        let query = RewindQuery {
+            to: self.to.clone(),
+            command: command.clone(),
+            cause: cause.clone(),
+            refire_timers: self.refire_timers(),
+        };
         self.client.ask_with_retries(&routes::REWIND_PLAN.at(&[quota, module, key]).query(&query))
+    }
+
+    /// Returns the option for a request. Older nodes refuse it, so it is sent only if it is set.
+    fn refire_timers(&self) -> Option<bool> {
+        self.args.refire_timers.then_some(true)
     }
 
     /// Prints the plan of one agent, and adds the agent to the list unless it is skipped.
@@ -182,7 +192,7 @@ impl Run<'_> {
     }
 
     fn confirm(&self) -> Result<(), CtlError> {
-        if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
+        if !confirmation::is_possible() {
             return Err(CtlError::Input(format!(
                 "nothing was rewound: to confirm, repeat this command with --to {} --yes",
                 self.to
@@ -191,9 +201,8 @@ impl Run<'_> {
         if self.output == Output::Json || !std::io::stdout().is_terminal() {
             eprint!("{}", self.summary());
         }
-        eprint!("Rewind {}? Type yes: ", agents(self.planned));
-        let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-        if answer.trim().eq_ignore_ascii_case("yes") { Ok(()) } else { Err(nothing_rewound("the answer was not yes")) }
+        let question = format!("Rewind {}?", agents(self.planned));
+        if confirmation::ask(&question) { Ok(()) } else { Err(nothing_rewound("the answer was not yes")) }
     }
 
     fn apply(&mut self) -> Result<(), CtlError> {
@@ -217,7 +226,12 @@ impl Run<'_> {
 
     /// Rewinds an agent, and waits until the rewind has ended.
     fn rewind_one(&self, (key, newest): &Planned) -> Result<RewindResult, CtlError> {
-        let rewind = Rewind { to: self.to.clone(), newest: *newest, despite_effects: self.args.despite_effects };
+        let rewind = Rewind {
+            to: self.to.clone(),
+            newest: *newest,
+            despite_effects: self.args.despite_effects,
+            refire_timers: self.refire_timers(),
+        };
         let call = routes::REWIND.at(&[&self.args.quota, &self.args.module, key]).json(&rewind);
         loop {
             match self.client.ask_with_retries(&call)? {
@@ -266,27 +280,30 @@ fn plan_text(plan: &RewindPlan, effects: Option<String>) -> String {
     lines.extend(plan.undone.iter().map(|change| format!("undoes {}", changes::heading(change))));
     let more = plan.changes.saturating_sub(plan.undone.len() as u64);
     lines.extend((more > 0).then(|| format!("undoes {more} more, which `ctl history show` lists")));
+    // An older node sends no note.
+    let note = plan.timer_note.as_deref().unwrap_or("a timer that has fired is not set again");
     if plan.undone.iter().any(|change| change.cause == "timer") {
-        lines.push("WARNING: a timer that has fired is not set again".to_owned());
+        lines.push(format!("WARNING: {note}"));
     } else if more > 0 {
-        lines.push("if a timer has fired among these changes, it is not set again".to_owned());
+        lines.push(note.to_owned());
     }
     lines.extend(effects.map(|effects| format!("WARNING: {effects}")));
     changes::block(&format!("rewind {}", plan.key), &lines)
 }
 
 /// Returns a line that is safe to paste into a shell, whatever the key is.
-fn undo_command(RewindArgs { quota, module, key, .. }: &RewindArgs, time: &str) -> String {
+fn undo_command(RewindArgs { quota, module, key, refire_timers, .. }: &RewindArgs, time: &str) -> String {
+    let flags = format!("--to {time}{}", if *refire_timers { " --refire-timers" } else { "" });
     let is_plain = |key: &str| key.chars().all(|character| character.is_alphanumeric() || "_-.@/:".contains(character));
-    let Some(key) = key else { return format!("ctl rewind {quota} {module} --to {time} --cause rewind") };
+    let Some(key) = key else { return format!("ctl rewind {quota} {module} {flags} --cause rewind") };
     let word = match key {
         _ if is_plain(key) => key.clone(),
         _ if escape_controls(key) == key.as_str() => format!("'{}'", key.replace('\'', r"'\''")),
         _ => format!("$'{}'", key.as_bytes().escape_ascii()),
     };
     match key.starts_with('-') {
-        true => format!("ctl rewind --to {time} -- {quota} {module} {word}"),
-        false => format!("ctl rewind {quota} {module} {word} --to {time}"),
+        true => format!("ctl rewind {flags} -- {quota} {module} {word}"),
+        false => format!("ctl rewind {quota} {module} {word} {flags}"),
     }
 }
 

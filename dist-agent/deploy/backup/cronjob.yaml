@@ -6,8 +6,9 @@ metadata:
   labels: { app.kubernetes.io/name: dist-agent-backup }
 spec:
   accessModes: [ReadWriteOnce]
-  # Request room for the backups that are kept, and for two more.
-  resources: { requests: { storage: 20Gi } }
+  # Request room for the backups that are kept, and for two more. With three nodes, each node has all data, so plan
+  # with the size of a node's volume for each backup.
+  resources: { requests: { storage: 90Gi } }
 ---
 apiVersion: batch/v1
 kind: CronJob

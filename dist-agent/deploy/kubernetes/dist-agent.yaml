@@ -78,8 +78,6 @@ spec:
             - { name: DIST_AGENT_BOOTSTRAP_EXPECT, value: "3" }
             - { name: DIST_AGENT_BOOTSTRAP_NODE, value: dist-agent-0 }
             - { name: DIST_AGENT_DATA_DIR, value: /data/node }
-            # Without this and without a memory limit, the node would use half of the machine's memory.
-            - { name: DIST_AGENT_MAX_MEMORY, value: 768MiB }
             - { name: DIST_AGENT_TLS_DIR, value: /tls }
             - { name: DIST_AGENT_HTTP, value: "0.0.0.0:8101" }
             - { name: DIST_AGENT_HTTP_TLS, value: /tls }
@@ -100,8 +98,9 @@ spec:
             httpGet: { path: /readyz, port: https, scheme: HTTPS }
             periodSeconds: 5
             timeoutSeconds: 5
-          # Idle data moves to the disk. Keep DIST_AGENT_MAX_MEMORY at three quarters of the requested memory.
-          resources: { requests: { cpu: 500m, memory: 1Gi } }
+          # The node plans with three quarters of the memory limit, and moves idle data to the disk. Its warnings
+          # about memory refer to this limit, too.
+          resources: { requests: { cpu: 500m, memory: 1Gi }, limits: { memory: 1Gi } }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -33,7 +33,7 @@ const READY_DEADLINE: Duration = Duration::from_secs(60);
 const READY_POLL: Duration = Duration::from_millis(50);
 
 /// How long a node may take to exit after SIGTERM. This is slightly longer than the node's own shutdown timeout.
-const STOP_DEADLINE: Duration = Duration::from_secs(12);
+const STOP_DEADLINE: Duration = Duration::from_secs(22);
 
 /// The environment variable with the number of nodes that share this machine's memory. Unlike a flag, it is ignored by
 /// earlier releases, and does not override the user's `--max-memory`.

@@ -20,9 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Environment variables that the nodes must not inherit, because the user may have set them for an unrelated node.
 /// Some of these variables need a different value on each node. Others would conflict with a flag, or make the nodes
 /// reject the console's requests.
-const SETTINGS_OF_OTHER_NODES: [&str; 13] = [
+const SETTINGS_OF_OTHER_NODES: [&str; 14] = [
     "DIST_AGENT_ADVERTISE",
     "DIST_AGENT_ADVERTISE_HTTP",
+    "DIST_AGENT_AWAIT_RESTORE",
     "DIST_AGENT_BOOTSTRAP_EXPECT",
     "DIST_AGENT_BOOTSTRAP_NODE",
     "DIST_AGENT_CONFIG",

@@ -17,8 +17,9 @@ mod kv;
 mod expiry;
 mod numbers;
 pub(crate) mod peers;
+mod lasting;
 mod problems;
-mod quotas;
+pub(crate) mod quotas;
 mod recovery;
 mod upgrade;
 mod workers;
@@ -93,6 +94,7 @@ pub(crate) struct SharedState {
     metrics: Option<PrometheusHandle>,
     events: events::Events,
     measurements: Measurements,
+    lasting: lasting::Lasting,
     /// Converts the timestamps of other nodes' metric samples to this node's clock.
     time_line: Mutex<TimeLine>,
     /// The time and the result of the last call to `check_leaders`.
@@ -119,6 +121,7 @@ impl SharedState {
             metrics,
             events: events::Events::default(),
             measurements: Measurements::default(),
+            lasting: lasting::Lasting::default(),
             time_line: Mutex::default(),
             streams: stream_limit::StreamLimit::new(connections::max_listeners(max_listeners)),
             probed: tokio::sync::Mutex::default(),
@@ -310,7 +313,10 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
         return Err(ApiError::new(Code::NotReady, "this node is about to stop: ask another node"));
     }
     let fleet = serving.fleet();
-    if let Some(fault) = fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str()) {
+    // A node with a full disk stays ready. If all disks are full, clients must still be able to read and delete.
+    if let Some(fault) =
+        fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str() && !fault.is_full())
+    {
         return Err(ApiError::new(Code::NotReady, problems::describe_disk_fault(fault)));
     }
     // `/readyz` has no authentication or rate limit, so check the leaders at most once a second.
@@ -332,8 +338,9 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
 async fn metrics_page(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let metrics = shared.metrics.as_ref();
     let metrics = metrics.ok_or_else(|| ApiError::new(Code::NotFound, "this program records no metrics"))?;
+    let problems = exposition::problems(&health::known_here(&shared).await);
     let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.streams.open());
-    let text = metrics.render() + &counted;
+    let text = metrics.render() + &counted + &problems;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod codec;
 pub(crate) mod methods;
 pub(crate) mod command_names;
 mod losses;
+mod spellings;
 #[cfg(test)]
 mod random_versions;
 

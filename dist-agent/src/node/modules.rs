@@ -9,6 +9,7 @@ mod timer;
 mod topic;
 
 use dist_agent_core::agent::methods::description::Description;
+use dist_agent_core::agent::module::BuiltIn;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
@@ -218,6 +219,12 @@ impl Agent for Lease {
         command::<bool>("release"),
         query::<Json>("owner"),
     ]));
+    // Without its timeout, a rewound lease would be held for ever.
+    const BUILT_IN: BuiltIn<Self> = BuiltIn {
+        always_refires: true,
+        runs_when_full: |command| matches!(command, LeaseCommand::Release(_)),
+        ..BuiltIn::NONE
+    };
     type Command = LeaseCommand;
     type Reply = bool;
     type Query = LeaseQuery;

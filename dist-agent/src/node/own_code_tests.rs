@@ -133,6 +133,22 @@ async fn tasks_begin_when_the_node_serves_and_can_use_it_while_it_stops() {
 }
 
 #[tokio::test]
+async fn tasks_wait_while_a_restore_blocks_their_commands() {
+    let (events, mut seen) = mpsc::unbounded_channel();
+    let builder = NodeBuilder::default().agent::<Counter>().run(|node| async move {
+        let counter = node.agents().agent::<Counter>("default", "c")?;
+        events.send(counter.command(CounterCommand::Add(1)).await?)?;
+        Ok(())
+    });
+    let node = TestNode::ready(builder, "--await-restore").await;
+    node.until("GET /v1/health", "restore_unfinished").await;
+    assert_eq!(seen.try_recv(), Err(mpsc::error::TryRecvError::Empty));
+    node.expect("POST /v1/restore/end", "{}", 200, "false").await;
+    assert_eq!(timeout(TIMEOUT, seen.recv()).await.unwrap(), Some(1));
+    assert!(node.stop().await.is_empty());
+}
+
+#[tokio::test]
 async fn an_error_or_a_panic_of_a_task_stops_the_node() {
     let failing = NodeBuilder::default().run(|_| async { Err("no licence".into()) });
     let panicking = NodeBuilder::default().run(|_| async { panic!("no tea") });

@@ -18,7 +18,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use super::cli::{recover_cluster, wal};
+use super::cli::{recover_cluster, salvage, wal};
 use super::http::meanings;
 use super::server::{Server, ServerError, ServerParts};
 use super::settings::{Command, CommandLine, LogFormat, NodeArgs, TlsCommand};
@@ -49,6 +49,9 @@ pub(super) fn main(builder: NodeBuilder) -> ExitCode {
         Command::Tls(command) => tls(&command),
         Command::Ctl(args) => dist_agent_ctl::run(&args, builder.parts().map(|(registry, ..)| registry)),
         Command::Wal(args) => wal::run(&args),
+        Command::Salvage { dirs, out } => {
+            salvage::run(&dirs, &out, builder.parts().map(|(registry, ..)| registry).map_err(std::io::Error::other))
+        }
         Command::RecoverCluster(command) => recover_cluster::run(&command),
     }
 }

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dist_agent_core::agents::NodeOwner;
 use dist_agent_core::agents::data_limit::Size;
+use dist_agent_core::agents::{Agents, NodeOwner};
 use dist_agent_core::config::ConfigError;
 use dist_agent_core::local_node::LocalNode;
 use dist_agent_core::memory_limit::memory_limit;
@@ -141,6 +141,13 @@ impl Server {
             own_routes.set(own_start.router(&handle)?);
             serves.send_replace(Some(Arc::new(serving)));
             tracing::info!("the node serves requests");
+            // During a block, the first command of the program's tasks would fail, and could stop the node. So they
+            // wait. The node becomes ready meanwhile, so that a load balancer lets the restore through.
+            tokio::select! {
+                biased;
+                () = until_unblocked(handle.agents()) => {}
+                () = follow_replicas(&serves, &not_ready_reason) => return Ok(()),
+            }
             if let Some(workers_started) = own_start.begin(handle) {
                 not_ready_reason.send_replace(Some("its workers are starting".to_owned()));
                 // If the workers fail to start, their task reports the error.
@@ -188,8 +195,11 @@ impl Server {
 
     /// Stops the program's tasks and live workers while the node still serves. Workers save their states and move to
     /// other nodes. Returns the errors of the tasks that fail meanwhile. Call this before [`Server::stop`].
+    ///
+    /// Then lets the running calls of sinks finish. The node still serves, because a sink may send requests to it.
     pub(crate) async fn end_own_code(&mut self) -> Vec<OwnCodeError> {
         tracing::info!("the node is stopping");
+        let began = tokio::time::Instant::now();
         self.shared.announce_stop();
         // Abort the startup task first, and wait until it has finished. Otherwise, it could still start tasks, or
         // report that the node serves.
@@ -197,7 +207,12 @@ impl Server {
         if !self.starting.is_finished() {
             let _ = (&mut self.starting).await;
         }
-        self.own_tasks.end().await
+        let errors = self.own_tasks.end().await;
+        let serving = self.serving.borrow().clone();
+        if let Some(serving) = serving {
+            serving.agents.finish_sink_calls(began.elapsed()).await;
+        }
+        errors
     }
 
     /// Stops the node. The node accepts no more requests, finishes the requests in flight, and hands its leaderships
@@ -271,6 +286,16 @@ async fn refused(starting: &mut JoinHandle<Result<(), ServerError>>) -> ServerEr
     std::future::pending().await
 }
 
+/// Waits while a restore blocks the writes of clients.
+async fn until_unblocked(agents: &Agents) {
+    // With a timeout of zero, the check uses the last answer, and renews it in the background.
+    while agents.quotas().check_unblocked(Duration::ZERO).await.is_err() {
+        tokio::time::sleep(BLOCK_CHECK_INTERVAL).await;
+    }
+}
+
+const BLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Keeps the readiness in `not_ready_reason` up to date until the node stops. The node is ready if it has all its
 /// assigned replicas, and they are running.
 async fn follow_replicas(
@@ -319,6 +344,7 @@ async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
     let config = FleetConfig::builder()
         .min_replicas(args.replicas)
         .erase_within(args.erase_within)
+        .verify_every(args.verify_every)
         .build()?
         .with_sleep_after(args.sleep_after.0)?
         .with_release_after(args.release_after)

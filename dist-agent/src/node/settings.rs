@@ -78,6 +78,18 @@ pub(crate) enum Command {
     Ctl(Box<CtlArgs>),
     /// Inspects the write-ahead log of a stopped node, or verifies all its data
     Wal(WalArgs),
+    /// Writes a backup from the data directories of stopped nodes, even if their files are damaged
+    ///
+    /// It changes nothing in the directories, and prints one line of JSON for each agent or key that it cannot read. It
+    /// exits with 0 if the file is complete, with 1 if data may be missing from it, and with 2 if it wrote no file.
+    Salvage {
+        /// All data directories that are left of the cluster, or copies of them
+        #[arg(required = true, value_name = "DIR")]
+        dirs: Vec<PathBuf>,
+        /// The backup file, which must not exist yet
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
     /// Recovers the cluster after its cluster group has permanently lost its majority. The cluster group is the Raft
     /// group that lists all nodes and groups. Stop all nodes first
     #[command(subcommand, after_help = CLUSTER_RECOVERY_STEPS.replace("dist-agent", own_name()))]
@@ -148,6 +160,9 @@ pub(crate) struct NodeArgs {
     /// rewrites its changed data three times in this period
     #[arg(long, env = "DIST_AGENT_ERASE_WITHIN", value_name = "TIME", default_value = "7d", value_parser = erase_within)]
     pub(crate) erase_within: Duration,
+    /// How often the node slowly reads all its files to find damage, such as 6h or 7d
+    #[arg(long, env = "DIST_AGENT_VERIFY_EVERY", value_name = "TIME", default_value = "24h", value_parser = duration)]
+    pub(crate) verify_every: Duration,
     /// The memory of the whole node, such as 512MiB or 10GiB. To stay within it, the node moves idle data to its data
     /// directory. It needs about 64MiB without any data. The default is three quarters of the cgroup's limit, or
     /// otherwise half of the machine's memory
@@ -291,6 +306,7 @@ impl NodeArgs {
     /// The settings of the agents.
     pub(crate) fn agents(&self) -> Result<AgentsConfig, ConfigError> {
         let config = self.sinks.apply_to(AgentsConfig::default().with_tick_interval(self.tick_interval)?)?;
+        let config = config.with_awaited_restore(self.others.await_restore);
         match self.max_data {
             Some(bytes) => config.with_max_data_bytes(bytes),
             None => Ok(config),

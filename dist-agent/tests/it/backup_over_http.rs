@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
-use std::os::unix::fs::{FileTypeExt as _, symlink};
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -313,6 +313,7 @@ fn a_backup_writes_through_links_and_pipes() {
         let (code, _, error) = save(link);
         assert_eq!((code, fs::read_link(at(link)).unwrap().to_str()), (0, Some(target)), "{error}");
         assert!(fs::read(at(target)).unwrap() == whole, "{target}");
+        assert_eq!(at(target).metadata().unwrap().permissions().mode() & 0o777, 0o600, "{target} is private");
     }
     symlink("ring", at("ring")).unwrap();
     assert_eq!(save("ring").0, 1);
@@ -325,7 +326,7 @@ fn a_backup_writes_through_links_and_pipes() {
     assert!(reader.join().unwrap() == whole && fs::metadata(at("pipe")).unwrap().file_type().is_fifo());
 
     // Write the backup through a symlink that points to the standard output, as `/dev/stdout` does.
-    symlink("/proc/self/fd/1", at("output")).unwrap();
+    symlink("/dev/fd/1", at("output")).unwrap();
     let url = format!("http://{}", client.address);
     let output = |to: Stdio| {
         let output = program()

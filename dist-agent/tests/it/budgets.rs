@@ -79,7 +79,7 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     for (command, expected) in [
         (json!({"take": {"credit": 1}}), "there is no limit"),
         (json!({"take": {"credits": 8}}), "never has more than 7"),
-        (json!({"take": {"credits": 1.0}}), "expected a whole number of at least 0, without a decimal point"),
+        (json!({"take": {"credits": 1.5}}), "expected a whole number of at least 0, without a decimal point"),
         (json!({"take": {"credits": 1, "limits": {}}}), "write {"),
         (json!({"take": {"units": {"credits": 1}, "limit": {}}}), "write {"),
         (json!({"set": {"a": {"units": 1, "resets": "often"}}}), "`monthly`"),

@@ -1,5 +1,7 @@
 //! Flips bits in the files of the real storage engine, on running and on stopped nodes.
 
+mod salvaging;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -19,8 +21,8 @@ fn value(key: u64) -> Vec<u8> {
     states.take(2_500).flat_map(u64::to_le_bytes).collect()
 }
 
-fn filled(nodes: usize) -> Cluster {
-    let cluster = Cluster::start(nodes, false, &["--max-memory", "1MiB"]);
+fn filled(nodes: usize, verify_every: &str) -> Cluster {
+    let cluster = Cluster::start(nodes, false, &["--max-memory", "1MiB", "--verify-every", verify_every]);
     let client = cluster.client(0);
     client.send("PUT", "/v1/keyspaces/demo", &PATIENT, Some(br#"{"min_shards": 1, "max_shards": 1}"#)).expect(201);
     for key in 0..KEYS {
@@ -85,7 +87,7 @@ fn leader(cluster: &Cluster) -> Option<usize> {
 #[test]
 #[ignore = "long"]
 fn damaged_replicas_give_no_wrong_answer_and_are_rebuilt() {
-    let mut cluster = filled(3);
+    let mut cluster = filled(3, "24h");
     let first = until(START, "the shard has a leader", || leader(&cluster));
     let files = flip_bits(&cluster.nodes[first], 50_000);
     read_all(cluster.client(first));
@@ -106,7 +108,7 @@ fn damaged_replicas_give_no_wrong_answer_and_are_rebuilt() {
 #[test]
 #[ignore = "long"]
 fn a_single_node_keeps_its_damaged_files_and_serves_its_other_groups() {
-    let mut cluster = filled(1);
+    let mut cluster = filled(1, "24h");
     let node = &mut cluster.nodes[0];
     node.kill();
     let files = flip_bits(node, 50);
@@ -115,4 +117,30 @@ fn a_single_node_keeps_its_damaged_files_and_serves_its_other_groups() {
     node.client.send("POST", "/v1/agents/default/counter/c/command", &PATIENT, Some(br#"{"add": 1}"#)).expect(200);
     node.client.send("GET", "/v1/kv/demo/0", &[("X-Timeout-Ms", "500")], None).expect(503);
     assert!(files.iter().any(|file| file.exists()));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_single_node_reports_unread_damage_also_after_a_restart() {
+    let mut cluster = filled(1, "1s");
+    let node = &mut cluster.nodes[0];
+    let results = Path::new(&node.argument_after("--data-dir")).join("verified");
+    until(START, "the metrics show a verification", || {
+        let metrics = String::from_utf8_lossy(&node.client.get("/metrics").body).into_owned();
+        metrics
+            .lines()
+            .filter_map(|line| line.strip_prefix("dist_agent_files_verified_timestamp_seconds "))
+            .any(|time| time != "0")
+    });
+    assert!(!node.client.get("/v1/health").json().to_string().contains("damaged"));
+    // On a running node, a compaction could replace the damaged files.
+    node.kill();
+    flip_bits(node, usize::MAX);
+    node.start();
+    assert_eq!(until_reported(&node.client, node, "dist-agent salvage")["severity"], "critical");
+    until(START, "the damage is stored", || fs::read_to_string(&results).unwrap().contains("damaged"));
+    node.kill();
+    node.start();
+    let first = until(START, "health answers", || node.client.try_get("/v1/health")?.json().get("problems").cloned());
+    assert!(first.to_string().contains("replica_damaged"), "{first}");
 }

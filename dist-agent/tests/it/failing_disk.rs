@@ -2,6 +2,9 @@
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod in_cluster;
+#[cfg(target_os = "linux")]
+mod really_full;
+mod full;
 
 use std::process::Stdio;
 use std::time::Duration;

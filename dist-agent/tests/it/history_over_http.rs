@@ -1,9 +1,11 @@
 //! Tests the histories of agents, rewinds and erasure, through HTTP and `ctl`.
 
+mod all_modules;
 mod erasing;
 mod reading;
 mod rewinding;
 mod story;
+mod usage;
 
 use serde_json::{Value, json};
 

@@ -1,6 +1,7 @@
 //! Tests HTTP sinks with a real node: requests, statuses, answers, HTTPS, dead letters and flags. The tests of the
 //! client libraries cover more: they use sinks written with Flask and Express, and kill sinks and nodes.
 
+mod restored;
 mod services;
 
 use std::collections::BTreeMap;

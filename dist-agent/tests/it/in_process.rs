@@ -24,6 +24,7 @@ impl Node {
     /// Simulates a crash: stops the node without handing over its leaderships or notifying other nodes.
     pub async fn crash(self) {
         self.kv.fleet().endpoint().shutdown().await;
+        self.agents.finish_sink_calls(Duration::MAX).await;
         self.stop().await;
     }
 

@@ -178,8 +178,8 @@ fn a_full_node_shows_the_size_of_its_idempotency_keys_and_when_they_expire() {
         client.send(method, &format!("/v1/kv/k/{key}"), &headers, (method == "PUT").then_some(b"ann"))
     };
     once("PUT", "lock", "taken").expect(204);
-    // Each deletion leaves a record of about 1.3 KB, but no key.
-    for number in 0..80 {
+    // Each deletion leaves a record of about 340 bytes, but no key.
+    for number in 0..320 {
         once("DELETE", &format!("{number:01000}"), "web:1").expect(204);
     }
     client.put("/v1/kv/k/large", vec![0; 1_000_000]).expect(204);
@@ -195,4 +195,28 @@ fn a_full_node_shows_the_size_of_its_idempotency_keys_and_when_they_expire() {
         let bytes = metrics.lines().find_map(|line| line.strip_prefix("dist_agent_idempotency_bytes "))?;
         (100_000..120_000).contains(&bytes.parse::<u64>().unwrap()).then_some(())
     });
+}
+
+#[test]
+#[ignore = "long"]
+fn idempotency_keys_move_to_the_disk_before_they_fill_a_node() {
+    let cluster = Cluster::start(1, false, &["--max-data", "1MiB", "--max-memory", "1GiB"]);
+    let (client, patient) = (cluster.client(0), ("X-Timeout-Ms", "30000"));
+    client.send("PUT", "/v1/keyspaces/k", &[patient], Some(b"{}")).expect(201);
+    // Each deletion leaves a record of about 340 bytes, but no key.
+    let delete = |number: u32| {
+        let headers = [patient, ("Idempotency-Key", "web:1")];
+        client.send("DELETE", &format!("/v1/kv/k/{number}"), &headers, None).expect(204);
+    };
+    std::thread::scope(|scope| {
+        for first in 0..16 {
+            scope.spawn(move || (first..3_400).step_by(16).for_each(delete));
+        }
+    });
+    until(Duration::from_secs(30), "most records have left memory", || {
+        let metrics = String::from_utf8(client.get("/metrics").body).unwrap();
+        let metric = |name| metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+        (metric("dist_agent_table_disk_bytes ")? > 100_000 && metric("dist_agent_data_bytes ")? < 600_000).then_some(())
+    });
+    assert!(!cluster.nodes[0].logged().contains("this node is full"));
 }

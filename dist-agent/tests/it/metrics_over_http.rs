@@ -1,5 +1,7 @@
 //! Tests the metrics of a node.
 
+mod problems;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 

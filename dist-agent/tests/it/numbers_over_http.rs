@@ -68,11 +68,10 @@ fn monitoring_shows_each_command_once_the_busiest_key_an_agent_and_a_lost_node()
     assert_eq!(sum, OVER_HTTP + BY_LIBRARY);
     runtime.block_on(connected.shutdown());
     let metrics = String::from_utf8(client.get("/metrics").expect(200).body).unwrap();
-    for series in
-        ["raft_fleet_nodes{state=\"active\"} 3", "process_resident_memory_bytes ", "{module=\"counter\",code=\"ok\"} "]
-    {
+    for series in ["raft_fleet_nodes{state=\"active\"} 3", "{module=\"counter\",code=\"ok\"} "] {
         assert!(metrics.contains(series), "{series}");
     }
+    assert_eq!(metrics.contains("process_resident_memory_bytes "), cfg!(target_os = "linux"));
     assert_eq!(client.get("/v1/health").expect(200).json()["status"], "ok");
 
     // Request the events once before the kill, because the node derives events from the changes since its last poll.

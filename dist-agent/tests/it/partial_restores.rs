@@ -1,5 +1,7 @@
 //! Tests `ctl restore --only` and `--only-keyspace`, and restores that have many blocks in flight.
 
+mod unfinished;
+
 use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, START, ctl, example, until};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::{Client, Cluster, NodeProcess, Process, START, program, until};
+use crate::support::{Client, Cluster, NodeProcess, Process, START, ctl, program, until};
 
 /// Each marker is this text, followed by a word and a dot. It repeats itself, so compression hides it.
 const MARKER: &str = "secretsecret-";
@@ -128,6 +128,11 @@ fn erase_and_purge(flags: &[&str], in_tables: &[&str]) {
         client.put(&format!("/v1/history/{module}"), r#"{"keep": "1d"}"#).expect(204);
     }
     let agents = write_markers(&client);
+    client.put("/v1/keyspaces/plain", r#"{"min_shards": 1, "max_shards": 1}"#).expect(201);
+    let key = marker("plain");
+    for line in [format!("put plain {key} yes"), format!("delete plain {key}")] {
+        assert_eq!(ctl(&client, &line).0, 0);
+    }
     // On a node with little memory, these values push the markers into the tables' files.
     let kept = "k".repeat(300_000);
     client.command("register/kept", &json!({"set": kept}).to_string()).expect(200);
@@ -137,6 +142,7 @@ fn erase_and_purge(flags: &[&str], in_tables: &[&str]) {
             &dir,
             &["key", "state", "command", "row", "message", "history", "receipt", "numbered", "compressed patch"],
         );
+        until_found(&dir, &["plain"]);
         until_found(&dir.join("tables"), in_tables);
     }
 

@@ -296,3 +296,22 @@ async fn before_an_upgrade_is_released_callers_are_checked_and_answers_wait() {
     eventually("the answer and the note arrive", (1, 1), both).await;
     stop_all(nodes).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_node_finishes_its_running_call_within_a_limit_and_begins_no_other() {
+    for (takes, stops_after, calls) in [(4, 4, 2), (12, 10, 3)] {
+        let (site, model) =
+            (Site::new(1, 1).on_disk(), Model { takes: Duration::from_secs(takes), ..Model::default() });
+        let node = site.start(0, model.registry(0)).await.unwrap();
+        ask(&node, "ann", &["one", "two"], None).await;
+        eventually("the sink is called", 1, async || model.calls().len()).await;
+        let began = Instant::now();
+        node.agents.shutdown().await;
+        assert_eq!((began.elapsed().as_secs_f64().round() as u64, model.calls().len()), (stops_after, 1));
+        node.stop().await;
+        let node = site.start(0, Model { takes: Duration::ZERO, ..model.clone() }.registry(0)).await.unwrap();
+        eventually("both answers arrive", 2, async || notes(&node, "ann").await.len()).await;
+        assert_eq!(model.calls().len(), calls);
+        node.stop().await;
+    }
+}

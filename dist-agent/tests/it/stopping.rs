@@ -1,12 +1,12 @@
 //! Tests how a node stops.
 
-use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::{Cluster, START, run, until};
+use crate::support::{Cluster, START, read_request, run, until};
 
 const BODY: &[u8] = b"{\"add\": 1}";
 
@@ -99,4 +99,30 @@ fn open_requests_are_finished_and_a_second_signal_does_not_wait_for_them() {
     cluster.nodes[0].process().signal("INT");
     assert_eq!(cluster.nodes[0].process().wait(Duration::from_secs(10)).code(), Some(1));
     assert!(asked_again.elapsed() < Duration::from_secs(3), "{:?}", asked_again.elapsed());
+}
+
+#[test]
+fn a_stopping_node_serves_until_its_call_of_a_sink_is_done() {
+    let sink = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("s=http://{}", sink.local_addr().unwrap());
+    let mut cluster = Cluster::start(1, false, &["--sink", &url, "--sink-stop-timeout", "1h"]);
+    let client = cluster.client(0).clone();
+    client.put_quota("q", "null");
+    let set = r#"{"set": {"name": "a", "after_ms": 0, "every_ms": 3600000, "sink": "s", "declared": true}}"#;
+    client.command("schedule/s", set).expect(200);
+    sink.set_nonblocking(true).unwrap();
+    let (mut call, _) = until(START, "the sink is called", || sink.accept().ok());
+    call.set_nonblocking(false).unwrap();
+    read_request(&mut BufReader::new(&call)).unwrap();
+
+    cluster.nodes[0].process().signal("TERM");
+    until(START, "the node waits", || cluster.nodes[0].logged().contains("running calls of sinks").then_some(()));
+    let waiting = || client.get("/v1/agents/q/schedule/s").expect(200).json()["effects_waiting"].take();
+    assert_eq!(waiting(), 1);
+    call.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+    assert!(cluster.nodes[0].process().wait(START).success());
+
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_until_ready();
+    assert_eq!(waiting(), 0);
 }

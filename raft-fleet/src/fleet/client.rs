@@ -101,6 +101,12 @@ impl Client {
         self.access.view.nodes()
     }
 
+    /// Lists each group with the nodes to which it is assigned.
+    #[doc(hidden)]
+    pub fn replica_sets(&self) -> Vec<(String, Vec<String>)> {
+        self.access.view.assigned_nodes()
+    }
+
     /// The name by which the nodes know this process: the name in its certificate, plus a number that is new each time
     /// a client starts.
     pub fn name(&self) -> &NodeName {

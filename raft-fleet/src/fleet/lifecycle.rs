@@ -14,7 +14,7 @@ use crate::error::NodeFailure;
 use crate::failover::leader_failover::fail_over_silent_nodes;
 use crate::failover::leaderless_monitor::report_leaderless_groups;
 use crate::groups::creation::{found_groups, initialize_groups};
-use crate::groups::damage::report_damage;
+use crate::groups::damage::{report_damage, settle_copies};
 use crate::groups::reconciler::reconcile;
 use crate::groups::replica_gc::clean_up;
 use crate::hibernation::{check_leaders, put_to_sleep, wake_groups};
@@ -29,6 +29,7 @@ use crate::node_membership::upgrade_release::manage_upgrade;
 use crate::purge::run_purges;
 use crate::recovery::executor::run_recoveries;
 use crate::supervise::supervise;
+use crate::verification::run_verifications;
 
 /// Starts all long-running tasks of a node.
 pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
@@ -45,6 +46,8 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "draining", node, report_drain);
     supervise(tasks, &name, "replica restart", node, restart_stopped_replicas);
     supervise(tasks, &name, "damage", node, report_damage);
+    supervise(tasks, &name, "kept copies", node, settle_copies);
+    supervise(tasks, &name, "verification", node, run_verifications);
     supervise(tasks, &name, "seeds", node, |node| async move { node.joining.seeds.run().await });
     supervise(tasks, &name, "failover", node, fail_over_silent_nodes);
     supervise(tasks, &name, "own disk", node, watch_own_disk);

@@ -73,6 +73,16 @@ impl Fleet {
         .boxed()
     }
 
+    /// Lists each group with the nodes to which it is assigned, and again with its members if they are known. The two
+    /// differ while replicas move.
+    #[doc(hidden)]
+    pub fn replica_sets(&self) -> Vec<(String, Vec<String>)> {
+        let assigned = self.node().view.assigned_nodes();
+        let members = |(name, _): &(String, _)| Some((name.clone(), self.node().leaders.get(name)?.members));
+        let members = assigned.iter().filter_map(members).filter(|(_, members)| !members.is_empty()).collect();
+        [assigned, members].concat()
+    }
+
     async fn publish_attributes(&self) {
         let node = self.node();
         node.running().await;

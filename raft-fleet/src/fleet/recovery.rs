@@ -6,17 +6,20 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::StreamExt;
 use rafted_value::{CommandError, LogTime};
+use tokio::time::Instant;
 
 use super::Fleet;
 use crate::bootstrap::ClusterKey;
 use crate::cluster::{Command, GroupPhase, Refusal, Reply};
 use crate::error::RecoverError;
 use crate::failover::leaderless_monitor::without_leader;
+use crate::messages::Verdict;
 use crate::recovery::survey::survey;
 use crate::recovery::{
     GroupDiagnosis, GroupRecovery, LeaderlessGroup, MAX_PLANNED_GROUPS, RecoveryOutcome, RecoveryPlan, Survey,
     diagnose, members_of,
 };
+use crate::{purge, verification};
 
 /// The maximum number of groups that are recovered concurrently.
 const MAX_CONCURRENT_RECOVERIES: usize = 16;
@@ -27,6 +30,10 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a recovered group may take to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a recovery waits until its survivors have verified their files. The verifications then continue, so that a
+/// later attempt gets their results.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+const VERIFY_POLL: Duration = Duration::from_millis(100);
 
 impl Fleet {
     /// Lists the groups that have had no leader for a while. Each entry shows the state of the group's replicas on
@@ -63,6 +70,9 @@ impl Fleet {
     /// Plans the recovery of all groups that lost their majority. For each group, the plan names the replica whose log
     /// is kept, the data that may be lost, and the replicas that are abandoned. Planning changes nothing in the
     /// cluster.
+    ///
+    /// The survivors first verify their files, and a damaged replica counts as missing. If that takes more than a minute,
+    /// the plan lists the group as [hopeless](RecoveryPlan::hopeless) for now, and you must plan again.
     pub fn recovery_plan(&self) -> impl Future<Output = Result<RecoveryPlan, RecoverError>> + Send {
         async move {
             let node = self.node();
@@ -70,7 +80,7 @@ impl Fleet {
             let leaderless = self.without_leader().await;
             plan.left_out = leaderless.len().saturating_sub(MAX_PLANNED_GROUPS) as u64;
             let groups: BTreeSet<_> = leaderless.into_keys().take(MAX_PLANNED_GROUPS).collect();
-            let found = self.ask(&groups).await;
+            let found = self.ask_verified(&groups).await;
             let view = node.view.get();
             for name in &groups {
                 if let Some(group) = view.group(name) {
@@ -108,7 +118,7 @@ impl Fleet {
             if own != given {
                 return Err(RecoverError::OtherCluster { given: given.id, own: own.id });
             }
-            let found = self.ask(&plan.groups.iter().map(|planned| planned.group.clone()).collect()).await;
+            let found = self.ask_verified(&plan.groups.iter().map(|planned| planned.group.clone()).collect()).await;
             let recover =
                 async |planned: &GroupRecovery| (planned.group.clone(), self.recover_group(planned, &found).await);
             let recoveries: Vec<_> = plan.groups.iter().map(recover).collect();
@@ -188,6 +198,33 @@ impl Fleet {
 
     async fn ask(&self, groups: &BTreeSet<String>) -> Survey {
         if groups.is_empty() { Survey::default() } else { survey(self.node(), groups).await }
+    }
+
+    /// Surveys groups. In those that need a recovery, has the replicas verified, and leaves out the damaged ones.
+    async fn ask_verified(&self, groups: &BTreeSet<String>) -> Survey {
+        let (node, began) = (self.node(), Instant::now());
+        let mut found = self.ask(groups).await;
+        let (view, leaderless, mut survivors) = (node.view.get(), node.leaderless.get(), Vec::new());
+        for name in groups {
+            if let Some(group) = view.group(name)
+                && matches!(diagnose(&view, &found, name, group), GroupDiagnosis::Recoverable(_))
+            {
+                // A verification counts if it has ended after the group lost its leader.
+                let age = leaderless.get(name).map_or(Duration::ZERO, |since| purge::age(node, *since));
+                survivors.extend(found.of(name, group).map(|report| (report.clone(), age)));
+            }
+        }
+        while !survivors.is_empty() && began.elapsed() < VERIFY_TIMEOUT {
+            let asked = survivors.iter().map(|(report, age)| (report, *age + began.elapsed())).collect();
+            let verdicts = verification::verdicts(node, asked).await;
+            found.reports.retain(|report| verdicts.get(&report.replica) != Some(&Verdict::Damaged));
+            survivors.retain(|(report, _)| matches!(verdicts.get(&report.replica), None | Some(Verdict::Pending)));
+            if !survivors.is_empty() {
+                tokio::time::sleep(VERIFY_POLL).await;
+            }
+        }
+        found.unverified = survivors.iter().map(|(report, _)| report.replica).collect();
+        found
     }
 
     fn cluster_key(&self) -> Result<ClusterKey, RecoverError> {

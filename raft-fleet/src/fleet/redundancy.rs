@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{ADMIN_TIMEOUT, Fleet};
 use crate::cluster::CLUSTER_GROUP;
 use crate::config::FleetConfig;
-use crate::info::{DamagedReplica, DiskFault, StoppedReplica};
+use crate::info::{DamagedReplica, DiskFault, FileVerification, StoppedReplica};
 use crate::recovery::redundancy::{GroupReplicas, MAX_COPY_WAIT, ReplicaProblem, all_replicas};
 use crate::recovery::survey::ask_members;
 use crate::replicas::ReplicaFailure;
@@ -69,17 +69,33 @@ impl Fleet {
     }
 
     /// Returns this node's damaged replicas, including those that were deleted in the last ten minutes. If the other
-    /// replicas of a group have a majority, they replace a damaged one automatically. Until then, its files are kept.
+    /// replicas of a group have a majority, they replace a damaged one automatically. Its files are kept until a
+    /// majority has verified its own files.
     pub fn damaged_replicas(&self) -> Vec<DamagedReplica> {
         let replicas = &self.node().replicas;
-        let listed = |ReplicaFailure { group, reason, .. }, is_deleted| DamagedReplica { group, reason, is_deleted };
-        let kept = replicas.failures().into_iter().filter(|failure| failure.is_damaged);
-        let deleted = replicas.past_damage().clone().into_iter().map(|(_, failure)| listed(failure, true));
-        kept.map(|failure| listed(failure, false)).chain(deleted).collect()
+        let damaged = replicas.copies.state.lock().damaged.clone();
+        let kept = damaged.into_iter().filter_map(|(id, reason)| {
+            let (group, is_running) = (replicas.stored_as(id)?.group, replicas.get(id).is_some());
+            Some(DamagedReplica { group, reason, is_deleted: false, is_running })
+        });
+        let deleted = replicas.past_damage().clone().into_iter().map(|(_, ReplicaFailure { group, reason, .. })| {
+            DamagedReplica { group, reason, is_deleted: true, is_running: false }
+        });
+        kept.chain(deleted).collect()
     }
 
-    /// Returns the disks in the cluster that hang, or have failed in the last ten minutes, sorted by node. A disk hangs
-    /// if a write to the log has waited for 5 s. Other nodes then take over the groups that its node leads.
+    /// Returns the state of the verification of this node's files; `None` if the node has no data directory.
+    pub fn file_verification(&self) -> Option<FileVerification> {
+        let state = self.node().replicas.copies.state.lock();
+        self.node().store.has_files().then(|| FileVerification {
+            verified_at: state.verified_at,
+            running_for: state.due_since.map_or(Duration::ZERO, |since| since.elapsed()),
+            log_damage: state.log_damage.clone(),
+        })
+    }
+
+    /// Returns the disks in the cluster that hang, are full, or have failed in the last ten minutes, sorted by node. A
+    /// disk hangs if a write to the log has waited for 5 s. Other nodes take over the groups that such a node leads.
     pub fn disk_faults(&self) -> Vec<DiskFault> {
         self.node().disk_faults.all()
     }

@@ -16,6 +16,9 @@
 //! again, which creates a newer membership.
 //!
 //! Replica ids are never reused, so these two proofs are enough, and no list of removed replicas is needed.
+//!
+//! A replica that is damaged, or that a recovery has abandoned, is not deleted here unless its group was removed.
+//! `damage.rs` deletes it later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,9 +76,11 @@ async fn clean_removed(node: &Node) -> bool {
     for (name, removed) in cluster.removed().filter(|(_, removed)| removed.pending.contains(node.name.as_str())) {
         let mut old = node.replicas.stored();
         old.retain(|stored| stored.group == *name && stored.incarnation <= removed.incarnation);
-        // The last argument of `has_ended` is a replica that a recovery may have kept. A removed group keeps none of
-        // its replicas, so pass `None`.
-        if old.is_empty() || (has_ended(node, name, removed.incarnation, None).await && remove_all(node, &old).await) {
+        // The last argument of `fate` is a replica that a recovery may have spared. A removed group spares none of its
+        // replicas, so pass `None`.
+        if old.is_empty()
+            || (fate(node, name, removed.incarnation, None).await.is_some() && remove_all(node, &old).await)
+        {
             cleaned.push((name.clone(), removed.incarnation));
         } else {
             finished = false;
@@ -88,16 +93,22 @@ async fn clean_removed(node: &Node) -> bool {
     finished
 }
 
-/// Whether a linearizable read of the cluster group shows that the group was removed, or that its incarnation is now
-/// newer than `incarnation`. Returns `false` if a recovery has spared `replica`, that is, kept it for the new
-/// incarnation.
-async fn has_ended(node: &Node, group: &str, incarnation: u64, replica: Option<ReplicaId>) -> bool {
+/// Why an incarnation of a group has ended.
+enum Fate {
+    Removed,
+    Recovered,
+}
+
+/// Returns a fate if a linearizable read of the cluster group shows that the group was removed, or that its incarnation
+/// is now newer than `incarnation`. Returns `None` if a recovery has spared `replica` for the new incarnation.
+async fn fate(node: &Node, group: &str, incarnation: u64, replica: Option<ReplicaId>) -> Option<Fate> {
     match node.access.cluster_query(Query::Incarnation { group: group.to_owned() }, TIMEOUT).await {
         Ok(Answer::Incarnation { current, spared, .. }) => {
             let is_spared = replica.is_some_and(|replica| spared.contains(&replica.get()));
-            current.is_none_or(|current| current > incarnation) && !is_spared
+            let has_ended = current.is_none_or(|current| current > incarnation) && !is_spared;
+            has_ended.then_some(if spared.is_empty() { Fate::Removed } else { Fate::Recovered })
         }
-        Ok(Answer::ChangedAt(_) | Answer::InitialValue(_)) | Err(_) => false,
+        Ok(Answer::ChangedAt(_) | Answer::InitialValue(_)) | Err(_) => None,
     }
 }
 
@@ -109,7 +120,16 @@ async fn remove_all(node: &Node, replicas: &[StoredReplica]) -> bool {
     removed
 }
 
-async fn remove(node: &Node, replica: ReplicaId, group: &str, why: &str) -> bool {
+/// Deletes a replica that is no member of its group, or keeps it if it is damaged.
+async fn dismiss(node: &Node, stored: &StoredReplica, why: &str) {
+    if node.replicas.copies.is_damaged(stored.replica) && stored.group != CLUSTER_GROUP {
+        node.replicas.keep(stored.replica).await;
+    } else {
+        remove(node, stored.replica, &stored.group, why).await;
+    }
+}
+
+pub(super) async fn remove(node: &Node, replica: ReplicaId, group: &str, why: &str) -> bool {
     tracing::info!(node = %node.name, group, %replica, why, "deleting a replica");
     match node.replicas.remove(replica).await {
         Ok(()) => true,
@@ -130,8 +150,10 @@ async fn check_all(node: &Node, doubted: &BTreeSet<ReplicaId>) -> BTreeSet<Repli
         if stored.group != CLUSTER_GROUP {
             let current = cluster.group(&stored.group).map(|group| group.incarnation);
             if current != Some(stored.incarnation) {
-                if has_ended(node, &stored.group, stored.incarnation, Some(stored.replica)).await {
-                    remove(node, stored.replica, &stored.group, "its group is gone").await;
+                match fate(node, &stored.group, stored.incarnation, Some(stored.replica)).await {
+                    Some(Fate::Removed) => _ = remove(node, stored.replica, &stored.group, "its group is gone").await,
+                    Some(Fate::Recovered) => node.replicas.keep(stored.replica).await,
+                    None => {}
                 }
                 continue;
             }
@@ -145,7 +167,7 @@ async fn check_all(node: &Node, doubted: &BTreeSet<ReplicaId>) -> BTreeSet<Repli
         if own_members(&node.replicas, &stored).into_iter().any(proves)
             || ask_members(node, &stored, is_stray).await.is_some_and(proves)
         {
-            remove(node, stored.replica, &stored.group, "it is not a member of its group").await;
+            dismiss(node, &stored, "it is not a member of its group").await;
         } else {
             left.insert(stored.replica);
         }
@@ -228,7 +250,7 @@ pub(crate) async fn released(node: &Node, released: Released) {
     let Some(stored) = ReplicaId::new(released.replica).and_then(|id| node.replicas.stored_as(id)) else { return };
     let is_same = stored.group == released.group && stored.incarnation == released.incarnation;
     if is_same && may_delete(&stored, released.position, &BTreeSet::new()) {
-        remove(node, stored.replica, &released.group, "it has left its group").await;
+        dismiss(node, &stored, "it has left its group").await;
     }
 }
 

@@ -13,17 +13,17 @@ use crate::cluster::{CLUSTER_GROUP, NodePhase};
 use crate::groups::replica_gc;
 use crate::hibernation::{follow_to_sleep, lost_leader, not_leading};
 use crate::messages::{
-    AskBootstrapStatus, AskHeld, AskMembers, AskPurge, AskReports, AskStopped, BootstrapPlan, BootstrapStatusReply,
-    CreateReplica, Created, DiskReport, Follow, GivePromise, GroupMembers, Held, IsSilent, KnownStart, LastStart,
-    LeaderCheck, LeaderCheckReply, Leading, Lost, Membership, Namesake, NodeStart, PromiseTaken, Released, Silence,
-    Sleep, Slept, Stray,
+    AskBootstrapStatus, AskHeld, AskMembers, AskPurge, AskReports, AskStopped, AskVerified, BootstrapPlan,
+    BootstrapStatusReply, CreateReplica, Created, DiskReport, Follow, GivePromise, GroupMembers, Held, IsSilent,
+    KnownStart, LastStart, LeaderCheck, LeaderCheckReply, Leading, Lost, Membership, Namesake, NodeStart, PromiseTaken,
+    Released, Silence, Sleep, Slept, Stray,
 };
 use crate::node_context::Node;
 use crate::node_membership::{state_sync, waiting};
-use crate::purge;
 use crate::recovery::survey::{led_members, own_reports, stopped_replicas};
 use crate::replicas::{Hosted, ReplicaMetadata};
 use crate::routing::cluster_view::View;
+use crate::{purge, verification};
 
 /// The maximum number of messages that wait in the mailbox.
 pub(crate) const MAILBOX_CAPACITY: usize = 4_096;
@@ -77,6 +77,7 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
         }
         DiskReport::TYPE => on_sync(incoming, |report| node.disk_faults.record(from.as_str(), report)),
         AskPurge::TYPE => on_sync(incoming, |request: AskPurge| purge::progress(&node, request.id)),
+        AskVerified::TYPE => on_sync(incoming, |request| verification::answer(&node, request)),
         AskHeld::TYPE => on_sync(incoming, |request: AskHeld| held(&node, request.replicas)),
         AskReports::TYPE => on(incoming, |request: AskReports| own_reports(&node, request.groups)).await,
         AskMembers::TYPE => on_sync(incoming, |request: AskMembers| led_members(&node, &request.after)),
@@ -181,7 +182,7 @@ fn wake(node: &Node, lost: &Lost) {
 }
 
 fn held(node: &Node, mut replicas: Vec<u64>) -> Held {
-    let is_usable = |id| node.replicas.stored_as(id).is_some() && !node.replicas.is_damaged(id);
+    let is_usable = |id| node.replicas.stored_as(id).is_some() && !node.replicas.is_given_up(id);
     replicas.retain(|&id| ReplicaId::new(id).is_some_and(is_usable));
     Held { node_id: node.start.node_id, replicas }
 }

@@ -8,8 +8,8 @@
 //!   r1 here, of incarnation 5: stop it --> is its log as planned? --> Store::recover --> start it, of incarnation 9
 //!                                                |-> no, and the group has no leader yet: it stays stopped, and keeps
 //!                                                |   its data for another plan
-//!                                                \-> no, and the group continues: delete it; it is replaced
-//!   r3 here, of incarnation 5: stop it; groups/replica_gc.rs asks the cluster group, and deletes it
+//!                                                \-> no, and the group continues: give it up; it is replaced
+//!   r3 here, of incarnation 5: stop it; groups/replica_gc.rs asks the cluster group, and gives it up
 //! ```
 //!
 //! If the node of a survivor learns of the recovery late, the survivor may meanwhile have followed a leader of the old
@@ -151,7 +151,7 @@ async fn recover(node: &Node, name: &str, group: &GroupRecord, stored: &StoredRe
     }
 }
 
-/// Deletes a survivor that cannot continue. This node's copy of the cluster's state may be missing a later recovery,
+/// Gives up a survivor that cannot continue. This node's copy of the cluster's state may be missing a later recovery,
 /// which might need this survivor. So this function first makes a linearizable read of the cluster group, to check that
 /// no later recovery has been committed. Returns `false` if the caller must retry.
 async fn discard(node: &Node, name: &str, group: &GroupRecord, replica: ReplicaId, found: Option<LogEnd>) -> bool {
@@ -164,22 +164,15 @@ async fn discard(node: &Node, name: &str, group: &GroupRecord, replica: ReplicaI
     }
     tracing::error!(
         node = %node.name, group = name, %replica, ?found,
-        "deleting a replica: after its group was recovered, it followed the majority that was abandoned; it will be \
+        "giving up a replica: after its group was recovered, it followed the majority that was abandoned; it will be \
          replaced"
     );
-    match node.replicas.remove(replica).await {
-        Ok(()) => {
-            let lost = Lost { group: name.to_owned(), incarnation: group.incarnation };
-            for (other, _) in node.view.get().nodes().filter(|(other, _)| !node.is_here(other)) {
-                node.cast(other, &lost);
-            }
-            true
-        }
-        Err(error) => {
-            tracing::warn!(group = name, %replica, %error, "replica was not deleted, retrying");
-            false
-        }
+    node.replicas.keep(replica).await;
+    let lost = Lost { group: name.to_owned(), incarnation: group.incarnation };
+    for (other, _) in node.view.get().nodes().filter(|(other, _)| !node.is_here(other)) {
+        node.cast(other, &lost);
     }
+    true
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub struct ReplicaInfo {
     pub entries: u64,
     /// Whether the replica has all entries that the leader had a moment ago.
     pub has_caught_up: bool,
-    /// Whether the disk of its node hangs.
+    /// Whether the disk of its node hangs, or is full.
     pub is_disk_hung: bool,
 }
 
@@ -72,7 +72,7 @@ pub enum ReplicaProblem {
     /// The node has the replica's data but does not run the replica, for instance because the node's program is too
     /// old.
     Stopped,
-    /// The node's disk hangs, so the replica cannot store entries.
+    /// The node's disk hangs or is full, so the replica cannot store entries.
     DiskHung,
 }
 
@@ -135,7 +135,7 @@ impl fmt::Display for ReplicaProblem {
             Self::NoLeader => f.write_str("has no leader"),
             Self::NoReplica => f.write_str("has no replica there yet"),
             Self::Stopped => f.write_str("its replica is not running; see that node's log for the reason"),
-            Self::DiskHung => f.write_str("waits for a disk that hangs"),
+            Self::DiskHung => f.write_str("waits for a disk that hangs, or is full"),
             Self::Silent => f.write_str("its replica does not answer"),
             Self::Copying { entries } => write!(f, "its replica is catching up, and has {entries} entries"),
             Self::NoVote => f.write_str("its replica does not vote yet"),

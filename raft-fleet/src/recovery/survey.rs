@@ -64,8 +64,8 @@ pub(crate) async fn own_reports(node: &Node, groups: Vec<String>) -> Reports {
     }
     match node.store.recovery_reports_of(groups.into_iter().collect()).await {
         Ok(mut reports) => {
-            // A damaged replica cannot run, so a recovery must not count it as a survivor.
-            reports.retain(|report| !node.replicas.is_damaged(report.replica));
+            // A damaged or abandoned replica cannot run, so a recovery must not count it as a survivor.
+            reports.retain(|report| !node.replicas.is_given_up(report.replica));
             let reports = reports.into_iter().map(|report| {
                 let hosted = node.replicas.get(report.replica);
                 Report::new(report, hosted.is_some_and(|hosted| hosted.replica.status().role == Role::Leader))

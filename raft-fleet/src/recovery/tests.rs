@@ -75,7 +75,7 @@ fn report(n: u64, incarnation: u64, last: u64) -> Report {
 }
 
 fn survey(reports: Vec<Report>, answered: &[u64]) -> Survey {
-    Survey { reports, answered: answered.iter().copied().collect() }
+    Survey { reports, answered: answered.iter().copied().collect(), ..Survey::default() }
 }
 
 fn diagnosis(cluster: &Cluster, survey: &Survey) -> GroupDiagnosis {

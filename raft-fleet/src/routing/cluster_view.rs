@@ -28,6 +28,13 @@ impl View {
         self.get().nodes().map(|(name, record)| node_info(name, record)).collect()
     }
 
+    /// Returns the name of each group, and the nodes to which it is assigned.
+    pub(crate) fn assigned_nodes(&self) -> Vec<(String, Vec<String>)> {
+        let cluster = self.get();
+        let nodes = |name: &str, replicas| cluster.places(name, replicas).into_iter().map(str::to_owned).collect();
+        cluster.groups().map(|(name, group)| (name.to_string(), nodes(name, group.replicas))).collect()
+    }
+
     /// Watches the list of nodes.
     pub(crate) fn watch_nodes(&self) -> watch::Receiver<Arc<NodeList>> {
         self.nodes.subscribe()

@@ -131,6 +131,10 @@ async fn a_node_that_restarts_says_which_nodes_its_cluster_lacks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_seed_may_be_another_address_of_its_machine() {
+    if std::net::UdpSocket::bind("127.0.0.2:0").is_err() {
+        println!("skipped, because this machine has only one loopback address, as is usual on macOS");
+        return;
+    }
     let world = real(2, 2);
     let first = (Ipv4Addr::new(127, 0, 0, 2), world.address(0).port()).into();
     let mut fleets = Vec::new();

@@ -1,5 +1,7 @@
 //! Tests of replicas whose files are damaged, in a cluster of three nodes.
 
+mod verification;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -23,6 +23,9 @@ pub struct Extension<K: KeyedValue> {
     /// Returns how the key is counted within its account, for `Shard::tally`. The result must depend on the value
     /// alone, and the function must not panic.
     pub label: fn(&K) -> Label,
+    /// Whether the shard keeps only hashes of a key without a value. The key still recognizes its numbered requests, but
+    /// keeps only replies of up to 87 bytes.
+    pub hides_deleted_keys: bool,
 
     /// Set this if the value *expires* at its deadline, which means that [`KeyedValue::timeout`] always removes it.
     /// Queries then treat a value past its deadline as missing, even before the timeout has run. So do the commands
@@ -67,6 +70,7 @@ impl<K: KeyedValue> Extension<K> {
         is_failure: |_| false,
         stays_in_memory: K::has_work,
         label: |_| Label::default(),
+        hides_deleted_keys: false,
         expires_since: None,
         query_time: |context| context.log_time(),
         query_at: |value, context, _, key, query| value.query_in(context, key, query),

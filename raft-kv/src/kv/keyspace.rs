@@ -87,6 +87,13 @@ impl<K: KeyedValue> Keyspace<K> {
         route.shard(KeyHash::of(key)).map(|shard| shard.range)
     }
 
+    /// Like [`Keyspace::range_of`], but returns the name of the shard's group.
+    #[doc(hidden)]
+    pub fn group_of(&self, key: &str) -> Option<Arc<str>> {
+        let route = self.dispatcher.routing.get(&self.name)?;
+        route.shard(KeyHash::of(key)).map(|shard| shard.group.clone())
+    }
+
     /// Fails if every shard is so overloaded that it would immediately refuse a command of this
     /// [account](KeyedValue::account). A server can then refuse many commands without decoding them.
     #[doc(hidden)]

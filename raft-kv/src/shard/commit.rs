@@ -109,6 +109,8 @@ impl<K: KeyedValue> Shard<K> {
         }
         if recorder.erases {
             self.begin_erasure(context, hash, key);
+        } else if version.is_none() {
+            self.hide_if_deleted(context, hash, key);
         }
 
         // The hook.

@@ -67,6 +67,7 @@ struct Turn<'a, K: KeyedValue> {
     /// The id of the command, and the maximum size of its decided form.
     id: u128,
     max_bytes: usize,
+    remembered_for: Option<Duration>,
     table: &'a Table,
 }
 
@@ -75,14 +76,23 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
         let (applied, table) = begin_round(&mut self.0.lock(), round, &commands);
         let mut loaded_bytes = 0;
         for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
-            let turn = Turn { plan: &self.0, round, place, id, max_bytes: MAX_DECIDED_BYTES, table: &table };
+            let turn = Turn {
+                plan: &self.0,
+                round,
+                place,
+                id,
+                max_bytes: MAX_DECIDED_BYTES,
+                remembered_for: None,
+                table: &table,
+            };
             let is_parked = matches!(found, Found::MaybeParked);
             let decision = match command {
                 ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),
                 ShardCommand::Run(run) => {
                     let applied = found.load(&table, &run.key);
                     loaded_bytes += applied.as_ref().filter(|_| is_parked).map_or(0, |record| record.size);
-                    turn.decide_command(run, applied)
+                    let remembered_for = run.once.as_ref().map(|once| once.remembered_for());
+                    Turn { remembered_for, ..turn }.decide_command(run, applied)
                 }
                 ShardCommand::Tick { limit } => turn.decide_timeouts(limit),
                 // These commands change no value.
@@ -200,10 +210,11 @@ impl<K: KeyedValue> Turn<'_, K> {
         decide: impl FnOnce(&Deciding<'_, K>) -> Decided<K>,
     ) -> InTime<Planned<K::Command>> {
         let call = Call { key, id: self.id, round: self.round.number(), began: self.round.monotonic() };
+        let due = applied.as_ref().filter(|_| self.id == TIMEOUT_ID).cloned();
         let Some((inputs, late)) = self.plan.lock().begin(self.round, call, applied, self.table) else {
             return Ok(Planned::Busy);
         };
-        match late.map_or_else(|| self.run(&inputs, call.began, decide), Ok) {
+        match late.map_or_else(|| self.run(&inputs, due.as_ref().map(|record| &record.value), call.began, decide), Ok) {
             Ok(decided) => Ok(self.plan.lock().record(call, inputs, decided)),
             Err(Late(decided)) => {
                 let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.into_rows() };
@@ -217,13 +228,26 @@ impl<K: KeyedValue> Turn<'_, K> {
     fn run(
         &self,
         inputs: &Inputs<K>,
+        applied: Option<&K>,
         now: Duration,
         decide: impl FnOnce(&Deciding<'_, K>) -> Decided<K>,
     ) -> Result<Decided<K>, Late<Decided<K>>> {
         let (hands_over, random, no_rows) = (&Cell::new(false), self.round.random(), Table::default());
         let context = self.round.context().with_table(inputs.table().unwrap_or(&no_rows), random);
         let (basis, max_bytes, &Inputs { is_overdue, has_history, .. }) = (inputs.basis(), self.max_bytes, inputs);
-        let deciding = Deciding { basis, context, now, random, max_bytes, is_overdue, hands_over, has_history };
+        let remembered_for = self.remembered_for;
+        let deciding = Deciding {
+            basis,
+            remembered_for,
+            context,
+            now,
+            random,
+            max_bytes,
+            is_overdue,
+            hands_over,
+            has_history,
+            applied,
+        };
         // The `KeyedValue` implementation should catch panics in user code, and return them as results. A panic that
         // reaches this point is a bug in that implementation. The command then goes into the log unchanged.
         let code = || catch_unwind(AssertUnwindSafe(|| decide(&deciding))).unwrap_or(Decided::Unchanged);

@@ -12,7 +12,7 @@ use super::histories::prefix_of;
 use super::moves::Tracker;
 use super::requests::receipts_prefix;
 use super::version::has_format;
-use crate::forms::FULL_ERASURE_SINCE;
+use crate::forms::{FULL_ERASURE_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::KeyHash;
 use crate::history::layout::{cost_of, is_history, key_id_of};
 use crate::keyed_value::KeyedValue;
@@ -32,6 +32,19 @@ impl<K: KeyedValue> Shard<K> {
         self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&[]));
         if is_full {
             self.rows.drop_staged(&mut tracker, hash);
+        }
+    }
+
+    pub(super) fn hides_deleted_keys(context: &Context<'_>) -> bool {
+        K::EXTENSION.hides_deleted_keys && has_format(context, WINDOW_ROWS_SINCE)
+    }
+
+    /// Removes the text of a key without a value from its records of requests, if its type asks for that. The caller
+    /// must mark the key for a move.
+    pub(super) fn hide_if_deleted(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) {
+        if Self::hides_deleted_keys(context) && self.keys().version_and_deadline(key).is_none() {
+            self.parker().wake_clients(hash, key);
+            self.requests(context.log_time()).move_windows_to_rows(hash, key);
         }
     }
 
@@ -75,3 +88,5 @@ fn erasure_of<K: KeyedValue>(key: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod deleted_keys_tests;

@@ -2,6 +2,7 @@
 //! those rows and their index (`history/layout.rs`).
 
 mod reading;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use rafted_value::{LogTime, Table, decode};
 
 pub(super) use self::reading::changed_keys;
+pub(super) use self::usage::usage;
 use super::moves::{Ownership, Phase, Tracker};
 use super::row_store::RowStore;
 use super::time_index::{DELETED_AFTER, before};

@@ -172,6 +172,7 @@ impl<K: KeyedValue> Shard<K> {
                 let current = record.as_ref().map(|record| &record.value);
                 HistoryAnswer::Read((K::EXTENSION.read_history)(&context, current, &key, earliest, &query))
             }
+            HistoryQuery::Usage(at) => HistoryAnswer::Usage(Box::new(histories::usage::<K>(self.table(), served, *at))),
             HistoryQuery::Changed { prefix, after, from, limit } => {
                 let limit = clamp_limit(limit.max(1));
                 let (keys, next) = histories::changed_keys::<K>(self.table(), served, (&prefix, after), from, limit);

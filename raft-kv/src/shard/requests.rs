@@ -2,7 +2,7 @@
 //!
 //! | request (`id.rs`) | record | place |
 //! |---|---|---|
-//! | a client's name and a serial | a *window* of that client (`idempotency.rs`) | the key's cell |
+//! | a client's name and a serial | a *window* of that client (`idempotency.rs`) | the key's cell; for a deleted key, it may be a row (`window_rows.rs`) |
 //! | a name without a serial | a *receipt* (`receipts.rs`) | a row; before forms 4, a *page* in the key's cell |
 //! | a position in a sequence | a *mark* of that sender (`sequences.rs`) | a row |
 //!
@@ -12,6 +12,7 @@
 mod writing;
 mod checking;
 mod saved_requests;
+mod window_rows;
 mod sequences;
 mod receipt_rows;
 mod named_requests;

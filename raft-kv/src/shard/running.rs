@@ -57,6 +57,8 @@ impl<K: KeyedValue> Shard<K> {
             return (Moved::WAIT.into(), false);
         }
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
+        // If a removal moves the key's records, it must happen before they are read.
+        let has_expired = Self::hides_deleted_keys(context) && self.remove_if_expired(context, hash, key);
         if let Some((named, rules)) = named {
             self.parker().wake_clients(hash, key);
             let records = KeyRequests::of(key, self.cells.requests(hash), &self.receipts, self.table());
@@ -65,7 +67,7 @@ impl<K: KeyedValue> Shard<K> {
                 Err(reply) => return (reply, false),
             }
         }
-        if self.remove_if_expired(context, hash, key) {
+        if has_expired || self.remove_if_expired(context, hash, key) {
             change.version = self.next_version(now);
         }
         if precondition != Precondition::None
@@ -75,6 +77,7 @@ impl<K: KeyedValue> Shard<K> {
             if let Some(request) = change.request {
                 self.requests(now).record(hash, key, request, KeptReply::PreconditionFailed { version });
                 self.tracker(now).mark_key(hash, key);
+                self.hide_if_deleted(context, hash, key);
             }
             return (ShardReply::Refused(Refused::PreconditionFailed { version }), false);
         }
@@ -98,8 +101,8 @@ impl<K: KeyedValue> Shard<K> {
         if ran && let ShardReply::Ran(ran) = &reply {
             mark = Mark::after(at, Some(&ran.reply).filter(|reply| (K::EXTENSION.is_failure)(reply)));
         }
-        // An erasure writes receipts, which makes the slot outdated.
-        let slot = if self.is_being_erased(key) { find_slot(self) } else { slot };
+        // An erasure or a deletion may write receipts, which makes the slot outdated.
+        let slot = if self.is_being_erased(key) || Self::hides_deleted_keys(context) { find_slot(self) } else { slot };
         // Renew the mark even if nothing ran. So a request can be retried for many days, and its outcome stays known.
         self.requests(now).write_mark(slot, &mark);
         Ok(reply)
@@ -142,10 +145,14 @@ impl<K: KeyedValue> Shard<K> {
                 Err(_) if count > 0 => break,
                 Err(moved) => return Err(moved),
             }
-            if let Some((_, key)) = window_of(entry) {
+            let window = window_of(entry);
+            if let Some((_, key)) = window {
                 self.parker().wake_clients(hash, key);
             }
             self.requests(now).restore(entry, value.unwrap_or_default(), has_format(context, FULL_ERASURE_SINCE));
+            if let Some((_, key)) = window {
+                self.hide_if_deleted(context, hash, key);
+            }
         }
         Ok(ShardReply::RestoredRequests(count))
     }

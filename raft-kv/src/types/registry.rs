@@ -148,7 +148,7 @@ impl std::fmt::Debug for KeyedTypes {
 /// The type name of the keyspaces group.
 const KEYSPACES_TYPE: &str = "kv.keyspaces";
 /// The prefix for the type names of shard groups; the name of the value's type follows.
-const SHARD_TYPE_PREFIX: &str = "kv.shard.";
+pub(crate) const SHARD_TYPE_PREFIX: &str = "kv.shard.";
 
 impl<K: KeyedValue> KeyedType for Typed<K> {
     fn register(&self, builder: FleetBuilder) -> Result<FleetBuilder, FleetError> {

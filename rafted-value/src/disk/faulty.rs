@@ -38,6 +38,8 @@ struct Inode {
     content: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<UnsyncedWrite>,
+    /// The part of the content that takes no space.
+    discarded_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -191,7 +193,9 @@ impl FaultyDisk {
         self.inner.lock().used_bytes()
     }
 
-    pub(crate) fn flip_bit(&self, path: &Path, offset: u64) {
+    /// Flips the lowest bit of one byte of a file.
+    #[doc(hidden)]
+    pub fn flip_bit(&self, path: &Path, offset: u64) {
         self.change(path, |content| content[offset as usize] ^= 1);
     }
 
@@ -283,7 +287,8 @@ fn lost() -> io::Error {
 
 impl DiskState {
     fn used_bytes(&self) -> u64 {
-        self.names.values().map(|&node| self.nodes[node].content.len() as u64).sum()
+        let files = self.names.values().map(|&node| &self.nodes[node]);
+        files.map(|file| (file.content.len() as u64).saturating_sub(file.discarded_bytes)).sum()
     }
 
     /// Counts an operation, and returns whether it must fail.
@@ -461,6 +466,13 @@ impl Disk for FaultyDisk {
 
     fn lock(&self, _path: &Path) -> io::Result<DiskLock> {
         Ok(DiskLock { _held: Box::new(()) })
+    }
+
+    fn discard(&self, path: &Path, offset: u64, length: u64) {
+        let mut inner = self.inner.lock();
+        let Some(&node) = inner.names.get(path) else { return };
+        inner.nodes[node].content[offset as usize..][..length as usize].fill(0);
+        inner.nodes[node].discarded_bytes += length;
     }
 
     fn available_bytes(&self, _dir: &Path) -> io::Result<u64> {

@@ -87,6 +87,14 @@ impl Disk for GuardedDisk {
         self.disk.open_to_read(path)
     }
 
+    fn discard(&self, path: &Path, offset: u64, length: u64) {
+        self.disk.discard(path, offset, length);
+    }
+
+    fn occupied_bytes(&self, path: &Path) -> u64 {
+        self.disk.occupied_bytes(path)
+    }
+
     fn available_bytes(&self, dir: &Path) -> io::Result<u64> {
         self.disk.available_bytes(dir)
     }

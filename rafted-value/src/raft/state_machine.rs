@@ -339,8 +339,13 @@ impl Shared {
         (content, self.backlog.lock().applied())
     }
 
+    /// The last applied entry, and the members at that entry.
+    pub(crate) fn applied_meta(&self) -> SnapshotMeta {
+        self.state.read().meta.clone()
+    }
+
     /// Replaces the whole state with a snapshot of `bytes` bytes.
-    fn restore(&self, next: Content, bytes: u64) {
+    pub(crate) fn restore(&self, next: Content, bytes: u64) {
         let (applied, log_time) = (next.meta.last_log_id.map_or(0, |id| id.index + 1), next.log_time);
         self.remember_version(&next);
         self.needs_log.store(false, Ordering::Release);

@@ -16,6 +16,7 @@ use crate::replica::decisions;
 use crate::replica::proposal::{Proposal, ProposeError, Reply, refused, unknown, unreadable};
 use crate::sessions::command_envelope::{self, Command, HEADER_BYTES, Recipient};
 use crate::sessions::shared_entry;
+use crate::storage::wal::Purpose;
 use crate::value::UpgradeError;
 
 impl UntypedReplica {
@@ -79,8 +80,8 @@ impl UntypedReplica {
     ) -> Result<oneshot::Receiver<Result<Bytes, ProposeError>>, ProposeError> {
         let group = &self.inner.spec.group;
         // If the disk is full, refuse the command before openraft gets it. Any storage error would stop openraft's
-        // core.
-        if self.inner.store.wal().is_full() {
+        // core. A follower must name the leader instead, whose disk may have room.
+        if !self.inner.store.wal().has_room(Purpose::Command, command.len()) && self.leads() {
             return Err(refused(NotHappened::DiskFull { group: group.clone() }));
         }
         let overloaded = || refused(NotHappened::Overloaded { group: group.clone(), queued });

@@ -18,6 +18,7 @@ use crate::replica::read_index::ReadError;
 use crate::rpc::{Answer, Append, Envelope, Request, RequestBody};
 use crate::stats;
 use crate::status::{Member, ReplicaId};
+use crate::storage::wal::Purpose;
 use crate::transport::{Body, BoxFuture};
 
 /// The maximum size of a request that is sent as a *body*, that is, as a stream of chunks. It equals the limit for an
@@ -175,7 +176,8 @@ impl UntypedReplica {
     async fn append(&self, append: Append) -> Answer {
         // If the disk is full, refuse entries but accept heartbeats. The leader resends the entries until there is free
         // space.
-        if !append.entries.is_empty() && self.inner.store.wal().is_full() {
+        let bytes = append.entries.iter().map(|(_, _, payload)| payload.len()).sum();
+        if !append.entries.is_empty() && !self.inner.store.wal().has_room(Purpose::Replication, bytes) {
             return Answer::NotHappened(NotHappened::DiskFull { group: self.inner.spec.group.clone() });
         }
         let (factory, threads) = (self.inner.shared.factory(), self.inner.store.threads());

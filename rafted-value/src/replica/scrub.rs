@@ -185,6 +185,12 @@ impl UntypedReplica {
         self.inner.shared.origin()
     }
 
+    /// Replaces the stored snapshot with a new one from memory. Returns whether that has succeeded.
+    #[doc(hidden)]
+    pub fn rewrite_snapshot(&self) -> BoxFuture<'_, bool> {
+        async move { self.force_snapshot().await.is_ok() }.boxed()
+    }
+
     async fn scrub(&self, progress: &mut Progress, compacting: &Mutex<()>) -> Result<(), ScrubDelay> {
         let table = self.inner.shared.table();
         loop {

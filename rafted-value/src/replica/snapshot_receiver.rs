@@ -4,7 +4,7 @@
 //! ```text
 //! sender                                     this replica
 //!   offer(snapshot, its format) ------------->
-//!   <----- at offset | busy | not needed | not readable
+//!   <----- at offset | busy | not needed | disk full | not readable
 //!   bytes from offset ----------------------->  store (storage/snapshot/partial_transfers.rs), validate, install
 //!   <----- installed
 //! ```
@@ -62,7 +62,8 @@ impl SnapshotReceiver {
             return self.not_readable(id, reason);
         }
         match self.snapshots.offset(id) {
-            Some(offset) => Answer::SnapshotAt { offset },
+            Some(offset) if self.snapshots.can_receive(id.length - offset).await => Answer::SnapshotAt { offset },
+            Some(_) => self.disk_full(),
             None => Answer::SnapshotBusy,
         }
     }
@@ -86,12 +87,14 @@ impl SnapshotReceiver {
             Err(ReceiveError::Refused(Refusal::Busy)) => return Answer::SnapshotBusy,
             Err(ReceiveError::Refused(Refusal::At(offset))) => return Answer::SnapshotAt { offset },
             Err(ReceiveError::Failed(error)) if disk::is_full(&error) => {
-                return Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() });
+                self.snapshots.note_overflow(id.length);
+                return self.disk_full();
             }
             Err(ReceiveError::Failed(error)) if disk::is_out_of_files(&error) => return Answer::SnapshotBusy,
             Err(ReceiveError::Unreadable(reason)) => return self.not_readable(id, reason),
             Err(ReceiveError::Failed(error)) => return self.stopped(&error),
         };
+        self.snapshots.note_received();
         match self.raft.install_full_snapshot(vote, openraft::storage::Snapshot { meta, snapshot }).await {
             Ok(response) => Answer::Snapshot { vote: response.vote },
             Err(error) => self.stopped(&error),
@@ -109,7 +112,7 @@ impl SnapshotReceiver {
         // Check for a full disk first. The next check may call `confirm_when_durable`, which needs free space to make
         // the applied entries durable.
         if self.snapshots.is_full() {
-            return Some(Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() }));
+            return Some(self.disk_full());
         }
         let is_here = applied >= meta.last_log_id.map_or(0, |last| last.index + 1);
         if is_here { Some(self.confirm_when_durable(own).await) } else { None }
@@ -130,6 +133,10 @@ impl SnapshotReceiver {
             tracing::error!(group = %self.group, reason, "snapshot rejected: this program cannot read it, and the replica falls behind");
         }
         Answer::SnapshotUnreadable { reason }
+    }
+
+    fn disk_full(&self) -> Answer {
+        Answer::NotHappened(NotHappened::DiskFull { group: self.group.clone() })
     }
 
     fn stopped(&self, error: &dyn std::fmt::Display) -> Answer {

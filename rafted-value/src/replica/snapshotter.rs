@@ -167,6 +167,9 @@ impl Snapshotter {
     /// copying the other entries. Once it has copied about as many bytes as a snapshot would write, this method takes a
     /// snapshot.
     async fn unpin(&self, pin: Pinned) -> Result<(), ReplicaEnded> {
+        if self.snapshots.wal().is_space_scarce() {
+            return self.unpin_early(pin.last).await;
+        }
         if self.snapshotted().is_none_or(|index| index < pin.last) {
             self.shared.add_copied(pin.bytes);
             if self.shared.is_snapshot_due() {
@@ -177,6 +180,19 @@ impl Snapshotter {
             Some(index) => self.purge(index.min(pin.last)).await,
             None => Ok(()),
         }
+    }
+
+    /// Purges the entries up to `last` on a full disk. As long as the log accepts commands, a leader keeps those that a
+    /// member still needs, because that member may have no room for a snapshot.
+    async fn unpin_early(&self, last: u64) -> Result<(), ReplicaEnded> {
+        if self.snapshotted() < Some(last) && *self.shared.applied_count().borrow() > last {
+            self.build().await?;
+        }
+        let Some(end) = self.snapshotted().map(|index| index.min(last)) else { return Ok(()) };
+        let members = self.metrics(|metrics| metrics.replication.clone()).filter(|_| !self.snapshots.wal().is_full());
+        let matched = members.unwrap_or_default().into_values().flatten().map(|id| id.index);
+        let end = matched.filter(|index| Some(*index) >= self.purged()).fold(end, u64::min);
+        self.purge(end).await
     }
 
     /// The last entry in the newest snapshot.

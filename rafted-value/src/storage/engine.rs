@@ -10,7 +10,7 @@ mod lsm;
 mod simulated;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Returns the engine for the real disk, which keeps each table in a subdirectory of `dir`. This call does no I/O.
@@ -25,6 +25,17 @@ pub(crate) fn system(_dir: PathBuf, _cache_bytes: u64) -> Option<Arc<dyn Engine>
     None
 }
 
+/// Opens the table in `dir` for a salvage, and adds a line to `damage` for each damaged place.
+#[cfg(feature = "disk")]
+pub(crate) fn remains(dir: &Path, damage: &mut Vec<String>) -> io::Result<Box<dyn Remains>> {
+    Ok(Box::new(lsm::remains::TreeRemains::read(dir, damage)))
+}
+
+#[cfg(not(feature = "disk"))]
+pub(crate) fn remains(_dir: &Path, _damage: &mut Vec<String>) -> io::Result<Box<dyn Remains>> {
+    Err(io::Error::other("this program cannot read tables; build it with the feature `disk`"))
+}
+
 /// Returns an engine for tests, which keeps each table in one file in `dir`.
 #[cfg(any(test, feature = "test-store"))]
 pub(crate) fn simulated(disk: Arc<dyn crate::disk::Disk>, dir: PathBuf) -> Arc<dyn Engine> {
@@ -35,6 +46,9 @@ pub(crate) fn simulated(disk: Arc<dyn crate::disk::Disk>, dir: PathBuf) -> Arc<d
 pub(crate) type Row = (Arc<[u8]>, Arc<[u8]>);
 /// A key and its new value. `None` deletes the row.
 pub(crate) type Change = (Arc<[u8]>, Option<Arc<[u8]>>);
+
+/// Checks every byte of one file, and returns the file's size.
+pub(crate) type FileCheck = Box<dyn FnOnce() -> io::Result<u64> + Send>;
 
 /// The files of all tables of a node, and their common cache.
 pub(crate) trait Engine: Send + Sync {
@@ -47,8 +61,13 @@ pub(crate) trait Engine: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Returns the names of all tables, including incomplete ones.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Checks every byte of a table that is not open, and changes nothing. Returns the size of its files.
-    fn verify(&self, name: &str) -> io::Result<u64>;
+    /// Returns a check for each file of a table, which may be open and changing. A check changes nothing, and keeps no
+    /// file on the disk. If a compaction has replaced its file meanwhile, the check passes.
+    fn checks(&self, name: &str) -> io::Result<Vec<FileCheck>>;
+    /// Runs all checks of a table, and returns the size of its files.
+    fn verify(&self, name: &str) -> io::Result<u64> {
+        self.checks(name)?.into_iter().map(|check| check()).sum()
+    }
     fn cache(&self) -> CacheStats;
 }
 
@@ -75,6 +94,17 @@ pub(crate) trait View: Send + Sync {
     /// Returns the rows from `start` up to, but not including, `end`. The iterator ends after an error.
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = io::Result<Row>>>;
 }
+
+/// The rows of a damaged table. A row is returned only if no damaged block can have replaced or deleted it.
+pub(crate) trait Remains: Send + Sync {
+    fn get(&self, key: &[u8]) -> Result<Option<Arc<[u8]>>, Unreadable>;
+    /// Like [`View::range`], but the iterator continues after an error.
+    fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = Result<Row, Unreadable>> + '_>;
+}
+
+/// A damaged block may have had the wanted rows.
+#[cfg_attr(not(feature = "disk"), allow(dead_code, reason = "only the engine finds damaged blocks"))]
+pub(crate) struct Unreadable;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FileStats {

@@ -321,7 +321,7 @@ impl Verification {
 }
 
 /// Returns a read-only view of the disk, and a lock that keeps a node from starting.
-fn locked(disk: Arc<dyn Disk>, dir: &Path) -> Result<(ReadOnly, Option<DiskLock>), StoreError> {
+pub(crate) fn locked(disk: Arc<dyn Disk>, dir: &Path) -> Result<(ReadOnly, Option<DiskLock>), StoreError> {
     let disk = ReadOnly(disk);
     let lock = disk.lock_to_read(&dir.join("lock")).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => StoreError::Locked { path: dir.to_owned() },

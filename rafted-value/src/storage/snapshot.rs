@@ -17,6 +17,8 @@
 //! in-memory store, which has no files and keeps whole snapshots in memory.
 
 mod verify;
+mod remains;
+mod space;
 mod with_table;
 #[cfg(any(test, feature = "test-store"))]
 pub(crate) mod early_flush;
@@ -58,6 +60,7 @@ use crate::value::table::Table;
 
 pub(crate) use self::content::Content;
 pub(crate) use self::partial_transfers::Refusal;
+pub(crate) use self::remains::read_remains;
 pub use self::transfer_limits::SnapshotLimits;
 pub(crate) use self::transfer_limits::SnapshotThrottle;
 pub(crate) use self::verify::verify;
@@ -277,27 +280,6 @@ impl SnapshotStore {
         self.table.as_ref().map_or(Ok(()), |table| table.check())
     }
 
-    /// Whether the disk has no room for another snapshot.
-    pub(crate) fn is_full(&self) -> bool {
-        self.wal.is_full()
-    }
-
-    /// Returns the number of bytes in the node's log that are still needed (for all replicas together), and the number
-    /// of free bytes on the disk.
-    pub(crate) async fn log_size(&self) -> (u64, u64) {
-        let room = match self.files.clone() {
-            Some(SnapshotDir { disk, dir }) => {
-                self.threads.run(move || disk.available_bytes(&dir)).await.and_then(|room| room)
-            }
-            None => Ok(u64::MAX),
-        };
-        let room = room.unwrap_or_else(|error| {
-            tracing::warn!(%error, "free disk space is unknown");
-            u64::MAX
-        });
-        (self.wal.stats().live_bytes, room)
-    }
-
     fn pointer(&self) -> Option<SnapshotPointer> {
         self.wal.state(self.replica).and_then(|state| state.snapshot)
     }
@@ -400,6 +382,7 @@ impl SnapshotStore {
             let (content, spool) = (content.clone(), self.spool(id).paced(pace.clone()));
             match self.run_build(move || rows::write(content.0.write(id, spool)?, id, &content.1)).await? {
                 Err(error) if is_transient(&error) => {
+                    self.wal.lend_space_after(&error);
                     // Commands may wait for the turn of this build, so a replica with a table retries with a new build.
                     if let Some(table) = &self.table {
                         table.note_flush(Some(&error));

@@ -5,9 +5,11 @@
 //! DIR/node       the node's identity (node_file.rs)       DIR/wal/        the log's segments, nothing else
 //! DIR/lock       held while a process uses DIR            DIR/snapshots/  one file per large snapshot
 //! DIR/reserve    room for the node file on a full disk    DIR/tables/     one folder per large table
-//! DIR/purged     the time of the last purge
+//! DIR/purged     the time of the last purge               DIR/verified    the results of verifications
 //! ```
 
+mod verifying;
+mod space;
 mod scrubbing;
 mod initial_value;
 mod unsafe_recovery;

@@ -8,7 +8,9 @@
 //! Each of the two kinds of memory has one limit for the whole node. Above it, the replica that uses the most frees
 //! some. A *flush* is part of a snapshot (`snapshot/rows.rs`), so the log stays the only journal.
 
+mod space;
 mod replica_table;
+mod salvaged_base;
 mod tree;
 mod shares;
 
@@ -22,6 +24,7 @@ use tokio::sync::Semaphore;
 
 use self::replica_table::TableState;
 pub(crate) use self::replica_table::{ReplicaTable, Turn};
+pub(crate) use self::salvaged_base::SalvagedBase;
 pub(crate) use self::shares::Shares;
 use self::tree::Folder;
 pub(crate) use self::tree::{Tree, TreeBase};
@@ -44,6 +47,8 @@ pub(crate) struct Tables {
     disk: (Arc<dyn Disk>, PathBuf),
     clock: Arc<dyn Clock>,
     shares: Shares,
+    /// A further limit on `usage`, which follows the amount of data that cannot leave memory.
+    max_usage_bytes: AtomicU64,
     /// The sum over all replicas.
     usage: Usage,
     replicas: Mutex<BTreeMap<u64, Arc<TableState>>>,
@@ -100,6 +105,7 @@ impl Tables {
             disk,
             clock,
             shares,
+            max_usage_bytes: AtomicU64::new(u64::MAX),
             usage: Usage::default(),
             replicas: Mutex::default(),
             compactions: Arc::new(Semaphore::new(MAX_COMPACTIONS)),
@@ -119,6 +125,18 @@ impl Tables {
     /// Waits for running writes and compactions, and refuses further ones. Returns `false` if they take too long.
     pub(crate) fn close(&self) -> bool {
         self.folder.close()
+    }
+
+    pub(crate) fn limit_usage(&self, bytes: u64) {
+        self.max_usage_bytes.store(bytes, Relaxed);
+        let shares = self.shares();
+        if self.usage.movable.load(Relaxed) > shares.movable || self.usage.changes.load(Relaxed) > shares.changes / 2 {
+            self.replicas.lock().values().for_each(|state| state.alarm.wake.notify_one());
+        }
+    }
+
+    fn shares(&self) -> Shares {
+        self.shares.below(self.max_usage_bytes.load(Relaxed))
     }
 
     /// Returns the free space on the disk. This blocks.

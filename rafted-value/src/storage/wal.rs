@@ -19,6 +19,7 @@
 //! - `index`: the live records and their locations in the segments.
 //! - `queue`: the state that callers and the appender share, including the pending records in write order.
 //! - `segment`: manages the files.
+//! - `space`: rations the files on a full disk.
 //! - `appender`: writes batches.
 //! - `read`: reads entries.
 //! - `recovery`: opens the log at startup.
@@ -31,9 +32,11 @@
 #[cfg(any(test, feature = "test-store"))]
 mod in_task;
 mod scrub;
+mod verify;
 mod wake;
 mod appender;
 mod inspect;
+mod remains;
 mod recovery;
 mod replay;
 mod segment_survey;
@@ -44,6 +47,7 @@ mod read;
 mod config;
 mod atomic_batch;
 mod queue;
+mod space;
 mod segment;
 mod index;
 mod entries;
@@ -70,6 +74,7 @@ pub(crate) use self::config::WalConfig;
 pub use self::error::WalError;
 pub(crate) use self::inspect::LogView;
 pub use self::inspect::{InspectedSegment, LogEnd, SegmentState};
+pub(crate) use self::remains::LogRemains;
 pub use self::summary::WalStats;
 pub(crate) use self::summary::{
     Done, LogEntry, Pinned, ReplicaLogState, ReplicaRecord, SnapshotPointer, VoteRecord, until_written,
@@ -81,8 +86,9 @@ use self::config::MAX_QUEUED_BYTES;
 use self::index::Index;
 use self::queue::{Backing, LogPhase, QueueState};
 pub(crate) use self::record::Record;
+pub(crate) use self::space::Purpose;
 use self::wake::Wake;
-use crate::disk::{Disk, DiskLock};
+use crate::disk::{Disk, DiskLock, is_full};
 use crate::stats::{self, TimeCounts};
 use crate::status::LogPosition;
 
@@ -362,12 +368,53 @@ impl Wal {
         }
     }
 
-    /// Whether the disk was too full to preallocate the next segments. While this returns `true`, the caller must
-    /// refuse commands before it proposes them. This leaves the already allocated space for more important writes:
-    /// votes, truncations and purges. The log also needs that space to free an old segment, because it must first copy
-    /// the segment's live records.
+    /// Whether the log has no room for commands. The caller must then refuse them before it proposes them.
     pub(crate) fn is_full(&self) -> bool {
-        self.state_lock().full
+        !self.has_room(Purpose::Command, 0)
+    }
+
+    /// Whether the caller may add this many bytes (`space.rs`). The log itself refuses no record for lack of room.
+    pub(crate) fn has_room(&self, purpose: Purpose, bytes: usize) -> bool {
+        let state = self.state_lock();
+        let queued = state.queued_bytes as u64;
+        // The last write may cross its limit. Otherwise a log could refuse large commands without ever being full.
+        state.space.allows(purpose, queued) && state.space.allows(Purpose::Reclaiming, queued + bytes as u64)
+    }
+
+    /// Whether the disk was too full to preallocate the next segments.
+    pub(crate) fn is_short(&self) -> bool {
+        self.state_lock().space.is_short()
+    }
+
+    /// Whether replicas should purge their entries as early as they can.
+    pub(crate) fn is_space_scarce(&self) -> bool {
+        self.state_lock().space.is_scarce()
+    }
+
+    /// Makes the log shrink for a while. Call this whenever another file of the node has not fit on the disk.
+    pub(crate) fn lend_space(&self) {
+        self.state_lock().space.lend(tokio::time::Instant::now());
+        self.handle.shared.wake_appender();
+    }
+
+    /// Calls [`Wal::lend_space`], unless more bytes are missing than all files of the log have. A loan causes extra
+    /// snapshots, so it must have a chance to help.
+    pub(crate) fn lend_space_for(&self, missing_bytes: u64) {
+        let state = self.state_lock();
+        let Backing::Files { record_bytes, .. } = state.backing else { return };
+        // A record may fill half a file.
+        let bytes = (state.readers.len() + state.counters.spares) as u64 * 2 * record_bytes as u64;
+        drop(state);
+        if missing_bytes <= bytes {
+            self.lend_space();
+        }
+    }
+
+    /// Calls [`Wal::lend_space`] if this error is due to a full disk.
+    pub(crate) fn lend_space_after(&self, error: &io::Error) {
+        if is_full(error) {
+            self.lend_space();
+        }
     }
 
     /// Takes ownership of the data directory's lock, and holds it as long as anything can still write to the log.
@@ -426,7 +473,7 @@ impl Wal {
 
     /// Causes a write and a sync that change nothing, unless the disk is full.
     pub(crate) fn probe(&self) {
-        if self.is_full() || self.state_lock().backing == Backing::Memory {
+        if self.is_short() || self.state_lock().backing == Backing::Memory {
             return;
         }
         let has_voted = |replica: &u64| self.state(*replica).is_some_and(|state| state.vote.is_some());

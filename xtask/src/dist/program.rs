@@ -15,7 +15,7 @@ use super::{
     crates::{self, Macros},
     licenses,
     packages::directory,
-    pip_and_npm, tar,
+    pip_and_npm, static_linking, tar,
 };
 use crate::workspace::{self, output, run};
 
@@ -40,8 +40,9 @@ pub(super) const COMMIT_VARIABLE: &str = "DIST_AGENT_COMMIT";
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUM_TOOLS: [&[&str]; 2] = [&["sha256sum"], &["shasum", "--algorithm", "256"]];
 
-/// Builds the node, packs it, and tests the archive. Then packs the archive's files for pip and npm.
-pub(super) fn pack() -> Result<()> {
+/// Builds the node, packs it, and tests the archive. Then packs the archive's files for pip and npm. Returns the path
+/// of the executable.
+pub(super) fn pack() -> Result<PathBuf> {
     let (target, name) = (target()?, archive_folder()?);
     let program = build(&target)?;
     let root = workspace::root();
@@ -53,7 +54,7 @@ pub(super) fn pack() -> Result<()> {
     files.push(tar::File { name: BILL_OF_MATERIALS.into(), is_program: false, content: bill.into_bytes() });
     let readme = include_str!("README.txt").into();
     files.push(tar::File { name: "README.txt".into(), is_program: false, content: readme });
-    files.push(tar::File { name: "dist-agent".into(), is_program: true, content: fs::read(program)? });
+    files.push(tar::File { name: "dist-agent".into(), is_program: true, content: fs::read(&program)? });
     for license in ["LICENSE-APACHE", "LICENSE-MIT"] {
         files.push(tar::File { name: license.into(), is_program: false, content: fs::read(root.join(license))? });
     }
@@ -67,7 +68,8 @@ pub(super) fn pack() -> Result<()> {
     write_checksums(&directory())?;
     let kilobytes = directory().join(&archive).metadata()?.len() / 1_000;
     println!("{kilobytes} kB  {}, and {CHECKSUMS} beside it", directory().join(archive).display());
-    pip_and_npm::pack(&unpacked)
+    pip_and_npm::pack(&unpacked)?;
+    Ok(program)
 }
 
 /// Returns the file name of the archive for this machine.
@@ -102,20 +104,19 @@ fn build(target: &str) -> Result<PathBuf> {
         (workspace::target_directory(), "target"),
         (Some(cargo_home), "cargo"),
     ];
-    let mut flags: Vec<String> = folders
+    let flags: Vec<String> = folders
         .into_iter()
         .filter_map(|(folder, name)| Some(format!("--remap-path-prefix={}={name}", folder?.display())))
         .collect();
-    if target.contains(STATIC) {
-        flags.push("-Ctarget-feature=+crt-static".into());
-    }
     // Pass `--target`, so that cargo does not apply these flags to build scripts and procedural macros.
-    let mut cargo = workspace::cargo(&[&["build", "--release", "--target", target], &BUILD[..]].concat());
+    let mut cargo = workspace::cargo(&[&["rustc", "--release", "--target", target], &BUILD[..]].concat());
+    cargo.args(["--bin", "dist-agent"]);
     cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).env("CARGO_PROFILE_RELEASE_STRIP", "symbols");
     // The C code of mimalloc contains `__DATE__` and `__TIME__`. This variable makes the C compiler use a fixed time.
     cargo.env("SOURCE_DATE_EPOCH", tar::MODIFICATION_TIME.to_string());
     cargo.env(COMMIT_VARIABLE, commit());
-    let artifacts = workspace::build(cargo)?.artifacts;
+    let linking: &[&str] = if target.contains(STATIC) { &static_linking::FLAGS } else { &[] };
+    let artifacts = workspace::build_with(cargo, linking)?.artifacts;
     let programs = artifacts.iter().filter_map(|artifact| artifact["executable"].as_str());
     programs.map(PathBuf::from).next_back().context("cargo built no program")
 }

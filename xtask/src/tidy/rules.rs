@@ -91,7 +91,7 @@ const DEPENDENCY_RULES: [DependencyRule; 6] = [
     DependencyRule { dependency: "lsm-tree", allowed: &["rafted-value/Cargo.toml"], free_in_tests: false },
     DependencyRule {
         dependency: "lsm_tree",
-        allowed: &["rafted-value/src/storage/engine/lsm.rs"],
+        allowed: &["rafted-value/src/storage/engine/lsm.rs", "rafted-value/src/storage/engine/lsm/"],
         free_in_tests: false,
     },
     DependencyRule { dependency: "openraft", allowed: &["rafted-value/", "xtask/bench/"], free_in_tests: false },

@@ -39,7 +39,7 @@ pub enum Fault {
     TornWrite,
     /// All nodes lose power at the same instant.
     Blackout,
-    /// Another program fills the disk of one node.
+    /// Another program fills the disk of one node, or those of all nodes.
     FullDisk,
     /// Each write to one node's log takes up to 300 ms.
     SlowDisk,
@@ -110,6 +110,7 @@ impl<'a> Faults<'a> {
         let (disk, duration) = (self.disk(node), random.ms(50..longest));
         nodes.note(format!("{fault:?} at {} for {duration:?}", self.world.name(node)));
         let other = (node + 1 + random.below(count - 1)) % count;
+        let filled = if fault == Fault::FullDisk && random.percent(40) { 0..count } else { node..node + 1 };
         match fault {
             Fault::Partition => self.world.isolate(node),
             Fault::OneWayCut => net.cut_one_way(address(node), address(other)),
@@ -123,7 +124,9 @@ impl<'a> Faults<'a> {
                 self.cut_power(node, &mut random, nodes);
             }
             Fault::Blackout => (0..count).for_each(|node| self.cut_power(node, &mut random, nodes)),
-            Fault::FullDisk => self.limit(node, Some(disk.used_bytes() + random.below(2) as u64 * LITTLE_ROOM_BYTES)),
+            Fault::FullDisk => {
+                filled.clone().for_each(|node| self.fill(node, random.below(2) as u64 * LITTLE_ROOM_BYTES, nodes))
+            }
             Fault::SlowDisk => disk.set_delay(random.ms(50..300)),
             Fault::HungDisk => disk.set_delay(Duration::MAX),
         }
@@ -136,9 +139,27 @@ impl<'a> Faults<'a> {
             Fault::WrongClock => self.world.set_clock(node, 0),
             Fault::TornWrite => nodes.start(node),
             Fault::Blackout => (0..count).for_each(|node| nodes.start(node)),
-            Fault::FullDisk => self.limit(node, None),
+            Fault::FullDisk => filled.for_each(|node| self.limit(node, None)),
             Fault::SlowDisk | Fault::HungDisk => disk.set_delay(Duration::ZERO),
         }
+    }
+
+    /// Fills all disks completely, and restarts all nodes. The disks have room again once `check` has ended.
+    pub async fn with_full_disks(&self, random: &mut Random, nodes: &dyn Nodes, check: impl Future<Output = ()>) {
+        let all = 0..self.world.count();
+        for node in all.clone() {
+            self.cut_power(node, random, nodes);
+            self.fill(node, 0, nodes);
+        }
+        sleep(random.ms(50..400)).await;
+        all.clone().for_each(|node| nodes.start(node));
+        check.await;
+        all.for_each(|node| self.limit(node, None));
+    }
+
+    fn fill(&self, node: usize, room_bytes: u64, nodes: &dyn Nodes) {
+        nodes.note(format!("{} has {room_bytes} bytes free", self.world.name(node)));
+        self.limit(node, Some(self.disk(node).used_bytes() + room_bytes));
     }
 
     fn limit(&self, node: usize, capacity: Option<u64>) {

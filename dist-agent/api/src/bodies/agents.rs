@@ -73,7 +73,7 @@ answers! {
     Results { results: Vec<CommandResult> }
     /// Either `reply`, or the error and the status that a single command would have got.
     CommandResult {
-        reply?: RawJson, error?: String, message?: String, retry_after_ms?: u64, status?: u16,
+        reply?: RawJson, error?: String, message?: String, retry_after_ms?: u64, status?: u16, detail?: super::Detail,
         /// With the code `refused`, the error that the agent's method has returned.
         #[serde(deserialize_with = "even_null")] refusal?: RawJson,
     }

@@ -1,5 +1,7 @@
 //! The body of an error.
 
+pub use crate::refusal::Detail;
+
 answers! {
     #[schemars(rename = "Error")]
     ErrorBody {
@@ -11,20 +13,6 @@ answers! {
         /// With the code `refused`, the error that the agent's method has returned.
         #[serde(deserialize_with = "super::even_null")] refusal?: super::RawJson,
     }
-}
-
-/// Distinguishes errors that have the same code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Detail {
-    /// The shards could not be paused for a backup. The same request may succeed later.
-    NotPaused,
-    /// The backup cannot continue, but a new backup may succeed.
-    BackUpAgain,
-    /// A detail that only a newer node knows.
-    #[serde(other)]
-    Unknown,
 }
 
 impl ErrorBody {

@@ -10,6 +10,10 @@ requests! {
         /// How long each change is kept, such as `30d`. The value `off` deletes the history.
         keep: String,
     }
+    HistoryUsageQuery {
+        /// Lists only the histories of this quota.
+        quota?: String,
+    }
     ChangedQuery {
         /// A time with its zone, or a time such as `10m ago`. For later pages, send `since` of the first answer.
         since: String,
@@ -22,12 +26,17 @@ requests! {
         command?: String,
         /// Plans a rewind only if a change since the time has this cause.
         cause?: String,
+        /// Plans a rewind that brings back the timers that have fired since the time.
+        refire_timers?: bool,
     }
     /// Copy `to` and `newest` from the plan.
     Rewind {
         to: String, newest: u64,
         /// Rewinds even an agent that has sent or received effects since the time. This can create or destroy money.
         #[serde(default)] despite_effects: bool,
+        /// Brings back the timers that have fired since the time, so that they fire again, with their effects. By
+        /// default, they stay fired. The built-in module `lease` always gets its timer back.
+        refire_timers?: bool,
     }
     EraseQuery {
         /// Drops pending effects and dead letters. By default, they prevent the erasure.
@@ -40,6 +49,10 @@ requests! {
 }
 
 answers! {
+    /// The largest 1,000 histories, the largest first. `bytes` also includes those that are left out.
+    HistoryUsage { histories: Vec<HistorySize>, bytes: u64 }
+    /// `bytes` is the space on each replica, with the deleted rows that the history keeps.
+    HistorySize { quota: String, module: String, bytes: u64 }
     HistorySettings { modules: Vec<HistorySetting> }
     /// The module `*` stands for all modules without a setting. `earliest` is the earliest time for a rewind.
     HistorySetting { module: String, keep: String, earliest: Option<String> }
@@ -95,6 +108,10 @@ answers! {
         /// The number of changes that the rewind undoes. `undone` has the newest ten.
         changes: u64,
         undone: Vec<ChangeRow>, effects_sent: u64, effects_received: u64, exists: bool, will_exist: bool,
+        /// Whether the timers that have fired since the time come back.
+        refire_timers?: bool,
+        /// Explains what happens to these timers, and how to choose otherwise. It is left out if no timer has fired.
+        timer_note?: String,
         /// The current state.
         #[serde(deserialize_with = "even_null")] before?: serde_json::Value,
         /// The state after the rewind.

@@ -27,6 +27,18 @@ requests! {
         /// default, timers run immediately, and pending effects become dead letters.
         #[serde(default)] hold: bool,
     }
+    BeginRestore {
+        /// Describes the restored data in the cluster's health, in 1 to 200 bytes. Use the same name for each attempt.
+        name: String,
+        /// Whether only a part of a backup is restored. If so, a cluster that awaits a restore continues to wait.
+        #[serde(default)] partial: bool,
+        /// Refuses the writes of clients with status 503 until this restore has ended.
+        #[serde(default)] block_clients: bool,
+    }
+    EndRestore {
+        /// The restore that has ended. If you omit it, all unfinished or awaited restores end.
+        name?: String,
+    }
     Release {
         /// Agents from the field `held` in the answers of `POST /v1/restore`.
         #[schemars(length(max = MAX_RELEASED_AT_ONCE))]
@@ -71,6 +83,8 @@ answers! {
     Recovered { groups: Vec<GroupOutcome> }
     /// `outcome` is `recovered`, `already_recovered`, `begun`, `outdated`, `not_happened` or `unknown`.
     GroupOutcome { group: String, outcome: String, message: String }
+    /// `clients_blocked` is true while any restore blocks the writes of clients.
+    RestoreState { clients_blocked: bool }
     /// The result for the items of one block: quotas, agents, keyspaces or keys.
     RestoreCounts {
         restored: u64,

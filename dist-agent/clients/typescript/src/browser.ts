@@ -1,12 +1,17 @@
 /** Deals with two limits of browsers: they open few connections to a host, and they hide why a request has failed. */
 
 import type { Lost } from "./core.js";
+import { now } from "./timers.js";
 
 /** Whether this code runs in a web page, or in one of its workers. */
 export const IS_BROWSER = typeof location !== "undefined" && typeof isSecureContext === "boolean";
 
 /** How many connections a browser opens to one host and port with HTTP/1.1. Each stream occupies one. */
 const MAX_CONNECTIONS = 6;
+
+/** A *probe* is a request that finds out the HTTP version of a host. These are its timeout and interval, in ms. */
+const PROBE_TIMEOUT = 5_000;
+const PROBE_INTERVAL = 60_000;
 
 const USE_HTTP_2 = "close a listener or watch, or put the nodes behind a proxy with HTTPS and HTTP/2";
 
@@ -16,9 +21,9 @@ const hosts = new Map<string, Host>();
 /** Returns the host of a node's address, or `undefined` outside a browser. */
 export function hostOf(node: string): Host | undefined {
   if (!IS_BROWSER) return undefined;
-  const { origin } = new URL(node || "/", location.href);
-  if (!hosts.has(origin)) hosts.set(origin, new Host(origin));
-  return hosts.get(origin);
+  const probe = new URL(`${node}/healthz`, location.href);
+  if (!hosts.has(probe.origin)) hosts.set(probe.origin, new Host(probe));
+  return hosts.get(probe.origin);
 }
 
 /** The page's use of one host and port. The streams of other tabs are unknown. */
@@ -26,20 +31,32 @@ export class Host {
   /** Whether the page has read a response of this host. If so, the page's origin is allowed. */
   hasAnswered = false;
   readonly #origin: string;
+  readonly #probeUrl: string;
   #streams = 0;
+  /** Whether the browser uses HTTP/1.1 for this host. With HTTPS, this is `undefined` until a probe has succeeded. */
+  #isHttp1: boolean | undefined;
+  #isProbing = false;
+  #nextProbe = 0;
 
-  constructor(origin: string) {
-    this.#origin = origin;
+  constructor(probe: URL) {
+    [this.#origin, this.#probeUrl] = [probe.origin, probe.href];
+    this.#isHttp1 = probe.protocol === "http:" ? true : undefined;
   }
 
-  /** How many connections the streams leave free. Browsers use HTTP/2, which has no such limit, only with HTTPS. */
+  /** How many connections the streams leave free. HTTP/2 has no such limit. */
   get freeConnections(): number {
-    return this.#origin.startsWith("http:") ? MAX_CONNECTIONS - this.#streams : Infinity;
+    return this.#isHttp1 === true ? MAX_CONNECTIONS - this.#streams : Infinity;
   }
 
-  /** Refuses a stream that would take the last connection, because the page could then send no command. */
+  /**
+   * Refuses a stream that would take the last connection, because the page could then send no command. If the HTTP
+   * version is unknown, such a stream starts a probe, and its call retries until the probe has ended.
+   */
   refuseStream(): Lost | undefined {
-    if (this.freeConnections > 1) return undefined;
+    if (this.#streams < MAX_CONNECTIONS - 1) return undefined;
+    const takesLast = this.#streams === MAX_CONNECTIONS - 1;
+    if (takesLast && this.#isHttp1 === undefined && now() >= this.#nextProbe) void this.#probe();
+    if (this.#isHttp1 !== true && !this.#isProbing) return undefined;
     return { code: "too_many_streams", reason: this.#crowding, wasSent: false };
   }
 
@@ -50,16 +67,45 @@ export class Host {
   }
 
   /** Adds the likely cause to a failure. A page cannot distinguish a refused origin from an unreachable node. */
-  explain(failure: Lost): Lost {
+  explain(failure: Lost, hasTimedOut: boolean): Lost {
+    const reasons = [failure.reason];
     if (!this.hasAnswered && this.#origin !== location.origin) {
       const advice = `check that the node is reachable, and that its --allowed-origins contains ${location.origin}`;
-      return { ...failure, reason: `${failure.reason}; ${this.#origin} has never answered this page: ${advice}` };
+      reasons.push(`${this.#origin} has never answered this page: ${advice}`);
     }
-    return this.#streams < MAX_CONNECTIONS ? failure : { ...failure, reason: `${failure.reason}; ${this.#crowding}` };
+    if (hasTimedOut && this.#isHttp1 !== false) {
+      reasons.push(`the streams of all tabs may occupy the browser's ${MAX_CONNECTIONS} connections: ${USE_HTTP_2}`);
+    }
+    return { ...failure, reason: reasons.join("; ") };
+  }
+
+  async #probe(): Promise<void> {
+    [this.#isProbing, this.#nextProbe] = [true, now() + PROBE_INTERVAL];
+    const protocol = await protocolOf(this.#probeUrl).catch(() => "");
+    if (protocol !== "") this.#isHttp1 = protocol.startsWith("http/1");
+    this.#isProbing = false;
   }
 
   get #crowding(): string {
     const limit = `with HTTP/1.1, a browser has ${MAX_CONNECTIONS} connections, and other calls need one of them`;
     return `this page has ${this.#streams} streams to ${this.#origin}; ${limit}: ${USE_HTTP_2}`;
   }
+}
+
+/**
+ * Fetches a URL, and returns the protocol, such as `h2`, or "" if the browser hides it. Streams cannot serve this
+ * purpose, because a browser reports the protocol only after the response has ended.
+ */
+function protocolOf(url: string): Promise<string> {
+  let observer: PerformanceObserver | undefined;
+  return new Promise<string>((resolve, reject) => {
+    observer = new PerformanceObserver((entries) => {
+      const [entry] = entries.getEntriesByName(url) as PerformanceResourceTiming[];
+      if (entry !== undefined) resolve(entry.nextHopProtocol);
+    });
+    observer.observe({ type: "resource" });
+    const signal = AbortSignal.timeout(PROBE_TIMEOUT);
+    signal.addEventListener("abort", () => resolve(""));
+    fetch(url, { signal, cache: "no-store", redirect: "manual" }).then((response) => response.text()).catch(reject);
+  }).finally(() => observer?.disconnect());
 }

@@ -358,7 +358,7 @@ export class Client {
 
   #lost(node: number, error: unknown, timer: AttemptTimer): Lost {
     const failure = lost(error, timer.hasBegun);
-    return this.#hosts[node]?.explain(failure) ?? failure;
+    return this.#hosts[node]?.explain(failure, timer.signal.aborted) ?? failure;
   }
 
   /** @internal */

@@ -21,6 +21,7 @@ use crate::stored::effects::EffectKind;
 use crate::stored::outcome::HandlerOutcome;
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
 
+pub(crate) use self::calling::too_early_to_declare;
 pub use self::calling::{Inputs, Ran};
 
 /// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.
@@ -29,6 +30,8 @@ pub trait Module: Send + Sync {
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
     fn keeps_refused_effects(&self) -> bool;
+    /// [`BuiltIn::always_refires`].
+    fn always_refires(&self) -> bool;
 
     fn max_collection_bytes(&self) -> u64;
     /// The version of the cluster's data formats that the module needs.
@@ -173,14 +176,21 @@ pub struct BuiltIn<A: Agent> {
     pub runs_when_full: fn(&A::Command) -> bool,
     /// Returns the sinks that a command delivers to. An HTTP client may use only sinks that the operator has configured.
     pub named_sinks: fn(&A::Command) -> Vec<&str>,
+    /// Whether each rewind brings back the timeout that has fired, because the earlier state is invalid without it.
+    pub always_refires: bool,
     /// The module that runs in place of this one. A built-in module keeps its public types unchanged, so its later
     /// versions have their own types.
     pub successor: Option<Successor>,
 }
 
 impl<A: Agent> BuiltIn<A> {
-    pub const NONE: Self =
-        Self { invalid_command: |_| None, runs_when_full: |_| false, named_sinks: |_| Vec::new(), successor: None };
+    pub const NONE: Self = Self {
+        invalid_command: |_| None,
+        runs_when_full: |_| false,
+        named_sinks: |_| Vec::new(),
+        always_refires: false,
+        successor: None,
+    };
 }
 
 /// Returns the module's former code (`Upgrade`), if that code knows this version.
@@ -212,6 +222,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn keeps_refused_effects(&self) -> bool {
         A::KEEPS_REFUSED_EFFECTS
+    }
+
+    fn always_refires(&self) -> bool {
+        A::BUILT_IN.always_refires
     }
 
     fn max_collection_bytes(&self) -> u64 {

@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use super::{Agents, malformed};
 use crate::error::AgentError;
-use crate::forms::{LARGE_AGENTS_FORMS, LOSSLESS_FORMS, LOSSLESS_SINCE, SAVED_VERSION};
+use crate::forms::{
+    KEEPS_DELIVERY_IDS_SINCE, KEPT_DELIVERY_IDS_FORMS, LARGE_AGENTS_FORMS, LOSSLESS_FORMS, LOSSLESS_SINCE,
+    SAVED_VERSION,
+};
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
 use crate::stored::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Restore, Restored};
-use crate::stored::saved_cell::is_of_version_5;
+use crate::stored::saved_cell::{is_of_version_5, is_of_version_6};
 
 /// The versions of encoded cells that can be restored. See [`cell_version`].
-pub const CELL_VERSIONS: [u64; 2] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64];
+pub const CELL_VERSIONS: [u64; 3] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64, KEEPS_DELIVERY_IDS_SINCE as u64];
 
 /// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
 pub const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
@@ -33,7 +36,8 @@ pub fn too_large(bytes: usize) -> String {
 /// Returns the version of a block of saved agents. If an agent has rows or effects that older programs do not know,
 /// the version is higher, so that those programs refuse the block.
 pub fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
-    CELL_VERSIONS[usize::from(agents.iter().any(|(_, cell)| is_of_version_5(cell)))]
+    let any = |is_of_version: fn(&[u8]) -> bool| agents.iter().any(|(_, cell)| is_of_version(cell));
+    CELL_VERSIONS[if any(is_of_version_6) { 2 } else { usize::from(any(is_of_version_5)) }]
 }
 
 /// Explains why agents that were saved in this format version cannot be restored.
@@ -88,6 +92,9 @@ impl Agents {
         let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
         if cell.outbox.as_ref().is_some_and(|outbox| outbox.was_lossless()) {
             published.check_forms(LOSSLESS_FORMS, "an agent with effects from a newer cluster")?;
+        }
+        if cell.needs_version_6() {
+            published.check_forms(KEPT_DELIVERY_IDS_FORMS, "an agent with effects from a newer cluster")?;
         }
         let found = cell.version;
         let known = published.known(id.module()).map_or(0, |known| known.newest.0);

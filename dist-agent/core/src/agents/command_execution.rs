@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, Permit, fingerprint};
 use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
@@ -15,7 +16,7 @@ use crate::agent::module::Module;
 use crate::agents::nodes::{ClusterModules, UPGRADE_HOLD};
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
-use crate::error::cause::{ASK_ANOTHER_NODE, Cause, UPGRADE_FIRST};
+use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
 use crate::id::AgentId;
@@ -63,6 +64,8 @@ pub(crate) struct CommandExecution<'a> {
     effect: Option<Box<SentEffect>>,
     /// While a node or the quota is full, the error for this command in case it would add data.
     full: Option<Box<AgentError>>,
+    /// Whether the cause of `full` is a disk. The leader then decides whether the idempotency key has room.
+    lacks_disk: bool,
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
     began: Instant,
@@ -139,6 +142,7 @@ impl<'a> CommandExecution<'a> {
             caller: Caller::Program,
             effect: None,
             full: None,
+            lacks_disk: false,
             answers: None,
             began,
             timeout,
@@ -220,7 +224,7 @@ impl<'a> CommandExecution<'a> {
             self.timeout = self.left();
         }
         let published = self.agents.nodes.published();
-        if !published.writes_forms(self.module.newest_version_forms()) || published.check_room().is_err() {
+        if !published.writes_forms(self.module.newest_version_forms()) || published.room.full_node(|| None).is_some() {
             Box::pin(self.check_cluster()).await?;
             Box::pin(self.convert_for_rollback()).await?;
             self.timeout = self.left();
@@ -242,7 +246,7 @@ impl<'a> CommandExecution<'a> {
                 self.check_quota(&terms);
                 terms.incarnation
             };
-            if self.full.is_some() {
+            if self.full.is_some() && !self.lacks_disk {
                 Box::pin(self.check_lasting_key()).await?;
             }
             let range = match self.agents.keyspace.range_of(self.id.as_stored()) {
@@ -327,13 +331,12 @@ impl<'a> CommandExecution<'a> {
     async fn check_cluster(&mut self) -> Result<(), AgentError> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
-        let Err(full) = nodes.published().check_room() else { return Ok(()) };
-        if self.runs_when_full() {
-            return Ok(());
-        }
         let published = nodes.published();
-        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || published.has_room_for_records()) {
-            self.full = Some(Box::new(full));
+        let node = published.room.full_node(|| self.agents.keyspace.group_of(self.id.as_stored()));
+        let Some(node) = node.filter(|_| !self.runs_when_full()) else { return Ok(()) };
+        let (full, lacks_disk) = (node.refusal(), node.lacks_disk());
+        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || lacks_disk || node.has_room_for_records()) {
+            (self.full, self.lacks_disk) = (Some(Box::new(full)), lacks_disk);
             return Ok(());
         }
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.
@@ -346,7 +349,7 @@ impl<'a> CommandExecution<'a> {
     /// If the quota has reached its byte limit, prevents the command from adding data.
     fn check_quota(&mut self, terms: &Terms) {
         // An earlier attempt may have seen other terms.
-        self.full.take_if(|full| Cause::of(full) == Some(Cause::QuotaFull));
+        self.full.take_if(|full| full.refusal_reason() == Some(RefusalReason::QuotaBytes));
         if let (Room::Full { bytes, max_bytes }, None) = (terms.room, &self.full)
             && !self.runs_when_full()
         {
@@ -396,7 +399,7 @@ impl<'a> CommandExecution<'a> {
 
     /// Repeats a failed conversion with the nodes' latest versions, because an upgrade or its hold may just have ended.
     async fn convert_after_upgrade(&mut self, error: AgentError) -> Result<(), AgentError> {
-        if Cause::of(&error) != Some(Cause::UpgradePending) {
+        if error.refusal_reason() != Some(RefusalReason::UpgradePending) {
             return Err(error);
         }
         let published = self.agents.nodes.latest(self.left()).await;

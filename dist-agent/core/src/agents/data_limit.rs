@@ -1,5 +1,5 @@
 //! The limit for the data of a node. A node that reaches its limit is *full*, and publishes this in an *attribute*: a
-//! named value that all nodes can read. While a node is full, all processes refuse requests that may add data.
+//! named value that all nodes can read. All processes then refuse requests that may add data (`room.rs`).
 //!
 //! ```text
 //!   has room --- data at 100 % of the limit ---> full --- data below 90 % of the limit ---> has room
@@ -10,11 +10,13 @@
 //! data was deleted. Only data in memory counts. A node is also full while its disk is nearly full (`disk.rs`).
 #![allow(missing_docs, reason = "public only for the node")]
 
+mod room;
 mod disk;
 
 use std::fmt;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_fleet::{Fleet, NodeInfo, NodeState, supervise};
 use raft_kv::{DataMeter, Kv};
 use rafted_value::LogTime;
@@ -23,6 +25,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::disk::FullDisk;
 pub use self::disk::disk_reserve;
+pub(crate) use self::room::Room;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 
@@ -45,12 +48,12 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 /// percentage and 100 %, the cluster would constantly switch between refusing and accepting writes.
 const ROOM_PERCENT: u64 = 90;
 
+/// Data that can move to the disk always gets this percentage of the limit. With less, each command would cause a flush.
+const MIN_MOVABLE_PERCENT: u64 = 5;
+
 /// How long a node waits for the cluster to store a change of its attribute. After this timeout, the node continues to
 /// measure, while the change is still sent in the background.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The retry delay that is suggested to callers while a node is full.
-const FULL_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A node that has no room for new data. Its `Display` output explains the problem and the remedies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,11 +91,14 @@ pub struct Size(pub u64);
 /// Returns the nodes that are full. Unreachable nodes do not count, because they cannot report that they have room
 /// again.
 pub fn full_nodes(nodes: &[NodeInfo]) -> impl Iterator<Item = FullNode> {
-    let reachable = nodes.iter().filter(|node| matches!(node.state, NodeState::Active | NodeState::Draining));
-    reachable.flat_map(|node| {
+    nodes.iter().filter(|node| is_reachable(node)).flat_map(|node| {
         let causes = [FullMemory::of(node).map(Cause::Memory), FullDisk::of(node).map(Cause::Disk)];
         causes.into_iter().flatten().map(|cause| FullNode { name: node.name.clone(), cause })
     })
+}
+
+fn is_reachable(node: &NodeInfo) -> bool {
+    matches!(node.state, NodeState::Active | NodeState::Draining)
 }
 
 /// Spawns the tasks that publish whether this node is full.
@@ -134,6 +140,11 @@ async fn follow_data(kv: Kv, max_bytes: u64) {
     loop {
         interval.tick().await;
         let bytes = meter.measure(&kv).await;
+        if let Some(tables) = fleet.store().table_stats() {
+            let unmovable = bytes.saturating_sub(tables.active_bytes + tables.change_bytes);
+            let left = room_below(max_bytes).saturating_sub(unmovable);
+            fleet.store().limit_movable_bytes(left.max(max_bytes / 100 * MIN_MOVABLE_PERCENT));
+        }
         let next = to_publish(published, bytes, max_bytes);
         let records = next.and_then(|_| Records::measured(&meter, fleet.store().clock().wall(), max_bytes));
         match (published, next) {
@@ -206,16 +217,21 @@ impl FullNode {
 
     /// The error for a request that may add data.
     pub(crate) fn refusal(&self) -> AgentError {
-        AgentError::Overloaded { reason: self.to_string(), retry_after: FULL_RETRY_AFTER }
+        let reason = if self.lacks_disk() { RefusalReason::DiskNearlyFull } else { RefusalReason::DataFull };
+        AgentError::refusing(reason, self.to_string())
     }
 }
 
 impl fmt::Display for FullNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, result) = (&self.name, "so the cluster refuses writes that add data");
+        let name = &self.name;
         match self.cause {
-            Cause::Memory(memory) => write!(f, "{name} is full, {result}: {memory}"),
-            Cause::Disk(disk) => write!(f, "the disk of {name} is nearly full, {result}: {disk}"),
+            Cause::Memory(memory) => write!(f, "{name} is full, so the cluster refuses writes that add data: {memory}"),
+            Cause::Disk(disk) => write!(
+                f,
+                "the disk of {name} is nearly full, so the cluster refuses writes that add data to a shard unless a \
+                 majority of the shard's replicas has room: {disk}"
+            ),
         }
     }
 }

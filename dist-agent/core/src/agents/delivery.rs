@@ -11,6 +11,7 @@
 mod former_records;
 mod turn;
 mod sink_functions;
+pub(super) mod sink_gate;
 pub mod schedule;
 pub mod dead_letters;
 
@@ -141,6 +142,11 @@ impl EffectSender {
         self.schedule.set_sink_pauses(agents.inner.sink_pauses.lock().clone());
         let mut by_agent = BTreeMap::<_, Vec<LaneId>>::new();
         for (lane, group) in self.schedule.begin(Instant::now().into_std()) {
+            // The turn would end without a call, so do not read the outbox for it.
+            if lane.is_to_sink() && agents.inner.sink_gate.is_closed() {
+                let _ = report.send(TurnReport::new(lane, TurnEnd::Finished));
+                continue;
+            }
             by_agent.entry((lane.agent.clone(), group)).or_default().push(lane);
         }
         if by_agent.is_empty() {

@@ -42,7 +42,8 @@ impl Agents {
         if let Some(key) = &key {
             key.check_keep(&self.inner.nodes, left(deadline)).await?;
         }
-        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened)?;
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened);
+        let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         let precondition = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
             true => Precondition::Present,
             // The agent may be missing because an earlier attempt of this request has ended it. Send a command that

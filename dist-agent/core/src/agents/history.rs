@@ -2,6 +2,7 @@
 //! operator *rewind* the agent to an earlier time. `Agents::keep_history` switches it on for a module.
 
 mod requests;
+mod usage;
 
 use std::time::Duration;
 
@@ -121,4 +122,12 @@ pub struct Plan {
     pub now: Option<Encoded>,
     /// The state after the rewind.
     pub then: Option<Encoded>,
+}
+
+impl Plan {
+    /// Whether a timer has made one of the changes. Returns `None` if `undone` has too few changes to decide that.
+    pub fn undoes_timer(&self) -> Option<bool> {
+        let is_shown = self.undone.iter().any(|change| change.cause == Cause::Timer);
+        (is_shown || self.changes == self.undone.len() as u64).then_some(is_shown)
+    }
 }

@@ -99,7 +99,7 @@ pub enum KeysError {
         version: Option<u64>,
     },
     /// The cluster refuses the write for now. This happens if a node has reached its limit for data, and the write
-    /// adds a key or makes a value longer.
+    /// adds a key or makes a value longer. It also happens while a restore blocks the clients.
     ///
     /// Watches and expiring keys also get this error while the cluster can still be rolled back to a release of
     /// dist-agent that does not support them.
@@ -142,11 +142,14 @@ impl Agents {
         deadline: Instant,
     ) -> Result<(), KeysError> {
         let published = self.nodes().published();
-        let Err(full) = published.check_room() else { return Ok(()) };
+        let Some(full) = published.room.full_node(|| keyspace.group_of(key)) else { return Ok(()) };
         let left = || deadline.saturating_duration_since(Instant::now());
-        if name.is_none() || published.has_room_for_records() {
+        let may_renew = name.is_none() || full.has_room_for_records();
+        if may_renew || full.lacks_disk() {
             match keyspace.query(key, ()).timeout(left()).await {
-                Ok(current) if bytes.len() <= current.len() => return Ok(()),
+                Ok(current) if bytes.len() < current.len() || may_renew && bytes.len() == current.len() => {
+                    return Ok(());
+                }
                 Ok(_) | Err(KvError::KeyNotFound { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -154,7 +157,7 @@ impl Agents {
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's result.
         match name {
             Some(name) if name.is_remembered(keyspace, key, left()).await => Ok(()),
-            _ => Err(KeysError::Refused(full)),
+            _ => Err(KeysError::Refused(full.refusal())),
         }
     }
 }
@@ -272,6 +275,7 @@ impl KeyPutRequest {
         if bytes.len() > MAX_VALUE_BYTES {
             return Err(KeysError::TooLarge { bytes: bytes.len() });
         }
+        keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::Refused)?;
         let millis = lifetime.map(lifetime_millis).transpose()?;
         keys.agents.check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
         let command = match millis {
@@ -313,7 +317,14 @@ impl IntoFuture for KeyDeleteRequest {
         let Self { keys, key, condition } = self;
         Box::pin(async move {
             check_key(&key)?;
-            Ok(keys.keyspace.command(&key, BlobCommand::Delete).require(condition).timeout(keys.timeout).await?)
+            let deadline = deadline_in(keys.timeout);
+            keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::Refused)?;
+            Ok(keys
+                .keyspace
+                .command(&key, BlobCommand::Delete)
+                .require(condition)
+                .timeout(super::left(deadline))
+                .await?)
         })
     }
 }

@@ -21,11 +21,11 @@ use raft_fleet::{
 use tokio::time::Instant;
 
 use crate::agents::Agents;
-use crate::agents::data_limit::{FullNode, full_nodes};
+use crate::agents::data_limit::Room;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::error::cause::UPGRADE_FIRST;
-use crate::state_machine::local_state::InUse;
+use crate::state_machine::local_state::{DiskRoom, InUse};
 use crate::state_machine::registry::Registry;
 
 /// The attribute in which a node publishes its modules and their versions.
@@ -92,8 +92,7 @@ pub struct ClusterModules {
     forms: u32,
     /// Whether the cluster is new, and is about to switch to the newest data formats.
     awaits_first_release: bool,
-    /// A node that has reached its limit for data, if there is one.
-    full: Option<FullNode>,
+    pub(crate) room: Room,
 }
 
 /// The range of command versions that all nodes can run, for one module. Each field contains a version and the name of
@@ -215,10 +214,16 @@ impl Nodes {
         match &self.source {
             Source::Node { fleet, registry, config } => {
                 let (name, modules, states) = (fleet.name().as_str(), registry.versions(), registry.oldest_states());
-                let published = ClusterModules::new(fleet.nodes(), Some((name, &modules, &states)));
-                ClusterModules { tick_interval: Some(config.tick_interval()), ..published }
+                let nodes = fleet.nodes();
+                let room = Room::new(&nodes, || fleet.replica_sets());
+                let published = ClusterModules::new(nodes, Some((name, &modules, &states)));
+                ClusterModules { tick_interval: Some(config.tick_interval()), room, ..published }
             }
-            Source::Client(client) => ClusterModules::new(client.nodes(), None),
+            Source::Client(client) => {
+                let nodes = client.nodes();
+                let room = Room::new(&nodes, || client.replica_sets());
+                ClusterModules { room, ..ClusterModules::new(nodes, None) }
+            }
         }
     }
 }
@@ -244,9 +249,8 @@ impl ClusterModules {
             note.as_deref().and_then(|note| note.strip_prefix(HOLD_NOTE_PREFIX)).map(|held| (UPGRADE_HOLD, held));
         let modules = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())).chain(held));
         let oldest_states = oldest_states(&published, &modules);
-        let (tick_interval, full) =
-            (tick.map(Duration::from_millis), full_nodes(&nodes).min_by_key(FullNode::has_room_for_records));
-        Self { modules, oldest_states, tick_interval, is_held: note.is_some(), forms, awaits_first_release, full }
+        let (tick_interval, room) = (tick.map(Duration::from_millis), Room::default());
+        Self { modules, oldest_states, tick_interval, is_held: note.is_some(), forms, awaits_first_release, room }
     }
 
     /// Whether the cluster writes the data formats `forms`, or newer ones.
@@ -271,14 +275,14 @@ impl ClusterModules {
         Err(AgentError::NotHappened { reason })
     }
 
-    /// Refuses a request that may add data, if a node is full.
+    /// Refuses a request that may add data to any shard, if one of them has no room.
     pub fn check_room(&self) -> Result<(), AgentError> {
-        self.full.as_ref().map_or(Ok(()), |full| Err(full.refusal()))
+        self.room.full_node(|| None).map_or(Ok(()), |full| Err(full.refusal()))
     }
 
-    /// Whether all nodes can still remember the idempotency key of a write that grows no value.
-    pub(crate) fn has_room_for_records(&self) -> bool {
-        self.full.as_ref().is_none_or(FullNode::has_room_for_records)
+    /// Whether a shard refuses new data, because too many of its disks are nearly full.
+    pub fn lacks_disks(&self) -> bool {
+        self.room.on_disks(|| None) != DiskRoom::Enough
     }
 
     /// Returns the oldest version of the module's states that all nodes can read, and the name of a node that cannot

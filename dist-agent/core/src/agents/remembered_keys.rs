@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv::{KeyedValue, Keyspace, KvError};
 
 use crate::agents::nodes::Nodes;
-use crate::error::{AgentError, IdempotencyKey, UNKNOWN_ROOM_WAIT};
+use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::LASTING_KEYS_FORMS;
 
 impl IdempotencyKey {
@@ -44,8 +44,8 @@ impl IdempotencyKey {
     ) -> impl Future<Output = AgentError> + use<K> {
         let wait = self.ask_for_room(keyspace, key).timeout(timeout);
         async move {
-            let retry_after =
-                wait.await.map_or(UNKNOWN_ROOM_WAIT, Option::unwrap_or_default).max(Duration::from_millis(1));
+            let Ok(wait) = wait.await else { return KvError::TooManyClients.into() };
+            let retry_after = wait.unwrap_or_default().max(Duration::from_millis(1));
             AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after }
         }
     }

@@ -1,7 +1,6 @@
 //! Converts a shard's reply to a command, or its answer to a query, into the result for the caller.
 
-use std::time::Duration;
-
+use dist_agent_api::RefusalReason;
 use rafted_value::{Wire, decode};
 
 use super::{malformed, not_found, other_version, read_answer, unexpected_answer};
@@ -11,9 +10,6 @@ use crate::error::AgentError;
 use crate::error::cause::{EXISTS, TOO_MANY_EFFECTS};
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentReply, Refusal};
-
-/// The retry delay that is suggested to callers when an agent has too many pending effects, or is being rewound.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
@@ -27,10 +23,9 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
         AgentReply::Refused(Refusal::Malformed(reason)) => Err(malformed(id, reason)),
         AgentReply::Refused(Refusal::NotFound) => Err(not_found(id)),
         AgentReply::Refused(Refusal::Exists) => Err(malformed(id, format!("the agent {id} {EXISTS}"))),
-        AgentReply::Refused(Refusal::TooManyEffects) => Err(AgentError::Overloaded {
-            reason: format!("the agent {id} {TOO_MANY_EFFECTS}"),
-            retry_after: RETRY_AFTER,
-        }),
+        AgentReply::Refused(Refusal::TooManyEffects) => {
+            Err(AgentError::refusing(RefusalReason::PendingEffects, format!("the agent {id} {TOO_MANY_EFFECTS}")))
+        }
         AgentReply::Refused(Refusal::Rewinding) => Err(being_rewound(id)),
         AgentReply::Refused(Refusal::TooLate) => {
             Err(AgentError::NotHappened { reason: "the effect expired before it arrived".to_owned() })
@@ -40,7 +35,7 @@ pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> R
 }
 
 pub(super) fn being_rewound(id: &AgentId) -> AgentError {
-    AgentError::Overloaded { reason: format!("the agent {id} is being rewound"), retry_after: RETRY_AFTER }
+    AgentError::refusing(RefusalReason::Rewinding, format!("the agent {id} is being rewound"))
 }
 
 /// Decodes a reply or an answer, and extracts the result of the method that was called.

@@ -20,6 +20,7 @@ use crate::agent::module::module_of;
 use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
+use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 use crate::stored::listeners::feed::Position;
@@ -165,12 +166,13 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let deadline = deadline_in(self.timeout);
         let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
-        agents.admit(id, self.rate, Cost::Command, self.timeout).await?;
+        agents.admit(id, self.rate, Cost::Command, self.timeout).await.inspect_err(count_refusal)?;
         let left = deadline.saturating_duration_since(Instant::now());
         let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left)
             .sent_by(self.caller)
             .run()
-            .await?;
+            .await
+            .inspect_err(count_refusal)?;
         result_of(&reply, self.read).map_err(|reason| AgentError::Unknown { reason })
     }
 }
@@ -216,7 +218,8 @@ impl<A: Agent, R> AgentQueryRequest<A, R> {
     async fn run(self) -> Result<R, AgentError> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let query = encode_to_vec(&self.query).map_err(|error| malformed(id, error.to_string()))?;
-        let answer = agents.admit_and_query(id, module_of::<A>(), query, self.options).await?;
+        let answer =
+            agents.admit_and_query(id, module_of::<A>(), query, self.options).await.inspect_err(count_refusal)?;
         result_of(&answer, self.read).map_err(|reason| AgentError::NotHappened { reason })
     }
 }
@@ -251,3 +254,7 @@ impl<A: Agent> AgentEndRequest<A> {
 }
 
 awaited!(AgentEndRequest<A: Agent> => Result<(), AgentError>);
+
+fn count_refusal(error: &AgentError) {
+    Refused::Program.count(error.refusal_reason());
+}

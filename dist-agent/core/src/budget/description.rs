@@ -74,8 +74,14 @@ impl JsonSchema for Take {
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let (units, limits) = (generator.subschema_for::<Units>(), generator.subschema_for::<Limits>());
+        // These maps have names, because openapi-python-client warns of nested unnamed objects in a named union.
+        #[derive(JsonSchema)]
+        struct UnitsByName(#[allow(dead_code, reason = "only the schema is used")] Units);
+        #[derive(JsonSchema)]
+        struct LimitsByName(#[allow(dead_code, reason = "only the schema is used")] Limits);
+
+        let (units, limits) = (generator.subschema_for::<UnitsByName>(), generator.subschema_for::<LimitsByName>());
         let long = json!({"type": "object", "required": ["units"], "properties": {"units": units, "limits": limits}});
-        json_schema!({"anyOf": [units, long]})
+        json_schema!({"anyOf": [generator.subschema_for::<Units>(), long]})
     }
 }

@@ -124,7 +124,7 @@ impl Agent for WideBudget {
             };
             limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
         },
-        successor: None,
+        ..BuiltIn::NONE
     };
 }
 

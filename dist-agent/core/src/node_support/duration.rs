@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::time::span;
 use crate::agents::history::MAX_KEPT_FOR;
 
 /// The word that switches a history off.
@@ -18,18 +19,9 @@ pub fn history_duration(given: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a whole number with a unit.
+/// Parses whole numbers with units, such as `5s`, `30 days` or `1h 30m`.
 pub fn duration(given: &str) -> Result<Duration, String> {
-    let digits = given.find(|character: char| !character.is_ascii_digit()).unwrap_or(given.len());
-    let (number, unit) = given.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| format!("{given:?} is not a whole number with ms, s, m, h or d"))?;
-    let millis = match unit {
-        "ms" => Some(number),
-        "s" => number.checked_mul(1_000),
-        "m" => number.checked_mul(60_000),
-        "h" => number.checked_mul(3_600_000),
-        "d" => number.checked_mul(86_400_000),
-        _ => return Err(format!("{given:?} is not a whole number with ms, s, m, h or d")),
-    };
-    millis.map(Duration::from_millis).ok_or_else(|| format!("{given:?} is too long"))
+    let millis =
+        span(given).ok_or_else(|| format!("{given:?} is not a whole number with ms, s, m, h or d, or is too long"));
+    millis.map(Duration::from_millis)
 }

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use dist_agent_api::Code;
 use dist_agent_api::bodies::{Detail, ErrorBody};
+use dist_agent_api::{Code, RefusalReason};
 use raft_fleet::{NodeError, RecoverError, UpgradeRefused};
 use raft_kv::{KeyedValue as _, KvError};
 
 use crate::agents::keys::KeysError;
 use crate::blob::Blob;
 use crate::error::cause::Cause;
+use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKeyError};
 use crate::id::IdError;
 use crate::node_support::own_name::own_name;
@@ -42,6 +43,17 @@ impl ApiError {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         let retry_after = (code.status() == StatusCode::TOO_MANY_REQUESTS).then_some(RETRY_AFTER);
         Self { code, message: message.into(), retry_after, detail: None, refusal: None }
+    }
+
+    /// Makes the error for a refusal, with the code and the retry delay of `reason`.
+    pub fn refusing(reason: RefusalReason, message: impl Into<String>) -> Self {
+        Self { retry_after: reason.retry_after(), detail: Some(reason.into()), ..Self::new(reason.code(), message) }
+    }
+
+    /// Returns the body that is sent to the client. If the error has a [`RefusalReason`], it is counted.
+    pub fn counted_body(&self) -> ErrorBody {
+        Refused::Http.count(self.detail.and_then(Detail::reason));
+        self.body()
     }
 
     /// The error for a method that has returned `Err`, with the JSON of that error.
@@ -78,7 +90,7 @@ impl ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, axum::Json(self.body())).into_response();
+        let mut response = (status, axum::Json(self.counted_body())).into_response();
         if self.code == Code::Unauthenticated {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -97,15 +109,20 @@ impl IntoResponse for ApiError {
 
 impl From<AgentError> for ApiError {
     fn from(error: AgentError) -> Self {
-        let code = error.code();
+        let reason = error.refusal_reason();
+        let code = reason.map_or_else(|| error.code(), RefusalReason::code);
+        let plain = || match reason {
+            Some(reason) => Self::refusing(reason, error.to_string()),
+            None => Self::new(code, error.to_string()),
+        };
         match &error {
             AgentError::Malformed { reason, .. } if code == Code::Forbidden => Self::new(code, reason),
             AgentError::QuotaNotFound { quota } => Self::new(code, no_quota(quota)),
             AgentError::RateLimited { retry_after, .. } | AgentError::Overloaded { retry_after, .. } => {
-                Self { retry_after: Some(*retry_after), ..Self::new(code, error.to_string()) }
+                Self { retry_after: Some(*retry_after), ..plain() }
             }
             _ if Cause::of(&error) == Some(Cause::EncodedSize) => Self::new(code, format!("{error}. {ENCODED_SIZE}")),
-            _ => Self::new(code, error.to_string()),
+            _ => plain(),
         }
     }
 }
@@ -169,7 +186,8 @@ impl From<KvError> for ApiError {
             KvError::SerialTooOld { .. } => Code::SerialTooOld,
             KvError::AlreadyDone { .. } => Code::AlreadyDone,
             KvError::IdempotencyConflict { .. } => Code::IdempotencyConflict,
-            KvError::TooManyClients | KvError::TooManyKeyspaces => Code::Overloaded,
+            KvError::TooManyClients => return Self::refusing(RefusalReason::IdempotencyKeys, message),
+            KvError::TooManyKeyspaces => return Self::refusing(RefusalReason::Keyspaces, message),
             KvError::WrongType { .. }
             | KvError::UnknownType { .. }
             | KvError::Policy(_)
@@ -311,6 +329,29 @@ mod tests {
         ];
         for error in errors {
             assert_eq!(failure(&error), ApiError::from(error.clone()).code.name(), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_its_reason_and_keeps_its_code() {
+        let (group, log_time) = (|| "n1 is full".to_owned(), LogTime::default());
+        let slow = crate::state_machine::local_state::running_handlers::refusal("m");
+        let buckets = quota::TakeError::TooManyBuckets { max_buckets: 1 }.to_string();
+        let ahead = NotHappened::TooFarAhead { group: group(), log_time, not_after: log_time };
+        let table: [(AgentError, _, _); 9] = [
+            (NotHappened::Overloaded { group: group(), queued: 1 }.into(), "overloaded", Some(Detail::QueueFull)),
+            (NotHappened::Stopped { group: group(), reason: slow }.into(), "no_leader", Some(Detail::SlowHandlers)),
+            (NotHappened::NoLeader { group: group(), waited: Duration::ZERO }.into(), "no_leader", None),
+            (NotHappened::DiskFull { group: group() }.into(), "not_ready", Some(Detail::DiskFull)),
+            (ahead.into(), "not_ready", Some(Detail::ClockAhead)),
+            (KvError::TooManyClients.into(), "overloaded", Some(Detail::IdempotencyKeys)),
+            (AgentError::refusing(RefusalReason::RateBuckets, buckets), "overloaded", Some(Detail::RateBuckets)),
+            (AgentError::all_slots_held("q"), "overloaded", Some(Detail::QuotaReserved)),
+            (AgentError::quota_full("q", 2, 1), "quota_limit_reached", Some(Detail::QuotaBytes)),
+        ];
+        for (error, code, detail) in table {
+            let body = ApiError::from(error.clone()).body();
+            assert_eq!((error.code().name(), body.error.as_str(), body.detail), (code, code, detail), "{error}");
         }
     }
 

@@ -6,13 +6,13 @@ use dist_agent_api::rfc3339;
 use rafted_value::LogTime;
 use time::{Date, Month, OffsetDateTime};
 
-/// Each unit's milliseconds and names.
+/// Each unit's milliseconds and names. The first name is its symbol, and the last is its plural.
 const UNITS: [(u64, &[&str]); 5] = [
     (86_400_000, &["d", "day", "days"]),
     (3_600_000, &["h", "hour", "hours"]),
     (60_000, &["m", "min", "mins", "minute", "minutes"]),
     (1_000, &["s", "sec", "secs", "second", "seconds"]),
-    (1, &["ms"]),
+    (1, &["ms", "millisecond", "milliseconds"]),
 ];
 
 /// Formats a time as RFC 3339, in UTC.
@@ -22,9 +22,21 @@ pub fn time_text(time: LogTime) -> String {
 
 /// Formats a duration in the largest unit that gives a whole number.
 pub fn duration_text(duration: Duration) -> String {
+    in_largest_unit(duration).map(|(count, names)| format!("{count}{}", names[0])).unwrap_or_default()
+}
+
+/// Like [`duration_text`], but spells the unit out, so that nobody mistakes minutes for months.
+pub fn duration_in_words(duration: Duration) -> String {
+    let words = in_largest_unit(duration).and_then(|(count, names)| {
+        let plural = *names.last()?;
+        Some(format!("{count} {}", if count == 1 { plural.trim_end_matches('s') } else { plural }))
+    });
+    words.unwrap_or_default()
+}
+
+fn in_largest_unit(duration: Duration) -> Option<(u64, &'static [&'static str])> {
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let whole = UNITS.iter().find(|(unit, _)| millis % unit == 0);
-    whole.map(|(unit, names)| format!("{}{}", millis / unit, names[0])).unwrap_or_default()
+    UNITS.iter().find(|(unit, _)| millis % unit == 0).map(|(unit, names)| (millis / unit, *names))
 }
 
 /// Parses a time. A time without a zone is refused, because the person and the machine may be in different zones.
@@ -52,7 +64,7 @@ fn split_while(text: &str, fits: impl Fn(&char) -> bool) -> (&str, &str) {
 }
 
 /// Parses a length of time such as `1h 30m`, in milliseconds.
-fn span(mut text: &str) -> Option<u64> {
+pub(super) fn span(mut text: &str) -> Option<u64> {
     let mut total = 0_u64;
     loop {
         let (count, rest) = split_while(text, char::is_ascii_digit);

@@ -4,6 +4,7 @@
 //!
 //! A quota's *incarnation* is a number that distinguishes it from deleted quotas with the same name.
 
+mod blocking;
 mod deletions;
 mod byte_limits;
 
@@ -12,6 +13,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
@@ -23,6 +25,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::blocking::ClientBlock;
 pub(crate) use self::byte_limits::ByteForms;
 pub use self::byte_limits::QuotaBytes;
 use crate::error::cause::{ASK_ANOTHER_NODE, REPLY_GONE, SEND_AGAIN, UPGRADE_FIRST};
@@ -52,9 +55,6 @@ const UNSUPPORTED_POLL_PAUSE: Duration = Duration::from_secs(10);
 /// heartbeats.
 pub const QUOTAS_AT_ONCE: usize = 200;
 
-/// If other processes have reserved all remaining slots, the caller is told to retry after this delay.
-const HELD_RETRY_AFTER: Duration = Duration::from_millis(500);
-
 /// The quotas of the cluster. A quota is a tenant with a limit on its number of agents. Clones are cheap and share a
 /// cache.
 #[derive(Clone)]
@@ -66,6 +66,7 @@ struct QuotasInner {
     group: Group<QuotaGroup>,
     forms: Arc<dyn ByteForms>,
     cache: QuotaCache,
+    block: ClientBlock,
     grants: Grants,
     /// The tasks that request and release slots. A task continues even if its caller stops waiting. All tasks are
     /// aborted when the last clone of `Quotas` is dropped.
@@ -139,7 +140,7 @@ pub(crate) enum Reported {
 impl Quotas {
     pub(crate) fn new(group: Group<QuotaGroup>, forms: Arc<dyn ByteForms>) -> Self {
         let (cache, grants, tasks) = (QuotaCache::default(), Grants::default(), Mutex::default());
-        let inner = QuotasInner { group, forms, cache, grants, tasks };
+        let inner = QuotasInner { group, forms, cache, block: ClientBlock::default(), grants, tasks };
         Self { inner: Arc::new(inner) }
     }
 
@@ -289,8 +290,9 @@ impl Quotas {
         drop(self.inner.spawn_with_result(async move {
             let _one_at_a_time = one_at_a_time;
             // After a failure, the next query tries again.
-            let entry = entry_in(query.await.ok()?).ok()?;
-            inner.upgrade()?.cache_terms(&quota, entry, asked).ok()
+            let (answer, inner) = (query.await.ok()?, inner.upgrade()?);
+            inner.block.learn(&answer, asked);
+            inner.cache_terms(&quota, entry_in(answer).ok()?, asked).ok()
         }));
     }
 
@@ -491,7 +493,10 @@ impl Quotas {
     }
 
     async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<Entry>, AgentError> {
-        entry_in(self.query(self.entry_query(quota), timeout).await?)
+        let asked = Instant::now();
+        let answer = self.query(self.entry_query(quota), timeout).await?;
+        self.inner.block.learn(&answer, asked);
+        entry_in(answer)
     }
 
     fn entry_query(&self, quota: &str) -> QuotaGroupQuery {
@@ -511,10 +516,19 @@ impl Quotas {
 /// A quota, with its bytes if the cluster counts them.
 type Entry = (QuotaEntry, Option<QuotaBytes>);
 
+/// Returns all quotas of a group that is not running, each with its incarnation.
+pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, (Quota, Option<QuotaBytes>))> {
+    group.sized_entries().map(|(name, sized)| {
+        let QuotaEntry { incarnation, limit, used, rate, .. } = sized.entry;
+        let quota = Quota { name: name.to_owned(), limit, rate: rate.and_then(RateLimit::rate), count: used };
+        (incarnation, (quota, Some(QuotaBytes { used: sized.bytes, max: sized.max_bytes })))
+    })
+}
+
 fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, AgentError> {
     match answer {
         QuotaGroupAnswer::Quota(entry) => Ok(entry.map(|entry| (entry, None))),
-        QuotaGroupAnswer::Sized(sized) => {
+        QuotaGroupAnswer::Sized(sized) | QuotaGroupAnswer::Blocked(sized) => {
             Ok(sized.map(|sized| (sized.entry, Some(QuotaBytes { used: sized.bytes, max: sized.max_bytes }))))
         }
         other => Err(unexpected(&other)),
@@ -569,7 +583,7 @@ impl RateLimit {
 impl AgentError {
     pub(crate) fn all_slots_held(quota: &str) -> Self {
         let reason = format!("the last free slots of the quota {quota:?} are currently reserved for other agents");
-        Self::Overloaded { reason, retry_after: HELD_RETRY_AFTER }
+        Self::refusing(RefusalReason::QuotaReserved, reason)
     }
 }
 
@@ -599,28 +613,26 @@ impl From<UnknownOutcome> for AgentError {
     }
 }
 
-/// If a queue was full, the caller is told to retry after this delay.
-const OVERLOADED_RETRY_AFTER: Duration = Duration::from_millis(200);
-
 impl From<NotHappened> for AgentError {
     fn from(error: NotHappened) -> Self {
         let reason = error.to_string();
         match error {
             NotHappened::TooLarge { .. } => Self::TooLarge { reason },
-            NotHappened::Overloaded { .. } => Self::Overloaded { reason, retry_after: OVERLOADED_RETRY_AFTER },
+            NotHappened::Overloaded { .. } => Self::refusing(RefusalReason::QueueFull, reason),
             // The command has a new version, which an upgrade has introduced. All replicas can read that version, but
             // the upgrade is not final yet. If such a command ran, the upgrade could no longer be rolled back.
             NotHappened::VersionNotReadable { lagging, .. } if lagging.is_empty() => {
-                Self::NotHappened { reason: format!("{reason}; {UPGRADE_FIRST}") }
+                Self::refusing(RefusalReason::UpgradePending, format!("{reason}; {UPGRADE_FIRST}"))
             }
             // Some replicas cannot read this version of the command. Suggest another node, because a node with an older
             // program would send the command in an older version. A retry may also succeed, because those replicas may
             // just be restarting.
             NotHappened::VersionNotReadable { .. } => {
-                Self::NotHappened { reason: format!("{reason}; {ASK_ANOTHER_NODE}") }
+                Self::refusing(RefusalReason::OtherVersion, format!("{reason}; {ASK_ANOTHER_NODE}"))
             }
-            NotHappened::DiskFull { .. } | NotHappened::TooFarAhead { .. } => {
-                Self::NotHappened { reason: format!("{reason}; {SEND_AGAIN}") }
+            NotHappened::DiskFull { .. } => Self::refusing(RefusalReason::DiskFull, format!("{reason}; {SEND_AGAIN}")),
+            NotHappened::TooFarAhead { .. } => {
+                Self::refusing(RefusalReason::ClockAhead, format!("{reason}; {SEND_AGAIN}"))
             }
             _ => Self::NotHappened { reason },
         }

@@ -28,6 +28,7 @@
 //! If a shard reports after that expiry that it has no agents of the incarnation, the tombstone marks the shard's
 //! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
+mod restores;
 mod byte_limits;
 mod report_pages;
 mod term_changes;
@@ -47,10 +48,11 @@ use self::hash_set::Hashes;
 use self::report_pages::{Collected, PartialReports};
 use self::term_changes::TermChanges;
 use self::usage_by_hash::{Coverage, CoverageChange, common};
-use crate::forms::{QUOTAS, UNPAGED_VERSION};
+use crate::forms::{QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
 
 pub(crate) use self::byte_limits::{AllLimits, SizedEntry};
 pub(crate) use self::report_pages::{QUOTAS_PER_PAGE, ReportMark, ReportPage};
+pub use self::restores::{RestoreStep, Restores, UnfinishedRestore};
 pub(crate) use self::term_changes::{ChangedTerms, Revision};
 
 /// The group's name.
@@ -91,7 +93,7 @@ rafted_value::messages! {
         former: BTreeSet<String>,
         /// Deleted quotas, by incarnation.
         tombstones: BTreeMap<u64, Tombstone>,
-        /// The rate limit of each quota that has one.
+        /// The rate limit of each quota that has one, and the mark of a cluster that awaits a restore (`restores.rs`).
         rates: BTreeMap<String, RateLimit>,
         /// Snapshots store this field as a second piece, so that the first piece is the same in all versions.
         #[rkyv(with = Skip)]
@@ -99,6 +101,9 @@ rafted_value::messages! {
         /// The byte limit of each quota that has one. Snapshots store the limits in a third piece.
         #[rkyv(with = Skip)]
         byte_limits: BTreeMap<String, ByteLimit>,
+        /// Snapshots store the unfinished restores in a fourth piece.
+        #[rkyv(with = Skip)]
+        restores: Vec<UnfinishedRestore>,
         /// The quotas that have reservations. This index is rebuilt when a snapshot is read.
         #[rkyv(with = Skip)]
         reserving: BTreeSet<String>,
@@ -145,6 +150,7 @@ rafted_value::messages! {
         ReportPage(Box<ReportPage>),
         /// Like `Put`, but also sets or removes the byte limit.
         PutAll(Box<AllLimits>),
+        Restore(Box<RestoreStep>),
     }
 
     /// The number of agents per quota in one shard, as of one entry of the shard's log.
@@ -189,6 +195,7 @@ rafted_value::messages! {
         Pending(PendingWork),
         /// The report is older than the one that the group has, or builds on a report or page that the group lacks.
         ReportRefused,
+        Restores(Box<Restores>),
     }
 
     /// The work that a shard's usage reporter still has to do. The reporter is the task on the shard's leader that
@@ -221,6 +228,8 @@ rafted_value::messages! {
         Changes { since: Option<Box<Revision>> },
         /// Like `Get`, with the bytes. Earlier releases fail to decode this query, too.
         GetSized { quota: String },
+        /// Asks for the unfinished restores. Only nodes that read forms 5 can decode this query.
+        Restores,
     }
 
     /// The answer to a query.
@@ -230,6 +239,10 @@ rafted_value::messages! {
         Pending(Vec<(Tenure, PendingWork)>),
         Changes(Box<ChangedTerms>),
         Sized(Option<Box<SizedEntry>>),
+        /// Replaces `Quota` and `Sized` while a restore blocks the clients. A client process of an earlier release
+        /// fails to decode this answer, so it sends no commands either.
+        Blocked(Option<Box<SizedEntry>>),
+        Restores(Box<Restores>),
     }
 
     /// One quota.
@@ -245,7 +258,8 @@ rafted_value::messages! {
 
 impl Value for QuotaGroup {
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
-    /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes.
+    /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes. Since
+    /// version 5, restores are recorded.
     const VERSION: u32 = QUOTAS.newest();
 
     type Command = QuotaGroupCommand;
@@ -253,7 +267,7 @@ impl Value for QuotaGroup {
     type Query = QuotaGroupQuery;
     type Answer = QuotaGroupAnswer;
 
-    /// Runs a command at log time 0. Only `Grant` depends on the log time.
+    /// Runs a command at log time 0. Only `Grant` and `Restore` depend on the log time.
     fn command(&mut self, command: QuotaGroupCommand) -> QuotaGroupReply {
         self.run(Duration::ZERO, command)
     }
@@ -269,6 +283,12 @@ impl Value for QuotaGroup {
 
     fn query_in(&self, context: &Context<'_>, query: QuotaGroupQuery) -> QuotaGroupAnswer {
         match query {
+            QuotaGroupQuery::Get { quota } | QuotaGroupQuery::GetSized { quota }
+                if self.restores().blocks_clients() =>
+            {
+                QuotaGroupAnswer::Blocked(self.sized_entry(&quota).map(Box::new))
+            }
+            QuotaGroupQuery::Restores => QuotaGroupAnswer::Restores(Box::new(self.restores())),
             QuotaGroupQuery::Get { quota } => QuotaGroupAnswer::Quota(self.entry(&quota)),
             QuotaGroupQuery::GetSized { quota } => QuotaGroupAnswer::Sized(self.sized_entry(&quota).map(Box::new)),
             QuotaGroupQuery::List { after, limit } => QuotaGroupAnswer::Names(self.names(after.as_deref(), limit)),
@@ -292,23 +312,32 @@ impl Value for QuotaGroup {
     }
 
     fn downgrade_command(version: u32, command: &QuotaGroupCommand) -> Option<Vec<u8>> {
-        let is_new = matches!(command, QuotaGroupCommand::ReportPage(_) | QuotaGroupCommand::PutAll(_));
-        let exists = version == UNPAGED_VERSION && !is_new;
+        let since = match command {
+            QuotaGroupCommand::Restore(_) => RESTORES_SINCE,
+            QuotaGroupCommand::ReportPage(_) | QuotaGroupCommand::PutAll(_) => UNPAGED_VERSION + 1,
+            _ => UNPAGED_VERSION,
+        };
+        let exists = (since..Self::VERSION).contains(&version);
         exists.then(|| Some(encode(command).ok()?.to_vec())).flatten()
     }
 
     fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
-        pieces.write(self)?;
-        pieces.write(&self.partial)?;
-        pieces.write(&self.stored_bytes())
+        self.write_pieces_as(Self::VERSION, pieces).map(drop)
     }
 
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
-        match version {
-            Self::VERSION => self.write_pieces(pieces).map(|()| true),
-            UNPAGED_VERSION => pieces.write(self).map(|()| true),
-            _ => Ok(false),
+        if check_version(version).is_err() {
+            return Ok(false);
         }
+        pieces.write(self)?;
+        if version > UNPAGED_VERSION {
+            pieces.write(&self.partial)?;
+            pieces.write(&self.stored_bytes())?;
+        }
+        if version >= RESTORES_SINCE {
+            pieces.write(&self.restores)?;
+        }
+        Ok(true)
     }
 
     fn read_pieces(version: u32, pieces: &mut PieceReader<'_>) -> Result<Self, UpgradeError> {
@@ -317,6 +346,9 @@ impl Value for QuotaGroup {
         if version > UNPAGED_VERSION {
             group.partial = pieces.read()?.ok_or(PieceError::Missing)?;
             group.restore_bytes(pieces.read()?.ok_or(PieceError::Missing)?);
+        }
+        if version >= RESTORES_SINCE {
+            group.restores = pieces.read()?.ok_or(PieceError::Missing)?;
         }
         group.reserving = group.ledger.quotas().filter(|quota| group.is_reserving(quota)).map(str::to_owned).collect();
         Ok(group)
@@ -349,6 +381,9 @@ impl QuotaGroup {
                 let reply = self.run(now, QuotaGroupCommand::Put { quota: quota.clone(), limit, rate });
                 self.limit_bytes(&quota, max_bytes);
                 reply
+            }
+            QuotaGroupCommand::Restore(step) => {
+                QuotaGroupReply::Restores(Box::new(self.change_restores(*step, millis(now))))
             }
             QuotaGroupCommand::Delete { quota } => self.delete(&quota),
             QuotaGroupCommand::Grant { quota, range, wanted, holder_time } => {

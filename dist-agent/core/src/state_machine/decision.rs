@@ -25,16 +25,18 @@
 //!
 //! [`Agent::downgrade`]: crate::Agent::downgrade
 
+mod full_disks;
+
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
 use super::local_state::{InUse, running_handlers};
 use super::registry::{Registry, local};
 use super::results::{
-    check_growth, find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
+    find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
 };
 use super::{due_timeout, firing};
-use crate::agent::module::{Inputs, Module, catch_panic};
+use crate::agent::module::{Inputs, Module, catch_panic, too_early_to_declare};
 use crate::agent::versions::FIRST_VERSION;
 use crate::error::cause::UPGRADE_FIRST;
 use crate::forms::{HISTORY_SINCE, LOSSLESS_SINCE, ROWS_SINCE};
@@ -42,6 +44,7 @@ use crate::id::AgentId;
 use crate::stored::call::Call;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::check_size;
+use crate::stored::effects::timer_runs::{drop_needless_withdrawals, undelivered};
 use crate::stored::history::MAX_MESSAGE_BYTES;
 use crate::stored::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
@@ -203,15 +206,16 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         let state = known.and_then(AgentCell::stored);
         let inputs = Inputs { id: &id, moment: at, context, rows: known.map(|cell| &cell.rows) };
         let code = || {
-            let outcome = module.command(inputs, state, (command.version, &command.command), &call.caller);
-            outcome.map(|outcome| outcome.answering(&call.caller, then))
+            let mut outcome = module.command(inputs, state, (command.version, &command.command), &call.caller)?;
+            drop_needless_withdrawals(&mut outcome.effects, undelivered(known.and_then(|cell| cell.outbox.as_deref())));
+            Ok(outcome.answering(&call.caller, then))
         };
         match run_handler(deciding, (&id, module), (on, state), code) {
             Ok(handled) => {
                 let fitting = |handled: HandlerOutcome| {
                     handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
                 };
-                let handled = check_growth(call.may_grow, known, handled).and_then(fitting);
+                let handled = full_disks::check_room(deciding, (key, known), call.may_grow, handled).and_then(fitting);
                 Decision::new(on, deciding, (known, called), handled)
             }
             Err(undecided) => return undecided.into(),
@@ -305,9 +309,16 @@ fn decide_handler(
         return Err(Undecided::Later);
     };
     let inputs = Inputs { id: &id, moment: at, context, rows: Some(&cell.rows) };
+    // While an agent is busy, its predicted outbox keeps the effects that are done. The applied one lacks a timer's
+    // deliveries only while an earlier timeout is in flight, and that timeout changes the schedule.
+    let recent = deciding.applied.filter(|applied| applied.schedule == cell.schedule).unwrap_or(cell);
+    let undelivered = undelivered(recent.outbox.as_deref()).collect();
     let handled = run_handler(deciding, (&id, module), (on, Some(state)), || {
-        firing::timeout(module, inputs, state, cell.outbox.as_deref())
+        firing::timeout(module, inputs, state, cell.outbox.as_deref(), &undelivered)
     })?;
+    if full_disks::delays_timeout(deciding, (key, cell), &handled) {
+        return Err(Undecided::Later);
+    }
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
 
@@ -332,6 +343,7 @@ fn run_handler(
                 "agent {id} needs newer data formats than the sender has used: {UPGRADE_FIRST}"
             )));
         }
+        Err(error) if *error == too_early_to_declare() => return Err(Undecided::Elsewhere(error.to_string())),
         Ok(outcome) if outcome.is_newer => check_may_log(context, module, outcome.version)?,
         Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),
         Err(HandlerError::Outdated(_)) if is_in_use_everywhere(context, id, module) => {}

@@ -1,18 +1,20 @@
 //! Runs an agent's timeout. If the agent has named timers, the commands of the due ones run one after the other, and
 //! their outcomes are combined. A timer that fails is postponed and reported, so it does not block the others.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_kv::Rows;
+use raft_kv::{Rows, written_version};
 use rafted_value::Context;
 
 use super::local_state::LocalState;
 use super::registry::local;
 use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
+use crate::forms::DECLARED_TIMERS_SINCE;
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
-use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
+use crate::stored::effects::{EffectKind, timer_runs};
 use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed};
@@ -29,12 +31,24 @@ const MAX_FAILURES_PER_TICK: usize = 100;
 /// The maximum size of one timer's outcome. It leaves room in the log entry for other timers and agents.
 const MAX_TIMER_BYTES: usize = 7 << 20;
 
-/// Runs an agent's due timers, or else its timeout handler.
+/// The effects that precede those of the next timer.
+#[derive(Clone, Copy)]
+struct Backlog<'a> {
+    /// The number of bytes that further effects may have.
+    room: usize,
+    /// The timers with deliveries in the outbox.
+    undelivered: &'a BTreeSet<&'a str>,
+    /// The effects of the earlier timers of this tick.
+    new: &'a [EffectKind],
+}
+
+/// Runs an agent's due timers, or else its timeout handler. `undelivered` has the timers whose deliveries still wait.
 pub(super) fn timeout(
     module: &dyn Module,
     inputs: Inputs<'_>,
     state: StoredState<'_>,
     outbox: Option<&Outbox>,
+    undelivered: &BTreeSet<&str>,
 ) -> Result<HandlerOutcome, HandlerError> {
     let code = module.code_for(state.version);
     let Some(before) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) else {
@@ -50,8 +64,9 @@ pub(super) fn timeout(
     let mut failure_count = 0;
     for (name, _) in inputs.timers().after(None).take(MAX_READ_TIMERS).take_while(|(_, due)| *due <= now) {
         let current = Inputs { context: &inputs.context.with_table(&table, seed), ..inputs };
+        let backlog = Backlog { room, undelivered, new: &all.effects };
         let mut one =
-            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, room), code, &mut failure_count)?;
+            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, backlog), code, &mut failure_count)?;
         let Some(changes) = one.rows.take() else { continue };
         let size = changes.bytes() + one.outgoing_bytes();
         if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
@@ -73,12 +88,12 @@ pub(super) fn timeout(
     Ok(HandlerOutcome { on_tick: inputs.timeout_at(timers.earliest()), rows, ..all })
 }
 
-/// Fires or postpones one timer. Changes nothing if an earlier timer has cancelled or moved it. Reports only the
+/// Fires, skips or postpones one timer. Changes nothing if an earlier timer has cancelled or moved it. Reports only the
 /// first failure of a tick, so that one agent cannot crowd the others out of the health report.
 fn fire(
     inputs: Inputs<'_>,
     (state, rows): (StoredState<'_>, &Rows),
-    (name, room): (&str, usize),
+    (name, Backlog { room, undelivered, new }): (&str, Backlog<'_>),
     code: &dyn Module,
     failure_count: &mut usize,
 ) -> Result<HandlerOutcome, HandlerError> {
@@ -89,11 +104,21 @@ fn fire(
     };
     let with_rows =
         |(outcome, after): (_, Rows)| HandlerOutcome { rows: after.changes_since(rows).map(Box::new), ..outcome };
-    let Some((call, timers)) = inputs.timers().fire(name, now) else { return Ok(HandlerOutcome::unchanged(state)) };
+    let Some((due, timers)) = inputs.timers().fire(name, now) else { return Ok(HandlerOutcome::unchanged(state)) };
     let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
-    let ran = code
-        .run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (call.version, &call.bytes), &caller)
+    if due.is_declared && due.period > 0 && undelivered.contains(name) {
+        return Ok(with_rows((HandlerOutcome::unchanged(state), fired)));
+    }
+    let mut ran = code
+        .run(Inputs { rows: Some(&fired), ..inputs }, Some(state), (due.command.version, &due.command.bytes), &caller)
         .map(with_rows);
+    if let Ok(HandlerOutcome { effects, .. }) = &mut ran {
+        let undelivered = undelivered.iter().copied().chain(new.iter().filter_map(EffectKind::timer));
+        timer_runs::drop_needless_withdrawals(effects, undelivered);
+        if due.is_declared && written_version(inputs.context) >= DECLARED_TIMERS_SINCE {
+            timer_runs::mark(effects, name);
+        }
+    }
     let failures = local(inputs.context).map(|local| &local.failed_timeouts);
     let timer = key_of_timer(inputs.id.as_stored(), name);
     match ran.and_then(|one| {

@@ -42,6 +42,7 @@ pub struct LocalState {
     /// Records for each module when this node last found a state that only a newer program can read.
     pub newer_states: ModuleEvents,
     in_use: RwLock<Option<VersionInUse>>,
+    disk_room: RwLock<Option<RoomOfKey>>,
     pub(crate) handler_limit: OnceLock<Duration>,
     /// The node's clock, from which queries get their time.
     pub(crate) clock: OnceLock<Arc<dyn Clock>>,
@@ -53,6 +54,19 @@ pub struct LocalState {
 
 /// A function that takes a module's name, and returns the version of that module that the cluster may use.
 pub(crate) type VersionInUse = Box<dyn Fn(&str) -> Option<InUse> + Send + Sync>;
+
+/// A function that takes an agent's key, and returns the room of its shard.
+pub(crate) type RoomOfKey = Box<dyn Fn(&str) -> Option<DiskRoom> + Send + Sync>;
+
+/// The room that a majority of a shard's replicas has on its disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskRoom {
+    Enough,
+    /// Less than the reserve is free.
+    Low,
+    /// The rest of the reserve is needed to delete data.
+    Exhausted,
+}
 
 /// The version of a module that the cluster may use.
 #[derive(Debug, Clone, Copy)]
@@ -80,6 +94,15 @@ impl LocalState {
     /// time of the shard's last command, which may be long ago.
     pub(crate) fn query_time(&self, logged: LogTime) -> LogTime {
         self.clock.get().map_or(logged, |clock| clock.wall().max(logged))
+    }
+
+    pub(crate) fn learn_disk_room_from(&self, room: RoomOfKey) {
+        *self.disk_room.write() = Some(room);
+    }
+
+    /// Nodes may disagree on the result, so only a leader's decision may depend on it.
+    pub(crate) fn disk_room(&self, key: &str) -> DiskRoom {
+        self.disk_room.read().as_ref().and_then(|room| room(key)).unwrap_or(DiskRoom::Enough)
     }
 
     /// Sets the function that returns the newest version of a module that all nodes support.

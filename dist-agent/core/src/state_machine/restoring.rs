@@ -16,7 +16,7 @@ use std::time::Duration;
 use raft_kv::{Outcome, keeps_counters, written_version};
 use rafted_value::{Context, LogTime};
 
-use crate::forms::KEEPS_LETTERS_SINCE;
+use crate::forms::{KEEPS_DELIVERY_IDS_SINCE, KEEPS_LETTERS_SINCE};
 use crate::state_machine::settling;
 use crate::stored::effects::outbox::Outbox;
 use crate::stored::message::{Activation, AgentCell, AgentReply, NO_RESERVATION, Refusal, Restore, Restored, refuse};
@@ -89,7 +89,11 @@ pub(super) fn restore(
         cell.rows.keep_counters(context, &active.rows);
     }
     cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
-    cell.outbox = match holds && cell.must_be_held() {
+    let is_held = holds && cell.must_be_held();
+    if written_version(context) >= KEEPS_DELIVERY_IDS_SINCE {
+        cell.outbox.iter_mut().for_each(|outbox| outbox.keep_delivery_ids(key));
+    }
+    cell.outbox = match is_held {
         true => Some(Outbox::held(cell.outbox, context)),
         false => cell.outbox.and_then(|outbox| outbox.restored(context)),
     };
@@ -119,7 +123,10 @@ mod tests {
     use raft_kv::{KeyedValue as _, Next};
 
     use super::*;
+    use crate::forms::CELL;
     use crate::stored::effects::EffectKind;
+    use crate::stored::effects::outbox::{EffectId, PendingEffect};
+    use crate::stored::message::Repair;
 
     fn at(millis: u64) -> Context<'static> {
         Context::new(LogTime::from_millis(millis), millis, None).with_version(KEEPS_LETTERS_SINCE)
@@ -176,6 +183,46 @@ mod tests {
         assert_eq!(effects(&not_sent), (vec![to_agent("new")], vec![to_sink(), to_agent("a")]));
         let backed_up = held.without_hold().unwrap();
         assert_eq!((effects(&backed_up), backed_up.held_until()), (effects(&not_sent), None));
+    }
+
+    /// Returns the ids that the sinks get.
+    fn delivery_ids(cell: &AgentCell) -> Vec<String> {
+        let Outbox { epoch, waiting, .. } = *cell.outbox.clone().unwrap();
+        let id = |PendingEffect { serial, kind, .. }| kind.kept_id().unwrap_or(EffectId { epoch, serial }).name("k");
+        waiting.into_iter().map(id).collect()
+    }
+
+    /// Restores an agent that has only deliveries, and sends its letters.
+    fn restore_and_send(context: &Context<'_>, cell: &AgentCell, holds: bool) -> AgentCell {
+        let saved = Restore { incarnation: 1, cell: cell.to_saved().unwrap(), replace: false };
+        let mut cell = stored(restore(context, ("k", None), &saved, holds));
+        if holds {
+            cell = stored(release(context, Some(&cell), true, ()));
+        }
+        assert!(delivery_ids(&cell).is_empty(), "the deliveries wait for an operator");
+        stored(settling::repair(context, ("k", Some(&cell)), 1, (Repair::Send, None)))
+    }
+
+    #[test]
+    fn a_delivery_keeps_its_id_through_two_restores_from_forms_5_on() {
+        let first = AgentCell::from_saved(&saved(Schedule::Idle, vec![to_sink(), to_sink()]).cell).unwrap();
+        for (forms, holds) in [(4, false), (4, true), (5, false), (5, true)] {
+            let mut cell = first.clone();
+            for millis in [5, 6] {
+                cell = restore_and_send(&at(millis).with_version(CELL.at(forms)), &cell, holds);
+                assert_eq!(delivery_ids(&cell) == delivery_ids(&first), forms == 5);
+                assert_eq!(cell.needs_version_6(), forms == 5);
+            }
+        }
+    }
+
+    #[test]
+    fn a_delivery_of_a_held_agent_has_the_same_id_in_a_backup() {
+        let at = |millis| at(millis).with_version(KEEPS_DELIVERY_IDS_SINCE);
+        let mut held = stored(restore(&at(5), ("k", None), &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
+        held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_sink()], 1).unwrap();
+        let sent = delivery_ids(&stored(release(&at(7), Some(&held), true, ())));
+        assert_eq!(delivery_ids(&restore_and_send(&at(8), &held.without_hold().unwrap(), true)), sent);
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::forms::{LOSSLESS_SINCE, REFUSES_SINCE, TELLS_SINCE};
 use crate::id::AgentId;
 use crate::state_machine::history::erasing;
 use crate::stored::effects::outbox::{MAX_EFFECTS, MAX_EFFECTS_FOR_FOLLOW_UPS, Outbox, OutboxFull, check_size};
+use crate::stored::effects::timer_runs::take_withdrawals;
 use crate::stored::listeners::feed::Feed;
 use crate::stored::message::{
     Activation, AgentCell, AgentReply, Decision, Extras, Origin, Outgoing, Refusal, StateName, UserCommand, refuse,
@@ -183,7 +184,7 @@ pub(crate) fn check_growth(
         let before = cell.and_then(AgentCell::stored).map(|state| state.bytes.len());
         let is_larger = matches!(&handled.next, StateChange::Set(next) if Some(next.len()) > before);
         let has_more_rows = handled.rows.as_ref().zip(cell).is_some_and(|(rows, cell)| rows.enlarge(&cell.rows));
-        is_larger || has_more_rows || !handled.effects.is_empty() || handled.told.is_some()
+        is_larger || has_more_rows || handled.effects.iter().any(|kind| !kind.is_withdrawal()) || handled.told.is_some()
     };
     if !may_grow && outcome.as_ref().is_ok_and(grows) { Err(HandlerError::WouldGrow) } else { outcome }
 }
@@ -196,10 +197,16 @@ pub(crate) fn take_outgoing(
     handled: &mut HandlerOutcome,
     origin: Option<Origin>,
 ) -> Result<Outgoing, OutboxFull> {
-    let effects = std::mem::take(&mut handled.effects);
+    let (mut effects, before) = (std::mem::take(&mut handled.effects), cell.and_then(|cell| cell.outbox.as_deref()));
+    let withdrawn = take_withdrawals(&mut effects, before);
     let (most, hops) =
         origin.map_or((MAX_EFFECTS, 1), |origin| (MAX_EFFECTS_FOR_FOLLOW_UPS, origin.hops.saturating_add(1)));
-    let outbox = Outbox::with_up_to(most, cell.and_then(|cell| cell.outbox.as_deref()), context, effects, hops)?;
+    let mut outbox = Outbox::with_up_to(most, before, context, effects, hops)?;
+    let mut claims = cell.map_or(&[][..], AgentCell::claims).to_vec();
+    if !withdrawn.is_empty() {
+        outbox = outbox.and_then(|outbox| outbox.settled(context, &withdrawn, Vec::new()).0);
+        claims.retain(|claim| !withdrawn.contains(&claim.effect.serial));
+    }
     // Only the new format of cells has a feed. So if the log entry has an older format, the handler's messages are
     // normally dropped. No listener misses them, because listening is refused until the shard has switched to the new
     // format.
@@ -208,10 +215,14 @@ pub(crate) fn take_outgoing(
     // now. So if the agent already has a feed, keep the messages.
     let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
-        return Ok(Outgoing { outbox, extras: cell.and_then(|cell| cell.extras.clone()) });
+        let extras = match withdrawn.is_empty() {
+            true => cell.and_then(|cell| cell.extras.clone()),
+            false => Extras::new(cell.and_then(AgentCell::feed).cloned(), claims),
+        };
+        return Ok(Outgoing { outbox, extras });
     };
     let feed = cell.and_then(AgentCell::feed).cloned().unwrap_or_else(|| Feed::new(context).into()).with(context, told);
-    Ok(Outgoing { outbox, extras: Extras::new(Some(feed), cell.map_or(&[][..], AgentCell::claims).to_vec()) })
+    Ok(Outgoing { outbox, extras: Extras::new(Some(feed), claims) })
 }
 
 fn change(

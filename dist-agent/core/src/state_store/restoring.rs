@@ -7,6 +7,7 @@ use rafted_value::{decode, encode};
 use super::{SavedState, StateCommand, StateReply, WorkerState};
 use crate::agent::Agent;
 use crate::agents::Agents;
+use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::stored::message::AgentCell;
@@ -43,7 +44,10 @@ pub async fn restore(
             Ok(_) if !replace => return Ok(false),
             Ok(WorkerState { greatest: token, .. }) => {
                 let save = StateCommand::Save(SavedState { token, state: state.clone() });
-                if worker.command(save).timeout(timeout).await? != StateReply::Fenced {
+                let save = encode(&save).map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
+                // Unlike the worker's handle, this method also works while the restore blocks the clients.
+                let reply = agents.command_from(Caller::Program, &id, save.to_vec(), None, timeout).await?;
+                if matches!(decode(&reply), Ok(StateReply::Done { .. })) {
                     return Ok(true);
                 }
             }

@@ -1,11 +1,13 @@
 //! An *effect* as it is stored: a command to another agent, or a delivery to an external system.
 
+pub(crate) mod timer_runs;
 pub mod outbox;
 pub mod dead_letter;
 mod follow_ups;
 
 use std::fmt;
 
+use self::outbox::EffectId;
 use crate::id::AgentId;
 
 pub(crate) use self::follow_ups::{FollowUps, Linked, VersionedCommand};
@@ -21,6 +23,13 @@ rafted_value::messages! {
         Deliver { sink: String, payload: Vec<u8> },
         /// A command to an agent that has follow-ups, or that is one (`follow_ups.rs`).
         Linked(Box<Linked>),
+        /// A delivery whose sink always gets this `id`, because it may have received the delivery before a restore.
+        /// The box keeps the alignment of this enum.
+        DeliverAs { sink: String, payload: Vec<u8>, id: Box<EffectId> },
+        /// A delivery that a run of a declared timer has made (`timer_runs.rs`).
+        TimerRun { sink: String, payload: Vec<u8>, timer: String },
+        /// Removes the waiting deliveries of a timer. Only outcomes contain this variant, and outboxes never do.
+        Withdraw { timer: String },
     }
 }
 
@@ -30,19 +39,41 @@ impl EffectKind {
         Self::Command { quota, module, key, version, command: bytes }
     }
 
+    /// Makes a delivery keep this id, unless it keeps one already. A command stays as it is.
+    pub(crate) fn keeping(self, id: EffectId) -> Self {
+        match self {
+            Self::Deliver { sink, payload } => Self::DeliverAs { sink, payload, id: Box::new(id) },
+            other => other,
+        }
+    }
+
+    /// Returns the id that the sink gets in place of the effect's own one.
+    pub fn kept_id(&self) -> Option<EffectId> {
+        if let Self::DeliverAs { id, .. } = self { Some(**id) } else { None }
+    }
+
+    /// Whether programs before forms 5 cannot read this effect.
+    pub(crate) fn needs_version_6(&self) -> bool {
+        matches!(self, Self::DeliverAs { .. } | Self::TimerRun { .. })
+    }
+
     /// If the target is an agent, returns the version and the bytes of the command.
     pub fn command(&self) -> Option<(u32, &[u8])> {
         match self {
             Self::Command { version, command, .. } => Some((*version, command)),
             Self::Linked(linked) => Some((linked.command.version, &linked.command.bytes)),
-            Self::Deliver { .. } => None,
+            Self::Deliver { .. } | Self::DeliverAs { .. } | Self::TimerRun { .. } | Self::Withdraw { .. } => None,
         }
     }
 
     /// Returns the encoded command, or the payload for the sink.
     pub fn payload(&self) -> &[u8] {
         match self {
-            Self::Command { command: payload, .. } | Self::Deliver { payload, .. } => payload,
+            Self::Command { command: payload, .. }
+            | Self::Deliver { payload, .. }
+            | Self::DeliverAs { payload, .. }
+            | Self::TimerRun { payload, .. } => payload,
+            Self::Withdraw { .. } => &[],
             Self::Linked(linked) => &linked.command.bytes,
         }
     }
@@ -52,7 +83,8 @@ impl EffectKind {
     pub fn target(&self) -> String {
         match self {
             Self::Command { quota, module, key, .. } => format!("{quota}/{module}/{key}"),
-            Self::Deliver { sink, .. } => sink.clone(),
+            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => sink.clone(),
+            Self::Withdraw { .. } => String::new(),
             Self::Linked(linked) => linked.target.clone(),
         }
     }
@@ -63,7 +95,8 @@ impl EffectKind {
             Self::Command { quota, module, key, .. } => {
                 target.splitn(3, '/').eq([quota, module, key].map(String::as_str))
             }
-            Self::Deliver { sink, .. } => sink == target,
+            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => sink == target,
+            Self::Withdraw { .. } => false,
             Self::Linked(linked) => linked.target == target,
         }
     }
@@ -71,7 +104,9 @@ impl EffectKind {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Command { quota, module, key, command, .. } => quota.len() + module.len() + key.len() + command.len(),
-            Self::Deliver { sink, payload } => sink.len() + payload.len(),
+            Self::Deliver { sink, payload } | Self::DeliverAs { sink, payload, .. } => sink.len() + payload.len(),
+            Self::TimerRun { sink, payload, timer } => sink.len() + payload.len() + timer.len(),
+            Self::Withdraw { .. } => 0,
             Self::Linked(linked) => linked.bytes(),
         }
     }
@@ -81,7 +116,10 @@ impl fmt::Display for EffectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Command { .. } | Self::Linked(_) => write!(f, "a command to {}", self.target()),
-            Self::Deliver { sink, .. } => write!(f, "a delivery to {sink}"),
+            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => {
+                write!(f, "a delivery to {sink}")
+            }
+            Self::Withdraw { timer } => write!(f, "the cancellation of the timer {timer:?}"),
         }
     }
 }

@@ -146,6 +146,8 @@ rafted_value::messages! {
         Rewind(Box<Rewinding>),
         /// A handler has erased the agent. The same command ends this task.
         Erase,
+        /// A rewind that also brings back the timers that have fired.
+        RewindAndRefire(Box<Rewinding>),
     }
 
     pub(crate) struct Rewinding {

@@ -163,6 +163,8 @@ rafted_value::messages! {
         Rewind(RewindRequest),
         /// Erases the agent. Without `force`, it must have no pending effects and no dead letters.
         Erase { incarnation: u64, force: bool },
+        /// Like `Rewind`, but the timers that have fired come back, too.
+        RewindAndRefire(RewindRequest),
     }
 
     /// An operator's change to an outbox.
@@ -508,11 +510,24 @@ impl AgentCell {
     }
 
     pub(crate) fn rewinding(&self) -> Option<&Rewinding> {
-        if let Task::Rewind(rewinding) = self.task()? { Some(rewinding) } else { None }
+        if let Task::Rewind(rewinding) | Task::RewindAndRefire(rewinding) = self.task()? {
+            Some(rewinding)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn rewinding_mut(&mut self) -> Option<&mut Rewinding> {
-        if let Task::Rewind(rewinding) = self.extras.as_mut()?.task.as_mut()? { Some(rewinding) } else { None }
+        if let Task::Rewind(rewinding) | Task::RewindAndRefire(rewinding) = self.extras.as_mut()?.task.as_mut()? {
+            Some(rewinding)
+        } else {
+            None
+        }
+    }
+
+    /// Whether a rewind is running that brings back the timers that have fired.
+    pub(crate) fn refires_timers(&self) -> bool {
+        matches!(self.task(), Some(Task::RewindAndRefire(_)))
     }
 
     pub(crate) fn feed(&self) -> Option<&StoredFeed> {

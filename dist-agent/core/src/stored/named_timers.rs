@@ -2,7 +2,7 @@
 //! rows. The agent's one timeout (`timers.rs`) is set to the earliest of them.
 //!
 //! ```text
-//!   'd' | due time | name   -->  nothing
+//!   'd' | due time | name   -->  `DECLARED`, or nothing
 //!   'n' | name              -->  the `StoredTimer`
 //! ```
 
@@ -20,6 +20,7 @@ pub(crate) const TIMERS: &str = "#timers";
 /// An agent can have any number of timers. A listing, a tick and the history of an agent's end read at most this many.
 pub(crate) const MAX_READ_TIMERS: usize = 10_000;
 const MAX_NAME_BYTES: usize = 256;
+const DECLARED: &[u8] = &[1];
 
 rafted_value::messages! {
     pub(crate) struct StoredTimer {
@@ -29,6 +30,9 @@ rafted_value::messages! {
         /// The period in ms; 0 if the timer fires only once.
         pub(crate) period: u64,
         pub(crate) command: VersionedCommand,
+        /// The layout of this struct is released, so the index by time stores this field.
+        #[rkyv(with = rkyv::with::Skip)]
+        pub(crate) is_declared: bool,
     }
 }
 
@@ -58,23 +62,51 @@ impl NamedTimers {
         }
         self.cancel(name);
         let stored = self.0.put(&by_name(name), &encode(timer).map_err(failed)?);
-        let stored = stored.and_then(|()| self.0.put(&by_time(timer.due, name), &[]));
+        let mark = if timer.is_declared { DECLARED } else { &[] };
+        let stored = stored.and_then(|()| self.0.put(&by_time(timer.due, name), mark));
         stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))
+    }
+
+    /// Sets a timer, but keeps the times of an equal one, and leaves out the times that have passed. A *relative* timer
+    /// counts from `now`, so it equals any timer with its period.
+    pub(crate) fn declare(
+        &mut self,
+        name: &str,
+        new: StoredTimer,
+        is_relative: bool,
+        now: LogTime,
+    ) -> Result<(), HandlerError> {
+        let has_same_times = |old: &StoredTimer| match new.period {
+            0 => old.first == new.first,
+            _ => old.next_after(now) == new.next_after(now),
+        };
+        if let Some(old) = self.get(name).filter(|old| old.period == new.period && (is_relative || has_same_times(old)))
+        {
+            let kept = StoredTimer { due: old.due, first: old.first, ..new };
+            return if kept == old { Ok(()) } else { self.set(name, &kept) };
+        }
+        // A single timer for this very moment may have just fired. A repeating one would still be there.
+        let begins_now = new.first == now && (is_relative || new.period > 0);
+        let Some(due) = begins_now.then_some(now).or(new.next_after(now)) else {
+            self.cancel(name);
+            return Ok(());
+        };
+        self.set(name, &StoredTimer { due, ..new })
     }
 
     pub(crate) fn cancel(&mut self, name: &str) -> Option<StoredTimer> {
         let timer: StoredTimer = decode(&self.0.remove(&by_name(name))?).ok()?;
-        self.0.remove(&by_time(timer.due, name));
-        Some(timer)
+        let is_declared = self.0.remove(&by_time(timer.due, name)).is_some_and(|mark| *mark == *DECLARED);
+        Some(StoredTimer { is_declared, ..timer })
     }
 
     pub(crate) fn postponed(mut self, name: &str, due: LogTime) -> Result<Self, HandlerError> {
         self.cancel(name).map_or(Ok(()), |timer| self.set(name, &StoredTimer { due, ..timer })).map(|()| self)
     }
 
-    /// If the timer is due, returns its command, and the timers after it has fired. A repeating timer skips the periods
+    /// If the timer is due, returns it, and the timers after it has fired. A repeating timer skips the periods
     /// that it has missed.
-    pub(crate) fn fire(mut self, name: &str, now: LogTime) -> Option<(VersionedCommand, Self)> {
+    pub(crate) fn fire(mut self, name: &str, now: LogTime) -> Option<(StoredTimer, Self)> {
         Some((self.advance(name, now)?, self))
     }
 
@@ -88,22 +120,31 @@ impl NamedTimers {
         was_due
     }
 
-    fn get(&self, name: &str) -> Option<StoredTimer> {
-        decode(&self.0.get(&by_name(name))?).ok()
+    pub(crate) fn get(&self, name: &str) -> Option<StoredTimer> {
+        let timer: StoredTimer = decode(&self.0.get(&by_name(name))?).ok()?;
+        let is_declared = self.0.get(&by_time(timer.due, name)).is_some_and(|mark| *mark == *DECLARED);
+        Some(StoredTimer { is_declared, ..timer })
     }
 
-    fn advance(&mut self, name: &str, now: LogTime) -> Option<VersionedCommand> {
+    fn advance(&mut self, name: &str, now: LogTime) -> Option<StoredTimer> {
         let mut timer = self.get(name).filter(|timer| timer.due <= now)?;
         self.cancel(name);
-        if let Some(late) = now.as_millis().saturating_sub(timer.first.as_millis()).checked_rem(timer.period) {
-            timer.due = LogTime::from_millis(now.as_millis().saturating_add(timer.period - late));
+        if let Some(due) = timer.next_after(now) {
+            timer.due = due;
             self.set(name, &timer).ok()?;
         }
-        Some(timer.command)
+        Some(timer)
     }
 }
 
 impl StoredTimer {
+    /// Returns the earliest of the timer's regular times that is later than `now`.
+    fn next_after(&self, now: LogTime) -> Option<LogTime> {
+        let Some(passed) = now.as_millis().checked_sub(self.first.as_millis()) else { return Some(self.first) };
+        let late = passed.checked_rem(self.period)?;
+        Some(LogTime::from_millis(now.as_millis().saturating_add(self.period - late)))
+    }
+
     /// Whether this timer has replaced `before` because its command has failed.
     pub(crate) fn is_retry_of(&self, before: &Self) -> bool {
         let late = self.due.as_millis().saturating_sub(self.first.as_millis()).checked_rem(self.period);

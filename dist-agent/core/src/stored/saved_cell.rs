@@ -50,6 +50,7 @@ impl AgentCell {
     }
 
     pub(crate) fn into_saved(mut self) -> Result<Vec<u8>, WireError> {
+        self.outbox = self.outbox.map(Outbox::unmarked);
         match std::mem::take(&mut self.rows) {
             rows if rows.stamp() == 0 => encode_to_vec(&SavedCell::from(self)),
             rows => Ok([&encode_to_vec(&(self.form, SavedCell::from(self), rows))?, WITH_ROWS].concat()),
@@ -58,6 +59,11 @@ impl AgentCell {
 
     fn has_rows(&self) -> bool {
         self.rows.stamp() != 0 || self.task().is_some() || self.feed().is_some_and(|feed| feed.rows.stamp() != 0)
+    }
+
+    /// Whether programs before forms 5 cannot read this cell.
+    pub(crate) fn needs_version_6(&self) -> bool {
+        self.refires_timers() || self.outbox.as_deref().is_some_and(Outbox::needs_version_6)
     }
 
     pub(crate) fn has_saved_rows(bytes: &[u8]) -> bool {
@@ -92,7 +98,7 @@ impl OlderForm<AgentCell> for SavedCell {
     }
 
     fn downgrade(value: &AgentCell) -> Option<Self> {
-        (!value.has_rows()).then(|| value.clone().into())
+        (!value.has_rows() && !value.needs_version_6()).then(|| value.clone().into())
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {
@@ -128,7 +134,7 @@ impl OlderForm<AgentCell> for CellWithoutRows {
         let (feed, claims) = (value.feed().map(|feed| feed.newest.clone()), value.claims().to_vec());
         let extras = extras.map(|_| Box::new(ExtrasWithoutRows { feed, claims }));
         let cell = Self { activation, version, tick_millis, schedule, state, outbox, name, form, extras };
-        (!value.has_rows()).then_some(cell)
+        (!value.has_rows() && !value.needs_version_6()).then_some(cell)
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {
@@ -140,9 +146,46 @@ impl OlderForm<AgentCell> for CellWithoutRows {
     }
 }
 
+/// Version 5 has the same layout as the current version, but its enums have fewer variants.
+impl OlderForm<Self> for AgentCell {
+    type Command = AgentCommand;
+    const IS_WRITTEN: bool = true;
+
+    fn upgrade(self) -> Self {
+        self
+    }
+
+    fn downgrade(value: &Self) -> Option<Self> {
+        (!value.needs_version_6()).then(|| value.clone())
+    }
+
+    fn upgrade_command(command: AgentCommand) -> AgentCommand {
+        command
+    }
+
+    fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
+        (!needs_version_6(command)).then(|| command.clone())
+    }
+}
+
+fn needs_version_6(command: &AgentCommand) -> bool {
+    use AgentCommand::*;
+    match command {
+        RewindAndRefire(_) => true,
+        Restore(saved) | RestoreHeld(saved) => is_of_version_6(&saved.cell),
+        _ => false,
+    }
+}
+
+/// Whether programs before forms 5 cannot read a saved cell.
+pub(crate) fn is_of_version_6(saved: &[u8]) -> bool {
+    AgentCell::from_saved(saved).is_ok_and(|cell| cell.needs_version_6())
+}
+
 fn needs_version_5(command: &AgentCommand) -> bool {
     use AgentCommand::*;
     match command {
+        _ if needs_version_6(command) => true,
         Repair { .. } | TimeoutWithRows(..) | OrElse(_) | Rewind(_) | Erase { .. } => true,
         Restore(saved) | RestoreHeld(saved) => is_of_version_5(&saved.cell),
         _ => command.is_call_of_version_5(),

@@ -54,6 +54,7 @@ pub(super) struct TestShard {
     due: BTreeSet<(LogTime, String)>,
     /// The agents that may have pending effects (outgoing messages).
     senders: VecDeque<String>,
+    down_sinks: BTreeSet<String>,
     /// The outgoing effects, for `TestAgents::take_effects`.
     pub(super) sent: Vec<Effect>,
     /// The messages of each agent, for `TestAgent::take_told`.
@@ -71,6 +72,7 @@ impl TestShard {
             table: Table::default(),
             due: BTreeSet::new(),
             senders: VecDeque::new(),
+            down_sinks: BTreeSet::new(),
             sent: Vec::new(),
             told: BTreeMap::new(),
         }
@@ -167,14 +169,26 @@ impl TestShard {
         self.now = end;
     }
 
+    #[track_caller]
+    pub(super) fn set_sink_down(&mut self, sink: &str, is_down: bool) {
+        if is_down {
+            self.down_sinks.insert(sink.to_owned());
+        } else if self.down_sinks.remove(sink) {
+            self.senders.extend(self.agents.keys().cloned());
+            self.carry_out_effects();
+        }
+    }
+
     /// Carries out all effects, round-robin over the agents that sent them.
     #[track_caller]
     pub(super) fn carry_out_effects(&mut self) {
         let mut refused = 0;
         while let Some(key) = self.senders.pop_front() {
             let Some(outbox) = self.agents.get(&key).and_then(|agent| agent.outbox.clone()) else { continue };
+            let outbox = outbox.unmarked();
+            let first = outbox.waiting.iter().find(|effect| !self.down_sinks.contains(&effect.kind.target()));
             let follow_up = outbox.waiting.iter().find(|effect| effect.kind.is_follow_up());
-            let Some(effect @ &PendingEffect { serial, hops, ref kind }) = follow_up.or(outbox.waiting.first()) else {
+            let Some(effect @ &PendingEffect { serial, hops, ref kind }) = follow_up.or(first) else {
                 continue;
             };
             if let Err(reason) = check_hops(hops) {

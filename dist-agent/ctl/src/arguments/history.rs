@@ -19,9 +19,17 @@ pub(crate) enum HistoryCommand {
         /// How long each change is kept, such as 12h or 30d. Older changes are deleted, and `off` deletes all
         #[arg(value_name = "TIME|off", value_parser = |given: &str| history_duration(given).map(|_| given.to_owned()))]
         keep: String,
+        /// Shorten the time without asking. `ctl` asks only on a terminal
+        #[arg(long)]
+        yes: bool,
     },
     /// Lists how long the history of each module is kept, and the earliest time for a rewind
     List,
+    /// Lists the bytes that the history of each quota and module takes, the largest first. Reads all histories
+    Usage {
+        /// List only the histories of this quota
+        quota: Option<String>,
+    },
     /// Prints the changes of an agent, the newest first
     Show(ShowArgs),
 }
@@ -61,6 +69,10 @@ pub(crate) struct RewindArgs {
     /// this can create or destroy money
     #[arg(long)]
     pub(crate) despite_effects: bool,
+    /// Also bring back the timers that have fired since the time. They fire again, and send their effects again. A
+    /// `lease` always gets its timer back
+    #[arg(long)]
+    pub(crate) refire_timers: bool,
     /// Carry out the plan without asking. Scripts and the console of `dev` need this flag; without it, they get the
     /// exit code 2
     #[arg(long)]

@@ -49,6 +49,12 @@ pub(super) struct Part {
 struct Names(BTreeSet<String>);
 
 impl Only {
+    /// Identifies the selection without naming an agent. Returns `None` if the whole backup is selected.
+    pub(super) fn fingerprint(&self) -> Option<u64> {
+        let Self { paths, keyspaces } = self;
+        (paths.len() + keyspaces.len() > 0).then(|| raft_kv::fingerprint(format!("{paths:?}{keyspaces:?}").as_bytes()))
+    }
+
     /// Checks the values of `--only` and `--only-keyspace`.
     pub(crate) fn new(paths: &[String], keyspaces: &[String]) -> Result<Self, CtlError> {
         for path in paths {

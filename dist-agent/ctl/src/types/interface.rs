@@ -55,10 +55,9 @@ impl Module {
             prefix.insert_str(0, "Module");
         }
         let class = names.add(&format!("{prefix}Agent"));
-        let schemas = members(&openapi["components"]["schemas"][format!("agent.{name}")]["$defs"]);
         let mut identifier = |name| names.add(&format!("{prefix}{}", capitalized(name)));
-        let definitions =
-            Definitions(schemas.map(|(name, schema)| (name.as_str(), (identifier(name), schema))).collect());
+        let schemas = named_types(openapi, name).map(|(key, name, schema)| (key, (identifier(name), schema)));
+        let definitions = Definitions(schemas.collect());
         let types = Vec::from_iter(definitions.0.values().map(|(name, schema)| NamedType {
             name: name.clone(),
             doc: doc_of(schema),
@@ -82,6 +81,17 @@ impl Module {
     }
 }
 
+/// Returns the types of a module. Each has the last part of its references, its name, and its schema.
+fn named_types<'a>(openapi: &'a Value, module: &str) -> impl Iterator<Item = (&'a str, &'a str, &'a Value)> {
+    let (all, own) = (&openapi["components"]["schemas"], format!("agent.{module}"));
+    // Nodes with forms 4 nest the types in one component.
+    let nested = members(&all[&own]["$defs"]).map(|(name, schema)| (name.as_str(), name.as_str(), schema));
+    nested.chain(members(all).filter_map(move |(key, schema)| {
+        let (owner, name) = key.rsplit_once('.')?;
+        (owner == own).then_some((key.as_str(), name, schema))
+    }))
+}
+
 fn read_methods(post: &Value, is_query: bool, definitions: &Definitions<'_>) -> Vec<Method> {
     let method = |request: &Value| {
         let name = request["title"].as_str()?;
@@ -103,4 +113,20 @@ fn read_methods(post: &Value, is_query: bool, definitions: &Definitions<'_>) -> 
 
 fn schema_of(body: &Value) -> &Value {
     &body["content"]["application/json"]["schema"]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn types_are_found_in_the_descriptions_of_old_and_new_nodes() {
+        let schemas = serde_json::json!({"agent.old": {"$defs": {"A": {}}}, "agent.new.B": {}, "agent.new.v2.C": {}});
+        let openapi = serde_json::json!({"components": {"schemas": schemas}});
+        let found = |module| Vec::from_iter(named_types(&openapi, module).map(|(key, name, _)| (key, name)));
+        assert_eq!(
+            ["old", "new", "new.v2"].map(found),
+            [[("A", "A")], [("agent.new.B", "B")], [("agent.new.v2.C", "C")]]
+        );
+    }
 }

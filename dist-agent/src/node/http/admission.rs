@@ -21,7 +21,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use dist_agent_api::{Code, Route, routes};
+use dist_agent_api::{Code, RefusalReason, Route, routes};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::http_caller::Authenticated;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -208,7 +208,7 @@ impl Admission {
                 "this node has reached its limit of {} open requests for this route; ask another node",
                 self.max_open - reserved
             );
-            return Err(ApiError::new(Code::Overloaded, message));
+            return Err(ApiError::refusing(RefusalReason::OpenRequests, message));
         }
         self.permit(request)
     }
@@ -251,7 +251,7 @@ impl Admission {
             delay.as_millis(),
             timeout.as_millis()
         );
-        Err(ApiError::new(Code::Overloaded, message))
+        Err(ApiError::refusing(RefusalReason::Flood, message))
     }
 
     fn permit(&self, request: &Request) -> Result<OwnedSemaphorePermit, ApiError> {
@@ -263,7 +263,7 @@ impl Admission {
         self.permits.clone().try_acquire_owned().or_else(extra).map_err(|_| {
             let message =
                 format!("this node has reached its limit of {} open requests; ask another node", self.max_open);
-            ApiError::new(Code::Overloaded, message)
+            ApiError::refusing(RefusalReason::OpenRequests, message)
         })
     }
 }

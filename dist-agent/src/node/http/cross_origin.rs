@@ -39,6 +39,8 @@ impl Origins {
             answer.append(header::VARY, HeaderValue::from_static("origin"));
         }
         if let Some(origin) = origin {
+            // With this header, a page can find out whether it uses HTTP/1.1, and so has only few connections.
+            answer.entry("timing-allow-origin").or_insert(origin.clone());
             answer.entry(header::ACCESS_CONTROL_ALLOW_ORIGIN).or_insert(origin);
             answer.entry(header::ACCESS_CONTROL_EXPOSE_HEADERS).or_insert(HeaderValue::from_static("*"));
         }

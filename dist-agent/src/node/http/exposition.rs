@@ -1,11 +1,15 @@
 //! Renders the metrics that are not recorded through the `metrics` crate. The output is in Prometheus' text format, and
 //! is built each time a client reads the metrics.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
+use dist_agent_api::RefusalReason;
+use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_core::agents::data_limit::disk_reserve;
 use dist_agent_core::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
+use dist_agent_core::error::refusal::Refused;
 use raft_fleet::DiskFault;
 use rafted_value::TableStats;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
@@ -20,6 +24,10 @@ use crate::node::measuring::machine::process_metrics;
 const COMMAND_SECONDS: &str = "dist_agent_command_seconds";
 /// A counter, with the labels `module` and `code`.
 const REQUESTS: &str = "dist_agent_requests_total";
+/// A counter, with the labels `reason` and `caller`.
+const REFUSED: &str = "dist_agent_refused_requests_total";
+/// A gauge, with the labels `code` and `severity`.
+const PROBLEMS: &str = "dist_agent_problems";
 const DISK_FREE: &str = "dist_agent_disk_free_bytes";
 const DISK_SIZE: &str = "dist_agent_disk_size_bytes";
 /// A gauge, with the labels `node` and `state`.
@@ -27,6 +35,7 @@ const DISK_FAULTS: &str = "raft_fleet_disk_faults";
 const MEMORY_LIMIT: &str = "dist_agent_memory_limit_bytes";
 const DATA: &str = "dist_agent_data_bytes";
 /// A gauge, with the label `file`.
+const FILES_VERIFIED: &str = "dist_agent_files_verified_timestamp_seconds";
 const CERTIFICATE_END: &str = "dist_agent_certificate_end_timestamp_seconds";
 const STUCK_EFFECTS: &str = "dist_agent_stuck_effects";
 const STREAMS: &str = "dist_agent_streams";
@@ -56,7 +65,9 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         }
     }
     if let Some(stats) = &usage.tables {
-        tables(&mut text, stats);
+        // The tables themselves know only the damage that a read has met.
+        let damaged = serving.iter().flat_map(|serving| serving.fleet().damaged_replicas());
+        tables(&mut text, stats, damaged.filter(|replica| !replica.is_deleted).count());
     }
     let certificates = measurements.certificates();
     if !certificates.is_empty() {
@@ -73,6 +84,15 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         let groups: Vec<&str> = serving.fleet().groups().iter().map(|group| group_state(group.state)).collect();
         by_state(&mut text, "raft_fleet_groups", &GROUP_STATES, &groups);
         disk_faults(&mut text, &serving.fleet().disk_faults());
+        if let Some(verification) = serving.fleet().file_verification() {
+            head(&mut text, FILES_VERIFIED, "gauge");
+            line(
+                &mut text,
+                FILES_VERIFIED,
+                "",
+                (verification.verified_at.unwrap_or_default().as_millis() / 1_000) as f64,
+            );
+        }
         let stuck = serving.agents.stuck_effects().map_or(0, |stuck| stuck.agents);
         for (name, count) in [
             (STUCK_EFFECTS, stuck),
@@ -85,10 +105,36 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         }
         requests(&mut text, &serving.agents.requests().totals());
     }
+    refusals(&mut text);
     text
 }
 
-fn tables(text: &mut String, tables: &TableStats) {
+/// Renders the gauge of problems. It has no list of codes, so that it cannot miss a new one.
+pub(super) fn problems(problems: &[Problem]) -> String {
+    let (mut text, mut counts) = (String::new(), BTreeMap::<_, f64>::new());
+    for Problem { code, severity, .. } in problems {
+        let severity = if *severity == Severity::Critical { "critical" } else { "warning" };
+        *counts.entry((code, severity)).or_default() += 1.0;
+    }
+    head(&mut text, PROBLEMS, "gauge");
+    for ((code, severity), count) in counts {
+        line(&mut text, PROBLEMS, &format!("code=\"{code}\",severity=\"{severity}\""), count);
+    }
+    text
+}
+
+/// Also writes the series that are 0, because Prometheus does not count the first value of a series as an increase.
+fn refusals(text: &mut String) {
+    head(text, REFUSED, "counter");
+    for &reason in RefusalReason::ALL {
+        for (caller, refused) in [("http", Refused::Http), ("program", Refused::Program)] {
+            let labels = format!("reason=\"{}\",caller=\"{caller}\"", reason.name());
+            line(text, REFUSED, &labels, refused.total(reason) as f64);
+        }
+    }
+}
+
+fn tables(text: &mut String, tables: &TableStats, damaged_replicas: usize) {
     for (name, kind, value) in [
         ("dist_agent_max_memory_bytes", "gauge", tables.max_memory_bytes),
         ("dist_agent_active_bytes", "gauge", tables.active_bytes),
@@ -99,7 +145,7 @@ fn tables(text: &mut String, tables: &TableStats) {
         ("dist_agent_table_disk_bytes", "gauge", tables.disk_bytes),
         ("dist_agent_disk_reserve_bytes", "gauge", disk_reserve(tables)),
         ("dist_agent_stalled_tables", "gauge", tables.stalled.len() as u64),
-        ("dist_agent_damaged_tables", "gauge", tables.damaged.len() as u64),
+        ("dist_agent_damaged_tables", "gauge", tables.damaged.len().max(damaged_replicas) as u64),
     ] {
         head(text, name, kind);
         line(text, name, "", value as f64);
@@ -120,7 +166,11 @@ fn disk_faults(text: &mut String, faults: &[DiskFault]) {
         head(text, DISK_FAULTS, "gauge");
     }
     for fault in faults {
-        let state = if fault.failure.is_some() { "failed" } else { "hung" };
+        let state = match fault.failure {
+            Some(_) => "failed",
+            None if fault.is_full() => "full",
+            None => "hung",
+        };
         line(text, DISK_FAULTS, &format!("node=\"{}\",state=\"{state}\"", escape(&fault.node)), 1.0);
     }
 }

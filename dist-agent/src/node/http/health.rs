@@ -1,26 +1,45 @@
-//! The route that lists the problems of the cluster.
+//! Collects the problems of the cluster, for the route that lists them and for the metrics.
+
+use std::time::Duration;
 
 use axum::extract::State;
 use dist_agent_api::bodies::{Health, Problem};
 use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
-use super::peers::{ANSWER_TIMEOUT, NodeQuery, ask_all};
+use super::peers::{ANSWER_TIMEOUT, NodeQuery, ask_all, own_problems};
 use super::problems::{of_cluster, selected};
 use super::request::Options;
+use super::state::Serving;
 use crate::node::http::answer::Answer;
 
 /// Returns the cluster-wide problems that this node knows of, plus the problems that each node reports about itself.
 pub(super) async fn health(State(shared): State<Shared>, options: Options) -> Result<Answer<Health>, ApiError> {
     let serving = shared.serving()?;
     let fleet = serving.fleet();
-    let (is_current, (answers, missing)) = tokio::join!(
-        fleet.catch_up(ANSWER_TIMEOUT.min(options.timeout())),
+    let (common, (answers, missing)) = tokio::join!(
+        cluster_wide(&shared, &serving, ANSWER_TIMEOUT.min(options.timeout())),
         ask_all::<Vec<Problem>>(&shared, fleet, options.timeout(), |_| NodeQuery::Problems)
     );
     let own = answers.into_iter().flat_map(|reply| reply.answer);
-    let (problems, omitted) = selected(of_cluster(&serving, is_current).into_iter().chain(own).collect());
+    let (problems, omitted) = selected(common.into_iter().chain(own).collect());
     let status = problems.iter().map(|problem| problem.severity).max().unwrap_or_default();
     let node = fleet.name().to_string();
     Answer::json(&Health { node, status, problems, omitted, missing })
+}
+
+/// Returns the cluster-wide problems, and this node's own. The results of all nodes together cover [`health`].
+pub(super) async fn known_here(shared: &Shared) -> Vec<Problem> {
+    let mut problems = own_problems(shared).unwrap_or_default();
+    if let Ok(serving) = shared.serving() {
+        problems.extend(cluster_wide(shared, &serving, ANSWER_TIMEOUT).await);
+    }
+    problems
+}
+
+async fn cluster_wide(shared: &Shared, serving: &Serving, timeout: Duration) -> Vec<Problem> {
+    let (is_current, mut problems) =
+        tokio::join!(serving.fleet().catch_up(timeout), shared.lasting.of_restores(&serving.agents, timeout));
+    problems.extend(of_cluster(serving, is_current));
+    problems
 }

@@ -93,6 +93,7 @@ async fn write(
     options: &Options,
     command: BlobCommand,
 ) -> Result<Response, ApiError> {
+    shared.serving()?.agents.quotas().check_unblocked(options.timeout()).await?;
     if let Some(name) = &options.idempotency {
         name.check_keep(shared.serving()?.agents.nodes(), options.timeout()).await?;
     }

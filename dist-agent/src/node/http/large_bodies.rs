@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
-use dist_agent_api::Code;
+use dist_agent_api::RefusalReason;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_api::headers::Header;
 use dist_agent_core::agents::data_limit::Size;
@@ -60,7 +60,7 @@ impl LargeBodies {
                 "this node is busy with {} of large requests; send fewer at a time, or ask another node",
                 Size(self.max_bytes)
             );
-            return ApiError::new(Code::Overloaded, message).into_response();
+            return ApiError::refusing(RefusalReason::LargeBodies, message).into_response();
         };
         let left_ms = allowed.as_millis().saturating_sub(began.elapsed().as_millis()).max(1) as u64;
         request.headers_mut().insert(Header::Timeout.name(), left_ms.into());

@@ -1,7 +1,9 @@
 //! The help texts of the metrics. A test checks that docs/reference/metrics.md has the same texts.
 
 /// The name and help text of each metric of a node, in the order of docs/reference/metrics.md.
-const MEANINGS: [(&str, &str); 73] = [
+const MEANINGS: &[(&str, &str)] = &[
+    ("dist_agent_problems", "problems that this node knows: its own, and those of the whole cluster"),
+    ("dist_agent_refused_requests_total", "requests that a limit or a temporary condition has refused"),
     ("dist_agent_http_requests_total", "answered HTTP requests"),
     ("dist_agent_http_request_seconds", "time from the request headers to the response headers"),
     (
@@ -37,13 +39,17 @@ const MEANINGS: [(&str, &str); 73] = [
     ("dist_agent_table_cache_hits_total", "blocks of tables that were found in the cache"),
     ("dist_agent_table_cache_misses_total", "blocks of tables that were read from files"),
     ("dist_agent_table_disk_bytes", "size of the files of tables, which hold rows and idle data"),
-    ("dist_agent_disk_reserve_bytes", "free disk space below which the cluster refuses new data"),
+    ("dist_agent_disk_reserve_bytes", "free disk space below which the disk counts as nearly full"),
     ("dist_agent_stalled_tables", "tables whose files cannot be written or compacted for now"),
+    (
+        "dist_agent_files_verified_timestamp_seconds",
+        "when the last complete verification of the node's files began; 0 before the first",
+    ),
     ("dist_agent_damaged_tables", "damaged tables whose replicas are not yet replaced"),
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),
     ("raft_fleet_groups", "groups of the cluster, as this node knows them"),
-    ("raft_fleet_disk_faults", "1 for each node whose disk hangs, or has failed in the last ten minutes"),
+    ("raft_fleet_disk_faults", "1 for each node whose disk hangs, is full, or has failed in the last ten minutes"),
     ("process_cpu_seconds_total", "processor time that the process has used"),
     ("process_resident_memory_bytes", "memory that the process uses"),
     ("process_virtual_memory_bytes", "address space that the process has reserved"),
@@ -107,7 +113,7 @@ pub(super) fn of(name: &str) -> &'static str {
 /// Registers the help texts with the global metrics recorder. `describe_counter!` works for gauges and histograms, too,
 /// because the recorder ignores the type in a description.
 pub(crate) fn describe() {
-    for (name, meaning) in MEANINGS {
+    for &(name, meaning) in MEANINGS {
         metrics::describe_counter!(name, meaning);
     }
 }

@@ -17,7 +17,7 @@ use dist_agent_core::agents::request_counts::TypeTotals;
 use futures_util::future::join_all;
 use raft_fleet::batched_comm::{Address, Incoming};
 use raft_fleet::{Fleet, ListedNode, NodeState};
-use raft_kv::{Phase, ShardActivity, run_blocking};
+use raft_kv::{Kv, Phase, ShardActivity, run_blocking};
 use rafted_value::decode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -214,23 +214,27 @@ fn take_counts(shared: &Shared, incoming: Incoming) {
 
 /// Returns this node's answer; `None` if it cannot answer, for instance because it is still starting.
 async fn answer(shared: &Shared, query: NodeQuery) -> Option<Vec<u8>> {
-    let serving = match (shared.serving(), query) {
-        (Ok(serving), _) => serving,
+    let kv = shared.serving().ok().map(|serving| serving.kv.clone());
+    let activity = |kv: Kv, hot| run_blocking(move || kv.led_activity(hot));
+    match query {
+        NodeQuery::Samples { run, after, max_bytes } => json(&kv.and_then(|_| samples(shared, run, after, max_bytes))?),
+        NodeQuery::Shards => json(&busiest(activity(kv?, 0).await)),
+        NodeQuery::Hot => json(&hottest(activity(kv?, MAX_HOT).await)),
+        NodeQuery::Problems => json(&own_problems(shared)?),
+    }
+}
+
+/// Returns the problems that only this node knows; `None` while it reads its log.
+pub(super) fn own_problems(shared: &Shared) -> Option<Vec<Problem>> {
+    let fleet = shared.fleet()?;
+    let mut own = match shared.serving() {
+        Ok(serving) => problems::of_this_node(&serving, &shared.measurements, &shared.streams),
         // Report problems even before the node serves requests. If its replicas are stopped, it may never begin to
         // serve, and the operator needs to know why.
-        (Err(_), NodeQuery::Problems) => return json(&problems::of_replicas(shared.fleet()?)),
-        (Err(_), _) => return None,
+        Err(_) => problems::of_replicas(fleet),
     };
-    let kv = serving.kv.clone();
-    let activity = |hot| run_blocking(move || kv.led_activity(hot));
-    match query {
-        NodeQuery::Samples { run, after, max_bytes } => json(&samples(shared, run, after, max_bytes)?),
-        NodeQuery::Shards => json(&busiest(activity(0).await)),
-        NodeQuery::Hot => json(&hottest(activity(MAX_HOT).await)),
-        NodeQuery::Problems => {
-            json::<Vec<Problem>>(&problems::of_this_node(&serving, &shared.measurements, &shared.streams))
-        }
-    }
+    own.extend(shared.lasting.of_this_node(fleet.name().as_str()));
+    Some(own)
 }
 
 fn json<T: Serialize>(answer: &T) -> Option<Vec<u8>> {

@@ -4,6 +4,7 @@
 
 mod damage;
 mod effects;
+mod full_disks;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -64,7 +65,7 @@ const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 3_600);
 const MAX_NAMED: usize = 5;
 
 /// Builds a [`Problem`].
-trait BuildProblem {
+pub(super) trait BuildProblem {
     fn new(severity: Severity, code: &str, subject: &str, message: String) -> Self;
     fn since(self, since: SystemTime) -> Self;
     fn command(self, command: String) -> Self;
@@ -125,7 +126,8 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
     problems.extend(fleet.disk_faults().iter().map(faulty_disk));
     problems.extend(old_programs(&nodes.nodes, &groups));
-    problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full)));
+    let lacks_disks = serving.agents.nodes().published().lacks_disks();
+    problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full, lacks_disks)));
     let holds_replicas = |node: &&ListedNode| matches!(node.info.state, NodeState::Active | NodeState::Unreachable);
     problems.extend(too_few_nodes(nodes.nodes.iter().filter(holds_replicas).count(), fleet.min_replicas()));
     problems
@@ -161,7 +163,11 @@ pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
     let (mut stopped, damaged) = (fleet.stopped_replicas(), fleet.damaged_replicas());
     stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
     let damaged = damaged.iter().map(|replica| damage::of_replica(fleet, replica));
-    damaged.chain(stopped_replicas(fleet.name().as_str(), &stopped)).collect()
+    damaged
+        .chain(damage::of_verification(fleet))
+        .chain(full_disks::unfit_snapshots(fleet))
+        .chain(stopped_replicas(fleet.name().as_str(), &stopped))
+        .collect()
 }
 
 fn stale_file(node: &str, what: &str) -> Problem {
@@ -335,7 +341,7 @@ fn full_disk(node: &str, disk: DiskSpace) -> Option<Problem> {
     let severity = if percent < CRITICAL_DISK_PERCENT { Severity::Critical } else { Severity::Warning };
     let message = format!(
         "only {percent} % ({} MiB) of the data disk of {node} is free: free some space, or give {node} a larger \
-         disk. A group refuses commands when the disks of a majority of its replicas are full",
+         disk. A shard refuses new data unless a majority of its replicas has room",
         disk.free >> 20
     );
     (percent < LOW_DISK_PERCENT).then(|| Problem::new(severity, "disk_low", node, message))
@@ -355,9 +361,11 @@ fn low_memory(node: &str, usage: &Usage) -> Option<Problem> {
     (percent >= HIGH_MEMORY_PERCENT).then(|| Problem::new(severity, "memory_low", node, message))
 }
 
-fn full_node(full: &FullNode) -> Problem {
-    let code = if full.lacks_disk() { "disk_nearly_full" } else { "data_full" };
-    Problem::new(Severity::Critical, code, &full.name, full.to_string())
+fn full_node(full: &FullNode, lacks_disks: bool) -> Problem {
+    if full.lacks_disk() {
+        return full_disks::nearly_full(full, lacks_disks);
+    }
+    Problem::new(Severity::Critical, "data_full", &full.name, full.to_string())
 }
 
 fn stalled_tables(fleet: &Fleet) -> Option<Problem> {
@@ -367,7 +375,8 @@ fn stalled_tables(fleet: &Fleet) -> Option<Problem> {
     let groups: Vec<&str> = stalled.iter().map(|(group, _)| group.as_str()).collect();
     let message = format!(
         "{node} cannot maintain the tables of {}, so new data may stay in memory, and deleted data on the disk. Free \
-         some disk space, or raise the limit on open files; the node keeps retrying. Reason for the first table: {}",
+         some disk space, delete more data, or raise the limit on open files; the node keeps retrying. \
+         Reason for the first table: {}",
         named(&groups),
         stalled.first()?.1
     );
@@ -375,6 +384,9 @@ fn stalled_tables(fleet: &Fleet) -> Option<Problem> {
 }
 
 fn faulty_disk(fault: &DiskFault) -> Problem {
+    if fault.is_full() {
+        return full_disks::full_log(&fault.node);
+    }
     let code = if fault.failure.is_some() { "disk_failed" } else { "disk_hung" };
     Problem::new(Severity::Critical, code, &fault.node, describe_disk_fault(fault))
 }

@@ -18,10 +18,10 @@ use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
 use crate::node::http::answer::Answer;
 
 /// A quota, with its bytes if the cluster counts them.
-pub(super) type SizedQuota = (Quota, Option<QuotaBytes>);
+pub(crate) type SizedQuota = (Quota, Option<QuotaBytes>);
 
 /// Leaves out `max_bytes` unless there is such a limit, because earlier releases refuse a backup with this field.
-pub(super) fn limits_of((quota, bytes): &SizedQuota) -> Limits {
+pub(crate) fn limits_of((quota, bytes): &SizedQuota) -> Limits {
     let max_bytes = bytes.and_then(|bytes| bytes.max).map(Some);
     Limits { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show), max_bytes }
 }

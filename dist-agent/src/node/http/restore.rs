@@ -5,7 +5,9 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery};
+use dist_agent_api::bodies::{
+    BeginRestore, EndRestore, MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery, RestoreState,
+};
 use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
@@ -14,7 +16,7 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, Quotas};
-use dist_agent_core::quotas::state::DEFAULT_QUOTA;
+use dist_agent_core::quotas::state::{DEFAULT_QUOTA, RestoreStep};
 #[cfg(feature = "workers")]
 use dist_agent_core::state_store::restoring;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell, Restored};
@@ -30,6 +32,39 @@ use crate::node::http::state::Serving;
 
 /// The maximum number of keys that a restore writes concurrently.
 const KEYS_AT_ONCE: usize = 256;
+
+const MAX_NAME_BYTES: usize = 200;
+
+pub(super) async fn begin(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Bytes,
+) -> Result<Answer<RestoreState>, ApiError> {
+    let BeginRestore { name, partial, block_clients } = from_json(&body)?;
+    let step = RestoreStep::Begin { name: checked_name(name)?, is_whole: !partial, blocks_clients: block_clients };
+    record(&shared, step, &options).await
+}
+
+pub(super) async fn end(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Bytes,
+) -> Result<Answer<RestoreState>, ApiError> {
+    let EndRestore { name } = from_json(&body)?;
+    record(&shared, name.map(checked_name).transpose()?.map_or(RestoreStep::EndAll, RestoreStep::End), &options).await
+}
+
+fn checked_name(name: String) -> Result<String, ApiError> {
+    match name.len() {
+        1..=MAX_NAME_BYTES => Ok(name),
+        bytes => Err(ApiError::invalid(format!("the restore's name has {bytes} bytes: use 1 to {MAX_NAME_BYTES}"))),
+    }
+}
+
+async fn record(shared: &Shared, step: RestoreStep, options: &Options) -> Result<Answer<RestoreState>, ApiError> {
+    let restores = shared.serving()?.agents.change_restores(step, options.timeout()).await?;
+    Answer::json(&RestoreState { clients_blocked: restores.blocks_clients() })
+}
 
 /// Restores one block. It is safe to send a block again, even if the outcome of the first attempt is unknown.
 pub(super) async fn restore(

@@ -1,6 +1,7 @@
 //! Takes a sample of this node's load once per *step* (two seconds). Samples are taken even if no client asks for them,
 //! so that a client that connects later can see the last few minutes. Also checks for cluster events.
 
+use futures_util::future::OptionFuture;
 use raft_kv::{DataMeter, run_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -18,9 +19,10 @@ const STEPS_PER_EVENTS: u64 = 2;
 /// The number of steps between two checks of the certificates.
 const STEPS_PER_CERTIFICATES: u64 = 30;
 
-/// Takes samples and checks for events until the future is dropped.
+/// Takes samples, and checks for events and lasting problems, until the future is dropped.
 pub(crate) async fn run(shared: Shared, files: WatchedFiles) {
-    tokio::join!(follow_shards(&shared), sample(&shared, files));
+    let lasting = OptionFuture::from(shared.fleet().map(|fleet| shared.lasting.observe(fleet)));
+    tokio::join!(follow_shards(&shared), sample(&shared, files), lasting);
 }
 
 /// Checks for events as soon as the node serves requests, and whenever shards have changed. The periodic checks in

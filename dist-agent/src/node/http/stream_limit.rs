@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dist_agent_api::Code;
+use dist_agent_api::RefusalReason;
 use dist_agent_core::node_support::http_error::ApiError;
 use parking_lot::Mutex;
 
@@ -80,7 +80,7 @@ impl StreamLimit {
                  --max-listeners and the limit on open files",
                 self.max
             );
-            return Err(ApiError::new(Code::Overloaded, message));
+            return Err(ApiError::refusing(RefusalReason::Streams, message));
         }
         *count += 1;
         Ok(StreamPermit { kind, open: self.open.clone() })

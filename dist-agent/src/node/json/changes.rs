@@ -13,6 +13,7 @@ use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::stored::history::{Cause, Encoded, RowChange, SentEffect, TimerChange};
 use dist_agent_core::stored::state::StoredState;
+use serde::Serialize;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -21,6 +22,9 @@ use super::command_names::name_in;
 
 /// Replaces the name of a timer if the module does not show its state.
 const HIDDEN_NAME: &str = "(hidden)";
+
+/// A value with more levels is not shown. Parsers such as that of `ctl` read 127 levels, and an answer adds up to five.
+const MAX_SHOWN_LEVELS: usize = 122;
 
 /// Converts the changes of one module.
 pub(crate) struct ChangeWriter<'a> {
@@ -143,7 +147,7 @@ impl<'a> ChangeWriter<'a> {
     }
 
     /// Converts a value with `read`, or notes why it is not shown.
-    fn value<T>(
+    fn value<T: Serialize>(
         &mut self,
         what: &str,
         value: Option<&Encoded>,
@@ -151,6 +155,10 @@ impl<'a> ChangeWriter<'a> {
     ) -> Option<T> {
         let Encoded { version, size, bytes, .. } = value.filter(|_| self.may_show(self.module))?;
         let shown = bytes.as_ref().and_then(|bytes| guarded(|| read(*version, bytes)));
+        if let Some(levels) = shown.as_ref().map(levels).filter(|levels| *levels > MAX_SHOWN_LEVELS) {
+            self.note(format!("the {what} has {levels} levels, and at most {MAX_SHOWN_LEVELS} are shown"));
+            return None;
+        }
         match bytes {
             _ if shown.is_some() => {}
             None => self.note(format!("the {what} has {size} bytes, and is too large to be shown")),
@@ -174,6 +182,23 @@ impl<'a> ChangeWriter<'a> {
             self.missing.push(reason);
         }
     }
+}
+
+/// Returns how deeply the arrays and objects of a value are nested. Raw JSON has no tree, so this reads the text.
+fn levels(value: &impl Serialize) -> usize {
+    let mut bytes = serde_json::to_vec(value).unwrap_or_default().into_iter();
+    let (mut level, mut deepest, mut is_in_string) = (0, 0, false);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            b'[' | b'{' if !is_in_string => level += 1,
+            b']' | b'}' if !is_in_string => level -= 1,
+            _ => {}
+        }
+        deepest = usize::max(deepest, level);
+    }
+    deepest
 }
 
 /// Runs a conversion. For an older version, this is the user's code, which may panic on a damaged value.

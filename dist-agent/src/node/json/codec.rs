@@ -22,7 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{command_names, losses};
+use super::{command_names, losses, spellings};
 
 pub(crate) use super::losses::Integers;
 
@@ -194,35 +194,9 @@ fn from_json<T: Wire + DeserializeOwned + Serialize>(json: &[u8], integers: Inte
     encode_to_vec(&value).map_err(error)
 }
 
-/// The maximum number of `Result`s in one request that may be spelled `ok` or `err` instead of `Ok` or `Err`. The
-/// number is limited because the request is parsed again for each lowercase spelling.
-const MAX_LOWERCASE_RESULTS: usize = 64;
-
-/// Parses JSON. A `Result` may be written as `{"ok": …}`, in snake case like other variants, or as `{"Ok": …}`, as
-/// serde writes it.
+/// Parses JSON, and accepts the other spellings that [`spellings`] describes.
 fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
-    let mut result = serde_json::from_slice(json);
-    let mut text = Vec::new();
-    for _ in 0..MAX_LOWERCASE_RESULTS {
-        let Err(error) = &result else { break };
-        let message = error.to_string();
-        if !["`ok`", "`err`"]
-            .iter()
-            .any(|name| message.starts_with(&format!("unknown variant {name}, expected `Ok` or `Err`")))
-        {
-            break;
-        }
-        if text.is_empty() {
-            text.extend_from_slice(json);
-        }
-        // Capitalize the variant's name, and parse again. The error's position is just after that name.
-        let lines = text.split_inclusive(|byte| *byte == b'\n').take(error.line().saturating_sub(1));
-        let end = lines.map(<[u8]>::len).sum::<usize>() + error.column();
-        let name = text.get(..end.saturating_sub(1)).and_then(|before| before.iter().rposition(|byte| *byte == b'"'));
-        let Some(letter) = name.and_then(|quote| text.get_mut(quote + 1)) else { break };
-        letter.make_ascii_uppercase();
-        result = serde_json::from_slice(&text);
-    }
+    let result = spellings::parse(json);
     // An enum variant that has fields now may have had none in an older version of the module. Clients written for that
     // version send only the variant's name. So read `"name"` as if it were `{"name": {}}`.
     let had_no_fields = |error: &serde_json::Error| {
@@ -327,7 +301,7 @@ mod tests {
         assert_eq!(read("[{\"Ok\":null},{\"Err\":{\"ok\":1}},{\"Ok\":7}]"), expected);
         assert_eq!(read("[{\"ok\":null},\n{\"err\": {\"ok\":1}},\n\n {\"ok\" : 7}]"), expected);
         assert!(read("[{\"okay\":null}]").unwrap_err().contains("expected `Ok` or `Err`"));
-        assert!(read(&format!("[{}{{\"ok\":1}}]", "{\"ok\":1},".repeat(MAX_LOWERCASE_RESULTS))).is_err());
+        assert!(read(&format!("[{}{{\"ok\":1}}]", "{\"ok\":1},".repeat(spellings::MAX_CORRECTIONS))).is_err());
     }
 
     #[test]

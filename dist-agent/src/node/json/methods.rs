@@ -1,10 +1,11 @@
 //! Describes the methods of agents: in OpenAPI, and as bodies that a person can fill in.
 
 use dist_agent_api::bodies::MethodRow;
-use dist_agent_api::routes;
+use dist_agent_api::{portable_schema, routes};
 use dist_agent_core::agent::methods::description::{Description, Method};
 use dist_agent_core::generated::schemars::generate::SchemaSettings;
-use dist_agent_core::generated::schemars::{JsonSchema, SchemaGenerator};
+use dist_agent_core::generated::schemars::transform::{RecursiveTransform, Transform as _};
+use dist_agent_core::generated::schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 /// Describes a built-in module that implements the trait. `C` and `Q` are the enums of its commands and queries.
@@ -33,9 +34,7 @@ fn bodies(description: &Description, is_query: bool, generator: &mut SchemaGener
 /// Adds the module's own routes for commands, queries and listeners. They are copies of the general ones, with precise
 /// types. Each request, result and refusal has its method's name as its title, by which `ctl types` pairs them.
 pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &Description) {
-    // Each module has its own definitions, because their names may be equal.
-    let settings = SchemaSettings::draft2020_12()
-        .with(|all| all.definitions_path = format!("/components/schemas/agent.{module}/$defs").into());
+    let settings = SchemaSettings::draft2020_12();
     let (mut inputs, mut outputs) = (settings.clone().into_generator(), settings.for_serialize().into_generator());
     for (general, field, is_query) in
         [(routes::COMMAND.route.path, "reply", false), (routes::QUERY.route.path, "answer", true)]
@@ -49,33 +48,51 @@ pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &De
         if requests.is_empty() {
             continue;
         }
-        let content = |schema| json!({"application/json": {"schema": schema}});
+        let content = |schema| json!({"application/json": {"schema": in_module(schema, module)}});
         let post = copy_route(openapi, general, "post", module);
         post["requestBody"]["content"] = content(json!({"oneOf": requests}));
         let responses = &mut post["responses"];
         responses["200"]["content"] =
             content(json!({"type": "object", "required": [field], "properties": {field: {"anyOf": results}}}));
         if !refusals.is_empty() {
-            let error = json!({"$ref": "#/components/schemas/Error", "properties": {"refusal": {"anyOf": refusals}}});
+            let general = json!({"$ref": "#/components/schemas/Error"});
+            let error = json!({"allOf": [general], "properties": {"refusal": {"anyOf": refusals}}});
             responses["409"] = json!({"description": "refused, or another conflict", "content": content(error)});
         }
     }
     if let Some(message) = description.message {
         let get = copy_route(openapi, routes::LISTEN.route.path, "get", module);
-        get["responses"]["200"]["content"]["text/event-stream"]["schema"] = message(&mut outputs).to_value();
+        get["responses"]["200"]["content"]["text/event-stream"]["schema"] =
+            in_module(message(&mut outputs).to_value(), module);
     }
     // A type that is both read and written has one definition, so that a reply can be sent back as an argument.
     let mut definitions = outputs.take_definitions(true);
     definitions.extend(inputs.take_definitions(true));
-    if !definitions.is_empty() {
-        openapi["components"]["schemas"][format!("agent.{module}")] = json!({"$defs": definitions});
+    for (name, schema) in definitions {
+        openapi["components"]["schemas"][format!("agent.{module}.{name}")] = in_module(schema, module);
     }
+}
+
+/// Points the references in a schema to the components `agent.MODULE.TYPE`. Types of different modules may have equal
+/// names, and common generators of clients cannot follow a reference into a nested `$defs`.
+fn in_module(mut value: Value, module: &str) -> Value {
+    let mut redirect = RecursiveTransform(|schema: &mut Schema| {
+        if let Some(Value::String(target)) = schema.get_mut("$ref") {
+            *target = target.replace("#/$defs/", &format!("#/components/schemas/agent.{module}."));
+        }
+    });
+    if let Ok(schema) = <&mut Schema>::try_from(&mut value) {
+        redirect.transform(schema);
+    }
+    portable_schema(value)
 }
 
 /// Copies a general route for one module, and returns the copy's operation.
 fn copy_route<'a>(openapi: &'a mut Value, general: &str, verb: &str, module: &str) -> &'a mut Value {
     let (mut path, own) = (openapi["paths"][general].clone(), general.replace("{module}", module));
     path["parameters"].as_array_mut().into_iter().for_each(|all| all.retain(|one| one["name"] != "module"));
+    let id = &mut path[verb]["operationId"];
+    *id = format!("{module}_{}", id.as_str().unwrap_or_default()).into();
     path[verb]["tags"] = json!([module]);
     openapi["paths"][&own] = path;
     &mut openapi["paths"][own][verb]

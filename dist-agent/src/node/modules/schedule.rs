@@ -4,9 +4,11 @@ pub(crate) use self::timers::Schedule;
 
 #[crate::agent("schedule", tells = Fired)]
 mod timers {
+    use std::ops::Range;
     use std::time::Duration;
 
     use dist_agent_core::agent::module::BuiltIn;
+    use dist_agent_core::forms::DECLARED_TIMERS_FORMS;
     #[foreign]
     use serde_json::Value;
 
@@ -19,6 +21,15 @@ mod timers {
     /// The number of notes in one answer, which must fit into a message between nodes.
     const PAGE_NOTES: usize = 32;
     const MAX_LISTED_TIMERS: usize = 1_000;
+    /// The years 2001 to 2099, in seconds since 1970. Only these times are recognized in a wrong unit, so that callers
+    /// can use 0 for "now", and their largest integer for "never".
+    const LIKELY_SECONDS: Range<u64> = 1_000_000_000..4_102_444_800;
+    /// Each unit with its number per second, and its conversion to ms.
+    const WRONG_UNITS: [(&str, u64, &str); 3] = [
+        ("seconds", 1, "multiply it by 1000"),
+        ("microseconds", 1_000_000, "divide it by 1000"),
+        ("nanoseconds", 1_000_000_000, "divide it by 1000000"),
+    ];
 
     #[derive(Default)]
     pub struct Schedule {
@@ -39,6 +50,8 @@ mod timers {
     impl Schedule {
         /// Sets or replaces a timer, and returns when it is due, in ms since 1970. It fires after `after_ms` or at
         /// `at_ms`, and then every `every_ms`. Each time, `note` goes to the listeners, and to the HTTP sink `sink`.
+        /// With `declared`, an unchanged timer keeps its times, past times do not fire, and periods are skipped while
+        /// the last note waits for the sink.
         #[allow(clippy::too_many_arguments, reason = "they are the fields of the JSON")]
         pub fn set(
             &mut self,
@@ -49,7 +62,9 @@ mod timers {
             every_ms: Option<u64>,
             sink: Option<String>,
             #[serde(default)] note: Value,
+            #[since(2)] declared: bool,
         ) -> Result<LogTime, String> {
+            at_ms.map_or(Ok(()), |time| check_unit(time.as_millis()))?;
             let first = match (at_ms, after_ms, every_ms) {
                 (_, _, Some(period @ ..MIN_PERIOD_MS)) => {
                     return Err(format!("every_ms is {period}: use at least {MIN_PERIOD_MS}"));
@@ -65,14 +80,22 @@ mod timers {
                     "a note may have {MAX_NOTE_BYTES} bytes, but this one has {bytes}: send a key instead"
                 ));
             }
-            match every_ms.map(Duration::from_millis) {
-                Some(period) => cx.timer(&name).every_from(first, period).fire(name, sink, note),
-                None => cx.timer(&name).at(first).fire(name, sink, note),
+            let timer = if declared { cx.timer(&name).declared() } else { cx.timer(&name) };
+            let call = match (every_ms.map(Duration::from_millis), at_ms) {
+                (Some(period), None) if declared && timer.due().is_some() => timer.every(period),
+                (Some(period), _) => timer.every_from(first, period),
+                (None, None) => timer.after(first - cx.now()),
+                (None, Some(time)) => timer.at(time),
+            };
+            call.fire(name.clone(), sink, note);
+            if !declared {
+                return Ok(first);
             }
-            Ok(first)
+            self.end_if_empty(cx);
+            Ok(cx.timer(name).due().unwrap_or(first))
         }
 
-        /// Cancels a timer, and returns whether it was set.
+        /// Cancels a timer, and returns whether it was set. If it was `declared`, its undelivered note is dropped.
         pub fn cancel(&mut self, cx: &mut Context<Self>, name: String) -> bool {
             let was_set = cx.timer(name).cancel();
             self.end_if_empty(cx);
@@ -108,7 +131,17 @@ mod timers {
         }
     }
 
+    fn check_unit(at_ms: u64) -> Result<(), String> {
+        let found = WRONG_UNITS.iter().find(|(_, per_second, _)| LIKELY_SECONDS.contains(&(at_ms / per_second)));
+        found.map_or(Ok(()), |(unit, _, remedy)| {
+            Err(format!(
+                "at_ms is {at_ms}, which is a time in {unit}, but must be in milliseconds since 1970: {remedy}"
+            ))
+        })
+    }
+
     impl Agent for Schedule {
+        const NEWEST_VERSION_FORMS: u32 = DECLARED_TIMERS_FORMS;
         const BUILT_IN: BuiltIn<Self> = BuiltIn {
             named_sinks: |command| match command {
                 ScheduleCommand::Set { sink, .. } | ScheduleCommand::Fire { sink, .. } => {
@@ -121,3 +154,6 @@ mod timers {
         };
     }
 }
+
+#[cfg(test)]
+mod tests;

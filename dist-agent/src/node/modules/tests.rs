@@ -246,6 +246,7 @@ fn agents_that_a_release_has_stored_answer_as_they_did() {
     let fire = json!({"fire": {"name": "daily", "sink": "mail", "note": {"n": 1}}}).to_string();
     let codecs = Harness::new::<super::Schedule>().codecs;
     let fire = codecs.get("schedule").unwrap().command(fire.as_bytes(), Integers::Exact).unwrap();
+    let fire = Harness::new::<super::Schedule>().registry.module("schedule").unwrap().downgrade(2, 1, &fire).unwrap();
     assert!(timer.unwrap().starts_with(&fire), "the timer's command must keep its encoding");
 }
 
@@ -296,7 +297,7 @@ fn a_schedule_with_many_timers_lists_the_earliest() {
     let agents = crate::testing::TestAgents::new().with::<super::Schedule>();
     let schedule = agents.get::<super::Schedule>("q", "s");
     for number in (1..=1_001).rev() {
-        schedule.set(number.to_string(), Some(number), None, None, None, Value::Null).unwrap().unwrap();
+        schedule.set(number.to_string(), Some(number), None, None, None, Value::Null, false).unwrap().unwrap();
     }
     let listed = json!(schedule.pending().unwrap());
     assert_eq!(json!([listed[0]["name"], listed[999]["name"], listed[1_000]]), json!(["1", "1000", null]));

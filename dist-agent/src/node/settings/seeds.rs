@@ -29,6 +29,10 @@ pub(crate) struct SeedArgs {
     /// The name of the node that creates a new cluster. By default, this is the node that listens on the first --seed
     #[arg(long, env = "DIST_AGENT_BOOTSTRAP_NODE", value_name = "NAME", requires = "bootstrap_expect", value_parser = node_name)]
     pub(crate) bootstrap_node: Option<String>,
+    /// If the cluster is new, refuse the writes of clients until `ctl restore` has restored a backup. Give this flag to
+    /// all nodes. An existing cluster ignores it
+    #[arg(long, env = "DIST_AGENT_AWAIT_RESTORE", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) await_restore: bool,
 }
 
 /// The comma-separated seeds (addresses of nodes to contact) of one flag or environment variable, such as "a:1, b:1".

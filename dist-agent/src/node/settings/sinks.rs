@@ -30,6 +30,9 @@ pub(crate) struct SinkArgs {
     /// sink. May be repeated. The default is 256
     #[arg(long, env = "DIST_AGENT_SINK_CONCURRENCY", value_name = "[NAME=]N", value_parser = concurrencies)]
     sink_concurrency: Vec<PerSink<u32>>,
+    /// How long a stopping node waits for its running calls of sinks, so that they are not repeated: 0s to 1h
+    #[arg(long, env = "DIST_AGENT_SINK_STOP_TIMEOUT", value_name = "TIME", default_value = "10s", value_parser = duration)]
+    sink_stop_timeout: Duration,
     /// A PEM file with certificate authorities that HTTPS sinks may use, in addition to the public ones
     #[arg(long, env = "DIST_AGENT_SINK_CA", value_name = "FILE")]
     pub(crate) sink_ca: Option<PathBuf>,
@@ -72,7 +75,7 @@ impl SinkArgs {
         for (name, calls) in self.sink_concurrency.iter().flatten() {
             config = config.with_sink_concurrency(name.as_deref(), *calls)?;
         }
-        Ok(config)
+        config.with_sink_stop_timeout(self.sink_stop_timeout)
     }
 }
 
@@ -184,8 +187,15 @@ mod tests {
     fn a_sink_of_the_program_can_be_configured_but_not_replaced() {
         let check = |sinks: &str| {
             let (urls, sink_patience) = (vec![urls(sinks).unwrap()], vec![patiences("mail=1m").unwrap()]);
-            SinkArgs { urls, sink_patience, sink_concurrency: Vec::new(), sink_ca: None, sink_options: None }
-                .check(&["mail"])
+            SinkArgs {
+                urls,
+                sink_patience,
+                sink_concurrency: Vec::new(),
+                sink_stop_timeout: Duration::ZERO,
+                sink_ca: None,
+                sink_options: None,
+            }
+            .check(&["mail"])
         };
         assert_eq!(check("billing=http://h"), Ok(()));
         assert!(check("mail=http://h").unwrap_err().contains(r#"has its own sink "mail""#));

@@ -21,7 +21,9 @@ mod tests {
     #[test]
     fn sizes_have_units() {
         assert_eq!((size("0MiB"), size("512MiB"), size("10GiB")), (Ok(0), Ok(512 << 20), Ok(10 << 30)));
-        for wrong in ["", "GiB", "5", "5 GiB", "-1GiB", "1.5GiB", "5GB", "5gib", "99999999999GiB"] {
+        assert_eq!(["10Gi", "1.5GiB", "1TiB", "5 GiB"].map(size), [10 << 30, 3 << 29, 1 << 40, 5 << 30].map(Ok));
+        assert_eq!(["10GB", "1.05MB", "0.1MiB"].map(size), [10_000_000_000, 1_050_000, 104_858].map(Ok));
+        for wrong in ["", "GiB", ".GiB", "5", "5G", "-1GiB", "1,5GiB", "1.2.3GB", "5Gb", "5gib", "99999999999GiB"] {
             assert!(size(wrong).is_err(), "{wrong}");
         }
     }

@@ -43,7 +43,10 @@ mod tests {
         {
             assert_eq!(duration(given), Ok(Duration::from_millis(millis)));
         }
-        for wrong in ["", "s", "5", "5 s", "-1s", "1.5s", "5w", "99999999999999999999s", "9999999999999999h"] {
+        assert_eq!(["30 days", "5 s", "1h 30min"].map(duration), ["30d", "5s", "90m"].map(duration));
+        for wrong in
+            ["", "s", "5", "1M", "1 month", "1h 30", "-1s", "1.5s", "5w", "99999999999999999999s", "9999999999999999h"]
+        {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
         assert_eq!(sleep_after("never"), Ok(SleepAfter(None)));

@@ -1,9 +1,38 @@
 //! Tests the settings of histories, their content, and who may read them.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+
 use serde_json::{Value, json};
 
 use super::{changes, deposit, expect_ctl, mark, send_all, start};
-use crate::support::{Cluster, START, example, run, until};
+use crate::support::{Cluster, Process, START, example, program, run, until};
+
+#[test]
+fn on_a_terminal_a_shorter_time_needs_a_confirmation() {
+    let (_cluster, client) = start(1, &[]);
+    deposit(&client, "ann", 100);
+    // Returns the exit code, and the question if there was one.
+    let keep = |arguments: &[&str], answer: &str| {
+        let ((mut keys, mut terminal), mut command) = (crate::developing::terminal(), program());
+        command.args(["ctl", "--http", &client.address.to_string(), "history", "keep"]).args(arguments);
+        command.stdin(terminal.try_clone().unwrap()).stderr(terminal.try_clone().unwrap());
+        writeln!(keys, "{answer}").unwrap();
+        let screen = BufReader::new(keys.try_clone().unwrap()).lines().map(Result::unwrap);
+        let shown = std::thread::spawn(|| String::from_iter(screen.take_while(|line| !line.contains("END"))));
+        let code = Process::spawn(&mut command).wait(START).code().unwrap();
+        writeln!(terminal, "\nEND").unwrap();
+        (code, shown.join().unwrap().split_once("Delete ").map(|(_, rest)| rest.split('?').next().unwrap().to_owned()))
+    };
+    assert_eq!(keep(&["account", "1m"], ""), (2, Some("all changes older than 1 minute".to_owned())));
+    assert_eq!(keep(&["*", "off"], "no"), (2, Some("all changes".to_owned())));
+    assert!(!expect_ctl(&client, "history list", 0, &["30d"]).contains("account"));
+    assert_eq!(changes(&client, "account/ann").as_array().unwrap().len(), 1);
+    assert_eq!(keep(&["account", "90 days"], ""), (0, None));
+    assert_eq!(keep(&["account", "60d"], "yes"), (0, Some("all changes older than 60 days".to_owned())));
+    expect_ctl(&client, "history list", 0, &["60d"]);
+    assert_eq!(keep(&["account", "7d", "--yes"], ""), (0, None));
+    expect_ctl(&client, "history keep account 6m", 0, &["6 minutes"]);
+}
 
 #[test]
 fn a_change_shows_its_command_state_rows_timers_and_effects() {

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{balance, changes, deposit, expect_ctl, mark, send_all, start};
-use crate::support::{START, run, until};
+use crate::support::{Client, START, run, until};
 
 #[test]
 fn a_rewind_needs_confirmation_and_can_be_undone() {
@@ -108,4 +108,51 @@ fn unclear_times_and_times_outside_the_history_are_refused() {
     expect_ctl(&client, "history keep account off", 0, &[]);
     expect_ctl(&client, &format!("rewind q account --to {time} --yes"), 1, &["history"]);
     assert_eq!(balance(&client, "ann"), 100);
+}
+
+/// Sends a command that sets a timer, and waits until the timer has fired. Returns the time of the command.
+fn set_and_fire(client: &Client, agent: &str, command: &str) -> String {
+    client.command(agent, command).expect(200);
+    until(START, "the timer fires", || changes(client, agent)[1]["time"].as_str().map(str::to_owned))
+}
+
+#[test]
+fn a_rewound_lease_ends_again() {
+    let (_cluster, client) = start(1, &["--tick-interval", "100ms"]);
+    let time = set_and_fire(&client, "lease/a", r#"{"acquire": {"owner": 1, "ticks": 1}}"#);
+    expect_ctl(&client, &format!("rewind q lease a --to {time} --yes"), 0, &["comes back", "Rewound 1 agent"]);
+    until(START, "another owner gets the lease", || {
+        client.command("lease/a", r#"{"acquire": {"owner": 2, "ticks": 1}}"#).json()["reply"] == true
+    });
+}
+
+#[test]
+fn other_fired_timers_come_back_only_on_request_and_the_plan_says_so() {
+    let (_cluster, client) = start(1, &["--tick-interval", "100ms"]);
+    for (key, refires, flag, note) in
+        [("a", false, "", "add --refire-timers"), ("b", true, " --refire-timers", "sends its effects again")]
+    {
+        let agent = format!("schedule/{key}");
+        let time = set_and_fire(&client, &agent, r#"{"set": {"name": "expire", "after_ms": 50}}"#);
+        let plan = client.get(&format!("/v1/agents/q/{agent}/rewind?to={time}&refire_timers={refires}")).json();
+        assert!(plan["refire_timers"] == refires && plan["timer_note"].as_str().unwrap().contains(note), "{plan}");
+        let text = expect_ctl(&client, &format!("rewind q schedule {key} --to {time} --yes{flag}"), 0, &[note]);
+        assert_eq!(text.contains("Z --refire-timers"), refires, "the command that undoes the rewind: {text}");
+        until(START, "no timer is pending", || client.query(&agent, r#""pending""#).json()["answer"] == json!([]));
+        let fired = client.query(&agent, r#"{"fired": {}}"#).json();
+        assert_eq!(fired["answer"].as_array().unwrap().len(), usize::from(refires));
+    }
+}
+
+#[test]
+fn a_deeply_nested_value_is_hidden_and_blocks_neither_a_history_nor_a_rewind() {
+    let (_cluster, client) = start(1, &[]);
+    let time = mark(&client);
+    for levels in [120, 122, 123, 124] {
+        let value = format!(r#"{}"\"[[[["{}"#, "[".repeat(levels), "]".repeat(levels));
+        client.command(&format!("list/{levels}"), &format!(r#"{{"append": {{"value": {value}}}}}"#)).expect(200);
+        let text = expect_ctl(&client, &format!("history show q list {levels}"), 0, &[]);
+        assert_eq!(text.contains("at most 122 are shown"), levels > 120, "{text}");
+    }
+    expect_ctl(&client, &format!("rewind q list --to {time} --yes --command append"), 0, &["Rewound 4 agents"]);
 }

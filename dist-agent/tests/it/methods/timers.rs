@@ -1,5 +1,7 @@
 //! Tests named timers.
 
+mod declared;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -42,7 +42,7 @@ pub mod agent {
         #[internal]
         pub fn create(cx: &mut Context<Self>, email: String, name: String) -> Self {
             cx.timer("trial").after(2 * WEEK).mail("trial".into());
-            cx.timer("digest").every(WEEK).mail("digest".into());
+            cx.timer("digest").declared().every(WEEK).mail("digest".into());
             Self { email, display_name: name, ..Self::default() }
         }
 

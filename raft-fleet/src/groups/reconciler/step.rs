@@ -211,7 +211,7 @@ fn is_reachable(node: &Node, view: &Cluster, name: &str, node_id: u64) -> bool {
     if node.is_here(name) {
         return node_id == node.start.node_id;
     }
-    view.reaches(name, node_id) && !node.peers.is_silent(name) && !node.disk_faults.is_hung(name)
+    view.reaches(name, node_id) && !node.peers.is_silent(name) && !node.disk_faults.stores_nothing(name)
 }
 
 fn observe(node: &Node, hosted: &Hosted, status: &Status, view: &Cluster) -> Observed {

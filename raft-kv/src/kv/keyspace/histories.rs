@@ -1,5 +1,6 @@
 //! Requests about the histories of keys (`history.rs`). All nodes must support version 4 of the data formats.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rafted_value::{LogTime, NotHappened};
@@ -70,6 +71,20 @@ impl<K: KeyedValue> Keyspace<K> {
             HistoryAnswer::Changed(keys, next) => Ok((keys, next)),
             _ => Err(mismatch()),
         }
+    }
+
+    /// Reads all histories, and returns their bytes for each account and group. `timeout` applies to each page. All
+    /// nodes must support version 5 of the data formats.
+    #[doc(hidden)]
+    pub async fn history_usage(&self, timeout: Duration) -> Result<BTreeMap<(String, String), u64>, KvError> {
+        let (mut totals, mut next) = (BTreeMap::new(), Some(Box::default()));
+        while let Some(at) = next {
+            let answer = self.ask_history(HistoryQuery::Usage(at), TimeLimit::new(timeout)).await?;
+            let HistoryAnswer::Usage(page) = answer else { return Err(mismatch()) };
+            page.totals.into_iter().for_each(|(names, bytes)| *totals.entry(names).or_default() += bytes);
+            next = page.next.map(Box::new);
+        }
+        Ok(totals)
     }
 
     async fn ask_history(&self, query: HistoryQuery, limit: TimeLimit) -> Result<HistoryAnswer, KvError> {

@@ -126,8 +126,12 @@ impl Ownership {
     /// moving range may already have another owner.
     pub(crate) fn tenure(&self) -> Option<Tenure> {
         let range = self.served().filter(|_| !matches!(self.phase, Phase::Frozen { .. }))?;
-        let since = self.last.map(|(workflow, _)| workflow).or(self.id.map(|id| id.keyspace))?;
-        Some(Tenure { since, range })
+        Some(Tenure { since: self.since()?, range })
+    }
+
+    /// Returns [`Tenure::since`].
+    pub(crate) fn since(&self) -> Option<u64> {
+        self.last.map(|(workflow, _)| workflow).or(self.id.map(|id| id.keyspace))
     }
 
     /// Returns the range that the shard owns, including a frozen part.

@@ -258,7 +258,7 @@ pub(super) fn outside(table: &Table, range: HashRange) -> impl Iterator<Item = (
 }
 
 /// Returns the keys of records that come after `after` and begin with `prefix`, sorted by name.
-pub(super) fn names<'a>(table: &'a Table, prefix: &str, after: Option<&str>) -> impl Iterator<Item = Key> + use<'a> {
+pub(crate) fn names<'a>(table: &'a Table, prefix: &str, after: Option<&str>) -> impl Iterator<Item = Key> + use<'a> {
     let (first, next) = (name_key(prefix), after.map(|after| [name_key(after), vec![0]].concat()));
     let end = after_prefix(&first);
     table.queue(&first.max(next.unwrap_or_default()), &end).map(|(row, _)| text(&row[1..]))
@@ -281,6 +281,11 @@ pub(crate) fn with_prefix(table: &Table, prefix: &str, range: HashRange) -> (Vec
         found.extend(row[HASH_END..].starts_with(prefix.as_bytes()).then(|| place(&row)));
     }
     (found, range.upper())
+}
+
+/// Whether commands find keys through this row, by their names or deadlines.
+pub(crate) fn is_index(row: &[u8]) -> bool {
+    row.first().is_some_and(|space| [NAMES, Index::Deadlines as u8].contains(space))
 }
 
 fn by_hash(space: u8, hash: KeyHash, key: &str) -> Vec<u8> {

@@ -11,6 +11,7 @@ use super::receipt_rows::{ReceiptRows, Slot, row_of};
 use super::receipts::hash_name;
 use super::retention::{KEPT_FOR, Retention};
 use super::sequences::Mark;
+use super::window_rows;
 use crate::rows::layout::Space;
 use crate::shard::message::{Refused, Remembered, ShardReply};
 
@@ -26,7 +27,7 @@ pub(crate) struct KeyRequests<'a> {
 pub(crate) struct Admitted {
     pub(super) named: Named,
     pub(super) rules: Rules,
-    /// The row of the request's name, unless the client has a window.
+    /// The row of the request's name, unless the client's whole window is in the cell.
     pub(super) slot: Option<Slot>,
 }
 
@@ -102,6 +103,10 @@ impl<'a> KeyRequests<'a> {
         // A restore may have brought back a window whose serials are below those of an erased one.
         let needs_row = rules.always_checks_erasure || !has_window || Some(named.serial) < lowest();
         let slot = needs_row.then(|| self.slot(Space::Receipts, &named.client));
+        if let Some(window) = slot.as_ref().filter(|_| rules.has_window_rows).and_then(|slot| slot.window(now)) {
+            let in_row = window_rows::verdict(window, named);
+            return (if in_row == Verdict::Run { verdict } else { in_row }, slot);
+        }
         if let Some(highest) = slot.as_ref().and_then(|slot| slot.erased_up_to(now)) {
             return (if named.serial <= highest { Verdict::Refused(Refused::SerialTooOld) } else { verdict }, None);
         }

@@ -94,6 +94,10 @@ impl Once {
         }
     }
 
+    pub(crate) fn remembered_for(&self) -> Duration {
+        self.retention_and_name().map_or(KEPT_FOR, |(time, _)| time)
+    }
+
     /// Strips the retention time from the client's name, and returns it.
     pub(crate) fn take_retention(&mut self) -> Retention {
         let Some((time, name)) = self.retention_and_name() else { return Retention::FirstRelease };

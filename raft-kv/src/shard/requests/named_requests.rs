@@ -39,13 +39,15 @@ pub(crate) struct Rules {
     pub(super) has_rows: bool,
     /// Whether a serial within a client's window is compared with the one that an erasure has kept, too.
     pub(super) always_checks_erasure: bool,
+    /// Whether a row may contain a window (`window_rows.rs`).
+    pub(super) has_window_rows: bool,
 }
 
 impl Rules {
     pub(crate) fn new(retention: Retention, has_receipts: bool) -> Self {
         let has_receipts = has_receipts && retention != Retention::FirstRelease;
         let max_receipts = if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 };
-        Self { retention, max_receipts, has_rows: false, always_checks_erasure: true }
+        Self { retention, max_receipts, has_rows: false, always_checks_erasure: true, has_window_rows: true }
     }
 
     pub(crate) fn gives_receipt(self, named: &Named) -> bool {

@@ -13,7 +13,7 @@ use ring::digest::{Context as Hasher, SHA256};
 use super::named_requests::Rules;
 use super::receipts::{NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
-use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE};
+use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::KeyHash;
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 use crate::shard::version::{format_of, has_format};
@@ -71,6 +71,12 @@ impl Slot {
         self.live(now).filter(|receipt| receipt.is_mark()).map(|receipt| receipt.mark().0[0])
     }
 
+    /// If this row contains a client's window (`window_rows.rs`), returns the window's receipts.
+    pub(super) fn window(&self, now: LogTime) -> Option<&[u8]> {
+        let (_, content) = self.live(now).filter(|receipt| receipt.is_mark())?.mark();
+        Receipt::all(content).next().map(|_| content)
+    }
+
     fn stored(&self) -> Option<Receipt<'_>> {
         Receipt::all(self.receipt.as_ref()?).next()
     }
@@ -99,7 +105,13 @@ impl ReceiptRows {
         let has_rows = self.is_in_use || has_format(context, RECEIPT_ROWS_SINCE);
         let retention = retention.at_most(if has_rows { MAX_KEPT_FOR } else { KEPT_FOR });
         let always_checks_erasure = has_format(context, FULL_ERASURE_SINCE);
-        Rules { has_rows, always_checks_erasure, ..Rules::new(retention, has_format(context, RECEIPTS_SINCE)) }
+        let has_window_rows = has_format(context, WINDOW_ROWS_SINCE);
+        Rules {
+            has_rows,
+            always_checks_erasure,
+            has_window_rows,
+            ..Rules::new(retention, has_format(context, RECEIPTS_SINCE))
+        }
     }
 
     /// Resets the totals, after the table was dropped.

@@ -62,6 +62,9 @@ const HAS_FAILED: u16 = 1 << 15;
 /// Both bits together mean that the receipt is the *mark* of a sequence (`sequences.rs`).
 const IS_MARK: u16 = IS_GONE | HAS_FAILED;
 
+/// The maximum size of a mark's content.
+pub(super) const MAX_MARK_BYTES: usize = LENGTH_MASK as usize;
+
 /// The first 128 bits of the SHA-256 hash of a request's name. Callers choose the names, so the hash must be one for
 /// which they cannot find collisions.
 pub(crate) type NameHash = u128;
@@ -130,7 +133,7 @@ impl<'a> Receipt<'a> {
     }
 
     /// Encodes a mark, which has an epoch in place of the fingerprint and the version. The length of `content`
-    /// must not exceed `LENGTH_MASK`.
+    /// must not exceed [`MAX_MARK_BYTES`].
     pub(super) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
     }

@@ -3,13 +3,14 @@
 use rafted_value::{LogTime, Table};
 
 use super::checking::Admitted;
-use super::idempotency::KeptReply;
+use super::idempotency::{KeptReply, KeyClients};
 use super::named_requests::{NamedRequests, Rules};
 use super::receipt_rows::{ReceiptRows, Slot, is_receipt, row_of, value_of};
 use super::receipts::{NameHash, PageId, Receipt, hash_name};
 use super::retention::has_expired;
 use super::saved_requests::window_of;
 use super::sequences::Mark;
+use super::window_rows::{self, Records};
 use crate::hash::KeyHash;
 use crate::rows::layout::{Space, hash_of};
 use crate::shard::archive::Key;
@@ -41,11 +42,15 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     pub(crate) fn record(&mut self, hash: KeyHash, key: &str, request: Admitted, reply: KeptReply) {
         let (Admitted { named, rules, slot }, now) = (request, self.tracker.now);
         if let Some(slot) = slot {
-            if rules.gives_receipt(&named) {
+            if let Some(window) = slot.window(now) {
+                for receipt in Receipt::all(window) {
+                    self.add_to_window(hash, key, (&named.client, receipt.name() as u64), receipt);
+                }
+                self.write(slot, None);
+            } else if rules.gives_receipt(&named) {
                 let receipt = Receipt::encode(0, named.fingerprint, rules.retention.timestamp(now), &reply);
                 return self.write(slot, Some(value_of(&receipt)));
-            }
-            if let Some(first) = slot.live(now) {
+            } else if let Some(first) = slot.live(now) {
                 self.add_to_window(hash, key, (&named.client, 0), first);
             }
         }
@@ -84,7 +89,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     }
 
     /// Adds an entry of a backup (`saved_requests.rs`). Existing records stay as they are. But with `keeps_highest`, the
-    /// serial that an erasure has kept replaces a lower one.
+    /// serial that an erasure has kept replaces a lower one, and two windows in rows are joined.
     pub(crate) fn restore(&mut self, entry: &[u8], value: &[u8], keeps_highest: bool) {
         let (hash, now) = (hash_of(entry), self.tracker.now);
         if let Some((client, key)) = window_of(entry) {
@@ -100,6 +105,8 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
             let is_higher = |serial: &u64| keeps_highest && Some(*serial) > slot.erased_up_to(now);
             if slot.live(now).is_none() {
                 self.write(slot, Some(value));
+            } else if let Some(window) = saved.window(now).filter(|_| keeps_highest) {
+                self.write_window(slot, window_rows::records(Receipt::all(window)), receipt.time());
             } else if let Some(highest) = saved.erased_up_to(now).filter(is_higher) {
                 self.write_erased(slot, highest, receipt.time());
             }
@@ -126,17 +133,45 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     /// For an erasure: replaces each client's window with a row that has its highest serial (`Slot::erased_up_to`).
     /// With `keeps_highest`, the higher serial of an earlier erasure stays.
     pub(crate) fn replace_windows(&mut self, hash: KeyHash, key: &str, keeps_highest: bool) {
-        if self.cells.requests(hash).is_none_or(|in_cell| in_cell.clients.get(key).is_none()) {
-            return;
-        }
-        let (clients, now) =
-            (self.cells.change_requests(hash, |in_cell| in_cell.clients.take(&Key::new(key))), self.tracker.now);
+        let (clients, now) = (self.take_clients(hash, key), self.tracker.now);
         for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
             let slot = self.receipt_slot(key, hash_name(&window.name));
             let earlier = slot.erased_up_to(now).filter(|_| keeps_highest);
             let highest = window.requests().map(|(serial, ..)| serial).chain(earlier).max().unwrap_or(0);
             self.write_erased(slot, highest, window.used);
         }
+    }
+
+    /// Turns the key's windows into rows, which do not contain its text (`window_rows.rs`).
+    pub(crate) fn move_windows_to_rows(&mut self, hash: KeyHash, key: &str) {
+        let (clients, now) = (self.take_clients(hash, key), self.tracker.now);
+        for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
+            let records = window.requests().map(|(serial, fingerprint, reply)| (serial, (fingerprint, reply.clone())));
+            self.write_window(self.receipt_slot(key, hash_name(&window.name)), records.collect(), window.used);
+        }
+    }
+
+    fn take_clients(&mut self, hash: KeyHash, key: &str) -> KeyClients {
+        if self.cells.requests(hash).is_none_or(|in_cell| in_cell.clients.get(key).is_none()) {
+            return KeyClients::default();
+        }
+        self.cells.change_requests(hash, |in_cell| in_cell.clients.take(&Key::new(key)))
+    }
+
+    /// Adds records to the row of a client. The row recognizes all requests that it has recognized before.
+    fn write_window(&mut self, slot: Slot, mut records: Records, time: LogTime) {
+        let now = self.tracker.now;
+        let earlier = match (slot.window(now), slot.erased_up_to(now)) {
+            (Some(window), _) => window_rows::records(Receipt::all(window)),
+            (None, Some(highest)) => {
+                return self.write_erased(slot, records.keys().copied().fold(highest, u64::max), time);
+            }
+            // The row may have the receipt of the serial 0.
+            (None, None) => window_rows::records(slot.live(now)),
+        };
+        records.extend(earlier);
+        let time = slot.live(now).map_or(time, |earlier| earlier.time().max(time));
+        self.write(slot, Some(value_of(&window_rows::encode(&records, time))));
     }
 
     /// Writes the highest serial of an erased window. The row lasts at least as long as before.

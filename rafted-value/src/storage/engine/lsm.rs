@@ -5,6 +5,7 @@
 //! This file uses parts of the library that are hidden from its documentation, and `checks.rs` reads its file format.
 //! So the library's version is pinned. Before you raise it, run the engine's tests, including the long ones.
 
+pub(super) mod remains;
 mod checks;
 
 use std::collections::BTreeSet;
@@ -27,8 +28,8 @@ use lsm_tree::{
 };
 use parking_lot::{Mutex, RwLock};
 
-use super::{CacheStats, Change, Engine, FileStats, Files, Row, View};
-use crate::disk::{self, Disk, RealDisk};
+use super::{CacheStats, Change, Engine, FileCheck, FileStats, Files, Row, View};
+use crate::disk::{self, Disk, RealDisk, create_private_dir};
 
 /// The size at which a compaction begins a new file.
 const FILE_BYTES: u64 = 32 << 20;
@@ -40,7 +41,11 @@ const MAX_UNMERGED: usize = u8::MAX as usize;
 /// The library's limit on the length of a key.
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
 /// The maximum number of data files that all tables together keep open for reads.
-const MAX_OPEN_FILES: usize = 512;
+const MAX_OPEN_FILES: u64 = 512;
+/// These files also take at most `1 / OPEN_FILES_SHARE` of the process's limit. Flushes and connections need the rest.
+const OPEN_FILES_SHARE: u64 = 4;
+/// The folder beside the trees that gets the files which other programs have left among data files.
+const FOREIGN: &str = "foreign";
 /// The pause before an operation is repeated because the process has too many open files.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum number of these pauses for one operation. Together they take ten minutes.
@@ -87,11 +92,35 @@ impl LsmEngine {
         self.registry.lock().trees.iter().filter(|entry| entry.name == name).find_map(|entry| entry.tree.upgrade())
     }
 
+    /// Moves everything but data files out of their folder, because the library would refuse to open the tree.
+    fn move_foreign_files(&self, name: &str) -> io::Result<()> {
+        let dir = checks::data_dir(&self.dir.join(name));
+        let is_id = |text: &str| text.parse::<u64>().is_ok_and(|id| id.to_string() == text);
+        let target = self.dir.join(FOREIGN).join(format!("{name}-{:08x}", crate::runtime::random::<u32>()));
+        for entry in fs::read_dir(&dir).map_err(|error| named(&dir, error))? {
+            let entry = entry?;
+            if entry.file_name().to_str().is_some_and(is_id) && !entry.path().is_dir() {
+                continue;
+            }
+            let (from, to) = (entry.path(), target.join(entry.file_name()));
+            fs::create_dir_all(&target).and_then(|()| fs::rename(&from, &to)).map_err(|error| {
+                let from = from.display();
+                io::Error::other(format!(
+                    "{from} does not belong to its table, and cannot be moved: {error}; remove it"
+                ))
+            })?;
+            tracing::warn!(from = %from.display(), to = %to.display(), "moved a foreign file out of a table");
+        }
+        Ok(())
+    }
+
     /// Opens a tree. If the file `current` is missing, the library creates an empty tree.
     fn load(&self, name: &str) -> io::Result<Box<dyn Files>> {
         let dir = self.dir.join(name);
         let (cache, descriptors) = self.caches.get_or_init(|| {
-            (Arc::new(Cache::with_capacity_bytes(self.cache_bytes)), Arc::new(DescriptorTable::new(MAX_OPEN_FILES)))
+            let files = disk::max_open_files().map_or(MAX_OPEN_FILES, |limit| limit / OPEN_FILES_SHARE);
+            let files = files.clamp(1, MAX_OPEN_FILES) as usize;
+            (Arc::new(Cache::with_capacity_bytes(self.cache_bytes)), Arc::new(DescriptorTable::new(files)))
         });
         let (sequence, committed) = (SequenceNumberCounter::default(), SequenceNumberCounter::default());
         let tree = call(&dir, || {
@@ -132,7 +161,10 @@ impl LsmEngine {
 impl Engine for LsmEngine {
     fn create(&self, name: &str) -> io::Result<Box<dyn Files>> {
         let dir = self.dir.join(name);
-        RealDisk.create_dir_all(&self.dir).and_then(|()| fs::create_dir(&dir)).map_err(|error| named(&dir, error))?;
+        RealDisk
+            .create_dir_all(&self.dir)
+            .and_then(|()| create_private_dir(&dir))
+            .map_err(|error| named(&dir, error))?;
         // Sync the parent, too. An earlier call may have created `self.dir`, and failed before its sync.
         call(&dir, || Ok(RealDisk.sync_dir(&self.dir.join("..")).and_then(|()| RealDisk.sync_dir(&self.dir))?))
             .and_then(|()| self.load(name))
@@ -155,6 +187,7 @@ impl Engine for LsmEngine {
                 let mut temporary = names.iter().filter(|name| name.starts_with(".tmp"));
                 Ok(temporary.try_for_each(|name| fs::remove_file(dir.join(name)))?)
             })?;
+            self.move_foreign_files(name)?;
             self.load(name)
         })
     }
@@ -173,7 +206,7 @@ impl Engine for LsmEngine {
         let listed = retrying(|| fs::read_dir(&self.dir)).and_then(|entries| {
             for entry in entries {
                 let entry = entry?;
-                if entry.file_type()?.is_dir() {
+                if entry.file_type()?.is_dir() && entry.file_name() != FOREIGN {
                     names.push(entry.file_name().to_string_lossy().into_owned());
                 }
             }
@@ -184,8 +217,13 @@ impl Engine for LsmEngine {
         Ok(names)
     }
 
-    fn verify(&self, name: &str) -> io::Result<u64> {
-        retrying(|| checks::every_byte(&self.dir.join(name)))
+    fn checks(&self, name: &str) -> io::Result<Vec<FileCheck>> {
+        let dir = self.dir.join(name);
+        let check = |file| -> FileCheck {
+            let dir = dir.clone();
+            Box::new(move || retrying(|| checks::every_byte(&dir, &file)))
+        };
+        Ok(retrying(|| checks::current_files(&dir))?.into_iter().map(check).collect())
     }
 
     fn cache(&self) -> CacheStats {

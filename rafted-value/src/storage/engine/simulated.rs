@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crc32c::crc32c;
 use parking_lot::Mutex;
 
-use super::{CacheStats, Change, Engine, FileStats, Files, Row, View};
+use super::{CacheStats, Change, Engine, FileCheck, FileStats, Files, Row, View};
 use crate::disk::{Disk, DiskFile};
 
 /// The end of the name of a file that is still being written.
@@ -105,8 +105,9 @@ impl Engine for SimulatedEngine {
         Ok(names)
     }
 
-    fn verify(&self, name: &str) -> io::Result<u64> {
-        Ok(self.load(name)?.bytes)
+    fn checks(&self, name: &str) -> io::Result<Vec<FileCheck>> {
+        let (engine, name) = (self.clone(), name.to_owned());
+        Ok(vec![Box::new(move || Ok(engine.load(&name)?.bytes))])
     }
 
     fn cache(&self) -> CacheStats {

@@ -380,3 +380,34 @@ fn a_commit_on_a_full_disk_is_undone_and_can_be_repeated() {
         assert!(read_all(&*old) == rows_of(0, 10) && read_all(&*files.view()) == rows_of(1, 10));
     });
 }
+
+#[test]
+fn checks_of_an_open_table_pass_after_a_compaction_and_find_a_flipped_bit() {
+    with_each_engine(|engine, dir| {
+        let files = engine.create(TABLE).unwrap();
+        (0..3).for_each(|round| put(&*files, rows_of(round, 50)).unwrap());
+        let checks = engine.checks(TABLE).unwrap();
+        files.compact_all().unwrap();
+        assert!(checks.into_iter().all(|check| check().is_ok()));
+        let (path, mut content) = contents(dir).into_iter().max_by_key(|(_, content)| content.len()).unwrap();
+        content[1_000] ^= 1;
+        fs::write(path, content).unwrap();
+        assert_eq!(engine.verify(TABLE).unwrap_err().kind(), ErrorKind::InvalidData);
+    });
+}
+
+#[test]
+fn foreign_files_are_no_damage_and_outlive_their_table() {
+    with_system_engine(|engine, dir| {
+        put(&*engine.create(TABLE).unwrap(), rows_of(7, 50)).unwrap();
+        let folder = dir.join(TABLE).join("tables");
+        fs::create_dir(folder.join("99")).unwrap();
+        let names = ["0.bak", "00", "99/notes"];
+        names.iter().for_each(|name| fs::write(folder.join(name), name).unwrap());
+        engine.verify(TABLE).unwrap();
+        assert!(read_all(&*engine.open(TABLE).unwrap().view()) == rows_of(7, 50));
+        assert_eq!(engine.list().unwrap(), [TABLE]);
+        engine.remove(TABLE).unwrap();
+        assert_eq!(contents(dir).into_values().collect::<Vec<_>>(), names.map(str::as_bytes));
+    });
+}

@@ -47,6 +47,8 @@ pub(super) struct SnapshotFile {
     path: PathBuf,
     length: u64,
     kept: AtomicBool,
+    /// Whether readers free the disk space of the bytes that they have read.
+    is_consumed: AtomicBool,
 }
 
 impl SnapshotFile {
@@ -61,7 +63,7 @@ impl SnapshotFile {
     /// file.
     pub(super) fn without_length(files: &SnapshotDir, threads: &Threads, name: &str) -> Self {
         let (threads, disk, path) = (threads.clone(), files.disk.clone(), files.dir.join(name));
-        Self { threads, disk, path, length: 0, kept: AtomicBool::new(true) }
+        Self { threads, disk, path, length: 0, kept: AtomicBool::new(true), is_consumed: AtomicBool::new(false) }
     }
 
     pub(super) fn name(&self) -> String {
@@ -116,6 +118,13 @@ impl Source {
         }
     }
 
+    /// Makes a temporary file shrink while it is read. Afterwards, each byte can be read only once.
+    pub(super) fn consume(&self) {
+        if let Self::File(file) = self {
+            file.is_consumed.store(!file.kept.load(Ordering::Acquire), Ordering::Release);
+        }
+    }
+
     /// Returns a reader that begins at the first byte and has its own buffer.
     pub(super) fn reader(&self) -> SourceReader {
         SourceReader { source: self.clone(), offset: 0, buffer: Bytes::new() }
@@ -135,6 +144,11 @@ impl Read for SourceReader {
             let left = self.source.length() - self.offset;
             let length = usize::try_from(left).unwrap_or(usize::MAX).min(BUFFER_BYTES);
             self.buffer = self.source.read(self.offset, length)?;
+            if let Source::File(file) = &self.source
+                && file.is_consumed.load(Ordering::Acquire)
+            {
+                file.disk.discard(&file.path, self.offset, length as u64);
+            }
             self.offset += length as u64;
         }
         let taken = self.buffer.split_to(into.len().min(self.buffer.len()));

@@ -35,8 +35,10 @@ const FRAME_BYTES: usize = 256 << 10;
 /// The maximum size of a frame's body when reading. A header that states a larger length is treated as damaged, and no
 /// memory is allocated for the body.
 const MAX_FRAME_BYTES: usize = 1 << 20;
-const HEADER_BYTES: usize = 6;
-const CHECKSUM_BYTES: usize = 4;
+/// The length of the magic bytes and the id.
+pub(super) const START_BYTES: usize = MAGIC.len() + 8;
+pub(super) const HEADER_BYTES: usize = 6;
+pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// The kind of a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -139,7 +141,7 @@ pub(super) const fn format() -> u8 {
 
 /// Returns a snapshot's random id and its first piece.
 pub(super) fn beginning(mut input: impl Read) -> io::Result<(u64, Head)> {
-    let mut start = [0; MAGIC.len() + 8];
+    let mut start = [0; START_BYTES];
     input.read_exact(&mut start)?;
     let [.., a, b, c, d, e, f, g, h] = start;
     let id = u64::from_le_bytes([a, b, c, d, e, f, g, h]);

@@ -36,6 +36,8 @@ pub(crate) const MAX_RECEIVES: usize = 2;
 pub(crate) const MAX_KEPT_PARTS: usize = 4;
 /// How long a part is kept. A sender that is still alive resumes its transfer within seconds.
 pub(crate) const MAX_PART_AGE: Duration = Duration::from_secs(120);
+/// How long a snapshot that did not fit is remembered. Its sender may need minutes to prepare the next one.
+const MAX_UNFIT_AGE: Duration = Duration::from_secs(600);
 
 /// The received parts of snapshots on one node.
 pub(crate) struct Parts {
@@ -50,6 +52,8 @@ struct Table {
     kept: BTreeMap<u64, PartialTransfer>,
     /// The replicas that are receiving a snapshot.
     receiving: BTreeSet<u64>,
+    /// For each replica whose last snapshot did not fit on the disk: the bytes that it needed, and the time.
+    unfit: BTreeMap<u64, (u64, Duration)>,
     is_swept: bool,
 }
 
@@ -112,6 +116,20 @@ impl Parts {
         table.receiving.insert(replica);
         let spool = kept.map_or_else(new, |kept| kept.spool);
         Ok(Receiving { parts: self.clone(), replica, id, spool: Some(spool) })
+    }
+
+    pub(super) fn set_unfit(&self, replica: u64, bytes: Option<u64>) {
+        let unfit = &mut self.table.lock().unfit;
+        unfit.remove(&replica);
+        unfit.extend(bytes.map(|bytes| (replica, (bytes, self.clock.monotonic()))));
+    }
+
+    /// Returns the sizes that [`Parts::set_unfit`] has recorded within `max_age`.
+    pub(super) fn unfit(&self, max_age: Duration) -> BTreeMap<u64, u64> {
+        let (now, mut table) = (self.clock.monotonic(), self.table.lock());
+        table.unfit.retain(|_, (_, at)| now.saturating_sub(*at) < MAX_UNFIT_AGE);
+        let recent = table.unfit.iter().filter(|(_, (_, at))| now.saturating_sub(*at) < max_age);
+        recent.map(|(replica, (bytes, _))| (*replica, *bytes)).collect()
     }
 
     fn sweep_later(self: &Arc<Self>) {

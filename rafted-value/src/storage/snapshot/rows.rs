@@ -23,7 +23,7 @@ use super::file::{Source, SourceReader, Spool};
 use super::format::{FrameReader, FrameWriter, Kind};
 use crate::codec::{Coded, Malformed, Reader, Writer, coded};
 use crate::storage::engine::Change;
-use crate::storage::tables::TreeBase;
+use crate::storage::tables::{SalvagedBase, TreeBase};
 use crate::value::table::Table;
 
 /// Rows are added to a piece until it has this size.
@@ -45,6 +45,15 @@ impl NamedTree {
     pub(super) fn decode(piece: &[u8]) -> io::Result<Self> {
         Self::read(&mut Reader::new(Bytes::copy_from_slice(piece), "name of a table")).map_err(malformed)
     }
+
+    /// Checks the number of flushes that the tree's files have.
+    fn check(&self, found: u64) -> io::Result<()> {
+        let Self { name, flushes, .. } = self;
+        if found != *flushes && found != flushes + 1 {
+            return Err(damaged(&format!("it needs the table {name} after {flushes} flushes, but found {found}")));
+        }
+        Ok(())
+    }
 }
 
 /// Writes the rest of the snapshot `id`.
@@ -61,18 +70,32 @@ pub(super) fn write(mut frames: FrameWriter<Spool>, id: u64, table: &Table) -> i
 pub(super) fn read(mut frames: Frames, open: impl FnOnce(&str) -> io::Result<TreeBase>) -> io::Result<Table> {
     let mut table = Table::default();
     if let Some(piece) = next_piece(&mut frames, Kind::Tree)? {
-        let NamedTree { name, flushes, snapshot, freed_bytes } = NamedTree::decode(&piece)?;
-        let base = open(&name)?;
-        let (found, is_complete) = (base.flushes(), base.includes(snapshot));
-        if found != flushes && found != flushes + 1 {
-            return Err(damaged(&format!("it needs the table {name} after {flushes} flushes, but found {found}")));
-        }
+        let tree = NamedTree::decode(&piece)?;
+        let base = open(&tree.name)?;
+        tree.check(base.flushes())?;
+        let is_complete = base.includes(tree.snapshot);
         table = Table::on(Arc::new(base));
         if is_complete {
             return Ok(table);
         }
-        table.note_freed(freed_bytes);
+        table.note_freed(tree.freed_bytes);
     }
+    add_changes(frames, table)
+}
+
+/// Like [`read`], but uses the changes even if the tree has them, because its copy may be damaged.
+pub(super) fn read_salvaged(
+    mut frames: Frames,
+    open: impl FnOnce(&str) -> io::Result<SalvagedBase>,
+) -> io::Result<Table> {
+    let Some(piece) = next_piece(&mut frames, Kind::Tree)? else { return add_changes(frames, Table::default()) };
+    let tree = NamedTree::decode(&piece)?;
+    let base = open(&tree.name)?;
+    base.flushes().map_or(Ok(()), |found| tree.check(found))?;
+    add_changes(frames, Table::on(Arc::new(base)))
+}
+
+fn add_changes(mut frames: Frames, mut table: Table) -> io::Result<Table> {
     changes(&mut frames).try_for_each(|change| change.map(|(key, value)| table.set(key, value)))?;
     frames.end().map(|()| table)
 }

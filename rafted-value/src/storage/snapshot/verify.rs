@@ -38,8 +38,9 @@ pub(crate) fn verify(
     let flaw = |offset: u64, what: String| SnapshotFlaw { file: file.clone(), offset, what };
     let (length, checked) = match &file {
         None => (pointer.inline.len() as u64, check_frames(&pointer.inline[..], &pointer.meta)),
-        Some(path) => match disk.open(path) {
+        Some(path) => match disk.open_to_read(path) {
             Ok(file) => {
+                file.drop_cache();
                 let length = file.len()?;
                 let reader = BufReader::with_capacity(BUFFER_BYTES, FileReader { file, offset: 0, length });
                 (length, check_frames(reader, &pointer.meta))

@@ -94,10 +94,13 @@ impl SnapshotStore {
         let Some(table) = self.table().filter(|table| has_rows && source.length() >= table.min_flush_bytes()) else {
             return rows::read(frames, |_| Err(damaged("it names files of its sender")));
         };
+        let id = runtime::random();
+        let (_, copy) = rows::copy_value(source, id, self.spool(id))?;
+        // The disk may have room for only one copy of the rows, beside the old tree.
+        source.consume();
         let rows = Table::on(Arc::new(table.create_tree(rows::changes(&mut frames))?));
         frames.end()?;
-        let id = runtime::random();
-        *source = rows::write(rows::copy_value(source, id, self.spool(id))?.1, id, &rows)?;
+        *source = rows::write(copy, id, &rows)?;
         Ok(rows)
     }
 
@@ -136,6 +139,7 @@ impl SnapshotBody {
         }
         let (needed, (_, room)) = (base.tree.bytes(), store.log_size().await);
         if needed > room {
+            store.wal.lend_space_for(needed - room);
             return Err(io::Error::other(format!("its copy needs {needed} bytes, but the disk has {room} free")));
         }
         let (source, waiting) = (self.0.source.clone(), Arc::new(()));

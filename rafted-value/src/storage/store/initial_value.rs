@@ -55,7 +55,7 @@ impl Store {
                 return Err(not_allowed(format!("replica {replica} is not one of the members")));
             }
             // Fail early if the disk is full, because saving the snapshot would block until the disk has room.
-            if self.wal().is_full() {
+            if self.wal().is_short() {
                 return Err(failed(&"the disk is full"));
             }
             let membership = all_voting(members);

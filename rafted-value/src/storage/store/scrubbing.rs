@@ -36,15 +36,20 @@ impl Store {
     /// Stores the time at which the last complete scrub began.
     #[doc(hidden)]
     pub async fn set_scrubbed_at(&self, time: LogTime) -> io::Result<()> {
+        self.replace_file(FILE, time.as_millis().to_le_bytes().into()).await
+    }
+
+    /// Replaces a small file in the data directory atomically.
+    pub(super) async fn replace_file(&self, name: &'static str, content: Vec<u8>) -> io::Result<()> {
         let store = self.clone();
         let write = move || {
             let Some(files) = &store.inner.files else { return Ok(()) };
             // This lock keeps `close` from unlocking the directory.
             let _node = store.inner.node.lock();
             store.wal().not_closed()?;
-            let (path, unfinished) = (files.dir.join(FILE), files.dir.join(FILE).with_extension("tmp"));
+            let (path, unfinished) = (files.dir.join(name), files.dir.join(name).with_extension("tmp"));
             let file = files.disk.create(&unfinished)?;
-            file.write_at(&time.as_millis().to_le_bytes(), 0)?;
+            file.write_at(&content, 0)?;
             file.sync()?;
             files.disk.rename(&unfinished, &path)?;
             files.disk.sync_dir(&files.dir)

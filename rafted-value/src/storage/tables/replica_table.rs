@@ -53,8 +53,8 @@ pub(crate) struct ReplicaTable {
     /// Otherwise a large backlog, as after an upgrade, would take all room, and commands would wait for each flush.
     backlog_bytes: AtomicU64,
     may_compact: Notify,
-    /// Keeps the directory locked while files are written.
-    _wal: Wal,
+    /// Lends space on a full disk, and keeps the directory locked while files are written.
+    wal: Wal,
 }
 
 /// The exclusive right to change a replica's snapshot and tree. A build has it from the moment at which it copies the
@@ -83,7 +83,7 @@ impl ReplicaTable {
         *starts += 1;
         let (usage, freed_bytes, backlog_bytes, may_compact) = Default::default();
         let start = *starts;
-        Arc::new(Self { tables, state, replica, start, usage, freed_bytes, backlog_bytes, may_compact, _wal: wal })
+        Arc::new(Self { tables, state, replica, start, usage, freed_bytes, backlog_bytes, may_compact, wal })
     }
 
     pub(crate) async fn turn(&self) -> io::Result<Turn> {
@@ -157,6 +157,7 @@ impl ReplicaTable {
     /// Records whether a flush, or its snapshot, has failed.
     pub(crate) fn note_flush(&self, error: Option<&io::Error>) {
         *self.state.failed_flush.lock() = error.map(|error| {
+            self.wal.lend_space_after(error);
             tracing::error!(%error, "a table or its snapshot was not written; nothing is lost, and the write is retried");
             (format!("its files cannot be written: {error}"), self.tables.clock.monotonic() + RETRY)
         });
@@ -189,7 +190,7 @@ impl ReplicaTable {
         let compacted =
             if is_rewrite_due && needed < room { tree.compact_all().map(|()| true) } else { tree.compact() };
         if !compacted.inspect_err(|error| self.fail_unless_transient(error))? {
-            return if is_rewrite_due { Err(lacks_room(needed, room)) } else { Ok(false) };
+            return if is_rewrite_due { Err(self.lacks_room(needed, room)) } else { Ok(false) };
         }
         Ok(true)
     }
@@ -199,21 +200,23 @@ impl ReplicaTable {
         let Some(tree) = self.tree() else { return Ok(()) };
         let (needed, room) = (tree.live_bytes(), self.tables.free_disk_bytes()?);
         if needed >= room {
-            return Err(lacks_room(needed, room));
+            return Err(self.lacks_room(needed, room));
         }
         tree.compact_all().inspect_err(|error| self.fail_unless_transient(error))
     }
 
     /// After a failed sync, the content of the files is unknown. So such an error counts as damage.
     fn fail_unless_transient(&self, error: &io::Error) {
+        self.wal.lend_space_after(error);
         if !is_transient(error) {
             self.fail(error);
         }
     }
-}
 
-fn lacks_room(needed: u64, room: u64) -> io::Error {
-    io::Error::other(format!("that needs {needed} bytes, but the disk has {room} free"))
+    fn lacks_room(&self, needed: u64, room: u64) -> io::Error {
+        self.wal.lend_space_for(needed.saturating_sub(room));
+        io::Error::other(format!("that needs {needed} bytes, but the disk has {room} free"))
+    }
 }
 
 /// The replica's share of the node's memory.
@@ -229,7 +232,7 @@ impl ReplicaTable {
 
     /// Returns how much data the value should now move to its table.
     pub(crate) fn bytes_to_move(&self) -> u64 {
-        let limit = self.tables.shares.movable;
+        let limit = self.tables.shares().movable;
         let (own, total) = (self.usage.movable.load(Relaxed), self.tables.usage.movable.load(Relaxed));
         let excess = total.saturating_sub(limit);
         let is_largest = excess > 0 && self.is_largest(|usage| &usage.movable);
@@ -280,7 +283,7 @@ impl ReplicaTable {
 
     /// Each flush writes a snapshot of the data that is still in memory. So a large backlog needs large flushes.
     fn max_change_bytes(&self) -> u64 {
-        let shares = self.tables.shares;
+        let shares = self.tables.shares();
         shares.changes.max(self.tables.usage.movable.load(Relaxed).saturating_sub(shares.movable) / 2)
     }
 

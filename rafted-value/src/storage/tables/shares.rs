@@ -38,8 +38,12 @@ impl Shares {
         let free = total.saturating_sub(RESERVED_BYTES);
         let free = free - THREAD_CACHE_BYTES.min(free / 2);
         let share = |divisor: u64| (free / divisor).max(MIN_SHARE_BYTES);
-        let (movable, changes) = ((free / 7).min(max_data / 3), share(10).min(max_data / 4));
-        Self { total, movable, changes, cache: share(12), log_cache: share(24) }
+        Self { total, movable: free / 7, changes: share(10), cache: share(12), log_cache: share(24) }.below(max_data)
+    }
+
+    /// Lowers the shares as [`Self::within`] does.
+    pub(super) fn below(self, max_data: u64) -> Self {
+        Self { movable: self.movable.min(max_data / 3), changes: self.changes.min(max_data / 4), ..self }
     }
 
     /// Returns the size from which a table's changes are worth a file.

@@ -9,6 +9,7 @@ use std::{fmt, io};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::disk::is_full;
 use crate::runtime::threads::Threads;
 use crate::storage::engine::{Change, Engine, Files, Row, View};
 use crate::sync::{AtomicBool, AtomicU64};
@@ -16,6 +17,8 @@ use crate::value::table::{Base, END};
 
 /// With this many unmerged writes, the next write waits for a compaction.
 const MAX_UNMERGED: usize = 24;
+/// Replaces [`MAX_UNMERGED`] if the compaction has no room, because the write may have the deletions that make room.
+const MAX_UNMERGED_ON_FULL_DISK: usize = 200;
 
 /// All files are rewritten once `1 / DELETED_SHARE` of their content is deleted.
 const DELETED_SHARE: u64 = 3;
@@ -172,10 +175,9 @@ impl Tree {
 
     /// Writes the changes of a snapshot that is durable. They free about `freed` bytes.
     pub(super) fn flush(&self, snapshot: u64, changes: impl Iterator<Item = Change>, freed: u64) -> io::Result<()> {
-        while self.files.stats().unmerged >= MAX_UNMERGED {
-            if !self.compact()? && self.files.stats().unmerged >= MAX_UNMERGED {
-                self.compact_all()?;
-            }
+        match self.limit_unmerged() {
+            Err(error) if is_full(&error) && self.files.stats().unmerged < MAX_UNMERGED_ON_FULL_DISK => {}
+            merged => merged?,
         }
         let flushes = self.latest.lock().head.flushes + 1;
         let head = Head { flushes, snapshot, freed_bytes: self.freed_bytes.load(Relaxed) + freed };
@@ -183,6 +185,15 @@ impl Tree {
         self.freed_bytes.fetch_add(freed, Relaxed);
         let mut latest = self.latest.lock();
         *latest = Arc::new(Generation { head, view: RwLock::new(self.files.view()) });
+        Ok(())
+    }
+
+    fn limit_unmerged(&self) -> io::Result<()> {
+        while self.files.stats().unmerged >= MAX_UNMERGED {
+            if !self.compact()? && self.files.stats().unmerged >= MAX_UNMERGED {
+                self.compact_all()?;
+            }
+        }
         Ok(())
     }
 

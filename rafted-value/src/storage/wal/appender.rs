@@ -11,6 +11,7 @@ use super::index::{Item, Location};
 use super::queue::{Batch, BatchedRecord, LogPhase, QueueState, Scrub};
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader, FIRST_OFFSET, UNUSED};
 use super::segment::{Segments, Slot, SpaceError};
+use super::space::Purpose;
 use super::{WalShared, lock};
 use crate::stats;
 
@@ -23,7 +24,7 @@ const MIN_RECLAIM_BYTES: usize = 256 * 1024;
 /// For large batches, a step reads more than `MIN_RECLAIM_BYTES`: it reads `RECLAIM_FACTOR * (size of the new batch)`
 /// bytes from the segment that is being reclaimed. So the oldest segment is emptied faster than new segments are
 /// filled, even if every record in it is live and must be copied. This limits the size of the log: see
-/// [`QueueState::segment_to_reclaim`].
+/// [`QueueState::oldest`].
 const RECLAIM_FACTOR: usize = 4;
 /// Live records *pin* the oldest segment: they prevent it from being freed. The log notifies a replica that has more
 /// than `min(PINNING_BYTES, segment capacity / PINNING_SHARE)` live bytes in that segment. The replica can then take a
@@ -32,6 +33,10 @@ const PINNING_BYTES: u64 = 1024 * 1024;
 const PINNING_SHARE: u64 = 16;
 /// The interval between retries while the disk is full.
 pub(super) const FULL_RETRY: Duration = Duration::from_millis(100);
+/// While space is scarce, the replicas that pin the oldest segment are notified this often.
+const PINNING_REMINDER: Duration = Duration::from_secs(2);
+
+const DISK_IS_FULL: &str = "the disk is full";
 
 /// The result of one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +65,8 @@ pub(crate) struct Appender {
     reclaimed: Slot,
     /// The last segment for which `notify_pinning` has notified the replicas. It notifies them only once per segment.
     notified: u64,
+    /// When the replicas were last notified again, because space is scarce.
+    reminded_at: Option<tokio::time::Instant>,
     /// The total numbers of entries and syncs at the last update of the metrics.
     measured: (u64, u64),
 }
@@ -96,21 +103,21 @@ impl QueueState {
         let oldest = (self.oldest_use..self.active_use).find(|&at| self.index.live_in(at) > 0)?;
         let used = self.active_use - oldest + 1;
         let live = self.index.live_bytes().div_ceil(capacity);
-        let allowed = if self.full { live + 2 } else { MIN_ALLOWED_SEGMENTS.max(2 * live + 2) };
+        let allowed = if self.space.is_short() { live + 2 } else { MIN_ALLOWED_SEGMENTS.max(2 * live + 2) };
         Some((oldest, used as i64 - allowed as i64))
     }
 
-    /// Returns the segment whose live records must be copied, so that it can be freed.
-    fn segment_to_reclaim(&self, capacity: u64, retired_below: u64) -> Option<u64> {
-        self.oldest(capacity).filter(|&(oldest, excess)| excess > 0 || oldest < retired_below).map(|(oldest, _)| oldest)
+    /// Whether the log has room for the copies of a segment's live records.
+    fn can_reclaim(&self, use_number: u64) -> bool {
+        self.space.allows(Purpose::Reclaiming, self.index.live_in(use_number))
     }
 
     /// Notifies the replicas that have a lot of live data in the oldest segment. This happens when the log has reached
     /// its allowed size. If the log then grows by one more segment, it must copy that data. Notifications are sent only
     /// once per segment.
     fn notify_pinning(&mut self, capacity: u64, notified: &mut u64) {
-        let Some((oldest, _)) = self.oldest(capacity).filter(|&(oldest, excess)| excess >= 0 && oldest > *notified)
-        else {
+        let is_due = |&(oldest, excess): &(u64, i64)| (excess >= 0 || self.space.is_scarce()) && oldest > *notified;
+        let Some((oldest, _)) = self.oldest(capacity).filter(is_due) else {
             return;
         };
         *notified = oldest;
@@ -134,6 +141,7 @@ impl Appender {
             waits_for: None,
             reclaimed,
             notified: UNUSED,
+            reminded_at: None,
             measured: (0, 0),
         }
     }
@@ -162,7 +170,7 @@ impl Appender {
         let mut state = lock(&shared.state);
         while !state.has_work() && state.phase == LogPhase::Open {
             state.appender_waits = true;
-            if !state.full {
+            if !state.space.is_scarce() {
                 state = shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
@@ -179,13 +187,46 @@ impl Appender {
 
     /// Retries preallocating segments, if the last attempt failed because the disk was full.
     pub(crate) fn retry_full_disk(&mut self) -> AppendStep {
-        if self.segments.full_retry_in.is_some() {
-            if let Err(error) = self.segments.prepare_again() {
-                return self.fail(&format!("a segment cannot be prepared: {error}"), Vec::new());
-            }
-            lock(&self.shared.state).full = self.segments.is_full();
+        if let Err(error) = self.segments.prepare_again() {
+            return self.fail(&format!("a segment cannot be prepared: {error}"), Vec::new());
         }
+        self.manage_space();
         AppendStep::Idle
+    }
+
+    /// Publishes the log's room. While space is scarce, also makes the log shrink, even if no caller writes.
+    fn manage_space(&mut self) {
+        let now = tokio::time::Instant::now();
+        let is_lending = lock(&self.shared.state).space.check_loan(now);
+        self.segments.set_lending(is_lending);
+        let room = if self.waits_for == Some(DISK_IS_FULL) { Some(0) } else { self.segments.room_bytes() };
+        let mut state = lock(&self.shared.state);
+        state.space.set_room(room, self.segments.segment_bytes);
+        if !state.space.is_scarce() {
+            return;
+        }
+        if self.reminded_at.is_none_or(|at| now >= at + PINNING_REMINDER) {
+            (self.reminded_at, self.notified) = (Some(now), UNUSED);
+        }
+        state.notify_pinning(self.capacity, &mut self.notified);
+        let first = self.segments.used.keys().next().filter(|first| **first < state.active_use);
+        if first.is_some_and(|&first| self.is_sparse(&state, first) && state.can_reclaim(first)) {
+            state.open().urgent = true;
+        }
+    }
+
+    /// Returns the segment whose live records must be copied, so that it can be freed.
+    fn segment_to_reclaim(&self, state: &QueueState) -> Option<u64> {
+        let (oldest, excess) = state.oldest(self.capacity)?;
+        let is_worthwhile = state.space.is_scarce() && self.is_sparse(state, oldest);
+        let is_due = excess > 0 || oldest < self.segments.retired_below || is_worthwhile;
+        (is_due && state.can_reclaim(oldest)).then_some(oldest)
+    }
+
+    /// Whether at most a quarter of a segment's content is live.
+    fn is_sparse(&self, state: &QueueState, use_number: u64) -> bool {
+        let content = self.segments.used.get(&use_number).map_or(0, |used| used.end.saturating_sub(FIRST_OFFSET));
+        state.index.live_in(use_number) <= content / 4
     }
 
     /// Writes one batch, if there is one.
@@ -239,16 +280,21 @@ impl Appender {
         metrics::histogram!(stats::LOG_SYNC_SECONDS).record(took.as_secs_f64());
         let length = batch.bytes.len() as u64;
         self.waits_for = None;
-        self.finish(batch, slot, took);
-        match self.segments.prepare(length) {
-            Ok(()) => AppendStep::Wrote,
-            Err(error) => self.fail(&format!("a segment cannot be prepared: {error}"), Vec::new()),
+        let is_scarce = self.finish(batch, slot, took);
+        if let Err(error) = self.segments.prepare(length) {
+            return self.fail(&format!("a segment cannot be prepared: {error}"), Vec::new());
         }
+        if is_scarce || self.segments.is_full() {
+            self.manage_space();
+        }
+        AppendStep::Wrote
     }
 
-    /// Updates the shared state after a batch was synced, and calls the batch's callbacks.
-    fn finish(&mut self, mut batch: Batch, slot: Slot, took: Duration) {
+    /// Updates the shared state after a batch was synced, and calls the batch's callbacks. Returns whether space is
+    /// scarce.
+    fn finish(&mut self, mut batch: Batch, slot: Slot, took: Duration) -> bool {
         let freed = self.segments.free(batch.oldest_use);
+        let room = self.segments.room_bytes();
         let active = self.segments.used.get(&slot.use_number).map(|used| used.segment.clone());
         let mut state = lock(&self.shared.state);
         let length = batch.bytes.len() as u64;
@@ -267,7 +313,8 @@ impl Appender {
             state.readers.insert(slot.use_number, active);
         }
         state.active_use = slot.use_number;
-        state.full = self.segments.is_full();
+        state.space.set_room(room, self.segments.segment_bytes);
+        let is_scarce = state.space.is_scarce();
         state.counters.batches += 1;
         state.counters.sync_times[stats::time_bucket(took)] += 1;
         state.counters.bytes += batch.bytes.len() as u64;
@@ -286,6 +333,7 @@ impl Appender {
         if is_scrubbing {
             self.continue_scrub();
         }
+        is_scarce
     }
 
     fn continue_scrub(&mut self) {
@@ -315,13 +363,15 @@ impl Appender {
     /// Keeps a batch for a later step, because the disk is full or the process has too many open files. It is too late
     /// to fail the batch's writes, because its records are already in the index, where readers can see them.
     fn delay(&mut self, batch: Batch, is_full: bool) -> AppendStep {
-        let reason = if is_full { "the disk is full" } else { "the process has too many open files" };
+        let reason = if is_full { DISK_IS_FULL } else { "the process has too many open files" };
         let mut state = lock(&self.shared.state);
         if self.waits_for != Some(reason) {
             tracing::error!(dir = %self.segments.dir.display(), reason, "log writes are waiting");
         }
         self.waits_for = Some(reason);
-        state.full |= is_full;
+        if is_full {
+            state.space.set_room(Some(0), self.segments.segment_bytes);
+        }
         let closing = state.phase != LogPhase::Open;
         drop(state);
         if closing {
@@ -347,7 +397,7 @@ impl Appender {
             state.notify_pinning(self.capacity, &mut self.notified);
             let queued = state.queue.front().map_or(0, Batch::body_length);
             let budget = MIN_RECLAIM_BYTES.max(RECLAIM_FACTOR * queued);
-            state.segment_to_reclaim(self.capacity, self.segments.retired_below).map(|use_number| (use_number, budget))
+            self.segment_to_reclaim(&state).map(|use_number| (use_number, budget))
         };
         let candidates = match segment_to_reclaim {
             Some((use_number, budget)) => self.candidates(use_number, budget)?,

@@ -46,16 +46,16 @@ async fn run(appender: Arc<Mutex<Appender>>, shared: Arc<WalShared>, disk: Arc<d
 /// Waits for work. While the disk is full, this function also periodically retries preallocating the log's next files.
 async fn wait(appender: &Mutex<Appender>, shared: &WalShared) {
     loop {
-        let is_full = {
+        let is_scarce = {
             let mut state = lock(&shared.state);
             state.appender_waits = !state.has_work() && state.phase == LogPhase::Open;
             if !state.appender_waits {
                 return;
             }
-            state.full
+            state.space.is_scarce()
         };
         let called = shared.work_for_task.notified();
-        if !is_full {
+        if !is_scarce {
             called.await;
         } else if tokio::time::timeout(FULL_RETRY, called).await.is_err() {
             // Ignore the result. If the retry fails, it marks the log as failed, so the next step returns `Stopped`.

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use super::index::{Index, Item, Location};
 use super::record::{BATCH_HEADER_BYTES, Record};
 use super::segment::SegmentFile;
+use super::space::Space;
 use super::{Done, Pinned};
 use crate::stats::TimeCounts;
 
@@ -147,8 +148,7 @@ pub(super) struct QueueState {
     pub(super) is_wake_pending: bool,
     /// The replica that has queued entries most recently (`wake.rs`).
     pub(super) last_replica: Option<u64>,
-    /// Whether the disk is too full to preallocate the spare segments.
-    pub(super) full: bool,
+    pub(super) space: Space,
     /// When the appender began to work on its current batch; `None` between two batches.
     pub(super) writing_since: Option<Instant>,
     pub(super) counters: Counters,
@@ -186,7 +186,7 @@ impl QueueState {
             appender_waits: false,
             is_wake_pending: false,
             last_replica: None,
-            full: false,
+            space: Space::default(),
             writing_since: None,
             counters: Counters::default(),
             pins: BTreeMap::new(),

@@ -209,7 +209,7 @@ pub(crate) fn change_version(header: &mut [u8], version: u16, salt: &Salt, use_n
     put_u32(header, 44, crc);
 }
 
-fn location_crc(salt: &Salt, use_number: u64, offset: u64, bytes: &[u8]) -> u32 {
+pub(super) fn location_crc(salt: &Salt, use_number: u64, offset: u64, bytes: &[u8]) -> u32 {
     let mut seed = [0; 32];
     seed[..16].copy_from_slice(salt);
     seed[16..24].copy_from_slice(&use_number.to_le_bytes());

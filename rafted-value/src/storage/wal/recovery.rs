@@ -51,6 +51,7 @@ pub(super) fn recover(disk: Arc<dyn Disk>, dir: &Path, config: &WalConfig) -> Re
         salt: found.salt.or(config.salt).unwrap_or_else(crate::runtime::random),
         segment_bytes: config.segment_bytes,
         reserve: config.reserve_segments,
+        is_lending: false,
         used: BTreeMap::new(),
         spares: found.spares.into_iter().map(|found| spare(found.segment, found.length)).collect(),
         next_number: found.next_number,

@@ -29,7 +29,7 @@ impl Wal {
 
     /// Makes the appender take a step, even if nothing is queued.
     async fn write_batch(&self) -> io::Result<()> {
-        if self.is_full() {
+        if self.is_short() {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
         }
         until_written(|done| self.submit(Some(done), |_| Ok(()))).await

@@ -86,6 +86,8 @@ pub(crate) struct Segments {
     pub(crate) segment_bytes: u64,
     /// How many spare segments to keep.
     pub(crate) reserve: usize,
+    /// While this is set, one spare is enough (`space.rs`).
+    pub(crate) is_lending: bool,
     /// The segments in use, keyed by their consecutive use numbers. The map is never empty, and its last segment is the
     /// active one.
     pub(crate) used: BTreeMap<u64, Used>,
@@ -120,9 +122,14 @@ impl Segments {
         if let Some(active) = self.used.get_mut(&use_number)
             && active.end + length <= limit
         {
-            let filled = fill(&active.segment, active.filled, active.end + length, limit)?;
-            active.filled = filled;
-            return Ok(Slot { use_number, offset: active.end });
+            match fill(&active.segment, active.filled, active.end + length, limit) {
+                // The active file cannot grow, but a spare already has the space.
+                Err(SpaceError::Full) if self.spares.iter().any(|spare| spare.filled >= FIRST_OFFSET + length) => {}
+                filled => {
+                    active.filled = filled?;
+                    return Ok(Slot { use_number, offset: active.end });
+                }
+            }
         }
         self.roll(length, sequence)
     }
@@ -184,7 +191,20 @@ impl Segments {
                 self.spares.push(Spare { segment: used.segment, filled: used.filled });
             }
         }
-        while self.spares.len() > self.reserve && !freed.is_empty() {
+        if !freed.is_empty() {
+            self.remove_extra_spares();
+        }
+        freed
+    }
+
+    pub(crate) fn set_lending(&mut self, is_lending: bool) {
+        if std::mem::replace(&mut self.is_lending, is_lending) != is_lending {
+            self.remove_extra_spares();
+        }
+    }
+
+    fn remove_extra_spares(&mut self) {
+        while self.spares.len() > self.wanted_spares() {
             let Some(at) = (0..self.spares.len()).min_by_key(|&at| self.spares[at].filled) else {
                 break;
             };
@@ -195,7 +215,6 @@ impl Segments {
                 break;
             }
         }
-        freed
     }
 
     /// Removes the spares, and makes the next batch go to a new file.
@@ -212,7 +231,7 @@ impl Segments {
 
     /// Whether no retired segment is in use, and new spares are ready for a full disk.
     pub(crate) fn has_replaced_retired(&self) -> bool {
-        self.used.range(..self.retired_below).next().is_none() && self.ready() >= self.reserve
+        self.used.range(..self.retired_below).next().is_none() && self.ready() >= self.wanted_spares()
     }
 
     /// Retries the failed removals, and makes all removals durable.
@@ -232,7 +251,7 @@ impl Segments {
     pub(crate) fn prepare(&mut self, written: u64) -> io::Result<()> {
         for _ in 0..=written / FILL_BYTES {
             self.prepare_once()?;
-            if self.full_retry_in.is_some() || self.ready() >= self.reserve {
+            if self.full_retry_in.is_some() || self.ready() >= self.wanted_spares() {
                 break;
             }
         }
@@ -247,10 +266,11 @@ impl Segments {
             }
         }
         match self.prepare_step() {
-            // If the disk is marked as full, keep the mark until all spares are ready. The node refuses commands while
-            // the mark is set. If the mark were cleared earlier, the node would flap between accepting and refusing
-            // commands.
-            Ok(()) if self.full_retry_in.is_some() && self.ready() < self.reserve => self.full_retry_in = Some(0),
+            // If the disk is marked as full, keep the mark until all spares are ready. Otherwise the node would flap
+            // between accepting and refusing commands.
+            Ok(()) if self.full_retry_in.is_some() && self.ready() < self.wanted_spares() => {
+                self.full_retry_in = Some(0)
+            }
             Ok(()) => self.full_retry_in = None,
             Err(SpaceError::Full) => self.full_retry_in = Some(FULL_RETRY_BATCHES),
             // Running out of file descriptors does not mean that the disk is full. So do not mark the disk as full. If
@@ -276,6 +296,10 @@ impl Segments {
         Ok(())
     }
 
+    fn wanted_spares(&self) -> usize {
+        if self.is_lending { 1 } else { self.reserve }
+    }
+
     fn ready(&self) -> usize {
         self.spares.iter().filter(|spare| spare.filled >= self.segment_bytes).count()
     }
@@ -289,7 +313,7 @@ impl Segments {
                 self.syncs += 1;
                 spare.segment.file.sync().map_err(SpaceError::Failed)?;
             }
-        } else if self.spares.len() < self.reserve {
+        } else if self.spares.len() < self.wanted_spares() {
             // Create a spare only if the disk has room for the whole file. If there is less free space, leave it for
             // snapshots and for the file that stores the node's identity.
             if self.disk.available_bytes(&self.dir)? < limit {
@@ -304,7 +328,18 @@ impl Segments {
     /// Whether the disk is marked as full. The mark is set when preparing a spare runs out of space, and it stays set
     /// until all spares are ready.
     pub(crate) fn is_full(&self) -> bool {
-        self.full_retry_in.is_some() && self.ready() < self.reserve
+        self.full_retry_in.is_some() && self.ready() < self.wanted_spares()
+    }
+
+    /// While the disk is marked as full, returns how many bytes can still be written.
+    pub(crate) fn room_bytes(&self) -> Option<u64> {
+        let (_, active) = self.used.last_key_value().filter(|_| self.is_full())?;
+        let limit = self.segment_bytes;
+        // If a whole spare seems to fit, the number is misleading: a disk quota has refused the writes.
+        let free = self.disk.available_bytes(&self.dir).ok().filter(|free| *free < limit).unwrap_or(0);
+        let in_active = (active.filled + free - free % FILL_BYTES).min(limit).saturating_sub(active.end);
+        let in_spares = self.spares.iter().map(|spare| spare.filled.min(limit).saturating_sub(FIRST_OFFSET));
+        Some(in_active + in_spares.sum::<u64>())
     }
 
     fn create(&mut self) -> Result<Spare, SpaceError> {

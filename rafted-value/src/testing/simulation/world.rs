@@ -205,7 +205,7 @@ impl World {
                 }
             }
             let use_number = running.store.wal().active_use();
-            let is_full = running.store.wal().is_full();
+            let is_full = running.store.wal().is_short();
             let now = Observation { snapshot: status.snapshot, use_number, is_full };
             let before = self.observations.insert(node.name.clone(), now).unwrap_or_default();
             if status.snapshot > before.snapshot {

@@ -100,3 +100,34 @@ async fn a_tree_that_is_missing_or_outdated_is_refused() {
         assert!(matches!(refused.downcast_ref(), Some(StartError::Damaged { .. })), "{refused}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_verification_finds_nothing_in_changing_files_and_then_each_flipped_bit() {
+    let mut group = Group::start(&[true], 8).await;
+    let (store, replica) = (group.leader().store().clone(), group.leader().replica().spec().replica);
+    let verify = async || {
+        (store.verify_replica(replica, Some(1 << 20)).await.unwrap(), store.verify_log(Some(1 << 20)).await.unwrap())
+    };
+    for _ in 0..10 {
+        assert_eq!(tokio::join!(verify(), group.write(10, 7)), ((None, None), true));
+    }
+    settle().await;
+    let node = group.leader();
+    flip(node);
+    assert!(matches!(verify().await, (Some(reason), None) if reason.contains("tables")));
+    assert!(!node.replica().has_stopped());
+    flip(node);
+    // The header of each segment, the header of its first batch, and that batch's body.
+    for offset in [20, 4_100, 4_150] {
+        let segments = node.files("wal").into_iter().filter(|file| node.disk.content(file).len() > 4_150);
+        let flip_all = || segments.clone().for_each(|file| node.disk.flip_bit(&file, offset));
+        flip_all();
+        assert!(verify().await.1.is_some_and(|reason| reason.contains("a checksum is wrong")), "{offset}");
+        flip_all();
+    }
+    node.disk.flip_bit(&store.dir().join("node"), 20);
+    assert_eq!(verify().await, (None, None));
+    group.nodes[0].kill();
+    group.nodes[0].start().await.unwrap();
+    group.check().await;
+}

@@ -63,3 +63,29 @@ async fn a_long_replay_stays_within_the_limit_on_changes() {
     let peak = group.leader().replica().read_local(|value: &Counters, _| value.peak_bytes).unwrap();
     assert!(peak <= allowed && group.leader().stats().disk_bytes > 3 * allowed, "{peak} bytes of changes");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_restarts_without_any_free_space_keeps_running_commands_that_add_nothing() {
+    let mut group = Group::start(&[true], 1_000_000).await;
+    assert!(group.write(10, 1).await);
+    let disk = group.leader().disk.clone();
+    disk.set_capacity(Some(disk.used_bytes()));
+    group.nodes[0].kill();
+    group.nodes[0].start().await.unwrap();
+    group.until_writable().await;
+    while group.leader().store().log_stats().bytes < disk.used_bytes() {
+        assert!(group.write(100, 0).await, "{:?}", group.leader().store().log_stats());
+    }
+    group.check().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_replica_flushes_when_its_limit_is_lowered() {
+    let mut group = Group::start(&[true], 1_000_000).await;
+    assert!(group.write(1, 20).await);
+    settle().await;
+    assert!(group.leader().stats().change_bytes > 5 * ROW_BYTES);
+    group.leader().store().limit_movable_bytes(5 * ROW_BYTES);
+    eventually("the changes are flushed", || group.leader().stats().change_bytes == 0).await;
+    group.check().await;
+}

@@ -76,7 +76,8 @@ async fn a_scrub_drops_held_entries_and_waits_for_a_missed_deletion() {
 async fn a_scrub_waits_for_disk_space_and_skips_an_unchanged_replica() {
     let mut group = delete_secret(with_secret(&[true]).await).await;
     let (node, mut scrubber) = (group.leader(), Scrubber::new(group.leader().store().clone()));
-    node.disk.set_capacity(Some(node.disk.used_bytes()));
+    // Not even the space that the log lends is usable.
+    node.disk.set_capacity(Some(0));
     assert!(finish(&mut scrubber, node).await.unwrap_err().is_fault);
     node.disk.set_capacity(None);
     finish(&mut scrubber, node).await.unwrap();

@@ -36,6 +36,7 @@ messages! {
         Credit(i64),
         SetTimer { ticks: u64 },
         Fill(u64),
+        Empty,
     }
 }
 
@@ -59,6 +60,7 @@ impl Agent for Account {
                 let mut random = Random(seed);
                 Outcome::set(Self { ballast: (0..1_000).map(|_| random.number().to_string()).collect(), ..old }, 0)
             }
+            Command::Empty => Outcome::set(Self::default(), 0),
             Command::Credit(cents) => Outcome::set(Self { cents: old.cents + cents, ended, ..old }, 0),
             Command::SetTimer { .. } if old.begun != old.ended => Outcome::keep(0),
             Command::SetTimer { ticks } => Outcome::set(Self { begun, ..old }, 1).on_tick(OnTick::Timeout { ticks }),
@@ -140,6 +142,32 @@ pub async fn ballast(cluster: &Cluster<'_>, mut random: Random) {
     while cluster.continues(&mut random, MAX_PAUSE_MS).await {
         let _ = send(cluster, &format!("ballast-{}", random.below(4)), Command::Fill(random.number())).await;
     }
+}
+
+/// Checks that nodes without any free space start, answer queries and remove data, and later take new data again.
+pub async fn on_full_disks(cluster: &Cluster<'_>, mut random: Random) {
+    const KEY: &str = "on-full-disks";
+    let fill = async || send(cluster, KEY, Command::Fill(1)).await.map_err(|error| error.to_string());
+    let is_empty = async || PATIENT.until("a query works", async || read(cluster, KEY).await).await.ballast.is_empty();
+    PATIENT.until("the agent is filled", fill).await;
+    let check = async {
+        cluster.all_serving().await;
+        assert!(!is_empty().await);
+        let account = cluster.clients[0].agent::<Account>("default", KEY).unwrap();
+        // Only nodes with tables measure their disks.
+        if cluster.plan.memory_bytes.iter().all(Option::is_some) {
+            let grow = async || send(cluster, KEY, Command::Append(0)).await.err().map(|error| error.to_string());
+            PATIENT
+                .until("new data is refused", async || grow().await.filter(|text| text.contains("nearly full")))
+                .await;
+        }
+        let empty =
+            async || account.command(Command::Empty).idempotency("empty".parse().unwrap()).await.map_err(explained);
+        PATIENT.until("a removal works", empty).await;
+        assert!(is_empty().await);
+    };
+    cluster.faults.with_full_disks(&mut random, cluster, check).await;
+    PATIENT.until("new data is accepted again", fill).await;
 }
 
 /// Waits until the agents' transfers or timers have all ended, and their cents add up to 0.

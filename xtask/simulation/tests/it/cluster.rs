@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use raft_kv::{KeyedTypes, Kv};
-use rafted_value::StoreConfig;
+use rafted_value::{ReplicaId, StoreConfig};
 use testkit::Random;
 use testkit::faults::{Faults, Nodes};
 use testkit::fleet::World;
@@ -50,6 +50,8 @@ pub struct Cluster<'a> {
     /// How many workloads wait for a calm cluster. The next round waits for them.
     pub waiting_for_calm: Cell<usize>,
     pub has_ended: Cell<bool>,
+    /// The replicas in whose tables a bit was flipped, with their groups.
+    pub damaged: RefCell<Vec<(ReplicaId, String)>>,
 }
 
 impl<'a> Cluster<'a> {
@@ -70,6 +72,7 @@ impl<'a> Cluster<'a> {
             calm_since: Cell::new(Some(Instant::now())),
             waiting_for_calm: Cell::new(0),
             has_ended: Cell::new(false),
+            damaged: RefCell::default(),
         };
         (0..world.count()).for_each(|node| cluster.start(node));
         cluster.all_serving().await;
@@ -166,7 +169,8 @@ impl Nodes for Cluster<'_> {
         let builder = self.world.builder(node).store_config(store.with_faulty_disk(disk.clone(), SEGMENT_BYTES));
         let config = AgentsConfig::default().with_tick_interval(Duration::from_millis(100)).unwrap();
         let (registry, config) = (Arc::new((self.modules)()), config.with_shards(1).unwrap());
-        let (builder, types) = Agents::register(builder, KeyedTypes::new(), registry.clone(), &config).unwrap();
+        let types = KeyedTypes::new().with::<dist_agent::blob::Blob>();
+        let (builder, types) = Agents::register(builder, types, registry.clone(), &config).unwrap();
         self.machines.handle(node).spawn(async move {
             let ready = async {
                 let fleet = builder.start().await?;

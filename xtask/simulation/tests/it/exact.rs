@@ -2,14 +2,16 @@
 //! takes one step at a time, and retries it until its outcome is known. So the model knows every byte of both agents.
 //! Only the moment at which a timer or a call arrives is open, and the model learns that from the agent's journal.
 
+mod plain_keys;
 mod driver;
+mod unfinished;
 mod backups;
 mod listening;
 mod requests;
 mod model;
 mod subject;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,21 +26,29 @@ use testkit::faults::Nodes as _;
 pub use self::subject::{HOUR, SINK, Subject};
 use crate::cluster::{Cluster, PATIENT};
 
-/// The sink of all nodes. It notes the ids of the commands whose deliveries it has got.
+/// The duration of a call of the sink. It is so long that backups often contain deliveries.
+const CALL_TIME: Duration = Duration::from_millis(150);
+
+/// The sink of all nodes. For the id of each command, it notes the id of its delivery, which must never change.
 #[derive(Clone, Default)]
-pub struct Deliveries(Arc<Mutex<BTreeSet<u64>>>);
+pub struct Deliveries(Arc<Mutex<BTreeMap<u64, String>>>);
 
 impl Sink for Deliveries {
     async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
-        self.0.lock().insert(u64::from_le_bytes(delivery.payload.try_into().unwrap()));
+        let command = u64::from_le_bytes(delivery.payload.try_into().unwrap());
+        let first = self.0.lock().entry(command).or_insert_with(|| delivery.id.clone()).clone();
+        assert_eq!(delivery.id, first, "the delivery of the command {command} has got another id");
+        tokio::time::sleep(CALL_TIME).await;
         Ok(())
     }
 }
 
 /// Drives all pairs until the faults end. Returns the secrets that were erased, and not restored since.
 pub async fn run(cluster: &Cluster<'_>, deliveries: &Deliveries, mut random: Random) -> Vec<u64> {
+    let keys = plain_keys::run(cluster, Random(random.number()));
     let pairs = (0..cluster.plan.pairs).map(|pair| driver::drive(cluster, deliveries, pair, Random(random.number())));
-    join_all(pairs).await.concat()
+    let (erased, deleted) = tokio::join!(join_all(pairs), keys);
+    [erased.concat(), deleted].concat()
 }
 
 /// Requests a purge, or returns the progress of the one that was requested at the time `since`.

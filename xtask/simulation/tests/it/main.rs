@@ -10,6 +10,7 @@ mod run;
 mod exact;
 mod accounts;
 mod ledger;
+mod damage;
 mod replicas;
 mod cluster;
 mod plan;
@@ -85,6 +86,20 @@ fn a_flush_before_its_snapshot_is_found() {
     let found = runs.find(|run| run.finding.is_some()).expect("a seed finds the planted bug");
     println!("{}", found.verdict());
     Run::of(found.seed, false).assert_passed();
+}
+
+#[test]
+#[ignore = "long"]
+fn damaged_tables_are_replaced() {
+    const MAX_SEEDS: usize = 10;
+    let may_flip = |seed: &usize| {
+        let plan = Plan::new(&mut Random(*seed as u64));
+        let has_files = plan.bad_disk.is_some_and(|node| plan.memory_bytes[node] == Some(1 << 20));
+        let is_short = plan.memory_bytes.len() == 3 && plan.rounds == 2 && plan.max_pause_ms == 200;
+        has_files && is_short && plan.has(Feature::Rows) && plan.scale.max_row_bytes == 8_000
+    };
+    let runs = (0..).filter(may_flip).take(MAX_SEEDS).map(|seed| Run::of(seed, false));
+    assert!(runs.inspect(Run::assert_passed).any(|run| run.trace.contains("a bit flips")), "no table was damaged");
 }
 
 /// Returns the seeds that the variables ask for. The usual ones have short runs with many features, because a debug

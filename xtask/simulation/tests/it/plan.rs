@@ -74,6 +74,8 @@ pub struct Plan {
     pub snapshot_after_entries: u64,
     /// How soon an idle group hibernates.
     pub sleep_after: Option<Duration>,
+    /// The node in whose tables bits flip.
+    pub bad_disk: Option<usize>,
 }
 
 impl Plan {
@@ -91,6 +93,7 @@ impl Plan {
             max_pause_ms: [20, 200, 200, 1_500][random.below(4)],
             snapshot_after_entries: [16, 32, 200][random.below(3)],
             sleep_after: [None, Some(Duration::from_millis(300))][random.below(2)],
+            bad_disk: random.percent(50).then(|| random.below(nodes)),
         }
     }
 

@@ -12,12 +12,18 @@ use crate::cluster::{Cluster, PATIENT};
 /// The rows of a table from this key on are parked agents, which differ between replicas.
 const PARKED_ROWS: u8 = 128;
 
-/// Panics if a replica is damaged. No fault damages a file, and a replaced replica would hide the loss from clients.
+/// Panics if a replica is damaged without a flipped bit, or if a log is. A replaced replica would hide that from clients.
 pub fn check_undamaged(cluster: &Cluster<'_>) {
     for (node, agents) in cluster.serving().into_iter().filter(|(node, _)| !cluster.faults.disk(*node).crashed()) {
         let fleet = agents.fleet().unwrap();
-        let (tables, replicas) = (fleet.store().table_stats().unwrap_or_default().damaged, fleet.damaged_replicas());
+        let (mut tables, mut replicas) =
+            (fleet.store().table_stats().unwrap_or_default().damaged, fleet.damaged_replicas());
         let name = cluster.world.name(node);
+        for (replica, group) in cluster.damaged.borrow().iter().filter(|_| cluster.plan.bad_disk == Some(node)) {
+            tables.retain(|(id, _)| id != replica);
+            replicas.retain(|found| found.group != *group);
+        }
+        assert_eq!(fleet.file_verification().unwrap().log_damage, None, "{name}");
         assert!(tables.is_empty() && replicas.is_empty(), "a replica on {name} is damaged: {tables:?} {replicas:?}");
     }
 }

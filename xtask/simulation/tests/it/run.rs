@@ -9,14 +9,17 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use raft_fleet::FleetConfig;
 use raft_kv::{Policy, fingerprint};
 use testkit::Random;
-use testkit::faults::Nodes as _;
+use testkit::faults::{Fault, Nodes as _};
 use testkit::fleet::World;
 use testkit::machines::Machines;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::{Feature, Plan};
-use crate::{accounts, exact, ledger, replicas};
+use crate::{accounts, damage, exact, ledger, replicas};
+
+/// With this interval, verifications overlap with all other work.
+const VERIFY_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs a plan on the calling thread. A finding is a panic.
 pub fn run(plan: &Plan, mut random: Random) {
@@ -25,6 +28,7 @@ pub fn run(plan: &Plan, mut random: Random) {
     machines.run(async {
         let group = FleetConfig::default().group().clone().with_snapshot_after_entries(plan.snapshot_after_entries);
         let world = World::seeded(plan.memory_bytes.len(), random.number()).numbered_from_one().on_disk();
+        let world = world.with_config(|_| FleetConfig::builder().verify_every(VERIFY_EVERY).build());
         let world = world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after));
         let deliveries = exact::Deliveries::default();
         let sink = deliveries.clone();
@@ -64,9 +68,13 @@ async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, mut random:
         workloads.push(accounts::ballast(cluster, seed()).boxed_local());
         workloads.push(ledger::answered_transfers(cluster, seed()).boxed_local());
     }
+    workloads.extend(cluster.plan.bad_disk.map(|node| damage::flip_bits(cluster, node, seed()).boxed_local()));
     let (erased, _) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads));
     if cluster.plan.has(Feature::Purge) {
         exact::check_purge(cluster, &erased, seed()).await;
+    }
+    if cluster.plan.faults.contains(&Fault::FullDisk) {
+        accounts::on_full_disks(cluster, seed()).await;
     }
     replicas::compare(cluster).await;
 }

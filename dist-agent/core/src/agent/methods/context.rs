@@ -39,6 +39,7 @@ pub(crate) struct Actions {
     pub(crate) timers: NamedTimers,
     /// The oldest version of the module that can read the commands of the new timers.
     pub(crate) version: u32,
+    pub(crate) declares_timers: bool,
     pub(crate) ends: bool,
     pub(crate) erases: bool,
     /// Whether the handler has returned [`Context::commit`].
@@ -62,9 +63,9 @@ impl<'a, A: Agent> Context<'a, A> {
     }
 
     /// Selects a timer by its name: `cx.timer("trial").after(time).end_trial()`. Setting a timer replaces an earlier one
-    /// of the same name.
+    /// of the same name, unless it is [declared](Timer::declared).
     pub fn timer(&mut self, name: impl Into<String>) -> Timer<'a, A> {
-        Timer { name: name.into(), now: self.now(), actions: self.actions, agent: PhantomData }
+        Timer { name: name.into(), now: self.now(), is_declared: false, actions: self.actions, agent: PhantomData }
     }
 
     /// Returns the name and the due time of each timer, the earliest first. The method fails if it reads more than
@@ -150,38 +151,69 @@ impl<'a, A: Agent> Context<'a, A> {
 pub struct Timer<'a, A> {
     name: String,
     now: LogTime,
+    is_declared: bool,
     actions: &'a RefCell<Actions>,
     agent: PhantomData<fn() -> A>,
 }
 
 impl<'a, A: Methods> Timer<'a, A> {
+    /// Makes it safe to set this timer again and again: `cx.timer("report").declared().every(day).report()`. Use this
+    /// for repeating timers.
+    ///
+    /// - If the timer exists with the same times, it stays due when it was, and only gets the new call.
+    ///   [`every`](Self::every) compares only the period. [`after`](Self::after) keeps any timer that fires once.
+    /// - Otherwise, times in the past are left out. [`every_from`](Self::every_from) begins at its next time, and
+    ///   [`at`](Self::at) with a past time leaves no timer.
+    /// - While a [delivery](Context::deliver) of its last run is pending, a repeating timer skips its periods.
+    /// - [`cancel`](Self::cancel) also drops the timer's pending deliveries. A running call of the sink may finish,
+    ///   but its answer is dropped.
+    ///
+    /// In a cluster with forms 4, the command is refused until the upgrade is released.
+    pub fn declared(self) -> Self {
+        Self { is_declared: true, ..self }
+    }
+
+    /// Returns when the timer is due next, or `None` if it is not set.
+    pub fn due(&self) -> Option<LogTime> {
+        self.actions.borrow().timers.get(&self.name).map(|timer| timer.due)
+    }
+
     /// Fires once, after a delay.
     #[must_use = "call the method that the timer should run"]
     pub fn after(self, delay: Duration) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { due: self.now.saturating_add(delay), period: None, timer: self })
+        A::handle(ToTimer { due: self.now.saturating_add(delay), is_relative: true, period: None, timer: self })
     }
 
     /// Fires once, at a `LogTime`, a `SystemTime`, or a time of a crate such as chrono. A past time fires soon.
     #[must_use = "call the method that the timer should run"]
     pub fn at(self, time: impl Into<SystemTime>) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { due: log_time(time.into()), period: None, timer: self })
+        A::handle(ToTimer { due: log_time(time.into()), is_relative: false, period: None, timer: self })
     }
 
     /// Fires after each period, until it is cancelled. If it has missed several periods, it fires once.
     #[must_use = "call the method that the timer should run"]
     pub fn every(self, period: Duration) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { due: self.now.saturating_add(period), period: Some(period), timer: self })
+        A::handle(ToTimer {
+            due: self.now.saturating_add(period),
+            is_relative: true,
+            period: Some(period),
+            timer: self,
+        })
     }
 
     /// Like [`Timer::every`], but fires for the first time at `first`.
     #[must_use = "call the method that the timer should run"]
     pub fn every_from(self, first: impl Into<SystemTime>, period: Duration) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { due: log_time(first.into()), period: Some(period), timer: self })
+        A::handle(ToTimer { due: log_time(first.into()), is_relative: false, period: Some(period), timer: self })
     }
 
-    /// Cancels the timer, and returns whether it was set.
+    /// Cancels the timer, and returns whether it was set. The pending deliveries of its earlier runs are dropped only if
+    /// it was [declared](Timer::declared).
     pub fn cancel(self) -> bool {
-        self.actions.borrow_mut().timers.cancel(&self.name).is_some()
+        let mut actions = self.actions.borrow_mut();
+        let was_set = actions.timers.cancel(&self.name).is_some();
+        actions.effects.push(Effect(Ok(EffectKind::Withdraw { timer: self.name })));
+        was_set
     }
 }
 
@@ -189,6 +221,8 @@ impl<'a, A: Methods> Timer<'a, A> {
 pub struct ToTimer<'a, A> {
     timer: Timer<'a, A>,
     due: LogTime,
+    /// Whether `due` was counted from the current time.
+    is_relative: bool,
     period: Option<Duration>,
 }
 
@@ -199,8 +233,14 @@ impl<A: Agent> TakesCommands<A> for ToTimer<'_, A> {
         let (command, mut actions) = (encoded::<A>(&command), self.timer.actions.borrow_mut());
         let period = self.period.map_or(0, |period| period.as_millis().try_into().unwrap_or(u64::MAX).max(1));
         actions.version = actions.version.max(command.version);
-        let timer = StoredTimer { due: self.due, first: self.due, period, command };
-        actions.timers.set(&self.timer.name, &timer).unwrap_or_else(|error| abort(error));
+        let Timer { ref name, now, is_declared, .. } = self.timer;
+        let timer = StoredTimer { due: self.due, first: self.due, period, command, is_declared };
+        actions.declares_timers |= is_declared;
+        let stored = match is_declared {
+            true => actions.timers.declare(name, timer, self.is_relative, now),
+            false => actions.timers.set(name, &timer),
+        };
+        stored.unwrap_or_else(|error| abort(error));
     }
 }
 

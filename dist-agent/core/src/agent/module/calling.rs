@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::marker::PhantomData;
 
-use raft_kv::Rows;
+use raft_kv::{Rows, written_version};
 use rafted_value::{LogTime, encode_to_vec};
 
 use super::catch_panic;
@@ -13,6 +13,8 @@ use crate::agent::methods::context::{Actions, Context};
 use crate::agent::versions::conversions::{read, read_command, state_format_id, write_reply, write_state};
 use crate::agent::{Agent, Outcome};
 use crate::caller::Caller;
+use crate::error::cause::UPGRADE_FIRST;
+use crate::forms::DECLARED_TIMERS_SINCE;
 use crate::id::AgentId;
 use crate::stored::named_timers::{NamedTimers, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
@@ -120,6 +122,9 @@ pub(super) fn command<A: Agent>(
         }
         let (mut rows, mut needed) = (inputs.rows.cloned().unwrap_or_default(), written);
         if let (true, StateChange::Set(state)) = (is_committed, &mut outcome.next) {
+            if actions.declares_timers && written_version(inputs.context) < DECLARED_TIMERS_SINCE {
+                return Err(too_early_to_declare());
+            }
             outcome.on_tick = next_timeout(inputs, &actions.timers, is_converted);
             needed = store_rows(inputs, state, actions, &mut rows)?.max(written);
             if is_converted {
@@ -134,6 +139,13 @@ pub(super) fn command<A: Agent>(
         }
         Ok((handled, rows))
     })?
+}
+
+/// The error of a handler that declares a timer before the cluster's formats allow that.
+pub(crate) fn too_early_to_declare() -> HandlerError {
+    HandlerError::Malformed(format!(
+        "a declared timer needs newer data formats than the sender has used: {UPGRADE_FIRST}"
+    ))
 }
 
 /// Returns how a command changes the agent's timeout.

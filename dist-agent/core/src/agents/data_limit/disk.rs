@@ -3,12 +3,16 @@
 //!
 //! ```text
 //!   has room --- less free than the reserve ---> nearly full --- 125 % of the reserve free ---> has room
+//!                                                            \-- the reserve free for 10 s --/
 //! ```
+//!
+//! The reserve exists for the node's temporary files, so they never make a disk nearly full.
 
 use std::fmt;
 
 use raft_fleet::{Fleet, NodeInfo};
-use rafted_value::TableStats;
+use rafted_value::{Store, TableStats};
+use tokio::time::MissedTickBehavior;
 
 use super::{MEASURE_INTERVAL, Size, numbers, own_info, publish};
 
@@ -20,6 +24,10 @@ const LOG_RESERVE_BYTES: u64 = 128 << 20;
 
 /// A disk has room again when this percentage of the reserve is free.
 const ROOM_PERCENT: u64 = 125;
+
+/// A disk also has room again after this many measurements in a row have found the reserve free. Otherwise a brief
+/// shortage would stop writes for good.
+const CALM_MEASUREMENTS: u32 = 20;
 
 /// A number is published again when it has changed by `1 / PUBLISHED_CHANGE`, because all nodes receive each update.
 const PUBLISHED_CHANGE: u64 = 16;
@@ -41,16 +49,22 @@ pub fn disk_reserve(tables: &TableStats) -> u64 {
 /// Publishes whether this node's disk is nearly full.
 pub(super) async fn follow(fleet: Fleet) {
     let mut published = own_info(&fleet).as_ref().and_then(FullDisk::of);
+    let (mut interval, mut calm) = (tokio::time::interval(MEASURE_INTERVAL), 0);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::time::sleep(MEASURE_INTERVAL).await;
+        interval.tick().await;
         let Some((free, tables)) = fleet.store().free_disk_bytes().await.zip(fleet.store().table_stats()) else {
             continue;
         };
         let reserve = disk_reserve(&tables);
-        let next = to_publish(published, free, reserve);
+        if published.is_none() && free < reserve && is_shortage_temporary(fleet.store(), free, reserve).await {
+            continue;
+        }
+        calm = if free < reserve { 0 } else { CALM_MEASUREMENTS.min(calm + 1) };
+        let next = to_publish(published, free, reserve).filter(|_| calm < CALM_MEASUREMENTS);
         match (published, next) {
             _ if next == published => continue,
-            (None, _) => tracing::warn!(free, reserve, "this node's disk is nearly full: the cluster refuses new data"),
+            (None, _) => tracing::warn!(free, reserve, "this node's disk is nearly full"),
             (_, None) => tracing::info!(free, reserve, "this node's disk has room for data again"),
             _ => {}
         }
@@ -59,6 +73,14 @@ pub(super) async fn follow(fleet: Fleet) {
             published = next;
         }
     }
+}
+
+/// Whether the reserve would be free without the node's temporary files, and the log still has room.
+async fn is_shortage_temporary(store: &Store, free: u64, reserve: u64) -> bool {
+    let temporary = store.temporary_disk_bytes().await;
+    // The files may have been removed before they were counted.
+    let free = free.max(store.free_disk_bytes().await.unwrap_or(0));
+    free > LOG_RESERVE_BYTES / 2 && free.saturating_add(temporary) >= reserve
 }
 
 /// Returns `None` if the disk has room. `published` is the previous result.
@@ -89,7 +111,7 @@ impl fmt::Display for FullDisk {
         write!(
             f,
             "{} are free, and the node needs {} for its log and to rewrite its files. Free some space, enlarge the \
-             disk, delete keys, or end agents",
+             disk, or delete data: shorten histories, delete keys, or end agents",
             Size(self.free),
             Size(self.needed)
         )

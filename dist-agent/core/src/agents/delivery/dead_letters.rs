@@ -91,8 +91,8 @@ impl Agents {
     }
 
     /// Queues an agent's dead letters for delivery again, oldest first. Each one becomes a new effect, so a sink gets
-    /// it under a new [`Delivery::id`](crate::Delivery::id). If two callers send the letters at the same time, each
-    /// letter is still sent once.
+    /// it under a new [`Delivery::id`](crate::Delivery::id). But a delivery that was waiting in a restored backup keeps
+    /// its id. If two callers send the letters at the same time, each letter is still sent once.
     pub async fn send_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<LettersSent, AgentError> {
         let (sent, left) = self.remove_dead_letters(id, true, None, timeout).await?;
         Ok(LettersSent { sent, left })

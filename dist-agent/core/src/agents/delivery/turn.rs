@@ -15,6 +15,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use raft_fleet::Fleet;
@@ -29,9 +30,9 @@ use crate::agent::module::{Module, panic_message};
 use crate::agents::Agents;
 use crate::agents::command_execution::{CommandExecution, EffectEnd};
 use crate::agents::delivery::schedule::{LaneId, TurnEnd};
+use crate::agents::delivery::sink_gate::SinkPermit;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::error::cause::Cause;
 use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
 use crate::stored::effects::EffectKind;
@@ -85,6 +86,7 @@ impl TurnReport {
 struct Sender<'a> {
     agents: &'a Agents,
     config: &'a AgentsConfig,
+    shard: LedShard<AgentCell>,
     id: AgentId,
     epoch: OutboxEpoch,
     /// The last log time at which targets accept the effects that were read.
@@ -100,6 +102,7 @@ struct Unsettled {
     /// The effect that has failed permanently, with the reason. A failure ends the turn, because it must be stored
     /// before the next effect is sent: a target reports all but the last effect of a sender as successful.
     dead: Option<(u64, String)>,
+    permit: Option<SinkPermit>,
 }
 
 /// Runs one turn of each lane, and sends one report for each. All lanes must belong to the same agent.
@@ -178,14 +181,18 @@ impl<'a> Sender<'a> {
         let id = AgentId::from_stored(agent).map_err(|_| gone())?;
         claims.retain(|claim| claim.until > log_time);
         let use_by = log_time.saturating_add(millis(EFFECT_LIFETIME));
-        Ok((Self { agents, config, id, epoch: outbox.epoch, use_by, claims }, outbox.waiting))
+        Ok((Self { agents, config, shard, id, epoch: outbox.epoch, use_by, claims }, outbox.waiting))
     }
 
     /// Carries out the effects of one lane, in order.
     async fn run_turn(&self, lane: LaneId, effects: Vec<PendingEffect>) -> Unsettled {
         let report = TurnReport { over_before: self.epoch, ..TurnReport::new(lane, TurnEnd::Finished) };
-        let mut turn = Unsettled { report, done: Vec::new(), dead: None };
+        let mut turn = Unsettled { report, done: Vec::new(), dead: None, permit: None };
         let Some(first) = effects.first().map(|effect| self.effect_id(effect.serial)) else { return turn };
+        if turn.report.lane.is_to_sink() {
+            let Some(permit) = self.agents.inner.sink_gate.enter() else { return turn };
+            turn.permit = Some(permit);
+        }
         // Claiming the first effect is enough, because another node would begin with that effect, too.
         let is_claimed = match self.claim(&turn.report.lane, first).await {
             Ok(is_claimed) => is_claimed,
@@ -198,7 +205,8 @@ impl<'a> Sender<'a> {
             (!turn.report.lane.is_to_sink() && first.position().is_none()).then_some((self.epoch, self.use_by));
         let began = Instant::now();
         for effect in effects {
-            if began.elapsed() >= TURN_LENGTH {
+            let is_further_call = turn.permit.is_some() && effect.serial != first.serial;
+            if began.elapsed() >= TURN_LENGTH || (is_further_call && !self.may_still_deliver(effect.serial).await) {
                 turn.report.end = TurnEnd::More;
                 break;
             }
@@ -237,6 +245,14 @@ impl<'a> Sender<'a> {
             break;
         }
         turn
+    }
+
+    /// Whether the turn may continue with this delivery. During the turn's earlier calls, the node may have begun to
+    /// stop, the delivery's timer may have been cancelled, or its agent deleted.
+    async fn may_still_deliver(&self, serial: u64) -> bool {
+        let (shard, id, effect) = (self.shard.clone(), self.id.clone(), self.effect_id(serial));
+        let waits = move || shard.read(|shard, _| Some(shard.value(id.as_stored())?.outbox.as_ref()?.waits(effect)));
+        run_blocking(waits).await.flatten() == Some(true) && !self.agents.inner.sink_gate.is_closed()
     }
 
     /// Claims an effect if its sink is slow, that is, if a call may take longer than [`SINK_TRAIT_PATIENCE`]. Returns
@@ -291,8 +307,9 @@ impl<'a> Sender<'a> {
         let PendingEffect { serial, hops, kind } = effect;
         check_hops(hops).map_err(NotDelivered::Never)?;
         let (inner, effect) = (&self.agents.inner, self.effect_id(serial));
-        if let EffectKind::Deliver { sink, payload } = kind {
-            let id = effect.name(self.id.as_stored());
+        let kept_id = kind.kept_id();
+        if let EffectKind::Deliver { sink, payload } | EffectKind::DeliverAs { sink, payload, .. } = kind {
+            let id = kept_id.unwrap_or(effect).name(self.id.as_stored());
             return self.call_sink(&sink, Delivery { id, sender: self.id.clone(), payload }).await;
         }
         let id = AgentId::from_stored(&kind.target()).map_err(|error| NotDelivered::Never(error.to_string()))?;
@@ -368,7 +385,7 @@ impl<'a> Sender<'a> {
         // The answer may add effects, which need room in the outbox. A full outbox gets room when effects of other
         // lanes finish. The effects of this lane cannot finish, because they wait behind the current effect. So if
         // there is no other lane, the failure is permanent.
-        let is_full = Cause::of(&error) == Some(Cause::TooManyEffects);
+        let is_full = error.refusal_reason() == Some(RefusalReason::PendingEffects);
         Err(match is_permanent(&error) || (is_full && self.is_only_lane(lane).await) {
             true => NotDelivered::Never(format!("the sink was called, but its answer failed: {error}")),
             false => NotDelivered::Later(format!("its answer: {error}")),

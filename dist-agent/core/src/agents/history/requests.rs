@@ -10,7 +10,7 @@ use crate::agents::history::{ALL_MODULES, Change, MAX_KEPT_FOR, MAX_PAGE, Page, 
 use crate::agents::{Agents, invalid, left, malformed, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
-use crate::forms::HISTORY_FORMS;
+use crate::forms::{HISTORY_FORMS, REFIRING_FORMS};
 use crate::id::{AgentId, WORKER_STATES};
 use crate::state_machine::history::reading::{Answer, Query, Shown};
 use crate::stored::history::{Details, Entry, Reason, RewindRequest, Rewound};
@@ -18,6 +18,9 @@ use crate::stored::message::{AgentCommand, AgentReply, Refusal};
 
 /// A plan shows this many changes.
 const SHOWN_IN_PLAN: u32 = 10;
+
+/// During an upgrade, a rewind searches this many changes for a timer. If it undoes more, it assumes that one has fired.
+const SEARCHED_FOR_TIMERS: u32 = 100;
 
 /// How far a caller's clock may be ahead of a shard's clock.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
@@ -91,7 +94,8 @@ impl Agents {
         self.plan(id, RewindRequest { incarnation, to, newest: u64::MAX }, SHOWN_IN_PLAN, deadline).await
     }
 
-    /// Undoes the changes after `to`, unless the agent has changed since the change `newest`.
+    /// Undoes the changes after `to`, unless the agent has changed since the change `newest`. A timer that has fired
+    /// stays fired, unless the module [always refires](Agents::always_refires).
     #[doc(hidden)]
     pub async fn rewind(
         &self,
@@ -101,18 +105,59 @@ impl Agents {
         despite_effects: bool,
         timeout: Duration,
     ) -> Result<Rewound, AgentError> {
+        self.run_rewind(id, (to, newest), (despite_effects, self.always_refires(id.module())), timeout).await
+    }
+
+    /// Like [`Agents::rewind`], but all timers return to how they were at `to`. Those that have fired since then fire
+    /// again, and send their effects again.
+    #[doc(hidden)]
+    pub async fn rewind_and_refire(
+        &self,
+        id: &AgentId,
+        to: LogTime,
+        newest: u64,
+        despite_effects: bool,
+        timeout: Duration,
+    ) -> Result<Rewound, AgentError> {
+        self.run_rewind(id, (to, newest), (despite_effects, true), timeout).await
+    }
+
+    /// Whether each rewind of this module's agents brings back the timers that have fired.
+    #[doc(hidden)]
+    pub fn always_refires(&self, module: &str) -> bool {
+        self.inner.registry.module(module).is_some_and(|module| module.always_refires())
+    }
+
+    async fn run_rewind(
+        &self,
+        id: &AgentId,
+        (to, newest): (LogTime, u64),
+        (despite_effects, refires): (bool, bool),
+        timeout: Duration,
+    ) -> Result<Rewound, AgentError> {
         let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
         let request = RewindRequest { incarnation, to, newest };
-        let plan = self.plan(id, request, 1, deadline).await?;
+        let must_search = refires && !self.inner.nodes.published().writes_forms(REFIRING_FORMS);
+        let plan = self.plan(id, request, if must_search { SEARCHED_FOR_TIMERS } else { 1 }, deadline).await?;
         if plan.newest.is_some_and(|found| found != newest) {
             return Ok(Rewound::Changed);
         }
         if plan.effects_sent + plan.effects_received > 0 && !despite_effects {
             return Ok(Rewound::HasEffects);
         }
-        self.inner.nodes.published().check_room()?;
+        if let Some(full) = self.inner.nodes.published().room.full_node(|| self.inner.keyspace.group_of(id.as_stored()))
+        {
+            return Err(full.refusal());
+        }
+        // If no timer has fired, both commands have the same result, and the older one works during an upgrade.
+        let step = if refires && plan.undoes_timer() != Some(false) {
+            self.inner.nodes.require_forms(REFIRING_FORMS, "a rewind that brings timers back", left(deadline)).await?;
+            AgentCommand::RewindAndRefire(request)
+        } else {
+            AgentCommand::Rewind(request)
+        };
         loop {
-            let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Rewind(request));
+            let command = self.inner.keyspace.command(id.as_stored(), step.clone());
             match command.timeout(left(deadline)).await? {
                 AgentReply::Rewound(Rewound::Running) if left(deadline) > timeout / 2 => {}
                 AgentReply::Rewound(rewound) => return Ok(rewound),
@@ -134,7 +179,8 @@ impl Agents {
     pub async fn erase(&self, id: &AgentId, force: bool, timeout: Duration) -> Result<(), AgentError> {
         let (deadline, mut backoff) = (deadline_in(timeout), ERASE_BACKOFF);
         self.inner.nodes.require_forms(HISTORY_FORMS, "erasing an agent", timeout).await?;
-        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await?;
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
+        let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         loop {
             let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Erase { incarnation, force });
             match (command.timeout(left(deadline)).await?, backoff.step()) {

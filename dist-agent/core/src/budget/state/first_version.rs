@@ -100,6 +100,7 @@ impl Agent for Budget {
             };
             limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
         },
+        always_refires: false,
         successor: Some(Successor::of::<WideBudget>()),
     };
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -10,7 +11,7 @@ use super::{Quota, QuotaLimits, Quotas};
 use crate::error::AgentError;
 use crate::error::cause::QUOTA_FULL;
 use crate::id::check_name;
-use crate::quotas::cache::{CACHE_LEASE, Room};
+use crate::quotas::cache::Room;
 use crate::quotas::state::{AllLimits, QuotaGroupCommand, RateLimit};
 
 /// The size of a quota's agents, and its limit.
@@ -89,6 +90,6 @@ impl AgentError {
             "the quota {quota:?} is full, so it refuses commands that add data: its agents have {bytes} bytes, and its \
              limit is {max_bytes} bytes. An idempotency key that lasts longer than a day counts as data. {QUOTA_FULL}"
         );
-        Self::Overloaded { reason, retry_after: CACHE_LEASE }
+        Self::refusing(RefusalReason::QuotaBytes, reason)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_kv::{HashRange, Tenure};
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ impl Quotas {
         while let Some((_, quota)) = left.first() {
             if Instant::now() >= deadline {
                 let reason = format!("the agents of the deleted quota {quota:?} are still being removed");
-                return Err(AgentError::Overloaded { reason, retry_after: POLL_INTERVAL });
+                return Err(AgentError::refusing(RefusalReason::QuotaDeletion, reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             left = &left & &self.deleted(timeout).await?;

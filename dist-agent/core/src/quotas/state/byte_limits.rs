@@ -44,6 +44,10 @@ impl QuotaGroup {
         Some(SizedEntry { entry, bytes: self.coverage.bytes_of(quota, entry.incarnation), max_bytes })
     }
 
+    pub(crate) fn sized_entries(&self) -> impl Iterator<Item = (&str, SizedEntry)> {
+        self.ledger.quotas().filter_map(|quota| Some((quota, self.sized_entry(quota)?)))
+    }
+
     pub(super) fn limit_bytes(&mut self, quota: &str, max_bytes: Option<u64>) {
         let before = match max_bytes {
             Some(max_bytes) => self.byte_limits.insert(quota.to_owned(), ByteLimit { max_bytes, full_with: None }),

@@ -59,6 +59,12 @@ impl TermChanges {
         self.count += 1;
     }
 
+    /// Makes each cache read all its quotas again.
+    pub(super) fn record_all(&mut self) {
+        self.names.clear();
+        self.count += 1;
+    }
+
     pub(super) fn since(&self, known: Option<Revision>, context: &Context<'_>) -> ChangedTerms {
         // If no command has run since the snapshot, the index identifies the state. No real term is `u64::MAX`.
         let revision = Revision { origin: self.origin.unwrap_or((u64::MAX, context.index())), count: self.count };

@@ -338,3 +338,38 @@ fn the_reply_is_the_one_that_the_handler_returned_on_the_leader() {
     let Noise { bytes } = decode(cell.stored().unwrap().bytes).unwrap();
     assert_eq!(decode::<u8>(&reply).unwrap(), bytes[0]);
 }
+
+#[crate::agent("beat")]
+mod beat {
+    use crate::Context;
+
+    #[derive(Default)]
+    pub struct Beat;
+
+    impl Beat {
+        pub fn restart(&mut self, cx: &mut Context<Self>, is_declared: bool) {
+            cx.timer("beat").cancel();
+            let timer = if is_declared { cx.timer("beat").declared() } else { cx.timer("beat") };
+            timer.every(std::time::Duration::from_secs(1)).restart(is_declared);
+        }
+    }
+}
+
+#[test]
+fn with_forms_4_a_declared_timer_is_refused_and_a_cancellation_logs_nothing_new() {
+    let (mut replica, table, hands_over) = (Replica::new(), rafted_value::Table::default(), Cell::new(false));
+    replica.registry.register::<beat::Beat>().unwrap();
+    let context = replica.context().with_version(AgentCell::version_in(4)).with_table(&table, 1);
+    let deciding = Deciding::new(Basis::Known { value: None, is_settled: true }, context, &hands_over);
+    let [ordinary, declared] = [false, true].map(|is_declared| {
+        let bytes = encode(&beat::BeatCommand::Restart { is_declared }).unwrap().to_vec();
+        decide(
+            &deciding,
+            "acme/beat/k",
+            AgentCommand::User(UserCommand { command: bytes, ..command(&NoiseCommand::Keep) }),
+        )
+    });
+    assert!(matches!(&declared, Decided::Elsewhere(reason) if reason.ends_with(UPGRADE_FIRST)), "{declared:?}");
+    let Decided::Command { command: AgentCommand::DecidedWithRows { decision, .. }, .. } = ordinary else { panic!() };
+    assert_eq!(decision.0.outcome.unwrap().effects, []);
+}

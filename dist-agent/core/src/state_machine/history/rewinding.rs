@@ -4,6 +4,8 @@
 //!   copy the rows --> undo their later writes --> skip the timers that have fired --> replace the agent
 //! ```
 //!
+//! A rewind that *refires* skips no timer. The agent is then exactly as it was, and its overdue timers fire again.
+//!
 //! Until the last step, queries and backups see the unchanged agent, and commands are refused. The progress is in the
 //! agent's cell, so the rewind continues after a crash or a move, even if no caller waits for it.
 
@@ -36,7 +38,7 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) fn step(
     context: &Context<'_>,
     (key, current): (&str, Option<&AgentCell>),
-    request: RewindRequest,
+    (request, refires): (RewindRequest, bool),
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
     let RewindRequest { incarnation, to, newest } = request;
@@ -45,7 +47,9 @@ pub(crate) fn step(
     }
     let current = current.filter(|cell| cell.activation.incarnation == incarnation);
     let running = current.and_then(AgentCell::rewinding);
-    if running.is_some_and(|running| running.request != request) {
+    if running
+        .is_some_and(|running| running.request != request || current.is_some_and(AgentCell::refires_timers) != refires)
+    {
         return refuse(Refusal::Rewinding);
     }
     let cell = current.cloned().unwrap_or_else(|| AgentCell::blank(incarnation)).with_task(None);
@@ -65,10 +69,11 @@ pub(crate) fn step(
     let next = match first.before {
         None => AgentCell { state: None, ..cell.clone() },
         Some(target) => {
-            let mut step = Step { context, key, entries: &entries, cell: &cell, target, left: STEP_BYTES };
+            let mut step = Step { context, key, entries: &entries, cell: &cell, target, refires, left: STEP_BYTES };
             let mut progress = running.cloned().unwrap_or_else(|| step.begin(request));
             if !step.advance(&mut progress) {
-                let task = Task::Rewind(Box::new(progress));
+                let progress = Box::new(progress);
+                let task = if refires { Task::RewindAndRefire(progress) } else { Task::Rewind(progress) };
                 return Outcome::set(cell.clone().with_task(Some(task)), AgentReply::Rewound(Rewound::Running));
             }
             let Some(next) = step.rewound(progress) else {
@@ -97,6 +102,7 @@ struct Step<'a> {
     entries: &'a Entries<'a>,
     cell: &'a AgentCell,
     target: Before,
+    refires: bool,
     /// The rest of [`STEP_BYTES`].
     left: usize,
 }
@@ -165,7 +171,7 @@ impl Step<'_> {
     fn skip_fired(&mut self, draft: &mut Rows, first: u64, has_fired: &mut bool) -> Stage {
         let (now, entries, tick) = (self.context.log_time(), self.entries, self.target.tick_millis);
         let is_due = |due| tick_begins(due, Duration::from_millis(tick)) <= now;
-        if !matches!(self.target.schedule, Schedule::Timeout { due } if is_due(due)) {
+        if self.refires || !matches!(self.target.schedule, Schedule::Timeout { due } if is_due(due)) {
             return Stage::Complete;
         }
         let current = NamedTimers(self.cell.rows.open(self.context, self.key, TIMERS));

@@ -324,6 +324,42 @@ fn fired_timers_stay_fired_and_cancelled_ones_return() {
 }
 
 #[test]
+fn a_rewind_that_refires_brings_back_all_timers() {
+    for has_ended in [false, true] {
+        let mut world = World::new::<Book>(DAY);
+        (0..200).for_each(|_| _ = write(&mut world, KEY, "a", None));
+        world.call::<Book>(KEY, &BookCommand::Plan {}, None);
+        world.call::<Book>(KEY, &BookCommand::Bill {}, None);
+        let (planned, content) = (world.now(), world.content(KEY));
+        world.call::<Book>(KEY, &BookCommand::Cancel {}, None);
+        world.pass(11_000);
+        if has_ended {
+            world.send(KEY, AgentCommand::Drop { incarnation: 1 });
+        }
+        world.rewind = AgentCommand::RewindAndRefire;
+        assert!(rewind(&mut world, KEY, planned) > 1, "the rewind must continue without its caller");
+        assert!(world.content(KEY) == content);
+        world.pass(10);
+        let newest = world.history(KEY, u64::MAX, 1).shown.remove(0).entry;
+        assert_eq!(newest.details.unwrap().fired, ["bill", "cancelled", "once", "repeated"]);
+    }
+}
+
+#[test]
+fn a_rewind_that_refires_is_not_written_in_older_forms() {
+    use rafted_value::Value as _;
+    type Shard = raft_kv::Shard<crate::stored::message::AgentCell>;
+
+    let mut world = World::new::<Book>(DAY);
+    for refires in [false, true] {
+        world.rewind = if refires { AgentCommand::RewindAndRefire } else { AgentCommand::Rewind };
+        world.begin_rewind(KEY, world.now());
+        let older = Shard::downgrade_command(Shard::version_in(4), world.logged.as_ref().unwrap());
+        assert_eq!(older.is_none(), refires);
+    }
+}
+
+#[test]
 fn an_end_shows_only_the_earliest_timers_and_its_rewind_restores_all() {
     let (mut world, later) = (World::new::<Book>(DAY), MAX_READ_TIMERS + 5);
     world.call::<Book>(KEY, &BookCommand::PlanEnd { later }, None);

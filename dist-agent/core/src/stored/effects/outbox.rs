@@ -16,7 +16,7 @@ use std::ops::Range;
 use raft_kv::{Position, fingerprint, written_version};
 use rafted_value::{Context, LogTime};
 
-use crate::forms::{KEEPS_LETTERS_SINCE, LOSSLESS_SINCE};
+use crate::forms::{KEEPS_DELIVERY_IDS_SINCE, KEEPS_LETTERS_SINCE, LOSSLESS_SINCE};
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::dead_letter::{self, DeadLetter, GIVEN_UP, SAVED_WHILE_WAITING};
 
@@ -227,6 +227,8 @@ impl Outbox {
             let passed = (age / HOUR_MILLIS + 1) * SERIALS_PER_HOUR + age % HOUR_MILLIS * SERIALS_PER_MILLI;
             self.next_serial = self.next_serial.max(passed + 1);
         }
+        // The end of a hold renumbers the effects, but a backup may have saved them before.
+        let keeps_ids = self.held_since().is_some() && written_version(context) >= KEEPS_DELIVERY_IDS_SINCE;
         for kind in effects {
             // Under the lossless rules, such an effect waits, and fails in its turn like any other effect.
             if !is_lossless && let Err(reason) = check_hops(hops) {
@@ -234,6 +236,8 @@ impl Outbox {
                 continue;
             }
             let hops = if kind.is_follow_up() { 1 } else { hops };
+            let kind =
+                if keeps_ids { kind.keeping(EffectId { epoch: self.epoch, serial: self.next_serial }) } else { kind };
             self.waiting.push(PendingEffect { serial: self.next_serial, hops, kind });
             self.next_serial += 1;
         }
@@ -339,6 +343,23 @@ impl Outbox {
 
     fn unless_empty(self) -> Option<Box<Self>> {
         (!self.waiting.is_empty() || !self.dead.is_empty() || self.held_since().is_some()).then(|| Box::new(self))
+    }
+
+    /// Turns the deliveries of the saved agent `sender` into dead letters that keep their ids. If a sink has received
+    /// a delivery since the backup, it can then recognize the repeat.
+    pub(crate) fn keep_delivery_ids(&mut self, sender: &str) {
+        for PendingEffect { serial, kind, .. } in self.waiting.extract_if(.., |effect| effect.kind.command().is_none())
+        {
+            let id = kind.kept_id().unwrap_or(EffectId { epoch: self.epoch, serial });
+            let reason = format!("{SAVED_WHILE_WAITING}; it keeps its idempotency key {}", id.name(sender));
+            self.dead.push(DeadLetter { kind: kind.keeping(id), reason });
+        }
+    }
+
+    /// Whether programs before forms 5 cannot read this outbox.
+    pub(crate) fn needs_version_6(&self) -> bool {
+        let waiting = self.waiting.iter().map(|effect| &effect.kind);
+        waiting.chain(self.dead.iter().map(|letter| &letter.kind)).any(EffectKind::needs_version_6)
     }
 
     /// Returns the outbox for an agent that is restored from a backup. All waiting effects become dead letters, because

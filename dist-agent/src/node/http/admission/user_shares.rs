@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dist_agent_api::Code;
+use dist_agent_api::RefusalReason;
 use dist_agent_core::node_support::http_error::ApiError;
 use parking_lot::Mutex;
 
@@ -40,7 +40,7 @@ impl UserShares {
         let own = taken.entry(user.clone()).or_default();
         if *own + places > *max {
             let message = format!("the user {:?} may have {max} {what} on this node: retry when one has ended", user.1);
-            return Err(ApiError::new(Code::Overloaded, message));
+            return Err(ApiError::refusing(RefusalReason::UserShare, message));
         }
         *own += places;
         Ok(UserPermit { shares: self.clone(), user, places })

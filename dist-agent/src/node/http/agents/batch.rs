@@ -223,6 +223,7 @@ fn failure(mut error: ApiError) -> CommandResult {
     if let Some((end, _)) = error.message.char_indices().nth(MAX_MESSAGE_CHARS) {
         error.message.replace_range(end.., "…");
     }
-    let (status, ErrorBody { error, message, retry_after_ms, refusal, .. }) = (Some(error.code.status()), error.body());
-    CommandResult { reply: None, error: Some(error), message: Some(message), retry_after_ms, status, refusal }
+    let (status, ErrorBody { error, message, retry_after_ms, refusal, detail }) =
+        (Some(error.code.status()), error.counted_body());
+    CommandResult { reply: None, error: Some(error), message: Some(message), retry_after_ms, status, detail, refusal }
 }

@@ -10,10 +10,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{
-    CAUSES, ChangedAgents, ChangedQuery, HistoryPage, HistorySetting, HistorySettings, KeepHistory, PageQuery, Rewind,
-    RewindOutcome, RewindPlan, RewindQuery, RewindResult,
+    CAUSES, ChangedAgents, ChangedQuery, HistoryPage, HistorySetting, HistorySettings, HistorySize, HistoryUsage,
+    HistoryUsageQuery, KeepHistory, PageQuery, Rewind, RewindOutcome, RewindPlan, RewindQuery, RewindResult,
 };
-use dist_agent_core::agents::history::{Change, Plan, Setting};
+use dist_agent_core::agents::history::{Change, MAX_PAGE, Plan, Setting};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
@@ -44,6 +44,18 @@ pub(in crate::node::http) async fn settings(
         earliest: earliest.map(time_text),
     };
     Answer::json(&HistorySettings { modules: settings.into_iter().map(row).collect() })
+}
+
+pub(in crate::node::http) async fn usage(
+    State(shared): State<Shared>,
+    ApiQuery(asked): ApiQuery<HistoryUsageQuery>,
+    options: Options,
+) -> Result<Answer<HistoryUsage>, ApiError> {
+    let mut usage = shared.serving()?.agents.history_usage(options.timeout()).await?;
+    usage.retain(|((quota, _), _)| asked.quota.as_ref().is_none_or(|asked| asked == quota));
+    let bytes = usage.iter().map(|(_, bytes)| bytes).sum();
+    let rows = usage.into_iter().map(|((quota, module), bytes)| HistorySize { quota, module, bytes });
+    Answer::json(&HistoryUsage { histories: rows.take(MAX_PAGE as usize).collect(), bytes })
 }
 
 pub(in crate::node::http) async fn keep(
@@ -108,11 +120,34 @@ pub(in crate::node::http) async fn plan(
     if !is_selected(&shared, &id, &plan, (to, &asked), &options).await? {
         plan = Plan { then: plan.now.clone(), now: plan.now, ..Plan::default() };
     }
+    let (is_always, is_asked) = (serving.agents.always_refires(id.module()), asked.refire_timers == Some(true));
+    let (refire_timers, timer_note) = (Some(is_always || is_asked), timer_note(&plan, is_always, is_asked));
     let convert = move || {
         let plan = ChangeWriter::new(&shared.codecs, id.module()).plan(&plan);
-        Answer::json(&RewindPlan { to: time_text(to), key: id.key().to_owned(), ..plan })
+        Answer::json(&RewindPlan { to: time_text(to), key: id.key().to_owned(), refire_timers, timer_note, ..plan })
     };
     run_blocking(convert).await
+}
+
+/// Explains what a rewind does with the timers whose changes it undoes.
+fn timer_note(plan: &Plan, is_always: bool, is_asked: bool) -> Option<String> {
+    let subject = match plan.undoes_timer() {
+        Some(false) => return None,
+        Some(true) => "a timer that has fired",
+        None => "if a timer has fired among these changes, it",
+    };
+    let result = match (is_always, is_asked) {
+        (true, _) => "comes back if it was set at that time, because this module's state is invalid without it",
+        (_, true) => {
+            "comes back if it was set at that time. It then fires again, and sends its effects again. To leave it \
+             fired, omit --refire-timers (HTTP: refire_timers)"
+        }
+        _ => {
+            "is not set again, so its work stays undone: for example, a hold would never expire. A repeating timer \
+             continues. To let it fire again, with its effects, add --refire-timers (HTTP: refire_timers)"
+        }
+    };
+    Some(format!("{subject} {result}"))
 }
 
 /// Refuses a misspelled filter, which would otherwise suggest that no agent is damaged.
@@ -183,12 +218,16 @@ pub(in crate::node::http) async fn rewind(
 ) -> Result<Answer<RewindResult>, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     codec(&shared, id.module())?;
-    let Rewind { to: given, newest, despite_effects } = from_json(&options.json(body).await?)?;
+    let Rewind { to: given, newest, despite_effects, refire_timers } = from_json(&options.json(body).await?)?;
     let to = time(&given)?;
     if given.to_ascii_lowercase().contains("ago") {
         return Err(ApiError::invalid(format!("the time {given:?} has moved since the plan: send the plan's `to`")));
     }
-    let outcome = match serving.agents.rewind(&id, to, newest, despite_effects, options.timeout()).await? {
+    let rewound = match refire_timers {
+        Some(true) => serving.agents.rewind_and_refire(&id, to, newest, despite_effects, options.timeout()).await?,
+        _ => serving.agents.rewind(&id, to, newest, despite_effects, options.timeout()).await?,
+    };
+    let outcome = match rewound {
         Rewound::Done => RewindOutcome::Done,
         Rewound::Running => RewindOutcome::Running,
         Rewound::Unchanged => RewindOutcome::Unchanged,

@@ -93,12 +93,28 @@ fn checked_secret(secret: String) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Extracts a public key from PEM text, which may be indented.
+/// Extracts a public key from PEM text, which may be indented. Its line breaks may be written as `\n`, as is usual in
+/// environment variables.
 fn key_in(pem: &str, (prefix, length): KeyLayout, curve: &str) -> Result<Vec<u8>, String> {
     let key = || {
         let lines = pem.split_once("-----BEGIN PUBLIC KEY-----")?.1.split_once("-----END")?.0;
+        let lines = lines.replace("\\n", " ").replace("\\r", " ");
         let der = BASE64_STANDARD.decode(lines.split_whitespace().collect::<String>()).ok()?;
         der.strip_prefix(prefix).filter(|key| key.len() == length).map(<[u8]>::to_vec)
     };
     key().ok_or_else(|| format!("`public_key` is no public {curve} key: give the output of `openssl pkey -pubout`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_line_breaks_of_a_key_may_be_escaped() {
+        let encoded = BASE64_STANDARD.encode([P256_KEY.0, &[7; 65]].concat());
+        let lines = ["-----BEGIN PUBLIC KEY-----", &encoded[..64], &encoded[64..], "-----END PUBLIC KEY-----"];
+        for line_break in ["\n", r"\n", r"\r\n"] {
+            assert_eq!(key_in(&lines.join(line_break), P256_KEY, "P-256"), Ok(vec![7; 65]), "{line_break}");
+        }
+    }
 }

@@ -28,8 +28,12 @@ pub(super) fn version_path(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("v{id}"))
 }
 
+pub(super) fn data_dir(dir: &Path) -> PathBuf {
+    dir.join("tables")
+}
+
 pub(super) fn data_path(dir: &Path, id: u64) -> PathBuf {
-    dir.join("tables").join(id.to_string())
+    data_dir(dir).join(id.to_string())
 }
 
 /// Checks `current`, the version file, and the end of each data file. The library checks blocks when it reads them.
@@ -37,9 +41,23 @@ pub(super) fn before_opening(dir: &Path) -> io::Result<()> {
     data_files(dir)?.iter().try_for_each(|(path, _)| reading(path, table_of_contents).map(drop))
 }
 
-/// Checks all files of the newest version, and returns the size of its data files.
-pub(super) fn every_byte(dir: &Path) -> io::Result<u64> {
-    data_files(dir)?.iter().map(|(path, expected)| reading(path, |file| check_whole(file, *expected))).sum()
+/// Like [`data_files`], for a tree that may be changing. A commit removes the previous version file.
+pub(super) fn current_files(dir: &Path) -> io::Result<Vec<(PathBuf, u128)>> {
+    loop {
+        let (before, files) = (read_current(dir)?, data_files(dir));
+        if files.is_ok() || read_current(dir)? == before {
+            return files;
+        }
+    }
+}
+
+/// Checks one of the [`current_files`], and returns its size. A file that has left the tree meanwhile has size 0.
+pub(super) fn every_byte(dir: &Path, listed: &(PathBuf, u128)) -> io::Result<u64> {
+    let checked = reading(&listed.0, |file| {
+        file.drop_cache();
+        check_whole(file, listed.1)
+    });
+    if checked.is_err() && !current_files(dir)?.contains(listed) { Ok(0) } else { checked }
 }
 
 /// Returns the id and the checksum of the version file that `current` names.
@@ -59,23 +77,30 @@ pub(super) fn current_for(dir: &Path, id: u64) -> io::Result<Vec<u8>> {
 
 /// Checks the newest version file, and returns the path and the checksum of each of its data files.
 fn data_files(dir: &Path) -> io::Result<Vec<(PathBuf, u128)>> {
+    Ok(runs(dir)?.concat())
+}
+
+/// Like [`data_files`], by runs. The newest run comes first.
+pub(super) fn runs(dir: &Path) -> io::Result<Vec<Vec<(PathBuf, u128)>>> {
     let (id, expected) = read_current(dir)?;
     reading(&version_path(dir, id), |file| {
         check_whole(file, expected)?;
         let list = section(file, b"tables")?;
         let list = &mut list.as_slice();
-        let mut files = Vec::new();
+        let mut runs = Vec::new();
         for _level in 0..u8::from_le_bytes(take(list)?) {
             for _run in 0..u8::from_le_bytes(take(list)?) {
+                let mut files = Vec::new();
                 for _file in 0..u32::from_le_bytes(take(list)?) {
                     let id = u64::from_le_bytes(take(list)?);
                     let [_checksum_type] = take(list)?;
                     files.push((data_path(dir, id), u128::from_le_bytes(take(list)?)));
                     let _sequence_number = u64::from_le_bytes(take(list)?);
                 }
+                runs.push(files);
             }
         }
-        Ok(files)
+        Ok(runs)
     })
 }
 
@@ -86,7 +111,7 @@ fn check_whole(file: &File, expected: u128) -> io::Result<u64> {
 }
 
 /// Reads and checks the list of a file's sections.
-fn table_of_contents(file: &File) -> io::Result<Vec<u8>> {
+pub(super) fn table_of_contents(file: &File) -> io::Result<Vec<u8>> {
     let end = file.len()?.saturating_sub(TRAILER_BYTES as u64);
     let mut trailer = [0; TRAILER_BYTES];
     file.read_at(&mut trailer, end)?;

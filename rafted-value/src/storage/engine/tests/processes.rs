@@ -75,3 +75,21 @@ fn reads_wait_while_too_many_files_are_open() {
     });
     put(&*files, rows_of(8, 50)).unwrap();
 }
+
+#[test]
+fn idle_files_leave_room_for_writes_under_a_low_limit_of_open_files() {
+    const LIMIT: u32 = 64;
+    let Some(dir) = std::env::var_os(CHILD_DIR) else {
+        return with_system_engine(|_, dir| {
+            let output =
+                child("idle_files_leave_room_for_writes_under_a_low_limit_of_open_files", dir).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        });
+    };
+    setrlimit(Resource::Nofile, Rlimit { current: Some(LIMIT.into()), ..getrlimit(Resource::Nofile) }).unwrap();
+    let files = system(dir.into(), CACHE_BYTES).unwrap().create(TABLE).unwrap();
+    for round in 0..LIMIT {
+        put(&*files, rows_of(round, 1)).unwrap();
+        assert_eq!(round_of(&*files.view()), round);
+    }
+}

@@ -222,3 +222,58 @@ fn long_batches_find_the_reserve_ready_when_the_disk_fills() {
     step_all(&mut appender);
     assert!(voted.is_ok(), "the reserve must have room for votes");
 }
+
+#[test]
+fn a_full_log_accepts_further_commands_after_a_restart() {
+    let disk = FaultyDisk::default();
+    disk.set_capacity(Some(8 * MIN_SEGMENT_BYTES));
+    let (wal, mut appender) = open(&disk);
+    wal.create(replica(1), no_callback());
+    let appended = fill_up(&wal, &mut appender);
+    let (wal, mut appender) = open(&disk.restart(1));
+    for index in appended..appended + 3 {
+        wal.append(1, vec![entry(1, index, &[7; 500])], no_callback());
+        assert_eq!((step_all(&mut appender), wal.is_short(), wal.is_full()), (AppendStep::Idle, true, false));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_log_lends_all_but_two_files_and_later_takes_its_spare_back() {
+    let disk = FaultyDisk::default();
+    let (wal, mut appender) = open(&disk);
+    wal.create(replica(1), no_callback());
+    for index in 0..70 {
+        wal.append(1, vec![entry(1, index, &[7; 500])], no_callback());
+        step_all(&mut appender);
+    }
+    assert_eq!(disk.used_bytes(), 6 * MIN_SEGMENT_BYTES);
+    wal.purge(1, position(1, 68));
+    wal.lend_space();
+    appender.retry_full_disk();
+    step_all(&mut appender);
+    assert_eq!((disk.used_bytes(), wal.is_short()), (2 * MIN_SEGMENT_BYTES, false));
+    assert_eq!(contents(&open(&disk.restart(1)).0), contents(&wal));
+
+    tokio::time::advance(std::time::Duration::from_secs(60)).await;
+    for term in 0..4 {
+        wal.save_vote(1, vote(term), no_callback());
+        step_all(&mut appender);
+    }
+    assert_eq!((disk.used_bytes(), wal.is_space_scarce()), (3 * MIN_SEGMENT_BYTES, false));
+}
+
+#[test]
+fn a_young_log_whose_file_cannot_grow_continues_in_its_unfinished_spare() {
+    let disk = FaultyDisk::default();
+    let config = config().with_segment_bytes(4 << 20);
+    let (wal, mut appender) = Wal::open_stepped(Arc::new(disk.clone()), Path::new(DIR), config).unwrap();
+    wal.create(replica(1), no_callback());
+    for index in 0..40 {
+        if index == 8 {
+            disk.set_capacity(Some(disk.used_bytes()));
+        }
+        wal.append(1, vec![entry(1, index, &[7; 20_000])], no_callback());
+        assert_eq!((step_all(&mut appender), wal.is_full()), (AppendStep::Idle, false), "entry {index}");
+    }
+    assert_eq!(contents(&open(&disk.restart(1)).0), contents(&wal));
+}

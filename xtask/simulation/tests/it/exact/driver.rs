@@ -16,7 +16,8 @@ use super::backups::{self, Backup};
 use super::listening::Messages;
 use super::model::{Command, Kind, Model, Saved};
 use super::requests::{Outcome, Requests, TIMEOUT, handle};
-use super::subject::{ANSWER, ARRIVAL, Action, IDS_PER_COMMAND, REFUSAL, Reply, Subject, is_refused};
+use super::subject::{ANSWER, ARRIVAL, Action, BEAT, IDS_PER_COMMAND, REFUSAL, Reply, Subject, is_refused};
+use super::unfinished::Unfinished;
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::Feature;
 
@@ -92,6 +93,8 @@ struct Driver<'a> {
     backup: Option<(Arc<Backup>, [InBackup; 2])>,
     /// A restore turns pending deliveries into dead letters.
     may_have_dead_letters: bool,
+    /// Whether a run of [`BEAT`] may be among those letters. If it was sent again, it would wait for ever.
+    may_have_dead_beat: bool,
 }
 
 /// Drives a pair until the faults end. Returns its erased secrets.
@@ -121,6 +124,7 @@ pub async fn drive(cluster: &Cluster<'_>, deliveries: &Deliveries, pair: usize, 
         awaited_deliveries: BTreeSet::new(),
         backup: None,
         may_have_dead_letters: false,
+        may_have_dead_beat: false,
     };
     let steps = async {
         driver.take_steps().await;
@@ -163,6 +167,7 @@ impl Driver<'_> {
             Step::Timer if is_first_kind => Action::Remind { after_ms: self.below(1_500) },
             Step::Timer => Action::Toggle { name: format!("later {}", self.below(3)) },
             Step::Effect if is_first_kind => Action::Call { to: self.agents[1 - at].id.key().into() },
+            Step::Effect if bytes % 2 == 0 && self.requests.cluster.plan.has(Feature::Timers) => Action::Declare,
             Step::Effect => Action::Deliver,
             Step::Fail => Action::Fail,
             Step::Repeat => return self.repeat(at).await,
@@ -252,10 +257,21 @@ impl Driver<'_> {
         model.observe(found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
     }
 
-    /// Waits until all timers, calls and deliveries have arrived.
+    /// Waits until nothing is under way. This cancels [`BEAT`], which must also remove its waiting run.
     async fn settle(&mut self) {
+        self.await_arrivals().await;
+        for at in [0, 1] {
+            if self.agents[at].model.state().is_some_and(|state| state.has_beat()) {
+                self.act(at, Action::Toggle { name: BEAT.to_owned() }).await;
+                self.await_arrivals().await;
+            }
+        }
+    }
+
+    /// Waits until all timers, calls and deliveries have arrived, except for exactly one run of each [`BEAT`].
+    async fn await_arrivals(&mut self) {
         let check = async || {
-            self.awaited_deliveries.retain(|id| !self.deliveries.0.lock().contains(id));
+            self.awaited_deliveries.retain(|id| !self.deliveries.0.lock().contains_key(id));
             let mut waiting = self.awaited_deliveries.len();
             for at in [0, 1] {
                 self.read(at).await;
@@ -264,7 +280,7 @@ impl Driver<'_> {
             for agent in &self.agents {
                 let (effects, letters) = self.requests.outbox(&agent.id).await;
                 assert!(letters == 0 || self.may_have_dead_letters, "{} has {letters} dead letters", agent.id);
-                waiting += effects;
+                waiting += effects.abs_diff(agent.model.state().is_some_and(|state| state.has_beat()).into());
             }
             let awaited = self.agents.each_ref().map(|agent| (agent.id.key(), &agent.model.awaited));
             if waiting == 0 { Ok(()) } else { Err(format!("{waiting}: {awaited:?} {:?}", self.awaited_deliveries)) }
@@ -297,20 +313,25 @@ impl Driver<'_> {
         let first_undone = changes[changes.len().saturating_sub(undone as usize)].time;
         let to = LogTime::from_millis(first_undone.as_millis() - 1);
         let kept = changes.partition_point(|change| change.time <= to);
-        self.note(at, format!("is rewound to {kept} of {} changes", changes.len()));
+        let refires = self.requests.random.percent(50);
+        self.note(at, format!("is rewound to {kept} of {} changes; refires: {refires}", changes.len()));
         let Agent { id, model, messages, .. } = &mut self.agents[at];
         messages.end_era();
         let request = |agents: Agents| {
             let id = id.clone();
             async move {
-                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
+                let outcome = match refires {
+                    true => agents.rewind_and_refire(&id, to, newest, true, TIMEOUT).await?,
+                    false => agents.rewind(&id, to, newest, true, TIMEOUT).await?,
+                };
+                match outcome {
                     Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
                     outcome => Ok(outcome),
                 }
             }
         };
         assert_eq!(self.requests.operate("a rewind", request).await, Rewound::Done);
-        model.rewind(kept);
+        model.rewind(kept, refires);
         self.read(at).await;
     }
 
@@ -359,8 +380,11 @@ impl Driver<'_> {
         agent.erased_secrets = agent.secrets.clone().collect();
     }
 
-    /// Takes a backup while timers and calls may be under way.
+    /// Takes a backup while timers, calls and deliveries may be under way.
     async fn save(&mut self) {
+        if self.requests.cluster.plan.has(Feature::Effects) && self.requests.random.percent(70) {
+            self.act(0, Action::Deliver).await;
+        }
         self.read(0).await;
         self.read(1).await;
         let saved = self.agents.each_ref().map(|agent| Some((agent.model.save()?, agent.secrets.clone())));
@@ -374,17 +398,35 @@ impl Driver<'_> {
     async fn restore(&mut self) {
         let Some((backup, saved)) = self.backup.clone() else { return };
         self.settle().await;
+        let unfinished = Unfinished::begin(&mut self.requests, self.agents[0].id.clone()).await;
         self.note(0, "and its partner are restored".into());
         self.agents.iter().for_each(|agent| agent.messages.end_era());
         self.requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
         for (Agent { id, model, erased_secrets, .. }, (saved, secrets)) in self.agents.iter_mut().zip(saved) {
             let found = self.requests.read(id).await;
+            self.may_have_dead_beat |= saved.state.has_beat();
             model.restore(&saved, found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
             erased_secrets.retain(|secret| *secret > secrets.end);
         }
         let ids = self.ids();
         self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.clone())).await;
+        unfinished.end(&mut self.requests).await;
         self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);
+        if self.may_have_dead_letters && !self.may_have_dead_beat && self.requests.random.percent(70) {
+            self.send_letters().await;
+        }
+    }
+
+    /// Sends the restored deliveries again. The sink checks their ids.
+    async fn send_letters(&mut self) {
+        for at in [0, 1] {
+            let request = |agents: Agents| {
+                let id = self.agents[at].id.clone();
+                async move { agents.send_dead_letters(&id, TIMEOUT).await }
+            };
+            let letters = self.requests.operate("a repeat of dead letters", request).await;
+            self.note(at, format!("sends {} dead letters", letters.sent));
+        }
     }
 
     /// Begins a restore that never ends. The agents stay as they are, but the old rows are back on the disks.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::subject::{ARRIVAL, Action, Reply, View, digest, hash, mixed, text};
+use super::subject::{ARRIVAL, Action, BEAT, Reply, View, digest, hash, mixed, text};
 
 /// An agent at one moment. Texts are stored as their hashes.
 #[derive(Debug, Clone, Default)]
@@ -15,7 +15,7 @@ pub struct State {
     entries: BTreeMap<u64, u64>,
     /// The timers that fire soon.
     reminders: BTreeSet<u64>,
-    /// The timers that never fire.
+    /// The timers that never fire, and [`BEAT`].
     toggled: BTreeSet<String>,
 }
 
@@ -55,11 +55,15 @@ pub struct Model {
 /// An agent in a backup. The backup may also contain some of the awaited events.
 #[derive(Debug, Clone)]
 pub struct Saved {
-    state: State,
+    pub state: State,
     awaited: BTreeSet<u64>,
 }
 
 impl State {
+    pub fn has_beat(&self) -> bool {
+        self.toggled.contains(BEAT)
+    }
+
     fn arrive(&mut self, event: u64) {
         self.journal.push(event);
         self.stamp = mixed(self.stamp, event);
@@ -84,6 +88,7 @@ impl State {
             Action::Delete { key } => drop(self.entries.remove(key)),
             Action::Remind { .. } => drop(self.reminders.insert(id + ARRIVAL)),
             Action::Toggle { name } => drop(self.toggled.remove(name) || self.toggled.insert(name.clone())),
+            Action::Declare => drop(self.toggled.insert(BEAT.to_owned())),
             Action::Call { .. } | Action::Deliver => {}
             Action::Fail | Action::End | Action::Erase => unreachable!("no journal has {action:?}"),
         }
@@ -142,6 +147,15 @@ impl Model {
         let summary = |change: &Change| (change.kind, change.after.as_ref().map(|state| state.stamp));
         let mut expected = VecDeque::from(std::mem::take(&mut self.history));
         for (at, found) in found.iter().enumerate() {
+            // Each period of `BEAT` is a change that keeps the state.
+            let state = self.state().filter(|state| state.has_beat() && *found == (Kind::Timer, Some(state.stamp)));
+            if let after @ Some(_) = state.cloned() {
+                if expected.front().map(summary) == Some(*found) {
+                    expected.pop_front();
+                }
+                self.history.push(Change { kind: Kind::Timer, after });
+                continue;
+            }
             // Timers that are due together fire in one change.
             while expected.front().is_some_and(|next| next.kind == Kind::Timer && summary(next) != *found)
                 && expected.get(1).is_some_and(|next| next.kind == Kind::Timer)
@@ -163,13 +177,15 @@ impl Model {
         self.push(None);
     }
 
-    /// Undoes all changes but the first `kept`. All reminders must have fired, and they stay fired. A list never uses a
-    /// number twice.
-    pub fn rewind(&mut self, kept: usize) {
+    /// Undoes all changes but the first `kept`. All reminders must have fired, and they stay fired unless the rewind
+    /// `refires`. A list never uses a number twice.
+    pub fn rewind(&mut self, kept: usize, refires: bool) {
         let states = self.history[kept.saturating_sub(1)..].iter().filter_map(|change| change.after.as_ref());
         let next_number = states.map(|state| state.next_number).max().unwrap_or(0);
         let then = self.history[..kept].last().and_then(|change| change.after.clone());
-        self.push(then.map(|then| State { next_number, reminders: BTreeSet::new(), ..then }));
+        let reminders = then.as_ref().filter(|_| refires).map(|then| then.reminders.clone()).unwrap_or_default();
+        self.awaited.extend(&reminders);
+        self.push(then.map(|then| State { next_number, reminders, ..then }));
     }
 
     pub fn save(&self) -> Option<Saved> {

@@ -9,6 +9,8 @@ use testkit::Random;
 pub use self::agent::{Action, Digest, Reply, Subject, SubjectHandle, View};
 
 pub const SINK: &str = "deliveries";
+/// A declared timer that repeats quickly. Its sink has the same name, and no node has that sink.
+pub const BEAT: &str = "beat";
 /// No run lasts this long.
 pub const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -58,7 +60,7 @@ mod agent {
 
     use dist_agent::{Context, List, Map};
 
-    use super::{ANSWER, ARRIVAL, HOUR, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
+    use super::{ANSWER, ARRIVAL, BEAT, HOUR, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
 
     #[derive(Default)]
     pub struct Subject {
@@ -100,6 +102,8 @@ mod agent {
         Toggle {
             name: String,
         },
+        /// Declares the timer `BEAT`.
+        Declare,
         Call {
             to: String,
         },
@@ -150,6 +154,7 @@ mod agent {
                         cx.timer(name).after(HOUR).arrive(id + ARRIVAL);
                     }
                 }
+                Action::Declare => cx.timer(BEAT).declared().every(Duration::from_millis(500)).beat(),
                 Action::Call { to } => {
                     let call = cx.to::<Self>(&to).receive(id + ARRIVAL);
                     call.then(|me| me.arrive(id + ANSWER)).or_else(|me| me.arrive(id + REFUSAL));
@@ -171,6 +176,10 @@ mod agent {
             self.stamp = mixed(self.stamp, event);
         }
 
+        pub fn beat(&mut self, cx: &mut Context<Self>) {
+            cx.deliver(BEAT, self.note.clone());
+        }
+
         pub fn receive(&mut self, call: u64) -> Result<(), ()> {
             self.arrive(call);
             if is_refused(call) { Err(()) } else { Ok(()) }
@@ -179,7 +188,7 @@ mod agent {
         pub fn view(&self, cx: &Context<Self>) -> (Vec<u64>, View) {
             let mut timers = Vec::from_iter(cx.timers().map(|(name, _)| name));
             timers.sort();
-            let view = View {
+            let mut view = View {
                 stamp: self.stamp,
                 note: hash(&self.note),
                 items: digest(self.items.range(..).map(|(number, text)| (number, hash(&text)))),
@@ -187,7 +196,9 @@ mod agent {
                 entries: digest(self.entries.iter().map(|(key, text)| (key, hash(&text)))),
                 timers,
             };
-            assert_eq!((view.items.rows, view.entries.rows), (self.items.len(), self.entries.len()));
+            // The model checks these lengths. An assertion here would also fail for a scan that has met a flipped bit,
+            // although the replica discards that answer.
+            (view.items.rows, view.entries.rows) = (self.items.len(), self.entries.len());
             (self.journal.iter().collect(), view)
         }
     }

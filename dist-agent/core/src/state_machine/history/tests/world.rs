@@ -35,6 +35,8 @@ pub(super) struct World {
     pub(super) moves: u64,
     /// The forms in which commands are written.
     pub(super) forms: u32,
+    /// The command for rewinds.
+    pub(super) rewind: fn(RewindRequest) -> AgentCommand,
     /// The last command in the log.
     pub(super) logged: Option<Command>,
     registry: Arc<Registry>,
@@ -45,8 +47,16 @@ pub(super) struct World {
 impl World {
     pub(super) fn new<A: Agent>(keep_ms: u64) -> Self {
         let (shards, registry) = (Default::default(), Arc::new(Registry::new()));
-        let mut world =
-            Self { shards, clock: 1 << 40, moves: 0, forms: Forms::NEWEST, logged: None, registry, upper: 0 };
+        let mut world = Self {
+            shards,
+            clock: 1 << 40,
+            moves: 0,
+            forms: Forms::NEWEST,
+            rewind: AgentCommand::Rewind,
+            logged: None,
+            registry,
+            upper: 0,
+        };
         world.deploy::<A>();
         world.take(0, Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL });
         world.keep(keep_ms);
@@ -89,7 +99,7 @@ impl World {
     /// Takes the first step of a rewind.
     pub(super) fn begin_rewind(&mut self, key: &str, to: LogTime) -> Rewound {
         let newest = self.history(key, u64::MAX, 1).shown.first().map_or(0, |shown| shown.id);
-        match self.send(key, AgentCommand::Rewind(RewindRequest { incarnation: 1, to, newest })) {
+        match self.send(key, (self.rewind)(RewindRequest { incarnation: 1, to, newest })) {
             AgentReply::Rewound(rewound) => rewound,
             other => panic!("{other:?}"),
         }

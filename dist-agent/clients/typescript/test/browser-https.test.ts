@@ -1,0 +1,100 @@
+/** Tests the browser's limit on connections over HTTPS: with a node's own HTTP/1.1, and with a proxy for HTTP/2. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createSecureServer, type Http2SecureServer } from "node:http2";
+import { request } from "node:https";
+import type { AddressInfo } from "node:net";
+import { dirname, join } from "node:path";
+import { after, afterEach, before, beforeEach, describe, test } from "node:test";
+import { chromium, type Browser, type BrowserContext, type Page } from "playwright-core";
+
+import type { Agent } from "../src/index.js";
+import { Nodes, skip } from "./nodes.js";
+import { Site } from "./site.js";
+
+// This variable exists in the page.
+declare const topic: Agent<unknown, number, unknown, number>;
+
+/** The timeout of each step. Only a step that hangs reaches it. */
+const timeout = 120_000;
+
+/** Returns a proxy that serves HTTP/2 with the node's certificate. */
+function proxyFor(node: string, caFile: string): Http2SecureServer {
+  const [ca, cert, key] = ["ca.pem", "n1.pem", "n1.key"].map((name) => readFileSync(join(dirname(caFile), name)));
+  return createSecureServer({ cert, key }, (asked, answer) => {
+    const headers = Object.fromEntries(Object.entries(asked.headers).filter(([name]) => !name.startsWith(":")));
+    const passed = request(`${node}${asked.url}`, { method: asked.method, headers, ca, agent: false }, (given) => {
+      for (const name of ["connection", "keep-alive", "transfer-encoding"]) delete given.headers[name];
+      given.on("error", () => answer.destroy()).pipe(answer.writeHead(given.statusCode ?? 502, given.headers));
+    });
+    answer.on("close", () => passed.destroy());
+    asked.pipe(passed).on("error", () => answer.destroy());
+  });
+}
+
+async function listen(page: Page, count: number): Promise<void> {
+  await page.evaluateHandle((length) => Promise.all(Array.from({ length }, () => topic.listen())), count);
+}
+
+void describe("a page that uses HTTPS", { skip }, () => {
+  let browser: Browser, tabs: BrowserContext, nodes: Nodes, site: Site, proxy: Http2SecureServer;
+  let [origin, node] = ["", ""];
+
+  before(async () => {
+    site = await new Site().start();
+    origin = `http://127.0.0.1:${site.port}`;
+    const args = ["--ignore-certificate-errors", "--no-proxy-server"];
+    browser = await chromium.launch({ executablePath: process.env["CHROMIUM"] ?? "", args });
+    nodes = await Nodes.start("--secure", "--", "--allowed-origins", origin);
+    node = nodes.known.nodes[0] ?? "";
+    proxy = proxyFor(node, nodes.known.ca);
+    await once(proxy.listen(0, "127.0.0.1"), "listening");
+  });
+  after(async () => {
+    site?.stop();
+    proxy?.close();
+    await Promise.all([browser?.close(), nodes?.stop()]);
+  });
+  beforeEach(async () => {
+    tabs = await browser.newContext();
+    tabs.setDefaultTimeout(timeout);
+  });
+  afterEach(() => tabs.close());
+
+  async function open(address: string, key: string): Promise<Page> {
+    const page = await tabs.newPage();
+    await page.goto(origin);
+    const content = `
+      import { Client } from "dist-agent";
+      const client = new Client("${address}", ${JSON.stringify({ token: nodes.known.token, timeout })});
+      globalThis.topic = client.agent("acme", "topic", "${key}");`;
+    await page.addScriptTag({ type: "module", content });
+    await page.waitForFunction(() => "topic" in globalThis);
+    return page;
+  }
+
+  test("keeps a connection for commands with HTTP/1.1", async () => {
+    const page = await open(node, "one");
+    await listen(page, 5);
+    for (const number of [1, 2]) {
+      const sixth = await page.evaluate(() => topic.listen({ timeout: 500 }).then(() => "opened", String));
+      assert.match(sixth, /^NotHappened: too_many_streams/);
+      assert.equal(await page.evaluate(() => topic.command({ publish: 1 })), number);
+    }
+  });
+
+  test("has no such limit with HTTP/2", async () => {
+    const page = await open(`https://127.0.0.1:${(proxy.address() as AddressInfo).port}`, "two");
+    await listen(page, 20);
+    assert.equal(await page.evaluate(() => topic.command({ publish: 1 })), 1);
+  });
+
+  test("gets a hint if other tabs occupy the connections", async () => {
+    const [page, other] = [await open(node, "tabs"), await open(node, "tabs")];
+    await Promise.all([listen(page, 1), listen(other, 5)]);
+    const error = await page.evaluate(() => topic.command({ publish: 1 }, { timeout: 1_000 }).then(String, String));
+    assert.match(error, /^UnknownOutcome.*all tabs.*HTTP\/2/);
+  });
+});

@@ -1,0 +1,82 @@
+//! The deliveries of declared timers. Each is *marked* with its timer's name while it is in the outbox. The timer can
+//! thus skip its periods until the delivery is done, and a cancellation can *withdraw* the delivery.
+//!
+//! The marks stay inside the shard. Queries and backups get ordinary deliveries, which older programs can read, too.
+
+use std::collections::BTreeSet;
+use std::mem::take;
+
+use super::EffectKind;
+use super::outbox::Outbox;
+
+impl EffectKind {
+    pub(crate) fn is_withdrawal(&self) -> bool {
+        matches!(self, Self::Withdraw { .. })
+    }
+
+    pub(crate) fn timer(&self) -> Option<&str> {
+        if let Self::TimerRun { timer, .. } = self { Some(timer) } else { None }
+    }
+
+    pub(crate) fn unmark(&mut self) {
+        if let Self::TimerRun { sink, payload, .. } = self {
+            *self = Self::Deliver { sink: take(sink), payload: take(payload) };
+        }
+    }
+}
+
+impl Outbox {
+    pub(crate) fn unmarked(mut self: Box<Self>) -> Box<Self> {
+        self.waiting.iter_mut().for_each(|effect| effect.kind.unmark());
+        self.dead.iter_mut().for_each(|letter| letter.kind.unmark());
+        self
+    }
+}
+
+/// Returns the timer of each waiting delivery that has one.
+pub(crate) fn undelivered(outbox: Option<&Outbox>) -> impl Iterator<Item = &str> {
+    outbox.into_iter().flat_map(|outbox| &outbox.waiting).filter_map(|effect| effect.kind.timer())
+}
+
+/// Marks the deliveries of one run. They move behind its withdrawals, so that a run that cancels its own timer still
+/// arrives.
+pub(crate) fn mark(effects: &mut [EffectKind], timer: &str) {
+    effects.sort_by_key(|kind| !kind.is_withdrawal());
+    for kind in effects {
+        if let EffectKind::Deliver { sink, payload } = kind {
+            *kind = EffectKind::TimerRun { sink: take(sink), payload: take(payload), timer: timer.to_owned() };
+        }
+    }
+}
+
+/// Keeps only the withdrawals of timers that are `undelivered`. Call this before an outcome is logged: each
+/// cancellation makes a withdrawal, even while the cluster writes formats that have none.
+pub(crate) fn drop_needless_withdrawals<'a>(effects: &mut Vec<EffectKind>, undelivered: impl Iterator<Item = &'a str>) {
+    if effects.iter().any(EffectKind::is_withdrawal) {
+        let mut undelivered = BTreeSet::from_iter(undelivered);
+        effects.retain(|kind| match kind {
+            EffectKind::Withdraw { timer } => undelivered.remove(timer.as_str()),
+            _ => true,
+        });
+    }
+}
+
+/// Removes the withdrawals from new effects, together with the deliveries before them that they withdraw. Returns the
+/// serial numbers of the withdrawn deliveries in the outbox.
+pub(crate) fn take_withdrawals(effects: &mut Vec<EffectKind>, outbox: Option<&Outbox>) -> Vec<u64> {
+    if !effects.iter().any(EffectKind::is_withdrawal) {
+        return Vec::new();
+    }
+    let mut cancelled = BTreeSet::new();
+    for kind in take(effects).into_iter().rev() {
+        match kind {
+            EffectKind::Withdraw { timer } => _ = cancelled.insert(timer),
+            EffectKind::TimerRun { timer, .. } if cancelled.contains(&timer) => {}
+            kind => effects.push(kind),
+        }
+    }
+    effects.reverse();
+    let waiting = outbox.into_iter().flat_map(|outbox| &outbox.waiting);
+    let withdrawn = waiting.filter(|effect| effect.kind.timer().is_some_and(|timer| cancelled.contains(timer)));
+    withdrawn.map(|effect| effect.serial).collect()
+}

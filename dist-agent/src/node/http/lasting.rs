@@ -1,0 +1,63 @@
+//! Finds the problems that one look at the node cannot show: refusals that last, replicas that keep lagging, and
+//! restores that have not ended.
+
+mod lagging;
+mod refusals;
+mod restores;
+
+use std::time::{Duration, SystemTime};
+
+use dist_agent_api::bodies::Problem;
+use dist_agent_core::agents::Agents;
+use dist_agent_core::error::refusal::Refused;
+use dist_agent_core::quotas::state::Restores;
+use parking_lot::Mutex;
+use raft_fleet::Fleet;
+use tokio::time::Instant;
+
+use self::lagging::LaggingReplicas;
+use self::refusals::RefusalStreaks;
+
+/// The time between two readings of the counts of refusals.
+const REFUSALS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// This node's observations so far.
+#[derive(Default)]
+pub(super) struct Lasting {
+    lagging: Mutex<LaggingReplicas>,
+    refusals: Mutex<RefusalStreaks>,
+    restores: Mutex<Restores>,
+}
+
+impl Lasting {
+    /// Observes refusals and replicas until the future is dropped.
+    pub(super) async fn observe(&self, fleet: &Fleet) {
+        let refusals = async {
+            loop {
+                let total = |reason| [Refused::Http, Refused::Program].map(|refused| refused.total(reason));
+                self.refusals.lock().observe(total, Instant::now());
+                tokio::time::sleep(REFUSALS_INTERVAL).await;
+            }
+        };
+        tokio::join!(refusals, lagging::follow(&self.lagging, fleet));
+    }
+
+    /// The problems that only this node knows.
+    pub(super) fn of_this_node(&self, node: &str) -> Vec<Problem> {
+        let mut problems = self.refusals.lock().problems(node);
+        problems.extend(self.lagging.lock().problems());
+        problems
+    }
+
+    /// Asks the cluster for its unfinished restores. If there is no answer in time, the previous answer counts.
+    pub(super) async fn of_restores(&self, agents: &Agents, timeout: Duration) -> Vec<Problem> {
+        if let Ok(restores) = agents.restores(timeout).await {
+            *self.restores.lock() = restores;
+        }
+        restores::problems(&self.restores.lock())
+    }
+}
+
+fn wall_time(instant: Instant) -> SystemTime {
+    SystemTime::now().checked_sub(instant.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH)
+}

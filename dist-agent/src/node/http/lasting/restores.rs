@@ -1,0 +1,31 @@
+//! Describes the restores for which the cluster waits.
+
+use dist_agent_api::bodies::{Problem, Severity};
+use dist_agent_core::quotas::state::{Restores, UnfinishedRestore};
+use rafted_value::LogTime;
+
+use crate::node::http::problems::BuildProblem as _;
+
+const AWAITED: &str = "the cluster was created with --await-restore, so it refuses the writes of clients: run \
+    `ctl restore FILE`. Only if you want to do without the backup, end the wait";
+
+pub(super) fn problems(restores: &Restores) -> Vec<Problem> {
+    let awaited = restores.is_awaited.then(|| problem(Severity::Critical, AWAITED.to_owned()));
+    awaited.into_iter().chain(restores.unfinished.iter().map(unfinished)).collect()
+}
+
+fn unfinished(UnfinishedRestore { name, since, blocks_clients }: &UnfinishedRestore) -> Problem {
+    let (severity, clients) = match blocks_clients {
+        true => (Severity::Critical, "The cluster refuses the writes of clients"),
+        false => (Severity::Warning, "Clients can create the missing agents, which a restore then keeps"),
+    };
+    let message = format!(
+        "the restore of {name} has not ended, so data may be missing, and restored timers and effects may wait. \
+         {clients}. If `ctl restore` has stopped, run it again. Only if you want to do without the rest, end the restore"
+    );
+    problem(severity, message).since(LogTime::from_millis(*since).into())
+}
+
+fn problem(severity: Severity, message: String) -> Problem {
+    Problem::new(severity, "restore_unfinished", "cluster", message).command("ctl restore --end".to_owned())
+}

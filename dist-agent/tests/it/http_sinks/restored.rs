@@ -1,0 +1,29 @@
+//! Tests the deliveries that were waiting during a backup.
+
+use super::*;
+
+#[test]
+fn a_restored_delivery_waits_for_the_operator_and_keeps_its_idempotency_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, mut keys) = (directory.path().join("all.bak"), Vec::<String>::new());
+    // The second backup has the delivery that the first restore has sent again.
+    for _ in 0..3 {
+        let sink = Sink::start(None);
+        let cluster = start_node(&["--sink", &format!("s=http://{}", sink.address), "--sink-patience", "s=10m"]);
+        let run_ctl = |line: &str| {
+            let (code, text) = ctl(cluster.client(0), line);
+            assert_eq!(code, 0, "{line}: {text}");
+        };
+        if let Some(first) = keys.first() {
+            run_ctl(&format!("restore {}", file.display()));
+            let reason = dead_letter(&cluster, "order");
+            assert!(reason.ends_with(first) && sink.calls.lock().is_empty(), "{reason}");
+            run_ctl("dead-letters q --send");
+        } else {
+            send(&cluster, "order", "s", &json!(["hang"]));
+        }
+        keys.push(sink.calls("order", 1)[0].head["Idempotency-Key"].clone());
+        run_ctl(&format!("backup {}", file.display()));
+    }
+    assert!(keys.iter().all(|key| *key == keys[0]), "{keys:?}");
+}

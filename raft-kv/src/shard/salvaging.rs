@@ -1,0 +1,171 @@
+//! Reads a shard whose table has damaged rows. A key is *unreadable* if its record or one of its rows is damaged, or if
+//! a command for the key has read a damaged row while the log was replayed.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use rafted_value::salvage::{ReplayObserver, take_incomplete_reads};
+use rafted_value::{Context, LogTime};
+
+use super::Shard;
+use super::message::{Precondition, RequestCursor, ShardCommand};
+use super::moves::Tenure;
+use super::parking::{is_index, names};
+use super::requests::save_requests;
+use crate::hash::{HashRange, KeyHash};
+use crate::history::time_of_version;
+use crate::keyed_value::KeyedValue;
+use crate::rows::batch::RowBatch;
+use crate::rows::layout::hash_of;
+
+/// The number of keys that are listed at a time.
+const KEYS_PER_STEP: usize = 1_000;
+
+/// The results of a replay that may differ from those of the running group.
+#[derive(Default)]
+pub(crate) struct Doubts {
+    keys: BTreeSet<String>,
+    /// A command with another result shifts the versions that other keys get in the same millisecond.
+    shifted_versions: BTreeSet<LogTime>,
+    /// Whether timeouts or a removal by prefix may have missed keys.
+    pub(crate) has_missed_keys: bool,
+}
+
+/// The outcome of reading one key.
+pub(crate) enum KeyRemains<K> {
+    Whole(K),
+    Absent,
+    Unreadable,
+}
+
+impl<K: KeyedValue> ReplayObserver<Shard<K>> for Doubts {
+    fn applied(
+        &mut self,
+        shard: &Shard<K>,
+        now: LogTime,
+        commands: Vec<ShardCommand<K::Command>>,
+        incomplete: &[Vec<u8>],
+    ) {
+        let (hashes, mut may_differ) =
+            (BTreeSet::from_iter(incomplete.iter().map(|row| hash_of(row))), !incomplete.is_empty());
+        for command in commands {
+            let keys = match command {
+                ShardCommand::Run(run) => {
+                    if let Precondition::VersionIs(version) = run.precondition
+                        && self.shifted_versions.contains(&time_of_version(version))
+                    {
+                        self.keys.insert(run.key.clone());
+                    }
+                    vec![run.key]
+                }
+                ShardCommand::StageRows(page) => vec![page.key],
+                ShardCommand::Timeouts { keys, .. } => keys.into_iter().map(|due| due.key).collect(),
+                // An expired key counts as absent, even if no tick has removed it.
+                ShardCommand::Tick { .. } if K::EXTENSION.expires_since.is_some() => continue,
+                ShardCommand::Tick { .. } | ShardCommand::RemovePrefix { .. } => {
+                    self.has_missed_keys |= incomplete.iter().any(|row| is_index(row));
+                    continue;
+                }
+                _ => continue,
+            };
+            may_differ |= keys.iter().any(|key| self.keys.contains(key));
+            self.keys.extend(keys.into_iter().filter(|key| hashes.contains(&KeyHash::of(key))));
+        }
+        if may_differ {
+            self.shifted_versions.insert(time_of_version(shard.next_version(now)));
+        }
+    }
+}
+
+impl<K: KeyedValue> Shard<K> {
+    /// Like [`Shard::tenure`], but includes a frozen range. If the target owns that range, its tenure is the later one.
+    pub(crate) fn last_tenure(&self) -> Option<Tenure> {
+        let ownership = self.moves.ownership();
+        Some(Tenure { since: ownership.since()?, range: ownership.own_range()? })
+    }
+
+    /// Calls `visit` once with each key that may exist in the range. Returns `false` if even names may be missing.
+    pub(crate) fn salvage_names(
+        &self,
+        range: HashRange,
+        doubts: &Doubts,
+        mut visit: impl FnMut(&str) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let (mut further, mut after, mut has_gaps) = (doubts.keys.clone(), None::<String>, false);
+        loop {
+            let (keys, is_complete) = self.checked(|| self.keys().walk(range, after.as_deref(), KEYS_PER_STEP));
+            has_gaps |= !is_complete;
+            let Some(last) = keys.last() else { break };
+            after = Some(last.as_str().to_owned());
+            let listed = keys.iter().map(|key| key.as_str());
+            for key in listed.filter(|key| !doubts.keys.contains(*key)) {
+                // A key with a damaged record is listed if it has clients. The index of names has it, too.
+                if is_complete || self.has_readable_record(key) {
+                    visit(key)?
+                } else {
+                    further.extend([key.to_owned()])
+                }
+            }
+        }
+        let (mut after, mut has_all_names) = (None::<String>, true);
+        while has_gaps {
+            let list = || Vec::from_iter(names(self.table(), "", after.as_deref()).take(KEYS_PER_STEP));
+            let (keys, is_complete) = self.checked(list);
+            after = keys.last().map(|last| last.as_str().to_owned());
+            (has_gaps, has_all_names) = (after.is_some(), has_all_names && is_complete);
+            further.extend(keys.iter().map(|key| key.as_str().to_owned()).filter(|key| !self.has_readable_record(key)));
+        }
+        further.iter().filter(|key| range.contains(KeyHash::of(key))).try_for_each(|key| visit(key))?;
+        Ok(has_all_names)
+    }
+
+    pub(crate) fn salvage_key(&self, context: &Context<'_>, doubts: &Doubts, key: &str) -> KeyRemains<K> {
+        let (record, is_complete) = self.checked(|| self.keys().record(key));
+        if !is_complete || doubts.keys.contains(key) {
+            return KeyRemains::Unreadable;
+        }
+        let Some(record) = record.filter(|record| !record.has_expired(|| context.log_time())) else {
+            return KeyRemains::Absent;
+        };
+        // A read returns only rows that are certainly current. So all rows are right if their number is.
+        let has_all_rows = record.value.rows().is_none_or(|rows| {
+            let found = rows.ranges(KeyHash::of(key)).into_iter().map(|(start, end)| self.table().range(&start, &end));
+            found.flatten().count() as u64 == rows.collections().map(|(_, count, _)| count).sum::<u64>()
+        });
+        if has_all_rows { KeyRemains::Whole(record.value.clone()) } else { KeyRemains::Unreadable }
+    }
+
+    /// Passes the records of the wanted hashes' requests to `visit`, in pages. Returns whether all were readable.
+    pub(crate) fn salvage_requests(
+        &self,
+        (range, is_wanted): (HashRange, impl Fn(KeyHash) -> bool),
+        (doubts, now): (&Doubts, LogTime),
+        mut visit: impl FnMut(RowBatch) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let doubtful = BTreeSet::from_iter(doubts.keys.iter().map(|key| KeyHash::of(key)));
+        let mut has_all = !doubtful.iter().any(|hash| is_wanted(*hash));
+        let mut next = Some(RequestCursor { hash: range.lower(), ..RequestCursor::START });
+        while let Some(from) = next.filter(|from| range.contains(from.hash)) {
+            let (page, is_complete) = self.checked(|| save_requests(&self.keys(), range, from, now));
+            let mut entries = RowBatch::default();
+            for (entry, value) in page.entries.iter() {
+                if is_wanted(hash_of(entry)) && !doubtful.contains(&hash_of(entry)) {
+                    entries.push(entry, value);
+                }
+            }
+            visit(entries)?;
+            (next, has_all) = (page.next, has_all && is_complete);
+        }
+        Ok(has_all)
+    }
+
+    fn has_readable_record(&self, key: &str) -> bool {
+        self.checked(|| self.keys().version_and_deadline(key)).1
+    }
+
+    /// Also returns whether `read` has met no damage.
+    fn checked<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
+        take_incomplete_reads(self.table());
+        (read(), take_incomplete_reads(self.table()).is_empty())
+    }
+}

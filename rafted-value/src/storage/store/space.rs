@@ -1,0 +1,44 @@
+//! Lets the layers above keep a node within its disk and its memory.
+
+use super::Store;
+use crate::status::ReplicaId;
+
+impl Store {
+    /// Whether the disk is so full that the log accepts no commands.
+    #[doc(hidden)]
+    pub fn is_log_full(&self) -> bool {
+        self.wal().is_full()
+    }
+
+    /// Keeps the data in memory that can move to tables well below this size, from now on.
+    #[doc(hidden)]
+    pub fn limit_movable_bytes(&self, bytes: u64) {
+        self.tables().inspect(|tables| tables.limit_usage(bytes));
+    }
+
+    /// Returns the groups whose replicas cannot catch up, because the disk has no room for a snapshot. Each comes with
+    /// the free bytes that it needs.
+    #[doc(hidden)]
+    pub fn unfit_snapshots(&self) -> Vec<(String, u64)> {
+        let with_group = |(replica, bytes)| Some((self.replica(ReplicaId::new(replica)?)?.group, bytes));
+        self.throttle().unfit().into_iter().filter_map(with_group).collect()
+    }
+
+    /// Returns the space that running compactions, snapshots and transfers will free when they end. This lists all
+    /// their files, so call it only if space is low.
+    #[doc(hidden)]
+    pub async fn temporary_disk_bytes(&self) -> u64 {
+        let store = self.clone();
+        let measure = move || {
+            let (files, wal) = (store.inner.files.as_ref()?, store.wal());
+            let dir = files.dir.join("snapshots");
+            let mut names = std::collections::BTreeSet::from_iter(files.disk.list(&dir).ok()?);
+            for pointer in wal.replicas().iter().filter_map(|record| wal.state(record.replica)?.snapshot) {
+                names.remove(&pointer.file);
+            }
+            let of_snapshots: u64 = names.iter().map(|name| files.disk.occupied_bytes(&dir.join(name))).sum();
+            Some(of_snapshots + store.tables().map_or(0, |tables| tables.temporary_bytes()))
+        };
+        self.threads().run(measure).await.ok().flatten().unwrap_or(0)
+    }
+}
