@@ -17,7 +17,7 @@ pub(crate) const PART_BYTES: usize = 64 << 10;
 /// This part lists the ranges of the table that become garbage when the entry is deleted.
 pub(crate) const GARBAGE_PART: u16 = u16::MAX;
 
-const BYTES_PER_SMALL_ROW: usize = 2 << 10;
+pub(crate) const BYTES_PER_SMALL_ROW: usize = 2 << 10;
 
 const HASH_END: usize = 5;
 const GROUP_END: usize = HASH_END + 4;
