@@ -84,12 +84,15 @@ impl Module {
 /// Returns the types of a module. Each has the last part of its references, its name, and its schema.
 fn named_types<'a>(openapi: &'a Value, module: &str) -> impl Iterator<Item = (&'a str, &'a str, &'a Value)> {
     let (all, own) = (&openapi["components"]["schemas"], format!("agent.{module}"));
-    // Nodes with forms 4 nest the types in one component.
-    let nested = members(&all[&own]["$defs"]).map(|(name, schema)| (name.as_str(), name.as_str(), schema));
-    nested.chain(members(all).filter_map(move |(key, schema)| {
+    let mut types = Vec::from_iter(members(all).filter_map(|(key, schema)| {
         let (owner, name) = key.rsplit_once('.')?;
-        (owner == own).then_some((key.as_str(), name, schema))
-    }))
+        (owner == own && schema["$defs"].is_null()).then_some((key.as_str(), name, schema))
+    }));
+    if types.is_empty() {
+        // Nodes with forms 4 only nest the types in one component.
+        types.extend(members(&all[&own]["$defs"]).map(|(name, schema)| (name.as_str(), name.as_str(), schema)));
+    }
+    types.into_iter()
 }
 
 fn read_methods(post: &Value, is_query: bool, definitions: &Definitions<'_>) -> Vec<Method> {
@@ -121,7 +124,13 @@ mod tests {
 
     #[test]
     fn types_are_found_in_the_descriptions_of_old_and_new_nodes() {
-        let schemas = serde_json::json!({"agent.old": {"$defs": {"A": {}}}, "agent.new.B": {}, "agent.new.v2.C": {}});
+        let schemas = serde_json::json!({
+            "agent.old": {"$defs": {"A": {}}},
+            "agent.new": {"$defs": {"B": {}, "agent.new.B": {}}},
+            "agent.new.B": {},
+            "agent.new.v2": {"$defs": {"C": {}, "agent.new.v2.C": {}}},
+            "agent.new.v2.C": {},
+        });
         let openapi = serde_json::json!({"components": {"schemas": schemas}});
         let found = |module| Vec::from_iter(named_types(&openapi, module).map(|(key, name, _)| (key, name)));
         assert_eq!(
