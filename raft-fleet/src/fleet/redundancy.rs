@@ -41,7 +41,8 @@ impl Fleet {
     /// if the cluster group has no majority.
     ///
     /// If no group is [lacking](GroupReplicas::lacking) a replica, you can stop one node. Every acknowledged change is
-    /// then still on the remaining nodes, provided that the cluster has more than one node.
+    /// then still on the remaining nodes, provided that the cluster has more than one node. A replica that still
+    /// runs on damaged files counts as healthy here, so also check [`Fleet::damaged_replicas`] on each node.
     pub fn group_replicas(&self, timeout: Duration) -> impl Future<Output = Option<Vec<GroupReplicas>>> + Send {
         async move { tokio::time::timeout(timeout, self.survey_replicas(timeout)).await.ok().flatten() }.boxed()
     }
