@@ -264,3 +264,44 @@ fn commands<V: Value>(payload: &Bytes) -> Vec<V::Command> {
     let for_value = all.filter(|command| command.to == Recipient::Value);
     for_value.flat_map(|command| read_command::<V>(command.schema, &command.payload)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::wal::{AppendStep, MIN_SEGMENT_BYTES, Wal, WalConfig};
+
+    /// Opens a directory with replicas of the group `g`. Each has an incarnation, and the terms of its entries.
+    fn open(dir: &Path, replicas: &[(u64, Vec<u64>)]) -> Salvage {
+        let config = WalConfig::default().with_segment_bytes(MIN_SEGMENT_BYTES);
+        let (wal, mut appender) = Wal::open_stepped(Arc::new(RealDisk), &dir.join("wal"), config).unwrap();
+        for (replica, (incarnation, terms)) in (1_u64..).zip(replicas.iter().cloned()) {
+            let record = ReplicaRecord { replica, group: "g".to_owned(), incarnation, detail: Bytes::new() };
+            wal.create(record, Box::new(drop));
+            for (index, term) in (0_u64..).zip(terms) {
+                wal.append(replica, vec![LogEntry { term, index, payload: Bytes::new() }], Box::new(drop));
+            }
+        }
+        while appender.step() == AppendStep::Wrote {}
+        Salvage::open(&[dir.to_owned()]).unwrap()
+    }
+
+    #[test]
+    fn an_empty_new_replica_does_not_hide_an_older_copy() {
+        for (incarnation, is_outdated) in [(1, false), (2, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let salvage = open(dir.path(), &[(1, vec![1, 1]), (incarnation, vec![])]);
+            let ends: Vec<_> = salvage.groups["g"].iter().map(Remnant::end).collect();
+            assert_eq!(ends, [(1, Some(LogPosition { term: 1, index: 1 }))]);
+            assert_eq!(salvage.has_loss("g"), is_outdated);
+        }
+    }
+
+    #[test]
+    fn the_highest_term_wins_over_an_entry_whose_truncation_is_lost() {
+        // The longer log lacks the records that have replaced its second entry.
+        let dir = tempfile::tempdir().unwrap();
+        let salvage = open(dir.path(), &[(1, vec![1, 1, 2]), (1, vec![1, 2])]);
+        let next = salvage.entry_after(Some(LogPosition { term: 1, index: 0 }), 1, &salvage.groups["g"]).unwrap();
+        assert_eq!((next.term, next.index), (2, 1));
+    }
+}
