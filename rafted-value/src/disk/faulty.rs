@@ -40,6 +40,8 @@ struct Inode {
     unsynced: Vec<UnsyncedWrite>,
     /// The part of the content that takes no space.
     discarded_bytes: u64,
+    /// A read fails if it touches these offsets.
+    unreadable: std::ops::Range<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -197,6 +199,14 @@ impl FaultyDisk {
     #[doc(hidden)]
     pub fn flip_bit(&self, path: &Path, offset: u64) {
         self.change(path, |content| content[offset as usize] ^= 1);
+    }
+
+    /// Makes each read of these offsets of a file fail, as on bad sectors.
+    #[cfg(test)]
+    pub(crate) fn set_unreadable(&self, path: &Path, offsets: std::ops::Range<u64>) {
+        let mut inner = self.inner.lock();
+        let at = inner.names[path];
+        inner.nodes[at].unreadable = offsets;
     }
 
     pub(crate) fn content(&self, path: &Path) -> Vec<u8> {
@@ -371,6 +381,10 @@ impl DiskFile for FaultyFile {
         inner.readers.push(std::thread::current().id());
         if inner.crashed {
             return Err(lost());
+        }
+        let unreadable = &inner.nodes[self.node].unreadable;
+        if offset < unreadable.end && unreadable.start < offset + buffer.len() as u64 {
+            return Err(io::Error::other("a sector cannot be read"));
         }
         let content = inner.nodes[self.node].content.get(offset as usize..).unwrap_or_default();
         let found = content.get(..buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -319,3 +319,18 @@ fn flip_bits(step_of_first: usize, step_of_rest: usize) {
         assert!(refused > 100 && (torn > 0) != is_closed && unharmed > 100, "{counts:?}");
     }
 }
+
+#[test]
+fn a_salvage_reports_unreadable_sectors_that_no_later_batch_reveals() {
+    let disk = FaultyDisk::default();
+    written(&disk, 1);
+    let read = |unreadable: std::ops::Range<u64>| {
+        disk.set_unreadable(&segment(1), unreadable);
+        let log = LogRemains::read(&disk, Path::new(DIR)).unwrap();
+        (log.has_gaps, log.entry(1, 0).is_some())
+    };
+    assert_eq!(read(0..0), (false, true));
+    assert_eq!(read(2 * FIRST_OFFSET..MIN_SEGMENT_BYTES), (true, true), "the sectors after the last batch");
+    assert_eq!(read(FIRST_OFFSET..MIN_SEGMENT_BYTES), (true, false), "all batches");
+    assert_eq!(read(0..MIN_SEGMENT_BYTES), (true, false), "the header, too");
+}
