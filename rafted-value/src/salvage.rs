@@ -234,8 +234,8 @@ impl Salvage {
         Some(Salvaged { value: value?, log_time, observer, reached: (*incarnation, last), voters })
     }
 
-    /// Returns the next entry of the incarnation's newest log. If that log has lost or purged the entry, another log may
-    /// supply it. The entry must then be committed, or the other log must end in the same term.
+    /// Returns the next entry of the incarnation's newest log. If that log has lost or purged the entry, another log
+    /// may supply it. The entry must then be committed, or the other log must end in the same term.
     fn entry_after(&self, last: Option<LogPosition>, incarnation: u64, all: &[Remnant]) -> Option<LogEntry> {
         let (term, index) = last.map_or((0, 0), |last| (last.term, last.index + 1));
         let mut logs = all.iter().filter(|remnant| remnant.record.incarnation == incarnation).peekable();

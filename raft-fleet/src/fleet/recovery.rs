@@ -71,8 +71,8 @@ impl Fleet {
     /// is kept, the data that may be lost, and the replicas that are abandoned. Planning changes nothing in the
     /// cluster.
     ///
-    /// The survivors first verify their files, and a damaged replica counts as missing. If that takes more than a minute,
-    /// the plan lists the group as [hopeless](RecoveryPlan::hopeless) for now, and you must plan again.
+    /// The survivors first verify their files, and a damaged replica counts as missing. If that takes more than a
+    /// minute, the plan lists the group as [hopeless](RecoveryPlan::hopeless) for now, and you must plan again.
     pub fn recovery_plan(&self) -> impl Future<Output = Result<RecoveryPlan, RecoverError>> + Send {
         async move {
             let node = self.node();

@@ -105,8 +105,8 @@ async fn settle(node: &Node, since: &BTreeMap<(ReplicaId, bool), Instant>) {
     }
 }
 
-/// Returns the reports of the group's voters except `own`, and the group's full size. Returns `None` unless these voters
-/// are a majority of that size, and the group has a leader and a settled membership.
+/// Returns the reports of the group's voters except `own`, and the group's full size. Returns `None` unless these
+/// voters are a majority of that size, and the group has a leader and a settled membership.
 fn other_voters<'a>(view: &Cluster, reports: &'a [Report], own: &StoredReplica) -> Option<(Vec<&'a Report>, usize)> {
     let group = view.group(&own.group)?;
     let reports = reports.iter().filter(|report| report.group == own.group && report.incarnation == group.incarnation);
@@ -119,8 +119,9 @@ fn other_voters<'a>(view: &Cluster, reports: &'a [Report], own: &StoredReplica) 
     (leader.members_are_committed && others.len() * 2 > size).then_some((others, size))
 }
 
-/// Whether a group of `size` replicas can do without a copy, given the verdicts on its other voters. Old programs cannot
-/// verify, so it is also enough that the group is whole, and that all its other programs have verified their files.
+/// Whether a group of `size` replicas can do without a copy, given the verdicts on its other voters. Old programs
+/// cannot verify, so it is also enough that the group is whole, and that all its other programs have verified their
+/// files.
 fn is_dispensable(verdicts: &[Verdict], size: usize) -> bool {
     let count = |wanted| verdicts.iter().filter(|verdict| **verdict == wanted).count();
     let intact = count(Verdict::Intact { runs: true });

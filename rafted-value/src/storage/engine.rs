@@ -1,5 +1,5 @@
-//! The interface to the *engine*, the library that keeps rows in sorted files. Only the module `lsm` names that library.
-//! Its files never cross the network, so each node may use another engine, or none.
+//! The interface to the *engine*, the library that keeps rows in sorted files. Only the module `lsm` names that
+//! library. Its files never cross the network, so each node may use another engine, or none.
 //!
 //! All functions block. An error of the kind `InvalidData` means that a file is damaged or missing. After an error for
 //! which `disk::is_transient` holds, the call has left no files behind, and can be repeated.

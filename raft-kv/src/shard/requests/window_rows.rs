@@ -24,7 +24,8 @@ pub(super) fn records<'a>(receipts: impl IntoIterator<Item = Receipt<'a>>) -> Re
     receipts.into_iter().map(|receipt| (receipt.name() as u64, (receipt.fingerprint(), receipt.kept()))).collect()
 }
 
-/// Encodes the mark with the highest [`WINDOW`] serials. A reply is dropped if it needs more than its share of the mark.
+/// Encodes the mark with the highest [`WINDOW`] serials. A reply is dropped if it needs more than its share of the
+/// mark.
 pub(super) fn encode(records: &Records, time: LogTime) -> Vec<u8> {
     let (mut content, mut highest) = (Vec::new(), 0);
     for (&serial, (fingerprint, reply)) in records.iter().skip(records.len().saturating_sub(WINDOW)) {
