@@ -220,6 +220,24 @@ fn a_timer_that_has_ended_still_recognizes_a_retry() {
 }
 
 #[test]
+fn a_budget_that_is_rewound_to_an_unsent_notice_keeps_notifying() {
+    let sink = Sink::start(None);
+    let cluster = start_node(&["--sink", &format!("mail=http://{}", sink.address)]);
+    let client = cluster.client(0);
+    assert_eq!(ctl(client, "history keep budget 1d").0, 0);
+    let limit = json!({"units": 10, "notify": {"sink": "mail", "at_percent": [50, 100]}});
+    let take = json!({"take": {"units": {"credits": 5}, "limits": {"credits": limit}}}).to_string();
+    client.command("budget/acme", &take).expect(200);
+    sink.calls("acme", 1);
+    let history = client.get("/v1/agents/q/budget/acme/history").expect(200).json();
+    let time = history["changes"].as_array().unwrap().last().unwrap()["time"].as_str().unwrap();
+    let (code, text) = ctl(client, &format!("rewind q budget acme --to {time} --despite-effects --yes"));
+    assert!(code == 0 && text.contains("Rewound 1 agent"), "{text}");
+    client.command("budget/acme", &take).expect(200);
+    until(START, "the next notice arrives", || sink.calls("acme", 1).iter().any(|call| call.note["percent"] == 100));
+}
+
+#[test]
 fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_down() {
     let sink = Sink::start(None);
     // This sink never answers, because nothing accepts its connections.

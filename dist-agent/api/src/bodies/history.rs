@@ -35,7 +35,7 @@ requests! {
         /// Rewinds even an agent that has sent or received effects since the time. This can create or destroy money.
         #[serde(default)] despite_effects: bool,
         /// Brings back the timers that have fired since the time, so that they fire again, with their effects. By
-        /// default, they stay fired. The built-in module `lease` always gets its timer back.
+        /// default, they stay fired. The built-in modules `lease` and `budget` always get their timers back.
         refire_timers?: bool,
     }
     EraseQuery {

@@ -30,8 +30,8 @@ pub trait Module: Send + Sync {
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
     fn keeps_refused_effects(&self) -> bool;
-    /// [`BuiltIn::always_refires`].
-    fn always_refires(&self) -> bool;
+    /// [`BuiltIn::refiring_forms`].
+    fn refiring_forms(&self) -> Option<u32>;
 
     fn max_collection_bytes(&self) -> u64;
     /// The version of the cluster's data formats that the module needs.
@@ -176,8 +176,9 @@ pub struct BuiltIn<A: Agent> {
     pub runs_when_full: fn(&A::Command) -> bool,
     /// Returns the sinks that a command delivers to. An HTTP client may use only sinks that the operator has configured.
     pub named_sinks: fn(&A::Command) -> Vec<&str>,
-    /// Whether each rewind brings back the timeout that has fired, because the earlier state is invalid without it.
-    pub always_refires: bool,
+    /// From these forms on, each rewind brings back the timeout that has fired, because the earlier state is invalid
+    /// without it. If the cluster's forms cannot bring a timeout back yet, such a rewind is refused.
+    pub refiring_forms: Option<u32>,
     /// The module that runs in place of this one. A built-in module keeps its public types unchanged, so its later
     /// versions have their own types.
     pub successor: Option<Successor>,
@@ -188,7 +189,7 @@ impl<A: Agent> BuiltIn<A> {
         invalid_command: |_| None,
         runs_when_full: |_| false,
         named_sinks: |_| Vec::new(),
-        always_refires: false,
+        refiring_forms: None,
         successor: None,
     };
 }
@@ -224,8 +225,8 @@ impl<A: Agent> Module for TypedModule<A> {
         A::KEEPS_REFUSED_EFFECTS
     }
 
-    fn always_refires(&self) -> bool {
-        A::BUILT_IN.always_refires
+    fn refiring_forms(&self) -> Option<u32> {
+        A::BUILT_IN.refiring_forms
     }
 
     fn max_collection_bytes(&self) -> u64 {

@@ -26,7 +26,7 @@ use super::wide::{BudgetAnswer, BudgetCommand, Limits, Reserve, Take, Usage};
 use crate::agent::effects::Effect;
 use crate::agent::module::BuiltIn;
 use crate::agent::{Agent, Outcome};
-use crate::forms::{BUDGET_FORMS, WIDE_BUDGET_FORMS};
+use crate::forms::{BUDGET_FORMS, REFIRING_FORMS, WIDE_BUDGET_FORMS};
 use crate::id::AgentId;
 use crate::stored::timers::{Moment, OnTick};
 
@@ -124,6 +124,8 @@ impl Agent for WideBudget {
             };
             limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
         },
+        // While a notice is unsent, no command sets the timer. Without that timer, all later notices would wait, too.
+        refiring_forms: Some(REFIRING_FORMS),
         ..BuiltIn::NONE
     };
 }

@@ -70,7 +70,7 @@ pub(crate) struct RewindArgs {
     #[arg(long)]
     pub(crate) despite_effects: bool,
     /// Also bring back the timers that have fired since the time. They fire again, and send their effects again. A
-    /// `lease` always gets its timer back
+    /// `lease` or a `budget` always gets its timer back
     #[arg(long)]
     pub(crate) refire_timers: bool,
     /// Carry out the plan without asking. Scripts and the console of `dev` need this flag; without it, they get the

@@ -125,7 +125,8 @@ impl Agents {
     /// Whether each rewind of this module's agents brings back the timers that have fired.
     #[doc(hidden)]
     pub fn always_refires(&self, module: &str) -> bool {
-        self.inner.registry.module(module).is_some_and(|module| module.always_refires())
+        let forms = self.inner.registry.module(module).and_then(|module| module.refiring_forms());
+        forms.is_some_and(|forms| self.inner.nodes.published().writes_forms(forms))
     }
 
     async fn run_rewind(

@@ -100,7 +100,7 @@ impl Agent for Budget {
             };
             limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
         },
-        always_refires: false,
+        refiring_forms: WideBudget::BUILT_IN.refiring_forms,
         successor: Some(Successor::of::<WideBudget>()),
     };
 }
