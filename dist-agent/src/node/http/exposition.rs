@@ -34,8 +34,8 @@ const DISK_SIZE: &str = "dist_agent_disk_size_bytes";
 const DISK_FAULTS: &str = "raft_fleet_disk_faults";
 const MEMORY_LIMIT: &str = "dist_agent_memory_limit_bytes";
 const DATA: &str = "dist_agent_data_bytes";
-/// A gauge, with the label `file`.
 const FILES_VERIFIED: &str = "dist_agent_files_verified_timestamp_seconds";
+/// A gauge, with the label `file`.
 const CERTIFICATE_END: &str = "dist_agent_certificate_end_timestamp_seconds";
 const STUCK_EFFECTS: &str = "dist_agent_stuck_effects";
 const STREAMS: &str = "dist_agent_streams";
