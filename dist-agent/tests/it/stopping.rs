@@ -105,7 +105,8 @@ fn open_requests_are_finished_and_a_second_signal_does_not_wait_for_them() {
 fn a_stopping_node_serves_until_its_call_of_a_sink_is_done() {
     let sink = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("s=http://{}", sink.local_addr().unwrap());
-    let mut cluster = Cluster::start(1, false, &["--sink", &url, "--sink-stop-timeout", "1h"]);
+    let flags = ["--sink", &url, "--sink-patience", "s=10m", "--sink-stop-timeout", "1h"];
+    let mut cluster = Cluster::start(1, false, &flags);
     let client = cluster.client(0).clone();
     client.put_quota("q", "null");
     let set = r#"{"set": {"name": "a", "after_ms": 0, "every_ms": 3600000, "sink": "s", "declared": true}}"#;
