@@ -244,10 +244,13 @@ impl Salvage {
         let is_committed =
             |remnant: &Remnant| remnant.state.committed.is_some_and(|committed| index <= committed.index);
         logs.filter(|remnant| last_term(remnant) == newest_term || is_committed(remnant))
-            .filter_map(|remnant| self.directories[remnant.directory].log.entry(remnant.record.replica, index))
-            .filter(|entry| entry.term >= term)
+            .filter_map(|remnant| {
+                let log = &self.directories[remnant.directory].log;
+                Some((!log.has_gaps, log.entry(remnant.record.replica, index).filter(|entry| entry.term >= term)?))
+            })
             // A damaged log may have lost the record that has truncated its entry.
-            .max_by_key(|entry| entry.term)
+            .max_by_key(|(is_whole, entry)| (*is_whole, entry.term))
+            .map(|(_, entry)| entry)
     }
 }
 
@@ -303,5 +306,18 @@ mod tests {
         let salvage = open(dir.path(), &[(1, vec![1, 1, 2]), (1, vec![1, 2])]);
         let next = salvage.entry_after(Some(LogPosition { term: 1, index: 0 }), 1, &salvage.groups["g"]).unwrap();
         assert_eq!((next.term, next.index), (2, 1));
+    }
+
+    #[test]
+    fn a_whole_log_wins_over_a_damaged_one_with_a_higher_term() {
+        let dirs = [vec![1, 2, 3], vec![1, 1, 3]].map(|terms| {
+            let dir = tempfile::tempdir().unwrap();
+            drop(open(dir.path(), &[(1, terms)]));
+            dir
+        });
+        let mut salvage = Salvage::open(&dirs.each_ref().map(|dir| dir.path().to_owned())).unwrap();
+        salvage.directories[0].log.has_gaps = true;
+        let next = salvage.entry_after(Some(LogPosition { term: 1, index: 0 }), 1, &salvage.groups["g"]).unwrap();
+        assert_eq!(next.term, 1);
     }
 }
