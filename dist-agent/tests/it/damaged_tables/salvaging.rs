@@ -156,15 +156,26 @@ fn replicas_with_different_damage_and_ages_give_one_complete_backup() {
     }
     command(client, "default/register/parked", &json!({"set": format!("parked first{}", "y".repeat(900_000))}));
     (40..52).for_each(|at| drop(command(client, "default/list/other", &json!({"append": {"value": row(at)}}))));
-    for node in &cluster.nodes {
-        let files = || files_below(&Path::new(&node.argument_after("--data-dir")).join("tables"));
-        let has = |marker: &[u8]| files().iter().flat_map(fs::read).any(|bytes| find(&bytes, marker).is_some());
-        until(START, "the rows are flushed", || has(b"the row 46.") && has(b"parked first"));
+    let (damaged, mut fillers) =
+        ([(0, "the row 3."), (0, "parked first"), (1, "the row 43."), (2, "the row 5.")], 100..);
+    for (at, marker) in damaged {
+        let dir = PathBuf::from(cluster.nodes[at].argument_after("--data-dir"));
+        let has = |folder: &str| {
+            files_below(&dir.join(folder))
+                .iter()
+                .flat_map(fs::read)
+                .any(|bytes| find(&bytes, marker.as_bytes()).is_some())
+        };
+        // A snapshot has a second copy of the rows of the latest flush.
+        until(START, "only the table has the row", || {
+            command(client, "default/list/filler", &json!({"append": {"value": row(fillers.next().unwrap())}}));
+            has("tables") && !has("snapshots")
+        });
     }
     cluster.nodes[2].kill();
     command(cluster.client(0), "default/counter/late", &json!({"add": 5}));
     let dirs = Vec::from_iter(cluster.nodes.iter_mut().map(killed));
-    for (at, marker) in [(0, "the row 3."), (0, "parked first"), (1, "the row 43."), (2, "the row 5.")] {
+    for (at, marker) in damaged {
         damage(&dirs[at].join("tables"), marker.as_bytes(), 0xFF);
     }
 
