@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::{balance, changes, deposit, expect_ctl, mark, send_all, start};
 use crate::support::{Cluster, NodeProcess, Process, START, program, until};
 
-/// A query of all agents has a low priority, so its total time depends on the other tests. But it must never stall.
-const MAX_QUERY_PAUSE: Duration = Duration::from_secs(20);
+/// The total time of a command that visits all agents depends on the other tests. But its output must never stall.
+const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 /// Restarts one node after another with other code.
 fn deploy(cluster: &mut Cluster, code: &str) {
@@ -46,24 +46,30 @@ fn two_commands_repair_the_accounts_that_a_bad_deploy_has_damaged() {
     expected.remove("a2");
     deploy(&mut cluster, "good");
 
+    let start_ctl = |line: &str| {
+        let line = format!("ctl --http {} {line}", client.address);
+        Process::spawn(program().args(line.split(' ')).stdout(Stdio::piped()))
+    };
     std::thread::scope(|scope| {
         let operator = scope.spawn(|| {
             expect_ctl(&client, "history show q account a0", 0, &["add_interest", "state.cents: 100 -> -1"]);
-            let rewind = format!("rewind q account --to {time} --command add_interest --yes");
-            expect_ctl(&client, &rewind, 0, &["Rewound 100 agents", "undone in 501 agents"]);
+            let mut rewind = start_ctl(&format!("rewind q account --to {time} --command add_interest --yes"));
+            for part in ["undone in 501 agents", "Rewound 100 agents"] {
+                while !rewind.next_line(MAX_PAUSE).contains(part) {}
+            }
+            assert_eq!(rewind.wait(MAX_PAUSE).code(), Some(0));
         });
         for (at, key) in others.cycle().enumerate().take_while(|_| !operator.is_finished()) {
             deposit(cluster.client(at), &key, 1);
             *expected.get_mut(&key).unwrap() += 1;
         }
     });
-    let line = format!("ctl --http {} query-all q account balance --output json", client.address);
-    let mut query = Process::spawn(program().args(line.split(' ')).stdout(Stdio::piped()));
+    let mut query = start_ctl("query-all q account balance --output json");
     for _ in 0..expected.len() {
-        let row: Value = serde_json::from_str(&query.next_line(MAX_QUERY_PAUSE)).unwrap();
+        let row: Value = serde_json::from_str(&query.next_line(MAX_PAUSE)).unwrap();
         assert_eq!(expected.remove(row["key"].as_str().unwrap()), row["answer"].as_i64(), "{row}");
     }
-    assert_eq!((query.wait(MAX_QUERY_PAUSE).code(), query.read_to_end().as_str(), expected.len()), (Some(0), "", 0));
+    assert_eq!((query.wait(MAX_PAUSE).code(), query.read_to_end().as_str(), expected.len()), (Some(0), "", 0));
     assert_eq!(expect_ctl(&client, "rows q account a0 bookings", 0, &[]), "0\t100\n");
 }
 
