@@ -54,9 +54,8 @@ fn two_commands_repair_the_accounts_that_a_bad_deploy_has_damaged() {
         let operator = scope.spawn(|| {
             expect_ctl(&client, "history show q account a0", 0, &["add_interest", "state.cents: 100 -> -1"]);
             let mut rewind = start_ctl(&format!("rewind q account --to {time} --command add_interest --yes"));
-            for part in ["undone in 501 agents", "Rewound 100 agents"] {
-                while !rewind.next_line(MAX_PAUSE).contains(part) {}
-            }
+            rewind.line_with("undone in 501 agents", MAX_PAUSE);
+            rewind.line_with("Rewound 100 agents", MAX_PAUSE);
             assert_eq!(rewind.wait(MAX_PAUSE).code(), Some(0));
         });
         for (at, key) in others.cycle().enumerate().take_while(|_| !operator.is_finished()) {
