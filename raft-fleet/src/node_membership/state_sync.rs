@@ -44,8 +44,13 @@ pub(crate) async fn follow(node: &Arc<Node>) {
     let mut source = None;
     loop {
         match confirm_own(node).await {
+            // A replica that cannot store entries falls behind. But if all disks are full, it may be the best source.
+            Some(hosted) if node.disk_faults.stores_nothing(node.name.as_str()) => {
+                copy_own(&node.view, &hosted);
+                source = follow_other(node, source, follow_own_during_disk_fault(node)).await;
+            }
             Some(hosted) => follow_own(&node.view, &hosted).await,
-            None => source = follow_other(node, source).await,
+            None => source = follow_other(node, source, becomes_voter(node)).await,
         }
     }
 }
@@ -106,10 +111,7 @@ async fn follow_own(view: &View, hosted: &Hosted) {
     let mut applied = hosted.replica.applied();
     applied.borrow_and_update();
     let together = Instant::now() + BATCH_DELAY_PER_GROUP.saturating_mul(view.get().count_groups());
-    let since = view.get().changed_at;
-    if let Some(Some(delta)) = hosted.replica.read_local(|cluster: &Cluster, _| cluster.delta(since)) {
-        view.apply(delta);
-    }
+    copy_own(view, hosted);
     match tokio::time::timeout(CHECK_INTERVAL, applied.changed()).await {
         Ok(Ok(())) => tokio::time::sleep_until(together).await,
         Ok(Err(_)) => tokio::time::sleep(PAUSE).await,
@@ -117,8 +119,23 @@ async fn follow_own(view: &View, hosted: &Hosted) {
     }
 }
 
-/// Asks another node for changes, and returns the node to ask next.
-async fn follow_other(node: &Node, source: Option<String>) -> Option<String> {
+fn copy_own(view: &View, hosted: &Hosted) {
+    let since = view.get().changed_at;
+    if let Some(Some(delta)) = hosted.replica.read_local(|cluster: &Cluster, _| cluster.delta(since)) {
+        view.apply(delta);
+    }
+}
+
+async fn follow_own_during_disk_fault(node: &Node) {
+    while node.disk_faults.stores_nothing(node.name.as_str())
+        && let Some(hosted) = confirm_own(node).await
+    {
+        follow_own(&node.view, &hosted).await;
+    }
+}
+
+/// Asks another node for changes, and returns the node to ask next. Stops waiting when `meanwhile` ends.
+async fn follow_other(node: &Node, source: Option<String>, meanwhile: impl Future<Output = ()>) -> Option<String> {
     let Some(source) = source.or_else(|| choose_source(node)) else {
         tokio::time::sleep(PAUSE).await;
         return None;
@@ -127,7 +144,7 @@ async fn follow_other(node: &Node, source: Option<String>) -> Option<String> {
     let answer = tokio::select! {
         answer = node.call(&source, &request, FOLLOW_WAIT + SLACK) => answer,
         () = node.peers.wait_silent(&source) => return None,
-        () = becomes_voter(node) => return None,
+        () = meanwhile => return None,
     };
     match answer {
         Ok(Followed::Changed(delta)) => node.view.apply(delta),

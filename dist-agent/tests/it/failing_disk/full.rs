@@ -94,6 +94,7 @@ async fn a_shard_takes_new_data_while_a_majority_has_room_even_if_its_leader_is_
     assert_eq!((faults(), leads(&nodes[full])), (vec![true], false));
 
     leave_free(&disks[other], 100).await;
+    assert!(!has_room(&nodes[full].agents, "c", Edit::Write(8)).await, "the full node learns of changes, too");
     assert!(!has_room(&client, "c", Edit::Write(8)).await);
     assert!(has_room(&client, "a", Edit::Write(8)).await);
     disks[full].set_capacity(None);
