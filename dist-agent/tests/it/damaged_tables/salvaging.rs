@@ -175,13 +175,18 @@ fn replicas_with_different_damage_and_ages_give_one_complete_backup() {
     cluster.nodes[2].kill();
     command(cluster.client(0), "default/counter/late", &json!({"add": 5}));
     let dirs = Vec::from_iter(cluster.nodes.iter_mut().map(killed));
-    for (at, marker) in damaged {
-        damage(&dirs[at].join("tables"), marker.as_bytes(), 0xFF);
-    }
+    let destroy = |(at, marker): &(usize, &str)| drop(damage(&dirs[*at].join("tables"), marker.as_bytes(), 0xFF));
 
+    destroy(&damaged[0]);
     let alone = salvage(&dirs[..1], "alone");
     assert!(alone.code == 1 && alone.report.contains("the latest commands may be missing"), "{}", alone.report);
     assert!(alone.unreadable.contains(&json!({"agent": "default/list/large"})), "{:?}", alone.unreadable);
+
+    // In so small a table, one block may have both an agent's state and its entry in the index of names.
+    damaged[1..].iter().for_each(destroy);
+    let Salvaged { unreadable, report, .. } = salvage(&dirs[..1], "unnamed");
+    let is_named = unreadable.contains(&json!({"agent": "default/register/parked"}));
+    assert!(is_named || report.contains("an index is damaged, so further keys"), "{report}");
 
     let together = salvage(&dirs, "together");
     assert_eq!(together.code, 0, "{} {:?}", together.report, together.unreadable);
