@@ -156,7 +156,7 @@ fn a_decision_of_an_earlier_term_is_found() {
 
 #[test]
 fn a_decision_while_commands_are_on_their_way_is_found() {
-    println!("found with seed {}", found_from(156, Plant::DecideTooEarly, "decided on"));
+    println!("found with seed {}", found_from(224, Plant::DecideTooEarly, "decided on"));
 }
 
 #[test]
