@@ -52,6 +52,10 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of quotas in one block.
 const QUOTAS_PER_BLOCK: u32 = 200;
 
+/// A scheduled backup would otherwise replace the very file that the cluster waits for.
+const RESTORING: &str = "the cluster waits for a restore, so a backup would be incomplete: finish the restore first. \
+                         See `ctl status`";
+
 /// The cursor of a backup.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -143,6 +147,9 @@ pub(super) async fn read(
         Some(text) => Some(serde_json::from_str(&text).map_err(|_| ApiError::wrong_cursor())?),
     };
     let reading = async {
+        if position.is_none() && serving.agents.restores(options.timeout()).await?.blocks_clients() {
+            return Err(ApiError::new(Code::WrongState, RESTORING));
+        }
         let (next, moment, has_requests) = match position {
             Some(Cursor::WithRequests { with_requests, moment }) => (Some(with_requests), moment, true),
             Some(Cursor::AtMoment { next, moment }) => (Some(next), Some(moment), false),

@@ -101,6 +101,8 @@ fn a_killed_restore_is_a_problem_and_keeps_its_block_until_the_operator_ends_it(
     kill_restore(client, &[&file, "--block-clients"]);
     expect_blocked(client);
     expect_problems(client, &["critical"]);
+    let (before, (code, text)) = (std::fs::read(&file).unwrap(), ctl(client, &format!("backup {file}")));
+    assert!(code == 1 && text.contains("waits for a restore") && std::fs::read(&file).unwrap() == before, "{text}");
     assert_eq!(client.query("counter/c", r#""get""#).expect(200).json()["answer"], 1_001);
     succeed(client, "restore --end");
     assert_eq!(add_one(client), 1_002);
