@@ -53,11 +53,12 @@ fn kill_restore(client: &Client, arguments: &[&str]) {
 /// Waits until the health report has exactly these severities of unfinished restores.
 fn expect_problems(client: &Client, severities: &[&str]) {
     let expected: Vec<_> =
-        severities.iter().map(|severity| json!([severity, "dist-agent ctl restore --end"])).collect();
+        severities.iter().map(|severity| json!([severity, "dist-agent ctl restore FILE", true])).collect();
     until(START, &format!("the problems are {severities:?}"), || {
         let health = client.get("/v1/health").expect(200).json();
         let found = health["problems"].as_array().unwrap().iter().filter(|one| one["code"] == "restore_unfinished");
-        let found: Vec<Value> = found.map(|one| json!([one["severity"], one["command"]])).collect();
+        let names_end = |one: &Value| one["message"].as_str().unwrap().contains("`ctl restore --end`");
+        let found: Vec<Value> = found.map(|one| json!([one["severity"], one["command"], names_end(one)])).collect();
         (found == expected).then_some(()).ok_or(health.to_string())
     });
 }

@@ -6,8 +6,8 @@ use rafted_value::LogTime;
 
 use crate::node::http::problems::BuildProblem as _;
 
-const AWAITED: &str = "the cluster was created with --await-restore, so it refuses the writes of clients: run \
-    `ctl restore FILE`. Only if you want to do without the backup, end the wait";
+const AWAITED: &str = "the cluster was created with --await-restore, so it refuses the writes of clients. Only \
+    if you want to do without the backup, run `ctl restore --end`. Otherwise, restore the backup";
 
 pub(super) fn problems(restores: &Restores) -> Vec<Problem> {
     let awaited = restores.is_awaited.then(|| problem(Severity::Critical, AWAITED.to_owned()));
@@ -21,11 +21,12 @@ fn unfinished(UnfinishedRestore { name, since, blocks_clients }: &UnfinishedRest
     };
     let message = format!(
         "the restore of {name} has not ended, so data may be missing, and restored timers and effects may wait. \
-         {clients}. If `ctl restore` has stopped, run it again. Only if you want to do without the rest, end the restore"
+         {clients}. Only if you want to do without the rest, run `ctl restore --end`. Otherwise, if the restore has \
+         stopped, run it again with the same flags"
     );
     problem(severity, message).since(LogTime::from_millis(*since).into())
 }
 
 fn problem(severity: Severity, message: String) -> Problem {
-    Problem::new(severity, "restore_unfinished", "cluster", message).command("ctl restore --end".to_owned())
+    Problem::new(severity, "restore_unfinished", "cluster", message).command("ctl restore FILE".to_owned())
 }
