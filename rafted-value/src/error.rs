@@ -390,8 +390,8 @@ pub enum StartError {
     Store(#[from] StoreError),
     /// A snapshot is missing or damaged, and the log no longer has the entries from which it could be rebuilt.
     #[error(
-        "group {group}: {reason}; the replica's data is damaged: restore it, or wipe the directory so that the node \
-         joins as a new member"
+        "group {group}: {reason}; the replica's data is damaged: keep its directory; if other nodes have the data, \
+         start with an empty one, so that the node joins as a new member"
     )]
     Damaged {
         /// The group.
@@ -482,7 +482,8 @@ pub enum StoreError {
     },
     /// A file is damaged, or a newer program wrote it.
     #[error(
-        "{file}, byte {offset}: {reason}; restore the directory, or wipe it so that the node joins as a new member",
+        "{file}, byte {offset}: {reason}; keep this directory; if other nodes have the data, start with an empty one, \
+         so that the node joins as a new member",
         file = file.display()
     )]
     Damaged {

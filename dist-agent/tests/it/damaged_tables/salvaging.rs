@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -247,4 +248,31 @@ fn a_salvage_corrects_the_log_or_reports_its_gap_and_refuses_wrong_use() {
     let older = salvage(&dirs, "older");
     assert!(older.code == 1 && older.report.contains("an older state is saved"), "{}", older.report);
     assert!(agents_in(&older.file).keys().eq(["acme/counter/c"]));
+}
+
+#[test]
+#[ignore = "long"]
+fn with_a_damaged_log_health_advises_a_backup_which_loses_nothing() {
+    let cluster = Cluster::start(1, false, &["--verify-every", "1s"]);
+    let (client, marker) = (cluster.client(0), "a marker in the log");
+    command(client, "default/register/r", &json!({"set": marker}));
+    command(client, "default/counter/c", &json!({"add": 5}));
+    for segment in files_below(&Path::new(&cluster.nodes[0].argument_after("--data-dir")).join("wal")) {
+        let Some(at) = find(&fs::read(&segment).unwrap(), marker.as_bytes()) else { continue };
+        let mut file = fs::File::options().write(true).open(segment).unwrap();
+        file.seek(SeekFrom::Start(at as u64)).and_then(|_| file.write_all(b"damage")).unwrap();
+    }
+    let problems = until(START, "health names the damage", || {
+        let problems = client.get("/v1/health").json()["problems"].as_array()?.clone();
+        let has = |code: &str| problems.iter().any(|problem| problem["code"] == code);
+        (has("log_damaged") && has("replica_damaged")).then_some(problems)
+    });
+    for problem in problems.iter().filter(|problem| problem["code"].as_str().unwrap().ends_with("_damaged")) {
+        assert_eq!(problem["command"], "dist-agent ctl backup NEW_FILE", "{problem}");
+    }
+    let file = cluster.directory().join("backup");
+    ctl(client, "backup", &file);
+    let new = restored(&file);
+    assert_eq!(query(new.client(0), "default/register/r", "\"get\""), marker);
+    assert_eq!(query(new.client(0), "default/counter/c", "\"get\""), 5);
 }

@@ -19,7 +19,8 @@ pub enum WalError {
     /// Data that was synced earlier is missing or corrupt.
     #[error(
         "the log is damaged: {what} ({} at byte {offset}). This node may have lost acknowledged entries. \
-         Restore the data directory from a copy, or wipe it so that the node joins as a new node",
+         Keep this directory. If other nodes have the data, start this one with an empty directory, as a new node. \
+         Otherwise, salvage the directory, or restore a backup",
         file.display()
     )]
     Damage {

@@ -13,14 +13,17 @@ const MIN_OVERDUE: Duration = Duration::from_secs(3_600);
 const SALVAGE: &str = "stop the nodes, and run `dist-agent salvage` on their data directories. It writes a backup of all \
                        readable data. Then restore a backup into a new cluster";
 
+const BACKUP: &str = "ctl backup NEW_FILE";
+
 pub(super) fn of_verification(fleet: &Fleet) -> Option<Problem> {
     let (node, verification) = (fleet.name().as_str(), fleet.file_verification()?);
     if let Some(reason) = verification.log_damage {
         let message = format!(
             "{node} has found damage in its log: {reason}. The node may stop at any time, and cannot start again. Take \
-             a backup now, and then replace the node's disk"
+             a backup before you stop it. Then replace its disk, or, if it is the only node, restore the backup into a \
+             new cluster"
         );
-        return Some(Problem::new(Severity::Critical, "log_damaged", node, message));
+        return Some(Problem::new(Severity::Critical, "log_damaged", node, message).command(BACKUP.to_owned()));
     }
     let message = format!(
         "{node} has not completed the verification of its files within --verify-every, so damage may go unnoticed. \
@@ -45,6 +48,11 @@ pub(super) fn of_replica(fleet: &Fleet, replica: &DamagedReplica) -> Problem {
         false => "The replica has stopped, and its files are kept",
     };
     if fleet.nodes().len() == 1 {
+        // The memory still has the commands that the log has lost.
+        if *is_running && fleet.file_verification().is_some_and(|found| found.log_damage.is_some()) {
+            let advice = format!("Keep the node running, and take a backup. Only if that fails, {SALVAGE}");
+            return problem(Severity::Critical, &advice).command(BACKUP.to_owned());
+        }
         let advice = format!("{state}. The group has no other replica, so {SALVAGE}");
         return problem(Severity::Critical, &advice).command("salvage --help".to_owned());
     }
