@@ -14,7 +14,8 @@ pub fn history_duration(given: &str) -> Result<Duration, String> {
         _ if given == OFF => Ok(Duration::ZERO),
         Ok(keep) if !keep.is_zero() && keep <= MAX_KEPT_FOR => Ok(keep),
         _ => Err(format!(
-            "a history cannot be kept for {given:?}: give a time of up to 3650d, such as 12h or 30d, or `{OFF}`"
+            "a history cannot be kept for {given:?}: give a whole number with s, m, h or d, up to 3650d, such as 12h \
+             or 30d, or `{OFF}`"
         )),
     }
 }
