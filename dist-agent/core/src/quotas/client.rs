@@ -517,6 +517,7 @@ impl Quotas {
 type Entry = (QuotaEntry, Option<QuotaBytes>);
 
 /// Returns all quotas of a group that is not running, each with its incarnation.
+#[cfg(feature = "node")]
 pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, (Quota, Option<QuotaBytes>))> {
     group.sized_entries().map(|(name, sized)| {
         let QuotaEntry { incarnation, limit, used, rate, .. } = sized.entry;

@@ -44,6 +44,7 @@ impl QuotaGroup {
         Some(SizedEntry { entry, bytes: self.coverage.bytes_of(quota, entry.incarnation), max_bytes })
     }
 
+    #[cfg(feature = "node")]
     pub(crate) fn sized_entries(&self) -> impl Iterator<Item = (&str, SizedEntry)> {
         self.ledger.quotas().filter_map(|quota| Some((quota, self.sized_entry(quota)?)))
     }
