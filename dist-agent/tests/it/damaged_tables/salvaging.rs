@@ -253,10 +253,16 @@ fn a_salvage_corrects_the_log_or_reports_its_gap_and_refuses_wrong_use() {
 #[test]
 #[ignore = "long"]
 fn with_a_damaged_log_health_advises_a_backup_which_loses_nothing() {
-    let cluster = Cluster::start(1, false, &["--verify-every", "1s"]);
+    let mut cluster = Cluster::start(1, false, &["--verify-every", "1s"]);
     let (client, marker) = (cluster.client(0), "a marker in the log");
     command(client, "default/register/r", &json!({"set": marker}));
     command(client, "default/counter/c", &json!({"add": 5}));
+    // A restart empties the log's cache, so that the replica's own verification meets the damage, too.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_until_ready();
+    let client = cluster.client(0);
+    assert_eq!(query(client, "default/counter/c", "\"get\""), 5);
     for segment in files_below(&Path::new(&cluster.nodes[0].argument_after("--data-dir")).join("wal")) {
         let Some(at) = find(&fs::read(&segment).unwrap(), marker.as_bytes()) else { continue };
         let mut file = fs::File::options().write(true).open(segment).unwrap();
