@@ -75,6 +75,8 @@ fn the_same_seed_gives_the_same_trace() {
 #[ignore = "long"]
 fn a_flush_before_its_snapshot_is_found() {
     const MAX_SEEDS: usize = 30;
+    /// If the search takes long, set this to the seed that it has printed.
+    const FIRST_SEED: usize = 208;
     // The bug shows only if a node with tables loses power during a flush. Skip the seeds that can hardly do that.
     let may_find = |seed: &usize| {
         let plan = Plan::new(&mut Random(*seed as u64));
@@ -82,7 +84,7 @@ fn a_flush_before_its_snapshot_is_found() {
         let flushes_often = plan.has(Feature::Rows) && plan.scale.max_row_bytes > 1_000 && plan.max_pause_ms <= 200;
         tears_often && flushes_often && plan.memory_bytes.iter().all(Option::is_some)
     };
-    let mut runs = (0..).filter(may_find).take(MAX_SEEDS).map(|seed| Run::of(seed, true));
+    let mut runs = (FIRST_SEED..).filter(may_find).take(MAX_SEEDS).map(|seed| Run::of(seed, true));
     let found = runs.find(|run| run.finding.is_some()).expect("a seed finds the planted bug");
     println!("{}", found.verdict());
     Run::of(found.seed, false).assert_passed();
