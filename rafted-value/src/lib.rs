@@ -34,7 +34,6 @@ mod transport;
 mod forms;
 mod runtime;
 mod backoff;
-mod hash;
 pub mod stats;
 #[cfg_attr(test, path = "../../batched-comm/tests/threads/mod.rs")]
 mod sync;
@@ -51,6 +50,10 @@ pub use crate::value::decider::{Candidate, Decider, Decision, Late, Round};
 pub use crate::value::hook::{AppliedCommand, LeaderHook, Leading};
 pub use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
 pub use crate::value::wire::Wire;
+#[doc(inline)]
+pub use versioned_types::messages;
+#[doc(hidden)]
+pub use versioned_types::{self, hash::stable_hash};
 pub use crate::value::{Context, LogTime, LongQuery, Value};
 
 /// Requests to a group. A request is sent when you await it.
@@ -144,7 +147,6 @@ pub use crate::{
     clock::{Clock, SystemClock},
     codec::Malformed,
     forms::Forms,
-    hash::stable_hash,
     membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts},
     membership::plan::is_close,
     membership::unsafe_recovery::RECOVERY_TERM_STEP,

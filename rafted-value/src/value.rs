@@ -331,6 +331,12 @@ impl LogTime {
     }
 }
 
+impl versioned_types::Versioned for LogTime {
+    fn describe(_: &mut versioned_types::Types) -> String {
+        "LogTime".to_owned()
+    }
+}
+
 /// The same as [`LogTime::saturating_add`].
 impl std::ops::Add<std::time::Duration> for LogTime {
     type Output = Self;
@@ -663,6 +669,15 @@ pub enum UpgradeError {
     /// The snapshot's pieces are not what the value expects.
     #[error("the pieces of the snapshot cannot be read: {0}")]
     Pieces(#[from] PieceError),
+}
+
+impl From<versioned_types::ConversionError> for UpgradeError {
+    fn from(error: versioned_types::ConversionError) -> Self {
+        match error {
+            versioned_types::ConversionError::Wire(error) => Self::Malformed(error),
+            other => Self::Failed(other.to_string()),
+        }
+    }
 }
 
 /// Reads a command of any version.

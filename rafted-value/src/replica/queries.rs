@@ -94,7 +94,7 @@ impl Queries {
 
 /// The 64-bit FNV-1a hash of an answer. Such hashes are compared to detect that an answer has changed.
 pub fn answer_fingerprint(answer: &[u8]) -> u64 {
-    crate::hash::fnv(answer.iter().copied())
+    versioned_types::hash::fnv(answer.iter().copied())
 }
 
 /// Refuses a query that is too long.

@@ -25,19 +25,21 @@ pub trait ForeignType {}
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned + Clone + PartialEq + std::fmt::Debug> ForeignType for T {}
 
+/// A foreign value cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("a value of the `#[foreign]` type {0} cannot be {1}: {2}")]
-pub(crate) struct ForeignError(&'static str, &'static str, String);
+pub struct ForeignError(&'static str, &'static str, String);
 
-/// Encodes a value. Fails unless the value can be decoded again, because its agent would be unreadable from then on.
-pub(crate) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, ForeignError> {
+/// Encodes a value. Fails unless the value can be decoded again, because the data around it would be unreadable from then on.
+pub fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, ForeignError> {
     let mut bytes = Vec::new();
     let written = value.serialize(&mut rmp_serde::Serializer::new(&mut bytes).with_struct_map().with_human_readable());
     written.map_err(|error| ForeignError(std::any::type_name::<T>(), "written", error.to_string()))?;
     decode::<T>(&bytes).map(|_| bytes)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ForeignError> {
+/// Decodes a value.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ForeignError> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
     reader.set_max_depth(MAX_DEPTH);
     T::deserialize(&mut reader).map_err(|error| ForeignError(std::any::type_name::<T>(), "read", error.to_string()))

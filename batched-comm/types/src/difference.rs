@@ -1,0 +1,243 @@
+//! Compares two descriptions, and advises the attribute for each difference.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+
+use crate::description::{DescribedType, DescribedVariant, Description};
+use crate::expression::Expression;
+
+/// One difference between a type as it was, and as it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Difference {
+    /// The type, variant or field, such as `Seat::price`.
+    pub member: String,
+    /// How it differs.
+    pub change: Change,
+}
+
+/// A kind of difference.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// The field or variant is new.
+    Added,
+    /// The field or variant is gone.
+    Removed,
+    /// The field or variant had this name, in the same place.
+    Renamed(String),
+    /// The field or variant is new, and replaces the one with this name, but in another place or with another type.
+    Replaced(String),
+    /// The field had the first type, and has the second.
+    Retyped(String, String),
+    /// The field is a map or set, which had the first type, and has the second, with another key.
+    Rekeyed(String, String),
+    /// The first member preceded the second.
+    Reordered(String, String),
+    /// The member was the first text, and is the second. No attribute can express this change.
+    Other(String, String),
+    /// The descriptions differ, but no known part of the format does.
+    Redeclared,
+}
+
+impl Difference {
+    /// Whether the bytes keep their meaning, as far as the descriptions show.
+    pub fn is_harmless(&self) -> bool {
+        matches!(self.change, Change::Renamed(_) | Change::Redeclared)
+    }
+
+    /// Returns the correction of the source. `version` is the number for a new attribute.
+    pub fn advice(&self, version: u32) -> String {
+        let name = self.member.rsplit("::").next().unwrap_or_default();
+        match &self.change {
+            Change::Added => format!("Write `#[since({version})]` before `{name}`"),
+            Change::Removed => format!("Put `{name}` back, and write `#[removed({version})]` before it"),
+            Change::Renamed(old) | Change::Replaced(old) => format!(
+                "If this is a rename, write `#[was({old:?})]` before `{name}`. Otherwise write `#[since({version})]` \
+                 there, and put `{old}` back with `#[removed({version})]`"
+            ),
+            Change::Retyped(old, new) if old == "Foreign" => {
+                format!("Write `#[changed({version}, from = {new}, was_foreign)]` before it")
+            }
+            Change::Retyped(old, _) => format!("Write `#[changed({version}, from = {old})]` before it"),
+            Change::Rekeyed(..) => format!(
+                "A key cannot change: change it back, add another map with `#[since({version})]`, and move the entries"
+            ),
+            Change::Reordered(..) => "Restore the order, which is a part of the format".to_owned(),
+            Change::Other(..) | Change::Redeclared => {
+                format!("Change it back, or convert the data by hand in a new version {version}")
+            }
+        }
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}` ", self.member)?;
+        match &self.change {
+            Change::Added => f.write_str("is new"),
+            Change::Removed => f.write_str("is missing"),
+            Change::Renamed(old) | Change::Replaced(old) => write!(f, "replaces `{old}`"),
+            Change::Retyped(old, new) | Change::Rekeyed(old, new) => write!(f, "was `{old}`, and is `{new}`"),
+            Change::Reordered(first, second) => write!(f, "had `{first}` before `{second}`"),
+            Change::Other(old, new) => write!(f, "was {old}, and is {new}"),
+            Change::Redeclared => f.write_str("is declared with other types of the same format"),
+        }
+    }
+}
+
+impl Description {
+    /// Returns how `now` differs from this earlier description. The result is empty if [`Self::is_same`] holds.
+    pub fn differences(&self, now: &Self) -> Vec<Difference> {
+        if self.is_same(now) {
+            return Vec::new();
+        }
+        let mut walk = Walk { then: self, now, seen: BTreeSet::new(), left: VecDeque::new(), found: Vec::new() };
+        let name = if now.root.is_empty() { "the type".to_owned() } else { now.name() };
+        if !self.root.is_empty() && !now.root.is_empty() && !walk.enter(&self.root, &now.root) {
+            walk.add(&name, Change::Other(format!("`{}`", self.name()), format!("`{name}`")));
+        }
+        while let Some((then, now)) = walk.left.pop_front() {
+            walk.types(then, now);
+        }
+        if self.size != now.size && walk.found.iter().all(Difference::is_harmless) {
+            walk.add(&name, resized(self.size, now.size));
+        }
+        if walk.found.is_empty() {
+            walk.add(&name, Change::Redeclared);
+        }
+        walk.found
+    }
+}
+
+fn resized(then: impl fmt::Display, now: impl fmt::Display) -> Change {
+    Change::Other(format!("{then} bytes long"), format!("{now} bytes long"))
+}
+
+/// Visits each pair of declared types that stand in the same place.
+struct Walk<'a> {
+    then: &'a Description,
+    now: &'a Description,
+    seen: BTreeSet<(usize, usize)>,
+    left: VecDeque<(&'a DescribedType, &'a DescribedType)>,
+    found: Vec<Difference>,
+}
+
+impl<'a> Walk<'a> {
+    fn add(&mut self, member: &str, change: Change) {
+        self.found.push(Difference { member: member.to_owned(), change });
+    }
+
+    /// If both types have the same containers, queues the declared types in them, and returns `true`.
+    fn enter(&mut self, then: &str, now: &str) -> bool {
+        let mut pairs = Vec::new();
+        if !self.matches(&Expression::parse(then), &Expression::parse(now), &mut pairs) {
+            return false;
+        }
+        for (then, now) in pairs.into_iter().filter(|pair| self.seen.insert(*pair)) {
+            self.left.extend(self.then.types.get(then).zip(self.now.types.get(now)));
+        }
+        true
+    }
+
+    fn matches(&self, then: &Expression, now: &Expression, pairs: &mut Vec<(usize, usize)>) -> bool {
+        if let Some((then, now)) = then.index().zip(now.index()) {
+            pairs.push((then, now));
+            let is_struct = |ty: &DescribedType| ty.variants.first().is_some_and(|first| first.name.is_empty());
+            return self.then.types.get(then).map(is_struct) == self.now.types.get(now).map(is_struct);
+        }
+        // A type that was opaque may be declared now, or have another name.
+        let is_own = |ty: &Expression| ty.is_opaque() || ty.index().is_some();
+        (is_own(then) && is_own(now) || then.plain_name() == now.plain_name())
+            && then.opaque_size().zip(now.opaque_size()).is_none_or(|(then, now)| then == now)
+            && (then.bracket, then.arguments.len()) == (now.bracket, now.arguments.len())
+            && then.arguments.iter().zip(&now.arguments).all(|(then, now)| self.matches(then, now, pairs))
+    }
+
+    fn types(&mut self, then: &'a DescribedType, now: &'a DescribedType) {
+        let names = |ty: &'a DescribedType| Vec::from_iter(ty.variants.iter().map(|one| split(&one.name, " ").0));
+        let is_alike =
+            |_: &Self, old: usize, new: usize| then.variants[old].fields.len() == now.variants[new].fields.len();
+        for (old, new) in self.pair(&now.name, &names(then), &names(now), is_alike) {
+            let (old, new) = (&then.variants[old], &now.variants[new]);
+            let (name, tag) = split(&new.name, " ");
+            let path = if name.is_empty() { now.name.clone() } else { format!("{}::{name}", now.name) };
+            if split(&old.name, " ").1 != tag {
+                self.add(&path, Change::Other(format!("`{}`", old.name), format!("`{}`", new.name)));
+            }
+            self.fields(&path, old, new);
+        }
+    }
+
+    fn fields(&mut self, path: &str, then: &DescribedVariant, now: &DescribedVariant) {
+        let names = |variant: &DescribedVariant| {
+            let names = variant.fields.iter().map(|(name, _)| split(name, " ").0).enumerate();
+            Vec::from_iter(names.map(|(at, name)| if name.is_empty() { at.to_string() } else { name.to_owned() }))
+        };
+        let (old_names, new_names) = (names(then), names(now));
+        let parse = |(_, ty): &(String, String)| Expression::parse(split(ty, " = ").0);
+        let is_alike = |walk: &Self, old: usize, new: usize| {
+            walk.matches(&parse(&then.fields[old]), &parse(&now.fields[new]), &mut Vec::new())
+        };
+        for (old, new) in self.pair(path, &old_names, &new_names, is_alike) {
+            let (member, old, new) = (format!("{path}::{}", new_names[new]), &then.fields[old], &now.fields[new]);
+            let settings = |(name, ty): &(String, String)| [split(name, " ").1, split(ty, " = ").1].concat();
+            let is_retyped = !self.enter(split(&old.1, " = ").0, split(&new.1, " = ").0);
+            let (was, is) = (self.then.named(parse(old)), self.now.named(parse(new)));
+            if is_retyped {
+                let is_keyed = was.name == is.name && (is.name.ends_with("Map") || is.name.ends_with("Set"));
+                let change = match parse(old).opaque_size().zip(parse(new).opaque_size()) {
+                    Some((then, now)) if was == is => resized(then, now),
+                    _ if is_keyed && was.arguments.first() != is.arguments.first() => {
+                        Change::Rekeyed(was.to_string(), is.to_string())
+                    }
+                    _ => Change::Retyped(was.to_string(), is.to_string()),
+                };
+                self.add(&member, change);
+            } else if settings(old) != settings(new) {
+                self.add(
+                    &member,
+                    Change::Other(format!("`{was}{}`", settings(old)), format!("`{is}{}`", settings(new))),
+                );
+            }
+        }
+    }
+
+    /// Pairs the old members with the new ones, and reports the rest. Returns the indexes of each pair.
+    fn pair<N: AsRef<str> + PartialEq>(
+        &mut self,
+        path: &str,
+        then: &[N],
+        now: &[N],
+        is_alike: impl Fn(&Self, usize, usize) -> bool,
+    ) -> Vec<(usize, usize)> {
+        let (member, former) =
+            (|name: &N| format!("{path}::{}", name.as_ref()), |at: usize| then[at].as_ref().to_owned());
+        let (mut pairs, mut added) = (Vec::new(), Vec::new());
+        for (at, name) in now.iter().enumerate() {
+            match then.iter().position(|old| old == name) {
+                Some(old) => pairs.push((old, at)),
+                None if then.len() == now.len() && !now.contains(&then[at]) && is_alike(self, at, at) => {
+                    self.add(&member(name), Change::Renamed(former(at)));
+                    pairs.push((at, at));
+                }
+                None => added.push(name),
+            }
+        }
+        let gone = Vec::from_iter((0..then.len()).filter(|at| pairs.iter().all(|(old, _)| old != at)));
+        if let (&[name], &[old]) = (&added[..], &gone[..]) {
+            self.add(&member(name), Change::Replaced(former(old)));
+        } else {
+            added.into_iter().for_each(|name| self.add(&member(name), Change::Added));
+            gone.into_iter().for_each(|old| self.add(&member(&then[old]), Change::Removed));
+        }
+        if let Some(two) = pairs.windows(2).find(|two| two[0].0 > two[1].0) {
+            self.add(path, Change::Reordered(former(two[1].0), former(two[0].0)));
+        }
+        pairs
+    }
+}
+
+/// Splits the text before the first separator, if it has one.
+fn split<'a>(text: &'a str, separator: &str) -> (&'a str, &'a str) {
+    text.split_at(text.find(separator).unwrap_or(text.len()))
+}

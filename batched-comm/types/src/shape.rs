@@ -1,0 +1,208 @@
+//! The table that the macro generates for each type, with its variants and fields in all versions. Descriptions and
+//! layouts are computed from it. All tables of a program are registered, so that [`describe`] needs no trait bound.
+#![allow(missing_docs, reason = "public only for generated code")]
+
+use std::any::type_name;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{LazyLock, Mutex};
+
+use crate::description::{DescribedType, DescribedVariant, Description};
+use crate::expression::{Expression, OPAQUE};
+use crate::layout::Layout;
+use crate::wire::{Wire, encoded_size, has_checked_sizes};
+
+/// Stands for the newest version of any type.
+const NEWEST: u32 = u32::MAX - 1;
+
+/// See [`Detail::Released`].
+pub(crate) const LAST_GENERATION: u8 = 2;
+
+pub struct Shape {
+    pub name: &'static str,
+    pub type_name: fn() -> &'static str,
+    pub is_enum: bool,
+    /// The version from which on the type has its present format.
+    pub changed: u32,
+    /// A struct has one variant, without a name.
+    pub variants: &'static [VariantShape],
+}
+
+/// A variant, which exists in the versions `since..until`.
+pub struct VariantShape {
+    pub index: usize,
+    /// The first name that the variant had.
+    pub name: &'static str,
+    /// The present name, with that of the type.
+    pub path: &'static str,
+    pub since: u32,
+    pub until: u32,
+    pub explicit_tag: Option<u8>,
+    pub fields: &'static [FieldShape],
+}
+
+/// A field in the versions `since..until`. A field has one entry for each type that it has had.
+pub struct FieldShape {
+    /// The first name that the field had, and rkyv's wrapper, such as `cache with=Skip`.
+    pub name: &'static str,
+    /// Empty, or a text such as ` = 5`. It is described, because another default would change old values.
+    pub default: &'static str,
+    pub since: u32,
+    pub until: u32,
+    pub is_known: bool,
+    pub checks_sizes: bool,
+    pub generation: u8,
+    pub layout: fn(u32) -> Layout,
+    pub describe: fn(&mut Types, u8) -> String,
+}
+
+pub struct Registered(pub &'static Shape);
+
+inventory::collect!(Registered);
+
+/// The declared types by their names in Rust. A name that several types share has `None`.
+static SHAPES: LazyLock<BTreeMap<&str, Option<&Shape>>> = LazyLock::new(|| {
+    let mut shapes = BTreeMap::new();
+    for Registered(shape) in inventory::iter::<Registered> {
+        shapes.entry((shape.type_name)()).and_modify(|known| *known = None).or_insert(Some(*shape));
+    }
+    shapes
+});
+
+impl Shape {
+    /// Returns the variants of a version, with their tags.
+    pub(crate) fn tags(&self, version: u32) -> impl Iterator<Item = (u8, &VariantShape)> {
+        let variants = self.variants.iter().filter(move |variant| (variant.since..variant.until).contains(&version));
+        variants.scan(u8::MAX, |tag, variant| {
+            *tag = variant.explicit_tag.unwrap_or(tag.wrapping_add(1));
+            Some((*tag, variant))
+        })
+    }
+
+    pub fn layout(&self, version: u32) -> Layout {
+        Layout::of_enum(self.tags(version).map(|(_, variant)| {
+            let fields = variant.fields_in(version).map(|field| (field.layout)(version));
+            Layout::of_struct(self.is_enum.then_some(Layout::TAG).into_iter().chain(fields))
+        }))
+    }
+}
+
+impl VariantShape {
+    fn fields_in(&self, version: u32) -> impl Iterator<Item = &FieldShape> {
+        self.fields.iter().filter(move |field| (field.since..field.until).contains(&version))
+    }
+}
+
+/// How much a description shows.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Detail {
+    /// Everything that is known.
+    Full,
+    /// The text of earlier releases, whose hashes are stored in data. It omits boxes and explicit tags. It shows only
+    /// the name of a field's type if that type has a higher *generation* than the field: `Uuid` has generation 1, and
+    /// all types that the releases could not describe have generation 2.
+    Released,
+}
+
+/// Describes the present format of any type, as far as its parts are declared with [`messages!`](crate::messages). Of
+/// other types, only the names and some sizes are known. This is slow, so keep the result.
+pub fn describe<T: Wire>() -> Description {
+    let mut types = Types::new(NEWEST, Detail::Full);
+    let root = types.by_name(type_name::<T>());
+    types.finish(type_name::<T>(), encoded_size::<T>(), root)
+}
+
+/// Collects the structs and enums that are encountered while a type is being described.
+pub struct Types {
+    version: u32,
+    detail: Detail,
+    met: Vec<(&'static Shape, u32, DescribedType)>,
+}
+
+impl Types {
+    pub(crate) fn new(version: u32, detail: Detail) -> Self {
+        Self { version, detail, met: Vec::new() }
+    }
+
+    /// The version that is being described.
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    pub(crate) fn detail(&self) -> Detail {
+        self.detail
+    }
+
+    pub(crate) fn finish(self, name: &str, size: usize, root: String) -> Description {
+        if !has_checked_sizes(name) {
+            warn_of_sizes(name, &root);
+        }
+        Description { size, root, types: self.met.into_iter().map(|(.., ty)| ty).collect() }
+    }
+
+    /// Describes a type, unless it has already been described. Returns its placeholder, such as `#0`.
+    #[doc(hidden)]
+    pub fn declare(&mut self, shape: &'static Shape) -> String {
+        let version = if self.version < shape.changed { self.version } else { NEWEST };
+        let known = self.met.iter().position(|(known, of, _)| std::ptr::eq(*known, shape) && *of == version);
+        let index = known.unwrap_or(self.met.len());
+        if known.is_none() {
+            // The entry precedes the fields, because a type may contain itself.
+            self.met.push((shape, version, DescribedType { name: shape.name.to_owned(), variants: Vec::new() }));
+            self.met[index].2.variants = shape.tags(version).map(|(_, one)| self.variant(one, version)).collect();
+        }
+        format!("#{index}")
+    }
+
+    fn variant(&mut self, variant: &VariantShape, version: u32) -> DescribedVariant {
+        let tag = variant.explicit_tag.filter(|_| self.detail == Detail::Full);
+        let name = tag.map_or_else(|| variant.name.to_owned(), |tag| format!("{} = {tag}", variant.name));
+        let describe = |field: &FieldShape| {
+            // Nothing converts the content of an opaque type, so all versions expect its present format.
+            let outer = std::mem::replace(&mut self.version, if field.is_known { version } else { NEWEST });
+            let mut ty = (field.describe)(self, field.generation);
+            self.version = outer;
+            if !(field.checks_sizes && field.is_known) && !field.name.contains(' ') {
+                warn_of_sizes(variant.path, &ty);
+            }
+            if let Some(name) = ty.strip_prefix(OPAQUE) {
+                ty = format!("{OPAQUE}{}{OPAQUE}{name}", (field.layout)(version).size);
+            }
+            (field.name.to_owned(), ty + field.default)
+        };
+        DescribedVariant { name, fields: variant.fields_in(version).map(describe).collect() }
+    }
+
+    /// Describes a type by its name in Rust. Omits the paths of modules, which may change between versions of a library.
+    pub(crate) fn by_name(&mut self, name: &str) -> String {
+        if self.detail == Detail::Full {
+            return self.resolve(Expression::parse(name)).to_string();
+        }
+        let is_separator = |letter: char| !(letter.is_alphanumeric() || letter == '_' || letter == ':');
+        name.split_inclusive(is_separator).map(last_segment).collect()
+    }
+
+    fn resolve(&mut self, Expression { name, bracket, arguments }: Expression) -> Expression {
+        let name = match (SHAPES.get(name.as_str()), name.split_once("::")) {
+            (Some(Some(shape)), _) => self.declare(shape),
+            (_, None | Some(("core" | "alloc" | "std" | "uuid", _))) => last_segment(&name).to_owned(),
+            _ => format!("{OPAQUE}{}", last_segment(&name)),
+        };
+        Expression { name, bracket, arguments: arguments.into_iter().map(|one| self.resolve(one)).collect() }
+    }
+}
+
+fn last_segment(path: &str) -> &str {
+    path.rsplit("::").next().unwrap_or(path)
+}
+
+/// Warns once if `ty` has a `usize` or `isize`.
+fn warn_of_sizes(place: &str, ty: &str) {
+    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let has_size = ty.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "usize" || word == "isize");
+    if has_size && WARNED.lock().is_ok_and(|mut warned| warned.insert(place.to_owned())) {
+        tracing::warn!(
+            "`{place}` has a `usize` or `isize` that would be cut to 32 bits without an error: use `u64`, or name the \
+             `usize` directly in a field of a declared type"
+        );
+    }
+}
