@@ -161,7 +161,8 @@ impl Types {
             let outer = std::mem::replace(&mut self.version, if field.is_known { version } else { NEWEST });
             let mut ty = (field.describe)(self, field.generation);
             self.version = outer;
-            if !(field.checks_sizes && field.is_known) && !field.name.contains(' ') {
+            let (is_checked, has_wrapper) = (field.checks_sizes && field.is_known, field.name.contains(' '));
+            if !is_checked && !has_wrapper {
                 warn_of_sizes(variant.path, &ty);
             }
             if let Some(name) = ty.strip_prefix(OPAQUE) {

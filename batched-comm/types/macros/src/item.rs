@@ -185,7 +185,8 @@ impl Variant {
     /// Returns the name of the generated function that returns the field's default.
     pub fn default_function(&self, field: &Field) -> Ident {
         let variant = self.name.as_ref().map_or(String::new(), |name| format!("{name}_"));
-        format_ident!("__default_{variant}{}", field.member)
+        let name = format!("__default_{variant}{}", quote::ToTokens::to_token_stream(&field.member));
+        format_ident!("{}", name.replace("r#", ""))
     }
 }
 

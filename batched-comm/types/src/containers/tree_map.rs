@@ -84,11 +84,15 @@ fn write_child<K: Versioned, V: Versioned>(
     writer: &mut Writer<'_>,
 ) -> Result<Inline, ConversionError> {
     let (mut own, mut tail) = (Vec::new(), Vec::new());
-    if inner_levels > 0 {
+    let is_inner = inner_levels > 1 || inner_levels == 1 && *in_leaves > 0;
+    if is_inner {
         for child in 0..CHILDREN {
             own.extend(entries.take(child.min(1)));
             tail.push(write_child(entries, inner_levels - 1, in_leaves, writer)?);
         }
+    } else if inner_levels == 1 {
+        own.extend(entries.take(ENTRIES));
+        tail.push(Inline::count(ENTRIES));
     } else if *in_leaves > 0 {
         own.extend(entries.take(ENTRIES.min(*in_leaves)));
         *in_leaves -= own.len();
@@ -102,7 +106,7 @@ fn write_child<K: Versioned, V: Versioned>(
         values.push(write(value, writer)?);
     }
     let node = Inline::of_struct(vec![
-        Inline::tag(if inner_levels > 0 { INNER } else { LEAF }),
+        Inline::tag(if is_inner { INNER } else { LEAF }),
         Inline::padded(layout::<K>(writer.version()).times(ENTRIES), keys),
         Inline::padded(layout::<V>(writer.version()).times(ENTRIES), values),
     ]);

@@ -1,0 +1,76 @@
+//! Descriptions, their differences, and the advice.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use versioned_types::{Description, Detail, Difference, Part, Record, describe, messages, rkyv};
+
+#[derive(Debug, Clone, PartialEq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Opaque<T>(T);
+
+macro_rules! differences {
+    ($($name:ident: { $($then:tt)* } => { $($now:tt)* }, $is_harmless:literal, $text:literal;)*) => {
+        $(#[test]
+        fn $name() {
+            mod then { use super::*; messages! { $($then)* } }
+            mod now { use super::*; messages! { $($now)* } }
+            let found = Description::parse(&describe::<Vec<then::A>>().text()).unwrap().differences(&describe::<Vec<now::A>>());
+            let text = Vec::from_iter(found.iter().map(|one| format!("{one}. {}", one.advice(2)))).join("\n");
+            assert!(found.len() == 1 && text.starts_with($text), "{text}");
+            assert_eq!(found.iter().all(Difference::is_harmless), $is_harmless);
+        })*
+    };
+}
+
+differences! {
+    added: { pub struct A { c: C } pub struct C; } => { pub struct A { b: B, c: C } pub struct B(u8); pub struct C; },
+        false, "`A::b` is new. Write `#[since(2)]` before `b`";
+    removed: { pub enum A { B, C } } => { pub enum A { C } },
+        false, "`A::B` is missing. Put `B` back, and write `#[removed(2)]` before it";
+    retyped: { pub enum A { B(u32) } } => { pub enum A { B(i32) } },
+        false, "`A::B::0` was `u32`, and is `i32`. Write `#[changed(2, from = u32)]` before it";
+    renamed: { pub struct A { a: u8 } } => { pub struct A { b: u8 } },
+        true, "`A::b` replaces `a`. If this is a rename, write `#[was(\"a\")]` before `b`";
+    renamed_and_moved: { pub struct A { a: u8, b: u8 } } => { pub struct A { b: u8, c: u8 } }, false, "`A::c` replaces `a`";
+    swapped: { pub struct A { a: u8, b: u8 } } => { pub struct A { b: u8, a: u8 } }, false, "`A` had `a` before `b`";
+    boxed: { pub struct A(u32); } => { pub struct A(Box<u32>); }, false, "`A::0` was `u32`, and is `Box<u32>`";
+    rekeyed: { pub struct A(BTreeMap<u8, u8>); } => { pub struct A(BTreeMap<i8, u8>); },
+        false, "`A::0` was `BTreeMap<u8, u8>`, and is `BTreeMap<i8, u8>`. A key cannot change";
+    retagged: { pub enum A { B = 1 } } => { pub enum A { B = 2 } }, false, "`A::B` was `B = 1`, and is `B = 2`";
+    other_default: { pub struct A { #[since(2, default = 1)] a: u8 } } => { pub struct A { #[since(2, default = 2)] a: u8 } },
+        false, "`A::a` was `u8 = 1`, and is `u8 = 2`";
+    inside_an_opaque_type: { pub struct A(Opaque<B>); pub struct B(u8); } => { pub struct A(Opaque<B>); pub struct B(i8); },
+        false, "`B::0` was `u8`";
+    opaque_and_larger: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); #[unversioned] pub struct B(u16); },
+        false, "`A::0` was 1 bytes long, and is 2 bytes long";
+    declared_later: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); pub struct B(u8); },
+        true, "`Vec<A>` is declared with other types";
+}
+
+messages! {
+    pub struct Line { text: String, #[since(2)] at: u64 }
+    pub struct Hidden { line: Opaque<Line>, #[since(2)] more: u8 }
+}
+
+#[test]
+fn a_type_has_the_same_description_with_and_without_a_bound() {
+    type Root = Result<(Box<Line>, [Arc<str>; 2], (uuid::Uuid,)), HashMap<String, Option<(std::time::Duration, ())>>>;
+    assert_eq!(Part::<Root>::NEW.describe(2, Detail::Full), describe::<Root>());
+}
+
+#[test]
+fn a_change_that_nothing_converts_shows_in_all_versions() {
+    assert!(Part::<Hidden>::NEW.describe(1, Detail::Full).text().contains("at\tu64"));
+}
+
+#[test]
+fn a_shared_type_is_reported_once_with_a_number_for_all_its_users() {
+    let (mut recorded, mut program) = (Record::default(), Record::default());
+    for (subject, version) in [("order", 1), ("event", 4)] {
+        recorded.insert(subject, version, "state", Part::<Line>::NEW.describe(1, Detail::Full));
+        program.insert(subject, version, "state", describe::<Line>());
+    }
+    assert_eq!(Record::parse(&recorded.text().replace('\n', "\r\n")), recorded);
+    let conflicts = Vec::from_iter(program.conflicts_with(&recorded).iter().map(ToString::to_string));
+    assert_eq!(conflicts, ["`Line::at` is new. Write `#[since(5)]` before `at`"]);
+}

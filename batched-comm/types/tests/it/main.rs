@@ -1,0 +1,7 @@
+//! Tests the crate through its macro, as a user would.
+#![allow(missing_docs, dead_code, clippy::unwrap_used)]
+
+mod attributes;
+mod descriptions;
+mod fields;
+mod same_bytes;
