@@ -34,12 +34,14 @@ use crate::config::{GroupConfig, LARGEST_COMMAND_BYTES};
 use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
 use crate::replica::decisions::MAX_DECIDED_BYTES;
 use crate::replica::{UntypedReplica, check_length};
+use crate::rpc::labeler::Labeler;
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::sessions::command_envelope::{CommandId, HEADER_BYTES, has_id};
 use crate::sessions::encoding::{encode_config_change, send_readable};
 use crate::status::Member;
 use crate::transport::{Transport, TransportError, transfer_time};
 use crate::value::Value;
+use crate::value::described::DescribedTypes;
 
 /// Finds the nodes that have replicas of a group, as far as this process knows them.
 pub trait Route: Send + Sync + 'static {
@@ -68,6 +70,7 @@ pub struct GroupClient {
     route: Arc<dyn Route>,
     transport: Arc<dyn Transport>,
     successors: Arc<Mutex<Successors>>,
+    labeler: Labeler,
 }
 
 /// The running checks for a new leader, by the group and its old leader.
@@ -119,7 +122,22 @@ enum Outcome {
 impl GroupClient {
     /// Creates a client that finds replicas through `route` and sends requests through `transport`.
     pub fn new(route: Arc<dyn Route>, transport: Arc<dyn Transport>) -> Self {
-        Self { route, transport, successors: Arc::default() }
+        Self { route, transport, successors: Arc::default(), labeler: Labeler::default() }
+    }
+
+    /// Returns a client whose commands and queries are refused by groups with other types than those of `V`.
+    pub fn typed<V: Value>(&self) -> Self {
+        self.with_types(DescribedTypes::of_value::<V>())
+    }
+
+    fn with_types(&self, types: Option<&'static DescribedTypes>) -> Self {
+        let client = self.clone();
+        Self { labeler: client.labeler.with_types(types), ..client }
+    }
+
+    /// Returns this client's types, if they differ from those of the local replica.
+    fn other_types(&self, replica: &UntypedReplica) -> Option<&'static DescribedTypes> {
+        self.labeler.types.filter(|types| !replica.has_types(types.fingerprint))
     }
 
     /// Whether this process knows the group. Returns `false` if the group was removed, or if this process has not
@@ -282,7 +300,7 @@ impl GroupClient {
             running.get(&key).and_then(WeakShared::upgrade).filter(|check| check.peek().is_none()).unwrap_or_else(
                 || {
                     // The check is a task, so that its steps do not wake the commands. It ends with the last of them.
-                    let (client, (group, old), mut task) = (self.clone(), key.clone(), JoinSet::new());
+                    let (client, (group, old), mut task) = (self.with_types(None), key.clone(), JoinSet::new());
                     task.spawn(async move { client.ask_for_successor(&group, &old, pause).await });
                     let check = async move { task.join_next().await?.ok() }.boxed().shared();
                     running.retain(|_, check| check.upgrade().is_some());
@@ -313,10 +331,14 @@ impl GroupClient {
     async fn send_command(&self, group: &str, node: &str, command: &Bytes, timeout: Duration) -> Outcome {
         if node == self.route.here() {
             let Some(replica) = self.route.local(group) else { return Outcome::TryOtherNode { leader: None } };
+            if self.other_types(&replica).is_some() {
+                return Box::pin(self.attempt(group, node, RequestBody::Command(command.clone()), timeout)).await;
+            }
             return outcome_of(replica.answer_command(command.clone(), timeout).await);
         }
         let Some(identity) = self.route.identity(group) else { return Outcome::TryOtherNode { leader: None } };
-        outcome_of_call(self.transport.call(node, Request::encode_command(identity, group, command), timeout).await)
+        let request = Request::encode_command(identity, group, command);
+        outcome_of_call(self.labeler.call(&*self.transport, node, request, timeout).await)
     }
 
     /// Sends a typed command in the same way as [`GroupClient::command`], and returns the encoded reply. A member of
@@ -442,11 +464,27 @@ impl GroupClient {
     async fn attempt(&self, group: &str, node: &str, body: RequestBody, attempt_timeout: Duration) -> Outcome {
         if node == self.route.here() {
             return match self.route.local(group) {
-                Some(replica) => outcome_of(replica.answer_client(body, attempt_timeout).await),
+                Some(replica) => match self.other_types(&replica) {
+                    Some(types) => outcome_of_call(self.send_locally(types, replica, body, attempt_timeout).await),
+                    None => outcome_of(replica.answer_client(body, attempt_timeout).await),
+                },
                 None => Outcome::TryOtherNode { leader: None },
             };
         }
         outcome_of_call(self.send(group, node, body, attempt_timeout).await)
+    }
+
+    /// Passes a request to the local replica as if it came from another node, so that its types are checked.
+    fn send_locally(
+        &self,
+        types: &'static DescribedTypes,
+        replica: UntypedReplica,
+        body: RequestBody,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, TransportError>> {
+        let request = replica.sender().request(None, body);
+        let send = move |request: Bytes| replica.handle(request, timeout).map(Ok::<Bytes, TransportError>).boxed();
+        Box::pin(self.labeler.exchange(types, self.route.here(), request, send))
     }
 
     async fn send(
@@ -460,7 +498,7 @@ impl GroupClient {
             return Err(TransportError::NotSent("the group is not known here".into()));
         };
         let envelope = Envelope { cluster, incarnation, from: None, to: None, group: group.to_owned() };
-        self.transport.call(node, Request { envelope, body }.encode(), attempt_timeout).await
+        self.labeler.call(&*self.transport, node, Request { envelope, body }.encode(), attempt_timeout).await
     }
 }
 

@@ -79,6 +79,13 @@ impl Reader {
         Self { bytes, what }
     }
 
+    /// Skips the next byte if it is `byte`, and returns whether it was.
+    pub(crate) fn skip(&mut self, byte: u8) -> bool {
+        let is_next = self.bytes.first() == Some(&byte);
+        self.bytes.advance(usize::from(is_next));
+        is_next
+    }
+
     fn need(&self, count: usize) -> Result<(), Malformed> {
         if self.bytes.len() < count { Err(self.malformed()) } else { Ok(()) }
     }

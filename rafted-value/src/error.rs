@@ -149,7 +149,7 @@ pub enum NotHappened {
         /// How long the member tried to confirm that its value is recent enough.
         waited: Duration,
     },
-    /// The request cannot be encoded.
+    /// The request cannot be encoded, or the caller's types differ from those of the group.
     #[error("{0}")]
     Malformed(String),
 }
@@ -437,7 +437,7 @@ pub enum StartError {
         /// The error's text.
         reason: String,
     },
-    /// A setting or argument is not valid.
+    /// A setting or argument is not valid, or the value's types differ from those of the stored data.
     #[error("{0}")]
     Invalid(String),
 }

@@ -50,11 +50,11 @@ pub use crate::value::decider::{Candidate, Decider, Decision, Late, Round};
 pub use crate::value::hook::{AppliedCommand, LeaderHook, Leading};
 pub use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
 pub use crate::value::wire::Wire;
+pub use crate::value::{Context, LogTime, LongQuery, Value};
 #[doc(inline)]
 pub use versioned_types::messages;
 #[doc(hidden)]
 pub use versioned_types::{self, hash::stable_hash};
-pub use crate::value::{Context, LogTime, LongQuery, Value};
 
 /// Requests to a group. A request is sent when you await it.
 ///
@@ -166,8 +166,11 @@ pub use crate::{
     storage::tables::TableStats,
     storage::wal::WalStats,
     transport::{Body, BoxFuture, Handler, Transport, TransportError},
+    value::conversions::PartsOf,
+    value::described::DescribedTypes,
     value::encoded_value::EncodedValue,
     value::erased_value::ValueFactory,
+    value::parts::Parts,
     value::table::{Table, Tidied},
     value::wire::{WireError, decode, encode, encode_to_vec, encoded_size},
     value::{MalformedRecords, SessionRecords},

@@ -77,7 +77,7 @@ pub(crate) enum Applied {
     /// The command did not run, because the group already remembers the maximum number of commands. The group must
     /// remember each command to detect retries.
     Crowded,
-    /// The user's code panicked, or the command's bytes cannot be decoded as a command for this value.
+    /// The user's code panicked, or could not decode the command or encode its reply.
     Failed(String),
     /// The command did not run, because it is outdated: user code on the leader (the `Decider`) computed the command's
     /// result in advance, and the value has changed since then.

@@ -11,6 +11,7 @@
 //! `standalone/`. The rest is in `replica/rejoin_state.rs` and `replica/standalone_membership.rs`, because it
 //! implements methods of the replica.
 
+mod retirement;
 pub(crate) mod scrub;
 mod start;
 mod standalone_membership;
@@ -18,6 +19,7 @@ pub(crate) mod queries;
 mod config_change;
 mod status;
 mod request_handler;
+mod sender_types;
 mod commands;
 mod sleep_wake;
 mod rejoin_state;

@@ -7,7 +7,10 @@
 //!
 //! `to` is the id of a replica, or 0 for any replica of the group on the receiving node. Clients use 0. A node that
 //! does not have the replica answers `WrongReplica`.
+//!
+//! The byte 40 and a [`Label`] may precede `kind` (`labeler.rs`).
 
+pub(crate) mod labeler;
 pub(crate) mod sender_identity;
 mod membership;
 mod outcome;
@@ -34,6 +37,29 @@ const QUERY: u8 = 7;
 const QUERY_ANY: u8 = 8;
 const QUERY_WITH_STALENESS: u8 = 20;
 const QUERY_CHANGED: u8 = 23;
+/// Stands in the place of a request's `kind` if a label follows.
+const LABELED: u8 = 40;
+
+/// The `kind` bytes of the answers that may concern a label.
+const NOT_HAPPENED: u8 = 15;
+const TYPES_WANTED: u8 = 40;
+const OLDER_TYPES: u8 = 41;
+const REFUSED: u8 = 42;
+
+/// Names the types of a request's sender.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Label {
+    pub(crate) fingerprint: u64,
+    /// The version of the request's query, and of the expected answer.
+    pub(crate) version: u32,
+    /// The oldest version to which the sender would convert its query.
+    pub(crate) oldest: u32,
+    /// The text of the sender's `Record`, if the receiver has asked for it.
+    pub(crate) descriptions: Option<String>,
+}
+
+/// The size of a label without descriptions, including the byte [`LABELED`].
+const LABEL_BYTES: usize = 18;
 
 /// The sender and the receiver of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -242,6 +268,14 @@ pub(crate) enum Answer {
     },
     /// The answer to `Restarted`: what the receiver knows about the sender's data directory.
     DirectoryReport(DirectoryReport),
+    /// The sender should repeat the request with the descriptions of its types.
+    TypesWanted,
+    /// The sender should repeat its query in this version.
+    OlderTypes {
+        version: u32,
+    },
+    /// Replaces `NotHappened::Malformed` for a labeled request, because older programs answer any label with that.
+    Refused(String),
 }
 
 /// A wildcard for the incarnation in a `Hello` request. It matches whichever incarnation the receiver has.
@@ -269,6 +303,7 @@ pub(crate) enum ClientRequest {
 pub(crate) fn peek_request(request: &Bytes) -> Option<ClientRequest> {
     let mut reader = Reader::new(request.clone(), "request");
     let group = read_envelope(&mut reader).ok()?.group;
+    read_label(&mut reader).ok()?;
     match reader.u8().ok()? {
         COMMAND => Some(ClientRequest::Command { group }),
         QUERY | QUERY_ANY | QUERY_WITH_STALENESS | QUERY_CHANGED => Some(ClientRequest::Query),
@@ -326,12 +361,45 @@ impl Request {
         writer.into_bytes()
     }
 
+    /// Decodes a request, and ignores its label.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, Malformed> {
-        let mut reader = Reader::new(bytes, "request");
-        let request = Self { envelope: read_envelope(&mut reader)?, body: RequestBody::read(&mut reader)? };
-        reader.end()?;
-        Ok(request)
+        Ok(Self::decode_labeled(bytes)?.0)
     }
+
+    pub(crate) fn decode_labeled(bytes: Bytes) -> Result<(Self, Option<Label>), Malformed> {
+        let mut reader = Reader::new(bytes, "request");
+        let (envelope, label) = (read_envelope(&mut reader)?, read_label(&mut reader)?);
+        let request = Self { envelope, body: RequestBody::read(&mut reader)? };
+        reader.end()?;
+        Ok((request, label))
+    }
+}
+
+impl RequestBody {
+    /// Returns the encoded query, if the request has one.
+    pub(crate) fn query_mut(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Self::Query(query) | Self::QueryAny(query) => Some(query),
+            Self::QueryWithStaleness { query, .. } | Self::QueryChanged { query, .. } => Some(query),
+            _ => None,
+        }
+    }
+}
+
+/// Inserts a label into a request that this process has encoded.
+fn with_label(request: &[u8], label: &Label) -> Bytes {
+    let group_bytes = request[TO_AT.end..].first_chunk::<4>().map_or(0, |length| u32::from_le_bytes(*length));
+    let (envelope, body) = request.split_at(TO_AT.end + 4 + group_bytes as usize);
+    let mut writer = Writer::with_capacity(request.len() + LABEL_BYTES);
+    writer.raw(envelope);
+    writer.u8(LABELED);
+    label.write(&mut writer);
+    writer.raw(body);
+    writer.into_bytes()
+}
+
+fn read_label(reader: &mut Reader) -> Result<Option<Label>, Malformed> {
+    reader.skip(LABELED).then(|| Label::read(reader)).transpose()
 }
 
 fn write_envelope(
@@ -362,6 +430,7 @@ fn read_envelope(reader: &mut Reader) -> Result<Envelope, Malformed> {
 }
 
 coded!(struct ClusterTag { id, generation });
+coded!(struct Label { fingerprint, version, oldest, descriptions });
 
 coded!(enum RequestBody {
     1 => Append(append),
@@ -400,7 +469,7 @@ coded!(enum Answer {
     12 => Done,
     13 => WrongReplica,
     14 => NotLeader { leader },
-    15 => NotHappened(reason),
+    NOT_HAPPENED => NotHappened(reason),
     16 => Unknown(reason),
     17 => Failed(message),
     18 => SnapshotAt { offset },
@@ -413,6 +482,9 @@ coded!(enum Answer {
     33 => Ended { incarnation },
     34 => DirectoryReport(seen),
     35 => SnapshotUnreadable { reason },
+    TYPES_WANTED => TypesWanted,
+    OLDER_TYPES => OlderTypes { version },
+    REFUSED => Refused(reason),
 });
 
 impl Coded for Append {
@@ -440,6 +512,18 @@ impl Coded for Append {
 }
 
 impl Answer {
+    pub(crate) fn malformed(reason: String) -> Self {
+        Self::NotHappened(NotHappened::Malformed(reason))
+    }
+
+    /// Encodes the answer to a request with or without a label.
+    pub(crate) fn encode_for(self, is_labeled: bool) -> Bytes {
+        match self {
+            Self::NotHappened(NotHappened::Malformed(reason)) if is_labeled => Self::Refused(reason).encode(),
+            answer => answer.encode(),
+        }
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         // Reserve the exact size of a reply, because spare capacity costs `Bytes` a second allocation.
         let mut writer = Writer::with_capacity(if let Self::Reply(bytes) = self { 2 + bytes.len() } else { 64 });

@@ -162,6 +162,15 @@ impl<V: Value> Replica<V> {
         self.inner.member.replica.status()
     }
 
+    /// Rewrites this member's data in the version that the group uses, and returns the oldest version that the member
+    /// still stores. The group moves to a new version with its first command after all members are upgraded.
+    ///
+    /// Once this has returned at least `N` on every member, you can delete the attributes with numbers up to `N`, and
+    /// write [`versions!(N..)`](crate::versions). That program cannot open older copies of the directories.
+    pub async fn convert_stored_data(&self) -> std::io::Result<u32> {
+        self.inner.member.replica.convert_stored_data().await
+    }
+
     /// Returns the underlying untyped replica, which has methods that `Replica` does not expose.
     #[doc(hidden)]
     pub fn untyped(&self) -> &UntypedReplica {
@@ -311,7 +320,7 @@ impl<V: Value> ReplicaBuilder<V> {
             .map_err(|error| StartError::Invalid(error.to_string()))?;
         let transport: Arc<dyn Transport> = Arc::new(QuicTransport::new(endpoint.clone(), &mailbox));
         let route: Arc<dyn Route> = Arc::new(MemberRoute::new(endpoint.clone(), self.members.clone(), replica.clone()));
-        let client = GroupClient::new(route.clone(), transport.clone());
+        let client = GroupClient::new(route.clone(), transport.clone()).typed::<V>();
         let member = LocalMember { replica, me, route, transport, client };
         runtime::spawn_on(&mut tasks, Formation { member: member.clone(), join_mode, others }.run());
         // A store in memory cannot be restored from an older copy, so it needs no check.
@@ -364,6 +373,9 @@ impl<V: Value> ReplicaBuilder<V> {
         let mailbox = QuicTransport::mailbox_of(&self.group);
         let transport = Arc::new(QuicTransport::new(endpoint.clone(), &mailbox));
         let stored = store.replicas_of(&self.group).pop();
+        let factory = ValueFactory::of::<V>(self.environment.clone()).hooked(self.hook.clone());
+        let replicas = Vec::from_iter(stored.as_ref().map(|stored| stored.replica));
+        store.check_types(vec![(format!("group {:?}", self.group), factory.clone(), replicas)]).await?;
         let (replica, incarnation) = match stored {
             Some(stored) => (stored.replica, stored.incarnation),
             None => {
@@ -385,7 +397,6 @@ impl<V: Value> ReplicaBuilder<V> {
             config: self.config.clone(),
             is_alone: true,
         };
-        let factory = ValueFactory::of::<V>(self.environment.clone()).hooked(self.hook.clone());
         // A replica that was just created cannot have lost any data, so it may vote and accept entries immediately. An
         // existing replica must first check that its directory was not restored from an older copy.
         let rejoin_state = if store.is_new(replica) { RejoinState::Participates } else { RejoinState::Waiting };

@@ -4,20 +4,28 @@ pub(crate) mod erased_value;
 pub(crate) mod encoded_value;
 pub(crate) mod decider;
 pub(crate) mod hook;
+pub(crate) mod described;
+pub(crate) mod conversions;
+pub(crate) mod parts;
+mod upgrade_error;
 pub(crate) mod snapshot_pieces;
 pub(crate) mod version_parts;
 pub(crate) mod kept_outcome;
 pub(crate) mod table;
 pub(crate) mod wire;
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use self::conversions::PartsOf;
+pub(crate) use self::conversions::read_command;
+use self::described::DescribedTypes;
 use self::table::{Table, Tidied};
+pub use self::upgrade_error::UpgradeError;
 use crate::value::decider::Decider;
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceWriter};
-use crate::value::wire::{Wire, WireError, decode};
+use crate::value::wire::Wire;
 
 /// A value that a Raft group replicates.
 ///
@@ -29,6 +37,18 @@ use crate::value::wire::{Wire, WireError, decode};
 /// must keep its former result. If you change the result of a command, or fix a command that panics, raise
 /// [`Value::VERSION`] and apply the change only to commands of the new version. [`Context::written_version`] returns
 /// the version with which a command was logged.
+///
+/// # Changing the types
+/// Write [`versions!();`](crate::versions) into the `impl`, and mark each change with an attribute, such as
+/// `#[since(2)]` ([`messages!`](crate::messages)). An unmarked change is refused at startup, and between processes.
+///
+/// Until all members are upgraded, commands keep the old version, and so do their replies. **A command of an old
+/// version must not store anything in a new field**, because the older members cannot do the same. With its first
+/// command of the new version, the group resets such fields, and logs a warning. Nor must such a command store a new
+/// variant, or a value that the old type cannot hold: the replicas may then differ, which is logged as an error.
+///
+/// If you override [`Value::write_pieces`], convert your pieces with [`PieceWriter::write_as`] and
+/// [`PieceReader::read_as`]. The value's type is checked, but the types of its pieces are not.
 ///
 /// # Snapshots of a large value
 /// `Clone` copies the value for a snapshot. Commands are blocked meanwhile, so cloning should take a few milliseconds
@@ -55,9 +75,9 @@ use crate::value::wire::{Wire, WireError, decode};
 /// If `query` panics, the caller gets an error. If `clone` or `write_pieces` panics, no snapshot is taken: the log is
 /// kept and grows, and the snapshot is retried from time to time. A destructor that panics does no harm.
 pub trait Value: Wire + Clone + Default {
-    /// The version of the serialized (rkyv) format of the value and its commands. Raise it when that format changes.
-    /// Each version must be able to read the snapshots and commands of the previous version: see [`Value::upgrade`] and
-    /// [`Value::upgrade_command`].
+    /// The version of the format of the value and its commands. [`versions!`](crate::versions) sets it, and provides
+    /// all conversions. Without that macro, raise it when the format changes, and read the previous version in
+    /// [`Value::upgrade`] and [`Value::upgrade_command`].
     ///
     /// A group is upgraded node by node. Commands of a new version are accepted once every member (including learners)
     /// has reported that its program can read them. Until then, such commands are refused. To avoid these refusals,
@@ -68,10 +88,12 @@ pub trait Value: Wire + Clone + Default {
     /// snapshots in the older format ([`Value::write_pieces_as`]). If an older program finds newer commands or
     /// snapshots, it reports an error and changes nothing.
     ///
-    /// Queries, answers and replies carry no version. Their serialized format must stay the same while two versions run
-    /// side by side. So reserve a spare field in your query type, which a later release can use for new kinds of
-    /// queries. If you must change the format, stop all nodes for the upgrade.
+    /// Only `versions!` converts queries, answers and replies. Without it, a caller with another format of these is
+    /// refused, so stop all nodes to change them.
     const VERSION: u32 = 1;
+    /// The conversions that `versions!` has derived.
+    #[doc(hidden)]
+    const PARTS: Option<PartsOf<Self>> = None;
     /// Splits [`Value::VERSION`] into two versions: this many low bits hold an *inner* version, and the other bits hold
     /// an *outer* version. Use this if the value is a container whose contents have their own format. The outer version
     /// describes the container, and the inner version describes the contents.
@@ -103,6 +125,13 @@ pub trait Value: Wire + Clone + Default {
     fn version_in(forms: u32) -> u32 {
         let _ = forms;
         Self::VERSION
+    }
+
+    /// Returns the types that are compared with those of stored data and of other processes. A container returns the
+    /// types of its content, in their inner versions. A built-in value returns `None`, because tests guard its formats.
+    #[doc(hidden)]
+    fn described_types() -> Option<DescribedTypes> {
+        Some(DescribedTypes::of(Self::VERSION, Self::PARTS))
     }
 
     /// Runs a committed command.
@@ -210,8 +239,7 @@ pub trait Value: Wire + Clone + Default {
     /// default returns an error for every other version. A replica that finds such a command then stops, because
     /// skipping the command would make its value diverge from the other replicas.
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
-        let _ = bytes;
-        Err(UpgradeError::UnknownVersion { found: version, known: Self::VERSION })
+        conversions::upgrade_command::<Self>(version, bytes)
     }
 
     /// Writes the value into a snapshot, on a thread that runs no commands. The default encodes the whole value in
@@ -255,6 +283,7 @@ pub trait Value: Wire + Clone + Default {
     /// # assert_eq!(Names::read_pieces(1, &mut PieceReader::of_list(&mut list.into_iter())).unwrap(), value);
     /// ```
     fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
+        pieces.whole = Some(TypeId::of::<Self>());
         pieces.write(self)
     }
 
@@ -267,10 +296,7 @@ pub trait Value: Wire + Clone + Default {
     /// keeps its log. Once the log has grown too large, the group stops skipping, and takes a snapshot in the new
     /// format. [`Forms::with_max_kept_log_bytes`](crate::Forms::with_max_kept_log_bytes) sets the limit.
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
-        if version == Self::VERSION {
-            self.write_pieces(pieces)?;
-        }
-        Ok(version == Self::VERSION)
+        conversions::write_state(self, version, pieces)
     }
 
     /// Reads the pieces that [`Value::write_pieces`] wrote. Read all of them: an unread piece is an error. `version` is
@@ -280,7 +306,7 @@ pub trait Value: Wire + Clone + Default {
     /// value as a single piece.
     fn read_pieces(version: u32, pieces: &mut PieceReader<'_>) -> Result<Self, UpgradeError> {
         let whole = pieces.read_bytes()?.ok_or(PieceError::Missing)?;
-        if version == Self::VERSION { Ok(decode(whole)?) } else { Self::upgrade(version, whole) }
+        conversions::read_state(version, whole)
     }
 
     /// Encodes a command for members whose program has the older `version`. Return `None` if that version has no such
@@ -290,15 +316,14 @@ pub trait Value: Wire + Clone + Default {
     ///
     /// [`NotHappened::VersionNotReadable`]: crate::NotHappened::VersionNotReadable
     fn downgrade_command(version: u32, command: &Self::Command) -> Option<Vec<u8>> {
-        let _ = (version, command);
-        None
+        conversions::downgrade_command::<Self>(version, command)
     }
 
     /// Decodes a snapshot that has another [`Value::VERSION`] and consists of a single piece. The default returns an
-    /// error for every other version.
+    /// error. With `versions!(3..)`, this method and those for commands are called only for versions before 3, and
+    /// for versions that are newer than the program.
     fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
-        let _ = bytes;
-        Err(UpgradeError::UnknownVersion { found: version, known: Self::VERSION })
+        conversions::upgrade_state(version, bytes)
     }
 }
 
@@ -644,43 +669,4 @@ impl fmt::Debug for Context<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Context").field("log_time", &self.log_time).field("index", &self.index).finish_non_exhaustive()
     }
-}
-
-/// A snapshot or command of another version could not be read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UpgradeError {
-    /// The program does not know this version.
-    #[error(
-        "the data was written by version {found} of the value, but this program has version {known}; run a program \
-         that can read both versions"
-    )]
-    UnknownVersion {
-        /// The version that wrote the data.
-        found: u32,
-        /// This program's version of the value.
-        known: u32,
-    },
-    /// The value's code for reading another version failed.
-    #[error("the code that reads another version failed: {0}")]
-    Failed(String),
-    /// The bytes are labeled with a version, but do not have that version's format.
-    #[error("the bytes do not have the format of their version: {0}")]
-    Malformed(#[from] WireError),
-    /// The snapshot's pieces are not what the value expects.
-    #[error("the pieces of the snapshot cannot be read: {0}")]
-    Pieces(#[from] PieceError),
-}
-
-impl From<versioned_types::ConversionError> for UpgradeError {
-    fn from(error: versioned_types::ConversionError) -> Self {
-        match error {
-            versioned_types::ConversionError::Wire(error) => Self::Malformed(error),
-            other => Self::Failed(other.to_string()),
-        }
-    }
-}
-
-/// Reads a command of any version.
-pub(crate) fn read_command<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Command, UpgradeError> {
-    if version == V::VERSION { Ok(decode(bytes)?) } else { V::upgrade_command(version, bytes) }
 }

@@ -26,8 +26,10 @@ use tokio::time::Instant;
 use self::commit_coalescing::Coalescing;
 use self::pipeline::{Follower, Pipeline};
 use self::round_trips::RoundTrips;
+use crate::error::NotHappened;
 use crate::raft::state_machine::Snapshot;
 use crate::raft_types::{RpcResult, Types, Vote, encode_payload};
+use crate::rpc::labeler::Labeler;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::rpc::{Answer, Append, RequestBody};
 use crate::runtime::round_window::RoundWindow;
@@ -46,6 +48,7 @@ const MIN_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) sender: SenderIdentity,
+    pub(crate) labeler: Labeler,
     pub(crate) transport: Arc<dyn Transport>,
     /// Limits the concurrency and the bandwidth of snapshot transfers. All transfers of this node share the limits.
     pub(crate) throttle: Arc<SnapshotThrottle>,
@@ -64,7 +67,7 @@ pub(crate) struct RaftClient {
     network: Network,
     to: u64,
     node: String,
-    /// Set after the first warning that the other replica cannot read a snapshot, so that the warning is logged once.
+    /// Set after the first warning that the other replica cannot read its data, so that the warning is logged once.
     warned_unreadable: AtomicBool,
 }
 
@@ -83,7 +86,7 @@ impl RaftClient {
     }
 
     async fn call(&self, body: RequestBody, what: RPCTypes, timeout: Duration) -> RpcResult<Answer> {
-        let answer = self.network.transport.call(&self.node, self.request(body), timeout).await;
+        let answer = self.network.labeler.call(&*self.network.transport, &self.node, self.request(body), timeout).await;
         self.decode_answer(answer, what, timeout)
     }
 
@@ -104,7 +107,15 @@ impl RaftClient {
                 Ok(Answer::Ended { incarnation }) => {
                     Err(Unreachable::from_string(format!("the group continues as incarnation {incarnation}")).into())
                 }
-                Ok(Answer::NotHappened(reason)) => Err(Unreachable::from_string(reason).into()),
+                Ok(Answer::NotHappened(reason)) => {
+                    if matches!(reason, NotHappened::Malformed(_))
+                        && !self.warned_unreadable.swap(true, Ordering::Relaxed)
+                    {
+                        let (group, node) = (self.network.sender.group(), &self.node);
+                        tracing::warn!(%group, %node, %reason, "a member refuses requests, and counts as unreachable");
+                    }
+                    Err(Unreachable::from_string(reason).into())
+                }
                 Ok(answer) => Ok(answer),
                 Err(error) => Err(NetworkError::from_string(error).into()),
             },
@@ -144,11 +155,15 @@ impl Follower for RaftClient {
         let timeout = timeout + transfer_time(request.len());
         let (sent, mut answer) = (Instant::now(), None);
         if request.len() > large_append::MAX_ORDINARY_BYTES {
+            // A body has no label, so let the receiver check the types first.
+            if self.network.labeler.types.is_some() {
+                self.call(RequestBody::VersionAndTime, RPCTypes::AppendEntries, timeout).await?;
+            }
             answer = self.send_as_body(append(Vec::new()), request.clone(), timeout).await;
         }
         let answer = match answer {
             Some(answer) => Ok(answer),
-            None => self.network.transport.call(&self.node, request, timeout).await,
+            None => self.network.labeler.call(&*self.network.transport, &self.node, request, timeout).await,
         };
         let answer = self.decode_answer(answer, RPCTypes::AppendEntries, timeout)?;
         self.network.round_trips.record(self.to, sent, Instant::now());
@@ -255,7 +270,6 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::error::NotHappened;
     use crate::raft_types::{EntryData, entry, log_id, vote};
     use crate::rpc::{ClusterTag, Request};
     use crate::transport::{Body, BoxFuture};
@@ -288,8 +302,8 @@ mod tests {
     async fn client_over(transport: Arc<dyn Transport>) -> RaftClient {
         let sender = SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(1).unwrap(), 0);
         let throttle = SnapshotThrottle::new(Arc::new(crate::clock::TokioClock::default()));
-        let ((window, asleep, round_trips), log_end) = (Default::default(), watch::Sender::new(0).subscribe());
-        let mut network = Network { sender, transport, throttle, window, asleep, round_trips, log_end };
+        let ((labeler, window, asleep, round_trips), log_end) = (Default::default(), watch::Sender::new(0).subscribe());
+        let mut network = Network { sender, labeler, transport, throttle, window, asleep, round_trips, log_end };
         network.new_client(2, &Member::default()).await
     }
 

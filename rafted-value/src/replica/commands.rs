@@ -58,7 +58,8 @@ impl UntypedReplica {
             let config = self.inner.shared.config();
             (config.max_command_bytes(), config.max_queued_commands())
         };
-        let is_own_version = command_envelope::schema(&command) == Some(self.inner.shared.factory().version());
+        let version = command_envelope::schema(&command);
+        let is_own_version = version == Some(self.inner.shared.factory().version());
         if is_own_version && command.len() <= HEADER_BYTES + max_bytes {
             self.check_own_version(&decode(&command)?)?;
         } else {
@@ -66,10 +67,21 @@ impl UntypedReplica {
         }
         let replied = self.queue(command, max_queued)?;
         match tokio::time::timeout(timeout, replied).await {
-            Ok(Ok(outcome)) => outcome,
+            Ok(Ok(outcome)) => self.reply_in(version, outcome?),
             Ok(Err(_)) => Err(unknown(UnknownOutcome::Interrupted("the replica stopped".into()))),
             Err(_) => Err(unknown(UnknownOutcome::Timeout(timeout))),
         }
+    }
+
+    /// Converts a reply to the version of its request. The command may have run in another version, if the request is
+    /// a retry, or if the decider has replaced it.
+    fn reply_in(&self, version: Option<u32>, reply: Bytes) -> Result<Bytes, ProposeError> {
+        let converter = self.inner.shared.factory().types().and_then(|types| types.converter);
+        let Some((version, converter)) = version.zip(converter) else { return Ok(reply) };
+        converter.reply_in(version, reply).map_err(|error| {
+            tracing::warn!(group = %self.inner.spec.group, version, error, "reply dropped: it cannot be converted");
+            unknown(UnknownOutcome::ReplyGone)
+        })
     }
 
     /// Queues a checked command, and returns the channel for its outcome.

@@ -155,6 +155,13 @@ impl Decisions {
             match decisions.get_mut(place).and_then(Option::take) {
                 Some(Decision::Unchanged) => batch.push(proposal),
                 Some(Decision::Decided(payload)) => {
+                    // A foreign value may be written, and yet be unreadable.
+                    if self.shared.factory().types().is_some_and(|types| types.needs_decoding)
+                        && let Err(error) = self.shared.factory().check(version, &payload)
+                    {
+                        proposal.reply.refuse(unreadable(&error));
+                        continue;
+                    }
                     let room = self.bytes.clone().try_acquire_many_owned(size(&payload)).ok();
                     // Postpone the command if its decision would exceed the limit on the bytes in flight. There is one
                     // exception: once all earlier rounds have ended, the first command of a batch is always proposed.
@@ -207,7 +214,7 @@ impl Decisions {
                 self.last_bypass = self.round;
                 continue;
             }
-            // Skip a command that cannot be decoded. Its caller gets the error when the command is applied.
+            // The header was checked before the command was queued.
             let Ok(command) = Command::decode(proposal.command.clone()) else { continue };
             let Command { id: of_caller, payload, .. } = command;
             if proposal.number == 0 {
@@ -232,7 +239,11 @@ fn skip_duplicates(shared: &Shared, round: &RoundBasis, mut commands: Vec<Number
     commands.retain(|(_, candidate)| {
         let has_run = have_run.next().unwrap_or_default();
         if has_run {
-            round.progress.decided(round.call, candidate.place, Decision::Unchanged);
+            let decision = match shared.factory().check(candidate.schema, &candidate.payload) {
+                Ok(()) => Decision::Unchanged,
+                Err(error) => Decision::Malformed(error.to_string()),
+            };
+            round.progress.decided(round.call, candidate.place, decision);
         }
         !has_run
     });

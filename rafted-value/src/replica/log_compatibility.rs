@@ -35,8 +35,7 @@ enum UnreadableContent {
 const STEP_BYTES: usize = 1 << 20;
 
 /// Checks entries before they are written to the log. Each entry is a tuple of term, index and payload. The check
-/// accepts a payload that is not a well-formed command. Such a payload is harmless, because applying it fails in the
-/// same way on every replica.
+/// skips the commands of this program's version, because the leader has checked them, and has the same types.
 ///
 /// A command may be encoded in a different version than this program uses. In that case, user code must convert the
 /// command. That code must not block a network thread, so it runs on `threads`.

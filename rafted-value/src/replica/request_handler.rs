@@ -15,7 +15,7 @@ use crate::replica::bounded_staleness;
 use crate::replica::log_compatibility;
 use crate::replica::proposal::ProposeError;
 use crate::replica::read_index::ReadError;
-use crate::rpc::{Answer, Append, Envelope, Request, RequestBody};
+use crate::rpc::{Answer, Append, Envelope, Label, Request, RequestBody};
 use crate::stats;
 use crate::status::{Member, ReplicaId};
 use crate::storage::wal::Purpose;
@@ -39,19 +39,22 @@ impl UntypedReplica {
     /// Answers a request from another node or from a client.
     pub fn handle(&self, request: Bytes, timeout: Duration) -> BoxFuture<Bytes> {
         let this = self.clone();
-        match Request::decode(request) {
+        let request = Request::decode_labeled(request);
+        let fingerprint = request.as_ref().ok().and_then(|(_, label)| label.as_ref()).map(|label| label.fingerprint);
+        let (is_labeled, has_types) = (fingerprint.is_some(), fingerprint.is_none_or(|sent| self.has_types(sent)));
+        match request {
             // Handle a client's command without `answer`, whose future is much larger.
-            Ok(Request { envelope, body: RequestBody::Command(command) })
-                if envelope.to.is_none() && self.is_for_me(&envelope) =>
+            Ok((Request { envelope, body: RequestBody::Command(command) }, _))
+                if has_types && envelope.to.is_none() && self.is_for_me(&envelope) =>
             {
-                Box::pin(async move { this.answer_command(command, timeout).await.encode() })
+                Box::pin(async move { this.answer_command(command, timeout).await.encode_for(is_labeled) })
             }
-            request => Box::pin(async move { this.answer(request, timeout).await.encode() }),
+            request => Box::pin(async move { this.answer(request, timeout).await.encode_for(is_labeled) }),
         }
     }
 
-    async fn answer(&self, request: Result<Request, Malformed>, timeout: Duration) -> Answer {
-        let mut request = match request {
+    async fn answer(&self, request: Result<(Request, Option<Label>), Malformed>, timeout: Duration) -> Answer {
+        let (mut request, label) = match request {
             Ok(request) => request,
             Err(error) => return Answer::NotHappened(NotHappened::Malformed(error.to_string())),
         };
@@ -60,6 +63,9 @@ impl UntypedReplica {
         }
         if !self.is_for_me(&request.envelope) || self.must_refuse(&request.body) {
             return Answer::WrongReplica;
+        }
+        if let Some(refusal) = label.as_ref().and_then(|label| self.check_label(label, &mut request)) {
+            return refusal;
         }
         let exact = request.envelope.to.is_some();
         if exact && let Some(answer) = self.wake_for_request(&request.body) {
@@ -70,7 +76,10 @@ impl UntypedReplica {
             | RequestBody::Query(_)
             | RequestBody::QueryChanged { .. }
             | RequestBody::QueryAny(_)
-            | RequestBody::QueryWithStaleness { .. }) => self.answer_client(body, timeout).await,
+            | RequestBody::QueryWithStaleness { .. }) => match self.older_queries(label.as_ref()) {
+                Some(older) => Box::pin(self.answer_older(older, body, timeout)).await,
+                None => self.answer_client(body, timeout).await,
+            },
             // Box this future, which is ten times as large as the future of a query. Otherwise it would enlarge every
             // future of `answer`, and thousands of those may exist for waiting queries.
             body => Box::pin(self.answer_node(request.envelope, body, timeout)).await,
@@ -258,7 +267,7 @@ impl UntypedReplica {
             }
             // The body is the whole request, with its entries; see `raft/network/large_append.rs`.
             RequestBody::Append(_) => match read_request(body).await {
-                Ok(request) => self.answer(Request::decode(request), SERVE_TIMEOUT).await,
+                Ok(request) => self.answer(Request::decode_labeled(request), SERVE_TIMEOUT).await,
                 Err(error) => malformed(error.to_string()),
             },
             _ => malformed("this kind of request must not have a body".into()),

@@ -246,7 +246,7 @@ impl UntypedReplica {
     }
 
     /// Waits until all entries that are committed now are applied. Returns the number of applied entries.
-    async fn catch_up(&self) -> Result<u64, ScrubDelay> {
+    pub(super) async fn catch_up(&self) -> Result<u64, ScrubDelay> {
         let reached = self.inner.queries.freshness.reached(self.inner.shared.monotonic(), self.applied());
         match tokio::time::timeout(CATCH_UP_TIMEOUT, reached).await {
             Ok(Ok(())) => Ok(*self.applied().borrow()),
@@ -283,7 +283,7 @@ impl UntypedReplica {
         if replies.is_empty() { Ok(()) } else { Err(ScrubDelay::wait("keeps replies that their callers may need")) }
     }
 
-    async fn force_snapshot(&self) -> Result<(), ScrubDelay> {
+    pub(super) async fn force_snapshot(&self) -> Result<(), ScrubDelay> {
         let (shared, (done, built)) = (&self.inner.shared, oneshot::channel());
         let forms = shared.factory().forms();
         if forms.has_way_back() && forms.keeping_log().contains(&self.spec().group) {
@@ -304,7 +304,7 @@ impl UntypedReplica {
         !status.is_asleep && answering.any(|(_, matched)| *matched < Some(index))
     }
 
-    fn has_purged(&self, index: u64) -> bool {
+    pub(super) fn has_purged(&self, index: u64) -> bool {
         let state = self.inner.store.wal().state(self.spec().replica.get());
         state.and_then(|state| state.last_purged).is_some_and(|purged| purged.index >= index)
     }

@@ -24,6 +24,7 @@ use crate::replica::proposer::{self, Proposer};
 use crate::replica::snapshot_receiver::{SnapshotReceiver, UnreadableSnapshots};
 use crate::replica::snapshotter::Snapshotter;
 use crate::replica::{hook_runner, log_compatibility, peer_info, table_keeper, version_gate};
+use crate::rpc::labeler::Labeler;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::runtime;
 use crate::storage::snapshot::{SnapshotError, SnapshotStore};
@@ -67,6 +68,7 @@ impl UntypedReplica {
         let (round_trips, log_end) = (Arc::<RoundTrips>::default(), runtime::watch::Sender::new(0));
         let network = Network {
             sender: sender.clone(),
+            labeler: Labeler::default().with_types(shared.factory().types()),
             throttle: store.throttle().clone(),
             transport: transport.clone(),
             window: store.round_window().clone(),

@@ -6,6 +6,7 @@ use crate::config::{ENCODING_VERSION, GroupConfig};
 use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
 use crate::forms::Forms;
 use crate::sessions::command_envelope::{Command, CommandId, Recipient};
+use crate::value::conversions::{upgrade_reply, write_command};
 use crate::value::version_parts::VersionParts;
 use crate::value::wire::{WireError, decode, encode_to_vec, with_encoded};
 use crate::value::{LogTime, Value};
@@ -30,14 +31,14 @@ pub fn encode_command_as<V: Value>(
     id: Option<CommandId>,
     key_hash: u32,
 ) -> Option<Bytes> {
-    let payload = Bytes::from(V::downgrade_command(version, command)?);
+    let payload = Bytes::from(write_command::<V>(version, command)?);
     let (to, stamp) = (Recipient::Value, LogTime::default());
     Some(Command { id, to, schema: version, stamp, key_hash, payload }.encode().freeze())
 }
 
 /// Sends a command in the format of this program's version. The group refuses the command if a member cannot read that
 /// format. This function then resends the command in an older format, provided that [`Value::downgrade_command`] can
-/// convert it. Returns the encoded reply that `send` got.
+/// convert it. Returns the encoded reply, in this program's version.
 pub async fn send_readable<V: Value, F: Future<Output = Result<Bytes, CommandError>>>(
     command: &V::Command,
     id: Option<CommandId>,
@@ -70,7 +71,10 @@ pub async fn send_in_forms<V: Value, F: Future<Output = Result<Bytes, CommandErr
     loop {
         let refusal = match send(bytes).await {
             Err(CommandError::NotHappened(refusal)) => refusal,
-            outcome => return outcome,
+            Ok(reply) => {
+                return upgrade_reply::<V>(version, reply).map_err(|error| UnknownOutcome::Interrupted(error).into());
+            }
+            Err(error) => return Err(error),
         };
         let NotHappened::VersionNotReadable { readable: Some(readable), .. } = &refusal else {
             return Err(refusal.into());

@@ -315,6 +315,13 @@ impl SnapshotStore {
         })
     }
 
+    /// Returns the version of the value in the newest snapshot. This blocks.
+    pub(crate) fn stored_version(&self) -> io::Result<Option<u32>> {
+        let Some((_, source)) = self.newest(&mut self.current.lock())? else { return Ok(None) };
+        let (_, head) = format::beginning(source.reader())?;
+        Ok(Some(head.version))
+    }
+
     /// Returns the newest snapshot in a form that can be sent to another replica.
     pub(crate) fn current(&self) -> io::Result<Option<(SnapshotMeta, SnapshotBody)>> {
         // While this lock is held, the tree cannot get ahead of the snapshot.

@@ -6,8 +6,10 @@
 //! DIR/lock       held while a process uses DIR            DIR/snapshots/  one file per large snapshot
 //! DIR/reserve    room for the node file on a full disk    DIR/tables/     one folder per large table
 //! DIR/purged     the time of the last purge               DIR/verified    the results of verifications
+//! DIR/types      the types of the stored values
 //! ```
 
+mod recorded_types;
 mod verifying;
 mod space;
 mod scrubbing;
@@ -92,6 +94,8 @@ struct StoreState {
     running: Mutex<BTreeSet<ReplicaId>>,
     /// The replicas that were created since the store was opened.
     created: Mutex<BTreeSet<ReplicaId>>,
+    /// The recorded types; `None` until they are first needed.
+    types: tokio::sync::Mutex<Option<versioned_types::Record>>,
 }
 
 /// The exclusive right to run a replica. The task that writes the replica's log holds the claim. When the claim is
@@ -325,6 +329,7 @@ impl Store {
                 round_window: Arc::default(),
                 running,
                 created,
+                types: tokio::sync::Mutex::default(),
             }),
         }
     }

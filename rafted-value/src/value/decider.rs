@@ -25,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::progress::Progress;
+use crate::value::conversions::write_command;
 use crate::value::hook::ReadValue;
 use crate::value::wire::encode_to_vec;
 use crate::value::{Context, LogTime, Value, read_command};
@@ -187,7 +188,7 @@ impl<V: Value> Round<'_, V> {
     pub fn decided(&self, place: usize, decision: Decision<V::Command>) {
         let encoded = decision.try_map(|command| match self.basis.version {
             version if version == V::VERSION => encode_to_vec(&command).map_err(|error| error.to_string()),
-            older => V::downgrade_command(older, &command).ok_or_else(|| format!("version {older} cannot express it")),
+            older => write_command::<V>(older, &command).ok_or_else(|| format!("version {older} cannot express it")),
         });
         let decision =
             encoded.unwrap_or_else(|error| Decision::Elsewhere(format!("the decision cannot be encoded: {error}")));

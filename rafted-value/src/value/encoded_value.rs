@@ -42,6 +42,10 @@ impl EncodedValue {
         self.pieces.iter().map(|piece| piece.len() + PIECE_BYTES).sum()
     }
 
+    pub(crate) fn version(&self) -> u32 {
+        self.version
+    }
+
     /// Decodes the value with `read`, which calls the user's code. Fails if `read` leaves pieces unread.
     pub(crate) fn read<T>(
         &self,

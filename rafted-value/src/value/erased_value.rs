@@ -10,25 +10,25 @@
 //! (`query_local`) while nothing is written, and compare the answers.
 
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::forms::Forms;
+use crate::value::conversions::{self, catch_panic, write_snapshot};
 use crate::value::decider::{AnyDecider, TypedDecider};
+use crate::value::described::{DescribedTypes, Verdicts};
 use crate::value::hook::{self, AnyHook, LeaderHook};
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceSink, PieceSource, PieceWriter};
 use crate::value::table::{Table, Tidied};
 use crate::value::version_parts::VersionParts;
-use crate::value::wire::{Wire, check, decode, encode_to_vec, with_encoded};
-use crate::value::{Context, LongQuery, UpgradeError, Value, kept_outcome, read_command};
+use crate::value::wire::{Wire, check, decode, encode_to_vec};
+use crate::value::{Context, LongQuery, UpgradeError, Value, read_command};
 
 /// Why a command has no reply.
 #[derive(Debug)]
 pub(crate) enum CommandFault {
-    /// The command failed in the same way on every replica: the code panicked, or the bytes are not a command of this
-    /// version.
+    /// The command failed in the same way on every replica: the user's code panicked, or returned an error.
     Failed(String),
     /// This program cannot read the command, but another program may. If this replica continued, its value would
     /// diverge from the other replicas.
@@ -68,6 +68,8 @@ pub(crate) trait AnyValue: Send + Sync {
     /// Runs an encoded command. Returns the reply in the form of `kept_outcome.rs`, and whether the command ran
     /// according to `Value::ran`.
     fn command(&mut self, context: &Context<'_>, schema: u32, payload: &[u8]) -> Result<(Bytes, bool), CommandFault>;
+    /// See [`conversions::settle`].
+    fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError>;
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String>;
     /// Returns a copy of the value for a snapshot. Later commands do not change the copy. The snapshot will use the
     /// format of `version`.
@@ -103,12 +105,18 @@ pub struct ValueFactory {
     has_table: bool,
     may_be_large: fn(u32, &[u8]) -> bool,
     shares_entries: fn(u32) -> bool,
+    types: Option<&'static DescribedTypes>,
+    verdicts: Arc<Verdicts>,
+    lacks_older_pieces: fn() -> bool,
 }
 
 impl ValueFactory {
     /// Makes a factory for values of type `V`. The values can access `environment` through [`Context::environment`].
     pub fn of<V: Value>(environment: Option<Arc<dyn Any + Send + Sync>>) -> Self {
         Self {
+            types: DescribedTypes::of_value::<V>(),
+            verdicts: Arc::default(),
+            lacks_older_pieces: conversions::lacks_older_pieces::<V>,
             type_name: std::any::type_name::<V>().into(),
             create: || Box::new(TypedValue { value: V::default(), version: V::VERSION }),
             restore: |version, source| {
@@ -120,7 +128,7 @@ impl ValueFactory {
             version_in: V::version_in,
             // Try to write an empty value. Whether the type supports `version` does not depend on the content.
             can_write: |version| {
-                let write = || V::default().write_pieces_as(version, &mut PieceWriter::to_list(&mut Vec::new()));
+                let write = || write_snapshot(&V::default(), version, &mut PieceWriter::to_list(&mut Vec::new()));
                 matches!(catch_panic(write), Ok(Ok(true)))
             },
             forms: Forms::default(),
@@ -128,7 +136,7 @@ impl ValueFactory {
             can_read: |version, bytes| {
                 if version == V::VERSION { Ok(()) } else { decode_command::<V>(version, bytes).map(drop) }
             },
-            check: |bytes| Ok(catch_panic(|| check::<V::Command>(bytes)).map_err(UpgradeError::Failed)??),
+            check: if needs_decoding::<V>() { check_by_decoding::<V> } else { validate::<V> },
             environment,
             hook: None,
             has_table: V::HAS_TABLE,
@@ -187,6 +195,25 @@ impl ValueFactory {
         &self.type_name
     }
 
+    /// Returns `None` for a value whose types are not checked.
+    pub(crate) fn types(&self) -> Option<&'static DescribedTypes> {
+        self.types
+    }
+
+    pub(crate) fn verdicts(&self) -> &Verdicts {
+        &self.verdicts
+    }
+
+    /// See [`conversions::lacks_older_pieces`].
+    pub(crate) fn lacks_older_pieces(&self) -> bool {
+        (self.lacks_older_pieces)()
+    }
+
+    /// The program's version of the value; `None` for a container, whose content has its own versions.
+    pub fn plain_version(&self) -> Option<u32> {
+        (self.version_parts.inner_bits == 0).then_some(self.version)
+    }
+
     pub(crate) fn hooked(self, hook: Option<Arc<dyn AnyHook>>) -> Self {
         Self { hook, ..self }
     }
@@ -237,10 +264,8 @@ impl ValueFactory {
     /// Checks a new command before it is logged. This program must be able to decode `payload` as a command of
     /// `version`, which may differ from the program's own version.
     ///
-    /// The check keeps invalid bytes out of the log. Such bytes would be harmless while all replicas run the command's
-    /// version, because the command would fail in the same way everywhere. But after an upgrade, a replica that replays
-    /// the command would stop. It could not tell whether the bytes are invalid, or merely in an old format that it can
-    /// no longer read.
+    /// The check keeps invalid bytes out of the log, where they would stop every replica. A replica cannot tell
+    /// whether such bytes are invalid, or were written with other types.
     pub(crate) fn check(&self, version: u32, payload: &[u8]) -> Result<(), UpgradeError> {
         if version == self.version { (self.check)(payload) } else { self.can_read(version, payload) }
     }
@@ -271,6 +296,18 @@ impl std::fmt::Debug for ValueFactory {
     }
 }
 
+fn needs_decoding<V: Value>() -> bool {
+    DescribedTypes::of_value::<V>().is_some_and(|types| types.needs_decoding)
+}
+
+fn validate<V: Value>(command: &[u8]) -> Result<(), UpgradeError> {
+    Ok(catch_panic(|| check::<V::Command>(command)).map_err(UpgradeError::Failed)??)
+}
+
+fn check_by_decoding<V: Value>(command: &[u8]) -> Result<(), UpgradeError> {
+    Ok(catch_panic(|| decode::<V::Command>(command).map(drop)).map_err(UpgradeError::Failed)??)
+}
+
 /// Decodes a command of any version. A command of another version must be converted. If the conversion panics, this
 /// returns an `UpgradeError`. For a logged command, that error stops the replica.
 ///
@@ -296,16 +333,23 @@ impl<V: Value> AnyValue for TypedValue<V> {
         let run = || {
             let command = match decode_command::<V>(schema, payload) {
                 Ok(command) => command,
-                Err(UpgradeError::Malformed(error)) if schema == V::VERSION => {
+                // The leaders of all releases have validated each command, so invalid bytes prove that the types
+                // differ. But a hand-written `Deserialize` may reject valid bytes, on every replica alike.
+                Err(UpgradeError::Malformed(error))
+                    if schema == V::VERSION && !needs_decoding::<V>() && validate::<V>(payload).is_ok() =>
+                {
                     return Err(CommandFault::Failed(error.to_string()));
                 }
                 Err(error) => return Err(CommandFault::Unreadable(error)),
             };
             let reply = self.value.command_in(context, command);
-            let kept = with_encoded(&reply, kept_outcome::of_reply);
-            Ok((kept.map_err(|error| CommandFault::Failed(error.to_string()))?, V::ran(&reply)))
+            Ok((conversions::keep_reply::<V>(schema, &reply).map_err(CommandFault::Failed)?, V::ran(&reply)))
         };
         catch_panic(run).unwrap_or_else(|message| Err(CommandFault::Failed(message)))
+    }
+
+    fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError> {
+        catch_panic(|| conversions::settle(&mut self.value, version)).map_err(UpgradeError::Failed)?
     }
 
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String> {
@@ -327,7 +371,7 @@ impl<V: Value> AnyValue for TypedValue<V> {
     }
 
     fn write_pieces(&self, sink: &mut dyn PieceSink) -> Result<(), PieceError> {
-        let write = || self.value.write_pieces_as(self.version, &mut PieceWriter::new(sink));
+        let write = || write_snapshot(&self.value, self.version, &mut PieceWriter::new(sink));
         match catch_panic(write).map_err(PieceError::Failed)?? {
             true => Ok(()),
             false => Err(PieceError::Failed(format!("`write_pieces_as` does not support version {}", self.version))),
@@ -360,12 +404,4 @@ pub(crate) fn discard(value: Box<dyn AnyValue>) {
     if let Err(message) = catch_panic(|| drop(value)) {
         tracing::error!(message, "destructor of a value panicked; the value's resources may have leaked");
     }
-}
-
-/// Runs the user's code. If it panics, the panic's message is returned as the error.
-fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
-        let message = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
-        format!("it panicked: {}", message.unwrap_or("no message"))
-    })
 }

@@ -26,7 +26,7 @@ use crate::stats;
 use crate::status::Member;
 use crate::sync::{AtomicU64, Mutex};
 use crate::transport::BoxFuture;
-use crate::value::wire::decode;
+use crate::value::conversions::read_reply;
 use crate::value::{Context, HookMessage, LogTime, Value, read_command};
 
 /// The maximum number of queued calls. Further calls are dropped.
@@ -226,7 +226,7 @@ impl<V: Value, H: LeaderHook<V>> AnyHook for TypedHook<V, H> {
                 Call::MemberAdded { member, .. } => self.hook.member_added(&leading, &member).await,
                 Call::MemberRemoved { member, .. } => self.hook.member_removed(&leading, &member).await,
                 Call::Applied { index, log_time, schema, command, reply, messages, .. } => {
-                    match (read_command::<V>(schema, &command), decode(&reply)) {
+                    match (read_command::<V>(schema, &command), read_reply::<V>(schema, &reply)) {
                         (Ok(command), Ok(reply)) => {
                             let applied = AppliedCommand { index, log_time, command, reply, messages };
                             self.hook.command_applied(&leading, &applied).await;

@@ -1,6 +1,9 @@
 //! Snapshots of large values, written and read in pieces, so that the whole encoded value never has to be in memory.
 
+use std::any::TypeId;
+
 use rkyv::util::AlignedVec;
+use versioned_types::{ConversionError, Part, Versioned};
 
 use crate::value::wire::{Wire, WireError, decode, encode_into};
 
@@ -25,6 +28,14 @@ pub enum PieceError {
     Failed(String),
 }
 
+/// Returns the error for a piece that cannot be converted.
+pub(super) fn not_converted(error: ConversionError) -> PieceError {
+    match error {
+        ConversionError::Wire(error) => PieceError::Wire(error),
+        other => PieceError::Failed(other.to_string()),
+    }
+}
+
 /// The destination of pieces.
 pub(crate) trait PieceSink {
     fn put(&mut self, piece: &[u8]) -> Result<(), PieceError>;
@@ -43,6 +54,8 @@ pub(crate) trait PieceSource {
 pub struct PieceWriter<'a> {
     sink: &'a mut dyn PieceSink,
     buffer: AlignedVec,
+    /// The type that the default `write_pieces` has written, if any.
+    pub(super) whole: Option<TypeId>,
 }
 
 /// The maximum size of a piece. The encoding cannot hold more, because its pointers are signed 32-bit numbers.
@@ -56,7 +69,7 @@ fn is_near_limit(bytes: usize) -> bool {
 
 impl<'a> PieceWriter<'a> {
     pub(crate) fn new(sink: &'a mut dyn PieceSink) -> Self {
-        Self { sink, buffer: AlignedVec::new() }
+        Self { sink, buffer: AlignedVec::new(), whole: None }
     }
 
     /// Makes a writer that collects the pieces in a list. Use it to test a value's `write_pieces`.
@@ -84,6 +97,11 @@ impl<'a> PieceWriter<'a> {
         Ok(())
     }
 
+    /// Writes one piece as its type was in `version`, without the fields that were added later.
+    pub fn write_as<T: Versioned>(&mut self, version: u32, piece: &T) -> Result<(), PieceError> {
+        self.write_bytes(&Part::<T>::NEW.write_lossy(version, piece).map_err(not_converted)?)
+    }
+
     /// Writes one piece that is already encoded.
     pub fn write_bytes(&mut self, piece: &[u8]) -> Result<(), PieceError> {
         self.sink.put(piece)
@@ -109,6 +127,12 @@ impl<'a> PieceReader<'a> {
     /// Reads and decodes the next piece; `None` after the last one.
     pub fn read<T: Wire>(&mut self) -> Result<Option<T>, PieceError> {
         Ok(self.read_bytes()?.map(decode).transpose()?)
+    }
+
+    /// Like [`PieceReader::read`], for a piece that was written in `version`. Check first that your value knows that
+    /// version.
+    pub fn read_as<T: Versioned>(&mut self, version: u32) -> Result<Option<T>, PieceError> {
+        self.read_bytes()?.map(|bytes| Part::<T>::NEW.read(version, bytes).map_err(not_converted)).transpose()
     }
 
     /// Reads the next piece without decoding it. Returns `None` after the last piece. The returned slice is aligned to

@@ -30,8 +30,17 @@ impl VersionParts {
         self.by_part(one, other, u32::min)
     }
 
+    /// Returns the version of the user's types: the inner version, if there is one.
+    pub(crate) fn content(self, version: u32) -> u32 {
+        if self.inner_bits == 0 { version } else { version & self.inner_mask() }
+    }
+
+    fn inner_mask(self) -> u32 {
+        1_u32.checked_shl(self.inner_bits).map_or(u32::MAX, |above| above - 1)
+    }
+
     fn by_part(self, one: u32, other: u32, choose: fn(u32, u32) -> u32) -> u32 {
-        let inner = 1_u32.checked_shl(self.inner_bits).map_or(u32::MAX, |above| above - 1);
+        let inner = self.inner_mask();
         choose(one & !inner, other & !inner) | choose(one & inner, other & inner)
     }
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
+mod changed_types;
 mod clocks;
 mod cluster;
 mod containment;

@@ -267,6 +267,10 @@ impl Value for QuotaGroup {
     type Query = QuotaGroupQuery;
     type Answer = QuotaGroupAnswer;
 
+    fn described_types() -> Option<rafted_value::DescribedTypes> {
+        None
+    }
+
     /// Runs a command at log time 0. Only `Grant` and `Restore` depend on the log time.
     fn command(&mut self, command: QuotaGroupCommand) -> QuotaGroupReply {
         self.run(Duration::ZERO, command)

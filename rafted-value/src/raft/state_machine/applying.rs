@@ -139,7 +139,7 @@ impl Shared {
                     amount = amount.plus(Amount::of_entry(command.len()));
                     match Command::decode(command) {
                         Ok(command) => self.apply_command(state, (entry.log_id, position), command, results)?,
-                        Err(error) => results.add(|| Applied::Failed(error.to_string())),
+                        Err(error) => return Err(self.unsupported(index, "read a command", &error)),
                     }
                 }
             }
@@ -196,6 +196,16 @@ impl Shared {
         let before = state.sessions.version_in_use();
         let in_use = before.map_or(version, |before| self.factory.version_parts().newer(before, version));
         if before != Some(in_use) {
+            let group = &self.group;
+            match before.map(|before| state.value.settle(before)) {
+                Some(Ok(Some(field))) => {
+                    tracing::warn!(%group, field, "new fields were reset: commands of an old version had set them");
+                }
+                Some(Err(error)) => {
+                    tracing::error!(%group, %error, "replicas may differ: an old command stored data of a new version");
+                }
+                _ => {}
+            }
             state.sessions.use_version(in_use);
             self.remember_version(state);
         }

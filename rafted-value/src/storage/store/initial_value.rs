@@ -59,15 +59,22 @@ impl Store {
                 return Err(failed(&"the disk is full"));
             }
             let membership = all_voting(members);
-            let reading = factory.clone();
+            let (reading, given) = (factory.clone(), value.version());
             let read = move || value.read(|version, pieces| reading.restore(version, pieces));
             let value = self.threads().run(read).await.map_err(|error| failed(&error))?;
-            let version = factory.written(None).unwrap_or(factory.version());
+            let mut version = factory.written(None).unwrap_or(factory.version());
+            let mut sessions = Sessions::default();
+            // Begin in the value's own version. If a first command of an older version decided the group's version,
+            // the value would lose its newer fields.
+            if factory.types().is_some_and(|types| types.converter.is_some()) {
+                version = factory.written(Some(given)).unwrap_or(factory.version());
+                sessions.use_version(version);
+            }
             let first = Some(log_id(0, 0));
             let content = Content {
                 meta: SnapshotMeta { last_log_id: first, last_membership: StoredMembership::new(first, membership) },
                 log_time,
-                sessions: Sessions::default(),
+                sessions,
                 config: None,
                 value: value.map_err(|error| not_allowed(error.to_string()))?.freeze(version),
             };

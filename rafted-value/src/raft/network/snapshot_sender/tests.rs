@@ -128,6 +128,7 @@ fn client(throttle: &Arc<SnapshotThrottle>, receivers: &Arc<Receivers>, to: u64)
         sender: SenderIdentity::new(ClusterTag::default(), "g", ReplicaId::new(SENDER).unwrap(), 0),
         transport: Arc::new(Link(receivers.clone())),
         throttle: throttle.clone(),
+        labeler: Default::default(),
         window: Arc::default(),
         asleep: Arc::default(),
         round_trips: Arc::default(),
