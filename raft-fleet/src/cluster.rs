@@ -362,6 +362,10 @@ impl Value for Cluster {
     type Query = Query;
     type Answer = Answer;
 
+    fn described_types() -> Option<rafted_value::DescribedTypes> {
+        None
+    }
+
     fn version_in(forms: u32) -> u32 {
         CLUSTER.at(forms)
     }

@@ -11,7 +11,7 @@ pub enum FleetError {
     /// The name cannot be used.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A setting of the builder is missing, or contradicts another setting.
+    /// A setting of the builder is missing or contradicts another one, or a registered type does not match its data.
     #[error("{0}")]
     Setting(String),
     /// The certificate cannot be used.

@@ -13,6 +13,7 @@ pub(crate) mod client;
 pub(crate) mod group;
 pub(crate) mod lifecycle;
 pub(crate) mod local_replica;
+mod stored_types;
 
 use std::any::TypeId;
 use std::collections::{BTreeMap, HashMap};

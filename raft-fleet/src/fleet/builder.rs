@@ -25,8 +25,8 @@ use crate::discovery::Discovery;
 use crate::discovery::seeds::Seeds;
 use crate::disk_faults::DiskFaults;
 use crate::error::FleetError;
-use crate::fleet::lifecycle;
 use crate::fleet::{Fleet, Types};
+use crate::fleet::{lifecycle, stored_types};
 use crate::messages::{BootstrapPlan, CLIENTS_MAILBOX, FLEET_MAILBOX, NodeStart, RAFT_MAILBOX};
 use crate::node_context::{ClusterRole, Joining, Lifecycle, Node, PreferredLeaders, Profile, Waiting};
 use crate::node_membership::join::CLUSTER_TYPE;
@@ -346,7 +346,8 @@ impl FleetBuilder {
                 return Err(error.into());
             }
         };
-        let fleet = self.assemble(store.clone(), endpoint.clone());
+        let checked = stored_types::check(&store, &self.types).await;
+        let fleet = checked.and_then(|()| self.assemble(store.clone(), endpoint.clone()));
         if fleet.is_err() {
             endpoint.shutdown().await;
             store.close().await;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{
-    CommandError, Context, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role, Value, awaited, reply_of,
-    send_query, send_readable,
+    CommandError, Context, GroupClient, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role, Value,
+    awaited, reply_of, send_query, send_readable,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -17,15 +17,18 @@ use crate::replicas::Hosted;
 use crate::routing::group_access::Access;
 
 /// A handle to a group that replicates a value of type `V`. Clones are cheap.
+///
+/// If the group's commands or queries have other types than those of `V`, they fail with `NotHappened::Malformed`.
 pub struct Group<V> {
     access: Arc<Access>,
+    client: Arc<GroupClient>,
     name: Arc<str>,
     value: PhantomData<fn() -> V>,
 }
 
 impl<V: Value> Group<V> {
     pub(crate) fn new(access: Arc<Access>, name: &str) -> Self {
-        Self { access, name: name.into(), value: PhantomData }
+        Self { client: Arc::new(access.client.typed::<V>()), access, name: name.into(), value: PhantomData }
     }
 
     /// The group's name.
@@ -50,7 +53,7 @@ impl<V: Value> Group<V> {
 
 impl<V> Clone for Group<V> {
     fn clone(&self) -> Self {
-        Self { access: self.access.clone(), name: self.name.clone(), value: PhantomData }
+        Self { access: self.access.clone(), client: self.client.clone(), name: self.name.clone(), value: PhantomData }
     }
 }
 
@@ -96,7 +99,7 @@ impl<'a, V: Value> GroupCommand<'a, V> {
         access.find(&self.group.name, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
         let how = (self.open.map(RequestId::id), self.key_hash);
-        access.command::<V>(&access.session, &self.group.name, &self.command, how, left).await
+        access.command::<V>((&*self.group.client, &access.session), &self.group.name, &self.command, how, left).await
     }
 }
 
@@ -126,7 +129,7 @@ impl<V: Value> GroupQuery<V> {
         let deadline = rafted_value::deadline_in(self.timeout);
         access.find(&self.group.name, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
-        let (client, name, max_age) = (&access.client, &self.group.name, self.max_age);
+        let (client, name, max_age) = (&*self.group.client, &self.group.name, self.max_age);
         if max_age.is_zero() {
             send_query::<V, _>(&self.query, |query| client.query(name, query, left)).await
         } else {
@@ -190,6 +193,7 @@ impl<V: Value> LedReplica<V> {
     /// Proposes a command without a client session, so duplicates are not detected. If you propose it again, it may run
     /// twice. Use this only for idempotent commands.
     pub async fn propose(&self, command: V::Command) -> Result<V::Reply, CommandError> {
+        self.hosted.replica.check_commands_of::<V>()?;
         let propose = async |bytes| match self.hosted.replica.propose(bytes, self.timeout).await {
             Ok(reply) => Ok(reply),
             Err(ProposeError::NotLeader { .. }) => {

@@ -181,7 +181,7 @@ pub(crate) async fn send_registration(node: &Node, timeout: Duration) -> Result<
         read_upgrade_state(node, timeout).await?;
     }
     let register = Command::Register(registration(node));
-    node.access.command::<Cluster>(&session, CLUSTER_GROUP, &register, (None, 0), timeout).await
+    node.access.command::<Cluster>((&node.access.client, &session), CLUSTER_GROUP, &register, (None, 0), timeout).await
 }
 
 fn registration(node: &Node) -> Registration {

@@ -45,13 +45,13 @@ impl Access {
     /// is 0 if there is no such key.
     pub(crate) async fn command<V: Value>(
         &self,
-        session: &ClientSession,
+        (client, session): (&GroupClient, &ClientSession),
         group: &str,
         command: &V::Command,
         (number, key_hash): (Option<CommandId>, u32),
         timeout: Duration,
     ) -> Result<V::Reply, CommandError> {
-        let send = |id, left| self.client.typed_command::<V>(group, command, Some(id), key_hash, left);
+        let send = |id, left| client.typed_command::<V>(group, command, Some(id), key_hash, left);
         reply_of::<V>(&session.run(group, number, timeout, || self.clock.wall(), send).await?)
     }
 

@@ -7,6 +7,7 @@ mod harness;
 
 mod bad_input;
 mod bootstrap;
+mod changed_types;
 mod clients;
 mod clocks;
 mod cluster_recovery;
