@@ -27,6 +27,7 @@ messages! {
 }
 
 impl KeyedValue for Account {
+    raft_kv::versions!();
     const NAME: &'static str = "account";
     type Command = AccountCommand;
     type Reply = u64;

@@ -36,3 +36,7 @@ pub(crate) const FULL_ERASURE_SINCE: u32 = SHARD.at(5);
 pub(crate) const KEEPS_COUNTERS_SINCE: u32 = SHARD.at(5);
 /// The windows of a key without a value can be rows (`window_rows.rs`).
 pub(crate) const WINDOW_ROWS_SINCE: u32 = SHARD.at(5);
+/// A remembered reply names the version of the user's type (`replies.rs`).
+pub(crate) const VERSIONED_REPLIES_SINCE: u32 = SHARD.at(5);
+/// A command fails if its value has a `usize` that cannot be stored (`size_check.rs`).
+pub(crate) const CHECKED_SIZES_SINCE: u32 = SHARD.at(5);

@@ -3,6 +3,7 @@
 
 mod extension;
 mod older;
+mod versions;
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use crate::rows::Rows;
 
 pub use self::extension::{Extension, Label};
 pub use self::older::{OlderForm, OlderForms};
+pub use self::versions::KeyedVersions;
 
 /// The value of one key in a keyspace.
 ///
@@ -33,12 +35,16 @@ pub trait KeyedValue: Wire + Clone {
     /// The name of the type in keyspaces and in messages: 1 to 128 characters from `A-Z a-z 0-9 _ . -`. Never change
     /// it.
     const NAME: &'static str;
-    /// The version of the formats in which the value and its commands are stored. It must be below 65,536. If you
-    /// change either format, raise the version, and make [`KeyedValue::older`] select a type that describes the old
-    /// formats.
+    /// The version of the formats in which the value and its commands are stored. It must be below 65,536. A node
+    /// refuses to start if your types have changed without a new version.
     ///
-    /// Queries, answers and replies are not versioned, so their formats must never change.
+    /// Let [`versions!`](crate::versions) derive this number from the attributes of your types. If you raise it by
+    /// hand, make [`KeyedValue::older`] select a type that describes the old formats. The formats of queries, answers
+    /// and replies can change only with attributes.
     const VERSION: u32 = 1;
+    /// The conversions that [`versions!`](crate::versions) has derived.
+    #[doc(hidden)]
+    const VERSIONS: Option<KeyedVersions> = None;
     /// Whether keys of this type can move to other shards. If not, a keyspace keeps the number of shards with which it
     /// was created. If keys can move, shards are split and merged according to the keyspace's policy.
     const MOVES: bool = true;
@@ -69,7 +75,8 @@ pub trait KeyedValue: Wire + Clone {
     }
 
     /// Selects the [`OlderForm`] type that describes the value's format at an older [`KeyedValue::VERSION`]. That type
-    /// is used to read logs, snapshots and messages of that version.
+    /// is used to read logs, snapshots and messages of that version. For most changes, an attribute and
+    /// [`versions!`](crate::versions) are enough.
     ///
     /// The default implementation supports no older format, so a node refuses to start with data that an older version
     /// has written. Once no node has data in an older format, you can remove that format from the program. Raise
@@ -166,8 +173,12 @@ pub trait KeyedValue: Wire + Clone {
 
     /// The first [`KeyedValue::VERSION`] that had [`KeyedValue::DECIDES`]. During an upgrade from that version or a
     /// later one, the leader continues to decide commands. [`OlderForm::downgrade_command`] must then convert the
-    /// decided commands.
-    const DECIDES_SINCE: u32 = Self::VERSION;
+    /// decided commands. With [`versions!`](crate::versions), the default is the oldest version that the attributes
+    /// cover.
+    const DECIDES_SINCE: u32 = match Self::VERSIONS {
+        Some(versions) => versions.oldest,
+        None => Self::VERSION,
+    };
 
     /// Computes the result of a command before the command is appended to the log. This is called *deciding* the
     /// command. The function returns a *decided command*: a new command that contains the result. The log stores the

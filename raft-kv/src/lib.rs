@@ -1,3 +1,4 @@
+//! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/types/README.md
 //! [Shards]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#how-a-shard-splits
 //! [Policy]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/sharding.md#policy
 //! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md#keyspaces
@@ -22,6 +23,7 @@ mod keyed_value;
 mod history;
 mod rows;
 mod hash;
+mod envelope;
 mod forms;
 
 pub use crate::error::KvError;
@@ -72,7 +74,7 @@ pub use crate::{
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
-    keyed_value::{Extension, Label},
+    keyed_value::{Extension, KeyedVersions, Label},
     kv::KnownShards,
     kv::checkpoint::Checkpoint,
     kv::data_meter::DataMeter,

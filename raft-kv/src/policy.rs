@@ -12,36 +12,42 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-rafted_value::messages! {
-    /// How a keyspace is divided into shards.
-    ///
-    /// ```
-    /// use raft_kv::Policy;
-    ///
-    /// let policy = Policy::builder().shards(8..=64).replicas(3).build()?;
-    /// assert_eq!(policy.shards(), 8..=64);
-    ///
-    /// let error = Policy::builder().shards(8..=64).replicas(0).build().unwrap_err();
-    /// assert_eq!(error.to_string(), "replicas = 0 is not allowed: at least 1");
-    /// # Ok::<(), raft_kv::PolicyError>(())
-    /// ```
-    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-    #[cfg_attr(feature = "serde", serde(try_from = "raw::Raw", into = "raw::Raw"))]
-    pub struct Policy {
-        min_shards: u32,
-        max_shards: u32,
-        max_keys_per_shard: u64,
-        max_bytes_per_shard: u64,
-        max_load_per_shard: u64,
-        merge_ratio: f64,
-        cool_down_ms: u64,
-        replicas: u32,
-        /// Holds `load - 1`, where `load` is the load that a shard counts for each query to a missing key. Older
-        /// versions of this crate always wrote a 0 in this place. Because of the offset, that 0 is read as the default
-        /// load of 1. The subtraction wraps, so a load of 0 is stored as `u32::MAX`.
-        missing_query_load_less_one: u32,
-    }
+use rafted_value::rkyv;
+
+use crate::envelope::opaque;
+
+/// How a keyspace is divided into shards.
+///
+/// ```
+/// use raft_kv::Policy;
+///
+/// let policy = Policy::builder().shards(8..=64).replicas(3).build()?;
+/// assert_eq!(policy.shards(), 8..=64);
+///
+/// let error = Policy::builder().shards(8..=64).replicas(0).build().unwrap_err();
+/// assert_eq!(error.to_string(), "replicas = 0 is not allowed: at least 1");
+/// # Ok::<(), raft_kv::PolicyError>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+#[rkyv(crate = rafted_value::rkyv)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(try_from = "raw::Raw", into = "raw::Raw"))]
+pub struct Policy {
+    min_shards: u32,
+    max_shards: u32,
+    max_keys_per_shard: u64,
+    max_bytes_per_shard: u64,
+    max_load_per_shard: u64,
+    merge_ratio: f64,
+    cool_down_ms: u64,
+    replicas: u32,
+    /// Holds `load - 1`, where `load` is the load that a shard counts for each query to a missing key. Older
+    /// versions of this crate always wrote a 0 in this place. Because of the offset, that 0 is read as the default
+    /// load of 1. The subtraction wraps, so a load of 0 is stored as `u32::MAX`.
+    missing_query_load_less_one: u32,
 }
+
+opaque!(Policy);
 
 /// A builder for a [`Policy`]. Create it with [`Policy::builder`]; [`PolicyBuilder::build`] reports invalid settings.
 #[derive(Debug, Clone)]

@@ -10,11 +10,13 @@ mod collection;
 pub(crate) mod batch;
 pub(crate) mod layout;
 
+use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 use rafted_value::{Context, Table};
 
 use self::batch::RowBatch;
 use self::collection::Head;
 use self::layout::{Staged, after_prefix, rows_prefix};
+use crate::envelope::opaque;
 use crate::hash::{KeyHash, fingerprint};
 
 pub use self::collection::{Collection, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, RowError};
@@ -28,55 +30,60 @@ const COMPRESSED_ABOVE_BYTES: usize = 4 << 20;
 /// Larger writes are not compressed, so they exceed the size of a command.
 const MAX_COMPRESSED_BYTES: usize = 64 << 20;
 
+/// The named collections of rows under one key. Make it a field of your value, and return it from
+/// [`KeyedValue::rows`](crate::KeyedValue::rows) and [`KeyedValue::rows_mut`](crate::KeyedValue::rows_mut). The
+/// rows move with their key, and are deleted with its value.
+///
+/// ```
+/// use raft_kv::rafted_value::{Context, messages};
+/// use raft_kv::{KeyedValue, Outcome, Rows};
+///
+/// messages! { #[derive(Default)] pub struct Tags { rows: Rows } }
+///
+/// impl KeyedValue for Tags {
+///     const NAME: &'static str = "tags";
+///     type Command = String;
+///     type Reply = bool;
+///     type Query = String;
+///     type Answer = bool;
+///
+///     fn rows(&self) -> Option<&Rows> { Some(&self.rows) }
+///     fn rows_mut(&mut self) -> Option<&mut Rows> { Some(&mut self.rows) }
+///
+///     fn command_in(context: &Context<'_>, current: Option<&Self>, key: &str, tag: String) -> Outcome<Self, bool> {
+///         let mut next = current.cloned().unwrap_or_default();
+///         let mut tags = next.rows.open(context, key, "tags");
+///         match tags.put(tag.as_bytes(), b"").and_then(|()| next.rows.store(context, "tags", tags)) {
+///             Ok(()) => Outcome::set(next, true),
+///             Err(_) => Outcome::keep(false),
+///         }
+///     }
+///
+///     fn query_in(&self, context: &Context<'_>, key: &str, tag: String) -> bool {
+///         self.rows.open(context, key, "tags").get(tag.as_bytes()).is_some()
+///     }
+///
+///     // Shards call only the two methods above.
+///     fn command(_: Option<&Self>, _: &str, _: String) -> Outcome<Self, bool> { Outcome::keep(false) }
+///     fn query(&self, _: &str, _: String) -> bool { false }
+/// }
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
+#[rkyv(crate = rafted_value::rkyv)]
+pub struct Rows(Option<Box<Directory>>);
+
+/// The difference between two states of [`Rows`]. A decided command carries it to the replicas.
+#[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
+#[rkyv(crate = rafted_value::rkyv)]
+pub struct RowChanges {
+    /// The new directory, without the collections that are unchanged.
+    changed: Directory,
+    is_compressed: bool,
+}
+
+opaque!(Rows, RowChanges);
+
 rafted_value::messages! {
-    /// The named collections of rows under one key. Make it a field of your value, and return it from
-    /// [`KeyedValue::rows`](crate::KeyedValue::rows) and [`KeyedValue::rows_mut`](crate::KeyedValue::rows_mut). The
-    /// rows move with their key, and are deleted with its value.
-    ///
-    /// ```
-    /// use raft_kv::rafted_value::{Context, messages};
-    /// use raft_kv::{KeyedValue, Outcome, Rows};
-    ///
-    /// messages! { #[derive(Default)] pub struct Tags { rows: Rows } }
-    ///
-    /// impl KeyedValue for Tags {
-    ///     const NAME: &'static str = "tags";
-    ///     type Command = String;
-    ///     type Reply = bool;
-    ///     type Query = String;
-    ///     type Answer = bool;
-    ///
-    ///     fn rows(&self) -> Option<&Rows> { Some(&self.rows) }
-    ///     fn rows_mut(&mut self) -> Option<&mut Rows> { Some(&mut self.rows) }
-    ///
-    ///     fn command_in(context: &Context<'_>, current: Option<&Self>, key: &str, tag: String) -> Outcome<Self, bool> {
-    ///         let mut next = current.cloned().unwrap_or_default();
-    ///         let mut tags = next.rows.open(context, key, "tags");
-    ///         match tags.put(tag.as_bytes(), b"").and_then(|()| next.rows.store(context, "tags", tags)) {
-    ///             Ok(()) => Outcome::set(next, true),
-    ///             Err(_) => Outcome::keep(false),
-    ///         }
-    ///     }
-    ///
-    ///     fn query_in(&self, context: &Context<'_>, key: &str, tag: String) -> bool {
-    ///         self.rows.open(context, key, "tags").get(tag.as_bytes()).is_some()
-    ///     }
-    ///
-    ///     // Shards call only the two methods above.
-    ///     fn command(_: Option<&Self>, _: &str, _: String) -> Outcome<Self, bool> { Outcome::keep(false) }
-    ///     fn query(&self, _: &str, _: String) -> bool { false }
-    /// }
-    /// ```
-    #[derive(Default)]
-    pub struct Rows(Option<Box<Directory>>);
-
-    /// The difference between two states of [`Rows`]. A decided command carries it to the replicas.
-    pub struct RowChanges {
-        /// The new directory, without the collections that are unchanged.
-        changed: Directory,
-        is_compressed: bool,
-    }
-
     #[derive(Default)]
     struct Directory {
         /// Separates these rows from those of other keys with the same hash, and of earlier values of this key.

@@ -23,6 +23,7 @@
 //! [`Shard`] connect these parts, and only `commit.rs` changes a key's value.
 
 // These modules add methods to `Shard`, or read all of it.
+mod declaring;
 mod activity;
 mod counting;
 mod salvaging;
@@ -53,11 +54,13 @@ mod load;
 mod keys;
 mod tally;
 mod requests;
+mod message_versions;
 mod message;
 mod history_messages;
 mod change_clock;
 mod moves;
 mod time_index;
+mod size_check;
 mod version;
 mod archive;
 
@@ -81,6 +84,7 @@ use self::parking::{KeyReader, Parker, Parking};
 use self::prefix_scan::PageCells;
 use self::requests::{ReceiptRows, RequestWriter};
 use self::row_store::RowStore;
+use self::size_check::SizeCheck;
 use crate::forms::{FORMAT, SHARD, SHARED_ENTRIES_SINCE};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -129,6 +133,7 @@ pub struct Shard<K: KeyedValue> {
     queries: QueryLoads,
     checkpoints: Checkpoints<K>,
     journal: Journal,
+    size_check: SizeCheck,
 }
 
 /// The estimated memory of one replica of a shard.
@@ -157,6 +162,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             queries: QueryLoads::default(),
             checkpoints: Checkpoints::default(),
             journal: Journal::default(),
+            size_check: SizeCheck::new::<K>(),
         }
     }
 }

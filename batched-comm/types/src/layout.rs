@@ -26,7 +26,8 @@ impl Layout {
         Self { size: size_of::<T>(), align: align_of::<T>() }
     }
 
-    pub(crate) fn of_struct(fields: impl IntoIterator<Item = Self>) -> Self {
+    /// The layout of a struct with these fields.
+    pub fn of_struct(fields: impl IntoIterator<Item = Self>) -> Self {
         let (mut end, mut align) = (Cursor(0), 1);
         for field in fields {
             end.take(field);
@@ -36,7 +37,7 @@ impl Layout {
     }
 
     /// Each variant is a struct that begins with the tag.
-    pub(crate) fn of_enum(variants: impl IntoIterator<Item = Self>) -> Self {
+    pub fn of_enum(variants: impl IntoIterator<Item = Self>) -> Self {
         let widen = |all: Self, one: Self| Self { size: all.size.max(one.size), align: all.align.max(one.align) };
         Self::of_struct([variants.into_iter().fold(Self::EMPTY, widen)])
     }

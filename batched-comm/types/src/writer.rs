@@ -69,7 +69,7 @@ impl Inline {
     }
 
     /// Zeros fill the part of `layout` that the fields leave.
-    pub(crate) fn padded(layout: Layout, fields: Vec<Self>) -> Self {
+    pub fn padded(layout: Layout, fields: Vec<Self>) -> Self {
         Self { layout, content: Content::Fields(fields) }
     }
 }

@@ -62,6 +62,7 @@ impl KeyedValue for Blob {
     const VERSION: u32 = BLOB.newest();
     const PARKS: bool = true;
     const EXTENSION: Extension<Self> = Extension {
+        is_built_in: true,
         query_time: |context| context.query_time(),
         expires_since: Some(HIDES_EXPIRED_SINCE),
         hides_deleted_keys: true,

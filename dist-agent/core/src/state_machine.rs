@@ -83,6 +83,7 @@ impl KeyedValue for AgentCell {
     const NAME: &'static str = TYPE_NAME;
     const VERSION: u32 = CELL.newest();
     const EXTENSION: Extension<Self> = Extension {
+        is_built_in: true,
         finishes_work: Self::finishes_work,
         is_failure: Self::is_failure,
         query_time: Self::query_time,

@@ -12,6 +12,8 @@ use crate::rows::Rows;
 #[derive(Debug)]
 #[allow(clippy::type_complexity, reason = "each field is the signature of a function")]
 pub struct Extension<K: KeyedValue> {
+    /// Whether the type is released together with this crate. Tests pin its formats, so nodes do not compare them.
+    pub is_built_in: bool,
     /// Whether this command is sent even if the shard is overloaded, because it finishes work that was accepted before.
     /// Its sender must limit the number of such commands.
     pub finishes_work: fn(&K::Command) -> bool,
@@ -66,6 +68,7 @@ pub struct Extension<K: KeyedValue> {
 impl<K: KeyedValue> Extension<K> {
     /// The extension of a type that uses none of these features.
     pub const NONE: Self = Self {
+        is_built_in: false,
         finishes_work: |_| false,
         is_failure: |_| false,
         stays_in_memory: K::has_work,

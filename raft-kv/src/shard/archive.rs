@@ -14,6 +14,10 @@ use rafted_value::rkyv::string::{ArchivedString, StringResolver};
 use rafted_value::rkyv::vec::{ArchivedVec, VecResolver};
 use rafted_value::rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
 use rafted_value::rkyv::{Archive, Deserialize, Place, Serialize, SerializeUnsized};
+use rafted_value::versioned_types::generated::{Cursor, FieldFormat};
+use rafted_value::versioned_types::{ConversionError, Inline, Layout, Reader, Versioned};
+
+use crate::envelope::{Usual, opaque};
 
 /// A reference-counted key, shared by the maps and indexes of its shard.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +34,8 @@ pub(crate) type Entries<V> = Vec<(Key, Arc<V>)>;
 
 /// Stores an `Arc<[u8]>` as a plain byte vector.
 pub(crate) struct AsBytes;
+
+opaque!(Key);
 
 impl Key {
     pub(crate) fn new(key: &str) -> Self {
@@ -111,6 +117,28 @@ where
             Ok((Key::new(entry.key.as_str()), Arc::new(entry.value.deserialize(deserializer)?)))
         };
         list.iter().map(entry).collect()
+    }
+}
+
+/// An entry has the format of a pair.
+impl<V: Versioned> FieldFormat<Entries<V>> for AsList {
+    const IS_KNOWN: bool = true;
+
+    fn layout(_: u32) -> Layout {
+        Layout::of::<ArchivedVec<u8>>()
+    }
+
+    fn read(reader: &mut Reader<'_>, fields: &mut Cursor) -> Result<Entries<V>, ConversionError> {
+        let pairs = <Usual as FieldFormat<Vec<(Key, V)>>>::read(reader, fields)?;
+        Ok(pairs.into_iter().map(|(key, value)| (key, Arc::new(value))).collect())
+    }
+
+    fn write(
+        entries: &Entries<V>,
+        writer: &mut rafted_value::versioned_types::Writer<'_>,
+    ) -> Result<Inline, ConversionError> {
+        let pairs = Vec::from_iter(entries.iter().map(|(key, value)| (key.clone(), V::clone(value))));
+        <Usual as FieldFormat<Vec<(Key, V)>>>::write(&pairs, writer)
     }
 }
 

@@ -74,6 +74,7 @@ impl<K: KeyedValue> Shard<K> {
             let Outcome { mut next, reply, load, ran } =
                 run(&context.with_table(self.rows.table(), next_version), value, &mut recorder);
             let rows = RowUpdate::take(value, &mut next);
+            self.size_check.assert_storable(context, &next);
             let version = match &next {
                 Next::Keep => old_version,
                 Next::Set(_) => Some(next_version),
@@ -94,7 +95,7 @@ impl<K: KeyedValue> Shard<K> {
 
         // The request's record. It comes before an erasure, which must see it.
         if let Some(request) = request.filter(|_| ran) {
-            self.requests(now).record(hash, key, request, KeptReply::of(&reply, version));
+            self.requests(now).record(hash, key, request, KeptReply::of::<K, R>(context, &reply, version));
         }
 
         // The move, the rows and the history. A recorded change keeps the rows that it drops.

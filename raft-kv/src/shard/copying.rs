@@ -20,6 +20,7 @@ mod incoming;
 mod discarded;
 mod batch;
 
+pub(super) use self::batch::Batch;
 pub(super) use self::discarded::Discarded;
 pub(super) use self::export::{Export, NotExported};
 pub(super) use self::incoming::{Incoming, Partial};

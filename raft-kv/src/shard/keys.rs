@@ -13,6 +13,7 @@ use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 use super::archive::{Entries, Key, SharedMap};
 use super::tally::CellTally;
 use super::time_index::update_index;
+use crate::envelope::envelope;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{KeyedValue, Label, Next, OlderForm};
 use crate::rows::Rows;
@@ -79,6 +80,8 @@ pub(crate) struct Record<K> {
     pub(super) stored: Stored,
 }
 
+envelope!(struct Record<K>(value, version, size; stored));
+
 impl<K: KeyedValue> Record<K> {
     pub(super) fn new(key: &str, value: K, version: u64) -> Self {
         let size = value.size().saturating_add(key.len() as u64);
@@ -123,11 +126,14 @@ impl<K: KeyedValue> Record<K> {
     }
 }
 
-/// Converts values from `O`, an older version of the value type, to the current version `K`.
-pub(super) fn upgrade_all<K: KeyedValue, O: OlderForm<K>>(records: Entries<Record<O>>) -> Entries<Record<K>> {
+/// Converts values from `O`, an older version of the value type, to the current version `K`, and measures them again.
+pub(super) fn upgrade_all<K: KeyedValue, O: Clone>(
+    records: Entries<Record<O>>,
+    upgrade: fn(O) -> K,
+) -> Entries<Record<K>> {
     let upgraded = records.into_iter().map(|(key, record)| {
         let Record { value, version, .. } = Arc::unwrap_or_clone(record);
-        let record = Record::new(key.as_str(), value.upgrade(), version);
+        let record = Record::new(key.as_str(), upgrade(value), version);
         (key, Arc::new(record))
     });
     upgraded.collect()

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use super::change_clock::ReadAt;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
+use crate::envelope::Uncut;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
@@ -157,6 +158,7 @@ rafted_value::messages! {
         /// The client name and serial number that make the request run only once, if the caller has set them.
         pub once: Option<Once>,
         /// The command.
+        #[rkyv(with = Uncut)]
         pub command: C,
     }
 
@@ -225,6 +227,7 @@ rafted_value::messages! {
     #[derive(Eq)]
     pub struct VersionedReply<R> {
         /// The reply that the user's value type has returned.
+        #[rkyv(with = Uncut)]
         pub reply: R,
         /// The version of the value after the command; `None` if the key has no value.
         pub version: Option<u64>,
@@ -280,6 +283,7 @@ rafted_value::messages! {
             /// The key.
             key: String,
             /// The query.
+            #[rkyv(with = Uncut)]
             query: Q,
         },
         /// Lists keys in the order of their bytes.
@@ -364,6 +368,7 @@ rafted_value::messages! {
         /// The key's value was read.
         Got {
             /// The answer that the user's value type has returned.
+            #[rkyv(with = Uncut)]
             answer: A,
             /// The version of the value.
             version: u64,

@@ -25,7 +25,7 @@ use rafted_value::rkyv::rancor::{Fallible, Source};
 use rafted_value::rkyv::ser::{Allocator, Writer};
 use rafted_value::rkyv::vec::{ArchivedVec, VecResolver};
 use rafted_value::rkyv::{self, Archive, Deserialize, Serialize};
-use rafted_value::{PieceError, PieceReader, PieceWriter, UpgradeError, Value, Wire};
+use rafted_value::{PieceError, PieceReader, PieceWriter, UpgradeError, Value, Wire, decode};
 
 use super::Shard;
 use super::archive::{AsList, Entries, Key};
@@ -37,7 +37,8 @@ use super::keys::{Record, downgrade_all, upgrade_all};
 use super::moves::{Destination, Moves, Ownership};
 use super::requests::{KeyClients, NameHash, PageId, ReceiptRows, take_pages};
 use super::tally::{ParkedTotals, StoredTotals};
-use super::version::{schema_of, unknown};
+use super::version::{declared, schema_of, unknown};
+use crate::envelope::{envelope, opaque};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 use crate::rows::batch::RowBatch;
 
@@ -60,9 +61,9 @@ struct ShardHeader {
 }
 
 /// A piece after the header.
-#[derive(Archive, Serialize, Deserialize)]
+#[derive(Clone, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
-enum Piece<K: Archive> {
+pub(super) enum Piece<K: Archive> {
     Keys(CellId, #[rkyv(with = AsList)] Entries<Record<K>>),
     Clients(CellId, #[rkyv(with = AsList)] Entries<KeyClients>),
     /// Keys that changed during a move. If the field `since` is `true`, they changed during the current round, and the
@@ -100,9 +101,30 @@ enum Piece<K: Archive> {
 /// Identifies the cell to which the entries of a piece belong.
 #[derive(Debug, Clone, Copy, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
-struct CellId {
+pub(super) struct CellId {
     lower: u32,
     is_received: bool,
+}
+
+opaque!(CellId);
+
+envelope! {
+    enum Piece<K> {
+        Keys(0, 1 as AsList), Clients(0, 1 as AsList), ChangedKeys(since, keys), Redirects(0), Receipts(0, 1),
+        ChangedReceipts(since, receipts), Checkpoints(0), Rows(0), ChangedRows(since, rows), RowCounters(0),
+        Parked(is_received, totals), ReceiptRows(0), Histories(0),
+    }
+}
+
+type WritePiece<'a, V> = &'a dyn Fn(&mut PieceWriter<'_>, &Piece<V>) -> Result<(), PieceError>;
+type ReadPiece<'a, V> = &'a dyn Fn(&[u8]) -> Result<Piece<V>, UpgradeError>;
+
+fn write_plain<V: Wire>(pieces: &mut PieceWriter<'_>, piece: &Piece<V>) -> Result<(), PieceError> {
+    pieces.write(piece)
+}
+
+fn read_plain<V: Wire>(bytes: &[u8]) -> Result<Piece<V>, UpgradeError> {
+    Ok(decode::<Piece<V>>(bytes).map_err(PieceError::from)?)
 }
 
 fn side<K: KeyedValue>(shard: &mut Shard<K>, is_received: bool) -> &mut Cells<K> {
@@ -116,8 +138,16 @@ pub(super) fn write<K: KeyedValue>(
     pieces: &mut PieceWriter<'_>,
 ) -> Result<bool, PieceError> {
     match schema_of(version) {
-        Some(schema) if schema == K::VERSION => write_as::<K, K>(shard, pieces, Ok).map(|()| true),
-        Some(schema) => K::older(schema, WritePieces { shard, pieces }),
+        Some(schema) if schema == K::VERSION => write_as::<K, K>(shard, pieces, &write_plain::<K>, Ok).map(|()| true),
+        Some(schema) => {
+            let Some(part) = declared::<K, Piece<K>>(schema) else {
+                return K::older(schema, WritePieces { shard, pieces });
+            };
+            let write = |pieces: &mut PieceWriter<'_>, piece: &Piece<K>| {
+                pieces.write_bytes(&part.write(schema, piece).map_err(|error| PieceError::Failed(error.to_string()))?)
+            };
+            write_as::<K, K>(shard, pieces, &write, Ok).map(|()| true)
+        }
         None => Ok(false),
     }
 }
@@ -126,46 +156,50 @@ pub(super) fn write<K: KeyedValue>(
 fn write_as<K: KeyedValue, V: Wire>(
     shard: &Shard<K>,
     pieces: &mut PieceWriter<'_>,
+    write_piece: WritePiece<'_, V>,
     downgrade: impl Fn(Entries<Record<K>>) -> Result<Entries<Record<V>>, PieceError>,
 ) -> Result<(), PieceError> {
     let (&Shard { last_version, load, .. }, ownership) = (shard, shard.moves.ownership().clone());
     let (partial, unswept) = (shard.incoming.partial().cloned(), shard.discarded.unswept());
     pieces.write(&ShardHeader { ownership, last_version, load, partial, unswept })?;
+    let mut write = |piece: Piece<V>| write_piece(pieces, &piece);
     for (is_received, cells) in [(false, &shard.cells), (true, shard.incoming.cells())] {
         for (lower, cell) in cells.cells() {
             let id = CellId { lower, is_received };
-            let write_keys = |batch| pieces.write(&Piece::<V>::Keys(id, downgrade(batch)?));
+            let write_keys = |batch| write(Piece::Keys(id, downgrade(batch)?));
             in_batches(cell.keys.entries(), |record| record.size, write_keys)?;
-            let write_clients = |batch| pieces.write(&Piece::<V>::Clients(id, batch));
+            let write_clients = |batch| write(Piece::Clients(id, batch));
             in_batches(cell.requests.clients.entries(), KeyClients::size, write_clients)?;
             let mut pages = cell.requests.receipts.pages(None).peekable();
             while pages.peek().is_some() {
-                pieces.write(&Piece::<V>::Receipts(id, take_pages(&mut pages, PIECE_BYTES)))?;
+                write(Piece::Receipts(id, take_pages(&mut pages, PIECE_BYTES)))?;
             }
         }
         if let Some(totals) = cells.parked.to_stored() {
-            pieces.write(&Piece::<V>::Parked { is_received, totals: Box::new(totals) })?;
+            write(Piece::Parked { is_received, totals: Box::new(totals) })?;
         }
     }
     for (since, changed) in [(false, shard.moves.round()), (true, shard.moves.changed())] {
         for keys in &changed.keys.iter().cloned().chunks(PIECE_ENTRIES) {
-            pieces.write(&Piece::<V>::ChangedKeys { since, keys: keys.collect() })?;
+            write(Piece::ChangedKeys { since, keys: keys.collect() })?;
         }
         for receipts in &changed.receipts.iter().cloned().chunks(PIECE_ENTRIES) {
-            pieces.write(&Piece::<V>::ChangedReceipts { since, receipts: receipts.collect() })?;
+            write(Piece::ChangedReceipts { since, receipts: receipts.collect() })?;
         }
     }
     if !shard.moves.redirects().is_empty() {
-        pieces.write(&Piece::<V>::Redirects(shard.moves.redirects().to_vec()))?;
+        write(Piece::Redirects(shard.moves.redirects().to_vec()))?;
     }
     if !shard.checkpoints.is_empty() {
-        pieces.write(&Piece::<V>::Checkpoints(shard.checkpoints.leases()))?;
+        write(Piece::Checkpoints(shard.checkpoints.leases()))?;
     }
-    write_rows::<K, V>(shard, pieces)
+    write_rows::<K, V>(shard, write)
 }
 
-fn write_rows<K: KeyedValue, V: Wire>(shard: &Shard<K>, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
-    let mut write = |piece: Piece<V>| pieces.write(&piece);
+fn write_rows<K: KeyedValue, V: Wire>(
+    shard: &Shard<K>,
+    mut write: impl FnMut(Piece<V>) -> Result<(), PieceError>,
+) -> Result<(), PieceError> {
     let mut rows = shard.rows.all().peekable();
     while rows.peek().is_some() {
         let mut batch = RowBatch::default();
@@ -195,8 +229,14 @@ fn write_rows<K: KeyedValue, V: Wire>(shard: &Shard<K>, pieces: &mut PieceWriter
 
 pub(super) fn read<K: KeyedValue>(version: u32, pieces: &mut PieceReader<'_>) -> Result<Shard<K>, UpgradeError> {
     match schema_of(version) {
-        Some(schema) if schema == K::VERSION => read_as::<K, K>(pieces, |batch| batch),
-        Some(schema) => K::older(schema, ReadPieces { version, pieces }),
+        Some(schema) if schema == K::VERSION => read_as::<K, K>(pieces, &read_plain::<K>, |batch| batch),
+        Some(schema) => {
+            let Some(part) = declared::<K, Piece<K>>(schema) else {
+                return K::older(schema, ReadPieces { version, pieces });
+            };
+            let read = |bytes: &[u8]| part.read(schema, bytes).map_err(UpgradeError::from);
+            read_as::<K, K>(pieces, &read, |batch| upgrade_all(batch, |value| value))
+        }
         None => Err(unknown::<K>(version)),
     }
 }
@@ -204,13 +244,14 @@ pub(super) fn read<K: KeyedValue>(version: u32, pieces: &mut PieceReader<'_>) ->
 /// Reads pieces with values of the type `V`.
 fn read_as<K: KeyedValue, V: Wire>(
     pieces: &mut PieceReader<'_>,
-    upgrade: impl Fn(Entries<Record<V>>) -> Entries<Record<K>>,
+    read_piece: ReadPiece<'_, V>,
+    upgrade: fn(Entries<Record<V>>) -> Entries<Record<K>>,
 ) -> Result<Shard<K>, UpgradeError> {
     let ShardHeader { ownership, last_version, load, partial, unswept } = pieces.read()?.ok_or(PieceError::Missing)?;
     let (moves, incoming, discarded) = (Moves::new(ownership), Incoming::new(partial), Discarded::new(unswept));
     let mut shard = Shard { moves, incoming, discarded, last_version, load, ..Shard::default() };
-    while let Some(piece) = pieces.read::<Piece<V>>()? {
-        match piece {
+    while let Some(bytes) = pieces.read_bytes()? {
+        match read_piece(bytes)? {
             Piece::Keys(id, batch) => side(&mut shard, id.is_received).restore(id.lower, |cell| {
                 upgrade(batch).into_iter().for_each(|(key, record)| cell.keys.insert_new(key, record))
             }),
@@ -252,7 +293,9 @@ impl<K: KeyedValue> OlderForms<K> for WritePieces<'_, '_, K> {
     fn form<O: OlderForm<K>>(self) -> Self::Found {
         if O::IS_WRITTEN {
             let newer = || PieceError::Failed("a value cannot be written in its older format".to_owned());
-            write_as::<K, O>(self.shard, self.pieces, |batch| downgrade_all(batch).ok_or_else(newer))?;
+            write_as::<K, O>(self.shard, self.pieces, &write_plain::<O>, |batch| {
+                downgrade_all(batch).ok_or_else(newer)
+            })?;
         }
         Ok(O::IS_WRITTEN)
     }
@@ -272,7 +315,7 @@ impl<K: KeyedValue> OlderForms<K> for ReadPieces<'_, '_> {
     type Found = Result<Shard<K>, UpgradeError>;
 
     fn form<O: OlderForm<K>>(self) -> Self::Found {
-        read_as::<K, O>(self.pieces, upgrade_all)
+        read_as::<K, O>(self.pieces, &read_plain::<O>, |batch| upgrade_all(batch, O::upgrade))
     }
 
     fn unknown(self) -> Self::Found {
@@ -294,7 +337,7 @@ impl<K: KeyedValue> Archive for Shard<K> {
 impl<K: KeyedValue, S: Fallible<Error: Source> + Allocator + Writer + ?Sized> Serialize<S> for Shard<K> {
     fn serialize(&self, serializer: &mut S) -> Result<Self::Resolver, S::Error> {
         let mut list = Vec::new();
-        write_as::<K, K>(self, &mut PieceWriter::to_list(&mut list), Ok).map_err(S::Error::new)?;
+        write_as::<K, K>(self, &mut PieceWriter::to_list(&mut list), &write_plain::<K>, Ok).map_err(S::Error::new)?;
         Ok((list.len(), ArchivedVec::serialize_from_slice(&list, serializer)?))
     }
 }

@@ -18,6 +18,7 @@ mod receipt_rows;
 mod named_requests;
 mod receipts;
 mod idempotency;
+mod replies;
 mod id;
 mod retention;
 

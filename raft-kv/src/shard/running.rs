@@ -62,7 +62,7 @@ impl<K: KeyedValue> Shard<K> {
         if let Some((named, rules)) = named {
             self.parker().wake_clients(hash, key);
             let records = KeyRequests::of(key, self.cells.requests(hash), &self.receipts, self.table());
-            match records.admit(named, rules, now) {
+            match records.admit::<K>(named, rules, now) {
                 Ok(request) => change.request = Some(request),
                 Err(reply) => return (reply, false),
             }

@@ -1,11 +1,11 @@
 //! Converts shard commands between the current format and the format of an older program. Such a program has an older
-//! version of the user's value type. The conversion uses the `OlderForm` that the value type declares for that version.
+//! version of the user's value type. The conversion uses its attributes, or its `OlderForm` for that version.
 
 use rafted_value::{UpgradeError, decode, encode};
 
 use super::message::{Chunk, DueKey, Run, ShardCommand};
 use super::moves::Cursor;
-use super::version::{format_of, join, reads_schema, schema_of, unknown};
+use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
 use crate::forms::{CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
@@ -13,7 +13,10 @@ use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
     let command = match schema_of(version) {
         Some(schema) if schema == K::VERSION => decode(bytes)?,
-        Some(schema) => K::older(schema, ReadCommand { version, bytes })?,
+        Some(schema) => match declared::<K, ShardCommand<K::Command>>(schema) {
+            Some(part) => part.read(schema, bytes)?,
+            None => K::older(schema, ReadCommand { version, bytes })?,
+        },
         None => return Err(unknown::<K>(version)),
     };
     match command {
@@ -49,7 +52,22 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
     if schema == K::VERSION {
         return encode(command).ok().map(|bytes| bytes.to_vec());
     }
-    K::older(schema, WriteCommand { schema, command })
+    let relabeled;
+    let command = match command {
+        ShardCommand::Timeouts { .. } if schema < K::DECIDES_SINCE => return None,
+        // A chunk is a batch of keys that move here from another shard. Its values are already encoded, and this
+        // function does not convert them. So accept the chunk only if its values are already in the older version.
+        // Some replicas may be unable to read any other version.
+        ShardCommand::Install(chunk) if chunk.schema != schema => {
+            relabeled = chunk.keys.is_empty().then(|| ShardCommand::Install(Chunk { schema, ..chunk.clone() }))?;
+            &relabeled
+        }
+        other => other,
+    };
+    match declared::<K, ShardCommand<K::Command>>(schema) {
+        Some(part) => part.write(schema, command).ok(),
+        None => K::older(schema, WriteCommand { command }),
+    }
 }
 
 /// Decodes a command in an older format, and upgrades it.
@@ -60,7 +78,6 @@ struct ReadCommand<'a> {
 
 /// Downgrades a command, and encodes it in an older format.
 struct WriteCommand<'a, C> {
-    schema: u32,
     command: &'a ShardCommand<C>,
 }
 
@@ -94,7 +111,6 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
                 let command = O::downgrade_command(command)?;
                 ShardCommand::Run(Run { key: key.clone(), precondition: *precondition, once: once.clone(), command })
             }
-            ShardCommand::Timeouts { .. } if self.schema < K::DECIDES_SINCE => return None,
             ShardCommand::Timeouts { keys, more } => {
                 let downgrade = |DueKey { key, command }: &DueKey<K::Command>| {
                     let command = match command {
@@ -105,11 +121,6 @@ impl<K: KeyedValue> OlderForms<K> for WriteCommand<'_, K::Command> {
                 };
                 ShardCommand::Timeouts { keys: keys.iter().map(downgrade).collect::<Option<_>>()?, more: *more }
             }
-            // A chunk is a batch of keys that move here from another shard. Its values are already encoded, and this
-            // function does not convert them. So accept the chunk only if its values are already in the older version,
-            // `self.schema`. Some replicas may be unable to read any other version.
-            ShardCommand::Install(chunk) if chunk.schema != self.schema && !chunk.keys.is_empty() => return None,
-            ShardCommand::Install(chunk) => ShardCommand::Install(Chunk { schema: self.schema, ..chunk.clone() }),
             other => copy_for(other)?,
         };
         encode(&older).ok().map(|bytes| bytes.to_vec())

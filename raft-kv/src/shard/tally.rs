@@ -83,7 +83,7 @@ pub(super) struct ParkedTotals {
 }
 
 /// The form of [`ParkedTotals`] in a snapshot.
-#[derive(Archive, Serialize, Deserialize)]
+#[derive(Clone, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
 pub(super) struct StoredTotals {
     keys: u64,
@@ -93,6 +93,8 @@ pub(super) struct StoredTotals {
     has_rows: bool,
     has_clients: bool,
 }
+
+crate::envelope::opaque!(StoredTotals);
 
 impl ParkedTotals {
     /// Like [`CellTally::count`].

@@ -57,12 +57,15 @@ impl<K: KeyedValue> Shard<K> {
         // Catching a panic is safe: the user's code gets only a shared reference to the current value, so it cannot
         // leave the value half changed.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            let Some(command) = command else {
-                return (K::EXTENSION.recorded_timeout)(&with_table, value, &key, recorder);
+            let outcome = if let Some(command) = command {
+                let Outcome { next, load, ran, .. } =
+                    (K::EXTENSION.recorded_command)(&with_table, Some(value), &key, command, recorder);
+                Outcome { next, load, ran, reply: () }
+            } else {
+                (K::EXTENSION.recorded_timeout)(&with_table, value, &key, recorder)
             };
-            let Outcome { next, load, ran, .. } =
-                (K::EXTENSION.recorded_command)(&with_table, Some(value), &key, command, recorder);
-            Outcome { next, load, ran, reply: () }
+            self.size_check.assert_storable(context, &outcome.next);
+            outcome
         }));
         match outcome {
             Ok(outcome) if outcome.ran => {

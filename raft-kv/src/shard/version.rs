@@ -1,6 +1,7 @@
 //! The version of a shard's commands and snapshots. Its upper bits are the shard's own *format* (`forms.rs`). Its lower
 //! bits are the *schema*: the version of the user's value type.
 
+use rafted_value::versioned_types::Part;
 use rafted_value::{Context, UpgradeError};
 
 use crate::forms::{FIRST_FORMAT, FORMAT, KEEPS_COUNTERS_SINCE};
@@ -46,7 +47,17 @@ pub(super) fn schema_in<K: KeyedValue>(context: &Context<'_>) -> u32 {
 
 /// Whether this program can read values that were written with this schema.
 pub(crate) fn reads_schema<K: KeyedValue>(schema: u32) -> bool {
-    schema == K::VERSION || K::older(schema, IsKnown)
+    (oldest_declared::<K>()..=K::VERSION).contains(&schema) || K::older(schema, IsKnown)
+}
+
+/// Returns the oldest schema that needs no `OlderForm`.
+pub(super) fn oldest_declared<K: KeyedValue>() -> u32 {
+    K::VERSIONS.map_or(K::VERSION, |versions| versions.oldest)
+}
+
+/// If `schema` is an older one that `versions!` covers, returns the conversions of `T`. `declaring.rs` lists the types.
+pub(super) fn declared<K: KeyedValue, T: 'static>(schema: u32) -> Option<Part<T>> {
+    K::VERSIONS.filter(|versions| (versions.oldest..K::VERSION).contains(&schema))?.part()
 }
 
 pub(super) fn unknown<K: KeyedValue>(version: u32) -> UpgradeError {

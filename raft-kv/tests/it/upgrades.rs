@@ -1,5 +1,6 @@
 //! Tests of rolling upgrades: a program with a new data format takes over the data of an older program, node by node.
 
+mod attributes;
 mod deciding;
 
 use std::time::Duration;

@@ -2,14 +2,15 @@
 
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
+use crate::envelope::envelope;
 use crate::shard::archive::{AsList, Entries, Key};
 use crate::shard::keys::Record;
 use crate::shard::requests::{KeyClients, NameHash};
 
 /// The content of a chunk, before it is encoded.
-#[derive(Archive, Serialize, Deserialize)]
+#[derive(Clone, Archive, Serialize, Deserialize)]
 #[rkyv(crate = rafted_value::rkyv)]
-pub(super) struct Batch<K: Archive> {
+pub(crate) struct Batch<K: Archive> {
     #[rkyv(with = AsList)]
     pub(super) records: Entries<Record<K>>,
     #[rkyv(with = AsList)]
@@ -19,6 +20,8 @@ pub(super) struct Batch<K: Archive> {
     /// The keys that have no clients.
     pub(super) without_clients: Vec<Key>,
 }
+
+envelope!(struct Batch<K>(records as AsList, clients as AsList, without_record, without_clients));
 
 /// The content of a chunk that begins at `Cursor::Receipts`.
 #[derive(Default, Archive, Serialize, Deserialize)]

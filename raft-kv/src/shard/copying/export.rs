@@ -21,7 +21,7 @@ use crate::shard::moves::Cursor;
 use crate::shard::parking::KeyReader;
 use crate::shard::requests::{KeyClients, NameHash, PageId, RequestCells as _, SavedKeys as _, take_pages};
 use crate::shard::row_store::RowStore;
-use crate::shard::version::schema_in;
+use crate::shard::version::{declared, schema_in};
 
 /// The maximum number of keys in a chunk.
 const MAX_KEYS_PER_CHUNK: usize = 512;
@@ -267,6 +267,9 @@ impl<K: KeyedValue> Export<'_, K> {
             }
         }
         let batch = Batch { records, clients, without_record, without_clients };
+        if let Some(part) = declared::<K, Batch<K>>(schema) {
+            return part.write(schema, &batch).or_else(|error| no_older_form(schema, &error.to_string()));
+        }
         if schema == K::VERSION { batch.encoded() } else { K::older(schema, WriteBatch { batch, schema }) }
     }
 }
@@ -289,19 +292,19 @@ impl<K: KeyedValue> OlderForms<K> for WriteBatch<K> {
     fn form<O: OlderForm<K>>(self) -> Self::Found {
         let Self { batch: Batch { records, clients, without_record, without_clients }, schema } = self;
         let records = if O::IS_WRITTEN || records.is_empty() { downgrade_all::<K, O>(records) } else { None };
-        let Some(records) = records else { return no_older_form(schema) };
+        let Some(records) = records else { return no_older_form(schema, "`OlderForm::downgrade`") };
         Batch { records, clients, without_record, without_clients }.encoded()
     }
 
     fn unknown(self) -> Self::Found {
-        no_older_form(self.schema)
+        no_older_form(self.schema, "`KeyedValue::older`")
     }
 }
 
-fn no_older_form(schema: u32) -> Result<Vec<u8>, NotExported> {
+fn no_older_form(schema: u32, cause: &str) -> Result<Vec<u8>, NotExported> {
     Err(NotExported::NoOlderForm(format!(
         "other nodes may support only version {schema} of the values, and this program cannot convert every value to \
-         that version (`OlderForm::downgrade`); the shard can be split or merged once the upgrade is released and the \
+         that version ({cause}); the shard can be split or merged once the upgrade is released and the \
          shard has run another command"
     )))
 }

@@ -14,6 +14,7 @@ use crate::shard::keys::upgrade_all;
 use crate::shard::message::{Chunk, Fragment};
 use crate::shard::parking::Parking;
 use crate::shard::requests::{Receipt, RequestCells as _};
+use crate::shard::version::declared;
 
 /// The keys that a shard has received so far. No command uses them until the shard owns their range.
 #[derive(Debug, Clone)]
@@ -119,6 +120,9 @@ impl<K: KeyedValue> Incoming<K> {
         };
         let batch = if chunk.schema == K::VERSION {
             decode(&whole).map_err(|error| error.to_string())
+        } else if let Some(part) = declared::<K, Batch<K>>(chunk.schema) {
+            let batch = part.read(chunk.schema, &whole).map_err(|error| error.to_string())?;
+            Ok(Batch { records: upgrade_all(batch.records, |value| value), ..batch })
         } else {
             K::older(chunk.schema, ReadBatch(&whole))
         };
@@ -135,7 +139,7 @@ impl<K: KeyedValue> OlderForms<K> for ReadBatch<'_> {
     fn form<O: OlderForm<K>>(self) -> Self::Found {
         let Batch { records, clients, without_record, without_clients } =
             decode::<Batch<O>>(self.0).map_err(|error| error.to_string())?;
-        Ok(Batch { records: upgrade_all(records), clients, without_record, without_clients })
+        Ok(Batch { records: upgrade_all(records, O::upgrade), clients, without_record, without_clients })
     }
 
     fn unknown(self) -> Self::Found {

@@ -24,6 +24,7 @@ use crate::rows::layout::{after_prefix, hash_of};
 use crate::shard::archive::Key;
 use crate::shard::keys::{Record, Stored};
 use crate::shard::requests::KeyClients;
+use crate::shard::version::declared;
 
 const RECORDS: u8 = 128;
 const CLIENTS: u8 = 130;
@@ -126,8 +127,11 @@ pub(super) fn store<K: KeyedValue>(
     record: &Record<K>,
     schema: u32,
 ) -> Option<Summary> {
-    let bytes =
-        if schema == K::VERSION { encode(record).ok()?.to_vec() } else { K::older(schema, WriteOlder(record))? };
+    let bytes = match declared::<K, Record<K>>(schema) {
+        Some(part) => part.write(schema, record).ok()?,
+        None if schema == K::VERSION => encode(record).ok()?.to_vec(),
+        None => K::older(schema, WriteOlder(record))?,
+    };
     let deadline = record.value.deadline().filter(|time| time.as_millis() < u64::MAX);
     let (size, schema) = (u32::try_from(bytes.len()).ok()?, u16::try_from(schema).ok()?);
     let summary =
@@ -164,9 +168,14 @@ pub(super) fn load_with_summary<K: KeyedValue>(
     let summary = Summary::read(table, &row)?;
     let large = summary.is_large().then(|| table.get(&by_hash(LARGE, hash, key)).unwrap_or_default());
     let bytes = large.as_deref().unwrap_or(&row[SUMMARY_BYTES..]);
-    let record = match u32::from(summary.schema) {
-        schema if schema == K::VERSION => decode(bytes).map_err(|error| error.to_string()),
-        older => K::older(older, ReadOlder { key, bytes }),
+    let schema = u32::from(summary.schema);
+    let record = match declared::<K, Record<K>>(schema) {
+        Some(part) => part
+            .read(schema, bytes)
+            .map(|old| Record::new(key, old.value, old.version))
+            .map_err(|error| error.to_string()),
+        None if schema == K::VERSION => decode(bytes).map_err(|error| error.to_string()),
+        None => K::older(schema, ReadOlder { key, bytes }),
     };
     let stored = if summary.is_large() { Stored::Large } else { Stored::Small };
     Some((summary, Arc::new(Record { stored, ..valid(table, record)? })))

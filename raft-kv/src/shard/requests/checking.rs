@@ -12,6 +12,7 @@ use super::receipts::hash_name;
 use super::retention::{KEPT_FOR, Retention};
 use super::sequences::Mark;
 use super::window_rows;
+use crate::keyed_value::KeyedValue;
 use crate::rows::layout::Space;
 use crate::shard::message::{Refused, Remembered, ShardReply};
 
@@ -43,10 +44,15 @@ impl<'a> KeyRequests<'a> {
     }
 
     /// If the request must not run, returns its reply as the error.
-    pub(crate) fn admit<R: Wire>(&self, named: Named, rules: Rules, now: LogTime) -> Result<Admitted, ShardReply<R>> {
+    pub(crate) fn admit<K: KeyedValue>(
+        &self,
+        named: Named,
+        rules: Rules,
+        now: LogTime,
+    ) -> Result<Admitted, ShardReply<K::Reply>> {
         match self.check(&named, rules, now) {
             (Verdict::Run, slot) => Ok(Admitted { named, rules, slot }),
-            (Verdict::Ran(kept), _) => Err(kept.repeat()),
+            (Verdict::Ran(kept), _) => Err(kept.repeat::<K>()),
             (Verdict::Refused(refused), _) => Err(ShardReply::Refused(refused)),
         }
     }

@@ -40,10 +40,13 @@ use std::time::Duration;
 use imbl::OrdSet;
 use rafted_value::rkyv::with::Skip;
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
-use rafted_value::{LogTime, Wire, decode, encode};
+use rafted_value::{Context, LogTime, Wire};
 
 use super::id::{Named, PROGRAM};
+use super::replies;
 use super::retention::{KEPT_FOR, Retention, has_expired};
+use crate::envelope::opaque;
+use crate::keyed_value::KeyedValue;
 use crate::shard::archive::{AsBytes, Key, SharedMap};
 use crate::shard::message::{Refused, ShardReply, VersionedReply};
 
@@ -100,6 +103,8 @@ pub(crate) struct KeyClients {
     #[rkyv(with = Skip)]
     totals: Option<Totals>,
 }
+
+opaque!(KeyClients);
 
 /// Sums over all clients of a key.
 #[derive(Debug, Clone, Copy)]
@@ -443,19 +448,19 @@ impl ClientWindow {
 }
 
 impl KeptReply {
-    pub(crate) fn of(reply: &impl Wire, version: Option<u64>) -> Self {
-        encode(reply).map_or(Self::Gone, |bytes| Self::Reply { bytes: Arc::from(&bytes[..]), version })
+    pub(crate) fn of<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R, version: Option<u64>) -> Self {
+        replies::write::<K, R>(context, reply).map_or(Self::Gone, |bytes| Self::Reply { bytes, version })
     }
 
     /// Returns the reply to a retry.
-    pub(super) fn repeat<R: Wire>(self) -> ShardReply<R> {
+    pub(super) fn repeat<K: KeyedValue>(self) -> ShardReply<K::Reply> {
         match self {
             Self::PreconditionFailed { version } => ShardReply::Refused(Refused::PreconditionFailed { version }),
             Self::Gone => ShardReply::Refused(Refused::AlreadyDone),
-            Self::Reply { bytes, version } => match decode(&bytes) {
-                Ok(reply) => ShardReply::Ran(VersionedReply { reply, version, repeated: true }),
+            Self::Reply { bytes, version } => match replies::read::<K>(&bytes) {
+                Some(reply) => ShardReply::Ran(VersionedReply { reply, version, repeated: true }),
                 // The reply was stored by a program with a different reply format.
-                Err(_) => ShardReply::Refused(Refused::AlreadyDone),
+                None => ShardReply::Refused(Refused::AlreadyDone),
             },
         }
     }

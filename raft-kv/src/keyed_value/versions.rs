@@ -1,0 +1,62 @@
+//! The versions of a value whose types mark their changes with attributes.
+
+use std::any::Any;
+
+use rafted_value::versioned_types::Part;
+
+/// Derives [`KeyedValue::VERSION`](crate::KeyedValue::VERSION) and all conversions from the attributes in
+/// [`messages!`](rafted_value::messages). They cover the value, its commands, replies, queries and answers.
+///
+/// ```
+/// use raft_kv::{KeyedValue, Outcome};
+///
+/// rafted_value::messages! {
+///     #[derive(Default)]
+///     pub struct Counter { #[changed(2, from = u32)] count: u64 }
+///     pub enum Change { Add, #[since(3)] Clear }
+/// }
+///
+/// impl KeyedValue for Counter {
+///     raft_kv::versions!();
+///     const NAME: &'static str = "counter";
+///     type Command = Change;
+/// #   type Reply = (); type Query = (); type Answer = u64;
+/// #   fn command(current: Option<&Self>, _: &str, change: Change) -> Outcome<Self, ()> {
+/// #       let count = current.map_or(0, |counter| counter.count) + 1;
+/// #       if change == Change::Add { Outcome::set(Self { count }, ()) } else { Outcome::remove(()) }
+/// #   }
+/// #   fn query(&self, _: &str, (): ()) -> u64 { self.count }
+///     // .. the other types, command, query ..
+/// }
+/// assert_eq!(Counter::VERSION, 3);
+/// ```
+///
+/// With `versions!(3..)`, the attributes cover only version 3 and later ones. Write this if your value already has
+/// version 3, or if you have deleted the attributes up to that number. Older data is then refused, unless
+/// [`KeyedValue::older`](crate::KeyedValue::older) reads it.
+#[macro_export]
+macro_rules! versions {
+    () => {
+        $crate::versions!(1..);
+    };
+    ($oldest:literal ..) => {
+        const VERSION: u32 = $crate::Shard::<Self>::declared_version($oldest);
+        const VERSIONS: ::core::option::Option<$crate::KeyedVersions> =
+            ::core::option::Option::Some($crate::Shard::<Self>::declared_versions($oldest));
+    };
+}
+
+/// The result of [`versions!`].
+#[derive(Debug, Clone, Copy)]
+pub struct KeyedVersions {
+    /// The oldest version that the attributes cover.
+    pub(crate) oldest: u32,
+    /// A [`Part`] for each of the user's types, and for each type in which a shard stores or sends them.
+    pub(crate) parts: &'static [&'static dyn Any],
+}
+
+impl KeyedVersions {
+    pub(crate) fn part<T: 'static>(self) -> Option<Part<T>> {
+        self.parts.iter().find_map(|part| part.downcast_ref::<Part<T>>()).copied()
+    }
+}

@@ -1,0 +1,39 @@
+//! Refuses a value with a `usize` that is too large to store. Such a value would make all snapshots and moves of its
+//! shard fail. The check encodes the value, so it runs only for types that have a `usize` or `isize`.
+
+use rafted_value::versioned_types::{ConversionError, Detail, describe};
+use rafted_value::{Context, encode};
+
+use super::version::{declared, has_format, oldest_declared, schema_in};
+use crate::forms::CHECKED_SIZES_SINCE;
+use crate::keyed_value::{KeyedValue, Next};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SizeCheck {
+    is_needed: bool,
+}
+
+impl SizeCheck {
+    pub(super) fn new<K: KeyedValue>() -> Self {
+        let older = (oldest_declared::<K>()..K::VERSION)
+            .filter_map(|schema| Some(declared::<K, K>(schema)?.describe(schema, Detail::Full)));
+        let mut texts = std::iter::once_with(describe::<K>).chain(older).map(|ty| ty.stored());
+        Self { is_needed: !K::EXTENSION.is_built_in && texts.any(|ty| ty.contains("usize") || ty.contains("isize")) }
+    }
+
+    /// Panics if the next value cannot be stored. Like a panic in the value's own code, this fails only one command.
+    pub(super) fn assert_storable<K: KeyedValue>(self, context: &Context<'_>, next: &Next<K>) {
+        let (true, Next::Set(value)) = (self.is_needed && has_format(context, CHECKED_SIZES_SINCE), next) else {
+            return;
+        };
+        // Use the command's version, so that the command fails again in a later program that has a larger type.
+        let schema = schema_in::<K>(context);
+        let error = match declared::<K, K>(schema) {
+            Some(part) => part.write_lossy(schema, value).err(),
+            None => encode(value).err().map(ConversionError::Wire),
+        };
+        if let Some(ConversionError::Wire(error)) = error {
+            panic!("the new value cannot be stored, so the key is unchanged: {}", error.reason);
+        }
+    }
+}
