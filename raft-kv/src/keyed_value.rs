@@ -44,7 +44,7 @@ pub trait KeyedValue: Wire + Clone {
     const VERSION: u32 = 1;
     /// The conversions that [`versions!`](crate::versions) has derived.
     #[doc(hidden)]
-    const VERSIONS: Option<KeyedVersions> = None;
+    const VERSIONS: Option<KeyedVersions<Self>> = None;
     /// Whether keys of this type can move to other shards. If not, a keyspace keeps the number of shards with which it
     /// was created. If keys can move, shards are split and merged according to the keyspace's policy.
     const MOVES: bool = true;
@@ -176,7 +176,7 @@ pub trait KeyedValue: Wire + Clone {
     /// decided commands. With [`versions!`](crate::versions), the default is the oldest version that the attributes
     /// cover.
     const DECIDES_SINCE: u32 = match Self::VERSIONS {
-        Some(versions) => versions.oldest,
+        Some(versions) => versions.parts.oldest,
         None => Self::VERSION,
     };
 

@@ -32,7 +32,9 @@ pub(crate) mod move_state;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rafted_value::{Context, LogTime, PieceError, PieceWriter, UpgradeError, Value, Wire, decode, encode};
+use rafted_value::{
+    Context, DescribedTypes, LogTime, PieceError, PieceWriter, UpgradeError, Value, Wire, decode, encode,
+};
 
 use crate::forms::{FIRST_RELEASE_VERSION, KEYSPACES};
 use crate::hash::{HashRange, Remainder};
@@ -237,6 +239,10 @@ impl Value for Keyspaces {
     type Reply = KeyspacesReply;
     type Query = KeyspacesQuery;
     type Answer = KeyspacesAnswer;
+
+    fn described_types() -> Option<DescribedTypes> {
+        None
+    }
 
     /// Runs the command at log time 0.
     fn command(&mut self, command: KeyspacesCommand) -> KeyspacesReply {

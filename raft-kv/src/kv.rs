@@ -116,7 +116,7 @@ impl Kv {
     /// keyspaces are not ready yet, each request waits for them, up to its own timeout.
     pub fn start(fleet: Fleet, types: KeyedTypes) -> Self {
         let (client, clock, node) = (fleet.client().clone(), fleet.store().clock().clone(), fleet.clone());
-        let groups = FleetGroups { client, clock, forms: move || node.written_forms() };
+        let groups = FleetGroups { client, clock, typed: Default::default(), forms: move || node.written_forms() };
         let dispatcher = Arc::new(Dispatcher::new(Arc::new(groups), fleet.session().clone()));
         let wakeup = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();

@@ -67,7 +67,8 @@ mod archive;
 use std::time::Duration;
 
 use rafted_value::{
-    Context, Decider, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table, Tidied, UpgradeError, Value,
+    Context, Decider, DescribedTypes, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table, Tidied,
+    UpgradeError, Value,
 };
 
 use self::cells::Cells;
@@ -175,6 +176,11 @@ impl<K: KeyedValue> Value for Shard<K> {
     type Reply = ShardReply<K::Reply>;
     type Query = ShardQuery<K::Query>;
     type Answer = ShardAnswer<K::Answer>;
+
+    fn described_types() -> Option<DescribedTypes> {
+        let parts = K::VERSIONS.map(|versions| versions.parts);
+        (!K::EXTENSION.is_built_in).then(|| DescribedTypes::of(K::VERSION, parts).with_stored_replies())
+    }
 
     fn version_in(forms: u32) -> u32 {
         version::join(SHARD.at(forms), K::version_in(forms))

@@ -2,7 +2,10 @@
 
 use std::any::Any;
 
+use rafted_value::Parts;
 use rafted_value::versioned_types::Part;
+
+use super::KeyedValue;
 
 /// Derives [`KeyedValue::VERSION`](crate::KeyedValue::VERSION) and all conversions from the attributes in
 /// [`messages!`](rafted_value::messages). They cover the value, its commands, replies, queries and answers.
@@ -34,29 +37,33 @@ use rafted_value::versioned_types::Part;
 /// With `versions!(3..)`, the attributes cover only version 3 and later ones. Write this if your value already has
 /// version 3, or if you have deleted the attributes up to that number. Older data is then refused, unless
 /// [`KeyedValue::older`](crate::KeyedValue::older) reads it.
+///
+/// With `versions!(1..=4)`, the version is at least 4. Write this if only the result of a command changes.
 #[macro_export]
 macro_rules! versions {
     () => {
-        $crate::versions!(1..);
+        $crate::versions!(1..=1);
     };
     ($oldest:literal ..) => {
-        const VERSION: u32 = $crate::Shard::<Self>::declared_version($oldest);
-        const VERSIONS: ::core::option::Option<$crate::KeyedVersions> =
-            ::core::option::Option::Some($crate::Shard::<Self>::declared_versions($oldest));
+        $crate::versions!($oldest..=$oldest);
+    };
+    ($oldest:literal ..= $newest:literal) => {
+        const VERSION: u32 = $crate::Shard::<Self>::versions($oldest, $newest).parts.version();
+        const VERSIONS: ::core::option::Option<$crate::KeyedVersions<Self>> =
+            ::core::option::Option::Some($crate::Shard::<Self>::versions($oldest, $newest));
     };
 }
 
-/// The result of [`versions!`].
-#[derive(Debug, Clone, Copy)]
-pub struct KeyedVersions {
-    /// The oldest version that the attributes cover.
-    pub(crate) oldest: u32,
-    /// A [`Part`] for each of the user's types, and for each type in which a shard stores or sends them.
-    pub(crate) parts: &'static [&'static dyn Any],
+/// The result of [`versions!`](crate::versions).
+pub struct KeyedVersions<K: KeyedValue> {
+    /// The conversions of the user's types.
+    pub parts: Parts<K, K::Command, K::Reply, K::Query, K::Answer>,
+    /// A [`Part`] for each type that a shard encodes as a whole. This module cannot name these types.
+    pub(crate) encoded: &'static [&'static dyn Any],
 }
 
-impl KeyedVersions {
-    pub(crate) fn part<T: 'static>(self) -> Option<Part<T>> {
-        self.parts.iter().find_map(|part| part.downcast_ref::<Part<T>>()).copied()
+impl<K: KeyedValue> KeyedVersions<K> {
+    pub(crate) fn part<T: 'static>(&self) -> Option<Part<T>> {
+        self.encoded.iter().find_map(|part| part.downcast_ref::<Part<T>>()).copied()
     }
 }

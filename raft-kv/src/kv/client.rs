@@ -40,7 +40,7 @@ impl Client {
         // is the case, so it sends commands in the newest format. If a leader refuses a format as too new, the client
         // tries an older one.
         let (client, clock) = (fleet.client().clone(), fleet.clock().clone());
-        let groups = FleetGroups { client, clock, forms: || Forms::NEWEST };
+        let groups = FleetGroups { client, clock, typed: Default::default(), forms: || Forms::NEWEST };
         let dispatcher = Arc::new(Dispatcher::new(Arc::new(groups), fleet.session().clone()));
         Self { fleet, dispatcher }
     }

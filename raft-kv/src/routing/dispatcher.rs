@@ -23,6 +23,7 @@
 //! number of that attempt. If the key later moves back, the shard accepts only attempts with higher numbers. So a
 //! delayed duplicate of the refused attempt cannot run.
 
+use std::any::TypeId;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rafted_value::{
-    BoxFuture, ClientSession, CommandError, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
+    BoxFuture, ClientSession, CommandError, GroupClient, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
     UnknownOutcome, Value, WireError, decode_answer, encode_query, encode_to_vec, reply_of, send_in_forms, send_query,
 };
 use tokio::sync::Mutex;
@@ -70,6 +71,8 @@ pub(crate) trait Groups: Send + Sync + 'static {
     fn now(&self) -> LogTime;
     /// The version number of the newest data formats that the cluster may write, as far as this process knows.
     fn forms(&self) -> u32;
+    /// Returns a sender whose requests name the types of one value, so that a group with other types refuses them.
+    fn typed(&self, value: TypeId, create: fn(&GroupClient) -> GroupClient) -> &dyn Groups;
 }
 
 /// Sends requests to shards. There is one per process.
@@ -191,6 +194,10 @@ impl Dispatcher {
         }
     }
 
+    fn groups_of<V: Value>(&self) -> &dyn Groups {
+        self.groups.typed(TypeId::of::<V>(), GroupClient::typed::<V>)
+    }
+
     /// Runs a command on a key. Despite retries, the command runs at most once. `read` extracts the result from the
     /// reply, or returns `Moved` if the shard does not own the key. If commands have to wait for the shard, their
     /// accounts take turns. A command without an account never waits.
@@ -249,7 +256,7 @@ impl Dispatcher {
             let id = open.id().with_attempt(attempts.started);
             let mut moved = None;
             let started = Instant::now();
-            let send = |bytes| self.groups.command(&group, bytes, attempt_timeout, limit.left());
+            let send = |bytes| self.groups_of::<V>().command(&group, bytes, attempt_timeout, limit.left());
             // This future is large. Pin it before it is wrapped, so that it is not copied.
             let sending = pin!(send_in_forms::<V, _>(self.groups.forms(), command, Some(id), target.hash.0, send));
             let outcome =
@@ -315,7 +322,7 @@ impl Dispatcher {
         let bytes = encode_query::<V>(query).map_err(malformed)?;
         while let Some((group, attempt_timeout)) = attempts.next(&route) {
             let mut moved = None;
-            let asked = self.groups.query(&group, bytes.clone(), reading, attempt_timeout);
+            let asked = self.groups_of::<V>().query(&group, bytes.clone(), reading, attempt_timeout);
             // Send any retry to the leader. A replica that lags would only give the same answer again.
             if let Reading::MaxAge(_) = reading {
                 reading = Reading::Latest;
@@ -342,7 +349,7 @@ impl Dispatcher {
         timeout: Duration,
     ) -> Result<V::Reply, CommandError> {
         let send = |id, left| {
-            let send = move |bytes| self.groups.command(group, bytes, left, left);
+            let send = move |bytes| self.groups_of::<V>().command(group, bytes, left, left);
             send_in_forms::<V, _>(self.groups.forms(), command, Some(id), 0, send)
         };
         reply_of::<V>(&self.session.run(group, None, timeout, || self.groups.now(), send).await?)
@@ -355,7 +362,7 @@ impl Dispatcher {
         query: &V::Query,
         timeout: Duration,
     ) -> Result<V::Answer, QueryError> {
-        send_query::<V, _>(query, |query| self.groups.query(group, query, Reading::Latest, timeout)).await
+        send_query::<V, _>(query, |query| self.groups_of::<V>().query(group, query, Reading::Latest, timeout)).await
     }
 
     /// Runs a command in the `keyspaces` group. Despite retries, the command runs at most once.

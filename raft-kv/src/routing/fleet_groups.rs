@@ -1,7 +1,8 @@
 //! Implements the dispatcher's `Groups` trait for a real *fleet*: the Raft groups of a cluster. Both nodes and clients
 //! use this implementation.
 
-use std::sync::Arc;
+use std::any::TypeId;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,9 +18,11 @@ pub(crate) struct FleetGroups<F> {
     pub(crate) client: GroupClient,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) forms: F,
+    /// A list with a copy for each type of value that has been used. It only grows, so requests need no lock.
+    pub(crate) typed: OnceLock<Box<(TypeId, Self)>>,
 }
 
-impl<F: Fn() -> u32 + Send + Sync + 'static> Groups for FleetGroups<F> {
+impl<F: Fn() -> u32 + Clone + Send + Sync + 'static> Groups for FleetGroups<F> {
     fn command<'a>(
         &'a self,
         group: &'a str,
@@ -41,6 +44,20 @@ impl<F: Fn() -> u32 + Send + Sync + 'static> Groups for FleetGroups<F> {
             Reading::MaxAge(age) => {
                 Box::pin(async move { client.query_with_staleness(&group, query, age, timeout).await })
             }
+        }
+    }
+
+    fn typed(&self, value: TypeId, create: fn(&GroupClient) -> GroupClient) -> &dyn Groups {
+        let mut next = &self.typed;
+        loop {
+            let (known, groups) = &**next.get_or_init(|| {
+                let (client, clock, forms) = (create(&self.client), self.clock.clone(), self.forms.clone());
+                Box::new((value, Self { client, clock, forms, typed: OnceLock::new() }))
+            });
+            if *known == value {
+                return groups;
+            }
+            next = &groups.typed;
         }
     }
 

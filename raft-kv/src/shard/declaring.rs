@@ -2,7 +2,8 @@
 
 use std::any::Any;
 
-use rafted_value::versioned_types::{FIRST_VERSION, Part, Versioned};
+use rafted_value::Parts;
+use rafted_value::versioned_types::{Part, Versioned};
 
 use super::Shard;
 use super::copying::Batch;
@@ -16,7 +17,7 @@ impl<K> Shard<K>
 where
     K: KeyedValue<Command: Versioned, Reply: Versioned, Query: Versioned, Answer: Versioned> + Versioned,
 {
-    const PARTS: &'static [&'static dyn Any] = &[
+    const ENCODED: &'static [&'static dyn Any] = &[
         &Part::<ShardCommand<K::Command>>::NEW,
         &Part::<ShardReply<K::Reply>>::NEW,
         &Part::<ShardQuery<K::Query>>::NEW,
@@ -28,20 +29,10 @@ where
         &Part::<K::Reply>::NEW,
     ];
 
-    /// Returns `KeyedValue::VERSION` for `versions!`.
-    pub const fn declared_version(oldest: u32) -> u32 {
-        assert!(
-            !K::FACTS.keeps_removed_variant,
-            "a stored value may still have the removed variant: write `#[removed(N, becomes = VALUE)]`"
-        );
-        let number = <(K, K::Command, K::Reply, K::Query, K::Answer) as Versioned>::NUMBER;
-        let version = if number > oldest { number } else { oldest };
-        assert!(oldest >= FIRST_VERSION && version <= SCHEMA_MASK, "a keyed value needs versions from 1 to 65,535");
-        version
-    }
-
-    /// Returns `KeyedValue::VERSIONS` for `versions!`.
-    pub const fn declared_versions(oldest: u32) -> KeyedVersions {
-        KeyedVersions { oldest, parts: Self::PARTS }
+    /// Implements `versions!`. Call this in a constant, so that a mistake is a compiler error.
+    pub const fn versions(oldest: u32, newest: u32) -> KeyedVersions<K> {
+        let parts = Parts::<K, K::Command, K::Reply, K::Query, K::Answer>::new(oldest).at_least(newest);
+        assert!(parts.version() <= SCHEMA_MASK, "the version of a keyed value exceeds 65,535: use smaller numbers");
+        KeyedVersions { parts, encoded: Self::ENCODED }
     }
 }

@@ -70,7 +70,7 @@ impl<K: KeyedValue> Shard<K> {
             let (found, known) = (chunk.schema, K::VERSION);
             let reason = format!("the chunk has values of version {found}, but this program has {known}");
             // The attributes of that version were deleted. A program that had them has installed this chunk.
-            if let Some(oldest) = K::VERSIONS.map(|versions| versions.oldest).filter(|oldest| found < *oldest) {
+            if let Some(oldest) = K::VERSIONS.map(|versions| versions.parts.oldest).filter(|oldest| found < *oldest) {
                 context.cannot_run(format_args!(
                     "keys of version {found} have moved here, but this program has `versions!({oldest}..)`: restore \
                      the attributes of the older versions"

@@ -52,12 +52,12 @@ pub(crate) fn reads_schema<K: KeyedValue>(schema: u32) -> bool {
 
 /// Returns the oldest schema that needs no `OlderForm`.
 pub(super) fn oldest_declared<K: KeyedValue>() -> u32 {
-    K::VERSIONS.map_or(K::VERSION, |versions| versions.oldest)
+    K::VERSIONS.map_or(K::VERSION, |versions| versions.parts.oldest)
 }
 
 /// If `schema` is an older one that `versions!` covers, returns the conversions of `T`. `declaring.rs` lists the types.
 pub(super) fn declared<K: KeyedValue, T: 'static>(schema: u32) -> Option<Part<T>> {
-    K::VERSIONS.filter(|versions| (versions.oldest..K::VERSION).contains(&schema))?.part()
+    K::VERSIONS.filter(|versions| (versions.parts.oldest..K::VERSION).contains(&schema))?.part()
 }
 
 pub(super) fn unknown<K: KeyedValue>(version: u32) -> UpgradeError {

@@ -245,6 +245,10 @@ fn no_leader(group: &str) -> NotHappened {
 }
 
 impl Groups for Arc<World> {
+    fn typed(&self, _: TypeId, _: fn(&GroupClient) -> GroupClient) -> &dyn Groups {
+        self
+    }
+
     fn forms(&self) -> u32 {
         Forms::NEWEST
     }

@@ -68,6 +68,27 @@ impl KeyedValue for Stock {
     }
 }
 
+rafted_value::messages! {
+    /// [`Stock`], after its attributes were deleted.
+    pub struct LastStock { count: u64, rows: Rows, owner: u128 }
+    pub struct LastCount { count: u32, owner: u128 }
+}
+
+impl KeyedValue for LastStock {
+    raft_kv::versions!(2..);
+    const NAME: &'static str = "stock";
+    type Command = ();
+    type Reply = LastCount;
+    type Query = ();
+    type Answer = ();
+
+    fn command(_: Option<&Self>, _: &str, (): ()) -> Outcome<Self, LastCount> {
+        unreachable!("the test sends only retries")
+    }
+
+    fn query(&self, _: &str, (): ()) {}
+}
+
 const OLD: u32 = Shard::<OldStock>::VERSION;
 
 fn named<C>(serial: u64, command: C) -> ShardCommand<C> {
@@ -120,6 +141,20 @@ fn a_retry_gets_its_reply_in_whichever_version_it_was_remembered() {
         let ShardReply::Ran(ran) = new.command_in(&at(4), named(serial, Change::Add(5))) else { panic!("{serial}") };
         assert_eq!((ran.reply, ran.repeated), (Count { count: 5, owner }, true));
     }
+}
+
+#[test]
+fn a_program_without_the_attributes_refuses_older_data() {
+    let mut new = replicas().1;
+    let read = Shard::<LastStock>::read_pieces(OLD, &mut PieceReader::of_list(&mut old_pieces(&new).into_iter()));
+    assert_eq!(read.unwrap_err(), UpgradeError::UnknownVersion { found: OLD, known: OLD + 1 });
+
+    new.command_in(&at(3), named(2, Change::Own(9)));
+    let mut last: Shard<LastStock> = decode(&encode(&new).unwrap()).unwrap();
+    assert_eq!(last.value("k"), Some(&LastStock { count: 5, rows: Rows::default(), owner: 9 }));
+    assert_eq!(last.command_in(&at(4), named(1, ())), ShardReply::Refused(Refused::AlreadyDone));
+    let ShardReply::Ran(ran) = last.command_in(&at(4), named(2, ())) else { panic!("the reply is gone") };
+    assert_eq!(ran.reply, LastCount { count: 5, owner: 9 });
 }
 
 #[test]
