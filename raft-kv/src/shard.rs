@@ -163,7 +163,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             queries: QueryLoads::default(),
             checkpoints: Checkpoints::default(),
             journal: Journal::default(),
-            size_check: SizeCheck::new::<K>(),
+            size_check: SizeCheck::default(),
         }
     }
 }

@@ -18,21 +18,23 @@ fn assert_converts<O: Wire, N: Versioned + PartialEq + Debug>(old: &O, new: &N) 
     assert_eq!(Part::<N>::NEW.write(1, new).unwrap(), bytes);
 }
 
-/// Returns the words of the item that begins with `start`, without those for which `is_skipped` returns `true`.
-fn words<'a>(source: &'a str, start: &str, is_skipped: fn(&str) -> bool) -> Vec<&'a str> {
+/// Returns the words of the enum that begins with `start`, without its comments and attributes.
+fn words<'a>(source: &'a str, start: &str) -> Vec<&'a str> {
     let item = source.split_once(start).unwrap().1;
-    let lines = item.lines().take_while(|line| *line != "    }").filter(|line| !line.trim().starts_with(['/', '#']));
-    let words = lines.flat_map(|line| line.split(|letter: char| !letter.is_alphanumeric() && letter != '_'));
-    words.filter(|word| !word.is_empty() && !is_skipped(word)).collect()
+    let lines =
+        item.lines().map(str::trim).take_while(|line| *line != "}").filter(|line| !line.starts_with(['/', '#']));
+    lines.flat_map(|line| line.split(|letter: char| !letter.is_alphanumeric() && letter != '_')).collect()
 }
 
 /// The compiler checks only that the lists are complete.
 #[test]
 fn the_envelopes_list_their_members_in_the_declared_order() {
-    let is_format = |word: &str| word.len() == 1 || word == "as" || word == "Encoded";
-    for name in ["enum ShardCommand<", "enum ShardReply<", "enum ShardQuery<", "enum ShardAnswer<"] {
-        let mut declared = words(include_str!("../message.rs"), name, |_| false).into_iter();
-        for member in words(include_str!("../message_versions.rs"), name, is_format) {
+    let declarations = concat!(include_str!("../message.rs"), include_str!("../pieces.rs"));
+    let lists = concat!(include_str!("../message_versions.rs"), include_str!("../pieces.rs"));
+    for name in ["ShardCommand", "ShardReply", "ShardQuery", "ShardAnswer", "Piece"] {
+        let mut declared = words(declarations, &format!("enum {name}<")).into_iter();
+        let listed = words(lists, &format!("    enum {name}<")).into_iter();
+        for member in listed.filter(|word| word.len() > 1 && !["as", "Encoded"].contains(word)) {
             assert!(declared.any(|word| word == member), "{name}: {member}");
         }
     }
