@@ -48,6 +48,7 @@ impl KeyedValue for OldStock {
 impl KeyedValue for Stock {
     raft_kv::versions!();
     const NAME: &'static str = "stock";
+    const PARKS: bool = true;
     type Command = Change;
     type Reply = Count;
     type Query = ();
@@ -158,6 +159,16 @@ fn a_program_without_the_attributes_refuses_older_data() {
 }
 
 #[test]
+fn a_key_is_parked_in_the_older_version() {
+    let mut new = replicas().1;
+    new.tidy_table(&at(3).with_version(OLD), u64::MAX);
+    assert_eq!(new.value("k"), None, "the key must be parked");
+    assert!(old_pieces(&new).concat().windows(11).any(|bytes| bytes == b"a note on k"));
+    new.command_in(&at(4), run("k", Change::Add(1)));
+    assert_eq!(new.value("k").map(|stock| stock.count), Some(6));
+}
+
+#[test]
 fn keys_move_in_the_older_version() {
     let ((mut old, mut new), transfer) = (replicas(), Transfer { workflow: 3, range: HashRange::ALL });
     let mut target = Shard::<Stock>::default();
@@ -194,6 +205,18 @@ fn a_usize_that_cannot_be_stored_fails_its_command_in_both_programs() {
 fn a_description_hides_the_private_fields_of_this_crate() {
     let text = describe::<(Stock, Policy)>().text();
     assert!(text.contains("Rows") && !text.contains("stamp") && !text.contains("min_shards"), "{text}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_with_other_types_is_refused_and_the_shard_continues() {
+    let world = simulated(3);
+    let nodes = start_all_with(&world, || KeyedTypes::new().with::<Stock>()).await;
+    let stock = nodes[0].create_keyspace::<Stock>("stock", exactly(1)).timeout(DEADLINE).await.unwrap();
+    let refused = nodes[1].keyspace::<LastStock>("stock").command("k", ()).timeout(DEADLINE).await;
+    let Err(KvError::NotHappened(NotHappened::Malformed(reason))) = &refused else { panic!("{refused:?}") };
+    assert!(reason.contains("Change"), "{reason}");
+    assert_eq!(stock.command("k", Change::Add(1)).timeout(DEADLINE).await, Ok(Count { count: 1, owner: 0 }));
+    stop_all(nodes).await;
 }
 
 #[tokio::test(start_paused = true)]
