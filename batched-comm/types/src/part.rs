@@ -99,6 +99,13 @@ impl<T: Wire> Part<T> {
     }
 }
 
+/// Returns the version since which `T` is as in `version`. A new meaning counts as a change. This is slow.
+pub fn last_change<T: Versioned>(version: u32) -> u32 {
+    let mut types = Types::new(version, Detail::Full);
+    T::describe(&mut types);
+    types.last_change()
+}
+
 fn read<T: Versioned>(version: u32, bytes: &[u8]) -> Result<T, ConversionError> {
     if const { T::FACTS.changed == FIRST_VERSION } {
         return Ok(decode(bytes)?);

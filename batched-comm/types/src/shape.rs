@@ -111,6 +111,13 @@ pub fn describe<T: Wire>() -> Description {
     types.finish(type_name::<T>(), encoded_size::<T>(), root)
 }
 
+/// Returns the highest number in the attributes of the types that [`describe`] finds, or 1. This is slow.
+pub fn newest_version<T: Wire>() -> u32 {
+    let mut types = Types::new(NEWEST, Detail::Full);
+    types.by_name(type_name::<T>());
+    types.last_change()
+}
+
 /// Collects the structs and enums that are encountered while a type is being described.
 pub struct Types {
     version: u32,
@@ -130,6 +137,15 @@ impl Types {
 
     pub(crate) fn detail(&self) -> Detail {
         self.detail
+    }
+
+    /// The highest version, up to the described one, in which a member of an encountered type begins or ends.
+    pub(crate) fn last_change(&self) -> u32 {
+        let variants = self.met.iter().flat_map(|(shape, ..)| shape.variants);
+        let numbers = variants.flat_map(|variant| {
+            variant.fields.iter().flat_map(|field| [field.since, field.until]).chain([variant.since, variant.until])
+        });
+        numbers.filter(|number| *number <= self.version).fold(1, u32::max)
     }
 
     pub(crate) fn finish(self, name: &str, size: usize, root: String) -> Description {
