@@ -8,13 +8,9 @@
 use rkyv::util::AlignedVec;
 
 use crate::compression::Unpacker;
-use crate::config::{Batching, Compression};
+use crate::config::{Batching, Compression, MAX_BATCH_BYTES};
 use crate::error::{EncodeError, SendError};
-use crate::frame::{self, ALIGNMENT, BATCH_HEADER_BYTES, Head, Kind};
-
-/// Appends a message's body to a buffer. This is a trait object rather than a type parameter. With a type parameter,
-/// every crate would compile its own copy of the sending code for each message type.
-pub(crate) type Encode<'a> = &'a (dyn Fn(&mut AlignedVec) -> Result<(), EncodeError> + Send + Sync);
+use crate::frame::{self, ALIGNMENT, BATCH_HEADER_BYTES, Head, Kind, Tag};
 
 /// A buffer that has grown beyond this capacity is freed instead of reused.
 const MAX_IDLE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
@@ -70,12 +66,17 @@ impl Batcher {
     pub(crate) fn push(
         &mut self,
         head: &Head<'_>,
+        tag: Tag<'_>,
         batching: &Batching,
         max_message_bytes: usize,
-        encode: Encode<'_>,
+        encode: &impl Fn(&mut AlignedVec) -> Result<(), EncodeError>,
     ) -> Result<Pushed, SendError> {
         let end = self.complete_bytes;
         self.buffer.resize(end, 0);
+        // A batch may exceed `MAX_BATCH_BYTES` by one message, but not by an outline as well.
+        if !tag.outline.is_empty() && end - self.last_start + tag.outline.len() > MAX_BATCH_BYTES {
+            self.open = false;
+        }
         if !self.open {
             self.buffer.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
         }
@@ -91,6 +92,9 @@ impl Batcher {
             self.buffer.resize(end, 0);
             return Err(SendError::TooLarge { given_bytes: body_bytes, max_bytes: max_message_bytes });
         }
+        if !tag.outline.is_empty() {
+            self.buffer.extend_from_slice(tag.outline);
+        }
         self.buffer.resize(self.buffer.len().next_multiple_of(ALIGNMENT), 0);
         if !self.open {
             self.open = true;
@@ -105,7 +109,7 @@ impl Batcher {
             _ => 1,
         };
         self.messages += 1;
-        let batch_bytes = self.write_headers(head, frame_start, body_bytes);
+        let batch_bytes = self.write_headers(head, tag, frame_start, body_bytes);
         self.complete_bytes = self.buffer.len();
         let is_full =
             self.last_deliveries >= batching.max_batch_messages() || batch_bytes >= batching.max_batch_bytes();
@@ -114,12 +118,12 @@ impl Batcher {
     }
 
     /// Writes the headers of a new frame and of its batch. Returns the size of the batch.
-    fn write_headers(&mut self, head: &Head<'_>, frame_start: usize, body_bytes: usize) -> usize {
+    fn write_headers(&mut self, head: &Head<'_>, tag: Tag<'_>, frame_start: usize, body_bytes: usize) -> usize {
         // The conversions to `u32` cannot overflow: a message has at most 8 MiB, and a batch has at most 1 MiB plus one
         // message.
         let frames_bytes = self.buffer.len() - self.last_start - BATCH_HEADER_BYTES;
         let batch_header = frame::batch_header(self.last_messages, frames_bytes as u32);
-        let frame_header = frame::frame_header(head, body_bytes as u32);
+        let frame_header = frame::frame_header(head, tag, body_bytes as u32);
         let name_start = frame_start + frame_header.len();
         let buffer = self.buffer.as_mut_slice();
         buffer[frame_start..name_start].copy_from_slice(&frame_header);
@@ -171,7 +175,7 @@ mod tests {
     }
 
     fn push(batcher: &mut Batcher, batching: &Batching, call: u64, body: &[u8]) -> Result<Pushed, SendError> {
-        batcher.push(&head(call), batching, MAX, &|buffer| {
+        batcher.push(&head(call), Tag::default(), batching, MAX, &|buffer: &mut AlignedVec| {
             buffer.extend_from_slice(body);
             Ok(())
         })
@@ -229,7 +233,7 @@ mod tests {
         let mut batcher = Batcher::default();
         push(&mut batcher, &batching, 1, b"x").unwrap();
         let panicking = std::panic::AssertUnwindSafe(|| {
-            batcher.push(&head(2), &batching, MAX, &|buffer| {
+            batcher.push(&head(2), Tag::default(), &batching, MAX, &|buffer: &mut AlignedVec| {
                 buffer.extend_from_slice(b"half");
                 panic!("planted")
             })
@@ -247,7 +251,7 @@ mod tests {
         assert_eq!(batcher.queued_bytes(), 0);
         push(&mut batcher, &batching, 2, b"x").unwrap();
         let reason = EncodeError { reason: "no".into() };
-        let failed = batcher.push(&head(3), &batching, MAX, &|buffer| {
+        let failed = batcher.push(&head(3), Tag::default(), &batching, MAX, &|buffer: &mut AlignedVec| {
             buffer.extend_from_slice(b"half");
             Err(reason.clone())
         });

@@ -153,6 +153,7 @@ impl Endpoint {
         let own = Introduction {
             name: identity.name().clone(),
             is_client: config.is_client(),
+            reads_outlines: true,
             cluster: None,
             instance,
             compressions: Compressions::OWN,

@@ -314,7 +314,7 @@ pub(crate) enum FrameError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("the message cannot be encoded: {reason}")]
 pub struct EncodeError {
-    /// The error from rkyv.
+    /// The error from rkyv, or the difference between the sender's type and the receiver's.
     pub reason: String,
 }
 
@@ -329,12 +329,12 @@ pub enum DecodeError {
         /// The expected number.
         expected: u32,
     },
-    /// The bytes failed validation.
+    /// The bytes failed validation, or their sender has another type.
     #[error("the bytes are not a valid {what}: {reason}")]
     Invalid {
         /// The expected type.
         what: &'static str,
-        /// The error from rkyv.
+        /// The error from rkyv, or the difference between the sender's type and the receiver's.
         reason: String,
     },
 }
@@ -382,7 +382,7 @@ pub enum SendError {
         /// The limit.
         max_bytes: usize,
     },
-    /// The value could not be encoded.
+    /// The value could not be encoded, or the receiver of a call has another version of its type, and refused it.
     #[error(transparent)]
     Encode(#[from] EncodeError),
     /// The receiver has no such mailbox.

@@ -7,9 +7,13 @@
 //! ```text
 //! lane   = hello, batch, batch, ...
 //! batch  = magic u16 | version u8 | compression u8 | messages u32 | wire_bytes u32 | raw_bytes u32, frame, ...
-//! frame  = kind u8 | mailbox_bytes u8 | 0 u16 | type u32 | call u64 | body_bytes u32 | 0 u32,
-//!          mailbox, zeros to 16, body, zeros to 16
+//! frame  = kind u8 | mailbox_bytes u8 | outline u16 | type u32 | call u64 | body_bytes u32 | outline_bytes u32,
+//!          mailbox, zeros to 16, body, outline's text, zeros to 16
 //! ```
+//!
+//! An [*outline*](crate::outline) describes the type of the body. The field `outline` is its
+//! [number on this lane](crate::lane_outlines), and only the first frame with a number has the text. Both `outline` and
+//! `outline_bytes` are 0 for plain bytes, and for a receiver whose hello does not announce that it reads outlines.
 //!
 //! The compression is 0 (none), 1 (LZ4) or 2 (zstd); see [`compression`](crate::compression). The field `messages` is
 //! the number of frames in the batch, and `raw_bytes` is their total uncompressed length. Without compression, the
@@ -54,6 +58,9 @@ pub(crate) const MAILBOX_SEPARATOR: char = ',';
 /// The maximum total length of the names in a [`Kind::CastMany`], including separators.
 pub(crate) const MAX_JOINED_NAMES_BYTES: usize = 255;
 
+/// The maximum length of an outline's text.
+pub(crate) const MAX_OUTLINE_BYTES: usize = 256 * 1024;
+
 const MAGIC: u16 = 0xba7c;
 const VERSION: u8 = 1;
 
@@ -68,6 +75,7 @@ pub(crate) enum Kind {
     /// The answer to a call.
     Reply = 3,
     /// Tells the caller that its call will get no answer. The frame's `type` field holds the reason, a [`Refused`].
+    /// If the receiver has refused the call's outline, the body has the explanation as text.
     Refused = 4,
     /// A cast to several mailboxes, whose names are joined by [`MAILBOX_SEPARATOR`].
     CastMany = 5,
@@ -135,10 +143,20 @@ pub(crate) struct Head<'a> {
     pub call: u64,
 }
 
+/// The reference from a frame to the outline of its body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Tag<'a> {
+    /// The outline's number on the lane, or 0 if the body has no outline.
+    pub number: u16,
+    /// The outline's text. It is empty if an earlier frame had the text.
+    pub outline: &'a [u8],
+}
+
 /// A frame in a received batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
     pub head: Head<'a>,
+    pub tag: Tag<'a>,
     pub body: &'a [u8],
 }
 
@@ -176,14 +194,16 @@ fn packed_header(messages: u32, compression: Compression, wire_bytes: u32, raw_b
 }
 
 /// The header of a frame whose body has `body_bytes` bytes.
-pub(crate) fn frame_header(head: &Head<'_>, body_bytes: u32) -> [u8; FRAME_HEADER_BYTES] {
+pub(crate) fn frame_header(head: &Head<'_>, tag: Tag<'_>, body_bytes: u32) -> [u8; FRAME_HEADER_BYTES] {
     let mut header = [0; FRAME_HEADER_BYTES];
     header[0] = head.kind as u8;
     // A single name has at most 64 bytes, and joined names have at most 255.
     header[1] = head.mailbox.len() as u8;
+    header[2..4].copy_from_slice(&tag.number.to_le_bytes());
     header[4..8].copy_from_slice(&head.type_number.to_le_bytes());
     header[8..16].copy_from_slice(&head.call.to_le_bytes());
     header[16..20].copy_from_slice(&body_bytes.to_le_bytes());
+    header[20..24].copy_from_slice(&(tag.outline.len() as u32).to_le_bytes());
     header
 }
 
@@ -339,13 +359,20 @@ fn split_frame(bytes: &[u8]) -> Result<(Frame<'_>, &[u8]), FrameError> {
     if kind == Kind::CastMany && !is_name_list(mailbox) {
         return Err(FrameError::MailboxName);
     }
+    let outline_bytes = number_u32(header, 20) as usize;
+    if outline_bytes > MAX_OUTLINE_BYTES {
+        let max = MAX_OUTLINE_BYTES as u64;
+        return Err(FrameError::Length { what: "a description", given: outline_bytes as u64, max });
+    }
     let body_start = body_offset(mailbox);
-    let end = (body_start + body_bytes).next_multiple_of(ALIGNMENT);
-    let (Some(body), Some(rest)) = (bytes.get(body_start..body_start + body_bytes), bytes.get(end..)) else {
+    let end = body_start + body_bytes + outline_bytes;
+    let (Some(content), Some(rest)) = (bytes.get(body_start..end), bytes.get(end.next_multiple_of(ALIGNMENT)..)) else {
         return Err(short);
     };
+    let (body, outline) = content.split_at(body_bytes);
+    let tag = Tag { number: u16::from_le_bytes([header[2], header[3]]), outline };
     let head = Head { kind, mailbox, type_number: number_u32(header, 4), call: number_u64(header, 8) };
-    Ok((Frame { head, body }, rest))
+    Ok((Frame { head, tag, body }, rest))
 }
 
 /// Whether `joined` is a valid list of mailboxes for a [`Kind::CastMany`]. Empty names are not valid.
@@ -369,7 +396,7 @@ mod tests {
     use super::*;
 
     fn frame(head: &Head<'_>, body: &[u8]) -> Vec<u8> {
-        let mut bytes = frame_header(head, body.len() as u32).to_vec();
+        let mut bytes = frame_header(head, Tag::default(), body.len() as u32).to_vec();
         bytes.extend_from_slice(head.mailbox.as_bytes());
         bytes.resize(body_offset(head.mailbox), 0);
         bytes.extend_from_slice(body);
@@ -414,6 +441,16 @@ mod tests {
             03000000000000000f0e0d0c0b0a0000
             00000000000000000000000000000000"#]]
         .assert_eq(&hex(&bytes));
+    }
+
+    #[test]
+    fn golden_bytes_of_a_frame_with_an_outline() {
+        let tag = Tag { number: 0x0102, outline: b"text" };
+        let header = frame_header(&CALL, tag, 5);
+        assert_eq!(hex(&header), "02040201040302010700000000000000\n0500000004000000");
+        let mut bytes = frame(&CALL, b"hellotext");
+        bytes[..FRAME_HEADER_BYTES].copy_from_slice(&header);
+        assert_eq!(split_frame(&bytes).unwrap().0, Frame { head: CALL, tag, body: b"hello" });
     }
 
     #[test]
@@ -562,7 +599,7 @@ mod tests {
     #[test]
     fn garbage_is_an_error_that_says_what_is_wrong() {
         let good = batch(&[frame(&CALL, b"hello")]);
-        let rows: [(usize, u8, &str); 13] = [
+        let rows: [(usize, u8, &str); 14] = [
             (0, 0xff, "a batch begins with 0xbaff instead of 0xba7c"),
             (2, 9, "batch version 9 is not supported, only version 1 is"),
             (3, 1, "a compressed batch cannot be unpacked: compression has not made it smaller"),
@@ -576,6 +613,7 @@ mod tests {
             (17, 0, "a mailbox's name is not valid"),
             (17, 200, "a mailbox's name is not valid"),
             (35, 0xff, "a message of 4278190085 bytes: at most 8388608 are allowed"),
+            (39, 0xff, "a description of 4278190080 bytes: at most 262144 are allowed"),
         ];
         for (offset, value, expected) in rows {
             let mut bytes = good.clone();

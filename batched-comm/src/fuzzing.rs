@@ -1,13 +1,18 @@
 //! Properties that must hold for any received bytes. The fuzz targets in `fuzz/` check them, and unit tests also check
 //! them on the fuzz targets' seed inputs. This module is not part of normal builds.
 
+use rkyv::util::AlignedVec;
+
 use crate::batcher::{Batcher, Batches};
 use crate::compression::{Compressions, Unpacker};
 use crate::config::{Batching, MAX_BATCH_BYTES, MAX_MESSAGE_BYTES};
+use crate::content::choose_copy;
 use crate::error::Refusal;
 use crate::frame::{self, ALIGNMENT, BATCH_HEADER_BYTES, Frame, MAX_BATCH_FRAMES_BYTES};
 use crate::hello::{self, Introduction, MAX_HELLO_BYTES, PREFIX_BYTES};
+use crate::lane_outlines::ReceivedOutlines;
 use crate::name::ClusterId;
+use crate::outline::Outline;
 
 /// Decodes `bytes` as a sequence of batches, as the receiving side of a connection does.
 ///
@@ -50,7 +55,13 @@ pub fn frame_decoder(bytes: &[u8]) {
 }
 
 fn check_frames(frames: &[Frame<'_>]) {
+    let mut outlines = ReceivedOutlines::default();
     for frame in frames {
+        if outlines.receive(frame.tag).is_ok()
+            && let Some(announced) = outlines.label(frame.tag.number).announced()
+        {
+            check_outline(&announced.text, frame.body);
+        }
         assert!(frame.body.len() <= MAX_MESSAGE_BYTES);
         if frame.head.kind == frame::Kind::Cluster
             && let Ok(cluster) = frame::decode_cluster(frame.body)
@@ -59,6 +70,17 @@ fn check_frames(frames: &[Frame<'_>]) {
         }
     }
     check_round_trip(frames);
+}
+
+/// The receiver's outline, with which all received outlines are compared.
+const OUTLINE: &str = "# converted 2\nmessage\t1\tbody\t1\tu8\nmessage\t2\tbody\t8\t#0\n\tA\n\t\t\n\t\t\ta\tVec<#0>\n";
+
+fn check_outline(text: &str, body: &[u8]) {
+    let (Some(own), Some(sender)) = (Outline::parse(OUTLINE), Outline::parse(text)) else { return };
+    if let Ok((version, archive)) = own.accept(&sender).and_then(|agreement| choose_copy(&agreement.read_as, body)) {
+        assert!((1..=2).contains(&version), "only a known version is read");
+        assert!((archive.as_ptr() as usize - body.as_ptr() as usize).is_multiple_of(ALIGNMENT));
+    }
 }
 
 /// Checks that decoding a prefix of `bytes` either reports an incomplete batch, or gives the same result as decoding
@@ -79,7 +101,7 @@ fn check_round_trip(frames: &[Frame<'_>]) {
     let Ok(limits) = limits.and_then(|limits| limits.with_max_batch_messages(u16::MAX.into())) else { return };
     let mut batcher = Batcher::default();
     for frame in frames {
-        let pushed = batcher.push(&frame.head, &limits, MAX_MESSAGE_BYTES, &|buffer| {
+        let pushed = batcher.push(&frame.head, frame.tag, &limits, MAX_MESSAGE_BYTES, &|buffer: &mut AlignedVec| {
             buffer.extend_from_slice(frame.body);
             Ok(())
         });
@@ -126,6 +148,7 @@ pub fn hello(bytes: &[u8]) {
     let own = Introduction {
         name,
         is_client: false,
+        reads_outlines: false,
         cluster: Some(ClusterId { id: 1, generation: 2 }),
         instance: 3,
         compressions: Compressions::default(),
@@ -160,7 +183,7 @@ mod tests {
     use super::*;
     use crate::compression::Packer;
     use crate::config::Compression;
-    use crate::frame::{Head, Kind};
+    use crate::frame::{Head, Kind, Tag};
     use crate::hello::Purpose;
 
     const CALL: Head<'static> = Head { kind: Kind::Call, mailbox: "in", type_number: 7, call: 1 << 32 };
@@ -176,7 +199,7 @@ mod tests {
                 buffer.extend_from_slice(body);
                 Ok(())
             };
-            batcher.push(head, limits, MAX_MESSAGE_BYTES, &body).unwrap();
+            batcher.push(head, Tag::default(), limits, MAX_MESSAGE_BYTES, &body).unwrap();
         }
         batcher.take(Batches::default()).buffer.to_vec()
     }
@@ -187,6 +210,7 @@ mod tests {
         let node = |cluster| Introduction {
             name: "n1".parse().unwrap(),
             is_client: false,
+            reads_outlines: false,
             cluster,
             instance: 9,
             compressions: Compressions::default(),
@@ -208,6 +232,12 @@ mod tests {
             batch.pack(compression, &mut Packer::default(), &mut out);
             out.to_vec()
         };
+        let (mut outlined, tag) = (Batcher::default(), Tag { number: 1, outline: OUTLINE.as_bytes() });
+        let two_empty_copies = |buffer: &mut AlignedVec| {
+            buffer.extend_from_slice(&[0; 32]);
+            Ok(())
+        };
+        outlined.push(&CALL, tag, &one, MAX_MESSAGE_BYTES, &two_empty_copies).unwrap();
         let frames = [
             ("lz4", packed(Compression::Lz4)),
             #[cfg(feature = "zstd")]
@@ -215,6 +245,7 @@ mod tests {
             ("one_batch", batches(&all, &Batching::default())),
             ("a_batch_each", batches(&all, &one)),
             ("cut", cut),
+            ("outline", outlined.take(Batches::default()).buffer.to_vec()),
             ("empty_batch", frame::batch_header(0, 0).to_vec()),
         ];
         let refused = Refusal::Malformed("no".into());

@@ -17,7 +17,8 @@
 //! The bits of `flags` describe the sender. Bit `0x1` is set if the sender belongs to a cluster. Bit `0x2` is set if it
 //! can decompress LZ4, and bit `0x4` if it can decompress zstd. A node uses only algorithms that the other node can
 //! decompress. Bit `0x8` is set if the sender is a *client*: an endpoint that cannot be dialled. A client may use the
-//! same certificate, and thus the same `name`, as other processes.
+//! same certificate, and thus the same `name`, as other processes. Bit `0x10` is set if the sender reads
+//! [outlines](crate::outline), which describe the types of messages.
 
 use thiserror::Error;
 
@@ -44,6 +45,7 @@ const HAS_CLUSTER: u8 = 1;
 const UNPACKS_LZ4: u8 = 2;
 const UNPACKS_ZSTD: u8 = 4;
 const IS_CLIENT: u8 = 8;
+const READS_OUTLINES: u8 = 16;
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +66,8 @@ pub(crate) struct Introduction {
     /// [`Introduction::known_as`], which adds the instance number if the sender is a client.
     pub name: NodeName,
     pub is_client: bool,
+    /// Whether frames to the node may describe their types. Earlier releases cannot read such frames.
+    pub reads_outlines: bool,
     pub cluster: Option<ClusterId>,
     pub instance: u64,
     /// The compression algorithms that the node can decompress.
@@ -175,6 +179,7 @@ fn encode(magic: [u8; 4], code: u8, own: &Introduction, text: &str) -> Vec<u8> {
         (own.compressions.lz4, UNPACKS_LZ4),
         (own.compressions.zstd, UNPACKS_ZSTD),
         (own.is_client, IS_CLIENT),
+        (own.reads_outlines, READS_OUTLINES),
     ];
     out.push(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
     out.extend_from_slice(&(name.len() as u16).to_le_bytes());
@@ -211,7 +216,8 @@ fn decode(magic: [u8; 4], bytes: &[u8]) -> Result<(u8, Introduction, String), He
     let cluster = frame::decode_cluster(&fixed[16..40]).ok().filter(|_| has(HAS_CLUSTER));
     let compressions = Compressions { lz4: has(UNPACKS_LZ4), zstd: has(UNPACKS_ZSTD) };
     let (is_client, instance) = (has(IS_CLIENT), frame::number_u64(fixed, 40));
-    Ok((fixed[8], Introduction { name, is_client, cluster, instance, compressions }, text.to_owned()))
+    let reads_outlines = has(READS_OUTLINES);
+    Ok((fixed[8], Introduction { name, is_client, reads_outlines, cluster, instance, compressions }, text.to_owned()))
 }
 
 #[cfg(test)]
@@ -221,7 +227,7 @@ mod tests {
     fn own(cluster: Option<u128>) -> Introduction {
         let cluster = cluster.map(|id| ClusterId { id, generation: 3 });
         let (name, compressions) = ("n1".parse().unwrap(), Compressions::default());
-        Introduction { name, is_client: false, cluster, instance: 0x1122, compressions }
+        Introduction { name, is_client: false, reads_outlines: false, cluster, instance: 0x1122, compressions }
     }
 
     #[test]
@@ -238,7 +244,7 @@ mod tests {
             let mut bytes = encode_hello(&node, Purpose::Lane);
             table += &format!("{cluster:?} lz4 {lz4} zstd {zstd} client {is_client}: {}\n", bytes[9]);
             // A flag of a later version is ignored.
-            bytes[9] |= 0xf0;
+            bytes[9] |= 0xe0;
             assert_eq!(decode_hello(&bytes), Ok((node.clone(), Purpose::Lane)));
             let answer = encode_answer(&node, Ok(()));
             assert_eq!((answer[9], decode_answer(&answer, &own(None))), (bytes[9] & 15, Ok((node, Ok(())))));
@@ -251,6 +257,9 @@ mod tests {
             None lz4 false zstd false client true: 8
         "#]]
         .assert_eq(&table);
+        let node = Introduction { reads_outlines: true, ..own(None) };
+        let bytes = encode_hello(&node, Purpose::Lane);
+        assert_eq!((bytes[9], decode_hello(&bytes)), (0x10, Ok((node, Purpose::Lane))));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/metrics.md#transport
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Security]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md
+//! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/types/README.md
 #![doc = include_str!("../README.md")]
 
 #[cfg(any(test, fuzzing))]
@@ -19,7 +20,11 @@ mod typed_mailbox;
 mod mailbox;
 mod outbox;
 mod wait_queue;
+mod lane_outlines;
+mod content;
 mod message;
+mod format;
+mod outline;
 mod connection;
 mod closing;
 mod calls;
@@ -41,11 +46,12 @@ pub mod text;
 mod sync;
 
 pub use rkyv;
+pub use versioned_types::{Wire, messages};
 
 pub use config::{Batching, Compression, EndpointConfig, EndpointConfigBuilder};
 pub use endpoint::{Endpoint, Sender};
 pub use mailbox::{Incoming, Mailbox, ReplyHandle};
-pub use message::{Body, Message, Request, Wire};
+pub use message::{Body, Message, Request};
 pub use name::{Address, MailboxName, NodeName};
 pub use peer::{DownReason, PeerEvent, PeerState, PeerStatus};
 #[doc(inline)]
@@ -93,3 +99,12 @@ pub use {
     message::{decode, encode},
     name::ClusterId,
 };
+
+/// The items that `versions!` and `fleet-workers` use.
+#[doc(hidden)]
+pub mod formats {
+    pub use versioned_types::describe;
+
+    pub use crate::format::Format;
+    pub use crate::message::{NoReplyVersions, ReplyProbe, ReplyVersions, converted};
+}

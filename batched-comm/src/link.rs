@@ -543,6 +543,7 @@ mod tests {
         let introduction = |name: &str, id| Introduction {
             name: name.parse().unwrap(),
             is_client: false,
+            reads_outlines: true,
             cluster: Some(ClusterId { id, generation: 1 }),
             instance: 1,
             compressions: Compressions::default(),

@@ -14,17 +14,20 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::time::Instant;
+use versioned_types::Wire;
 
+use crate::content;
 use crate::error::{DecodeError, EncodeError, MailboxError, SendError};
+use crate::format::{Format, Label};
 use crate::frame::Refused;
-use crate::message::{self, Body, Message, Request, Wire};
+use crate::message::{Body, Message, Request, format_of};
 use crate::name::{MailboxName, NodeName};
 use crate::sync::{RwLock, RwLockReadGuard};
 
 pub(crate) use queue::{Arrived, GatheredMessages, Run};
 use queue::{Queue, TakenMessages};
-pub(crate) use reply::Answer;
 pub use reply::ReplyHandle;
+pub(crate) use reply::{Answer, Caller};
 
 /// The maximum capacity of a mailbox, in messages.
 pub const MAX_MAILBOX_CAPACITY: usize = 1 << 20;
@@ -110,8 +113,9 @@ impl Mailbox {
     }
 
     fn next_taken(&mut self) -> Option<Incoming> {
-        let (from, Arrived { type_number, body, reply, at }) = self.taken.next(&self.queue)?;
-        Some(Incoming { from, type_number, body, reply, at })
+        let (from, Arrived { type_number, body, label, reply, at, .. }) = self.taken.next(&self.queue)?;
+        let reply = reply.map(|caller| ReplyHandle::new(caller, &label));
+        Some(Incoming { from, type_number, body, label, reply, at })
     }
 }
 
@@ -133,7 +137,8 @@ impl fmt::Debug for Mailbox {
 }
 
 /// A received message. If it is a call, and is dropped without a reply, the caller gets
-/// [`CallError::Unanswered`](crate::error::CallError::Unanswered).
+/// [`CallError::Unanswered`](crate::error::CallError::Unanswered). But if [`Incoming::decode`] has refused the
+/// sender's type, and you have not read the message in another way, the caller gets the reason for that refusal.
 #[derive(Debug)]
 pub struct Incoming {
     /// The node that sent the message. Its certificate was checked.
@@ -141,13 +146,16 @@ pub struct Incoming {
     /// The number that identifies the message's type: its [`Message::TYPE`].
     pub type_number: u32,
     body: Body,
+    label: Label,
     reply: Option<ReplyHandle>,
     at: Instant,
 }
 
 impl Incoming {
-    /// The bytes of the message. They are 16-byte aligned.
+    /// The bytes of the message. They are 16-byte aligned. The sender's type is not checked, so use
+    /// [`Incoming::decode`] or [`Incoming::access`] for a [`Message`].
     pub fn body(&self) -> &[u8] {
+        self.reply.iter().for_each(ReplyHandle::note_read);
         &self.body
     }
 
@@ -165,12 +173,53 @@ impl Incoming {
     /// Decodes the message as an `M`.
     ///
     /// # Errors
-    /// If the message's type number is not `M::TYPE`, or if its bytes are not a valid `M`.
+    /// If the message's type number is not `M::TYPE`, if the sender has another type that cannot be
+    /// [converted](crate#changing-a-message), or if the bytes are not a valid `M`.
     pub fn decode<M: Message>(&self) -> Result<M, DecodeError> {
+        let own = format_of::<M>();
+        content::read(own, self.archive::<M>(own)?)
+    }
+
+    /// Checks the message like [`Incoming::decode`], and returns its archive without copying it.
+    ///
+    /// # Errors
+    /// The errors of [`Incoming::decode`]. It is also an error if the message needs a conversion.
+    pub fn access<M: Message>(&self) -> Result<&M::Archived, DecodeError> {
+        let own = format_of::<M>();
+        let ((version, archive), present) = (self.archive::<M>(own)?, own.outline.present());
+        if version < present {
+            let reason = format!("the message has version {version}, not {present}: use `decode`, which converts it");
+            return Err(content::invalid::<M>(reason));
+        }
+        rkyv::access::<M::Archived, rkyv::rancor::Error>(archive).map_err(content::invalid::<M>)
+    }
+
+    #[inline]
+    fn archive<M: Message>(&self, own: &'static Format) -> Result<(u32, &[u8]), DecodeError> {
         if self.type_number != M::TYPE {
             return Err(DecodeError::OtherType { given: self.type_number, expected: M::TYPE });
         }
-        message::decode(&self.body)
+        let archive = content::archive(own, (&self.body[..], &self.label), &self.from);
+        match (&self.reply, &archive) {
+            (Some(reply), Ok(_)) => reply.note_format(own),
+            (Some(reply), Err(reason)) => reply.note_refusal(reason),
+            (None, _) => {}
+        }
+        archive.map_err(content::invalid::<M>)
+    }
+
+    /// Compares the types of the encoded values in the message with `own`, if the sender has described them.
+    ///
+    /// # Errors
+    /// If the types differ. The error has the difference, which is also logged.
+    #[doc(hidden)]
+    pub fn check_carried(&self, own: &'static Format) -> Result<(), String> {
+        let sender = self.label.announced().filter(|sender| !self.label.is(own) && sender.is_carried());
+        let Some(sender) = sender else { return Ok(()) };
+        own.accept(sender, &self.from).map(drop).inspect_err(|reason| {
+            own.warn_of_refusal(&self.from, reason);
+            self.reply.iter().for_each(|reply| reply.note_refusal(reason));
+        })
     }
 
     /// Answers a call with an `R::Reply`, where `R` is the type of the request. If the message is not a call, the
@@ -197,6 +246,7 @@ impl Incoming {
 
     fn check_request_type<R: Request>(&self) -> Result<(), SendError> {
         if self.type_number == R::TYPE {
+            self.reply.iter().for_each(|reply| reply.note_format(format_of::<R>()));
             return Ok(());
         }
         let reason =
@@ -206,9 +256,8 @@ impl Incoming {
 
     /// Answers a call with any value. If the message is not a call, the answer is dropped. This never waits.
     ///
-    /// An answer has no type number. If the caller expects a different type, it gets a decoding error. Worse, if the
-    /// bytes happen to be valid for the expected type, it gets a wrong value. So prefer [`Incoming::answer`] for a
-    /// [`Request`].
+    /// If the caller expects a different type, it gets a decoding error. Prefer [`Incoming::answer`] for a [`Request`],
+    /// because the compiler then checks the type.
     ///
     /// # Errors
     /// If the answer cannot be encoded or is too large, or if the send queue to the caller is full. In these cases, the
@@ -247,6 +296,7 @@ impl Incoming {
 
     /// Splits the message into its sender, type number, body and reply handle. Only a call has a reply handle.
     pub fn into_parts(self) -> (NodeName, u32, Body, Option<ReplyHandle>) {
+        self.reply.iter().for_each(ReplyHandle::note_read);
         (self.from, self.type_number, self.body, self.reply)
     }
 }
@@ -333,7 +383,7 @@ mod tests {
     use super::*;
 
     fn cast(body: &[u8]) -> Arrived {
-        Arrived { type_number: 1, body: Body::copy_from(body), reply: None, at: Instant::now() }
+        Arrived::cast(Body::copy_from(body))
     }
 
     fn n1() -> NodeName {
@@ -462,14 +512,14 @@ mod tests {
         let mailbox = registry.register("a", 2).unwrap();
         let node: NodeName = "n1".parse().unwrap();
         let (sender, mut receiver) = oneshot::channel();
-        let reply = ReplyHandle::local(node.clone(), sender, 100);
-        let call = Arrived { type_number: 1, body: Body::default(), reply: Some(reply), at: Instant::now() };
+        let reply = Caller::local(node.clone(), sender, 100);
+        let call = Arrived { reply: Some(reply), ..cast(b"") };
         assert!(registry.mailboxes().deliver("a", &n1(), || call).is_ok());
         drop(mailbox);
         let answer = receiver.try_recv().unwrap();
         assert!(matches!(answer, Answer::Refused(Refused::UnknownMailbox)));
         let (sender, mut receiver) = oneshot::channel();
-        drop(ReplyHandle::local(node, sender, 100));
+        drop(Caller::local(node, sender, 100));
         let answer = receiver.try_recv().unwrap();
         assert!(matches!(answer, Answer::Refused(Refused::Unanswered)));
     }

@@ -1,55 +1,104 @@
 //! Messages and their encoding. A message is a value that rkyv can serialize. Each message type is identified by a
 //! number.
 //!
-//! To define a message type, derive rkyv's traits, and implement `Message` with a number of your choice. [`Wire`] is
-//! implemented automatically.
+//! To define a message type, declare it in `messages!`, and implement `Message` with a number of your choice.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::ops::Deref;
 
-use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
-use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::Error;
 use rkyv::ser::Serializer;
-use rkyv::ser::allocator::ArenaHandle;
 use rkyv::ser::sharing::Share;
 use rkyv::util::{AlignedVec, with_arena};
-use rkyv::{Archive, Deserialize, Serialize};
+use versioned_types::wire::check_sizes;
+use versioned_types::{FIRST_VERSION, Versioned, Wire};
 
 use crate::error::{DecodeError, EncodeError};
-
-/// A value that can be sent. Every type that derives rkyv's `Archive`, `Serialize` and `Deserialize` implements this
-/// trait automatically.
-pub trait Wire:
-    Sized
-    + Send
-    + Sync
-    + 'static
-    + for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>
-    + Archive<Archived: for<'a> CheckBytes<HighValidator<'a, Error>> + Deserialize<Self, HighDeserializer<Error>>>
-{
-}
-
-impl<T> Wire for T where
-    T: Sized
-        + Send
-        + Sync
-        + 'static
-        + for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>
-        + Archive<Archived: for<'a> CheckBytes<HighValidator<'a, Error>> + Deserialize<T, HighDeserializer<Error>>>
-{
-}
+use crate::format::Format;
 
 /// A message, with a number by which the receiver recognizes its type.
 pub trait Message: Wire {
     /// The number of this type. Never use it for another type.
     const TYPE: u32;
+
+    /// Builds the format with the conversions. [`versions!`](crate::versions) sets this constant.
+    #[doc(hidden)]
+    const CONVERTED_FORMAT: Option<fn() -> Format> = None;
 }
 
 /// A message that gets an answer.
 pub trait Request: Message {
     /// The type of the answer.
     type Reply: Wire;
+}
+
+/// Converts a message and its reply between the versions that their attributes declare. Write it in `impl Message`.
+///
+/// ```
+/// batched_comm::messages! {
+///     pub struct Pay { cents: u64, #[since(2)] fee: u64 }
+/// }
+///
+/// impl batched_comm::Message for Pay {
+///     const TYPE: u32 = 1;
+///     batched_comm::versions!();
+/// }
+/// ```
+///
+/// Once all programs have version 2, write `versions!(2..);`, and delete the attributes up to that number. See
+/// [Changing a message](crate#changing-a-message).
+#[macro_export]
+macro_rules! versions {
+    () => {
+        $crate::versions!(1..);
+    };
+    ($oldest:literal ..) => {
+        const CONVERTED_FORMAT: ::core::option::Option<fn() -> $crate::formats::Format> =
+            ::core::option::Option::Some(|| {
+                #[allow(unused_imports)]
+                use $crate::formats::NoReplyVersions as _;
+                $crate::formats::converted::<Self>($oldest, <$crate::formats::ReplyProbe<Self>>::VERSIONS)
+            });
+    };
+}
+
+/// The newest version of a reply, and the function that builds its format.
+pub struct ReplyVersions(u32, fn(u32, u32) -> Format);
+
+/// Finds out whether `M` has a reply with known versions, because an inherent constant hides that of a trait.
+pub struct ReplyProbe<M>(PhantomData<M>);
+
+impl<R: Request<Reply: Versioned>> ReplyProbe<R> {
+    /// The versions of the reply.
+    pub const VERSIONS: Option<ReplyVersions> =
+        Some(ReplyVersions(<R::Reply as Versioned>::FACTS.changed, Format::converted::<R::Reply>));
+}
+
+/// The fallback of [`ReplyProbe`].
+pub trait NoReplyVersions {
+    /// The message has no reply, or the reply's type is not declared in `messages!`.
+    const VERSIONS: Option<ReplyVersions> = None;
+}
+
+impl<M> NoReplyVersions for ReplyProbe<M> {}
+
+/// Builds the format of a message with `versions!`. The message and its reply have the same range of versions.
+pub fn converted<M: Versioned>(oldest: u32, reply: Option<ReplyVersions>) -> Format {
+    let oldest = oldest.max(FIRST_VERSION);
+    let newest = M::FACTS.newest(oldest).max(reply.as_ref().map_or(oldest, |reply| reply.0));
+    let mut format = Format::converted::<M>(oldest, newest);
+    format.reply = reply.map(|ReplyVersions(_, build)| Box::new(build(oldest, newest)));
+    format
+}
+
+#[inline]
+pub(crate) fn format_of<M: Message>() -> &'static Format {
+    match M::CONVERTED_FORMAT {
+        // The key `M` belongs to the plain format, which `M` has as the reply to another message.
+        Some(build) => Format::cached::<fn() -> M>(build),
+        None => Format::plain::<M>(),
+    }
 }
 
 /// The maximum number of bytes that a `Body` stores inline. Larger bodies are on the heap. That is slow, because the
@@ -149,22 +198,10 @@ pub fn decode<T: Wire>(bytes: &[u8]) -> Result<T, DecodeError> {
         .map_err(|error| DecodeError::Invalid { what: std::any::type_name::<T>(), reason: error.to_string() })
 }
 
-/// Returns a function that encodes `value` at the end of a buffer.
-pub(crate) fn value_encoder<T: Wire>(value: &T) -> impl Fn(&mut AlignedVec) -> Result<(), EncodeError> + Send + Sync {
-    move |buffer| encode_into(value, buffer)
-}
-
-/// Returns a function that appends `bytes` to a buffer.
-pub(crate) fn bytes_encoder(bytes: &[u8]) -> impl Fn(&mut AlignedVec) -> Result<(), EncodeError> + Send + Sync {
-    move |buffer| {
-        buffer.extend_from_slice(bytes);
-        Ok(())
-    }
-}
-
 /// Appends the value to `buffer`, whose length must be a multiple of 16. If the value's `Serialize` implementation
 /// returns an error or panics, `buffer` keeps its old content.
-fn encode_into<T: Wire>(value: &T, buffer: &mut AlignedVec) -> Result<(), EncodeError> {
+pub(crate) fn encode_into<T: Wire>(value: &T, buffer: &mut AlignedVec) -> Result<(), EncodeError> {
+    check_sizes(value).map_err(|error| EncodeError { reason: error.to_string() })?;
     with_arena(|arena| {
         let start = buffer.len();
         let serializer = Serializer::new(std::mem::take(buffer), arena.acquire(), Share::new());
@@ -199,6 +236,8 @@ impl<A> Drop for BufferGuard<'_, A> {
 
 #[cfg(test)]
 mod tests {
+    use rkyv::{Archive, Deserialize, Serialize};
+
     use super::*;
 
     #[derive(Debug, PartialEq, Archive, Serialize, Deserialize)]
@@ -215,6 +254,12 @@ mod tests {
         assert_eq!(decode::<Pair>(&body).unwrap(), pair);
         assert!(decode::<Pair>(&body[..8]).is_err());
         assert!(decode::<String>(&Body::copy_from(&[0x81; 24])).is_err());
+    }
+
+    #[test]
+    #[cfg(target_pointer_width = "64")]
+    fn a_large_usize_is_refused() {
+        assert!(encode(&5_000_000_000_usize).unwrap_err().reason.contains("use `u64`"));
     }
 
     #[test]

@@ -20,12 +20,15 @@ use std::sync::atomic::Ordering;
 
 use std::task::{Poll, Waker};
 
+use rkyv::util::AlignedVec;
 use tokio::sync::Notify;
 
-use crate::batcher::{Batcher, Batches, Encode};
+use crate::batcher::{Batcher, Batches, Pushed};
 use crate::config::{Batching, EndpointConfig};
+use crate::content::Content;
 use crate::error::SendError;
-use crate::frame::Head;
+use crate::frame::{Head, Tag};
+use crate::lane_outlines::SentOutlines;
 use crate::name::NodeName;
 use crate::stats::Backlog;
 use crate::sync::{AtomicBool, Mutex};
@@ -64,6 +67,8 @@ struct OutboxState {
     /// buffer, and then ends the lane.
     finishing: Option<Finish>,
     batcher: Batcher,
+    /// The outlines that were sent over this lane. `None` if the peer cannot read outlines.
+    outlines: Option<SentOutlines>,
     /// The bytes of ordinary messages in the buffer. Messages and answers have separate limits, so that neither can
     /// take the room of the other.
     message_bytes: usize,
@@ -164,6 +169,21 @@ impl OutboxState {
         })
     }
 
+    /// Encodes a message for the peer of the current lane.
+    fn append(&mut self, head: &Head<'_>, content: &dyn Content, max_bytes: usize) -> Result<Pushed, SendError> {
+        let labelled = self.outlines.as_mut().zip(content.format());
+        let tag = match &labelled {
+            Some((outlines, format)) => outlines.tag(format)?,
+            None => Tag::default(),
+        };
+        let encode = |buffer: &mut AlignedVec| content.write(buffer, tag.number != 0, max_bytes);
+        let pushed = self.batcher.push(head, tag, &self.batching, max_bytes, &encode)?;
+        if let Some((outlines, format)) = labelled {
+            outlines.sent(format, tag);
+        }
+        Ok(pushed)
+    }
+
     /// Takes the content of the buffer. Also returns the wakers of the senders that may use the free room.
     fn take(&mut self, spare: Batches) -> (Batches, Vec<Waker>) {
         (self.queued_refusals, self.message_bytes, self.answer_bytes) = (0, 0, 0);
@@ -238,9 +258,9 @@ impl Outbox {
         self.state.lock().batching = batching;
     }
 
-    /// Adds a message. `encode` appends the message's body to the buffer.
-    pub(crate) fn push(&self, head: &Head<'_>, class: MessageClass, encode: Encode<'_>) -> Result<(), PushError> {
-        self.push_with_ticket(None, head, class, encode)
+    /// Adds a message.
+    pub(crate) fn push(&self, head: &Head<'_>, class: MessageClass, content: &dyn Content) -> Result<(), PushError> {
+        self.push_with_ticket(None, head, class, content)
     }
 
     /// Like [`Self::push`], but takes the sender's `ticket`, if the sender is in the wait queue.
@@ -249,7 +269,7 @@ impl Outbox {
         ticket: Option<&Ticket<'_>>,
         head: &Head<'_>,
         class: MessageClass,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) -> Result<(), PushError> {
         let mut state = self.state.lock();
         if !state.has_room(class, ticket.map(|ticket| ticket.number), self.max_queued_bytes)? {
@@ -257,7 +277,7 @@ impl Outbox {
         }
         let batching = state.batching;
         let before = state.batcher.queued_bytes();
-        let pushed = state.batcher.push(head, &batching, self.max_message_bytes, encode).map_err(PushError::Refused)?;
+        let pushed = state.append(head, content, self.max_message_bytes).map_err(PushError::Refused)?;
         let bytes = state.batcher.queued_bytes() - before;
         match class {
             MessageClass::Message => state.message_bytes += bytes,
@@ -281,16 +301,16 @@ impl Outbox {
         &self,
         head: &Head<'_>,
         class: MessageClass,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) -> Result<(), PushError> {
-        match self.push(head, class, encode) {
+        match self.push(head, class, content) {
             Err(PushError::Full) => {}
             done => return done,
         }
         let ticket = self.join_wait_queue(class);
         loop {
             ticket.wait_for_room().await;
-            match self.push_with_ticket(Some(&ticket), head, class, encode) {
+            match self.push_with_ticket(Some(&ticket), head, class, content) {
                 Err(PushError::Full) => {}
                 done => return done,
             }
@@ -324,8 +344,9 @@ impl Outbox {
     }
 
     /// Starts accepting messages for a new lane.
-    pub(crate) fn open(&self, lane: u64) {
+    pub(crate) fn open(&self, lane: u64, reads_outlines: bool) {
         let mut state = self.state.lock();
+        state.outlines = reads_outlines.then(SentOutlines::default);
         state.lane = Some(lane);
         self.pending.open(lane);
         state.finishing = None;
@@ -433,7 +454,10 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::frame::Kind;
+    use crate::compression::Unpacker;
+    use crate::content::{Raw, Typed};
+    use crate::frame::{Kind, next_batch};
+    use crate::message::Message;
 
     const BOUND: usize = 4096;
     const HEAD: Head<'static> = Head { kind: Kind::Cast, mailbox: "in", type_number: 1, call: 0 };
@@ -443,17 +467,42 @@ mod tests {
     fn outbox() -> Outbox {
         let config = EndpointConfig::new().with_max_queued_bytes(BOUND).unwrap();
         let outbox = Outbox::new("n2".parse().unwrap(), &config, config.batching());
-        outbox.open(1);
+        outbox.open(1, true);
         outbox
     }
 
-    fn bytes(
-        count: usize,
-    ) -> impl Fn(&mut rkyv::util::AlignedVec) -> Result<(), crate::error::EncodeError> + Send + Sync {
-        move |buffer| {
-            buffer.extend_from_slice(&vec![0; count]);
-            Ok(())
+    fn bytes(count: usize) -> Raw<Vec<u8>> {
+        Raw(vec![0; count])
+    }
+
+    versioned_types::messages! {
+        struct Pay { cents: u8, #[since(2)] fee: u8 }
+    }
+
+    impl Message for Pay {
+        const TYPE: u32 = 1;
+        crate::versions!();
+    }
+
+    #[test]
+    fn each_lane_gets_an_outline_once_and_an_earlier_release_gets_plain_bytes() {
+        let outbox = outbox();
+        let pay = |fee| outbox.push(&HEAD, MessageClass::Message, &Typed::message(&Pay { cents: 7, fee }));
+        for lane in [2, 3] {
+            outbox.open(lane, true);
+            assert!(pay(0).is_ok() && pay(1).is_ok());
+            let (sent, mut unpacker) = (outbox.close(), Unpacker::default());
+            let frames = next_batch(&sent.buffer).unwrap().unwrap().frames(&mut unpacker).unwrap();
+            let tags = frames.map(|frame| frame.unwrap().tag).map(|tag| (tag.number, tag.outline.is_empty()));
+            assert_eq!(Vec::from_iter(tags), [(1, false), (1, true)]);
         }
+        outbox.open(4, false);
+        assert!(matches!(pay(1), Err(PushError::Refused(error)) if error.to_string().contains("needs version 2")));
+        assert!(pay(0).is_ok());
+        let typed = outbox.close();
+        outbox.open(5, true);
+        assert!(outbox.push(&HEAD, MessageClass::Message, &Raw([7_u8])).is_ok());
+        assert_eq!(typed.buffer.to_vec(), outbox.close().buffer.to_vec());
     }
 
     #[test]
@@ -543,7 +592,7 @@ mod tests {
         assert!(matches!(writer.await.unwrap(), (Next::Batches(_), Next::End)));
         assert!(matches!(outbox.push(&REPLY, answer, &bytes(1)), Err(PushError::NoLane)), "the lane has ended");
         // If a handler never answers, the lane must still end.
-        outbox.open(2);
+        outbox.open(2, true);
         let _pending = PendingReply::new(outbox.clone(), 2);
         outbox.finish(Finish::AfterAnswers);
         let next = tokio::time::timeout(std::time::Duration::from_millis(20), outbox.next(2, Batches::default()));
@@ -551,7 +600,7 @@ mod tests {
         outbox.finish(Finish::Now);
         assert!(matches!(outbox.next(2, Batches::default()).await, Next::End));
         // Calls that were received over an old lane do not delay the end of the next one.
-        outbox.open(3);
+        outbox.open(3, true);
         outbox.finish(Finish::AfterAnswers);
         let next = tokio::time::timeout(std::time::Duration::from_secs(10), outbox.next(3, Batches::default()));
         assert!(matches!(next.await, Ok(Next::End)));

@@ -23,16 +23,17 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout_at;
 
-use crate::batcher::Encode;
 use crate::bulk::BulkLink;
 use crate::calls::{Calls, MAX_CALLS};
 use crate::clock;
 use crate::config::{Batching, EndpointConfig};
-use crate::error::{CallError, Refusal, SendError};
+use crate::content::Content;
+use crate::error::{CallError, EncodeError, Refusal, SendError};
+use crate::format::Label;
 use crate::frame::{Head, Kind, MAILBOX_SEPARATOR, MAX_JOINED_NAMES, MAX_JOINED_NAMES_BYTES, Refused};
 use crate::link::PeerConnection;
 use crate::mailbox::Answer;
-use crate::message::{Body, bytes_encoder};
+use crate::message::Body;
 use crate::name::{ClusterId, MailboxName, NodeName};
 use crate::outbox::{MessageClass, Outbox, PushError};
 use crate::stats::{DropReason, Stats, Traffic};
@@ -356,10 +357,10 @@ impl Peer {
         &self,
         mailbox: &MailboxName,
         type_number: u32,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) -> Result<(), SendError> {
         let head = Head { kind: Kind::Cast, mailbox: mailbox.as_str(), type_number, call: 0 };
-        self.map_push_error(self.outbox.push_waiting(&head, MessageClass::Message, encode).await)
+        self.map_push_error(self.outbox.push_waiting(&head, MessageClass::Message, content).await)
     }
 
     /// Sends a message without waiting.
@@ -367,10 +368,10 @@ impl Peer {
         &self,
         mailbox: &MailboxName,
         type_number: u32,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) -> Result<(), SendError> {
         let head = Head { kind: Kind::Cast, mailbox: mailbox.as_str(), type_number, call: 0 };
-        self.map_push_error(self.outbox.push(&head, MessageClass::Message, encode))
+        self.map_push_error(self.outbox.push(&head, MessageClass::Message, content))
     }
 
     /// Sends a message to several mailboxes without waiting. Normally, the message is sent only once, with a header
@@ -380,7 +381,7 @@ impl Peer {
         &self,
         mailboxes: &[&MailboxName],
         type_number: u32,
-        body: &[u8],
+        content: &dyn Content,
     ) -> Vec<Result<(), SendError>> {
         let mut results = Vec::with_capacity(mailboxes.len());
         let mut rest = mailboxes;
@@ -397,7 +398,7 @@ impl Peer {
             }
             let kind = if count == 1 { Kind::Cast } else { Kind::CastMany };
             let head = Head { kind, mailbox: &names, type_number, call: 0 };
-            let pushed = self.outbox.push(&head, MessageClass::Message, &bytes_encoder(body));
+            let pushed = self.outbox.push(&head, MessageClass::Message, content);
             let result = self.map_push_error(pushed);
             results.extend(std::iter::repeat_n(result, count));
             rest = &rest[count..];
@@ -420,8 +421,8 @@ impl Peer {
         mailbox: &MailboxName,
         type_number: u32,
         timeout: Duration,
-        encode: Encode<'_>,
-    ) -> Result<Body, CallError> {
+        content: &dyn Content,
+    ) -> Result<(Body, Label), CallError> {
         let now = clock::now();
         let deadline = now.checked_add(timeout.min(LONGEST_TIMEOUT)).unwrap_or(now);
         let mut ticket = None;
@@ -429,7 +430,7 @@ impl Peer {
             let pending = self.register_call(deadline)?;
             let call = pending.id;
             let head = Head { kind: Kind::Call, mailbox: mailbox.as_str(), type_number, call };
-            let full = match self.outbox.push_with_ticket(ticket.as_ref(), &head, MessageClass::Message, encode) {
+            let full = match self.outbox.push_with_ticket(ticket.as_ref(), &head, MessageClass::Message, content) {
                 Ok(()) => {
                     drop(ticket);
                     let answer = pending.await;
@@ -479,10 +480,11 @@ impl Peer {
         }
     }
 
-    fn outcome(&self, answer: Answer, mailbox: &MailboxName, timeout: Duration) -> Result<Body, CallError> {
+    fn outcome(&self, answer: Answer, mailbox: &MailboxName, timeout: Duration) -> Result<(Body, Label), CallError> {
         let peer = self.name.clone();
         match answer {
-            Answer::Reply(body) => Ok(body),
+            Answer::Reply(reply) => Ok(reply),
+            Answer::OtherType(reason) => Err(refused_type(&peer, mailbox, &reason)),
             Answer::Refused(refused) => Err(refused_call(peer, mailbox, refused)),
             Answer::NotSent => Err(self.not_connected().into()),
             Answer::Lost => Err(CallError::Lost { peer }),
@@ -505,6 +507,12 @@ pub(crate) fn refused_call(node: NodeName, mailbox: &MailboxName, refused: Refus
         Refused::NotUnderstood => SendError::NotUnderstood { node, mailbox }.into(),
         Refused::Unanswered => CallError::Unanswered { peer: node },
     }
+}
+
+/// The error for a call whose type the receiver refused. [`SendError::NotUnderstood`] has no field for the reason.
+pub(crate) fn refused_type(node: &NodeName, mailbox: &MailboxName, reason: &str) -> CallError {
+    let reason = format!("the mailbox {mailbox} of {node} has another type: {reason}");
+    SendError::Encode(EncodeError { reason }).into()
 }
 
 /// The entry of a call in the table of pending calls. Dropping this value removes the entry.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::batcher::Batches;
 use crate::config::EndpointConfig;
+use crate::content::Raw;
 use crate::frame::{Head, Kind};
 use crate::mailbox::{Arrived, GatheredMessages, Mailbox, Registry};
-use crate::message::{Body, bytes_encoder};
+use crate::message::Body;
 use crate::name::NodeName;
 use crate::outbox::{Finish, MessageClass, Next, Outbox, PendingReply, PushError};
 use crate::sync::pauses::random;
@@ -53,7 +53,7 @@ fn a_send_queue_loses_no_message_and_no_wake_up() {
 async fn send_queue_round() {
     let config = EndpointConfig::new().with_max_queued_bytes(MAX_QUEUED_BYTES).unwrap();
     let outbox = Arc::new(Outbox::new("n2".parse().unwrap(), &config, config.batching()));
-    outbox.open(LANE);
+    outbox.open(LANE, true);
     let (count, mut counted) = watch::channel(0);
     let writer = on_thread(write(outbox.clone(), count));
     // The first two senders answer calls.
@@ -95,7 +95,7 @@ async fn send(outbox: Arc<Outbox>, sender: u64, pending: Option<PendingReply>) -
         // `Batches::calls`, which lists only calls.
         let head = Head { kind: Kind::Call, mailbox: "in", type_number: 1, call: id };
         let body = vec![0; MAX_QUEUED_BYTES >> random(2)];
-        let encode = bytes_encoder(&body);
+        let encode = Raw(&body);
         let waits = [1, MESSAGES].contains(&(id % 100));
         let pushed = match random(3) {
             0 if !waits => Some(outbox.push(&head, class, &encode)),
@@ -163,7 +163,7 @@ async fn deliver(registry: Arc<Registry>, sender: u64) -> Vec<u64> {
         let mut run = mailboxes.run("in", &from);
         for &id in batch {
             let body = Body::copy_from(&id.to_le_bytes());
-            let pushed = run.push(&mut gathered, || Arrived { type_number: 1, body, reply: None, at: Instant::now() });
+            let pushed = run.push(&mut gathered, || Arrived::cast(body));
             accepted.extend(pushed.ok().map(|()| id));
         }
         let refused = run.deliver(&mut gathered).map_or(0, |(_, count)| count as usize);

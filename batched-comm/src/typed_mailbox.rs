@@ -4,7 +4,6 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use crate::error::SendError;
-use crate::frame::Refused;
 use crate::mailbox::{Incoming, Mailbox, ReplyHandle};
 use crate::message::{Message, Request};
 use crate::name::{MailboxName, NodeName};
@@ -12,8 +11,8 @@ use crate::name::{MailboxName, NodeName};
 /// A [`Mailbox`] for messages of one type. [`Endpoint::typed_mailbox`](crate::Endpoint::typed_mailbox) creates it.
 ///
 /// Messages that cannot be decoded as `M` are dropped. If such a message is a call (a message that needs an answer),
-/// its caller gets [`SendError::NotUnderstood`]. [`TypedMailbox::undecodable`] counts the dropped messages, whether
-/// they are calls or not.
+/// its caller gets [`SendError::NotUnderstood`]. If the caller has another version of `M`, it gets the difference in a
+/// [`SendError::Encode`] instead. [`TypedMailbox::undecodable`] counts all dropped messages.
 #[derive(Debug)]
 pub struct TypedMailbox<M> {
     mailbox: Mailbox,
@@ -66,7 +65,7 @@ impl<M: Message> TypedMailbox<M> {
             Err(error) => {
                 self.undecodable += 1;
                 tracing::debug!(%from, type_number, mailbox = %self.name(), %error, "message could not be decoded");
-                handle.into_iter().for_each(|handle| handle.refuse(Refused::NotUnderstood));
+                handle.into_iter().for_each(|mut handle| handle.not_understood());
                 None
             }
         }

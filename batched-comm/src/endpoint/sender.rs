@@ -7,8 +7,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::shared::{Shared, Target};
+use crate::content::{Typed, read_reply};
 use crate::error::{CallError, SendError};
-use crate::message::{self, Message, Request, value_encoder};
+use crate::message::{Message, Request};
 use crate::name::Address;
 
 /// Sends messages of one type to one mailbox. [`Endpoint::sender`](crate::Endpoint::sender) creates it.
@@ -44,7 +45,7 @@ impl<M: Message> Sender<M> {
     /// # Errors
     /// The errors of [`Endpoint::send`](crate::Endpoint::send).
     pub async fn send(&self, message: &M) -> Result<(), SendError> {
-        self.target()?.send(&self.shared, &self.to, M::TYPE, &value_encoder(message)).await
+        self.target()?.send(&self.shared, &self.to, M::TYPE, &Typed::message(message)).await
     }
 
     /// Sends a message without waiting, like [`Endpoint::try_send`](crate::Endpoint::try_send).
@@ -52,13 +53,13 @@ impl<M: Message> Sender<M> {
     /// # Errors
     /// The errors of [`Endpoint::try_send`](crate::Endpoint::try_send).
     pub fn try_send(&self, message: &M) -> Result<(), SendError> {
-        self.target()?.try_send(&self.shared, &self.to, M::TYPE, &value_encoder(message))
+        self.target()?.try_send(&self.shared, &self.to, M::TYPE, &Typed::message(message))
     }
 
     /// Sends a message that may be lost. This never waits and never fails, like
     /// [`Endpoint::cast`](crate::Endpoint::cast).
     pub fn cast(&self, message: &M) {
-        self.shared.cast(self.target(), &self.to, M::TYPE, &value_encoder(message));
+        self.shared.cast(self.target(), &self.to, M::TYPE, &Typed::message(message));
     }
 
     fn target(&self) -> Result<Cow<'_, Target>, SendError> {
@@ -82,8 +83,8 @@ impl<R: Request> Sender<R> {
     /// # Errors
     /// The errors of [`Endpoint::call`](crate::Endpoint::call).
     pub async fn call(&self, request: &R, timeout: Duration) -> Result<R::Reply, CallError> {
-        let encode = value_encoder(request);
-        Ok(message::decode(&self.target()?.call(&self.shared, &self.to, R::TYPE, timeout, &encode).await?)?)
+        let reply = self.target()?.call(&self.shared, &self.to, R::TYPE, timeout, &Typed::message(request)).await?;
+        Ok(read_reply::<R>(&reply, &self.to.node)?)
     }
 }
 

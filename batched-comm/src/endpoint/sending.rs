@@ -7,8 +7,10 @@ use std::time::Duration;
 use super::Endpoint;
 use super::sender::Sender;
 use super::shared::Target;
+use crate::content::{Prepared, Raw, Typed, labelled_body, read_reply};
 use crate::error::{CallError, SendError};
-use crate::message::{self, Body, Message, Request, bytes_encoder, value_encoder};
+use crate::format::Format;
+use crate::message::{Body, Message, Request};
 use crate::name::{Address, NodeName};
 
 impl Endpoint {
@@ -25,7 +27,7 @@ impl Endpoint {
     /// immediately; use [`Endpoint::connected`] to wait for a connection. If `to` is an address on this node, you also
     /// get an error if the mailbox is full or unknown.
     pub async fn send<M: Message>(&self, to: &Address, message: &M) -> Result<(), SendError> {
-        self.shared().target(&to.node)?.send(self.shared(), to, M::TYPE, &value_encoder(message)).await
+        self.shared().target(&to.node)?.send(self.shared(), to, M::TYPE, &Typed::message(message)).await
     }
 
     /// Sends a message that needs no answer, without waiting.
@@ -33,7 +35,7 @@ impl Endpoint {
     /// # Errors
     /// The errors of [`Endpoint::send`], and [`SendError::Full`] if the send queue is full.
     pub fn try_send<M: Message>(&self, to: &Address, message: &M) -> Result<(), SendError> {
-        self.shared().target(&to.node)?.try_send(self.shared(), to, M::TYPE, &value_encoder(message))
+        self.shared().target(&to.node)?.try_send(self.shared(), to, M::TYPE, &Typed::message(message))
     }
 
     /// Sends a message that may be lost. This never waits and never fails. A message may be dropped because there is no
@@ -41,7 +43,7 @@ impl Endpoint {
     /// its statistics for the destination peer. Two other kinds of drops are counted by [`Endpoint::dropped_casts`]:
     /// messages to an unknown node, and messages to a full or unknown mailbox on this node.
     pub fn cast<M: Message>(&self, to: &Address, message: &M) {
-        self.shared().cast(self.shared().target(&to.node), to, M::TYPE, &value_encoder(message));
+        self.shared().cast(self.shared().target(&to.node), to, M::TYPE, &Typed::message(message));
     }
 
     /// Like [`Endpoint::send`], but sends bytes that you have encoded yourself.
@@ -49,7 +51,7 @@ impl Endpoint {
     /// # Errors
     /// The errors of [`Endpoint::send`].
     pub async fn send_bytes(&self, to: &Address, type_number: u32, body: &[u8]) -> Result<(), SendError> {
-        self.shared().target(&to.node)?.send(self.shared(), to, type_number, &bytes_encoder(body)).await
+        self.shared().target(&to.node)?.send(self.shared(), to, type_number, &Raw(body)).await
     }
 
     /// Like [`Endpoint::try_send`], but sends bytes that you have encoded yourself.
@@ -57,12 +59,12 @@ impl Endpoint {
     /// # Errors
     /// The errors of [`Endpoint::try_send`].
     pub fn try_send_bytes(&self, to: &Address, type_number: u32, body: &[u8]) -> Result<(), SendError> {
-        self.shared().target(&to.node)?.try_send(self.shared(), to, type_number, &bytes_encoder(body))
+        self.shared().target(&to.node)?.try_send(self.shared(), to, type_number, &Raw(body))
     }
 
     /// Like [`Endpoint::cast`], but sends bytes that you have encoded yourself.
     pub fn cast_bytes(&self, to: &Address, type_number: u32, body: &[u8]) {
-        self.shared().cast(self.shared().target(&to.node), to, type_number, &bytes_encoder(body));
+        self.shared().cast(self.shared().target(&to.node), to, type_number, &Raw(body));
     }
 
     /// Sends a request and waits for its answer, for at most `timeout`. The timeout includes any time spent waiting for
@@ -74,7 +76,35 @@ impl Endpoint {
     /// been handled; see [`CallError::is_unknown`].
     pub async fn call<R: Request>(&self, to: &Address, request: &R, timeout: Duration) -> Result<R::Reply, CallError> {
         let target = self.shared().target(&to.node)?;
-        Ok(message::decode(&target.call(self.shared(), to, R::TYPE, timeout, &value_encoder(request)).await?)?)
+        let reply = target.call(self.shared(), to, R::TYPE, timeout, &Typed::message(request)).await?;
+        Ok(read_reply::<R>(&reply, &to.node)?)
+    }
+
+    /// Like [`Endpoint::call`], for a request that carries encoded values of the given `format`. The receiver checks
+    /// their types with `Incoming::check_carried`. The request's own type is not checked, so it must never change.
+    #[doc(hidden)]
+    pub async fn call_carrying<R: Request>(
+        &self,
+        format: &'static Format,
+        to: &Address,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Reply, CallError> {
+        let content = Typed { value: request, format, may_label: true };
+        let reply = self.shared().target(&to.node)?.call(self.shared(), to, R::TYPE, timeout, &content).await?;
+        Ok(read_reply::<R>(&reply, &to.node)?)
+    }
+
+    /// Like [`Endpoint::try_send`], for a message that carries encoded values. See [`Endpoint::call_carrying`].
+    #[doc(hidden)]
+    pub fn try_send_carrying<M: Message>(
+        &self,
+        format: &'static Format,
+        to: &Address,
+        message: &M,
+    ) -> Result<(), SendError> {
+        let content = Typed { value: message, format, may_label: true };
+        self.shared().target(&to.node)?.try_send(self.shared(), to, M::TYPE, &content)
     }
 
     /// Like [`Endpoint::call`], but sends bytes that you have encoded yourself. The returned answer is aligned to 16
@@ -89,15 +119,16 @@ impl Endpoint {
         body: &[u8],
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        self.shared().target(&to.node)?.call(self.shared(), to, type_number, timeout, &bytes_encoder(body)).await
+        Ok(self.shared().target(&to.node)?.call(self.shared(), to, type_number, timeout, &Raw(body)).await?.0)
     }
 
     /// Sends one message to many addresses. The message is encoded once, and each node gets one copy, even if several
     /// of the addresses are on that node. This never waits. Returns one result for each address in `to`. If a peer's
     /// send queue is full, the result for the addresses on that peer is [`SendError::Full`].
     pub async fn broadcast<M: Message>(&self, to: &[Address], message: &M) -> Vec<(Address, Result<(), SendError>)> {
-        let body = match message::encode(message) {
-            Ok(body) => body,
+        let original = Typed::message(message);
+        let content = match labelled_body(&original, self.shared().config.max_message_bytes()) {
+            Ok((body, _)) => Prepared { original: &original, body },
             Err(error) => return to.iter().map(|address| (address.clone(), Err(error.clone().into()))).collect(),
         };
         let mut by_node: BTreeMap<&NodeName, Vec<usize>> = BTreeMap::new();
@@ -109,11 +140,11 @@ impl Endpoint {
             let node_results = match self.shared().target(node) {
                 Err(error) => vec![Err(error); indexes.len()],
                 Ok(Target::Local) => {
-                    indexes.iter().map(|index| self.shared().send_local(&to[*index], M::TYPE, body.clone())).collect()
+                    indexes.iter().map(|index| self.shared().send_local(&to[*index], M::TYPE, &content)).collect()
                 }
                 Ok(Target::Peer(peer)) => {
                     let mailboxes: Vec<_> = indexes.iter().map(|index| &to[*index].mailbox).collect();
-                    peer.try_send_many(&mailboxes, M::TYPE, &body)
+                    peer.try_send_many(&mailboxes, M::TYPE, &content)
                 }
             };
             for (index, result) in indexes.into_iter().zip(node_results) {

@@ -8,24 +8,26 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use rkyv::util::AlignedVec;
 use tokio::runtime;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::batch_settings::BatchSettings;
-use crate::batcher::Encode;
 use crate::bulk::BulkRegistry;
 use crate::config::EndpointConfig;
+use crate::content::{Content, labelled_body};
 use crate::error::{BulkError, CallError, SendError};
+use crate::format::Label;
 use crate::hello::Purpose;
 use crate::link::{Close, Connector};
-use crate::mailbox::{Answer, Arrived, Registry, ReplyHandle};
+use crate::mailbox::{Answer, Arrived, Caller, Registry};
 use crate::message::Body;
 use crate::name::{Address, NodeName};
 use crate::network::Network;
-use crate::peer::{DesiredState, Driver, DriverContext, Peer, PeerEvent, PeerGuard, PeerState, Stop, refused_call};
+use crate::peer::{
+    DesiredState, Driver, DriverContext, Peer, PeerEvent, PeerGuard, PeerState, Stop, refused_call, refused_type,
+};
 use crate::random::RandomSource;
 use crate::stats::{DropReason, Drops};
 use crate::watches::Watches;
@@ -112,11 +114,11 @@ impl Target {
         shared: &Shared,
         to: &Address,
         type_number: u32,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) -> Result<(), SendError> {
         match self {
-            Target::Local => shared.send_local(to, type_number, body_of(encode)?),
-            Target::Peer(peer) => peer.send(&to.mailbox, type_number, encode).await,
+            Target::Local => shared.send_local(to, type_number, content),
+            Target::Peer(peer) => peer.send(&to.mailbox, type_number, content).await,
         }
     }
 
@@ -125,11 +127,11 @@ impl Target {
         shared: &Shared,
         to: &Address,
         type_number: u32,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) -> Result<(), SendError> {
         match self {
-            Target::Local => shared.send_local(to, type_number, body_of(encode)?),
-            Target::Peer(peer) => peer.try_send(&to.mailbox, type_number, encode),
+            Target::Local => shared.send_local(to, type_number, content),
+            Target::Peer(peer) => peer.try_send(&to.mailbox, type_number, content),
         }
     }
 
@@ -139,20 +141,14 @@ impl Target {
         to: &Address,
         type_number: u32,
         within: Duration,
-        encode: Encode<'_>,
-    ) -> Result<Body, CallError> {
+        content: &dyn Content,
+    ) -> Result<(Body, Label), CallError> {
         match self {
             // Box this future, so that it does not enlarge the future of every call to a peer.
-            Target::Local => Box::pin(shared.call_local(to, type_number, body_of(encode)?, within)).await,
-            Target::Peer(peer) => peer.call(&to.mailbox, type_number, within, encode).await,
+            Target::Local => Box::pin(shared.call_local(to, type_number, content, within)).await,
+            Target::Peer(peer) => peer.call(&to.mailbox, type_number, within, content).await,
         }
     }
-}
-
-fn body_of(encode: Encode<'_>) -> Result<Body, SendError> {
-    let mut buffer = AlignedVec::new();
-    encode(&mut buffer)?;
-    Ok(buffer.into())
 }
 
 impl Shared {
@@ -309,11 +305,11 @@ impl Shared {
         target: Result<impl Borrow<Target>, SendError>,
         to: &Address,
         type_number: u32,
-        encode: Encode<'_>,
+        content: &dyn Content,
     ) {
         let sent = target.and_then(|target| {
             let target = target.borrow();
-            let sent = target.try_send(self, to, type_number, encode);
+            let sent = target.try_send(self, to, type_number, content);
             if let (Err(error), Target::Peer(peer)) = (&sent, target) {
                 peer.dropped_cast(error);
                 return Ok(());
@@ -325,23 +321,24 @@ impl Shared {
         }
     }
 
-    pub(super) fn send_local(&self, to: &Address, type_number: u32, body: Body) -> Result<(), SendError> {
-        self.deliver_local(to, type_number, body, None)
+    pub(super) fn send_local(&self, to: &Address, type_number: u32, content: &dyn Content) -> Result<(), SendError> {
+        self.deliver_local(to, type_number, content, None)
     }
 
     pub(super) async fn call_local(
         &self,
         to: &Address,
         type_number: u32,
-        body: Body,
+        content: &dyn Content,
         within: Duration,
-    ) -> Result<Body, CallError> {
+    ) -> Result<(Body, Label), CallError> {
         let (sender, answer) = oneshot::channel();
-        let reply = ReplyHandle::local(self.name.clone(), sender, self.config.max_message_bytes());
-        self.deliver_local(to, type_number, body, Some(reply))?;
+        let reply = Caller::local(self.name.clone(), sender, self.config.max_message_bytes());
+        self.deliver_local(to, type_number, content, Some(reply))?;
         let peer = self.name.clone();
         match timeout(within, answer).await {
-            Ok(Ok(Answer::Reply(body))) => Ok(body),
+            Ok(Ok(Answer::Reply(reply))) => Ok(reply),
+            Ok(Ok(Answer::OtherType(reason))) => Err(refused_type(&peer, &to.mailbox, &reason)),
             Ok(Ok(Answer::Refused(refused))) => Err(refused_call(peer, &to.mailbox, refused)),
             Ok(_) => Err(CallError::Unanswered { peer }),
             Err(_) => Err(CallError::Timeout { peer, after: within }),
@@ -352,14 +349,15 @@ impl Shared {
         &self,
         to: &Address,
         type_number: u32,
-        body: Body,
-        reply: Option<ReplyHandle>,
+        content: &dyn Content,
+        reply: Option<Caller>,
     ) -> Result<(), SendError> {
         let max_bytes = self.config.max_message_bytes();
+        let (body, label) = labelled_body(content, max_bytes)?;
         if body.len() > max_bytes {
             return Err(SendError::TooLarge { given_bytes: body.len(), max_bytes });
         }
-        let arrived = || Arrived { type_number, body, reply, at: Instant::now() };
+        let arrived = || Arrived { type_number, body, label, outline_bytes: 0, reply, at: Instant::now() };
         let delivered = self.registry.mailboxes().deliver(to.mailbox.as_str(), &self.name, arrived);
         delivered.map_err(|refused| match refused_call(self.name.clone(), &to.mailbox, refused) {
             CallError::NotSent(error) => error,

@@ -13,7 +13,8 @@ use std::task::Waker;
 use tokio::time::Instant;
 
 use super::MAX_MAILBOX_BYTES;
-use super::reply::ReplyHandle;
+use super::reply::Caller;
+use crate::format::Label;
 use crate::frame::Refused;
 use crate::message::Body;
 use crate::name::NodeName;
@@ -34,7 +35,11 @@ const MAX_SPARE_CHUNKS: usize = 16;
 pub(crate) struct Arrived {
     pub(crate) type_number: u32,
     pub(crate) body: Body,
-    pub(crate) reply: Option<ReplyHandle>,
+    pub(crate) label: Label,
+    /// The memory of the peer's outline, which the label keeps alive. If consecutive messages of a chunk share an
+    /// outline, only the first one counts it.
+    pub(crate) outline_bytes: u32,
+    pub(crate) reply: Option<Caller>,
     /// The time at which the message arrived at this node.
     pub(crate) at: Instant,
 }
@@ -50,7 +55,12 @@ struct Chunk {
 impl Arrived {
     /// The memory that the message needs in a queue.
     fn bytes(&self) -> usize {
-        self.body.len() + MESSAGE_BYTES
+        self.body.len() + self.outline_bytes as usize + MESSAGE_BYTES
+    }
+
+    #[cfg(test)]
+    pub(crate) fn cast(body: Body) -> Arrived {
+        Arrived { type_number: 1, body, label: Label::Unknown, outline_bytes: 0, reply: None, at: Instant::now() }
     }
 }
 

@@ -13,9 +13,12 @@ use crate::calls::Delivered;
 use crate::compression::Unpacker;
 use crate::config::{Compression, MAX_BATCH_MESSAGES};
 use crate::error::FrameError;
+use crate::format::Label;
 use crate::frame::{self, BATCH_HEADER_BYTES, Frame, Frames, Kind, MAX_JOINED_NAMES, Refused};
-use crate::mailbox::{Answer, Arrived, GatheredMessages, Mailboxes, Registry, ReplyHandle, Run};
+use crate::lane_outlines::ReceivedOutlines;
+use crate::mailbox::{Answer, Arrived, Caller, GatheredMessages, Mailboxes, Registry, Run};
 use crate::message::Body;
+use crate::outline::reason_from;
 use crate::stats::DropReason;
 
 /// The task that reads the *lane* (the QUIC stream from a peer) yields after decompressing this many bytes. Without
@@ -34,6 +37,9 @@ pub(super) struct Delivery {
     peer: Arc<Peer>,
     registry: Arc<Registry>,
     lane: u64,
+    outlines: ReceivedOutlines,
+    /// The number of an outline whose memory a message in `gathered` already counts, or 0.
+    counted_outline: u16,
     /// Messages to one mailbox that are waiting to be delivered. The buffer is reused.
     gathered: GatheredMessages,
     /// Answers that are waiting to be passed to their callers. The buffer is reused.
@@ -55,7 +61,18 @@ pub(super) struct Progress {
 impl Delivery {
     pub(super) fn new(peer: Arc<Peer>, registry: Arc<Registry>, lane: u64) -> Delivery {
         let (gathered, answers) = (GatheredMessages::default(), Vec::new());
-        Delivery { peer, registry, lane, gathered, answers, deliveries: 0, now: Instant::now() }
+        let (outlines, counted_outline) = (ReceivedOutlines::default(), 0);
+        Delivery {
+            peer,
+            registry,
+            lane,
+            outlines,
+            counted_outline,
+            gathered,
+            answers,
+            deliveries: 0,
+            now: Instant::now(),
+        }
     }
 
     /// Delivers the complete batches in `bytes`. Stops early when it is time to yield to other tasks.
@@ -114,8 +131,18 @@ impl Delivery {
     ) -> Result<(), FrameError> {
         let head = frame.head;
         self.deliveries += 1;
+        self.outlines.receive(frame.tag)?;
+        if !frame.tag.outline.is_empty() {
+            self.counted_outline = 0;
+        }
         match head.kind {
-            Kind::Reply => self.answers.push((head.call, Answer::Reply(Body::copy_from(frame.body)))),
+            Kind::Reply => {
+                let reply = (Body::copy_from(frame.body), self.outlines.label(frame.tag.number));
+                self.answers.push((head.call, Answer::Reply(reply)));
+            }
+            Kind::Refused if head.type_number == Refused::NotUnderstood as u32 && !frame.body.is_empty() => {
+                self.answers.push((head.call, Answer::OtherType(reason_from(frame.body))));
+            }
             Kind::Refused => {
                 let refused = Refused::from_number(head.type_number);
                 self.answers.push((head.call, Answer::Refused(refused)));
@@ -156,10 +183,18 @@ impl Delivery {
             self.flush_run(run);
         }
         let (peer, lane, at) = (&self.peer, self.lane, self.now);
-        let reply = || call.map(|call| ReplyHandle::remote(peer.outbox.clone(), lane, call));
+        let reply = || call.map(|call| Caller::remote(peer.outbox.clone(), lane, call));
+        let (outlines, counted, number) = (&self.outlines, &mut self.counted_outline, frame.tag.number);
         let arrived = || {
-            let body = Body::copy_from(frame.body);
-            Arrived { type_number: frame.head.type_number, body, reply: reply(), at }
+            let (body, label) = (Body::copy_from(frame.body), outlines.label(number));
+            let outline_bytes = match &label {
+                Label::Other(announced) if *counted != number => {
+                    *counted = number;
+                    (size_of_val(&**announced) + announced.text.len()) as u32
+                }
+                _ => 0,
+            };
+            Arrived { type_number: frame.head.type_number, body, label, outline_bytes, reply: reply(), at }
         };
         if let Err(refused) = run.push(&mut self.gathered, arrived) {
             reply().into_iter().for_each(|reply| reply.refuse(refused));
@@ -169,6 +204,7 @@ impl Delivery {
 
     /// Delivers the gathered messages of `run`, without waking the mailbox's receiver yet.
     fn flush_run(&mut self, run: &mut Run<'_>) {
+        self.counted_outline = 0;
         if let Some((refused, count)) = run.deliver(&mut self.gathered) {
             self.peer.stats.dropped(drop_reason(refused), count);
         }

@@ -17,12 +17,12 @@ use crate::clock;
 use crate::closing::{Closing, ClosingEvent};
 use crate::config::EndpointConfig;
 use crate::connection::{Connection, Dialled, Event, RecentInstances, Verdict, backoff};
+use crate::content::Raw;
 use crate::error::{ConnectError, Refusal};
 use crate::frame::{self, Head, Kind};
 use crate::hello::Purpose;
 use crate::link::{Close, Connector, NewConnection, PeerConnection};
 use crate::mailbox::{Answer, Registry};
-use crate::message::bytes_encoder;
 use crate::name::ClusterId;
 use crate::network::{Failed, Network, PartSet};
 use crate::outbox::{Finish, MessageClass};
@@ -273,7 +273,7 @@ impl Driver {
             status.last_error = name_conflict;
         }
         self.peer.stats.connected();
-        self.peer.outbox.open(self.lanes);
+        self.peer.outbox.open(self.lanes, introduction.reads_outlines);
         self.peer.lane_state.send_replace(LaneState::Up);
         // Report the peer as up only after opening the outbox, because user code may send messages as soon as it sees
         // the new state.
@@ -429,7 +429,7 @@ impl Driver {
     fn announce_cluster(&self, cluster: ClusterId) -> bool {
         let head = Head { kind: Kind::Cluster, mailbox: "", type_number: 0, call: 0 };
         let class = MessageClass::Refusal { lane: self.lanes };
-        self.peer.outbox.push(&head, class, &bytes_encoder(&frame::encode_cluster(cluster))).is_ok()
+        self.peer.outbox.push(&head, class, &Raw(frame::encode_cluster(cluster))).is_ok()
     }
 
     /// Checks whether the peer is silent. Returns the reason to end the lane if the peer is dead.

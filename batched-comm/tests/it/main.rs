@@ -21,4 +21,5 @@ mod order;
 mod refusals;
 mod rotation;
 mod sending;
+mod versions;
 mod watches;
