@@ -1,12 +1,33 @@
-//! The outcome of a message that was sent to another node.
+//! The types and the outcome of a message that is sent to another node.
 
 use raft_fleet::batched_comm::Wire;
+use raft_fleet::batched_comm::formats::{Format, describe};
 
 use crate::error::{AskError, NotHappened};
 use crate::undelivered::UndeliveredQueue;
 use crate::wire::read;
 use crate::worker::Worker;
 use crate::worker::core::Delivered;
+
+/// The types on which the nodes of a group must agree. The reply is among them, so that a request is refused before it
+/// has any effect.
+pub(crate) fn group_types<W: Worker<Message: Wire, Reply: Wire>>() -> &'static Format {
+    Format::carried::<(W::Message, W::Reply)>(|| {
+        vec![("message", describe::<W::Message>()), ("reply", describe::<W::Reply>())]
+    })
+}
+
+/// The types on which the nodes of a registry must agree.
+pub(crate) fn registry_types<W: Worker<Args: Wire, Message: Wire, Reply: Wire, State: Wire>>() -> &'static Format {
+    Format::carried::<(W::Args, W::Message, W::Reply, W::State)>(|| {
+        vec![
+            ("arguments", describe::<W::Args>()),
+            ("message", describe::<W::Message>()),
+            ("reply", describe::<W::Reply>()),
+            ("state", describe::<W::State>()),
+        ]
+    })
+}
 
 /// Returns the error for a message that could not be sent to another node, or that the other node could not decode.
 pub(crate) fn unreachable(why: impl ToString) -> AskError {

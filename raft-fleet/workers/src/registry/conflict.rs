@@ -24,15 +24,23 @@ impl<W: MovableWorker> RegistryNode<W> {
         let until = Instant::now() + DEFAULT_GRACE;
         let Ok(Some(paused)) = timeout_at(until, Paused::new(core)).await else { return };
         if let Ok(Some(Ok(Handoff::Resume(state)))) = timeout_at(until, paused.begin_handoff()).await
-            && let Ok(state) = encode(&state)
+            && let Ok(state) = encode(&state).inspect_err(|error| self.warn_of_lost_state(name, &error.to_string()))
         {
             let handed_over = HandedOverState { name: name.to_string(), state: state.to_vec() };
-            while !self.send_state(&handed_over, until).await && Instant::now() + PAUSE < until {
+            while !self.send_state(&handed_over, until).await {
+                if Instant::now() + PAUSE >= until {
+                    self.warn_of_lost_state(name, "the other worker is unreachable, or cannot read the state");
+                    break;
+                }
                 sleep(PAUSE).await;
             }
         }
         forward_inbox(core, successor, &StopReason::Conflict).await;
         paused.die(StopReason::Conflict).await;
+    }
+
+    fn warn_of_lost_state(&self, name: &str, why: &str) {
+        tracing::warn!(registry = &*self.name, "{name:?} has lost a name conflict, and its state is dropped: {why}");
     }
 
     /// Sends the state to the worker that keeps the name. Returns `false` if sending failed. The caller can then retry.
@@ -42,7 +50,7 @@ impl<W: MovableWorker> RegistryNode<W> {
             Ok(Some(run)) => {
                 let Some(address) = self.address(run.host) else { return false };
                 let within = until.saturating_duration_since(Instant::now());
-                self.endpoint.call(&address, handed_over, within).await.is_ok_and(|Taken(taken)| taken)
+                self.call_node(&address, handed_over, within).await.is_ok_and(|Taken(taken)| taken)
             }
             // The name was unregistered meanwhile.
             Ok(None) => true,

@@ -45,6 +45,9 @@ messages! {
     #[derive(Copy)]
     pub(crate) struct Taken(pub(crate) bool);
 
+    /// A call without an effect. It shows whether the receiver refuses the sender's types. Earlier releases drop it.
+    pub(crate) struct CompareTypes;
+
     pub(crate) enum MessageOutcome {
         /// The encoded reply. It is empty if the sender expects no reply.
         Done(Vec<u8>),
@@ -82,6 +85,14 @@ impl Message for MessageByName {
 
 impl Request for MessageByName {
     type Reply = MessageOutcome;
+}
+
+impl Message for CompareTypes {
+    const TYPE: u32 = 4;
+}
+
+impl Request for CompareTypes {
+    type Reply = ();
 }
 
 impl MessageOutcome {

@@ -50,7 +50,11 @@ impl<W: MovableWorker> RegistryNode<W> {
         }
         let decoded = catch_panic(|| decode::<W>(&args, state.as_deref()));
         let decoded = decoded.unwrap_or_else(|| Err("decoding its arguments or its state panicked".to_owned()));
-        let (args, state) = decoded.inspect_err(|why| self.did_not_start(&name, token, why)).ok()?;
+        if let Err(why) = &decoded {
+            tracing::warn!(registry = &*self.name, "cannot read the arguments or the state of {name:?}: {why}");
+            self.did_not_start(&name, token, why);
+        }
+        let (args, state) = decoded.ok()?;
         let store = self.settings.store.clone();
         let slot = store.map(|store| Arc::new(StateSlot::new(store, &self.name, &name, token, is_first)));
         let (registry, has_started, state) = (Arc::downgrade(self), AtomicBool::new(false), Mutex::new(state));

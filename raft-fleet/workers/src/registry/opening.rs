@@ -5,17 +5,20 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_fleet::batched_comm::{MailboxError, Wire};
-use raft_fleet::{AttributeError, Fleet, FleetError, NodeList};
+use raft_fleet::batched_comm::{Address, CallError, MailboxError, SendError, Wire};
+use raft_fleet::{AttributeError, Fleet, FleetError, NodeList, NodeState};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Registry;
+use super::messages::CompareTypes;
 use super::nodes::Nodes;
 use super::registry_node::{MovableWorker, RegistryNode, RegistrySettings};
 use super::service::Service;
 use crate::context::Context;
+use crate::delivery::registry_types;
 use crate::names::definition::fingerprint;
 use crate::names::directory::Mode;
 use crate::names::lease::TAKEOVER;
@@ -32,6 +35,9 @@ const MAILBOX_CAPACITY: usize = 65_536;
 /// waits because the other node may have stopped already, although the cluster still lists it as active. In that case,
 /// the cluster soon updates its list, and the stopped node's definition no longer counts.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a joining node waits for the other nodes to compare its types with theirs. A node that answers too late
+/// still refuses each message with other types.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a node cannot take part in a registry.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +75,14 @@ pub enum RegistryError {
         there: String,
         /// The name of the other node.
         node: String,
+    },
+    /// The worker's types have other fields or variants on another node, so the nodes would misread each other's data.
+    #[error("cannot open the registry {name:?}: {difference}. Undo the change, or use a new name for the registry")]
+    OtherTypes {
+        /// The name of the registry.
+        name: String,
+        /// The other node, and how the types of this node (the sender) differ from its types.
+        difference: String,
     },
 }
 
@@ -160,7 +174,7 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         let here = ProcessId { node_id: fleet.node_id(), boot: own_boot(&fleet).await };
         let (sender, inputs) = mpsc::unbounded_channel();
         let (definition, may_serve) = (define::<W>(mode), nodes.contains(fleet.name().as_str()));
-        let settings = RegistrySettings { mode, definition, may_serve, store };
+        let settings = RegistrySettings { mode, definition, types: registry_types::<W>(), may_serve, store };
         let named = (&*name, mailbox.name().clone());
         let registry = Arc::new(RegistryNode::<W>::new(&fleet, &context, named, here, sender, settings));
         let Some(position) = context.add_shutdown_target(registry.clone()) else {
@@ -190,6 +204,9 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         let mut outcome = accept_late(registry.join(false).await);
         if outcome.is_ok() {
             outcome = agree(&registry, &name).await;
+        }
+        if outcome.is_ok() {
+            outcome = compare_types(&registry).await;
         }
         if outcome.is_ok() && mode == Mode::Available {
             outcome = accept_late(registry.join(true).await);
@@ -242,6 +259,30 @@ async fn agree<W: MovableWorker>(registry: &RegistryNode<W>, name: &str) -> Resu
     let Some((node, there)) = registry.contradiction(&registry.listed.borrow()) else { return Ok(()) };
     let (name, here) = (name.to_owned(), registry.settings.definition.clone());
     Err(RegistryError::Contradiction { name, here, there, node })
+}
+
+/// Returns an error if another node of the registry refuses the types of this node's worker.
+async fn compare_types<W: MovableWorker>(registry: &Arc<RegistryNode<W>>) -> Result<(), RegistryError> {
+    let list = registry.listed.borrow().clone();
+    let mut calls = JoinSet::new();
+    for listed in list.nodes.iter() {
+        // A draining node counts, because its workers may move here.
+        let is_running = matches!(listed.info.state, NodeState::Active | NodeState::Draining);
+        if is_running
+            && listed.info.node_id != registry.here.node_id
+            && registry.announced(listed).is_some_and(|(_, definition)| definition == registry.settings.definition)
+            && let Ok(node) = listed.info.name.parse()
+        {
+            let (registry, to) = (registry.clone(), Address { node, mailbox: registry.mailbox.clone() });
+            calls.spawn(async move { registry.call_node(&to, &CompareTypes, COMPARISON_TIMEOUT).await });
+        }
+    }
+    while let Some(answer) = calls.join_next().await {
+        if let Ok(Err(CallError::NotSent(SendError::Encode(refusal)))) = answer {
+            return Err(RegistryError::OtherTypes { name: registry.name.to_string(), difference: refusal.reason });
+        }
+    }
+    Ok(())
 }
 
 /// Returns how many times this node has been started, according to the cluster's list of nodes.

@@ -7,7 +7,9 @@ use raft_fleet::batched_comm::{Incoming, Mailbox, Message};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::messages::{DirectoryAnswer, DirectoryCall, HandedOverState, MessageByName, MessageOutcome, Taken};
+use super::messages::{
+    CompareTypes, DirectoryAnswer, DirectoryCall, HandedOverState, MessageByName, MessageOutcome, Taken,
+};
 use super::registry_node::{MovableWorker, RegistryNode};
 use super::remote_handle::forward;
 use crate::names::call::Answer;
@@ -42,7 +44,15 @@ pub(super) async fn receive<W: MovableWorker>(
     while mailbox.recv_many(&mut received, MAX_BATCH).await > 0 {
         // Ignore messages from clients (peers that are not nodes), because they have no directory and run no workers.
         for incoming in received.drain(..).filter(|incoming| !incoming.from.is_client()) {
+            if let Err(difference) = incoming.check_carried(registry.settings.types) {
+                // The sender of a call gets the difference when the call is dropped.
+                if !incoming.is_call() {
+                    registry.context.undelivered::<W::Message>(W::KIND, difference, None);
+                }
+                continue;
+            }
             match incoming.type_number {
+                CompareTypes::TYPE => drop(incoming.answer::<CompareTypes>(&())),
                 DirectoryCall::TYPE => receive_call(incoming, &room, &asked),
                 HandedOverState::TYPE => receive_state(&registry, incoming, &messages),
                 MessageByName::TYPE => receive_message(&registry, incoming, &messages),

@@ -12,8 +12,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{
-    Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Wire, encode,
+    Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Request, Wire, encode,
 };
 use raft_fleet::rafted_value::Clock;
 use raft_fleet::{AttributeError, Fleet, ListedNode, NodeList, NodeState, WeakFleet};
@@ -90,6 +91,8 @@ pub(crate) struct RegistrySettings {
     /// The registry's mode, its kind of worker, and a fingerprint of the worker's types. This text must be the same on
     /// all nodes. Otherwise they could run two workers under one name, or misread each other's messages.
     pub(crate) definition: String,
+    /// The structure of the worker's types, which the definition omits. Each message to another node refers to it.
+    pub(crate) types: &'static Format,
     /// Whether this node may run workers, that is, whether [`Nodes`](super::Nodes) selects it.
     pub(crate) may_serve: bool,
     pub(crate) store: Option<Arc<dyn StateStore>>,
@@ -243,7 +246,7 @@ impl<W: Worker> RegistryNode<W> {
 
     /// Returns what `node` has announced about this registry: whether it runs workers, and its definition of the
     /// registry.
-    fn announced<'a>(&self, node: &'a ListedNode) -> Option<(bool, &'a str)> {
+    pub(super) fn announced<'a>(&self, node: &'a ListedNode) -> Option<(bool, &'a str)> {
         let (role, definition) = node.info.attributes.get(&self.attribute())?.split_once(' ')?;
         Some((role == SERVES, definition))
     }
@@ -299,6 +302,16 @@ impl<W: Worker> RegistryNode<W> {
             .then(|| Address { node, mailbox: self.mailbox.clone() })
     }
 
+    /// Calls the registry on another node, which refuses the call if its worker has other types.
+    pub(super) async fn call_node<R: Request>(
+        &self,
+        to: &Address,
+        request: &R,
+        within: Duration,
+    ) -> Result<R::Reply, CallError> {
+        self.endpoint.call_carrying(self.settings.types, to, request, within).await
+    }
+
     pub(super) fn notify(&self, event: Event) {
         // Ignore a send error: after the node has shut down, events no longer matter.
         let _ = self.inputs.send(Input::Event(event));
@@ -341,7 +354,7 @@ impl<W: Worker> RegistryNode<W> {
         }
         let Some(address) = self.address(node) else { return Ok(None) };
         let directory_call = DirectoryCall { from: self.here, clock: 0, call: call.clone() };
-        match self.endpoint.call(&address, &directory_call, until.saturating_duration_since(Instant::now())).await {
+        match self.call_node(&address, &directory_call, until.saturating_duration_since(Instant::now())).await {
             Ok(DirectoryAnswer { answer, .. }) => Ok(Some(answer)),
             Err(CallError::NotSent(_)) => Ok(None),
             Err(_) => Err(NoAnswer::Unknown),
@@ -583,7 +596,10 @@ impl<W: MovableWorker> RegistryNode<W> {
         let state = match paused.begin_handoff().await {
             Some(Ok(Handoff::Resume(state))) => match encode(&state) {
                 Ok(state) => Some(Bytes::from(&*state)),
-                Err(_) => return self.notify(stays),
+                Err(error) => {
+                    tracing::warn!(registry = &*self.name, "cannot move the state of {name:?}: {error}");
+                    return self.notify(stays);
+                }
             },
             Some(Ok(Handoff::Restart)) => None,
             // `begin_handoff` timed out. Move without the state, which would be lost anyway when this node leaves.

@@ -72,12 +72,12 @@ impl<W: MovableWorker> ByName<W> {
             Ok(sent) => sent,
             Err(why) => return Err((unreachable(why), Some(message))),
         };
-        let answer = match self.registry.endpoint.call(&address, &sent, within).await {
+        let answer = match self.registry.call_node(&address, &sent, within).await {
             Ok(outcome) => outcome.into_result(within),
             // A retry would fail in the same way.
-            Err(CallError::NotSent(why @ (SendError::TooLarge { .. } | SendError::NotUnderstood { .. }))) => {
-                Err(unreachable(why))
-            }
+            Err(CallError::NotSent(
+                why @ (SendError::TooLarge { .. } | SendError::NotUnderstood { .. } | SendError::Encode(_)),
+            )) => Err(unreachable(why)),
             Err(CallError::NotSent(_)) => Err(AskError::NotHappened(NotHappened::NoWorker)),
             Err(_) => Err(AskError::Unknown(UnknownOutcome::NoAnswer(within))),
         };
@@ -151,7 +151,7 @@ impl<W: MovableWorker> RemoteRecipient<W> for ByName<W> {
             return Err(TellError::new(unknown, message));
         };
         let why = match self.message(&message, false, DEFAULT_TIMEOUT) {
-            Ok(sent) => match self.registry.endpoint.try_send(&address, &sent) {
+            Ok(sent) => match self.registry.endpoint.try_send_carrying(self.registry.settings.types, &address, &sent) {
                 Ok(()) => return Ok(()),
                 // A retry would fail in the same way.
                 Err(why @ SendError::TooLarge { .. }) => NotHappened::Unreachable(why.to_string()),

@@ -319,7 +319,7 @@ async fn ask<W: Worker>(
     directory_call: DirectoryCall,
     time_limit: Duration,
 ) -> Option<DirectoryAnswer> {
-    let result = registry.endpoint.call(to, &directory_call, time_limit).await;
+    let result = registry.call_node(to, &directory_call, time_limit).await;
     let is_unanswered = matches!(result, Err(CallError::Unanswered { .. }));
     match directory_call.call {
         // This call carries copies of several slots (hash ranges of names), and it got no answer. The other node may
@@ -341,8 +341,7 @@ async fn copy_singly<W: Worker>(
     for copy in copies {
         let directory_call = DirectoryCall { from: registry.here, clock, call: Call::CopyOne(copy) };
         // Stop at the first error. Copies that have no entry in `outcomes` count as not stored.
-        let Ok(DirectoryAnswer { clock, answer }) = registry.endpoint.call(to, &directory_call, SHORT_TIMEOUT).await
-        else {
+        let Ok(DirectoryAnswer { clock, answer }) = registry.call_node(to, &directory_call, SHORT_TIMEOUT).await else {
             break;
         };
         latest = latest.max(clock);

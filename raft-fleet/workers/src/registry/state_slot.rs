@@ -79,6 +79,9 @@ impl<W: Worker<State: Wire>> StateSaver<W> for StateSlot {
                 match self.open(token).await {
                     Ok(saved) => {
                         let state = saved.map(|saved| read::<W::State>(&saved.state)).transpose();
+                        if let Err(why) = &state {
+                            tracing::warn!(key = self.key.as_str(), "cannot read a worker's saved state: {why}");
+                        }
                         return state.map_err(|why| format!("its saved state cannot be read: {why}").into());
                     }
                     Err(error @ StateStoreError::Fenced) => return Err(error.into()),

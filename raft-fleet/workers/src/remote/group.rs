@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{Wire, encode};
 
 use super::group_nodes::{GroupId, Host};
@@ -24,10 +25,10 @@ pub(crate) struct RemoteGroup(Arc<GroupLink>);
 const MEMBERS_PER_SAMPLE: u64 = 64;
 
 impl RemoteGroup {
-    pub(crate) fn new(net: &Arc<Net>, group: GroupId) -> Self {
+    pub(crate) fn new(net: &Arc<Net>, group: GroupId, types: &'static Format) -> Self {
         let group_nodes = net.group_nodes(&group);
         group_nodes.users.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::new(GroupLink { net: net.clone(), group_nodes, group }))
+        Self(Arc::new(GroupLink { net: net.clone(), group_nodes, group, types }))
     }
 
     /// Measures the current load of the local members. The load is also measured for each periodic report to the other

@@ -4,13 +4,14 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_fleet::batched_comm::{Wire, encode};
+use raft_fleet::batched_comm::{Incoming, Wire, encode};
 use tokio::time::timeout;
 
 use super::group_nodes::Share;
 use super::messages::{AskEnd, Deliver, End, Outcome, Reason, Recipient};
 use crate::ask::{Route, deliver_here, try_tell};
 use crate::context::Context;
+use crate::delivery::group_types;
 use crate::error::NotHappened;
 use crate::everyone::all;
 use crate::local_group::{LocalGroup, Scope};
@@ -23,13 +24,15 @@ use crate::worker::core::{BoxFuture, Ref, RefTarget};
 pub(crate) const END_WAIT: Duration = Duration::from_secs(10);
 
 pub(crate) trait Kind: Send + Sync {
+    /// Fails if the sender has other types for this kind of worker.
+    fn check(&self, incoming: &Incoming) -> Result<(), String>;
     /// Returns the part of a group on this node.
     fn share(&self, context: &Arc<Context>, group: &str) -> Share;
     /// Called when the parts of a group on other nodes have changed.
     fn reconsider(&self, context: &Arc<Context>, group: &str);
     fn deliver(&self, context: &Arc<Context>, instance: u64, deliver: Deliver) -> BoxFuture<Vec<(u64, Outcome)>>;
     /// Delivers a message without waiting. If the inbox is full, the message is reported as undelivered.
-    fn try_deliver(&self, context: &Arc<Context>, instance: u64, deliver: &Deliver);
+    fn try_deliver(&self, context: &Arc<Context>, instance: u64, incoming: &Incoming, deliver: &Deliver);
     /// Waits until a worker has ended for good. Returns `None` if the worker is still running after [`END_WAIT`].
     fn end(&self, context: &Arc<Context>, instance: u64, asked: AskEnd) -> BoxFuture<Option<End>>;
 }
@@ -37,6 +40,12 @@ pub(crate) trait Kind: Send + Sync {
 pub(crate) struct KindOf<W>(pub(crate) PhantomData<fn() -> W>);
 
 impl<W: Worker<Message: Wire, Reply: Wire>> Kind for KindOf<W> {
+    fn check(&self, incoming: &Incoming) -> Result<(), String> {
+        incoming.check_carried(group_types::<W>()).map_err(|difference| {
+            format!("the nodes have different types: {difference}. Undo the change, or give the worker a new kind")
+        })
+    }
+
     fn share(&self, context: &Arc<Context>, group: &str) -> Share {
         let local = LocalGroup::<W>::of(context, group);
         let members = members(&local).into_iter().map(|(number, _)| number).collect();
@@ -70,10 +79,10 @@ impl<W: Worker<Message: Wire, Reply: Wire>> Kind for KindOf<W> {
         })
     }
 
-    fn try_deliver(&self, context: &Arc<Context>, instance: u64, deliver: &Deliver) {
+    fn try_deliver(&self, context: &Arc<Context>, instance: u64, incoming: &Incoming, deliver: &Deliver) {
         let local = LocalGroup::<W>::of(context, &deliver.group);
         let undelivered = |why: String, message| context.undelivered::<W::Message>(W::KIND, why, message);
-        let message = match read::<W::Message>(&deliver.message) {
+        let message = match self.check(incoming).and_then(|()| read::<W::Message>(&deliver.message)) {
             Ok(message) => message,
             Err(why) => return undelivered(why, None),
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_fleet::batched_comm::{
-    Address, CallError, Endpoint, Incoming, Mailbox, MailboxName, Message, NodeName, PeerState, Request, SendError,
+    Address, CallError, Endpoint, Incoming, Mailbox, MailboxName, Message, NodeName, PeerState, Request,
 };
 use raft_fleet::{ListedNode, NodeList, NodeState};
 use tokio::sync::{Notify, watch};
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::group_nodes::{GroupId, GroupNodes, Host, Share};
 use super::kind::Kind;
-use super::messages::{AskEnd, Deliver, Delivered, EndReply, GroupReport, Outcome, Reason, Span};
+use super::messages::{AskEnd, Deliver, Delivered, EndReply, GroupReport, Outcome, Reason, Recipient, Span};
 use super::reporter::Reporter;
 use crate::context::Context;
 use crate::supervisor::scatter;
@@ -133,7 +133,7 @@ impl Net {
         let _ = nodes.wait_for(is_lost).await;
     }
 
-    fn address(&self, node: &NodeName) -> Address {
+    pub(crate) fn address(&self, node: &NodeName) -> Address {
         Address { node: node.clone(), mailbox: self.groups_mailbox.clone() }
     }
 
@@ -144,10 +144,6 @@ impl Net {
         within: Duration,
     ) -> Result<R::Reply, CallError> {
         self.endpoint.call(&self.address(node), request, within).await
-    }
-
-    pub(crate) fn try_send(&self, node: &NodeName, deliver: &Deliver) -> Result<(), SendError> {
-        self.endpoint.try_send(&self.address(node), deliver)
     }
 
     /// Reports that this node has no groups any more, so that other nodes stop sending requests to it. Returns when all
@@ -287,9 +283,11 @@ impl Net {
         let instance = self.endpoint.instance();
         // Send errors are ignored below, because the caller may no longer be waiting.
         if let Ok(deliver) = incoming.decode::<Deliver>() {
-            let outcomes = match self.kinds.get(&deliver.kind) {
-                Some(kind) => kind.deliver(&context, instance, deliver).await,
-                None => vec![(0, Outcome::NotHappened(Reason::Unreadable(self.unknown(&deliver.kind))))],
+            let kind = self.kinds.get(&deliver.kind).ok_or_else(|| self.unknown(&deliver.kind));
+            let kind = kind.and_then(|kind| kind.check(&incoming).map(|()| kind));
+            let outcomes = match kind {
+                Ok(kind) => kind.deliver(&context, instance, deliver).await,
+                Err(why) => self.refuse(&context, &deliver, &why),
             };
             let _ = incoming.answer_waiting::<Deliver>(&Delivered { outcomes }).await;
         } else if let Ok(asked) = incoming.decode::<AskEnd>() {
@@ -299,6 +297,15 @@ impl Net {
             };
             let _ = incoming.answer_waiting::<AskEnd>(&EndReply { end }).await;
         }
+    }
+
+    /// Returns the outcomes of a message that this node cannot read. A broadcast has one for each member.
+    fn refuse(&self, context: &Arc<Context>, deliver: &Deliver, why: &str) -> Vec<(u64, Outcome)> {
+        let members = match self.kinds.get(&deliver.kind) {
+            Some(kind) if deliver.to == Recipient::Everyone => kind.share(context, &deliver.group).members.to_vec(),
+            _ => vec![0],
+        };
+        members.into_iter().map(|number| (number, Outcome::NotHappened(Reason::Unreadable(why.to_owned())))).collect()
     }
 
     fn unknown(&self, kind: &str) -> String {
@@ -386,7 +393,7 @@ pub(crate) async fn serve(net: Arc<Net>, context: Weak<Context>, mut mailbox: Ma
         if let Ok(deliver) = incoming.decode::<Deliver>()
             && let Some(kind) = net.kinds.get(&deliver.kind)
         {
-            kind.try_deliver(&context, net.endpoint.instance(), &deliver);
+            kind.try_deliver(&context, net.endpoint.instance(), &incoming, &deliver);
         }
     }
 }

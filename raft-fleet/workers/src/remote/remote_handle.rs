@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{CallError, NodeName, SendError, Wire, encode};
 use tokio::time::{Instant, sleep};
 
@@ -35,6 +36,8 @@ pub(crate) struct GroupLink {
     pub(crate) net: Arc<Net>,
     pub(crate) group_nodes: Arc<GroupNodes>,
     pub(crate) group: GroupId,
+    /// The types of the members' messages and replies.
+    pub(crate) types: &'static Format,
 }
 
 impl GroupLink {
@@ -70,7 +73,7 @@ impl GroupLink {
     ) -> Result<Vec<(u64, Outcome)>, CallError> {
         let request =
             self.message(to, wants_reply, message, timeout.saturating_sub(MAX_REPLY_RESERVE.min(timeout / 10)));
-        Ok(self.net.ask(node, &request, timeout).await?.outcomes)
+        Ok(self.net.endpoint.call_carrying(self.types, &self.net.address(node), &request, timeout).await?.outcomes)
     }
 
     /// Sends a message, and does not wait for its outcome.
@@ -81,8 +84,10 @@ impl GroupLink {
         message: W::Message,
     ) -> Result<(), TellError<W::Message>> {
         let encoded = encode(&message).map_err(SendError::Encode);
-        let sent =
-            encoded.and_then(|encoded| self.net.try_send(node, &self.message(to, false, &encoded, Duration::ZERO)));
+        let sent = encoded.and_then(|encoded| {
+            let deliver = self.message(to, false, &encoded, Duration::ZERO);
+            self.net.endpoint.try_send_carrying(self.types, &self.net.address(node), &deliver)
+        });
         sent.map_err(|error| TellError::new(NotHappened::Unreachable(error.to_string()), message))
     }
 }

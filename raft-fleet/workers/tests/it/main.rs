@@ -11,6 +11,8 @@ mod groups;
 mod test_worker;
 mod regressions;
 #[cfg(feature = "fleet")]
+mod changed_types;
+#[cfg(feature = "fleet")]
 mod names;
 #[cfg(feature = "fleet")]
 mod nodes;
