@@ -40,6 +40,11 @@ impl Record {
         self.0.insert((subject.to_owned(), version, part.to_owned()), description);
     }
 
+    /// Returns one description.
+    pub fn get(&self, subject: &str, version: u32, part: &str) -> Option<&Description> {
+        self.0.get(&(subject.to_owned(), version, part.to_owned()))
+    }
+
     /// Returns each description with its subject, version and part, sorted by these.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&str, u32, &str, &Description)> {
         self.0.iter().map(|((subject, version, part), ty)| (subject.as_str(), *version, part.as_str(), ty))

@@ -18,7 +18,7 @@ use self::declaring::Declarations;
 use self::method::{Kind, Method};
 use self::scope::{Scope, last_name};
 use self::state::State;
-use crate::item::{FIRST, MAX_VERSION};
+use crate::attributes::{FIRST, MAX_VERSION};
 
 const MAX_NAME_BYTES: usize = 128;
 
@@ -104,7 +104,7 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
     let mut declarations = Declarations::new(&agent.scope, agent.name());
     agent.state.declare(&mut declarations)?;
     types.into_iter().chain(agent.enums()).try_for_each(|ty| declarations.add(ty))?;
-    let (declarations, handle, dispatch) = (declarations.finish()?, agent.handle(), agent.dispatch());
+    let (declarations, handle, dispatch) = (declarations.finish(), agent.handle(), agent.dispatch());
     let (outer, inner): (Vec<_>, Vec<_>) =
         attrs.iter().partition(|attribute| matches!(attribute.style, syn::AttrStyle::Outer));
     let name = agent.name();

@@ -1,15 +1,13 @@
 //! The macros behind `#[dist_agent::agent]` and `dist_agent::messages!`. Do not use this crate directly.
 
 mod agent;
-mod versions;
-mod item;
+mod attributes;
 
 use proc_macro2::{Ident, TokenStream, TokenTree};
 use quote::quote;
 use syn::parse::{Parse, ParseStream};
 
-use crate::item::{Item, serde_options};
-use crate::versions::Block;
+use crate::attributes::serde_options;
 
 /// Turns a module with a struct and its methods into an agent.
 ///
@@ -42,14 +40,14 @@ pub fn agent(options: proc_macro::TokenStream, module: proc_macro::TokenStream) 
 /// derive serde's traits.
 #[proc_macro]
 pub fn messages(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
-    let declared = syn::parse::<Input>(input).and_then(|input| input.declare());
+    let declared = syn::parse::<Input>(input).map(Input::declare);
     declared.unwrap_or_else(syn::Error::into_compile_error).into()
 }
 
 struct Input {
     dist_agent: TokenStream,
     is_json: bool,
-    items: Vec<Item>,
+    items: Vec<syn::DeriveInput>,
 }
 
 impl Parse for Input {
@@ -62,24 +60,19 @@ impl Parse for Input {
         input.parse::<syn::Token![,]>()?;
         let mut items = Vec::new();
         while !input.is_empty() {
-            items.push(Item::new(input.parse()?)?);
+            items.push(input.parse()?);
         }
         Ok(Self { dist_agent: path.stream(), is_json, items })
     }
 }
 
 impl Input {
-    fn declare(self) -> syn::Result<TokenStream> {
+    fn declare(self) -> TokenStream {
         let Self { dist_agent, is_json, items } = self;
         let derive = quote!(#[derive(#dist_agent::serde::Serialize, #dist_agent::serde::Deserialize)]);
-        let json = items
-            .iter()
-            .map(|item| is_json.then(|| serde_options(&item.written, true)).map(|options| quote!(#derive #options)));
-        let declared = items.iter().map(|item| item.declared(is_json));
-        let versions = Block::new(&dist_agent, &items)?.declared();
-        Ok(quote! {
-            #dist_agent::rafted_value::messages! { #(#json #declared)* }
-            #versions
-        })
+        let json =
+            items.iter().map(|item| is_json.then(|| serde_options(item, true)).map(|options| quote!(#derive #options)));
+        let path = quote!(#dist_agent::rafted_value::versioned_types);
+        quote!(#path::generated::declare! { (#path) released, #(#json #items)* })
     }
 }

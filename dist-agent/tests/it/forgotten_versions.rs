@@ -71,15 +71,15 @@ forgotten! {
     reordered_in_nested:
         { pub struct State { list: Vec<Part> } pub struct Part { a: u32, b: u32 } pub enum Command { Go } pub struct Reply; pub enum Query { All } pub struct Answer; } =>
         { pub struct State { list: Vec<Part> } pub struct Part { b: u32, a: u32 } pub enum Command { Go } pub struct Reply; pub enum Query { All } pub struct Answer; },
-        "state than before: Part was { a: u32, b: u32 }, and is { b: u32, a: u32 }. Change it back";
+        "state than before: `Part` had `a` before `b`. Restore the order";
     added_to_command:
         { pub struct State { a: u32 } pub enum Command { Go } pub struct Reply; pub enum Query { All } pub struct Answer; } =>
         { pub struct State { a: u32 } pub enum Command { Stop, Go } pub struct Reply; pub enum Query { All } pub struct Answer; },
-        "command than before: Command was { Go }, and is { Stop, Go }. Write `#[since(2)]` before `Stop`";
+        "command than before: `Command::Stop` is new. Write `#[since(2)]` before `Stop`";
     added_to_reply:
         { pub struct State { a: u32 } pub enum Command { Go } pub struct Reply { a: u8 } pub enum Query { All } pub struct Answer; } =>
         { pub struct State { a: u32 } pub enum Command { Go } pub struct Reply { a: u8, b: String } pub enum Query { All } pub struct Answer; },
-        "reply than before: Reply was { a: u8 }, and is { a: u8, b: String }. Write `#[since(2)]` before `b`";
+        "reply than before: `Reply::b` is new. Write `#[since(2)]` before `b`";
 }
 
 /// A node without data learns the types from the other nodes.

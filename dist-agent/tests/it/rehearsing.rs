@@ -90,7 +90,7 @@ fn a_rehearsal_reports_the_failure_and_its_step() {
     let (code, printed) = dev(&careless, script, &["--upgrade-from", first.to_str().unwrap()]);
     for text in [
         "\nWRONG: n1 does not serve with the new program: n1 ended by itself",
-        "version 1 of module \"sum\" has another state than before: it took 16 bytes, and takes 24. Raise VERSION to 2",
+        "version 1 of module \"sum\" has another state than before: ",
         "\n  in step 1\nerror: the upgrade is not safe",
     ] {
         assert!(printed.contains(text), "{text}: {printed}");

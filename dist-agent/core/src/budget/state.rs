@@ -40,6 +40,7 @@ const MAX_NOTICES_PER_TICK: usize = 128;
 rafted_value::messages! {
     /// The state in the newest version of the module `budget`: named limits, and holds on their units.
     #[derive(Default)]
+    #[unversioned]
     pub struct WideBudget {
         holds: Holds,
         limits: Vec<Account>,

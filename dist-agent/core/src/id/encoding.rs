@@ -46,6 +46,12 @@ impl<D: Fallible<Error: Source> + ?Sized> rkyv::Deserialize<AgentId, D> for Arch
     }
 }
 
+impl versioned_types::Versioned for AgentId {
+    fn describe(_: &mut versioned_types::Types) -> String {
+        "AgentId".to_owned()
+    }
+}
+
 impl serde::Serialize for AgentId {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_stored())

@@ -147,8 +147,9 @@ impl Registry {
     fn types(&self) -> KnownTypes {
         let mut known = KnownTypes::default();
         for (name, module) in &self.modules {
-            for ModuleType { part, version, description } in module.types() {
+            for ModuleType { part, version, description, full } in module.types() {
                 known.insert(name, version, part, description);
+                known.insert_full(name, version, part, full);
             }
         }
         known

@@ -7,10 +7,12 @@ use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, DeriveInput, Error, Token, Type, parse_quote};
 
 use super::scope::{Scope, collection_arguments, last_name, walk};
-use crate::item::{Item, has_serde_option, serde_options, take};
-use crate::versions::Block;
+use crate::attributes::{has_serde_option, serde_options, take};
 
 pub const IS_JSON: bool = cfg!(feature = "json");
+
+/// The standard traits that each declared type gets.
+pub const DERIVED: [&str; 3] = ["Debug", "Clone", "PartialEq"];
 
 /// The types that are declared so far.
 pub struct Declarations<'a> {
@@ -21,7 +23,7 @@ pub struct Declarations<'a> {
     /// Bounds that must hold. They precede all other output, so that the compiler's first error is one of theirs.
     pub bounds: Vec<TokenStream>,
     pub output: TokenStream,
-    items: Vec<Item>,
+    items: Vec<TokenStream>,
 }
 
 impl<'a> Declarations<'a> {
@@ -41,25 +43,18 @@ impl<'a> Declarations<'a> {
         if let key_traits @ [_, ..] = &Vec::from_iter(key_traits.map(|(_, traits)| traits))[..] {
             ty.attrs.push(parse_quote!(#[rkyv(derive(PartialEq, Eq, #(#key_traits),*))]));
         }
-        remove_derives(&mut ty.attrs, &["Debug", "Clone", "PartialEq"])?;
+        remove_derives(&mut ty.attrs, &DERIVED)?;
         let json = self.json_derives(&mut ty, is_input)?;
-        self.add_versioned(ty, json.as_ref())
-    }
-
-    pub fn add_versioned(&mut self, ty: DeriveInput, json: Option<&TokenStream>) -> syn::Result<()> {
-        let item = Item::new(ty)?;
-        let declared = item.declared(json.is_some());
-        let derives = self.derives(item.name(), &["Debug", "Clone", "PartialEq"]);
-        self.output.extend(quote!(#derives #json #declared));
-        self.items.push(item);
+        self.add_prepared(&ty, &DERIVED, json);
         Ok(())
     }
 
-    /// Derives rkyv's traits, and those of `standard` that the user has not implemented.
-    pub fn derives(&self, name: &Ident, standard: &[&str]) -> TokenStream {
-        let missing = standard.iter().filter(|derived| !self.scope.implements(name, derived));
-        let (missing, rkyv) = (missing.map(|name| format_ident!("{name}")), quote!(::dist_agent::rafted_value::rkyv));
-        quote!(#[derive(#(#missing,)* #rkyv::Archive, #rkyv::Serialize, #rkyv::Deserialize)] #[rkyv(crate = #rkyv)])
+    /// Declares a type with rkyv's traits, and with those of `standard` that the user has not implemented.
+    pub fn add_prepared(&mut self, ty: &DeriveInput, standard: &[&str], json: Option<TokenStream>) {
+        let missing = standard.iter().filter(|derived| !self.scope.implements(&ty.ident, derived));
+        let missing = missing.map(|name| format_ident!("{name}"));
+        let item = quote!(#[derive(#(#missing),*)] #json #ty);
+        self.items.push(item);
     }
 
     /// Checks the fields, and marks the foreign ones.
@@ -69,9 +64,7 @@ impl<'a> Declarations<'a> {
             let is_foreign = self.scope.is_foreign(&field.ty, &take(&mut field.attrs, "foreign"));
             self.check(&field.ty, is_foreign)?;
             if is_foreign {
-                field
-                    .attrs
-                    .extend([parse_quote!(#[foreign]), parse_quote!(#[rkyv(with = ::dist_agent::generated::Foreign)])]);
+                field.attrs.push(parse_quote!(#[foreign]));
             } else if self.scope.contains(&field.ty, &name) {
                 return Err(Error::new_spanned(
                     &field.ty,
@@ -175,15 +168,14 @@ impl<'a> Declarations<'a> {
         }))
     }
 
-    pub fn finish(self) -> syn::Result<TokenStream> {
-        let (Self { bounds, output, items, .. }, path) = (self, quote!(::dist_agent));
-        let versions = Block::new(&path, &items)?.with_known_fields().declared();
-        Ok(quote! {
+    pub fn finish(self) -> TokenStream {
+        let (Self { bounds, output, items, .. }, path) = (self, quote!(::dist_agent::rafted_value::versioned_types));
+        quote! {
             #[allow(dead_code, clippy::all)]
             fn __check_types() where #(#bounds),* {}
+            #path::generated::declare! { (#path) strict, #(#items)* }
             #output
-            #versions
-        })
+        }
     }
 }
 
@@ -225,7 +217,7 @@ fn key_impl(ty: &DeriveInput) -> Option<TokenStream> {
     let types = Vec::from_iter(data.fields.iter().map(|field| &field.ty));
     // The names of the fields are described, too, so that a node detects if two of them are swapped.
     let names = data.fields.iter().zip(&members).map(|(field, member)| {
-        let former = crate::item::take_former_names(&mut field.attrs.clone()).unwrap_or_default();
+        let former = crate::attributes::take_former_names(&mut field.attrs.clone()).unwrap_or_default();
         former.into_iter().next().unwrap_or_else(|| member.to_token_stream().to_string())
     });
     Some(quote! {

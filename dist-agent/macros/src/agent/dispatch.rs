@@ -9,7 +9,7 @@ use super::Agent;
 use super::declaring::IS_JSON;
 use super::method::{Kind, Method};
 use super::state::Collection;
-use crate::item::FIRST;
+use crate::attributes::FIRST;
 
 impl Agent {
     pub(super) fn dispatch(&self) -> TokenStream {
@@ -92,8 +92,7 @@ impl Agent {
         quote! {
             const VERSION: u32 = {
                 #check
-                let newest = <#twin as ::dist_agent::versions::Versioned>::NUMBER;
-                if newest > #first { newest } else { #first }
+                ::dist_agent::versions::newest_with::<Self, #twin>(#first)
             };
             const QUERY_VERSION: u32 = <Self as ::dist_agent::Agent>::VERSION;
 

@@ -7,7 +7,7 @@ use syn::ext::IdentExt as _;
 use syn::{Attribute, Error, FnArg, ImplItemFn, Pat, ReceiverKind, ReturnType, Type, Visibility, parse_quote};
 
 use super::scope::{arguments_of, has, last_name, walk};
-use crate::item::{take, take_former_names};
+use crate::attributes::{take, take_former_names};
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Kind {

@@ -7,7 +7,7 @@ use quote::ToTokens as _;
 use syn::visit_mut::{self, VisitMut};
 use syn::{Attribute, GenericArgument, Item, PathArguments, Type, UseTree, parse_quote};
 
-use crate::item::{mentions, take};
+use crate::attributes::{mentions, take};
 
 /// The types of the standard library whose JSON schemas are known.
 const STANDARD: &str = "u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize f32 f64 bool char String Duration \

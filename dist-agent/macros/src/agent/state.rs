@@ -6,9 +6,9 @@ use quote::{format_ident, quote, quote_spanned};
 use syn::spanned::Spanned as _;
 use syn::{Data, DeriveInput, Error, ItemStruct, PathArguments, Type, parse_quote};
 
-use super::declaring::{Declarations, IS_JSON, fields, remove_attributes, remove_derives};
+use super::declaring::{DERIVED, Declarations, IS_JSON, fields, remove_attributes, remove_derives};
 use super::scope::{Scope, collection_arguments};
-use crate::item::{FIRST, take, take_former_names, take_since};
+use crate::attributes::{FIRST, has_word, take, take_former_names, version_in};
 
 pub struct State {
     pub written: ItemStruct,
@@ -35,13 +35,12 @@ impl Collection {
         };
         let unnamed = || Error::new_spanned(field, "a collection needs a name: write `struct Name { field: .. }`");
         let (mut attributes, name) = (field.attrs.clone(), field.ident.clone().ok_or_else(unnamed)?);
-        let since = take_since(&mut attributes)?;
-        if let Some((_, span)) = since.as_ref().filter(|(since, _)| since.default.is_some()) {
-            return Err(Error::new(*span, "a new collection is empty: remove `default`"));
+        if has_word(&attributes, "since", "default") {
+            return Err(Error::new(name.span(), "a new collection is empty: remove `default`"));
         }
         Ok(Some(Self {
             stored_name: take_former_names(&mut attributes)?.into_iter().next().unwrap_or_else(|| name.to_string()),
-            since: since.map_or(FIRST, |(since, _)| since.version),
+            since: version_in(&attributes, "since").unwrap_or(FIRST),
             is_foreign: scope.is_foreign(&value, &attributes),
             field: name,
             key,
@@ -127,9 +126,10 @@ impl State {
             }
         }
         remove_attributes(&mut twin, &["serde"]);
-        remove_attributes(&mut state, &["since", "was", "foreign"]);
+        remove_attributes(&mut state, &["since", "was"]);
+        state.attrs.push(parse_quote!(#[unversioned]));
         remove_derives(&mut state.attrs, &["Debug"])?;
-        let (json, derives) = (declarations.json_derives(&mut state, false)?, declarations.derives(name, &["Debug"]));
+        let json = declarations.json_derives(&mut state, false)?;
         let Data::Struct(data) = &state.data else { return Ok(()) };
         let plain = Vec::from_iter(
             data.fields.iter().filter(|field| self.collection(field).is_none()).map(|field| &field.ident),
@@ -137,10 +137,6 @@ impl State {
         let empty = self.collections.iter().map(|collection| &collection.field);
         let empty = quote!(#(#empty: ::core::default::Default::default()),*);
         declarations.output.extend(quote! {
-            #derives
-            #json
-            #state
-
             impl ::core::convert::From<#twin_name> for #name {
                 fn from(_twin: #twin_name) -> Self { Self { #(#plain: _twin.#plain,)* #empty } }
             }
@@ -149,7 +145,9 @@ impl State {
                 fn from(_state: &#name) -> Self { Self { #(#plain: ::core::clone::Clone::clone(&_state.#plain),)* #empty } }
             }
         });
-        declarations.add_versioned(twin, None)
+        declarations.add_prepared(&state, &["Debug"], json);
+        declarations.add_prepared(&twin, &DERIVED, None);
+        Ok(())
     }
 
     fn collection(&self, field: &syn::Field) -> Option<&Collection> {

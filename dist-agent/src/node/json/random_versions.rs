@@ -6,7 +6,7 @@ mod generator;
 mod types;
 mod values;
 
-use dist_agent_core::agent::versions::{Part, Versioned};
+use dist_agent_core::agent::versions::{Detail, Part, Versioned};
 use rafted_value::{decode, encode};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -48,9 +48,14 @@ where
     Older: Versioned + DeserializeOwned + Serialize + PartialEq + std::fmt::Debug,
     Newer: Versioned + DeserializeOwned + Serialize + PartialEq + std::fmt::Debug,
 {
-    let newer_type = Part::<Newer>::new(Newer::NUMBER);
-    let older_type = Part::<Older>::new(Older::NUMBER);
-    assert_eq!(newer_type.describe(version), older_type.describe(version), "{}", std::any::type_name::<Newer>());
+    let newer_type = Part::<Newer>::NEW;
+    let older_type = Part::<Older>::NEW;
+    assert_eq!(
+        newer_type.describe(version, Detail::Released),
+        older_type.describe(version, Detail::Released),
+        "{}",
+        std::any::type_name::<Newer>()
+    );
     let mut had_older_form = 0;
     for seed in 0..VALUES {
         let mut random = StdRng::seed_from_u64(seed);
@@ -62,12 +67,12 @@ where
         assert_eq!(decode::<Older>(&back).unwrap(), older, "{read:?}");
 
         let newer = Newer::deserialize(&mut Values(&mut random)).unwrap();
-        if let Some(bytes) = newer_type.write(version, &newer) {
+        if let Ok(bytes) = newer_type.write(version, &newer) {
             had_older_form += 1;
             let older: Older = decode(&bytes).unwrap();
             assert_eq!(newer, serde_json::from_value(json(&older)).unwrap(), "{older:?}");
         }
-        if let Some(bytes) = newer_type.write_lossy(version, &newer) {
+        if let Ok(bytes) = newer_type.write_lossy(version, &newer) {
             let older: Older = decode(&bytes).unwrap();
             assert!(is_part(&json(&older), &json(&newer)), "{older:?} of {newer:?}");
         }

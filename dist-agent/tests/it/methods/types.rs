@@ -1,6 +1,7 @@
 //! Tests the types that fields, arguments, keys and rows can have, and the limits of collections.
 
 use dist_agent::testing::TestAgents;
+use dist_agent::versions::{Detail, Part};
 use serde_json::json;
 
 use self::vault::{Everything, Tag, Vault};
@@ -123,6 +124,6 @@ fn a_uuid_in_messages_keeps_its_description() {
         struct Line(u8);
         struct Old { lines: std::collections::BTreeMap<uuid::Uuid, Line> }
     }
-    let described = format!("{:?}", dist_agent::versions::Part::<Old>::new(1).describe(1));
+    let described = Part::<Old>::NEW.describe(1, Detail::Released).text();
     assert!(described.contains("BTreeMap<Uuid, Line>"), "{described}");
 }

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use rafted_value::{UpgradeError, decode, encode};
+use rafted_value::{decode, encode};
 
+use super::Detail::Released;
 use super::*;
 use crate::Outcome;
 use crate::id::AgentId;
@@ -119,8 +120,8 @@ fn states_of_all_versions_are_read_and_what_is_new_has_its_defaults() {
     let read = versions.state.read(2, &encode(&second).unwrap()).unwrap();
     assert_eq!((read.priority, &read.team), (5, &expected.team));
     assert_eq!(decode::<two::Ticket>(&versions.state.write(2, &read).unwrap()).unwrap(), second);
-    assert_eq!(versions.state.write(1, &read), None, "the priority would be lost");
-    assert!(matches!(versions.state.read(1, &[]), Err(UpgradeError::Malformed(_))));
+    assert_eq!(versions.state.write(1, &read).ok(), None, "the priority would be lost");
+    assert!(matches!(versions.state.read(1, &[]), Err(ConversionError::Wire(_))));
 }
 
 #[test]
@@ -138,14 +139,14 @@ fn a_value_is_downgraded_only_if_no_data_is_lost() {
     ];
     for (command, fits) in rows {
         let written = [versions.command.write(1, &command), versions.command.write(2, &command)];
-        assert_eq!([written[0].is_some(), written[1].is_some()], fits, "{command:?}");
-        if let Some(bytes) = &written[0] {
+        assert_eq!([written[0].is_ok(), written[1].is_ok()], fits, "{command:?}");
+        if let Ok(bytes) = &written[0] {
             decode::<one::TicketCommand>(bytes).unwrap();
             assert_eq!(versions.command.read(1, bytes).unwrap(), command);
         }
     }
     let legal = Some(three::Team::Legal(3));
-    assert_eq!(versions.answer.write_lossy(2, &legal), None, "version 2 has no such team");
+    assert_eq!(versions.answer.write_lossy(2, &legal).ok(), None, "version 2 has no such team");
     let sales = Some(three::Team::Sales { region: 1, lead: "new".into() });
     let known = versions.answer.write_lossy(1, &sales).unwrap();
     assert_eq!(decode::<Option<one::Team>>(&known).unwrap(), Some(one::Team::Sales { region: 1 }));
@@ -156,18 +157,34 @@ fn a_later_version_describes_the_former_ones_as_they_were() {
     let (first, second, third) =
         (versions_of::<one::Ticket>(), versions_of::<two::Ticket>(), versions_of::<three::Ticket>());
     for (before, version, later) in [
-        (first.state.describe(1), 1, [second.state.describe(1), third.state.describe(1)]),
-        (first.command.describe(1), 1, [second.command.describe(1), third.command.describe(1)]),
-        (second.state.describe(2), 2, [second.state.describe(2), third.state.describe(2)]),
-        (second.command.describe(2), 2, [second.command.describe(2), third.command.describe(2)]),
-        (first.answer.describe(1), 1, [second.answer.describe(1), third.answer.describe(1)]),
+        (first.state.describe(1, Released), 1, [second.state.describe(1, Released), third.state.describe(1, Released)]),
+        (
+            first.command.describe(1, Released),
+            1,
+            [second.command.describe(1, Released), third.command.describe(1, Released)],
+        ),
+        (
+            second.state.describe(2, Released),
+            2,
+            [second.state.describe(2, Released), third.state.describe(2, Released)],
+        ),
+        (
+            second.command.describe(2, Released),
+            2,
+            [second.command.describe(2, Released), third.command.describe(2, Released)],
+        ),
+        (
+            first.answer.describe(1, Released),
+            1,
+            [second.answer.describe(1, Released), third.answer.describe(1, Released)],
+        ),
     ] {
         for later in later {
             assert_eq!(before, later, "version {version}");
         }
     }
-    assert!(!first.state.describe(1).is_same(&second.state.describe(2)));
-    assert!(!second.reply.describe(2).stored().is_empty());
+    assert!(!first.state.describe(1, Released).is_same(&second.state.describe(2, Released)));
+    assert!(!second.reply.describe(2, Released).stored().is_empty());
 }
 
 #[test]

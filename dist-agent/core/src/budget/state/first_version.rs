@@ -6,10 +6,11 @@
 
 use quota::Meter;
 use rafted_value::{UpgradeError, Wire, decode};
+use versioned_types::{Inline, Layout, Reader, Writer};
 
 use super::WideBudget;
 use crate::agent::module::{BuiltIn, Successor};
-use crate::agent::versions::{Forms, Part, Types, Versioned};
+use crate::agent::versions::{ConversionError, Facts, Part, Types, Versioned, encode_version};
 use crate::agent::{Agent, Outcome};
 use crate::budget::account::Account;
 use crate::budget::balance::Balance;
@@ -63,7 +64,7 @@ impl Agent for Budget {
         state: Option<&Self>,
         command: BudgetCommand,
     ) -> Outcome<Self, BudgetReply> {
-        let state = state.cloned().map(FirstForm::read);
+        let state = state.cloned().map(widen);
         narrow_outcome(WideBudget::handle_command_at(moment, id, state.as_ref(), command.into()))
     }
 
@@ -73,11 +74,11 @@ impl Agent for Budget {
     }
 
     fn handle_timeout_at(&self, moment: Moment, id: &AgentId) -> Outcome<Self, ()> {
-        narrow_outcome(FirstForm::read(self.clone()).handle_timeout_at(moment, id))
+        narrow_outcome(widen(self.clone()).handle_timeout_at(moment, id))
     }
 
     fn handle_query_at(&self, moment: Moment, id: &AgentId, query: BudgetQuery) -> BudgetAnswer {
-        FirstForm::read(self.clone()).handle_query_at(moment, id, query).without_options()
+        widen(self.clone()).handle_query_at(moment, id, query).without_options()
     }
 
     fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
@@ -109,7 +110,7 @@ impl Agent for Budget {
 #[cfg(feature = "node")]
 impl serde::Serialize for Budget {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde::Serialize::serialize(&FirstForm::read(self.clone()), serializer)
+        serde::Serialize::serialize(&widen(self.clone()), serializer)
     }
 }
 
@@ -119,8 +120,16 @@ fn read_later<Wide: Versioned, First: Wire>(version: u32, bytes: &[u8]) -> Resul
     if version > Wide::NUMBER {
         return Err(unknown());
     }
-    let part = Part::<Wide>::new(Wide::NUMBER);
-    Ok(decode(&part.write_lossy(Budget::VERSION, &part.read(version, bytes)?).ok_or_else(unknown)?)?)
+    let part = Part::<Wide>::NEW;
+    Ok(decode(&part.write_lossy(Budget::VERSION, &part.read(version, bytes)?).map_err(|_| unknown())?)?)
+}
+
+fn widen(Budget { holds, limits }: Budget) -> WideBudget {
+    let read = |FirstAccount { name, limit, meter, changed_at, notices }| {
+        let (limit, notices) = (limit.into(), notices.map(|notices| Box::new(Notices::from_first(*notices))));
+        Account { name, limit, balance: Balance { meter, ..Balance::default() }, changed_at, active_at: 0, notices }
+    };
+    WideBudget { holds, limits: limits.into_iter().map(read).collect() }
 }
 
 fn narrow(WideBudget { holds, limits }: WideBudget) -> Budget {
@@ -144,43 +153,26 @@ fn narrow_outcome<R>(Outcome { next, reply, on_tick, effects, told }: Outcome<Wi
 }
 
 impl Versioned for WideBudget {
-    const NUMBER: u32 = 2;
-    const CHANGES: bool = true;
-    type Forms = FirstForm;
+    const FACTS: Facts = Facts::new(2, 1, false);
 
-    fn fits(&self, version: u32) -> bool {
+    fn former_layout(_: u32) -> Layout {
+        Layout::of::<rkyv::Archived<Budget>>()
+    }
+
+    fn read_former(reader: &mut Reader<'_>, at: usize) -> Result<Self, ConversionError> {
+        reader.plain::<Budget>(at).map(widen)
+    }
+
+    fn write_former(&self, writer: &mut Writer<'_>) -> Result<Inline, ConversionError> {
         let fits = |account: &Account| {
-            account.limit.fits(version) && account.notices.as_deref().is_none_or(Notices::fit_first)
+            encode_version(Budget::VERSION, &account.limit).is_some()
+                && account.notices.as_deref().is_none_or(Notices::fit_first)
         };
-        version >= Self::NUMBER || self.limits.iter().all(fits)
+        writer.omit(self.limits.iter().all(fits), "Budget::limits", Self::NUMBER)?;
+        writer.plain(narrow(self.clone()))
     }
 
     /// With an empty description, nodes compare only the size of the type. Tests with stored bytes guard its format.
-    fn describe(_: &mut Types) -> String {
-        String::new()
-    }
-}
-
-/// Converts between [`Budget`] and [`WideBudget`].
-pub struct FirstForm;
-
-impl Forms for FirstForm {
-    type Latest = WideBudget;
-    type Form = Budget;
-    type Older = Self;
-
-    fn read(Budget { holds, limits }: Budget) -> WideBudget {
-        let read = |FirstAccount { name, limit, meter, changed_at, notices }| {
-            let (limit, notices) = (limit.into(), notices.map(|notices| Box::new(Notices::from_first(*notices))));
-            Account { name, limit, balance: Balance { meter, ..Balance::default() }, changed_at, active_at: 0, notices }
-        };
-        WideBudget { holds, limits: limits.into_iter().map(read).collect() }
-    }
-
-    fn write(budget: WideBudget) -> Option<Budget> {
-        Some(narrow(budget))
-    }
-
     fn describe(_: &mut Types) -> String {
         String::new()
     }

@@ -2,11 +2,15 @@
 //! version.
 
 use super::*;
-use crate::agent::versions::Versioned;
+use crate::agent::versions::{Detail, Part, Versioned};
+
+fn newest<T: Versioned>(detail: Detail) -> Description {
+    Part::<T>::NEW.describe(T::NUMBER, detail)
+}
 
 fn known<T: Versioned>(part: &str) -> KnownTypes {
     let mut known = KnownTypes::default();
-    known.insert("ticket", 1, part, Description::new::<T>(T::describe));
+    known.insert("ticket", 1, part, newest::<T>(Detail::Released));
     known
 }
 
@@ -33,53 +37,41 @@ macro_rules! forgotten {
 forgotten! {
     a_field_is_added:
         { pub struct Top { title: String } } => { pub struct Top { title: String, priority: u8 } },
-        "Top was { title: String }, and is { title: String, priority: u8 }. Write `#[since(2)]` before `priority`";
+        "`Top::priority` is new. Write `#[since(2)]` before `priority`";
     a_field_is_removed:
         { pub struct Top { title: String, priority: u8 } } => { pub struct Top { title: String } },
-        "Top was { title: String, priority: u8 }, and is { title: String }. Change it back, and add new fields and \
-         variants with `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier versions in \
-         Agent::upgrade";
+        "`Top::priority` is missing. Put `priority` back, and write `#[removed(2)]` before it";
     fields_are_reordered:
         { pub struct Top { low: u32, high: u32 } } => { pub struct Top { high: u32, low: u32 } },
-        "Top was { low: u32, high: u32 }, and is { high: u32, low: u32 }. Change it back, and add new fields and \
-         variants with `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier versions in \
-         Agent::upgrade";
+        "`Top` had `low` before `high`. Restore the order, which is a part of the format";
     a_field_has_another_type_of_the_same_length:
         { pub struct Top { points: u32 } } => { pub struct Top { points: i32 } },
-        "Top was { points: u32 }, and is { points: i32 }. Change it back, and add new fields and variants with \
-         `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier versions in Agent::upgrade";
+        "`Top::points` was `u32`, and is `i32`. Write `#[changed(2, from = u32)]` before it";
     a_variant_is_added:
         { pub enum Top { Open { title: String }, Close } } => { pub enum Top { Open { title: String }, Escalate(u8), Close } },
-        "Top was { Open { title: String }, Close }, and is { Open { title: String }, Escalate(u8), Close }. Write \
-         `#[since(2)]` before `Escalate`";
+        "`Top::Escalate` is new. Write `#[since(2)]` before `Escalate`";
     variants_change_places:
         { pub enum Top { Open, Close } } => { pub enum Top { Close, Open } },
-        "Top was { Open, Close }, and is { Close, Open }. Change it back, and add new fields and variants with \
-         `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier versions in Agent::upgrade";
+        "`Top` had `Open` before `Close`. Restore the order, which is a part of the format";
     a_field_is_added_to_a_variant:
         { pub enum Top { Open { title: String }, Close } } => { pub enum Top { Open { title: String, urgent: bool }, Close } },
-        "Top was { Open { title: String }, Close }, and is { Open { title: String, urgent: bool }, Close }. Write \
-         `#[since(2)]` before `urgent`";
+        "`Top::Open::urgent` is new. Write `#[since(2)]` before `urgent`";
     a_type_in_a_list_changes:
         { pub struct Top { lines: Vec<Line> } pub struct Line { text: String } } =>
         { pub struct Top { lines: Vec<Line> } pub struct Line { text: String, at: u64 } },
-        "Line was { text: String }, and is { text: String, at: u64 }. Write `#[since(2)]` before `at`";
+        "`Line::at` is new. Write `#[since(2)]` before `at`";
     a_variant_is_removed:
         { pub enum Top { Open, Close, Escalate } } => { pub enum Top { Open, Close } },
-        "Top was { Open, Close, Escalate }, and is { Open, Close }. Change it back, and add new fields and variants \
-         with `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier versions in Agent::upgrade";
+        "`Top::Escalate` is missing. Put `Escalate` back, and write `#[removed(2)]` before it";
     a_default_changes:
         { pub struct Top { title: String, #[since(2, default = 2)] stars: u8 } } =>
         { pub struct Top { title: String, #[since(2, default = 5)] stars: u8 } },
-        "Top was { title: String, stars: u8 = 2 }, and is { title: String, stars: u8 = 5 }. Change it back, and add \
-         new fields and variants with `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier \
-         versions in Agent::upgrade";
+        "`Top::stars` was `u8 = 2`, and is `u8 = 5`. Change it back, or convert the data by hand in a new version 2";
     a_list_becomes_a_map:
         { pub struct Top { teams: Vec<(String, u8)> } } =>
         { pub struct Top { teams: std::collections::BTreeMap<String, u8> } },
-        "Top was { teams: Vec<(String, u8)> }, and is { teams: BTreeMap<String, u8> }. Change it back, and add new \
-         fields and variants with `#[since(2)]`. Or start again with `versions!(2..)`, and read the earlier versions \
-         in Agent::upgrade";
+        "`Top::teams` was `Vec<(String, u8)>`, and is `BTreeMap<String, u8>`. Write \
+         `#[changed(2, from = Vec<(String, u8)>)]` before it";
 }
 
 #[test]
@@ -97,11 +89,30 @@ fn a_deleted_attribute_is_advised_with_its_former_version() {
         crate::messages! { pub struct Top { title: String, stars: u8 } }
     }
     let mut recorded = known::<first::Top>("state");
-    recorded.insert("ticket", 2, "state", Description::new::<second::Top>(second::Top::describe));
+    recorded.insert("ticket", 2, "state", newest::<second::Top>(Detail::Released));
     let message = known::<deleted::Top>("state").conflict_with(&recorded).unwrap();
-    assert!(message.ends_with("Write `#[since(2)]` before `priority`"), "{message}");
+    assert!(message.contains("Write `#[since(2)]` before `priority`"), "{message}");
+    assert!(message.contains("`ctl convert`") && message.ends_with("`versions!(2..);`"), "{message}");
     let message = known::<unmarked::Top>("state").conflict_with(&recorded).unwrap();
     assert!(message.ends_with("Write `#[since(3)]` before `stars`"), "{message}");
+}
+
+#[test]
+fn the_full_description_finds_changes_that_the_released_one_hides() {
+    fn in_full<T: Versioned>() -> KnownTypes {
+        let mut known = known::<T>("state");
+        known.insert_full("ticket", 1, "state", newest::<T>(Detail::Full));
+        assert_eq!(KnownTypes::parse(&known.text()), known);
+        known
+    }
+    let (plain, boxed) = (in_full::<Vec<u8>>(), in_full::<Vec<Box<u8>>>());
+    assert!(boxed.conflict_with(&plain).unwrap().contains("was `Vec<u8>`, and is `Vec<Box<u8>>`"));
+    assert!(plain.conflict_with(&boxed).is_some());
+
+    let of_release = known::<Vec<Box<u8>>>("state");
+    assert_eq!((boxed.conflict_with(&of_release), boxed.are_in(&of_release)), (None, true));
+    let replaced_by_release = KnownTypes::parse(&boxed.text().replace("Vec<u8>", "Vec<u16>"));
+    assert_eq!(in_full::<Vec<u16>>().conflict_with(&replaced_by_release), None);
 }
 
 #[test]
@@ -125,7 +136,7 @@ fn a_directory_keeps_what_each_program_knew() {
     known::<types::Top>("state").write(directory.path()).unwrap();
     known::<types::Other>("command").write(directory.path()).unwrap();
     let read = KnownTypes::read(directory.path()).unwrap();
-    assert_eq!(read.0.len(), 2);
+    assert_eq!(read.released.iter().count(), 2);
     assert_eq!(known::<types::Top>("state").conflict_with(&read), None);
     assert!(known::<types::Other>("state").conflict_with(&read).is_some());
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "the directory contains only one file");
@@ -158,8 +169,8 @@ fn a_rolled_back_version_is_removed_from_the_record() {
         types.insert("ticket", 2, "state", newest);
         types
     };
-    let second = with(Description::new::<second::Top>(second::Top::describe));
-    let given_up = with(Description::new::<given_up::Top>(given_up::Top::describe));
+    let second = with(newest::<second::Top>(Detail::Released));
+    let given_up = with(newest::<given_up::Top>(Detail::Released));
     given_up.write(directory.path()).unwrap();
     assert!(second.conflict_with(&KnownTypes::read(directory.path()).unwrap()).is_some());
     known::<first::Top>("state").write(directory.path()).unwrap();
