@@ -26,7 +26,7 @@ pub use dist_agent_core::{
 };
 #[cfg(feature = "workers")]
 pub use {dist_agent_core::AgentStateStore, fleet_workers};
-pub use {dist_agent_core::dist_agent_macros::agent, raft_fleet, raft_kv};
+pub use {dist_agent_core::data, dist_agent_core::dist_agent_macros::agent, raft_fleet, raft_kv};
 
 #[cfg(feature = "node")]
 pub use crate::node::{Node, NodeBuilder, NodeHandle, axum, modules};

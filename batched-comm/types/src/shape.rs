@@ -169,6 +169,14 @@ impl Types {
         format!("#{index}")
     }
 
+    /// Describes the only field of a struct, whose format the struct shares.
+    #[doc(hidden)]
+    pub fn content(&mut self, shape: &'static Shape) -> String {
+        let version = self.version;
+        let fields = shape.variants.iter().flat_map(|variant| variant.fields_in(version));
+        fields.map(|field| (field.describe)(self, field.generation)).collect()
+    }
+
     fn variant(&mut self, variant: &VariantShape, version: u32) -> DescribedVariant {
         let tag = variant.explicit_tag.filter(|_| self.detail == Detail::Full);
         let name = tag.map_or_else(|| variant.name.to_owned(), |tag| format!("{} = {tag}", variant.name));

@@ -54,7 +54,7 @@ pub use crate::stored::listeners::feed::Position;
 pub use crate::stored::timers::Moment;
 pub use crate::stored::timers::OnTick;
 pub use dist_agent_api::Role;
-pub use dist_agent_macros::agent;
+pub use dist_agent_macros::{agent, data};
 pub use quota::Rate;
 pub use raft_fleet::batched_comm::Identity;
 pub use rafted_value::{LogTime, Wire};

@@ -7,7 +7,7 @@
 /// writes the types as JSON: `Add(3)` is `{"add":3}`, `Get` is `"get"`. You need neither rkyv nor serde in your
 /// `Cargo.toml`.
 ///
-/// Write `#[since(2)]` before a field or variant that version 2 of the agent adds: see [`versions!`](crate::versions!).
+/// Mark later changes with `#[since]`, `#[was]`, `#[changed]` and `#[removed]`: see [`versions!`](crate::versions!).
 #[cfg(not(feature = "node"))]
 #[macro_export]
 macro_rules! messages {
@@ -21,7 +21,7 @@ macro_rules! messages {
 /// writes the types as JSON: `Add(3)` is `{"add":3}`, `Get` is `"get"`. You need neither rkyv nor serde in your
 /// `Cargo.toml`.
 ///
-/// Write `#[since(2)]` before a field or variant that version 2 of the agent adds: see [`versions!`](crate::versions!).
+/// Mark later changes with `#[since]`, `#[was]`, `#[changed]` and `#[removed]`: see [`versions!`](crate::versions!).
 #[cfg(feature = "node")]
 #[macro_export]
 macro_rules! messages {
@@ -52,7 +52,7 @@ macro_rules! messages {
 /// assert_eq!(Ticket::VERSION, 3);
 /// ```
 ///
-/// Declare all types of an agent in one [`messages!`](crate::messages!) block. The highest `#[since(N)]` in that block
+/// The highest number in a `#[since]`, `#[changed]` or `#[removed]` of the agent's types, or of their `messages!` blocks,
 /// is the agent's version. With `versions!`, the agent can read states, commands, replies, queries and answers of all
 /// earlier versions. It can also write these values in an earlier version, provided that no information is lost.
 /// Writing earlier versions is needed while some nodes still run an older program.
@@ -63,7 +63,7 @@ macro_rules! messages {
 ///
 /// `versions!(4..);` converts automatically only between version 4 and later versions. For earlier versions, dist-agent
 /// calls [`Agent::upgrade`](crate::Agent::upgrade) and the related methods, which you write by hand. Use this syntax
-/// after a change that `since` cannot express, such as renaming a field or changing its type. Use it also if an agent
+/// after a change that no attribute can express, or to delete attributes after `ctl convert`. Use it also if an agent
 /// had handwritten conversions up to version 3, and uses `versions!` from version 4 on.
 ///
 /// The handwritten methods do not convert replies, queries or answers. During the upgrade to version 4, these pass

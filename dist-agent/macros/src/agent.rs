@@ -1,8 +1,10 @@
 //! Expands `#[agent]`. The module's types, and enums that are made from the methods, become one block as in `messages!`.
 //! So they get the same conversions between versions. The rest of the output implements the trait `Agent`.
 
+pub mod data;
 mod dispatch;
 mod handle;
+mod literals;
 mod state;
 mod method;
 mod declaring;
@@ -15,6 +17,7 @@ use syn::parse::{Parse, ParseStream};
 use syn::{DeriveInput, Error, ImplItem, ItemMod, LitInt, LitStr, Token, Type, Visibility};
 
 use self::declaring::Declarations;
+use self::literals::Literals;
 use self::method::{Kind, Method};
 use self::scope::{Scope, last_name};
 use self::state::State;
@@ -27,6 +30,8 @@ pub struct Options {
     name: LitStr,
     /// The first version of this code, if it replaces former code.
     version: Option<u32>,
+    /// The oldest version that this code can read, if the attributes up to that version were deleted.
+    oldest: Option<u32>,
     tells: Option<Type>,
 }
 
@@ -45,7 +50,7 @@ struct Agent {
 impl Parse for Options {
     fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
         let unnamed = |error: Error| Error::new(error.span(), "name the agent: write `#[dist_agent::agent(\"room\")]`");
-        let mut options = Self { name: input.parse().map_err(unnamed)?, version: None, tells: None };
+        let mut options = Self { name: input.parse().map_err(unnamed)?, version: None, oldest: None, tells: None };
         let name = options.name.value();
         let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.chars().all(is_allowed) {
@@ -57,15 +62,23 @@ impl Parse for Options {
             let (option, _): (Ident, Token![=]) = (input.parse()?, input.parse()?);
             if option == "tells" {
                 options.tells = Some(input.parse()?);
-            } else if option == "version" {
+            } else if option == "version" || option == "oldest" {
                 let version =
                     Some(input.parse::<LitInt>()?.base10_parse()?).filter(|n| (FIRST + 1..=MAX_VERSION).contains(n));
                 let invalid =
                     || Error::new(option.span(), format!("use a version from 2 to {MAX_VERSION}, or leave it out"));
-                options.version = Some(version.ok_or_else(invalid)?);
+                let first = if option == "version" { &mut options.version } else { &mut options.oldest };
+                *first = Some(version.ok_or_else(invalid)?);
             } else {
-                return Err(Error::new(option.span(), "unknown option: use `tells = TYPE` or `version = N`"));
+                return Err(Error::new(
+                    option.span(),
+                    "unknown option: use `tells = TYPE`, `oldest = N` or `version = N`",
+                ));
             }
+        }
+        if options.version.is_some() && options.oldest.is_some() {
+            let message = "`oldest` retires the former code, too: remove `version`, and the `impl Upgrade`";
+            return Err(Error::new(options.name.span(), message));
         }
         Ok(options)
     }
@@ -101,9 +114,11 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
         }
     }
     agent.check(&types)?;
+    types.extend(agent.enums());
+    Literals::new(&agent.state.written.clone().into(), &types).complete(&mut rest, &mut agent.overrides);
     let mut declarations = Declarations::new(&agent.scope, agent.name());
     agent.state.declare(&mut declarations)?;
-    types.into_iter().chain(agent.enums()).try_for_each(|ty| declarations.add(ty))?;
+    types.into_iter().try_for_each(|ty| declarations.add(ty))?;
     let (declarations, handle, dispatch) = (declarations.finish(), agent.handle(), agent.dispatch());
     let (outer, inner): (Vec<_>, Vec<_>) =
         attrs.iter().partition(|attribute| matches!(attribute.style, syn::AttrStyle::Outer));
@@ -164,7 +179,7 @@ impl Agent {
     }
 
     fn has_constructor(&self) -> bool {
-        self.methods.iter().any(|method| method.kind == Kind::Constructor)
+        self.methods.iter().any(|method| method.kind == Kind::Constructor && !method.is_removed())
     }
 
     /// Reads an `impl` of the state. Returns it, unless the generated `impl Agent` takes its content.

@@ -7,7 +7,7 @@ use proc_macro2::{Ident, TokenStream, TokenTree};
 use quote::quote;
 use syn::parse::{Parse, ParseStream};
 
-use crate::attributes::serde_options;
+use crate::attributes::{refuse_removed_variants, serde_options};
 
 /// Turns a module with a struct and its methods into an agent.
 ///
@@ -22,14 +22,28 @@ use crate::attributes::serde_options;
 /// | `#[reply]` | the argument gets another agent's reply |
 /// | `#[foreign]` | the type is stored with serde |
 /// | `#[since(2)]`, `#[was("name")]` | an addition, and a rename |
+/// | `#[changed(2, from = OLD)]`, `#[removed(2)]` | another type, and a removal |
 ///
-/// The option `tells = TYPE` sets the type of the messages for listeners. The option `version = N` belongs to the trait
-/// `Upgrade`. For a struct `Room`, the macro adds `RoomHandle`, `RoomCommand` and `RoomQuery` to the module, and
-/// imports `Room` next to it. See
+/// The option `tells = TYPE` sets the type of the messages for listeners. The option `oldest = N` replaces the
+/// attributes up to version `N`, after `ctl convert`. The option `version = N` belongs to the trait `Upgrade`. For a
+/// struct `Room`, the macro adds `RoomHandle`, `RoomCommand` and `RoomQuery` to the module, and imports `Room` next to
+/// it. See
 /// [Writing agents](https://github.com/dist-agent/dist-agent/blob/main/docs/build/agents.md).
 #[proc_macro_attribute]
 pub fn agent(options: proc_macro::TokenStream, module: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let expanded = syn::parse(options).and_then(|options| agent::expand(options, syn::parse(module)?));
+    expanded.unwrap_or_else(syn::Error::into_compile_error).into()
+}
+
+/// Declares a struct or enum that several agents or values share. Write it before all `derive`s.
+///
+/// The type gets the same traits, format and attributes as in an `#[agent]` module, so you can move it in or out. If it
+/// is the key of a map or set, add `#[key]`. If you implement `Debug`, `Clone` or `PartialEq` by hand, name that trait,
+/// as in `#[data(without(Debug))]`. See
+/// [Writing agents](https://github.com/dist-agent/dist-agent/blob/main/docs/build/agents.md#types).
+#[proc_macro_attribute]
+pub fn data(options: proc_macro::TokenStream, ty: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    let expanded = syn::parse(ty).and_then(|ty| agent::data::expand(options.into(), ty));
     expanded.unwrap_or_else(syn::Error::into_compile_error).into()
 }
 
@@ -68,7 +82,8 @@ impl Parse for Input {
 
 impl Input {
     fn declare(self) -> TokenStream {
-        let Self { dist_agent, is_json, items } = self;
+        let Self { dist_agent, is_json, mut items } = self;
+        items.iter_mut().filter(|_| is_json).for_each(refuse_removed_variants);
         let derive = quote!(#[derive(#dist_agent::serde::Serialize, #dist_agent::serde::Deserialize)]);
         let json =
             items.iter().map(|item| is_json.then(|| serde_options(item, true)).map(|options| quote!(#derive #options)));

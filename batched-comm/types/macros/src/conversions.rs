@@ -21,6 +21,7 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
         (variants.iter().map(Code::formats), variants.iter().map(Code::defaults), variants.iter().map(Code::shape));
     let (reads, writes, facts) =
         (variants.iter().map(Code::read), variants.iter().map(Code::write), facts(block, item, false));
+    let describe = if item.is_transparent { quote!(content) } else { quote!(declare) };
     quote! {
         #(#conditions)*
         #[allow(clippy::all, clippy::pedantic, deprecated, non_snake_case, unreachable_code, unused_imports, unused_variables)]
@@ -47,7 +48,7 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
                 const NUMBER: u32 = <Self as __Versioned>::FACTS.newest(#number);
 
                 #[inline]
-                fn describe(__types: &mut #path::Types) -> ::std::string::String { __types.declare(&__SHAPE) }
+                fn describe(__types: &mut #path::Types) -> ::std::string::String { __types.#describe(&__SHAPE) }
 
                 #[inline]
                 fn former_layout(__version: u32) -> #path::Layout { __SHAPE.layout(__version) }

@@ -12,6 +12,7 @@ pub struct Item {
     pub written: DeriveInput,
     pub is_enum: bool,
     pub is_key: bool,
+    pub is_transparent: bool,
     pub has_versions: bool,
     /// A struct has one variant, without a name.
     pub variants: Vec<Variant>,
@@ -78,9 +79,10 @@ impl Item {
             }
             Data::Union(data) => return Err(Error::new(data.union_token.span, "expected a struct or an enum")),
         };
-        let [is_key, is_unversioned] = ["key", "unversioned"].map(|name| !take(&mut written.attrs, name).is_empty());
-        let mut item =
-            Self { is_enum: matches!(written.data, Data::Enum(_)), is_key, has_versions: false, written, variants };
+        let [is_key, is_transparent, is_unversioned] =
+            ["key", "transparent", "unversioned"].map(|name| !take(&mut written.attrs, name).is_empty());
+        let is_enum = matches!(written.data, Data::Enum(_));
+        let mut item = Self { is_enum, is_key, is_transparent, has_versions: false, written, variants };
         // The format of these types depends on more than their declaration.
         let is_opaque = !item.written.generics.params.is_empty()
             || ["remote", "as"].iter().any(|option| has_word(&item.written.attrs, "rkyv", option))
@@ -94,6 +96,9 @@ impl Item {
         let mut attributes =
             self.variants.iter().map(|one| &one.attributes).chain(self.fields().map(|one| &one.attributes));
         match self.changed() {
+            _ if self.is_transparent && (self.is_enum || self.fields().count() != 1) => {
+                Err("only a struct with one field can be `transparent`: remove this attribute")
+            }
             FIRST => Ok(()),
             _ if is_opaque => Err("a generic type cannot contain `since`, `changed` or `removed`: use concrete types"),
             _ if self.variants.iter().all(|variant| variant.since > FIRST) => {

@@ -22,7 +22,7 @@ use crate::block::Block;
 /// | `strict` | The caller adds those derives, and checks that the types of all fields are known. |
 ///
 /// If a type derives serde's traits, the attributes apply to them, too. A type with `#[unversioned]` gets only its
-/// newest format.
+/// newest format. A struct with `#[transparent]` has the description of its only field.
 #[proc_macro]
 pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let declare = |block: Block| -> TokenStream {

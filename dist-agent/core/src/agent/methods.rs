@@ -28,13 +28,18 @@ pub trait Methods: Agent {
     fn handle<D>(destination: D) -> Self::Handle<D>;
 }
 
-/// Converts an agent whose code has changed in a way that `#[since]` and `#[was]` cannot express. Implement it together
-/// with `#[agent("name", version = N)]`, where `N` is one above the last version of the former code.
+/// Converts an agent whose code has changed in a way that no attribute can express. Implement it together with
+/// `#[agent("name", version = N)]`, where `N` is one above the last version of the former code.
+///
+/// Prefer `#[since]`, `#[was]`, `#[changed]` and `#[removed]`. With `Upgrade`, the new program's commands are refused
+/// until the upgrade has ended, even those of unchanged methods.
 ///
 /// The former code stays in your program. It serves requests of older programs until an agent's first new command,
 /// which converts the state.
 #[diagnostic::on_unimplemented(
-    message = "`version = N` needs the former code: write `impl dist_agent::Upgrade for {Self}`"
+    message = "`version = N` needs the former code: write `impl dist_agent::Upgrade for {Self}`",
+    note = "to remove or retype something, leave out `version`, and write `#[removed(N)]` or `#[changed(N, from = OLD)]`",
+    note = "if you have deleted attributes or former code after `ctl convert`, write `oldest = N` instead"
 )]
 pub trait Upgrade: Agent {
     /// The agent as it was before. Do not register it.
@@ -47,6 +52,9 @@ pub trait Upgrade: Agent {
     fn state(former: Self::Former) -> Self;
 
     /// Converts a command for an agent that is already converted, such as an effect that was still waiting.
+    ///
+    /// The commands of an agent with methods have a hidden variant. End a `match` on them with
+    /// `former::RoomCommand::__None => RoomCommand::__None`, because a wildcard would hide forgotten methods.
     fn command(former: <Self::Former as Agent>::Command) -> Self::Command;
 
     /// Runs once, before the command that stores the converted state. The conversion cancels a timer that was set with

@@ -6,13 +6,19 @@ use syn::punctuated::Punctuated;
 use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, DeriveInput, Error, Token, Type, parse_quote};
 
-use super::scope::{Scope, collection_arguments, last_name, walk};
-use crate::attributes::{has_serde_option, serde_options, take};
+use super::scope::{Scope, collection_arguments, has, last_name, probe, walk, without_self};
+use crate::attributes::{Change, has_serde_option, has_word, refuse_removed_variants, serde_options, take};
 
 pub const IS_JSON: bool = cfg!(feature = "json");
 
 /// The standard traits that each declared type gets.
 pub const DERIVED: [&str; 3] = ["Debug", "Clone", "PartialEq"];
+
+pub const CHANGES_KEY: &str =
+    "the key of a map cannot change: keep its type, add a new map with `#[since]`, and move the rows in a method";
+
+pub const MOVES_ROWS: &str = "no attribute moves data into, out of or between collections: add a new field with `#[since]`, \
+                              and move the data in a method, or implement `Upgrade`";
 
 /// The types that are declared so far.
 pub struct Declarations<'a> {
@@ -20,6 +26,8 @@ pub struct Declarations<'a> {
     state: &'a Ident,
     /// Whether the state has collections, so that no other type may contain it.
     pub has_collections: bool,
+    /// Whether serde ignores unknown fields, even outside foreign values.
+    pub accepts_unknown_fields: bool,
     /// Bounds that must hold. They precede all other output, so that the compiler's first error is one of theirs.
     pub bounds: Vec<TokenStream>,
     pub output: TokenStream,
@@ -28,18 +36,30 @@ pub struct Declarations<'a> {
 
 impl<'a> Declarations<'a> {
     pub fn new(scope: &'a Scope, state: &'a Ident) -> Self {
-        Self { scope, state, has_collections: false, bounds: Vec::new(), output: TokenStream::new(), items: Vec::new() }
+        Self {
+            scope,
+            state,
+            has_collections: false,
+            accepts_unknown_fields: false,
+            bounds: Vec::new(),
+            output: TokenStream::new(),
+            items: Vec::new(),
+        }
     }
 
     /// Declares a type with all derives, and with its versions.
     pub fn add(&mut self, mut ty: DeriveInput) -> syn::Result<()> {
         let is_input = take(&mut ty.attrs, "only_output").is_empty();
         self.prepare_fields(&mut ty)?;
-        if self.scope.is_key_of(&ty.ident, &["Map"]) {
+        let is_marked_key = has(&ty.attrs, "key");
+        if is_marked_key || self.scope.is_key_of(&ty.ident, &["Map"]) {
+            if fields(&mut ty).iter().any(|field| has(&field.attrs, "changed") || has(&field.attrs, "removed")) {
+                return Err(Error::new(ty.ident.span(), CHANGES_KEY));
+            }
             self.output.extend(key_impl(&ty));
         }
         let key_traits = [(["HashMap", "HashSet"], quote!(Hash)), (["BTreeMap", "BTreeSet"], quote!(PartialOrd, Ord))];
-        let key_traits = key_traits.iter().filter(|(maps, _)| self.scope.is_key_of(&ty.ident, maps));
+        let key_traits = key_traits.iter().filter(|(maps, _)| !is_marked_key && self.scope.is_key_of(&ty.ident, maps));
         if let key_traits @ [_, ..] = &Vec::from_iter(key_traits.map(|(_, traits)| traits))[..] {
             ty.attrs.push(parse_quote!(#[rkyv(derive(PartialEq, Eq, #(#key_traits),*))]));
         }
@@ -60,25 +80,46 @@ impl<'a> Declarations<'a> {
     /// Checks the fields, and marks the foreign ones.
     pub fn prepare_fields(&mut self, ty: &mut DeriveInput) -> syn::Result<()> {
         let name = ty.ident.clone();
+        let is_inside_foreign = self.scope.is_inside_foreign(&name);
         for field in fields(ty) {
+            for mut change in Change::take_all(&mut field.attrs)? {
+                change.was_foreign |= self.scope.is_foreign(&change.from, &[]);
+                if collection_arguments(&change.from).is_some() {
+                    return Err(Error::new(change.span, MOVES_ROWS));
+                }
+                change.from = self.prepare_type(&without_self(&change.from, &name), change.was_foreign)?;
+                field.attrs.push(change.attribute());
+            }
             let is_foreign = self.scope.is_foreign(&field.ty, &take(&mut field.attrs, "foreign"));
-            self.check(&field.ty, is_foreign)?;
+            field.ty = self.prepare_type(&without_self(&field.ty, &name), is_foreign)?;
             if is_foreign {
                 field.attrs.push(parse_quote!(#[foreign]));
-            } else if self.scope.contains(&field.ty, &name) {
-                return Err(Error::new_spanned(
-                    &field.ty,
-                    format!("`{name}` contains itself: write `#[foreign]` before this field"),
-                ));
+            } else if is_inside_foreign {
+                self.check_foreign_data(&field.ty);
             }
-            // In enums, rkyv's derives declare a type `Tag`, which would hide the user's.
-            field.ty = walk(&self.scope.expanded(&field.ty), |ty| {
-                if matches!(ty, Type::Path(name) if name.path.is_ident("Tag")) {
-                    *ty = parse_quote!(self::#ty);
-                }
-            });
         }
         Ok(())
+    }
+
+    fn prepare_type(&mut self, ty: &Type, is_foreign: bool) -> syn::Result<Type> {
+        self.check(ty, is_foreign)?;
+        // In enums, rkyv's derives declare a type `Tag`, which would hide the user's.
+        Ok(walk(&self.scope.expanded(ty), |ty| {
+            if matches!(ty, Type::Path(name) if name.path.is_ident("Tag")) {
+                *ty = parse_quote!(self::#ty);
+            }
+        }))
+    }
+
+    /// Lets the compiler check that serde can store the `#[data]` types in a foreign value.
+    fn check_foreign_data(&mut self, ty: &Type) {
+        for imported in self.scope.imported(ty) {
+            let fault = probe(&imported, "FOREIGN_FAULT");
+            self.output.extend(quote_spanned! {imported.span()=>
+                #[allow(clippy::all)]
+                const _: () = { let __fault = #fault; ::core::assert!(__fault.is_empty(), "{}", __fault); };
+            });
+        }
     }
 
     /// Checks that values of this type can be stored and sent.
@@ -109,6 +150,9 @@ impl<'a> Declarations<'a> {
             true => quote_spanned!(ty.span()=> #ty: ::dist_agent::generated::ForeignType),
             false => quote_spanned!(ty.span()=> #ty: ::dist_agent::versions::Versioned),
         });
+        if is_foreign {
+            self.check_foreign_data(ty);
+        }
         result
     }
 
@@ -116,6 +160,14 @@ impl<'a> Declarations<'a> {
     /// JSON, and has a schema.
     pub fn json_derives(&self, ty: &mut DeriveInput, is_input: bool) -> syn::Result<Option<TokenStream>> {
         let serde = ["Serialize", "Deserialize"];
+        let is_stored_by_name = self.scope.is_inside_foreign(&ty.ident);
+        // Without JSON, earlier releases have accepted `since` and `was` here.
+        if is_stored_by_name && (IS_JSON && has_versions(ty) || uses(ty, &["changed", "removed"])) {
+            let message = "this type is inside a foreign type, so it has no versions: use `#[serde(rename)]` for `#[was]`, \
+                           and `#[serde(default)]` for `#[since]`. Set a new field only after the upgrade, because \
+                           older programs drop it";
+            return Err(Error::new(ty.ident.span(), message));
+        }
         if !IS_JSON {
             if remove_derives(&mut ty.attrs.clone(), &serde)?.is_empty() {
                 remove_attributes(ty, &["serde", "schemars"]);
@@ -128,29 +180,25 @@ impl<'a> Declarations<'a> {
             let own = remove_derives(&mut ty.attrs, &[&name.to_string()]).ok().and_then(|mut own| own.pop());
             own.unwrap_or_else(|| parse_quote!(::dist_agent::serde::#name))
         });
-        // An older program must be able to read a foreign value that has new fields.
-        let is_stored_by_name = self.scope.is_inside_foreign(&ty.ident);
-        let mut unversioned = ty.clone();
-        remove_attributes(&mut unversioned, &["was", "since"]);
-        if is_stored_by_name && unversioned.to_token_stream().to_string() != ty.to_token_stream().to_string() {
-            let message = "this type is inside a foreign type, so it has no versions: use `#[serde(rename)]` for `#[was]`, \
-                           and `#[serde(default)]` for `#[since]`. Set a new field only after the upgrade, because \
-                           older programs drop it";
-            return Err(Error::new(ty.ident.span(), message));
-        }
-        let is_skipped = |field: &&mut syn::Field| {
-            ["skip", "skip_serializing", "skip_deserializing"].iter().any(|name| has_serde_option(&field.attrs, name))
-        };
-        if let Some(field) = fields(ty).into_iter().find(is_skipped).filter(|_| is_stored_by_name) {
+        if let Some(field) = skipped_field(ty).filter(|_| is_stored_by_name) {
             let message =
                 "this type is stored with serde, inside a foreign type, so this field would be lost: remove `skip`";
             return Err(Error::new_spanned(field, message));
         }
-        let options = serde_options(ty, !is_stored_by_name);
+        // An older program must be able to read a foreign value that has new fields.
+        let options = serde_options(ty, !is_stored_by_name && !self.accepts_unknown_fields);
         if !is_input {
             return Ok(Some(quote!(#[derive(#serialize)] #options)));
         }
+        refuse_removed_variants(ty);
+        if let Data::Enum(data) = &mut ty.data {
+            data.variants.iter_mut().for_each(|variant| hide_removed(&mut variant.attrs));
+        }
         for field in fields(ty) {
+            hide_removed(&mut field.attrs);
+            if has_word(&field.attrs, "schemars", "with") || has_word(&field.attrs, "schemars", "schema_with") {
+                continue;
+            }
             let is_custom =
                 ["with", "serialize_with", "deserialize_with"].iter().any(|name| has_serde_option(&field.attrs, name));
             let shown = if is_custom {
@@ -161,18 +209,21 @@ impl<'a> Declarations<'a> {
             let shown = shown.to_token_stream().to_string();
             field.attrs.push(parse_quote!(#[schemars(with = #shown)]));
         }
+        let schema = remove_derives(&mut ty.attrs, &["JsonSchema"])?.pop();
+        let schema = schema.unwrap_or_else(|| parse_quote!(::dist_agent::generated::schemars::JsonSchema));
         Ok(Some(quote! {
-            #[derive(#serialize, #deserialize, ::dist_agent::generated::schemars::JsonSchema)]
+            #[derive(#serialize, #deserialize, #schema)]
             #options
             #[schemars(crate = "::dist_agent::generated::schemars")]
         }))
     }
 
     pub fn finish(self) -> TokenStream {
+        let check = format_ident!("__check_types_of_{}", self.state);
         let (Self { bounds, output, items, .. }, path) = (self, quote!(::dist_agent::rafted_value::versioned_types));
         quote! {
-            #[allow(dead_code, clippy::all)]
-            fn __check_types() where #(#bounds),* {}
+            #[allow(dead_code, non_snake_case, clippy::all)]
+            fn #check() where #(#bounds),* {}
             #path::generated::declare! { (#path) strict, #(#items)* }
             #output
         }
@@ -184,6 +235,30 @@ pub fn fields(ty: &mut DeriveInput) -> Vec<&mut syn::Field> {
         Data::Struct(data) => data.fields.iter_mut().collect(),
         Data::Enum(data) => data.variants.iter_mut().flat_map(|variant| &mut variant.fields).collect(),
         Data::Union(_) => Vec::new(),
+    }
+}
+
+/// Whether a field or variant is marked as new, changed, removed or renamed.
+pub fn has_versions(ty: &DeriveInput) -> bool {
+    uses(ty, &["since", "changed", "removed", "was"])
+}
+
+fn uses(ty: &DeriveInput, attributes: &[&str]) -> bool {
+    let mut without = ty.clone();
+    remove_attributes(&mut without, attributes);
+    without.to_token_stream().to_string() != ty.to_token_stream().to_string()
+}
+
+/// Returns a field that serde does not write or read.
+pub fn skipped_field(ty: &mut DeriveInput) -> Option<&mut syn::Field> {
+    let options = ["skip", "skip_serializing", "skip_deserializing"];
+    fields(ty).into_iter().find(|field| options.iter().any(|name| has_serde_option(&field.attrs, name)))
+}
+
+/// Omits a removed field or variant from the JSON schema.
+fn hide_removed(attributes: &mut Vec<Attribute>) {
+    if has(attributes, "removed") && !has_word(attributes, "schemars", "skip") {
+        attributes.push(parse_quote!(#[schemars(skip)]));
     }
 }
 
@@ -220,8 +295,11 @@ fn key_impl(ty: &DeriveInput) -> Option<TokenStream> {
         let former = crate::attributes::take_former_names(&mut field.attrs.clone()).unwrap_or_default();
         former.into_iter().next().unwrap_or_else(|| member.to_token_stream().to_string())
     });
+    // `#[key]` also serves the standard maps, which accept more types. With `for`, a false bound is no error.
+    let bounds = has(&ty.attrs, "key").then(|| quote!(where #(for<'__any> #types: #key),*));
     Some(quote! {
-        impl #key for #name {
+        #[automatically_derived]
+        impl #key for #name #bounds {
             fn write(&self, bytes: &mut ::std::vec::Vec<u8>) { #(<#types as #key>::write(&self.#members, bytes);)* }
 
             #[allow(clippy::init_numbered_fields)]

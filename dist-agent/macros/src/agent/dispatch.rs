@@ -8,6 +8,7 @@ use syn::spanned::Spanned as _;
 use super::Agent;
 use super::declaring::IS_JSON;
 use super::method::{Kind, Method};
+use super::scope::{probe, walk};
 use super::state::Collection;
 use crate::attributes::FIRST;
 
@@ -43,6 +44,8 @@ impl Agent {
 
                 #(impl ::dist_agent::Tells for #name { type Message = #tells; })*
                 #checks
+                // The compiler checks an associated constant only if it is used.
+                const _: u32 = <#name as ::dist_agent::Agent>::VERSION;
             };
         }
     }
@@ -62,7 +65,8 @@ impl Agent {
     }
 
     fn versions(&self) -> TokenStream {
-        let (twin, first) = (self.state.twin(), self.options.version.unwrap_or(FIRST));
+        let (twin, first) = (self.state.twin(), self.options.version.or(self.options.oldest).unwrap_or(FIRST));
+        let told = self.message_versions();
         let make = if self.state.collections.is_empty() { quote!(since) } else { quote!(stored_as::<#twin>) };
         let (upgrade, error) = (quote!(<Self as ::dist_agent::Upgrade>), quote!(__generated::UpgradeError));
         let check = self.options.version.map(|_| {
@@ -92,7 +96,7 @@ impl Agent {
         quote! {
             const VERSION: u32 = {
                 #check
-                ::dist_agent::versions::newest_with::<Self, #twin>(#first)
+                ::dist_agent::versions::newest_with::<Self, #twin>(::dist_agent::versions::highest(&[#first, #(#told),*]))
             };
             const QUERY_VERSION: u32 = <Self as ::dist_agent::Agent>::VERSION;
 
@@ -102,14 +106,37 @@ impl Agent {
         }
     }
 
+    /// Returns the versions of the types in the message for listeners. A type from `messages!` or from another agent
+    /// does not count, because it did not in earlier releases.
+    fn message_versions(&self) -> Vec<TokenStream> {
+        let Some(message) = &self.options.tells else { return Vec::new() };
+        let mut versions = Vec::from_iter(self.scope.imported(message).iter().map(|ty| probe(ty, "VERSION")));
+        walk(&self.scope.expanded(message), |ty| {
+            versions
+                .extend(self.scope.declares(ty).then(|| quote!(<#ty as ::dist_agent::versions::Versioned>::NUMBER)));
+        });
+        versions.push(quote!(<#message as ::dist_agent::versions::Versioned>::FACTS.replaced));
+        versions
+    }
+
     fn handlers(&self) -> TokenStream {
         let (commands, queries) = (
             self.commands().map(|method| self.command_arm(method)),
             self.queries().map(|method| self.query_arm(method)),
         );
         let answer = self.generated("Answer");
-        let collections = self.state.collections.iter().map(|Collection { field, stored_name, since, .. }| {
-            quote!(visit(__generated::Field { name: #stored_name, since: #since, collection: self.#field.untyped() });)
+        let collections = self.state.collections.iter().map(|collection| {
+            let (Collection { field, stored_name, since, value, .. }, format) = (collection, collection.format());
+            let (until, inner) = (collection.until.unwrap_or(u32::MAX), collection.until.map(|_| quote!(.__rows())));
+            quote! {
+                visit(__generated::Field {
+                    name: #stored_name,
+                    since: #since,
+                    until: #until,
+                    forms: __generated::RowForms::of::<#value, #format>(),
+                    collection: self.#field #inner.untyped(),
+                });
+            }
         });
         quote! {
             fn handle_command_in(
@@ -148,7 +175,7 @@ impl Agent {
             }
             (_, false) => quote!(let mut __state = __state.unwrap_or_default(); let __value = #call;),
         };
-        quote!(#command::#variant #fields => { #body Ok(__cx.commit(__state, #reply::#variant(__value))) })
+        quote!(#command::#variant { #fields .. } => { #body Ok(__cx.commit(__state, #reply::#variant(__value))) })
     }
 
     fn query_arm(&self, method: &Method) -> TokenStream {
@@ -156,8 +183,10 @@ impl Agent {
         let (variant, refused, fields) = (method.variant(), method.refused(), method.fields());
         let call = method.invocation(Some(quote!(self,)));
         match method.error {
-            Some(_) => quote!(#query::#variant #fields => #call.map_or_else(#answer::#refused, #answer::#variant),),
-            None => quote!(#query::#variant #fields => #answer::#variant(#call),),
+            Some(_) => {
+                quote!(#query::#variant { #fields .. } => #call.map_or_else(#answer::#refused, #answer::#variant),)
+            }
+            None => quote!(#query::#variant { #fields .. } => #answer::#variant(#call),),
         }
     }
 
@@ -193,12 +222,12 @@ impl Agent {
             quote!(__generated::schemars::SchemaGenerator::subschema_for::<#ty>)
         };
         let optional = |ty: &Option<syn::Type>| ty.as_ref().map(schema).map_or(quote!(None), |of| quote!(Some(#of)));
-        let methods = self.methods.iter().filter(|method| !method.is_internal).map(|method| {
+        let methods = self.methods.iter().filter(|method| !method.is_internal && !method.is_removed()).map(|method| {
             let (name, is_query, result) = (method.name(), method.kind == Kind::Query, schema(&method.result));
             let refusal = optional(&method.error);
             quote!(__generated::Method { name: #name, is_query: #is_query, result: #result, refusal: #refusal })
         });
-        let collections = self.state.collections.iter().map(|collection| {
+        let collections = self.state.collections.iter().filter(|one| one.until.is_none()).map(|collection| {
             let (Collection { stored_name, key, value, .. }, name, format) = (collection, collection.field.to_string(), collection.format());
             quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: __generated::show_row::<#key, #value, #format> })
         });
@@ -219,7 +248,7 @@ impl Agent {
 impl Method {
     fn invocation(&self, receiver: Option<TokenStream>) -> TokenStream {
         let (ident, context) = (&self.ident, self.has_context.then(|| quote!(__cx,)));
-        let arguments = self.arguments.iter().map(|argument| &argument.ident);
+        let arguments = self.parameters().map(|argument| &argument.ident);
         quote!(Self::#ident(#receiver #context #(#arguments),*))
     }
 }

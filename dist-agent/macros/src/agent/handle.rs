@@ -11,8 +11,8 @@ impl Agent {
         let (name, visibility, handle) = (self.name(), &self.state.written.vis, self.generated("Handle"));
         let (about, continuations) =
             (format!("Calls the methods of a [`{name}`]."), format_ident!("__{name}Continuations"));
-        let calls = self.methods.iter().map(|method| self.call(method));
-        let with_reply = self.commands().map(|method| self.continuation(method));
+        let calls = self.methods.iter().filter(|method| !method.is_removed()).map(|method| self.call(method));
+        let with_reply = self.commands().filter(|method| !method.is_removed()).map(|method| self.continuation(method));
         quote! {
             #[doc = #about]
             #[derive(Debug, Clone)]
@@ -55,14 +55,14 @@ impl Agent {
             ),
             None => (quote!(#result), quote!(#response::#variant(value) => Some(value))),
         };
-        let parameters = method.arguments.iter().map(|Argument { ident, ty, .. }| quote!(#ident: #ty));
-        let fields = method.fields();
+        let parameters = method.parameters().map(|Argument { ident, ty, .. }| quote!(#ident: #ty));
+        let (fields, removed) = (method.fields(), method.removed_fields());
         let answers = (method.kind == Kind::Query).then(|| quote!(+ ::dist_agent::generated::Answers));
         quote! {
             #(#docs)*
             #[track_caller]
             pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #success> where __D: #takes #answers {
-                <__D as #takes>::take::<#output, #success>(&self.0, #request::#variant #fields, |response| {
+                <__D as #takes>::take::<#output, #success>(&self.0, #request::#variant { #fields #removed }, |response| {
                     match response { #arms, _ => None }
                 })
             }
@@ -74,24 +74,30 @@ impl Agent {
             Some(Argument { ident, ty, .. }) => (None, quote!(#ident: None,), quote!(#ty)),
             None => (Some(quote!(<__Ignored>)), quote!(), quote!(__Ignored)),
         };
-        let others = method.arguments.iter().filter(|argument| !argument.is_reply);
+        let others = method.parameters().filter(|argument| !argument.is_reply);
+        let removed = method.removed_fields();
         let (names, types): (Vec<_>, Vec<_>) = others.map(|argument| (&argument.ident, &argument.ty)).unzip();
         let (name, command, ident, variant) = (self.name(), self.generated("Command"), &method.ident, method.variant());
         quote! {
             pub fn #ident #generic(&self, #(#names: #types),*) -> ::dist_agent::generated::Continuation<#name, #ty> {
-                ::dist_agent::generated::Continuation(#command::#variant { #reply #(#names),* }, ::core::marker::PhantomData)
+                ::dist_agent::generated::Continuation(#command::#variant { #reply #removed #(#names),* }, ::core::marker::PhantomData)
             }
         }
     }
 }
 
 impl Method {
-    /// Returns the fields of a call's variant. They serve as an expression, and as a pattern.
+    /// Returns the fields of a call's variant that are not removed. They serve in an expression, and in a pattern.
     pub(super) fn fields(&self) -> TokenStream {
         let field = |Argument { ident, is_reply, .. }: &Argument| {
             if *is_reply { quote!(#ident: Some(#ident)) } else { quote!(#ident) }
         };
-        let fields = self.arguments.iter().map(field);
-        quote!({ #(#fields),* })
+        let fields = self.parameters().map(field);
+        quote!(#(#fields,)*)
+    }
+
+    fn removed_fields(&self) -> TokenStream {
+        let names = self.arguments.iter().filter(|argument| argument.is_removed).map(|argument| &argument.ident);
+        quote!(#(#names: ::core::default::Default::default(),)*)
     }
 }

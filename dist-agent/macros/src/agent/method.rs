@@ -6,8 +6,8 @@ use quote::{format_ident, quote};
 use syn::ext::IdentExt as _;
 use syn::{Attribute, Error, FnArg, ImplItemFn, Pat, ReceiverKind, ReturnType, Type, Visibility, parse_quote};
 
-use super::scope::{arguments_of, has, last_name, walk};
-use crate::attributes::{take, take_former_names};
+use super::scope::{arguments_of, has, is_spelled_alike, last_name, without_self};
+use crate::attributes::{Change, take, take_former_names};
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Kind {
@@ -29,25 +29,37 @@ pub struct Method {
     pub error: Option<Type>,
     pub docs: Vec<Attribute>,
     since: Vec<Attribute>,
+    removed: Vec<Attribute>,
     foreign: Vec<Attribute>,
+    changes: ResultChanges,
+}
+
+/// The `#[changed]` attributes of a method, divided between its success and its error.
+#[derive(Default)]
+struct ResultChanges {
+    success: Vec<Attribute>,
+    error: Vec<Attribute>,
+    /// The version in which the method began to return a `Result`.
+    error_since: Option<u32>,
 }
 
 pub struct Argument {
     pub ident: Ident,
     pub ty: Type,
     pub is_reply: bool,
+    pub is_removed: bool,
     attributes: Vec<Attribute>,
     stored_name: String,
 }
 
 impl Method {
-    /// Returns `None` for a helper. Removes this macro's attributes from the function.
+    /// Returns `None` for a helper. Removes this macro's attributes and the removed arguments from the function.
     pub fn new(function: &mut ImplItemFn, of_impl: &[Attribute], state: &Ident) -> syn::Result<Option<Self>> {
         let ImplItemFn { attrs, vis, sig, .. } = function;
         let ident = sig.ident.clone();
         let refuse = |message: &str| Err(Error::new(ident.span(), message));
         if !matches!(vis, Visibility::Public(_)) {
-            let is_marked = ["internal", "since", "was"].iter().any(|name| has(attrs, name));
+            let is_marked = ["internal", "since", "was", "changed", "removed"].iter().any(|name| has(attrs, name));
             return if is_marked { refuse("only public methods can be called: write `pub fn`") } else { Ok(None) };
         }
         if sig.asyncness.is_some() {
@@ -63,7 +75,10 @@ impl Method {
                 "an agent must have the same methods in every build: remove `cfg`, or write `pub(crate) fn`",
             );
         }
-        let (result, error) = split_result(&sig.output)?;
+        let (result, error) = match &sig.output {
+            ReturnType::Type(_, ty) => split_result(ty)?,
+            ReturnType::Default => (parse_quote!(()), None),
+        };
         let kind = match sig.receiver().map(|receiver| &receiver.kind) {
             Some(ReceiverKind::Reference(_, _, Some(_))) => Kind::Command,
             Some(ReceiverKind::Reference(..)) => Kind::Query,
@@ -89,6 +104,11 @@ impl Method {
             _ => {}
         }
         let arguments = inputs.map(Argument::new).collect::<syn::Result<Vec<_>>>()?;
+        let has_context = context.is_some();
+        let leading = std::iter::repeat_n(true, sig.inputs.len() - arguments.len());
+        let kept = leading.chain(arguments.iter().map(|argument| !argument.is_removed));
+        let inputs = std::mem::take(&mut sig.inputs).into_iter().zip(kept);
+        sig.inputs = inputs.filter_map(|(input, is_kept)| is_kept.then_some(input)).collect();
         let replies = arguments.iter().filter(|argument| argument.is_reply).count();
         let is_internal = !take(attrs, "internal").is_empty() || replies > 0;
         if replies > 1 {
@@ -103,7 +123,9 @@ impl Method {
             docs: attrs.iter().filter(|attribute| attribute.path().is_ident("doc")).cloned().collect(),
             since: take(attrs, "since"),
             foreign: take(attrs, "foreign"),
-            has_context: context.is_some(),
+            removed: take(attrs, "removed"),
+            changes: ResultChanges::new(attrs, (kind != Kind::Constructor).then_some(result), error.clone(), state)?,
+            has_context,
             ident,
             kind,
             is_internal,
@@ -114,6 +136,15 @@ impl Method {
 
     pub fn name(&self) -> String {
         self.ident.unraw().to_string()
+    }
+
+    pub fn is_removed(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
+    /// Returns the arguments that are not removed.
+    pub fn parameters(&self) -> impl Iterator<Item = &Argument> {
+        self.arguments.iter().filter(|argument| !argument.is_removed)
     }
 
     /// The variant for a call, and for its success.
@@ -134,20 +165,61 @@ impl Method {
             true => quote!(#(#attributes)* #ident: ::core::option::Option<#ty>),
             false => quote!(#(#attributes)* #ident: #ty),
         });
-        let (Self { names, docs, since, .. }, name, variant) = (self, self.name(), self.variant());
+        let (Self { names, docs, since, removed, .. }, name, variant) = (self, self.name(), self.variant());
         let hidden = self.is_internal.then(|| quote!(#[schemars(skip)]));
-        quote!(#(#docs)* #(#since)* #[was(#(#names),*)] #[serde(rename = #name)] #hidden #variant { #(#fields),* })
+        quote!(#(#docs)* #(#since)* #(#removed)* #[was(#(#names),*)] #[serde(rename = #name)] #hidden #variant { #(#fields),* })
     }
 
     /// Declares the variants for the results.
     pub fn responses(&self, state: &Ident) -> TokenStream {
-        let (Self { result, since, foreign, .. }, name, variant, refused) =
+        let (Self { result, since, removed, foreign, changes, .. }, name, variant, refused) =
             (self, &self.names[0], self.variant(), self.refused());
+        let ResultChanges { success: of_success, error: of_error, error_since } = changes;
         let error = self.error.as_ref().map(|error| {
             let (error, name) = (without_self(error, state), format!("{name}::Err"));
-            quote!(#(#since)* #[was(#name)] #refused(#(#foreign)* #error),)
+            let since = error_since.map_or(quote!(#(#since)*), |version| quote!(#[since(#version)]));
+            quote!(#since #(#removed)* #[was(#name)] #refused(#(#of_error)* #(#foreign)* #error),)
         });
-        quote!(#(#since)* #[was(#name)] #variant(#(#foreign)* #result), #error)
+        quote!(#(#since)* #(#removed)* #[was(#name)] #variant(#(#of_success)* #(#foreign)* #result), #error)
+    }
+}
+
+impl ResultChanges {
+    /// In each attribute, `from` is the whole type that the method returned. In a `Result`, `_` stands for an unchanged
+    /// side. A constructor has no `success`.
+    fn new(
+        attributes: &mut Vec<Attribute>,
+        mut success: Option<Type>,
+        mut error: Option<Type>,
+        state: &Ident,
+    ) -> syn::Result<Self> {
+        let mut all = Self::default();
+        for change in Change::take_all(attributes)?.into_iter().rev() {
+            let of = |from: &Type| Change { from: without_self(from, state), ..change.clone() }.attribute();
+            let (old, old_error) = split_result(&change.from)?;
+            let new = success.as_mut().filter(|_| !matches!(old, Type::Infer(_)));
+            let is_about_error = match (error.clone(), old_error) {
+                (None, Some(_)) => {
+                    return Err(Error::new(change.span, "older nodes may still return the error: keep the `Result`"));
+                }
+                (None, None) | (Some(_), Some(Type::Infer(_))) => false,
+                (Some(now), Some(then)) if new.is_some() && is_spelled_alike(&now, &then) => false,
+                (Some(_), Some(then)) => {
+                    all.error.push(of(&then));
+                    error = Some(then);
+                    true
+                }
+                (Some(_), None) => {
+                    (all.error_since, error) = (Some(change.version), None);
+                    change.with.is_none() && !change.was_foreign
+                }
+            };
+            if let Some(new) = new.filter(|new| !is_about_error || !is_spelled_alike(new, &old)) {
+                all.success.push(of(&old));
+                *new = old;
+            }
+        }
+        Ok(all)
     }
 }
 
@@ -165,17 +237,22 @@ impl Argument {
         // An argument that is no longer used keeps its name in JSON.
         let used = pattern.ident.to_string().strip_prefix('_').and_then(|name| syn::parse_str(name).ok());
         let ident: Ident = used.unwrap_or_else(|| pattern.ident.clone());
-        let attributes =
-            ["since", "was", "foreign", "serde", "schemars", "doc"].map(|name| take(&mut input.attrs, name)).concat();
+        let names = ["since", "removed", "was", "foreign", "serde", "schemars", "doc"];
+        let mut attributes = names.map(|name| take(&mut input.attrs, name)).concat();
+        let (is_reply, is_removed) = (!take(&mut input.attrs, "reply").is_empty(), has(&attributes, "removed"));
+        if is_reply && is_removed {
+            let message =
+                "older nodes need the reply: keep this argument, or remove the whole method, and add a new one";
+            return Err(Error::new(pattern.ident.span(), message));
+        }
+        let mut new = (*input.ty).clone();
+        for change in Change::take_all(&mut input.attrs)?.into_iter().rev() {
+            attributes.push(if is_reply { change.optional(&new).attribute() } else { change.attribute() });
+            new = change.from;
+        }
         let stored_name =
             take_former_names(&mut attributes.clone())?.into_iter().next().unwrap_or_else(|| ident.to_string());
-        Ok(Self {
-            is_reply: !take(&mut input.attrs, "reply").is_empty(),
-            ty: (*input.ty).clone(),
-            ident,
-            attributes,
-            stored_name,
-        })
+        Ok(Self { is_reply, is_removed, ty: (*input.ty).clone(), ident, attributes, stored_name })
     }
 }
 
@@ -186,20 +263,10 @@ fn is_context(ty: &Type) -> bool {
     }
 }
 
-fn without_self(ty: &Type, state: &Ident) -> Type {
-    walk(ty, |ty| {
-        if let Some(found) = last_name(ty).filter(|name| *name == "Self") {
-            let state = Ident::new(&state.to_string(), found.span());
-            *ty = parse_quote!(#state);
-        }
-    })
-}
-
 /// Returns the types of success and error.
-fn split_result(output: &ReturnType) -> syn::Result<(Type, Option<Type>)> {
-    let ReturnType::Type(_, ty) = output else { return Ok((parse_quote!(()), None)) };
+fn split_result(ty: &Type) -> syn::Result<(Type, Option<Type>)> {
     match arguments_of(ty, "Result").as_deref() {
-        None => Ok(((**ty).clone(), None)),
+        None => Ok((ty.clone(), None)),
         Some([result, error]) => Ok((result.clone(), Some(error.clone()))),
         Some(_) => Err(Error::new_spanned(
             ty,

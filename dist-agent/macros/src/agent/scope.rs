@@ -1,13 +1,14 @@
 //! The type names of an agent's module. A macro sees only how a type is spelled, so all answers here go by names.
+//! For *imported* types, which are neither standard nor declared in the module, [`probe`] asks the compiler.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proc_macro2::Ident;
-use quote::ToTokens as _;
+use proc_macro2::{Ident, TokenStream};
+use quote::{ToTokens as _, format_ident, quote};
 use syn::visit_mut::{self, VisitMut};
 use syn::{Attribute, GenericArgument, Item, PathArguments, Type, UseTree, parse_quote};
 
-use crate::attributes::{mentions, take};
+use crate::attributes::{Change, mentions, take};
 
 /// The types of the standard library whose JSON schemas are known.
 const STANDARD: &str = "u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize f32 f64 bool char String Duration \
@@ -27,7 +28,7 @@ pub struct Scope {
     /// The type and the attributes of each field, and of each argument of a public method.
     fields: Vec<(Type, Vec<Attribute>)>,
     /// The name of the type and of the trait of each `impl`.
-    impls: Vec<(Ident, Ident)>,
+    pub impls: Vec<(Ident, Ident)>,
 }
 
 /// Calls a function on a type and on all types inside it, the outer ones first.
@@ -44,6 +45,41 @@ pub fn walk(ty: &Type, visit: impl FnMut(&mut Type)) -> Type {
     let mut ty = ty.clone();
     Walk(visit).visit_type_mut(&mut ty);
     ty
+}
+
+/// Collects the `#[changed]` attributes of an item.
+struct Changes(Vec<Change>);
+
+impl VisitMut for Changes {
+    fn visit_attribute_mut(&mut self, attribute: &mut Attribute) {
+        // An invalid attribute is reported when its field is declared.
+        self.0.extend(Change::take_all(&mut vec![attribute.clone()]).unwrap_or_default());
+    }
+}
+
+/// Returns a block with one of the constants of `generated::Probe`.
+pub fn probe(ty: &Type, constant: &str) -> TokenStream {
+    let constant = format_ident!("{constant}");
+    quote!({
+        #[allow(unused_imports)]
+        use ::dist_agent::generated::Unknown as _;
+        <::dist_agent::generated::Probe<#ty>>::#constant
+    })
+}
+
+pub fn is_spelled_alike(one: &Type, other: &Type) -> bool {
+    let spelled = |ty: &Type| ty.to_token_stream().to_string().replace(' ', "");
+    spelled(one) == spelled(other)
+}
+
+pub fn without_self(ty: &Type, name: &Ident) -> Type {
+    walk(ty, |ty| {
+        if let Some(found) = last_name(ty).filter(|found| *found == "Self") {
+            let mut name = name.clone();
+            name.set_span(found.span());
+            *ty = parse_quote!(#name);
+        }
+    })
 }
 
 pub fn last_name(ty: &Type) -> Option<&Ident> {
@@ -127,6 +163,12 @@ impl Scope {
                     .and_then(|name| Some((name.clone(), arguments_of(ty, &name)?.into_iter().next()?)))
             };
             Walk(|ty: &mut Type| scope.first_arguments.extend(first(ty))).visit_item_mut(item);
+            let mut changes = Changes(Vec::new());
+            changes.visit_item_mut(item);
+            for Change { from, was_foreign, .. } in changes.0 {
+                walk(&from, |ty| scope.first_arguments.extend(first(ty)));
+                scope.fields.push((from, if was_foreign { vec![parse_quote!(#[foreign])] } else { Vec::new() }));
+            }
         }
         scope
     }
@@ -188,19 +230,47 @@ impl Scope {
         self.first_arguments.iter().any(|(outer, key)| containers.contains(&outer.as_str()) && self.contains(key, name))
     }
 
-    /// Returns a type that has the JSON schema of `ty`. Unknown parts become "any value".
+    /// Returns a type that has the JSON schema of `ty`. Parts without a schema become "any value".
     pub fn for_schema(&self, ty: &Type) -> Type {
-        walk(&self.expanded(ty), |ty| match last_name(ty).map(Ident::to_string).as_deref() {
-            _ if self
-                .declared
-                .contains_key(ty.to_token_stream().to_string().replace(' ', "").trim_start_matches("self::")) => {}
-            Some("Uuid" | "AgentId") => *ty = parse_quote!(::std::string::String),
-            Some("LogTime") => *ty = parse_quote!(u64),
-            Some(name) if !STANDARD.split(' ').any(|known| known == name) => {
-                *ty = parse_quote!(::dist_agent::generated::AnyJson)
-            }
-            _ => {}
+        self.walk_imported(ty, &mut |ty| {
+            let has_schema = probe(ty, "HAS_SCHEMA");
+            *ty = match last_name(ty).map(Ident::to_string).as_deref() {
+                Some("Uuid" | "AgentId") => parse_quote!(::std::string::String),
+                Some("LogTime") => parse_quote!(u64),
+                // schemars takes the type as a string, in which `$crate` does not work.
+                _ if has_schema.to_string().contains('$') => parse_quote!(::dist_agent::generated::AnyJson),
+                _ => parse_quote!(::dist_agent::generated::Shown<#ty, #has_schema>),
+            };
         })
+    }
+
+    /// Returns the imported types that `ty` consists of.
+    pub fn imported(&self, ty: &Type) -> Vec<Type> {
+        let mut found = Vec::new();
+        self.walk_imported(ty, &mut |ty| found.push(ty.clone()));
+        found
+    }
+
+    pub fn declares(&self, ty: &Type) -> bool {
+        let spelled = ty.to_token_stream().to_string().replace(' ', "");
+        spelled == "Self" || self.declared.contains_key(spelled.trim_start_matches("self::"))
+    }
+
+    /// Skips the arguments of imported types, because they may be constants.
+    fn walk_imported(&self, ty: &Type, visit: &mut dyn FnMut(&mut Type)) -> Type {
+        struct Imported<'a, 'b>(&'a Scope, &'b mut dyn FnMut(&mut Type));
+        impl VisitMut for Imported<'_, '_> {
+            fn visit_type_mut(&mut self, ty: &mut Type) {
+                if last_name(ty).is_none_or(|name| STANDARD.split(' ').any(|known| name == known)) {
+                    visit_mut::visit_type_mut(self, ty);
+                } else if !self.0.declares(ty) {
+                    self.1(ty);
+                }
+            }
+        }
+        let mut ty = self.expanded(ty);
+        Imported(self, visit).visit_type_mut(&mut ty);
+        ty
     }
 
     fn declare<'a>(&mut self, name: &Ident, fields: impl Iterator<Item = &'a syn::Field>) {

@@ -13,6 +13,7 @@ use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::needs_rows_to_convert;
 use dist_agent_core::agent::versions::conversions::{read, read_command};
 use dist_agent_core::budget::{Budget, WideBudget};
+use dist_agent_core::generated::WAS_REMOVED;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::stored_reply::stored_reply;
 use dist_agent_core::stored::listeners::feed::Told;
@@ -202,11 +203,14 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     let had_no_fields = |error: &serde_json::Error| {
         error.to_string().starts_with("invalid type: unit variant, expected struct variant")
     };
-    if result.as_ref().is_err_and(had_no_fields)
+    if let Err(error) = &result
         && let Ok(name) = serde_json::from_slice::<String>(json)
-        && let Ok(value) = serde_json::from_value(serde_json::json!({ name: {} }))
     {
-        return Ok(value);
+        match serde_json::from_value(serde_json::json!({ name: {} })) {
+            Ok(value) if had_no_fields(error) => return Ok(value),
+            Err(removed) if removed.to_string().starts_with(WAS_REMOVED) => return Err(removed),
+            _ => {}
+        }
     }
     result
 }
@@ -310,7 +314,8 @@ mod tests {
             pub enum Command {
                 Close { #[since(2)] reason: String },
                 Open { title: String, #[since(2, default = 3)] priority: u8 },
-                Say { text: String },
+                Say { text: String, #[removed(2)] loud: bool },
+                #[removed(2)] Wave,
             }
         }
         let read = |json: &str| {
@@ -320,6 +325,10 @@ mod tests {
         assert_eq!(read(r#""close""#), Ok(Command::Close { reason: String::new() }));
         assert_eq!(read(r#"{"close":{}}"#), Ok(Command::Close { reason: String::new() }));
         assert_eq!(read(r#"{"open":{"title":"t"}}"#), Ok(Command::Open { title: "t".to_owned(), priority: 3 }));
+        assert!(read(r#"{"say":{"text":"t","loud":true}}"#).is_ok());
+        for removed in [r#""wave""#, r#"{"wave":{}}"#] {
+            assert!(read(removed).unwrap_err().contains("was removed in version 2"), "{:?}", read(removed));
+        }
         assert!(read(r#""say""#).unwrap_err().contains("expected a name with an object"), "{:?}", read(r#""say""#));
     }
 
