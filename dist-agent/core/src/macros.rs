@@ -52,7 +52,7 @@ macro_rules! messages {
 /// assert_eq!(Ticket::VERSION, 3);
 /// ```
 ///
-/// The highest number in a `#[since]`, `#[changed]` or `#[removed]` of the agent's types, or of their `messages!` blocks,
+/// The highest number in a `#[since]`, `#[changed]` or `#[removed]` of the agent's types or their `messages!` blocks
 /// is the agent's version. With `versions!`, the agent can read states, commands, replies, queries and answers of all
 /// earlier versions. It can also write these values in an earlier version, provided that no information is lost.
 /// Writing earlier versions is needed while some nodes still run an older program.

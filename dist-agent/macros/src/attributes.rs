@@ -58,7 +58,8 @@ impl Change {
     pub fn attribute(&self) -> Attribute {
         let (Self { version, from, .. }, with, back) = (self, self.with.iter(), self.back.iter());
         let foreign = self.was_foreign.then(|| quote!(was_foreign));
-        parse_quote_spanned!(self.span=> #[changed(#version, from = #from, #(with = #with,)* #(back = #back,)* #foreign)])
+        let options = quote!(from = #from, #(with = #with,)* #(back = #back,)* #foreign);
+        parse_quote_spanned!(self.span=> #[changed(#version, #options)])
     }
 
     /// Turns the change of a type to `new` into the change of its `Option`.

@@ -1,6 +1,7 @@
 //! Tests agents that are written with `#[agent]`.
 
 mod answers;
+mod changes;
 mod in_cluster;
 mod mistakes;
 mod timers;

@@ -22,6 +22,10 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "batched-comm/types",
+        &["part.rs", "reader.rs", "writer.rs", "layout.rs", "record.rs", "difference.rs", "description.rs", "hash.rs"],
+    ),
+    (
         "rafted-value",
         &[
             "replica/batch_policy.rs",

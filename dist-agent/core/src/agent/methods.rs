@@ -38,7 +38,7 @@ pub trait Methods: Agent {
 /// which converts the state.
 #[diagnostic::on_unimplemented(
     message = "`version = N` needs the former code: write `impl dist_agent::Upgrade for {Self}`",
-    note = "to remove or retype something, leave out `version`, and write `#[removed(N)]` or `#[changed(N, from = OLD)]`",
+    note = "to remove or retype something, omit `version`, and write `#[removed(N)]` or `#[changed(N, from = OLD)]`",
     note = "if you have deleted attributes or former code after `ctl convert`, write `oldest = N` instead"
 )]
 pub trait Upgrade: Agent {

@@ -17,8 +17,8 @@ pub const DERIVED: [&str; 3] = ["Debug", "Clone", "PartialEq"];
 pub const CHANGES_KEY: &str =
     "the key of a map cannot change: keep its type, add a new map with `#[since]`, and move the rows in a method";
 
-pub const MOVES_ROWS: &str = "no attribute moves data into, out of or between collections: add a new field with `#[since]`, \
-                              and move the data in a method, or implement `Upgrade`";
+pub const MOVES_ROWS: &str = "no attribute moves data into, out of or between collections: add a new field with \
+                              `#[since]`, and move the data in a method, or implement `Upgrade`";
 
 /// The types that are declared so far.
 pub struct Declarations<'a> {
@@ -163,9 +163,9 @@ impl<'a> Declarations<'a> {
         let is_stored_by_name = self.scope.is_inside_foreign(&ty.ident);
         // Without JSON, earlier releases have accepted `since` and `was` here.
         if is_stored_by_name && (IS_JSON && has_versions(ty) || uses(ty, &["changed", "removed"])) {
-            let message = "this type is inside a foreign type, so it has no versions: use `#[serde(rename)]` for `#[was]`, \
-                           and `#[serde(default)]` for `#[since]`. Set a new field only after the upgrade, because \
-                           older programs drop it";
+            let message = "this type is inside a foreign type, so it has no versions: use `#[serde(rename)]` for \
+                           `#[was]`, and `#[serde(default)]` for `#[since]`. Set a new field only after the upgrade, \
+                           because older programs drop it";
             return Err(Error::new(ty.ident.span(), message));
         }
         if !IS_JSON {

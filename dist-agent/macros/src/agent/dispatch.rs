@@ -96,7 +96,8 @@ impl Agent {
         quote! {
             const VERSION: u32 = {
                 #check
-                ::dist_agent::versions::newest_with::<Self, #twin>(::dist_agent::versions::highest(&[#first, #(#told),*]))
+                let __lowest = ::dist_agent::versions::highest(&[#first, #(#told),*]);
+                ::dist_agent::versions::newest_with::<Self, #twin>(__lowest)
             };
             const QUERY_VERSION: u32 = <Self as ::dist_agent::Agent>::VERSION;
 

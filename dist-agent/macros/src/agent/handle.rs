@@ -62,7 +62,8 @@ impl Agent {
             #(#docs)*
             #[track_caller]
             pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #success> where __D: #takes #answers {
-                <__D as #takes>::take::<#output, #success>(&self.0, #request::#variant { #fields #removed }, |response| {
+                let __request = #request::#variant { #fields #removed };
+                <__D as #takes>::take::<#output, #success>(&self.0, __request, |response| {
                     match response { #arms, _ => None }
                 })
             }
@@ -80,7 +81,8 @@ impl Agent {
         let (name, command, ident, variant) = (self.name(), self.generated("Command"), &method.ident, method.variant());
         quote! {
             pub fn #ident #generic(&self, #(#names: #types),*) -> ::dist_agent::generated::Continuation<#name, #ty> {
-                ::dist_agent::generated::Continuation(#command::#variant { #reply #removed #(#names),* }, ::core::marker::PhantomData)
+                let __command = #command::#variant { #reply #removed #(#names),* };
+                ::dist_agent::generated::Continuation(__command, ::core::marker::PhantomData)
             }
         }
     }

@@ -167,7 +167,8 @@ impl Method {
         });
         let (Self { names, docs, since, removed, .. }, name, variant) = (self, self.name(), self.variant());
         let hidden = self.is_internal.then(|| quote!(#[schemars(skip)]));
-        quote!(#(#docs)* #(#since)* #(#removed)* #[was(#(#names),*)] #[serde(rename = #name)] #hidden #variant { #(#fields),* })
+        let versions = quote!(#(#since)* #(#removed)* #[was(#(#names),*)]);
+        quote!(#(#docs)* #versions #[serde(rename = #name)] #hidden #variant { #(#fields),* })
     }
 
     /// Declares the variants for the results.

@@ -20,7 +20,8 @@ pub mod room {
 }
 pub struct Outside;
 pub type Checked<T> = Result<T, String>;
-dist_agent::messages! { #[derive(Default)] pub struct Changed { #[since(2)] new: u8 } }
+#[dist_agent::data] #[derive(Default)] pub struct Changed { #[since(2)] new: u8 }
+#[dist_agent::data] pub enum Status { Paid }
 "#;
 
 /// The text to replace, the mistake, and the advice.
@@ -41,12 +42,16 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ("FIELD", "path: Option<std::path::PathBuf>,", "mark it as `#[foreign]`"),
     ("FIELD", "paths: List<std::path::PathBuf>,", "mark it as `#[foreign]`"),
     ("FIELD", "#[foreign] other: Option<crate::Outside>,", "derive them"),
-    ("FIELD", "changed: crate::Changed,", "declare a copy"),
+    ("FIELD", "shared: Vec<crate::Outside>,", "declare it with `#[data]`"),
+    ("FIELD", "#[foreign] changed: Vec<crate::Changed>,", "use an unchanged copy"),
+    ("FIELD", "#[foreign] status: Option<crate::Status>,", "rename_all"),
+    ("FIELD", "#[changed(2, from = Map<u32, u8>)] votes: Map<u64, u8>,", "add a new map"),
+    ("FIELD", "#[changed(2, from = Vec<u8>)] votes: List<u8>,", "move the data in a method"),
+    ("METHOD", "#[changed(2, from = Result<u8, u8>)] pub fn one(&self) -> u8 { 1 }", "keep the `Result`"),
     ("FIELD", "threads: Map<u64, List<String>>,", "one `Map` with a tuple as its key"),
     ("FIELD", "scores: Map<f64, String>,", "use an integer"),
     ("ITEM", "pub struct Thread { posts: List<String> }", "must be a direct field"),
     ("ITEM", "pub struct Key { #[serde(skip)] bits: u8, #[foreign] old: Vec<Key> }", "remove `skip`"),
-    ("ITEM", "pub struct Post { replies: Vec<Post> }", "write `#[foreign]`"),
     ("#[derive(Default)]", "#[derive(Default, Clone)]", "remove this derive"),
     ("#[derive(Default)]\n    pub struct", "pub struct", "add `#[derive(Default)]`"),
     ("#[dist_agent::agent(\"room\")]", "#[dist_agent::agent]", "name the agent"),
@@ -75,7 +80,11 @@ fn first_error(source: &str) -> Option<String> {
 
 #[test]
 fn the_first_error_is_at_the_mistake_and_says_what_to_do() {
-    assert_eq!(first_error(AGENT), None);
+    let recursive = AGENT.replace("ITEM", "pub struct Post { replies: Vec<Post> }");
+    assert_eq!(first_error(&recursive.replace("FIELD", "changed: crate::Changed, posts: List<Post>,")), None);
+    let stuck =
+        AGENT.replace("ITEM", "pub enum Seat { Free, #[removed(2)] Held }").replace("FIELD", "seats: List<Seat>,");
+    assert!(first_error(&stuck).is_some_and(|error| error.contains("becomes = ")));
     let unhelpful = MISTAKES.iter().filter_map(|(place, mistake, advice)| {
         let line = AGENT[..AGENT.find(place).unwrap()].matches('\n').count() + 1;
         let error = first_error(&AGENT.replacen(place, mistake, 1)).unwrap_or_default();

@@ -133,11 +133,14 @@ impl Refusal<'_> {
     }
 }
 
-/// Like [`Difference::advice`], but also knows collections of foreign values.
+/// Like [`Difference::advice`], but also knows collections of foreign values, and deleted defaults.
 fn advice(difference: &Difference, version: u32) -> String {
     match &difference.change {
         Change::Retyped(old, new) if old == "List<Foreign>" || old.ends_with(", Foreign>") => {
             format!("Write `#[changed({version}, from = {new}, was_foreign)]` before it")
+        }
+        Change::Other(old, new) if old.contains(" = ") && !new.contains(" = ") => {
+            "Put the value back. A `#[since]` with a `default` must stay, even if its version is retired".to_owned()
         }
         _ => difference.advice(version),
     }
