@@ -1,5 +1,7 @@
 //! The items that the code from `#[agent]` and `#[data]` uses.
 
+mod once_foreign;
+
 use std::marker::PhantomData;
 
 use crate::agent::versions::{FIRST_VERSION, Versioned};
@@ -8,6 +10,7 @@ pub use rafted_value::UpgradeError;
 #[cfg(feature = "node")]
 pub use {crate::agent::methods::description::*, schemars, serde_json::Value as AnyJson};
 
+pub use self::once_foreign::OnceForeign;
 pub use crate::agent::collections::Field;
 pub use crate::agent::collections::key::Key;
 pub use crate::agent::collections::row::{Declared, Native, RowForms, Via};

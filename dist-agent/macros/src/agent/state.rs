@@ -113,10 +113,13 @@ impl Collection {
 
     /// The type that encodes the rows.
     pub fn format(&self) -> TokenStream {
-        match self.row() {
-            Some(row) => quote!(::dist_agent::generated::Via<#row>),
-            None if self.is_foreign => quote!(::dist_agent::generated::Foreign),
-            None => quote!(::dist_agent::generated::Native),
+        match (self.row(), self.changes.first()) {
+            (Some(row), Some(Change { was_foreign: true, version, .. })) => {
+                quote!(::dist_agent::generated::OnceForeign<#row, #version>)
+            }
+            (Some(row), _) => quote!(::dist_agent::generated::Via<#row>),
+            _ if self.is_foreign => quote!(::dist_agent::generated::Foreign),
+            _ => quote!(::dist_agent::generated::Native),
         }
     }
 
