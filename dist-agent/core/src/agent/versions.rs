@@ -107,13 +107,6 @@ pub fn encode_version<T: Versioned>(version: u32, value: &T) -> Option<Vec<u8>> 
     Part::<T>::NEW.write(version, value).ok()
 }
 
-/// Encodes a value in the oldest version that can represent it. Returns that version, its format id, and the bytes.
-pub(crate) fn encode_oldest<T: Versioned>(value: &T) -> Option<(u32, u32, Vec<u8>)> {
-    let (version, bytes) = Part::<T>::NEW.write_from(FIRST_VERSION, value).ok()?;
-    let form = *format_ids::<T>().get((version - FIRST_VERSION) as usize)?;
-    Some((version, form, bytes))
-}
-
 /// Returns the format id of each version of `T`, oldest first. The ids are cached, because describing a type is slow.
 pub(crate) fn format_ids<T: Versioned>() -> Arc<[u32]> {
     static IDS: RwLock<BTreeMap<TypeId, Arc<[u32]>>> = RwLock::new(BTreeMap::new());
