@@ -12,6 +12,7 @@ mod backup_over_http;
 mod bad_starts;
 mod budgets;
 mod built_nodes;
+mod changed_types;
 #[cfg(unix)]
 mod chat;
 mod clients_in_process;
