@@ -13,18 +13,19 @@ use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::Error;
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
-use rkyv::with::{ArchiveWith, AsBox, AsVec, DeserializeWith, Identity, SerializeWith};
+use rkyv::with::{ArchiveWith, AsBox, AsVec, DeserializeWith, Identity, Map, SerializeWith, Skip};
 
 use crate::layout::{ConversionError, Cursor, Layout};
 use crate::reader::Reader;
 use crate::shape::{Detail, Types};
-use crate::versioned::{self, Facts, Versioned};
+use crate::versioned::{self, FIRST_VERSION, Facts, Versioned};
 use crate::wire::Wire;
 use crate::writer::{Inline, Writer};
 
 /// A wrapper of rkyv that stores a `T` like some versioned type.
 pub trait StoredAs<T> {
     type Stored: Versioned;
+    const FACTS: Facts = Self::Stored::FACTS;
 
     fn store(value: &T) -> impl Borrow<Self::Stored>;
     fn load(stored: Self::Stored) -> T;
@@ -54,6 +55,42 @@ impl<T: Versioned> StoredAs<T> for AsBox {
     }
 }
 
+impl<T: Versioned + Default> StoredAs<T> for Skip {
+    type Stored = ();
+    // The descriptions of earlier releases show a skipped type in each of its versions.
+    const FACTS: Facts = Facts::new(T::FACTS.changed, FIRST_VERSION, false);
+
+    fn store(_: &T) -> impl Borrow<()> {}
+
+    fn load((): ()) -> T {
+        T::default()
+    }
+}
+
+impl<T, W: StoredAs<T>> StoredAs<Option<T>> for Map<W> {
+    type Stored = Option<W::Stored>;
+
+    fn store(option: &Option<T>) -> impl Borrow<Self::Stored> {
+        option.as_ref().map(|value| W::Stored::clone(W::store(value).borrow()))
+    }
+
+    fn load(option: Self::Stored) -> Option<T> {
+        option.map(W::load)
+    }
+}
+
+impl<T, W: StoredAs<T>> StoredAs<Vec<T>> for Map<W> {
+    type Stored = Vec<W::Stored>;
+
+    fn store(list: &Vec<T>) -> impl Borrow<Self::Stored> {
+        Vec::from_iter(list.iter().map(|value| W::Stored::clone(W::store(value).borrow())))
+    }
+
+    fn load(list: Self::Stored) -> Vec<T> {
+        list.into_iter().map(W::load).collect()
+    }
+}
+
 macro_rules! maps_as_lists {
     ($($map:ident: $($bound:path),*;)*) => {
         $(impl<K: Versioned $(+ $bound)*, V: Versioned> StoredAs<$map<K, V>> for AsVec {
@@ -80,7 +117,7 @@ pub struct Probe<T: ?Sized, W = Identity>(PhantomData<W>, PhantomData<T>);
 
 impl<T, W: StoredAs<T>> Probe<T, W> {
     pub const IS_KNOWN: bool = true;
-    pub const FACTS: Facts = W::Stored::FACTS;
+    pub const FACTS: Facts = W::FACTS;
 }
 
 pub trait Unknown {

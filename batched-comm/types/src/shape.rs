@@ -95,7 +95,7 @@ impl VariantShape {
 /// How much a description shows.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Detail {
-    /// Everything that is known.
+    /// Everything that is known, except the fields that rkyv skips.
     Full,
     /// The text of earlier releases, whose hashes are stored in data. It omits boxes and explicit tags. It shows only
     /// the name of a field's type if that type has a higher *generation* than the field: `Uuid` has generation 1, and
@@ -180,6 +180,8 @@ impl Types {
     fn variant(&mut self, variant: &VariantShape, version: u32) -> DescribedVariant {
         let tag = variant.explicit_tag.filter(|_| self.detail == Detail::Full);
         let name = tag.map_or_else(|| variant.name.to_owned(), |tag| format!("{} = {tag}", variant.name));
+        let is_full = self.detail == Detail::Full;
+        let is_shown = |field: &&FieldShape| !(is_full && field.name.contains(' ') && (field.layout)(version).size == 0);
         let describe = |field: &FieldShape| {
             // Nothing converts the content of an opaque type, so all versions expect its present format.
             let outer = std::mem::replace(&mut self.version, if field.is_known { version } else { NEWEST });
@@ -194,7 +196,7 @@ impl Types {
             }
             (field.name.to_owned(), ty + field.default)
         };
-        DescribedVariant { name, fields: variant.fields_in(version).map(describe).collect() }
+        DescribedVariant { name, fields: variant.fields_in(version).filter(is_shown).map(describe).collect() }
     }
 
     /// Describes a type by its name in Rust. Omits the paths of modules, which may change between versions of a library.

@@ -7,7 +7,7 @@ use syn::parse::{Parse, ParseStream};
 
 use crate::attributes::{FIRST, has_word};
 use crate::item::{Era, Field, Item};
-use crate::tokens::local_names;
+use crate::tokens::{local_names, mentions};
 
 /// See `Detail::Released` in the crate `versioned_types`.
 const LAST_GENERATION: u8 = 2;
@@ -59,9 +59,11 @@ impl Block {
         if self.mode == "released" { self.changes_in(era).into() } else { LAST_GENERATION }
     }
 
-    /// Whether the field contains a type of this block that has changed.
-    pub fn changes_in(&self, era: &Era) -> bool {
-        self.contained_in(era).any(|item| item.changed() > FIRST)
+    /// Whether the field mentions a type of this block that has changed, also at the end of a path.
+    fn changes_in(&self, Era { ty, .. }: &Era) -> bool {
+        let mentioned = self.items.iter().filter(|item| mentions(quote!(#ty), &|name| name == item.name()));
+        let inner = mentioned.clone().flat_map(Item::fields).flat_map(|field| self.contained_in(&field.present));
+        mentioned.chain(inner).any(|item| item.changed() > FIRST)
     }
 
     pub fn named_in(&self, ty: &Type) -> Vec<usize> {

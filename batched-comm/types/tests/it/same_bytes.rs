@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use versioned_types::rkyv::rancor::Error;
-use versioned_types::rkyv::with::{AsBox, AsVec};
+use versioned_types::rkyv::with::{AsBox, AsVec, Map, Skip};
 use versioned_types::wire::{decode, encode_to_vec};
 use versioned_types::{Detail, Part, Versioned, messages, rkyv};
 
@@ -28,6 +28,8 @@ macro_rules! containers {
                 opaque: Ipv4Addr,
                 #[rkyv(with = AsBox)] wrapped: Line,
                 #[rkyv(with = AsVec)] listed: BTreeMap<u8, Line>,
+                #[rkyv(with = Map<AsBox>)] mapped: Vec<Line>,
+                #[rkyv(with = Skip)] cache: Option<Line>,
                 #[foreign] path: std::path::PathBuf,
             }
             pub enum Choice { Nothing, Small(u8, u16), Large { line: Line, number: u64 }, Many(Vec<Choice>) }
@@ -56,6 +58,8 @@ macro_rules! containers {
                 opaque: random.random::<u32>().into(),
                 wrapped: line(random),
                 listed: some(random, |random| (random.random(), line(random))),
+                mapped: some(random, line),
+                cache: None,
                 path: text(random).into(),
             }
         }
