@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use raft_kv::Collection;
 
-use self::row::RowFormat;
+use self::row::{RowFormat, RowForms};
 use crate::stored::state::{HandlerError, abort, failed};
 
 pub use self::list::List;
@@ -38,6 +38,10 @@ pub struct Field<'a> {
     pub name: &'static str,
     /// The version of the module that has added the field.
     pub since: u32,
+    /// The version that has removed the field, or `u32::MAX`.
+    pub until: u32,
+    /// The format of the rows.
+    pub forms: RowForms,
     /// The collection.
     pub collection: &'a mut Untyped,
 }

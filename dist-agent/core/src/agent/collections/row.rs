@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::key::Key;
 use crate::agent::versions::foreign::{self, Foreign};
-use crate::agent::versions::{FIRST_VERSION, Forms, Types, Versioned, decode_version, encode_oldest, format_ids};
+use crate::agent::versions::{FIRST_VERSION, Facts, Types, Versioned, decode_version, encode_oldest, format_ids};
 use crate::stored::state::{HandlerError, failed};
 
 /// A way to store values of the type `T` in rows.
@@ -26,6 +26,26 @@ pub trait RowFormat<T> {
 
     /// Decodes a row.
     fn read(row: &[u8]) -> Result<T, HandlerError>;
+
+    /// Returns the version in which a row was written, unless the format has no versions.
+    fn version(row: &[u8]) -> Option<u32> {
+        row.last().map(|byte| u32::from(*byte) + FIRST_VERSION)
+    }
+}
+
+/// The functions of a [`RowFormat`], for code that does not know the type of the rows.
+#[derive(Debug, Clone, Copy)]
+pub struct RowForms {
+    pub(crate) version: fn(&[u8]) -> Option<u32>,
+    /// Decodes a row, and encodes it again.
+    pub(crate) rewrite: fn(&[u8]) -> Result<Vec<u8>, HandlerError>,
+}
+
+impl RowForms {
+    /// Returns the functions for values of the type `T` in the format `F`.
+    pub fn of<T, F: RowFormat<T>>() -> Self {
+        Self { version: F::version, rewrite: |row| Ok(F::write(&F::read(row)?)?.1) }
+    }
 }
 
 /// The format of types whose versions are known.
@@ -61,7 +81,29 @@ impl<T: Versioned> RowFormat<T> for Native {
     }
 }
 
+/// The format of a collection with `#[changed]`. `W` wraps the value, and has that attribute on its only field.
+#[derive(Debug)]
+pub struct Via<W>(PhantomData<fn() -> W>);
+
+impl<T: Clone, W: Versioned + From<T> + Into<T>> RowFormat<T> for Via<W> {
+    fn formats() -> Arc<[u32]> {
+        format_ids::<W>()
+    }
+
+    fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError> {
+        <Native as RowFormat<W>>::write(&W::from(value.clone()))
+    }
+
+    fn read(row: &[u8]) -> Result<T, HandlerError> {
+        <Native as RowFormat<W>>::read(row).map(Into::into)
+    }
+}
+
 impl<T: Serialize + DeserializeOwned> RowFormat<T> for Foreign {
+    fn version(_: &[u8]) -> Option<u32> {
+        None
+    }
+
     fn formats() -> Arc<[u32]> {
         format_ids::<Self>()
     }
@@ -92,28 +134,9 @@ fn describe<K: Key>(is_list: bool, value: &str) -> String {
 
 impl<K: Key + Clone + 'static, V: Versioned, const IS_LIST: bool> Versioned for Declared<K, V, IS_LIST> {
     const NUMBER: u32 = V::NUMBER;
-    const CHANGES: bool = V::CHANGES;
-    type Forms = Declared<K, V::Forms, IS_LIST>;
+    const FACTS: Facts = V::FACTS;
 
     fn describe(types: &mut Types) -> String {
         describe::<K>(IS_LIST, &V::describe(types))
-    }
-}
-
-impl<K: Key + 'static, F: Forms, const IS_LIST: bool> Forms for Declared<K, F, IS_LIST> {
-    type Latest = Declared<K, F::Latest, IS_LIST>;
-    type Form = ();
-    type Older = Declared<K, F::Older, IS_LIST>;
-
-    fn read((): ()) -> Self::Latest {
-        Declared::default()
-    }
-
-    fn write(_: Self::Latest) -> Option<()> {
-        Some(())
-    }
-
-    fn describe(types: &mut Types) -> String {
-        describe::<K>(IS_LIST, &F::describe(types))
     }
 }

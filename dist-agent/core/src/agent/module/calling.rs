@@ -166,7 +166,7 @@ fn store_rows<A: Agent>(
 ) -> Result<u32, HandlerError> {
     let (before, mut version) = (rows.bytes(), actions.version);
     let mut result = rows.store(inputs.context, TIMERS, actions.timers.0);
-    state.visit_collections(&mut |Field { name, since, collection }| {
+    state.visit_collections(&mut |Field { name, since, collection, .. }| {
         if collection.rows.written_bytes() > 0 {
             version = version.max(since).max(collection.version);
         }

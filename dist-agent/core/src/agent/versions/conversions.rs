@@ -8,14 +8,16 @@
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use parking_lot::RwLock;
 use raft_kv::fingerprint;
-use rafted_value::{UpgradeError, Wire, decode, encode_to_vec};
+use rafted_value::{UpgradeError, Wire, WireError, decode, encode_to_vec};
 
 use crate::agent::Agent;
-use crate::agent::versions::description::{Description, UNKNOWN_FORMAT, may_be_same_format};
-use crate::agent::versions::{FIRST_VERSION, Versions};
+use crate::agent::versions::{
+    ConversionError, Description, Detail, FIRST_VERSION, Part, UNKNOWN_FORMAT, Versions, may_be_same_format,
+};
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
 
 /// Returns the module's generated conversions if they cover `version`. Returns `None` for the newest version, which
@@ -23,6 +25,26 @@ use crate::stored::state::{HandlerError, StoredState, failed, unable};
 fn known<A: Agent>(version: u32) -> Option<Versions<A>> {
     // Return early, because almost all values have the newest version.
     if version == A::VERSION { None } else { A::versions().filter(|versions| versions.cover(version)) }
+}
+
+/// Turns a panic of a user's conversion into an error. Messages are also converted outside of handlers, by tasks that
+/// serve many agents.
+pub(crate) fn guarded<T>(convert: impl FnOnce() -> Result<T, ConversionError>) -> Result<T, ConversionError> {
+    catch_unwind(AssertUnwindSafe(convert)).unwrap_or_else(|_| {
+        let reason = "a conversion or a default panicked".to_owned();
+        Err(WireError { what: "convert", type_name: "a message", reason }.into())
+    })
+}
+
+fn read_message<T: Wire>(part: Part<T>, version: u32, bytes: &[u8]) -> Result<T, UpgradeError> {
+    guarded(|| part.read(version, bytes)).map_err(unreadable)
+}
+
+fn unreadable(error: ConversionError) -> UpgradeError {
+    match error {
+        ConversionError::Wire(error) => UpgradeError::Malformed(error),
+        other => UpgradeError::Failed(other.to_string()),
+    }
 }
 
 /// Reads a state of any version.
@@ -55,7 +77,7 @@ pub fn read<A: Agent>(state: StoredState<'_>) -> Result<A, HandlerError> {
 pub fn read_former_state<A: Agent>(version: u32, bytes: &[u8]) -> Result<A, UpgradeError> {
     match known::<A>(version) {
         _ if version == A::VERSION => Ok(decode(bytes)?),
-        Some(versions) => versions.state.read(version, bytes),
+        Some(versions) => versions.state.read(version, bytes).map_err(unreadable),
         None => A::upgrade(version, bytes),
     }
 }
@@ -63,7 +85,7 @@ pub fn read_former_state<A: Agent>(version: u32, bytes: &[u8]) -> Result<A, Upgr
 /// Encodes a state in the format of `version`. Returns `None` if that would lose data.
 pub(crate) fn write_state<A: Agent>(version: u32, state: &A) -> Option<Vec<u8>> {
     match known::<A>(version) {
-        Some(versions) => versions.state.write(version, state),
+        Some(versions) => versions.state.write(version, state).ok(),
         None => state.downgrade(version),
     }
 }
@@ -71,7 +93,7 @@ pub(crate) fn write_state<A: Agent>(version: u32, state: &A) -> Option<Vec<u8>> 
 pub fn read_command<A: Agent>(version: u32, bytes: &[u8]) -> Result<A::Command, UpgradeError> {
     match known::<A>(version) {
         _ if version == A::VERSION => Ok(decode(bytes)?),
-        Some(versions) => versions.command.read(version, bytes),
+        Some(versions) => read_message(versions.command, version, bytes),
         None => A::upgrade_command(version, bytes),
     }
 }
@@ -80,7 +102,7 @@ pub fn read_command<A: Agent>(version: u32, bytes: &[u8]) -> Result<A::Command, 
 /// command.
 pub(crate) fn write_command<A: Agent>(version: u32, command: &A::Command) -> Option<Vec<u8>> {
     match known::<A>(version) {
-        Some(versions) => versions.command.write(version, command),
+        Some(versions) => guarded(|| versions.command.write(version, command)).ok(),
         None => A::downgrade_command(version, command),
     }
 }
@@ -100,7 +122,7 @@ pub(crate) fn oldest_form<A: Agent>(command: &[u8]) -> Option<Vec<u8>> {
     // since an uncovered version, the bytes then match those from a program of that version.
     let versions = A::versions().filter(|_| A::VERSION > FIRST_VERSION)?;
     let command = decode(command).ok()?;
-    (FIRST_VERSION..A::VERSION).find_map(|version| versions.command.write(version, &command))
+    (FIRST_VERSION..A::VERSION).find_map(|version| guarded(|| versions.command.write(version, &command)).ok())
 }
 
 /// The start of a reply's header. The header consists of these magic bytes and the reply's version. Replies of version
@@ -135,8 +157,9 @@ impl TypeFingerprints {
             return Some(*cached);
         }
         let Versions { reply, query, answer, .. } = A::versions()?;
-        let reply = fingerprint(reply.describe(A::VERSION).stored().as_bytes());
-        let query = [query.describe(A::VERSION).stored(), answer.describe(A::VERSION).stored()].join("\n");
+        let reply = fingerprint(reply.describe(A::VERSION, Detail::Released).stored().as_bytes());
+        let query = [query.describe(A::VERSION, Detail::Released), answer.describe(A::VERSION, Detail::Released)];
+        let query = query.map(|description| description.stored()).join("\n");
         let query_version = fingerprint(query.as_bytes()) as u32 | FINGERPRINT_BIT;
         Some(*CACHE.write().entry(TypeId::of::<A>()).or_insert(Self { reply, query_version }))
     }
@@ -158,7 +181,7 @@ pub(crate) fn write_reply<A: Agent>(version: u32, reply: &A::Reply) -> Result<Ve
     let fingerprints = (version < versions.first()).then(TypeFingerprints::of::<A>).flatten();
     let type_head = fingerprints.map(TypeFingerprints::reply_head).unwrap_or_default();
     let older = Some(version).filter(|version| versions.cover(*version));
-    let older = older.and_then(|version| Some((version, versions.reply.write_lossy(version, reply)?)));
+    let older = older.and_then(|version| Some((version, versions.reply.write_lossy(version, reply).ok()?)));
     let (version, encoded) = match older {
         Some(older) => older,
         None => (A::VERSION, encode_to_vec(reply).map_err(failed)?),
@@ -187,7 +210,7 @@ pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerErr
         return Ok(of_same_type.to_vec());
     }
     match version {
-        _ if versions.cover(version) => newest(versions.reply.read(version, encoded)),
+        _ if versions.cover(version) => newest(read_message(versions.reply, version, encoded)),
         // The reply either has the newest version, or is too old for the conversions of `versions!`. Return it
         // unconverted. A reply from a program without `versions!` has no header, so it counts as version 1.
         _ if version <= A::VERSION => Ok(encoded.to_vec()),
@@ -208,7 +231,7 @@ pub(crate) fn answers<A: Agent>(version: u32) -> bool {
 
 pub(crate) fn read_query<A: Agent>(version: u32, query: &[u8]) -> Result<A::Query, HandlerError> {
     let query = match known::<A>(version).filter(|_| version != A::QUERY_VERSION) {
-        Some(versions) => versions.query.read(version, query),
+        Some(versions) => read_message(versions.query, version, query),
         None => decode(query).map_err(UpgradeError::from),
     };
     query.map_err(|error| HandlerError::Malformed(error.to_string()))
@@ -218,7 +241,7 @@ pub(crate) fn read_query<A: Agent>(version: u32, query: &[u8]) -> Result<A::Quer
 /// the version and the bytes for the next attempt, or `None` if that node cannot answer the query.
 pub(crate) fn adapt_query<A: Agent>(refused: u32, theirs: u32, query: &[u8]) -> Option<(u32, Vec<u8>)> {
     let (version, query) = match known::<A>(theirs) {
-        Some(versions) => (theirs, versions.query.write(theirs, &decode(query).ok()?)?),
+        Some(versions) => (theirs, guarded(|| versions.query.write(theirs, &decode(query)?)).ok()?),
         None => (TypeFingerprints::of::<A>()?.query_version, query.to_vec()),
     };
     (version != refused).then_some((version, query))
@@ -226,8 +249,8 @@ pub(crate) fn adapt_query<A: Agent>(refused: u32, theirs: u32, query: &[u8]) -> 
 
 pub(crate) fn write_answer<A: Agent>(version: u32, answer: &A::Answer) -> Result<Vec<u8>, HandlerError> {
     match known::<A>(version).filter(|_| version != A::QUERY_VERSION) {
-        Some(versions) => versions.answer.write_lossy(version, answer).ok_or_else(|| {
-            HandlerError::Failed(format!("its answer does not exist in version {version}, in which the query was sent"))
+        Some(versions) => guarded(|| versions.answer.write_lossy(version, answer)).map_err(|error| {
+            failed(format!("its answer does not exist in version {version}, in which the query was sent: {error}"))
         }),
         None => encode_to_vec(answer).map_err(failed),
     }
@@ -236,7 +259,7 @@ pub(crate) fn write_answer<A: Agent>(version: u32, answer: &A::Answer) -> Result
 /// Converts an answer to the newest format.
 pub(crate) fn read_answer<A: Agent>(version: u32, answer: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
     match known::<A>(version).filter(|_| version != A::QUERY_VERSION) {
-        Some(versions) => newest(versions.answer.read(version, &answer)),
+        Some(versions) => newest(read_message(versions.answer, version, &answer)),
         None => Ok(answer),
     }
 }
@@ -251,29 +274,41 @@ pub struct ModuleType {
     /// "state", "command", "reply", "query" or "answer".
     pub(crate) part: &'static str,
     pub(crate) version: u32,
+    /// The description that earlier releases compare.
     pub(crate) description: Description,
+    pub(crate) full: Description,
+}
+
+impl ModuleType {
+    fn of<T: Wire>(part: &'static str, version: u32, conversions: Part<T>) -> Self {
+        let [description, full] = [Detail::Released, Detail::Full].map(|detail| conversions.describe(version, detail));
+        Self { part, version, description, full }
+    }
+
+    fn without_versions<T: Wire>(part: &'static str, version: u32) -> Self {
+        Self { part, version, description: Description::of_size::<T>(), full: versioned_types::describe::<T>() }
+    }
 }
 
 /// Describes the module's types in all known versions.
 pub(crate) fn types<A: Agent>() -> Vec<ModuleType> {
-    let describe = |part, version, description| ModuleType { part, version, description };
     let Some(versions) = A::versions() else {
         // Leave out the reply type. A module that does not use `versions!` is allowed to change that type without
         // raising its version number.
         return vec![
-            describe("state", A::VERSION, Description::of_size::<A>()),
-            describe("command", A::VERSION, Description::of_size::<A::Command>()),
-            describe("query", A::QUERY_VERSION, Description::of_size::<A::Query>()),
-            describe("answer", A::QUERY_VERSION, Description::of_size::<A::Answer>()),
+            ModuleType::without_versions::<A>("state", A::VERSION),
+            ModuleType::without_versions::<A::Command>("command", A::VERSION),
+            ModuleType::without_versions::<A::Query>("query", A::QUERY_VERSION),
+            ModuleType::without_versions::<A::Answer>("answer", A::QUERY_VERSION),
         ];
     };
     let of_version = |version| {
         [
-            describe("state", version, versions.state.describe(version)),
-            describe("command", version, versions.command.describe(version)),
-            describe("reply", version, versions.reply.describe(version)),
-            describe("query", version, versions.query.describe(version)),
-            describe("answer", version, versions.answer.describe(version)),
+            ModuleType::of("state", version, versions.state),
+            ModuleType::of("command", version, versions.command),
+            ModuleType::of("reply", version, versions.reply),
+            ModuleType::of("query", version, versions.query),
+            ModuleType::of("answer", version, versions.answer),
         ]
     };
     (versions.first()..=A::VERSION).flat_map(of_version).collect()
@@ -288,7 +323,9 @@ pub(crate) fn state_format_id<A: Agent>(version: u32) -> u32 {
         return *form;
     }
     let description = match A::versions() {
-        Some(versions) if version == A::VERSION || versions.cover(version) => Some(versions.state.describe(version)),
+        Some(versions) if version == A::VERSION || versions.cover(version) => {
+            Some(versions.state.describe(version, Detail::Released))
+        }
         None if version == A::VERSION => Some(Description::of_size::<A>()),
         _ => None,
     };
