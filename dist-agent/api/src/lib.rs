@@ -10,6 +10,7 @@ mod route;
 pub mod bodies;
 pub mod headers;
 mod timestamp;
+pub mod conversion;
 mod refusal;
 mod code;
 mod role;

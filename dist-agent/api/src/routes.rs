@@ -132,6 +132,11 @@ routes! {
         agents::erasure::erase(EraseQuery, ()) -> (), statuses: &[204];
     /// Starts to remove deleted data from the files of all nodes, or returns the progress.
     PURGE = POST "/v1/purge", ADMIN, agents::erasure::purge((), Purge) -> Purged;
+    /// Lists the modules whose program still reads older versions.
+    CONVERTIBLE = GET "/v1/convert", READ, upgrade::convertible((), ()) -> Convertible;
+    /// Takes one step in converting a module's data to its newest version. Repeat the request with the answer as
+    /// `progress`, until the stage is `ended`.
+    CONVERT = POST "/v1/convert", ADMIN, upgrade::convert((), Convert) -> Conversion;
 
     /// Lists the quotas, sorted by name.
     QUOTAS = GET "/v1/quotas", READ, quotas::list(QuotaListQuery, ()) -> QuotaList;

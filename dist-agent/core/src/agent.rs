@@ -8,6 +8,7 @@ pub mod collections;
 pub mod effects;
 #[doc(hidden)]
 pub mod versions;
+pub(crate) mod floors;
 
 use std::any::Any;
 
@@ -308,6 +309,11 @@ impl Effect {
     pub fn command<A: Agent>(quota: &str, key: &str, command: &A::Command) -> Self {
         let effect = || {
             let id = AgentId::new(quota, A::MODULE, key).map_err(|error| error.to_string())?;
+            if A::versions().is_some_and(|versions| versions.replaced() > versions.first()) {
+                let written = versions::conversions::write_oldest_command::<A>(command);
+                let (version, bytes) = written.map_err(|error| error.to_string())?;
+                return Ok(EffectKind::to(&id, VersionedCommand { version, bytes }));
+            }
             let bytes = encode(command).map_err(|error| error.to_string())?.to_vec();
             Ok(EffectKind::to(&id, VersionedCommand { version: A::VERSION, bytes }))
         };

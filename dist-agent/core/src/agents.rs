@@ -22,6 +22,7 @@
 
 pub mod usage_reporter;
 pub(crate) mod active_agents;
+mod converting;
 mod saving;
 pub mod saved_rows;
 pub mod delivery;
@@ -31,12 +32,14 @@ mod query_all;
 mod listing;
 mod restores;
 mod backup;
+pub mod saved_versions;
 pub mod history;
 mod ending;
 pub mod keys;
 mod querying;
 pub(crate) mod command_execution;
 mod remembered_keys;
+pub(crate) mod retiring;
 pub mod nodes;
 pub mod data_limit;
 mod watch;
@@ -190,6 +193,7 @@ impl Agents {
         config: &AgentsConfig,
     ) -> Result<(FleetBuilder, KeyedTypes), FleetError> {
         fleet.directory().map_or(Ok(()), |directory| registry.check_types(directory)).map_err(FleetError::Setting)?;
+        let fleet = retiring::prepare(fleet, &registry).map_err(FleetError::Setting)?;
         let fleet = nodes::publish(fleet, &registry, config);
         registry.local.handler_limit.get_or_init(|| config.handler_limit());
         let types = match !registry.hooks.is_empty() {
@@ -210,6 +214,7 @@ impl Agents {
 
     pub(crate) async fn on_node(kv: Kv, registry: Arc<Registry>, config: AgentsConfig, owner: NodeOwner) -> Self {
         registry.store_types();
+        retiring::begin(kv.fleet(), &registry).await;
         registry.local.clock.get_or_init(|| kv.fleet().store().clock().clone());
         make_quota_group(kv.fleet(), &config).await;
         let keyspace = make_keyspace(&kv, &config).await;
@@ -222,6 +227,9 @@ impl Agents {
         data_limit::enforce(&mut tasks, &kv, &config);
         supervise(&mut tasks, node, "message sweeper", &registry.local, |local| async move {
             local.evicted_messages.sweep_regularly().await
+        });
+        supervise(&mut tasks, node, "retired versions", &(kv.clone(), registry.clone()), |(kv, registry)| async move {
+            retiring::follow(kv.fleet(), &registry).await
         });
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);

@@ -81,6 +81,8 @@ pub(crate) const HISTORY_USAGE_FORMS: u32 = 5;
 pub(crate) const KEPT_DELIVERY_IDS_FORMS: u32 = 5;
 /// A rewind can bring back the timers that have fired.
 pub(crate) const REFIRING_FORMS: u32 = 5;
+/// Old data can be converted.
+pub(crate) const CONVERSION_FORMS: u32 = 5;
 /// Timers can be declared.
 pub const DECLARED_TIMERS_FORMS: u32 = 5;
 

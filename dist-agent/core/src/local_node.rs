@@ -14,7 +14,7 @@ use raft_fleet::{FleetBuilder, FleetError};
 use raft_kv::{KeyedTypes, Kv};
 
 use crate::agents::nodes::type_conflict;
-use crate::agents::{Agents, NodeOwner};
+use crate::agents::{Agents, NodeOwner, retiring};
 use crate::config::AgentsConfig;
 use crate::quotas::client::Quotas;
 use crate::state_machine::registry::Registry;
@@ -59,6 +59,7 @@ impl LocalNode {
         if let Some(why) = type_conflict(&fleet.nodes(), fleet.name().as_str(), &self.registry) {
             return Err(FleetError::Setting(why));
         }
+        retiring::check_cluster(fleet, &self.registry).await.map_err(FleetError::Setting)?;
         self.kv.ready().await;
         let agents = Agents::on_node(self.kv.clone(), self.registry.clone(), self.config.clone(), owner).await;
         while let Err(reason) = check_leaders(&self.kv, agents.quotas()).await {

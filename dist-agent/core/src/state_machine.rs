@@ -41,6 +41,7 @@
 pub(crate) mod hook_adapter;
 mod row_queries;
 mod decision;
+pub(crate) mod converting;
 mod due_timeout;
 mod restoring;
 pub(crate) mod results;
@@ -123,7 +124,8 @@ impl KeyedValue for AgentCell {
     /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
     /// large because JSON grows when it is encoded.
     fn may_be_large(command: &AgentCommand) -> bool {
-        matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_)) || command.undecided().is_some()
+        matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_) | AgentCommand::ReplaceEffects(_))
+            || command.undecided().is_some()
     }
 
     fn shares_entries(_: u32) -> bool {
@@ -225,6 +227,7 @@ impl AgentCell {
     fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
         let query = match query {
             AgentQuery::User(query) => query,
+            AgentQuery::CountOld(batch) => return converting::count(context, key, self, &batch),
             AgentQuery::Cell => return self.saved(context, key),
             AgentQuery::SavedRows { from } => return self.saved_rows(context, key, &from),
             AgentQuery::Rows { incarnation, .. }
@@ -459,6 +462,8 @@ fn run(
             decided.decision = decided.decision.with(Some(rows));
             run(context, current, key, AgentCommand::DecidedTimeout(decided), recorder)
         }
+        AgentCommand::Converted(decided) => converting::apply(context, current, decided.0.with(decided.1)),
+        AgentCommand::ReplaceEffects(pairs) => converting::replace_effects(current, &pairs),
         AgentCommand::OrElse(effect) => settling::or_else(context, (key, current), effect),
         AgentCommand::Drop { incarnation } => match current {
             Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),

@@ -5,6 +5,7 @@
 pub(crate) mod saved_cell;
 pub(crate) mod call;
 pub mod message;
+pub mod conversion;
 pub mod outcome;
 pub mod history;
 pub(crate) mod sender;

@@ -154,6 +154,19 @@ pub(crate) enum CtlCommand {
     },
     /// Removes deleted data from the files of all nodes now, and waits without a timeout. Fails if a node is down
     Purge,
+    /// Converts stored data to the newest version of its module, while the cluster serves. Succeeds only if the
+    /// attributes for older versions may be deleted. Afterwards, you cannot go back to an older program
+    Convert {
+        /// The module. By default, all modules with older versions
+        module: Option<String>,
+        /// Only count the old data
+        #[arg(long)]
+        check: bool,
+        /// Do not wait until old remembered replies and histories have expired. A program without the attributes
+        /// cannot read them
+        #[arg(long, conflicts_with = "check")]
+        force: bool,
+    },
     /// Prints the value of a key, as raw bytes
     Get {
         /// The name of the keyspace

@@ -7,6 +7,7 @@ mod history;
 mod history_usage;
 mod rewind;
 mod changes;
+mod convert;
 mod erasure;
 mod lists;
 mod restore;
@@ -138,6 +139,9 @@ enum CtlError {
     /// The listed nodes have not finished a purge.
     #[error("deleted data may remain on some nodes: {0}. Start or repair these nodes, and run `ctl purge` again")]
     NotPurged(String),
+    /// The listed modules may still have old data.
+    #[error("keep the attributes of {0} for now, and run `ctl convert` again when the reasons above are gone")]
+    NotConverted(String),
     /// The listed Raft groups were not recovered.
     #[error("some groups were not recovered: {0}")]
     NotRecovered(String),
@@ -241,6 +245,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::Rewind(rewind) => rewind::run(client, rewind, args.output),
         CtlCommand::Erase { agent, force } => erasure::erase(client, agent, *force),
+        CtlCommand::Convert { module, check, force } => convert::run(client, module.as_deref(), *check, *force),
         CtlCommand::Purge => erasure::purge(client),
         CtlCommand::Get { keyspace, key, age } => return keys::print(client, keyspace, key, *age).map(|()| None),
         CtlCommand::Put { keyspace, key, value, expires, once } => {

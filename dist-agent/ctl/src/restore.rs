@@ -13,6 +13,7 @@ mod record;
 mod releasing;
 mod only;
 mod row_check;
+mod row_pages;
 mod window;
 
 use std::fs::File;

@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 32] = [
+pub const CTL_NAMES: [&str; 33] = [
     "command",
     "load",
     "query",
@@ -43,6 +43,7 @@ pub const CTL_NAMES: [&str; 32] = [
     "rewind",
     "erase",
     "purge",
+    "convert",
     "get",
     "delete",
     "watch-keys",
@@ -97,9 +98,9 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, dead-letters, delete, effects, end, erase, events, get, groups, history, keyspace, listen, load,
-  purge, query-all, quota, recover, restore, rewind, rows, show, top, types, upgrade, wait-safe, watch, watch-keys,
-  workers
+  agents, backup, convert, dead-letters, delete, effects, end, erase, events, get, groups, history, keyspace, listen,
+  load, purge, query-all, quota, recover, restore, rewind, rows, show, top, types, upgrade, wait-safe, watch,
+  watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

@@ -3,7 +3,7 @@
 use super::{RawJson, even_null};
 
 /// The values of [`ChangeRow::cause`].
-pub const CAUSES: [&str; 6] = ["command", "timer", "expiry", "end", "restore", "rewind"];
+pub const CAUSES: [&str; 7] = ["command", "timer", "expiry", "end", "restore", "rewind", "conversion"];
 
 requests! {
     KeepHistory {
@@ -64,7 +64,7 @@ answers! {
         /// Later changes have higher ids.
         id: u64,
         time: String,
-        /// `command`, `timer`, `expiry`, `end`, `restore` or `rewind`.
+        /// `command`, `timer`, `expiry`, `end`, `restore`, `rewind` or `conversion`.
         cause: String,
         /// The time to which a rewind has returned.
         to?: String,

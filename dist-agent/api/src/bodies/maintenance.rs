@@ -1,5 +1,17 @@
 //! The bodies for upgrades, recovery and backups.
 
+use super::Body;
+
+pub use crate::conversion::{Conversion, Convert, OldCount};
+
+impl Body for Convert {
+    const FIRST_FIELD: Option<&'static str> = Some("module");
+}
+
+impl Body for Conversion {
+    const FIRST_FIELD: Option<&'static str> = Some("stage");
+}
+
 /// The maximum number of agents in a [`Release`].
 pub const MAX_RELEASED_AT_ONCE: usize = 500;
 
@@ -49,6 +61,7 @@ requests! {
 }
 
 answers! {
+    Convertible { modules: Vec<String> }
     Upgrade {
         /// The newest data format that the cluster writes.
         forms: u32,

@@ -28,6 +28,8 @@ pub struct Untyped {
     pub(crate) rows: Collection,
     /// The oldest version of the module that can read the rows that this call has written.
     pub(crate) version: u32,
+    /// The program has retired the versions before this one.
+    pub(crate) oldest: u32,
     read_rows: AtomicUsize,
     read_bytes: AtomicUsize,
 }
@@ -111,11 +113,21 @@ impl Untyped {
             abort(failed(format!(
                 "the method has read {rows} rows ({bytes} bytes) of a collection of {}, and one call may read only \
                  {MAX_READ_ROWS} rows or {MAX_READ_BYTES} bytes: read a page with `range(from..).take(n)`, or keep a \
-                 total in the state",
+                 total in the state. To change the type of rows, use `#[changed]` or `#[removed]` instead of `Upgrade`",
                 std::any::type_name::<T>()
             )));
         }
-        F::read(row).unwrap_or_else(|error| abort(error))
+        self.check_version(F::version(row)).and_then(|()| F::read(row)).unwrap_or_else(|error| abort(error))
+    }
+
+    /// Refuses a row of a retired version. Its format may look like the present one, but have another meaning.
+    pub(crate) fn check_version(&self, version: Option<u32>) -> Result<(), HandlerError> {
+        let Some(version) = version.filter(|version| *version < self.oldest) else { return Ok(()) };
+        Err(HandlerError::OtherFormat(format!(
+            "a row has version {version}, and this program reads none before {}: start the program that still has the \
+             attributes, and run `ctl convert`",
+            self.oldest
+        )))
     }
 }
 

@@ -1,10 +1,14 @@
 //! The messages that an agent sends to its listeners, and their encoding.
 //!
-//! A stored message carries the id of its format, not a version number. So if two programs define the message type
+//! A stored message carries the id of its format. So if two programs define the message type
 //! differently, neither misreads the other's messages. If a message has an unknown format, the listener gets
-//! `Received::Missed` instead.
+//! `Received::Missed` instead. A change of the unit keeps the id, so after a change, a message also begins with its
+//! version, like a reply.
 
-use super::versions::{FIRST_VERSION, Versioned, decode_version, encode_oldest, format_ids};
+use super::collections::row::{format_in, version_with};
+use super::floors::Writing;
+use super::versions::conversions::{guarded, retired_before, split_reply, with_version};
+use super::versions::{FIRST_VERSION, Part, Versioned};
 use crate::agent::{Agent, Outcome};
 use crate::stored::listeners::feed::{MAX_MESSAGE_BYTES, Told};
 
@@ -42,8 +46,8 @@ use crate::stored::listeners::feed::{MAX_MESSAGE_BYTES, Told};
     message = "`{Self}` has no type of messages: write `#[dist_agent::agent(\"..\", tells = TYPE)]`, or `impl Tells`"
 )]
 pub trait Tells: Agent {
-    /// The type of the messages: a type of [`messages!`](crate::messages), a string or a number. To add a field or a
-    /// variant, mark it with `#[since]`. After any other change, listeners cannot read the older messages, and get
+    /// The type of the messages: a type of [`messages!`](crate::messages), a string or a number. Mark each change
+    /// with its attribute. After an unmarked change, listeners cannot read the older messages, and get
     /// [`Received::Missed`](crate::Received::Missed) instead.
     type Message: Versioned;
 }
@@ -67,25 +71,34 @@ impl<A: Tells, R> Outcome<A, R> {
     }
 }
 
-/// Encodes a message in the oldest format that can represent it, so that nodes with an older program can read it.
+/// Encodes a message in the oldest allowed format that can represent it, so that older programs can read it.
 pub(crate) fn write<T: Versioned>(message: &T) -> Result<Told, String> {
-    let told = encode_oldest(message).map(|(_, form, bytes)| Told { form, bytes });
+    let oldest = Writing::current().oldest_for(T::FACTS.replaced);
+    let told = Part::<T>::NEW.write_from(oldest, message).map(|(version, bytes)| {
+        let has_head = oldest.max(version.min(T::FACTS.replaced)) > FIRST_VERSION;
+        Told { form: format_in::<T>(version), bytes: if has_head { with_version(version, &bytes) } else { bytes } }
+    });
     match told {
-        Some(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
-        Some(Told { bytes, .. }) => Err(format!(
+        Ok(told) if told.bytes.len() <= MAX_MESSAGE_BYTES => Ok(told),
+        Ok(Told { bytes, .. }) => Err(format!(
             "a message for listeners has {} bytes, and at most {MAX_MESSAGE_BYTES} are allowed: tell less, and let \
              listeners query the rest",
             bytes.len()
         )),
-        None => Err("a message for listeners cannot be encoded".to_owned()),
+        Err(error) => Err(format!("a message for listeners cannot be encoded: {error}")),
     }
 }
 
 /// Decodes a message. Returns `None` if no version of `T` has the message's format.
 pub fn read<T: Versioned>(told: &Told) -> Option<T> {
-    let formats = format_ids::<T>();
-    let (version, _) = (FIRST_VERSION..).zip(formats.iter()).find(|(_, form)| **form == told.form)?;
-    decode_version(version, &told.bytes).ok()
+    let (written, bytes) = split_reply(&told.bytes);
+    let version = version_with::<T>(told.form, written)?;
+    guarded(|| Part::<T>::NEW.read(version, bytes)).ok()
+}
+
+/// Like [`read`], but also returns `None` if the program has retired the message's version.
+pub fn read_of<A: Tells>(told: &Told) -> Option<A::Message> {
+    (split_reply(&told.bytes).0 >= retired_before::<A>()).then(|| read(told))?
 }
 
 #[cfg(test)]
@@ -100,6 +113,20 @@ mod tests {
     }
     mod renamed {
         crate::messages! { pub struct Said { pub name: String } }
+    }
+
+    #[test]
+    fn a_message_keeps_its_meaning_after_a_change_of_the_unit() {
+        crate::messages! {
+            struct Paid {
+                #[changed(2, from = u64, with = |euros| euros * 100, back = |cents| Some(cents / 100))]
+                cents: u64,
+            }
+        }
+        for (version, cents, expected) in [(1, 500, 1), (1, 501, 2), (2, 500, 2)] {
+            let told = Writing { module: "till", version, floor: 1 }.run(|| write(&Paid { cents })).unwrap();
+            assert_eq!((split_reply(&told.bytes).0, read(&told)), (expected, Some(Paid { cents })));
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! A *module* is an agent type with its types erased, so that the runtime can call it with encoded arguments.
 #![allow(missing_docs, reason = "public only for the node")]
 
+mod converting;
 mod calling;
 
 use std::any::Any;
@@ -9,20 +10,23 @@ use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_kv::Rows;
-use rafted_value::{UpgradeError, decode, encode_to_vec};
+use rafted_value::{UpgradeError, encode_to_vec};
 
 use super::Agent;
+use super::floors::floor_of;
 use super::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::error::cause::NOT_ALLOWED;
 use crate::id::{AgentId, MAX_NAME_BYTES};
+use crate::stored::conversion::{OldData, RowPlace};
 use crate::stored::effects::EffectKind;
 use crate::stored::outcome::HandlerOutcome;
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
 
 pub(crate) use self::calling::too_early_to_declare;
 pub use self::calling::{Inputs, Ran};
+pub use self::converting::Work;
 
 /// A type-erased module: the methods of an [`Agent`] type, with encoded arguments and results.
 pub trait Module: Send + Sync {
@@ -67,8 +71,8 @@ pub trait Module: Send + Sync {
     /// Decodes a reply for [`Self::insert_reply`] of the calling agent's module.
     fn reply_for_agent(&self, reply: Vec<u8>) -> Result<Box<dyn Any>, HandlerError>;
 
-    /// Completes a command with another agent's reply, and encodes it in the newest version.
-    fn insert_reply(&self, command: (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError>;
+    /// Completes a command with another agent's reply, and encodes it in the newest version that has it.
+    fn insert_reply(&self, command: (u32, &[u8]), reply: Box<dyn Any>) -> Result<(u32, Vec<u8>), HandlerError>;
 
     /// Converts a command from version `from` to the format of version `to`, which is usually an earlier one.
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>>;
@@ -94,6 +98,26 @@ pub trait Module: Send + Sync {
     fn knows_versions(&self) -> bool;
     /// Describes the types that the module stores and sends, in all known versions.
     fn types(&self) -> Vec<ModuleType>;
+    /// The version before which the program has retired all others.
+    fn retired_before(&self) -> u32;
+    /// Whether `version` has removed this command.
+    fn is_removed(&self, command: (u32, &[u8]), version: u32) -> bool;
+    /// Like [`Self::oldest_form`], for a program that has retired the versions before `first`.
+    fn form_from(&self, first: u32, command: &[u8]) -> Option<Vec<u8>>;
+    /// Converts a stored reply to the newest version, if attributes can do that.
+    fn raised_reply(&self, reply: &[u8]) -> Option<Vec<u8>>;
+    /// Converts a state to the newest version.
+    fn convert_state(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Ran;
+    /// Handles one batch of rows and timers, of which those before `version` are old. Also returns the rows afterwards.
+    /// Call this on [`Self::code_for`] the state.
+    fn visit_rows(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        from: &RowPlace,
+        version: u32,
+        work: Work,
+    ) -> Result<(OldData, Rows), HandlerError>;
 }
 
 impl dyn Module + '_ {
@@ -105,7 +129,7 @@ impl dyn Module + '_ {
         command: (u32, &[u8]),
         caller: &Caller,
     ) -> Result<HandlerOutcome, HandlerError> {
-        let code = self.code_for(state.map_or(0, |state| state.version).max(command.0));
+        let code = self.code_for(state.map_or(0, |state| state.version).max(command.0).max(floor_of(self.name())));
         let (outcome, rows) = code.run(inputs, state, command, caller)?;
         let rows = rows.changes_since(inputs.rows.unwrap_or(&Rows::default())).map(Box::new);
         Ok(HandlerOutcome { rows, ..outcome })
@@ -129,7 +153,7 @@ impl dyn Module + '_ {
         let converted = match effect.missing_reply() {
             Some(reply) => {
                 let sender = sender.ok_or_else(|| HandlerError::Unable("the sender's module is unknown".to_owned()))?;
-                Some(self.insert_reply((version, command), sender.reply_for_agent(reply.to_vec())?)?)
+                return self.insert_reply((version, command), sender.reply_for_agent(reply.to_vec())?);
             }
             // A reply has the version of its command, so an older command would lose the reply's new fields.
             None if effect.follow_ups().then.is_some() => self.downgrade(version, newest, command),
@@ -294,17 +318,22 @@ impl<A: Agent> Module for TypedModule<A> {
         if let Some(former) = former::<A>(conversions::split_reply(&reply).0) {
             return former.reply_for_agent(reply);
         }
-        decode(&self.read_reply(reply)?)
-            .map(A::reply_for_agent)
-            .map_err(|error| HandlerError::Malformed(error.to_string()))
+        conversions::decode_reply::<A>(reply).map(A::reply_for_agent)
     }
 
-    fn insert_reply(&self, (version, command): (u32, &[u8]), reply: Box<dyn Any>) -> Result<Vec<u8>, HandlerError> {
+    fn insert_reply(
+        &self,
+        (version, command): (u32, &[u8]),
+        reply: Box<dyn Any>,
+    ) -> Result<(u32, Vec<u8>), HandlerError> {
         let mut command = read_command::<A>(version, command).map_err(unable)?;
         let other_type =
             || HandlerError::Malformed("the reply does not have the type of the `#[reply]` argument".into());
         A::insert_reply(&mut command, reply).ok_or_else(other_type)?;
-        encode_to_vec(&command).map_err(failed)
+        match encode_to_vec(&command) {
+            Ok(bytes) => Ok((A::VERSION, bytes)),
+            Err(_) => conversions::write_oldest_command::<A>(&command),
+        }
     }
 
     fn downgrade(&self, from: u32, to: u32, command: &[u8]) -> Option<Vec<u8>> {
@@ -322,7 +351,7 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn timeout(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Result<HandlerOutcome, HandlerError> {
         let (written, state) = (state.version, read::<A>(state)?);
-        let run = || state.handle_timeout_at(inputs.moment, inputs.id);
+        let run = || calling::writing::<A>(written).run(|| state.handle_timeout_at(inputs.moment, inputs.id));
         catch_panic(inputs.id, || calling::encode_outcome(run(), written, |()| encode_to_vec(&()).map_err(failed)))?
     }
 
@@ -358,6 +387,45 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn types(&self) -> Vec<ModuleType> {
         A::former().into_iter().flat_map(|former| former.0.types()).chain(conversions::types::<A>()).collect()
+    }
+
+    fn retired_before(&self) -> u32 {
+        conversions::retired_before::<A>()
+    }
+
+    fn is_removed(&self, (from, command): (u32, &[u8]), version: u32) -> bool {
+        let is_removed = |command: A::Command| conversions::is_removed::<A>(&command, from, version);
+        from < version
+            && catch_unwind(AssertUnwindSafe(|| read_command::<A>(from, command).is_ok_and(is_removed)))
+                .unwrap_or(false)
+    }
+
+    fn form_from(&self, first: u32, command: &[u8]) -> Option<Vec<u8>> {
+        conversions::form_from::<A>(first, command)
+    }
+
+    fn raised_reply(&self, reply: &[u8]) -> Option<Vec<u8>> {
+        A::versions().filter(|versions| versions.cover(conversions::split_reply(reply).0))?;
+        Some(conversions::with_version(A::VERSION, &self.read_reply(reply.to_vec()).ok()?))
+    }
+
+    fn convert_state(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Ran {
+        catch_panic(inputs.id, || calling::writing::<A>(A::VERSION).run(|| converting::state::<A>(inputs, state)))?
+    }
+
+    fn visit_rows(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        from: &RowPlace,
+        version: u32,
+        work: Work,
+    ) -> Result<(OldData, Rows), HandlerError> {
+        catch_panic(inputs.id, || {
+            let collections = converting::collections::<A>(inputs, state)?;
+            let batch = converting::Batch { code: self, inputs, version, work };
+            calling::writing::<A>(A::VERSION).run(|| batch.run(collections, from))
+        })?
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::saved_versions::{check_conversions, modules_in};
 use super::{Agents, malformed};
 use crate::error::AgentError;
 use crate::forms::{
@@ -60,7 +61,11 @@ pub fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> Result<
     let Some(state) = cell.stored() else { return Ok(()) };
     let (found, oldest, newest) = (cell.version, registry.oldest_state(id.module()), module.version());
     if !(oldest..=newest).contains(&found) {
-        let remedy = if found > newest { "use a newer program" } else { "implement `Agent::upgrade` for it" };
+        let remedy = if found > newest {
+            "use a newer program"
+        } else {
+            "implement `Agent::upgrade` for it, or use the program that still has the attributes"
+        };
         return Err(format!("its state has version {found}, and this program reads {oldest} to {newest}: {remedy}"));
     }
     module.check(id, state).map_err(|error| format!("its state cannot be read: {error}"))
@@ -89,6 +94,7 @@ impl Agents {
             let released = published.check_forms(LARGE_AGENTS_FORMS, "an agent above 2 MiB");
             released.map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
         }
+        let saved = cell;
         let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
         if cell.outbox.as_ref().is_some_and(|outbox| outbox.was_lossless()) {
             published.check_forms(LOSSLESS_FORMS, "an agent with effects from a newer cluster")?;
@@ -115,10 +121,15 @@ impl Agents {
         if let Some((oldest, node)) = published.oldest_state(id.module()).filter(|(oldest, _)| found < *oldest) {
             return Err(malformed(format!(
                 "its state has version {found}, and node {node} cannot read versions before {oldest}: implement \
-                 `Agent::upgrade` for version {found}"
+                 `Agent::upgrade` for version {found}, or start the program that still has the attributes"
             )));
         }
-        let read = self.inner.registered(id)?.check(id, state);
+        let module = self.inner.registered(id)?;
+        // A new state may still have rows and timers of a retired version.
+        if module.retired_before() > 1 && module.code_for(found).version() == module.version() {
+            check_conversions(&self.inner.registry, id, saved, &mut std::iter::empty()).map_err(malformed)?;
+        }
+        let read = module.check(id, state);
         read.map_err(|error| malformed(format!("its state cannot be read: {error}")))
     }
 
@@ -165,8 +176,16 @@ impl Agents {
         let id = AgentId::from_stored(key)?;
         self.check_restorable(key, &cell)?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
+        let modules = modules_in(&id, &cell);
+        for module in &modules {
+            self.expect_old_data(module).await?;
+        }
         let command = command(Restore { incarnation, cell, replace });
-        match self.inner.keyspace.command(key, command).timeout(timeout).await? {
+        let reply = self.inner.keyspace.command(key, command).timeout(timeout).await?;
+        for module in &modules {
+            self.expect_old_data(module).await?;
+        }
+        match reply {
             AgentReply::Restored { is_written } => Ok(Restored { is_written, was_changed: false, is_held: false }),
             AgentReply::RestoredHeld(restored) => Ok(restored),
             reply => Err(self.refusal(&id, reply)),

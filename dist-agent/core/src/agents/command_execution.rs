@@ -127,8 +127,12 @@ impl<'a> CommandExecution<'a> {
     ) -> Self {
         let (hash, began) = (fingerprint(id.as_stored().as_bytes()), Instant::now());
         let deadline = rafted_value::deadline_after(began, timeout);
-        let fingerprint =
-            key.as_ref().map_or(0, |_| fingerprint(module.oldest_form(&command).as_deref().unwrap_or(&command)));
+        let fingerprint = key.as_ref().map_or(0, |_| {
+            // After a conversion, the hash must be that of a program without the attributes.
+            let floor = if module.version() > 1 { agents.nodes.published().retirement(module.name()).floor } else { 1 };
+            let form = if floor > 1 { module.form_from(floor, &command) } else { module.oldest_form(&command) };
+            fingerprint(form.as_deref().unwrap_or(&command))
+        });
         Self {
             agents,
             id,
@@ -235,7 +239,7 @@ impl<'a> CommandExecution<'a> {
             self.timeout = self.left();
         }
         drop(published);
-        let mut given = None;
+        let (mut given, mut hashed_from) = (None, 0);
         // The error to return if the deadline passes.
         let mut why: Option<Box<AgentError>> = None;
         // The first attempt gets the full timeout, which saves reading the clock.
@@ -262,7 +266,11 @@ impl<'a> CommandExecution<'a> {
                 permit = Some(Box::pin(self.admit_with_slot(self.pool(incarnation, range), &mut given)).await?);
             }
             let slot = self.slot(incarnation, range, given.take());
-            match self.send(incarnation, slot, permit).await? {
+            let attempt = match self.send(incarnation, slot, permit).await {
+                Err(AgentError::IdempotencyConflict { .. }) if self.try_next_hash(&mut hashed_from) => continue,
+                attempt => attempt?,
+            };
+            match attempt {
                 Attempt::Replied(reply) => return Ok(reply),
                 Attempt::EffectEnded(end) => {
                     let result =
@@ -281,6 +289,19 @@ impl<'a> CommandExecution<'a> {
         }
         let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() };
         Err(why.map_or_else(timed_out, |why| *why))
+    }
+
+    /// A conversion changes the hash of a command, so a conflict may be a retry. Switches to the next hash that the
+    /// command has for a floor above `floor`. Returns `false` if there is none.
+    fn try_next_hash(&mut self, floor: &mut u32) -> bool {
+        let (module, newest) = (self.module, self.module.version());
+        let was_converted = self.agents.nodes.published().retirement(module.name()).round > 0;
+        let command = was_converted.then(|| module.downgrade(self.version, newest, &self.command)).flatten();
+        let hash = |first: u32| Some((first, fingerprint(&module.form_from(first, command.as_deref()?)?)));
+        let next = (*floor + 1..=newest).filter_map(hash).find(|(_, hash)| *hash != self.fingerprint);
+        let Some(next) = next else { return false };
+        (*floor, self.fingerprint) = next;
+        true
     }
 
     /// Waits for the command's turn at its shard, and only then ensures that `slot` is fresh. In the opposite order,
@@ -415,14 +436,21 @@ impl<'a> CommandExecution<'a> {
             reason: "no node of the cluster has published its tick interval yet".to_owned(),
         })?;
         self.tick_millis = u64::try_from(tick_interval.as_millis()).unwrap_or(u64::MAX);
-        self.oldest_state = published.oldest_state(module).filter(|_| !self.agents.recent.contains(self.hash)).cloned();
+        let oldest_state = published.oldest_state(module);
+        let oldest_state = oldest_state.filter(|(oldest, _)| published.retirement(module).oldest < *oldest);
+        self.oldest_state = oldest_state.filter(|_| !self.agents.recent.contains(self.hash)).cloned();
         let refused = |why: String| AgentError::NotHappened {
             reason: format!("the command uses version {version} of module {module:?}, {why}"),
         };
+        let is_upgrade = known.newest.0 < version && self.module.code_for(known.newest.0).version() < version;
         // Builds the error for a command that is too new for some nodes. The error does not advise the caller to try
         // another node. No other node would help: older nodes do not know this command, and newer nodes would refuse
         // it, too.
         let too_new = |node: &str, runs: String| match node {
+            UPGRADE_HOLD if is_upgrade => refused(format!(
+                "which is new, and upgrades are on hold. An `Upgrade` has no way back, unlike `#[changed]` and \
+                 `#[removed]`: use these attributes, end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}"
+            )),
             UPGRADE_HOLD => refused(format!(
                 "which is new, and upgrades are on hold: end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}"
             )),

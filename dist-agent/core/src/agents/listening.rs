@@ -65,7 +65,9 @@ impl<A: Tells> Listener<A> {
     /// method again to continue. If you drop the future, no message is lost.
     pub async fn next(&mut self) -> Result<Received<A::Message>, AgentError> {
         let message = self.listener.next().await?;
-        Ok(message.and_then(|message| listeners::read(&message.told)).map_or(Received::Missed, Received::Message))
+        Ok(message
+            .and_then(|message| listeners::read_of::<A>(&message.told))
+            .map_or(Received::Missed, Received::Message))
     }
 
     /// The position after the last message that this listener has returned. A new listener can continue there, in any

@@ -25,6 +25,7 @@ use crate::agents::data_limit::Room;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::error::cause::UPGRADE_FIRST;
+use crate::state_machine::local_state::retirements::{self, Entries, Retirement};
 use crate::state_machine::local_state::{DiskRoom, InUse};
 use crate::state_machine::registry::Registry;
 
@@ -37,6 +38,11 @@ const STATES_ATTRIBUTE: &str = "agents.states";
 const TYPES_ATTRIBUTE: &str = "agents.types";
 /// The attribute in which a node publishes the length of its ticks, in ms.
 const TICK_ATTRIBUTE: &str = "agents.tick";
+/// The attribute in which a node publishes how far old versions are retired.
+pub(super) const CONVERTED_ATTRIBUTE: &str = "agents.converted";
+/// A new node has this attribute until it knows that its program has not retired a version too early. Senders ignore
+/// such a node. Otherwise they would refuse the old agents, even after the node has refused to start.
+pub(super) const UNCHECKED_ATTRIBUTE: &str = "agents.unchecked";
 
 /// The prefix of the text note that is stored with an *upgrade hold*. A hold keeps the cluster on its current data
 /// formats, so that an upgrade can be rolled back. The rest of the note lists the module versions that stay in use
@@ -93,6 +99,7 @@ pub struct ClusterModules {
     /// Whether the cluster is new, and is about to switch to the newest data formats.
     awaits_first_release: bool,
     pub(crate) room: Room,
+    retirements: Entries,
 }
 
 /// The range of command versions that all nodes can run, for one module. Each field contains a version and the name of
@@ -179,7 +186,7 @@ impl Nodes {
         self.refresh()
     }
 
-    fn refresh(&self) -> Arc<ClusterModules> {
+    pub(super) fn refresh(&self) -> Arc<ClusterModules> {
         *self.cache.lock() = None;
         self.published()
     }
@@ -235,7 +242,10 @@ impl ClusterModules {
         // To find the released formats, include dead nodes. A release cannot be undone, so the value that a dead node
         // has published is still valid.
         let (forms, awaits_first_release) = (released_forms(&nodes), awaits_first_release(&nodes));
-        let nodes: Vec<NodeInfo> = nodes.into_iter().filter(|node| node.state != NodeState::Dead).collect();
+        let retirements = retirements_of(&nodes);
+        let counts =
+            |node: &NodeInfo| node.state != NodeState::Dead && !node.attributes.contains_key(UNCHECKED_ATTRIBUTE);
+        let nodes: Vec<NodeInfo> = nodes.into_iter().filter(counts).collect();
         let tick = nodes.iter().find_map(|node| node.attributes.get(TICK_ATTRIBUTE)?.parse().ok());
         let attribute = |node: &'_ NodeInfo, name| node.attributes.get(name).cloned().unwrap_or_default();
         let mut published: Vec<(&str, String, String)> = nodes
@@ -250,7 +260,20 @@ impl ClusterModules {
         let modules = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())).chain(held));
         let oldest_states = oldest_states(&published, &modules);
         let (tick_interval, room) = (tick.map(Duration::from_millis), Room::default());
-        Self { modules, oldest_states, tick_interval, is_held: note.is_some(), forms, awaits_first_release, room }
+        Self {
+            modules,
+            oldest_states,
+            tick_interval,
+            is_held: note.is_some(),
+            forms,
+            awaits_first_release,
+            room,
+            retirements,
+        }
+    }
+
+    pub(crate) fn retirement(&self, module: &str) -> Retirement {
+        self.retirements.get(module).copied().unwrap_or(Retirement::NONE)
     }
 
     /// Whether the cluster writes the data formats `forms`, or newer ones.
@@ -318,6 +341,19 @@ impl ClusterModules {
 pub fn modules_of(node: &NodeInfo) -> BTreeMap<&str, u32> {
     let published = node.attributes.get(MODULES_ATTRIBUTE).map_or("", String::as_str);
     versions(published).into_iter().map(|(name, (_, newest))| (name, newest)).collect()
+}
+
+/// Returns the newest entries that these nodes publish.
+pub(super) fn retirements_of(nodes: &[NodeInfo]) -> Entries {
+    let published = nodes.iter().filter_map(|node| node.attributes.get(CONVERTED_ATTRIBUTE));
+    retirements::newest(published.flat_map(|text| retirements::parse(text)))
+}
+
+/// Returns the oldest version of a module's states that a node reads, if it knows the module.
+pub(super) fn oldest_state_of(node: &NodeInfo, module: &str) -> Option<u32> {
+    let mut listed = node.attributes.get(STATES_ATTRIBUTE).map_or("", String::as_str).split(',');
+    let oldest = listed.find_map(|one| one.strip_prefix(module)?.strip_prefix(':')?.parse::<u32>().ok());
+    modules_of(node).contains_key(module).then_some(oldest.unwrap_or(1))
 }
 
 /// Parses a value of [`MODULES_ATTRIBUTE`] into the oldest and newest version of each module.

@@ -35,13 +35,15 @@ use super::registry::{Registry, local};
 use super::results::{
     find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
 };
-use super::{due_timeout, firing};
+use super::{converting, due_timeout, firing};
+use crate::agent::floors::with_floors;
 use crate::agent::module::{Inputs, Module, catch_panic, too_early_to_declare};
 use crate::agent::versions::FIRST_VERSION;
 use crate::error::cause::UPGRADE_FIRST;
 use crate::forms::{HISTORY_SINCE, LOSSLESS_SINCE, ROWS_SINCE};
 use crate::id::AgentId;
 use crate::stored::call::Call;
+use crate::stored::conversion::OldBatch;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::check_size;
 use crate::stored::effects::timer_runs::{drop_needless_withdrawals, undelivered};
@@ -164,6 +166,9 @@ impl From<Undecided> for Decided<AgentCell> {
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
     let mut call = match Call::try_from(command) {
         Ok(call) if call.decision.is_none() => call,
+        Err(AgentCommand::Convert(batch)) => {
+            return decide_conversion(deciding, key, &batch).unwrap_or_else(Into::into);
+        }
         // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
         // based on that state stay valid.
         Err(
@@ -172,6 +177,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
             | AgentCommand::Claim(_)
             | AgentCommand::DeadLetters { .. }
             | AgentCommand::Repair { .. }
+            | AgentCommand::ReplaceEffects(_)
             | AgentCommand::RequireNewestFormat,
         ) => {
             return Decided::Neutral;
@@ -245,6 +251,26 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         call.recorded = Some(reason);
     }
     Decided::Command { command: Call { decision: Some(decision), ..call }.into(), next }
+}
+
+/// Decides one batch of `ctl convert`.
+fn decide_conversion(
+    deciding: &Deciding<'_, AgentCell>,
+    key: &str,
+    batch: &OldBatch,
+) -> Result<Decided<AgentCell>, Undecided> {
+    let (context, (id, module)) = (&deciding.context, deciding_module(deciding, key)?);
+    let Basis::Known { value: cell, is_settled, .. } = deciding.basis else { return Err(Undecided::Later) };
+    let mut decision = if deciding.is_overdue {
+        decide_timed_out(deciding, &id)
+    } else {
+        let on = StateName::of(cell, is_settled, context.term()).ok_or(Undecided::Later)?;
+        let code = || converting::convert(context, (&id, module), cell, batch);
+        let handled = run_handler(deciding, (&id, module), (on, cell.and_then(AgentCell::stored)), code)?;
+        Decision::new(on, deciding, (cell, &[]), handled)
+    };
+    let (next, rows) = (converting::apply(context, cell, decision.clone()).next, decision.take_rows());
+    Ok(Decided::Command { command: AgentCommand::Converted(Box::new((decision, rows))), next })
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
@@ -382,8 +408,9 @@ fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Re
         (true, ..) | (false, true, false) => Ok(()),
         (false, false, _) => Err(Undecided::Unchanged),
         (false, true, true) => Err(Undecided::Elsewhere(format!(
-            "the new state needs version {version} of module {:?}, because it has a new field or Agent::downgrade is \
-             missing, and upgrades are on hold: end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}",
+            "the new state needs version {version} of module {:?}, because it has a new field, a `#[changed]` value \
+             cannot go back, or Agent::downgrade is missing, and upgrades are on hold: end the hold with \
+             `ctl upgrade hold --end`, or {UPGRADE_FIRST}",
             module.name()
         ))),
     }
@@ -401,8 +428,9 @@ fn run_code(
         Some(None) => return Err(leave_to_other_replica(deciding, running_handlers::refusal(id.module()))),
         begun => begun.flatten(),
     };
+    let floors = local(&deciding.context).and_then(|local| local.retirements.floors());
     // Catch panics here as well, because decoding the state and the command can also call the user's code.
-    Ok(catch_panic(id, code).and_then(|handled| handled))
+    Ok(with_floors(floors, || catch_panic(id, code)).and_then(|handled| handled))
 }
 
 /// Returns the agent's id and module. If this node does not know the module, returns an `Undecided` that says what to

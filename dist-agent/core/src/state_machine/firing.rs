@@ -9,6 +9,7 @@ use rafted_value::Context;
 
 use super::local_state::LocalState;
 use super::registry::local;
+use crate::agent::floors::floor_of;
 use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
 use crate::forms::DECLARED_TIMERS_SINCE;
@@ -105,6 +106,12 @@ fn fire(
     let with_rows =
         |(outcome, after): (_, Rows)| HandlerOutcome { rows: after.changes_since(rows).map(Box::new), ..outcome };
     let Some((due, timers)) = inputs.timers().fire(name, now) else { return Ok(HandlerOutcome::unchanged(state)) };
+    if code.is_removed((due.command.version, &due.command.bytes), state.version.max(floor_of(code.name()))) {
+        tracing::warn!(id = inputs.id.as_stored(), name, "timer was cancelled, because its method is removed");
+        let mut timers = timers;
+        timers.cancel(name);
+        return Ok(with_rows((HandlerOutcome::unchanged(state), with_timers(timers)?)));
+    }
     let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
     if due.is_declared && due.period > 0 && undelivered.contains(name) {
         return Ok(with_rows((HandlerOutcome::unchanged(state), fired)));
@@ -155,7 +162,7 @@ fn fire(
 }
 
 impl HandlerOutcome {
-    fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
+    pub(super) fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
         let (reply, on_tick, effects, told, rows) = Default::default();
         Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows }
     }

@@ -6,6 +6,7 @@ pub(crate) mod evicted_messages;
 pub mod failed_timeouts;
 pub(crate) mod running_handlers;
 pub(crate) mod module_events;
+pub(crate) mod retirements;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -19,6 +20,7 @@ use self::evicted_messages::EvictedMessages;
 use self::failed_timeouts::FailedTimeouts;
 use self::module_events::ModuleEvents;
 use self::new_effects::NewEffects;
+use self::retirements::Retirements;
 use self::running_handlers::RunningHandlers;
 use crate::config::DEFAULT_HANDLER_LIMIT;
 
@@ -41,6 +43,7 @@ pub struct LocalState {
     pub other_forms: ModuleEvents,
     /// Records for each module when this node last found a state that only a newer program can read.
     pub newer_states: ModuleEvents,
+    pub(crate) retirements: Retirements,
     in_use: RwLock<Option<VersionInUse>>,
     disk_room: RwLock<Option<RoomOfKey>>,
     pub(crate) handler_limit: OnceLock<Duration>,

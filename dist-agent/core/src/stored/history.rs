@@ -29,6 +29,8 @@ rafted_value::messages! {
         Restore,
         /// The agent was rewound to this time.
         Rewind(LogTime),
+        /// `ctl convert` has converted data of the agent to a newer version.
+        Conversion,
     }
 
     /// A state, command, reply or row, as it is stored.

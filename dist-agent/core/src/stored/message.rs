@@ -16,6 +16,8 @@ use super::outcome::{HandlerOutcome, StateChange};
 use super::sender::Sender;
 use super::timers::{Moment, Schedule, TIMEOUT_RETRY_AFTER, ticks_of};
 use crate::forms::KEEPS_LETTERS_SINCE;
+use crate::stored::conversion::OldBatch;
+use crate::stored::effects::EffectKind;
 use crate::stored::effects::dead_letter::LETTERS_KEPT_FOR;
 use crate::stored::effects::outbox::{Buried, EffectId, Outbox, OutboxEpoch};
 use crate::stored::history::{Cause, Reason, RewindRequest, Rewinding, Rewound, Task};
@@ -165,6 +167,12 @@ rafted_value::messages! {
         Erase { incarnation: u64, force: bool },
         /// Like `Rewind`, but the timers that have fired come back, too.
         RewindAndRefire(RewindRequest),
+        /// Converts a batch of old data. The reply is `Ran`, with the encoded `OldData`.
+        Convert(Box<OldBatch>),
+        /// A `Convert` that the leader has run.
+        Converted(Box<(Decision, Option<Box<RowChanges>>)>),
+        /// Replaces each effect or dead letter that equals the first of a pair with the second.
+        ReplaceEffects(Vec<(EffectKind, EffectKind)>),
     }
 
     /// An operator's change to an outbox.
@@ -314,6 +322,8 @@ rafted_value::messages! {
         Rows { incarnation: u64, query: Box<RowsQuery> },
         /// Asks for a page of all rows, for a backup.
         SavedRows { from: Vec<u8> },
+        /// Counts a batch of old data. The answer is `Answer`, with the encoded `OldData`.
+        CountOld(Box<OldBatch>),
     }
 
     /// The arguments of [`AgentQuery::Rows`].
@@ -410,6 +420,7 @@ impl AgentCommand {
             Self::DecidedTimeout(_) | Self::TimeoutWithRows(..) => Some(Cause::Timer),
             Self::Drop { .. } => Some(Cause::End),
             Self::Restore(_) | Self::RestoreHeld(_) => Some(Cause::Restore),
+            Self::Converted(_) => Some(Cause::Conversion),
             _ => None,
         }
     }
@@ -425,7 +436,7 @@ impl AgentReply {
 
 impl Decision {
     /// Takes the row changes out of the outcome, because they are encoded beside it.
-    pub(super) fn take_rows(&mut self) -> Option<Box<RowChanges>> {
+    pub(crate) fn take_rows(&mut self) -> Option<Box<RowChanges>> {
         self.outcome.as_mut().ok()?.rows.take()
     }
 

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use dist_agent_core::agents::saved_versions::check_conversions;
 use dist_agent_core::agents::{self, CELL_VERSIONS};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
@@ -12,19 +13,24 @@ use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 use dist_agent_core::state_machine::registry::Registry;
 
 use super::row_check::RowCheck;
+use super::row_pages::RowPages;
 use super::{Totals, checked, for_each_block};
 use crate::{Answer, CtlError};
 
 pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let (mut totals, mut quotas) = (Totals::default(), HashSet::from([DEFAULT_QUOTA.to_owned()]));
-    let mut rows = RowCheck::default();
+    let (mut rows, mut pages) = (RowCheck::default(), None::<RowPages>);
     for_each_block(file, "checked", |block, _| {
         rows.add(&block);
         // The number of the block's items that a restore would write. `None` stands for all of them.
         let mut count = None;
         match &block {
             Block::Moment { time } => totals.moment = Some(*time),
+            Block::Rows { agent, stamp, rows } => {
+                pages.take_if(|pages| (&pages.agent, pages.stamp) != (agent, *stamp));
+                pages.get_or_insert_with(|| RowPages::new(agent, *stamp)).add(&rows.0);
+            }
             Block::Quotas(saved) => quotas.extend(saved.iter().map(|(name, _)| name.clone())),
             Block::ExpiringKeys { keys, .. } => {
                 let expired = keys.iter().filter(|(_, _, end)| end.is_some_and(|end| u128::from(end) <= now)).count();
@@ -38,7 +44,11 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
             Block::Agents { agents, .. } => {
                 let before = totals.failed.count;
                 totals.failed.extend(agents.iter().filter_map(|(key, cell)| {
-                    let checked = check_agent(registry, &quotas, key, cell).and_then(|()| rows.check(key, cell));
+                    let checked = check_agent(registry, &quotas, key, cell).and_then(|id| {
+                        rows.check(key, cell)?;
+                        let own = pages.take_if(|pages| pages.agent == *key);
+                        check_conversions(registry, &id, cell, &mut own.into_iter().flat_map(RowPages::read))
+                    });
                     checked.err().map(|reason| format!("{key}: {reason}"))
                 }));
                 count = Some(agents.len() - (totals.failed.count - before));
@@ -51,12 +61,12 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
     Ok(checked(totals))
 }
 
-fn check_agent(registry: &Registry, quotas: &HashSet<String>, key: &str, cell: &[u8]) -> Result<(), String> {
+fn check_agent(registry: &Registry, quotas: &HashSet<String>, key: &str, cell: &[u8]) -> Result<AgentId, String> {
     let id = AgentId::from_stored(key).map_err(|error| error.to_string())?;
     if !quotas.contains(id.quota()) {
         return Err("its quota is missing, because it was created during the backup: back up again".to_owned());
     }
-    agents::check_readable(registry, &id, cell)
+    agents::check_readable(registry, &id, cell).map(|()| id)
 }
 
 #[cfg(test)]

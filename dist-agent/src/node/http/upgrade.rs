@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{Hold, Upgrade, UpgradedNode};
+use dist_agent_api::bodies::{Conversion, Convert, Convertible, Hold, Upgrade, UpgradedNode};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_fleet::{NodeUpgrade, UpgradeInfo};
@@ -58,6 +58,20 @@ pub(super) async fn release(State(shared): State<Shared>, options: Options) -> R
         ApiError::new(Code::UnknownOutcome, message)
     })?;
     Answer::json(&describe(&serving, false))
+}
+
+pub(super) async fn convertible(State(shared): State<Shared>) -> Result<Answer<Convertible>, ApiError> {
+    Answer::json(&Convertible { modules: shared.serving()?.agents.convertible_modules() })
+}
+
+pub(super) async fn convert(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Body,
+) -> Result<Answer<Conversion>, ApiError> {
+    let serving = shared.serving()?;
+    let request: Convert = from_json(&options.json(body).await?)?;
+    Answer::json(&serving.agents.conversion_step(request, options.timeout()).await?)
 }
 
 fn describe(serving: &Serving, is_stale: bool) -> Upgrade {

@@ -213,6 +213,7 @@ pub(crate) fn cause_name(cause: Cause) -> &'static str {
         Cause::Expiry => "expiry",
         Cause::End => "end",
         Cause::Restore => "restore",
+        Cause::Conversion => "conversion",
         Cause::Rewind(_) => "rewind",
         _ => "other",
     }

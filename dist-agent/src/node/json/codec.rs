@@ -111,7 +111,7 @@ impl Codecs {
 
     /// Lets clients listen to the agents of the module `A`.
     pub(crate) fn show_messages<A: Tells<Message: Serialize>>(&mut self) {
-        self.messages.insert(A::MODULE, |told| serde_json::to_string(&listeners::read::<A::Message>(told)?).ok());
+        self.messages.insert(A::MODULE, |told| serde_json::to_string(&listeners::read_of::<A>(told)?).ok());
     }
 
     /// Returns the function that writes the module's messages, or `None` if clients may not listen to the module.

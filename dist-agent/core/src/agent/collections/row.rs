@@ -1,5 +1,5 @@
-//! Encodes the values of collections. A row is written in the oldest version that can represent it, and is converted
-//! when it is read. So an upgrade rewrites no rows.
+//! Encodes the values of collections. A row is written in the version of its agent, or in the next one that can
+//! represent it, and is converted when it is read. So an upgrade rewrites no rows.
 //!
 //! ```text
 //!   row:  value | id of its format, u32 little-endian | its version - 1, u8
@@ -12,8 +12,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::key::Key;
+use crate::agent::floors::Writing;
 use crate::agent::versions::foreign::{self, Foreign};
-use crate::agent::versions::{FIRST_VERSION, Facts, Types, Versioned, decode_version, encode_oldest, format_ids};
+use crate::agent::versions::{FIRST_VERSION, Facts, Part, Types, Versioned, decode_version, format_ids};
 use crate::stored::state::{HandlerError, failed};
 
 /// A way to store values of the type `T` in rows.
@@ -48,6 +49,18 @@ impl RowForms {
     }
 }
 
+/// Returns the id of the format that `T` has in a version of its module.
+pub(crate) fn format_in<T: Versioned>(version: u32) -> u32 {
+    let formats = format_ids::<T>();
+    formats.get(version.saturating_sub(FIRST_VERSION) as usize).or(formats.last()).copied().unwrap_or_default()
+}
+
+/// Returns the version in which to read a value with this format id. It prefers the `written` version, because a change
+/// of the unit keeps the id. After an `Upgrade`, the format may belong to another version.
+pub(crate) fn version_with<T: Versioned>(form: u32, written: u32) -> Option<u32> {
+    [written].into_iter().chain(FIRST_VERSION..=T::NUMBER).find(|version| format_in::<T>(*version) == form)
+}
+
 /// The format of types whose versions are known.
 #[derive(Debug)]
 pub struct Native;
@@ -58,24 +71,22 @@ impl<T: Versioned> RowFormat<T> for Native {
     }
 
     fn write(value: &T) -> Result<(u32, Vec<u8>), HandlerError> {
-        let (version, form, mut row) = encode_oldest(value).ok_or_else(|| failed("a row cannot be encoded"))?;
-        row.extend(form.to_le_bytes().into_iter().chain([(version - FIRST_VERSION) as u8]));
+        let written = Part::<T>::NEW.write_from(Writing::current().version, value);
+        let (version, mut row) = written.map_err(|error| failed(format!("a row cannot be encoded: {error}")))?;
+        let byte = u8::try_from(version - FIRST_VERSION).unwrap_or(u8::MAX);
+        row.extend(format_in::<T>(version).to_le_bytes().into_iter().chain([byte]));
         Ok((version, row))
     }
 
     fn read(row: &[u8]) -> Result<T, HandlerError> {
         let read = || {
             let (value, &[form @ .., written]) = row.split_last_chunk::<5>()?;
-            let (form, formats) = (u32::from_le_bytes(form), format_ids::<T>());
-            // After an `Upgrade`, the same format may belong to another version.
-            let index =
-                [written.into()].into_iter().chain(0..formats.len()).find(|at| formats.get(*at) == Some(&form))?;
-            decode_version(index as u32 + FIRST_VERSION, value).ok()
+            decode_version(version_with::<T>(u32::from_le_bytes(form), u32::from(written) + FIRST_VERSION)?, value).ok()
         };
         read().ok_or_else(|| {
             let name = std::any::type_name::<T>();
             HandlerError::OtherFormat(format!(
-                "a row is no version of {name}: change that type back, and use `#[since]`"
+                "a row is no version of {name}: change that type back, and use `#[since]`, `#[changed]` or `#[removed]`"
             ))
         })
     }

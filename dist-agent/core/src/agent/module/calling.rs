@@ -8,9 +8,12 @@ use rafted_value::{LogTime, encode_to_vec};
 
 use super::catch_panic;
 use crate::agent::collections::Field;
+use crate::agent::floors::{Writing, floor_of};
 use crate::agent::methods::Upgrade;
 use crate::agent::methods::context::{Actions, Context};
-use crate::agent::versions::conversions::{read, read_command, state_format_id, write_reply, write_state};
+use crate::agent::versions::conversions::{
+    is_removed, read, read_command, retired_before, state_format_id, write_reply, write_state,
+};
 use crate::agent::{Agent, Outcome};
 use crate::caller::Caller;
 use crate::error::cause::UPGRADE_FIRST;
@@ -59,12 +62,20 @@ impl<'a> Inputs<'a> {
         Ok(state)
     }
 
-    fn read_in<A: Agent>(&self, state: StoredState<'_>, cx: Option<&mut Context<'_, A>>) -> Result<A, HandlerError> {
+    pub(super) fn read_in<A: Agent>(
+        &self,
+        state: StoredState<'_>,
+        cx: Option<&mut Context<'_, A>>,
+    ) -> Result<A, HandlerError> {
         if let Some(converted) = catch_panic(self.id, || A::read_converted(self, state, cx))? {
             return converted;
         }
         let mut state = read::<A>(state)?;
-        state.visit_collections(&mut |Field { name, collection, .. }| collection.rows = self.open(name));
+        // Earlier releases gave rows the version 1 even if the former agent had retired it.
+        let oldest = A::versions().filter(|_| A::former().is_none()).map_or(0, |versions| versions.first());
+        state.visit_collections(&mut |Field { name, collection, .. }| {
+            (collection.rows, collection.oldest) = (self.open(name), oldest);
+        });
         Ok(state)
     }
 
@@ -76,7 +87,11 @@ impl<'a> Inputs<'a> {
         NamedTimers(self.open(TIMERS))
     }
 
-    fn with_context<A, T>(&self, caller: &Caller, handler: impl FnOnce(&mut Context<'_, A>) -> T) -> (T, Actions) {
+    pub(super) fn with_context<A, T>(
+        &self,
+        caller: &Caller,
+        handler: impl FnOnce(&mut Context<'_, A>) -> T,
+    ) -> (T, Actions) {
         let actions = RefCell::new(Actions { timers: self.timers(), ..Actions::default() });
         let result =
             handler(&mut Context { id: self.id, caller, moment: self.moment, actions: &actions, agent: PhantomData });
@@ -97,6 +112,12 @@ pub(super) fn query<A: Agent>(
     Ok(inputs.with_context(&Caller::Unknown, |cx| state.handle_query_in(cx, query)).0)
 }
 
+/// Returns how a handler writes if its state or its command has this version.
+pub(super) fn writing<A: Agent>(version: u32) -> Writing {
+    let floor = if A::VERSION > 1 { floor_of(A::MODULE).max(retired_before::<A>()).min(A::VERSION) } else { 1 };
+    Writing { module: A::MODULE, version: version.max(floor), floor }
+}
+
 /// The outcome of a command, and the agent's rows afterwards.
 pub type Ran = Result<(HandlerOutcome, Rows), HandlerError>;
 
@@ -109,9 +130,15 @@ pub(super) fn command<A: Agent>(
     let command = read_command::<A>(version, command).map_err(unable)?;
     // Encode the next state in the command's version. All nodes can read that version, because senders use only
     // versions that all nodes support. If the current state has a newer version, use the state's version instead.
-    let written = stored.map_or(version, |state| state.version.max(version));
+    let writing = writing::<A>(stored.map_or(version, |state| state.version.max(version)));
+    let written = writing.version;
     let is_converted = stored.zip(A::former()).is_some_and(|(state, former)| state.version <= former.0.version());
-    catch_panic(inputs.id, || {
+    let run = || {
+        if is_removed::<A>(&command, version, written) {
+            return Err(HandlerError::Malformed(format!(
+                "this command of version {version} is `#[removed]` in version {written}: stop sending it"
+            )));
+        }
         let (outcome, actions) = inputs.with_context(caller, |cx| {
             let state = stored.map(|state| inputs.read_in::<A>(state, Some(cx))).transpose()?;
             A::handle_command_in(cx, state, command)
@@ -138,7 +165,8 @@ pub(super) fn command<A: Agent>(
             handled.next = StateChange::Keep;
         }
         Ok((handled, rows))
-    })?
+    };
+    catch_panic(inputs.id, || writing.run(run))?
 }
 
 /// The error of a handler that declares a timer before the cluster's formats allow that.
@@ -149,7 +177,7 @@ pub(crate) fn too_early_to_declare() -> HandlerError {
 }
 
 /// Returns how a command changes the agent's timeout.
-fn next_timeout(inputs: Inputs<'_>, timers: &NamedTimers, is_converted: bool) -> OnTick {
+pub(super) fn next_timeout(inputs: Inputs<'_>, timers: &NamedTimers, is_converted: bool) -> OnTick {
     // A new timeout is at least a tick away. So keep one that is due, or a busy agent would postpone it for ever.
     let due = |timers: &NamedTimers| Some(timers.earliest()?.max(inputs.moment.log_time()));
     let is_changed = is_converted || (timers.0.written_bytes() > 0 && due(timers) != due(&inputs.timers()));
@@ -158,7 +186,7 @@ fn next_timeout(inputs: Inputs<'_>, timers: &NamedTimers, is_converted: bool) ->
 
 /// Stores the collections and the timers in `rows`. Returns the oldest version of the module that can read the changes.
 /// The state gets at least that version, so the rules for upgrades of states cover rows, too.
-fn store_rows<A: Agent>(
+pub(super) fn store_rows<A: Agent>(
     inputs: Inputs<'_>,
     state: &mut A,
     actions: Actions,
@@ -186,7 +214,11 @@ fn store_rows<A: Agent>(
     Ok(version)
 }
 
-fn clear_former_collections<A: Agent>(inputs: Inputs<'_>, state: &mut A, rows: &mut Rows) -> Result<(), HandlerError> {
+pub(super) fn clear_former_collections<A: Agent>(
+    inputs: Inputs<'_>,
+    state: &mut A,
+    rows: &mut Rows,
+) -> Result<(), HandlerError> {
     let mut names = Vec::from_iter(rows.collections().map(|(name, ..)| name.to_owned()).filter(|name| name != TIMERS));
     state.visit_collections(&mut |field| names.retain(|name| name != field.name));
     names.iter().try_for_each(|name| rows.store(inputs.context, name, Default::default())).map_err(failed)

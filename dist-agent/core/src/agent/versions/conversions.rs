@@ -15,6 +15,7 @@ use raft_kv::fingerprint;
 use rafted_value::{UpgradeError, Wire, WireError, decode, encode_to_vec};
 
 use crate::agent::Agent;
+use crate::agent::floors::{Writing, floor_of};
 use crate::agent::versions::{
     ConversionError, Description, Detail, FIRST_VERSION, Part, UNKNOWN_FORMAT, Versions, may_be_same_format,
 };
@@ -107,11 +108,47 @@ pub(crate) fn write_command<A: Agent>(version: u32, command: &A::Command) -> Opt
     }
 }
 
-/// Encodes a command that will be stored. It gets the oldest version that can express it, so that it survives a rollback.
+/// Encodes a command that will be stored. It gets the oldest version that can express it and is still allowed
+/// (`floors.rs`), so that it survives a rollback.
 pub(crate) fn write_oldest_command<A: Agent>(command: &A::Command) -> Result<(u32, Vec<u8>), HandlerError> {
-    let mut older = A::versions().map_or(A::VERSION, |versions| versions.first())..A::VERSION;
-    let oldest = older.find_map(|version| Some((version, write_command::<A>(version, command)?)));
-    oldest.map_or_else(|| Ok((A::VERSION, encode_to_vec(command).map_err(failed)?)), Ok)
+    let Some(versions) = A::versions() else { return Ok((A::VERSION, encode_to_vec(command).map_err(failed)?)) };
+    let writing = Writing::current();
+    let oldest =
+        if writing.module == A::MODULE { writing.oldest_for(versions.replaced()) } else { floor_of(A::MODULE) };
+    guarded(|| versions.command.write_from(oldest.max(versions.first()).min(A::VERSION), command)).map_err(failed)
+}
+
+/// Whether a command of the version `from` is one that the version `to` has removed.
+pub(crate) fn is_removed<A: Agent>(command: &A::Command, from: u32, to: u32) -> bool {
+    let part = A::versions().map(|versions| versions.command);
+    let Some(part) = part.filter(|part| from < to && part.facts().keeps_removed_variant) else { return false };
+    match part.write(to, command) {
+        Err(ConversionError::Removed { .. }) => true,
+        // The newest format reports a removed variant only as text.
+        Err(ConversionError::Wire(_)) => part.write(from, command).is_ok(),
+        _ => false,
+    }
+}
+
+/// Returns the version before which the program has *retired* all others, with `oldest = N`, or with `versions!(N..)`
+/// and no hand-written conversion.
+pub(crate) fn retired_before<A: Agent>() -> u32 {
+    static CACHE: RwLock<BTreeMap<TypeId, u32>> = RwLock::new(BTreeMap::new());
+    let first = A::versions().map_or(FIRST_VERSION, |versions| versions.first());
+    if first <= FIRST_VERSION {
+        return FIRST_VERSION;
+    }
+    if let Some(former) = A::former() {
+        return former.0.retired_before();
+    }
+    if let Some(cached) = CACHE.read().get(&TypeId::of::<A>()) {
+        return *cached;
+    }
+    let is_unknown = |version| {
+        matches!(catch_unwind(move || A::upgrade(version, &[]).map(drop)), Ok(Err(UpgradeError::UnknownVersion { .. })))
+    };
+    let oldest = if (FIRST_VERSION..first).all(is_unknown) { first } else { FIRST_VERSION };
+    *CACHE.write().entry(TypeId::of::<A>()).or_insert(oldest)
 }
 
 /// Re-encodes a command in the oldest format that can express it. All versions of a program then produce the same bytes
@@ -123,6 +160,12 @@ pub(crate) fn oldest_form<A: Agent>(command: &[u8]) -> Option<Vec<u8>> {
     let versions = A::versions().filter(|_| A::VERSION > FIRST_VERSION)?;
     let command = decode(command).ok()?;
     (FIRST_VERSION..A::VERSION).find_map(|version| guarded(|| versions.command.write(version, &command)).ok())
+}
+
+/// Like [`oldest_form`], for a program that has retired the versions before `first`.
+pub(crate) fn form_from<A: Agent>(first: u32, command: &[u8]) -> Option<Vec<u8>> {
+    let part = A::versions()?.command;
+    guarded(|| part.write_from(first, &decode(command)?)).ok().map(|(_, bytes)| bytes)
 }
 
 /// The start of a reply's header. The header consists of these magic bytes and the reply's version. Replies of version
@@ -192,6 +235,20 @@ pub(crate) fn write_reply<A: Agent>(version: u32, reply: &A::Reply) -> Result<Ve
     Ok([&REPLY_VERSION[..], &version.to_le_bytes(), &type_head, &encoded].concat())
 }
 
+/// Puts the header of a reply before any encoded value. [`split_reply`] removes it.
+pub(crate) fn with_version(version: u32, encoded: &[u8]) -> Vec<u8> {
+    [&REPLY_VERSION[..], &version.to_le_bytes(), encoded].concat()
+}
+
+/// Decodes a reply of any version, even that of a removed method.
+pub(crate) fn decode_reply<A: Agent>(reply: Vec<u8>) -> Result<A::Reply, HandlerError> {
+    let (version, encoded) = split_reply(&reply);
+    match known::<A>(version).filter(|_| !encoded.starts_with(REPLY_TYPE)) {
+        Some(versions) => read_message(versions.reply, version, encoded).map_err(unable),
+        None => decode(&read_reply::<A>(reply)?).map_err(|error| HandlerError::Malformed(error.to_string())),
+    }
+}
+
 /// Returns the version of a reply, and the bytes after its header.
 pub(crate) fn split_reply(reply: &[u8]) -> (u32, &[u8]) {
     let head = reply.split_at_checked(REPLY_HEAD_BYTES).and_then(|(head, encoded)| {
@@ -211,6 +268,9 @@ pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerErr
     }
     match version {
         _ if versions.cover(version) => newest(read_message(versions.reply, version, encoded)),
+        _ if version < versions.first() && version < retired_before::<A>() => Err(failed(format!(
+            "the reply has version {version}, which this program has retired: read the state to see the result"
+        ))),
         // The reply either has the newest version, or is too old for the conversions of `versions!`. Return it
         // unconverted. A reply from a program without `versions!` has no header, so it counts as version 1.
         _ if version <= A::VERSION => Ok(encoded.to_vec()),

@@ -157,11 +157,12 @@ impl Agents {
         } else {
             AgentCommand::Rewind(request)
         };
+        self.expect_data_of(id.module(), to).await?;
         loop {
             let command = self.inner.keyspace.command(id.as_stored(), step.clone());
             match command.timeout(left(deadline)).await? {
                 AgentReply::Rewound(Rewound::Running) if left(deadline) > timeout / 2 => {}
-                AgentReply::Rewound(rewound) => return Ok(rewound),
+                AgentReply::Rewound(rewound) => return self.expect_data_of(id.module(), to).await.map(|()| rewound),
                 AgentReply::Refused(Refusal::Rewinding) => return Ok(Rewound::Changed),
                 AgentReply::Refused(Refusal::TooLate) => {
                     let reason = "has left the history during the rewind, so the agent is unchanged: give a later time";
@@ -225,6 +226,20 @@ impl Agents {
         plan.newest = plan.undone.first().map(|change| change.id);
         plan.now = plan.undone.first().map_or(&plan.then, |change| &change.after).clone();
         let published = self.inner.nodes.published();
+        let (retired, oldest) = (published.retirement(id.module()), self.oldest_read(id.module()));
+        if oldest > 1
+            && oldest >= retired.oldest
+            && plan.then.is_some()
+            && plan.changes > 0
+            && of.to.as_millis() < retired.oldest_at
+        {
+            let earliest = text(LogTime::from_millis(retired.oldest_at));
+            let reason = format!(
+                "{id} may then have had versions before {oldest}, which the program has retired: give a time from \
+                 {earliest} on, or start the program that still has the attributes"
+            );
+            return Err(malformed(id, reason));
+        }
         match plan.then.as_ref().map(|then| then.version).zip(published.oldest_state(id.module())) {
             Some((found, (oldest, node))) if found < *oldest => Err(malformed(
                 id,

@@ -38,6 +38,9 @@ rafted_value::messages! {
     }
 }
 
+/// The version and the bytes of a command.
+type CommandMut<'a> = (&'a mut u32, &'a mut Vec<u8>);
+
 impl Linked {
     pub(super) fn bytes(&self) -> usize {
         let link = match &self.link {
@@ -96,6 +99,28 @@ impl EffectKind {
     /// If this is the follow-up `then`, returns the reply that its command still needs.
     pub(crate) fn missing_reply(&self) -> Option<&[u8]> {
         if let Link::Is { reply } = self.link()? { reply.as_deref() } else { None }
+    }
+
+    /// Returns the commands of `module` in this effect, with their versions, and any reply of `module`.
+    /// `sender` is the module whose outbox has the effect.
+    pub(crate) fn parts_of(&mut self, module: &str, sender: &str) -> (Vec<CommandMut<'_>>, Option<&mut Vec<u8>>) {
+        match self {
+            Self::Command { module: target, version, command, .. } if target.as_str() == module => {
+                (vec![(version, command)], None)
+            }
+            Self::Linked(linked) => {
+                let Linked { target, command, link } = &mut **linked;
+                let mut commands = Vec::from_iter((target.split('/').nth(1) == Some(module)).then_some(command));
+                let mut own_reply = None;
+                match link {
+                    _ if sender != module => {}
+                    Link::Has(FollowUps { then, or_else }) => commands.extend(then.iter_mut().chain(or_else)),
+                    Link::Is { reply } => own_reply = reply.as_mut(),
+                }
+                (commands.into_iter().map(|VersionedCommand { version, bytes }| (version, bytes)).collect(), own_reply)
+            }
+            _ => (Vec::new(), None),
+        }
     }
 
     fn link(&self) -> Option<&Link> {

@@ -358,8 +358,12 @@ impl Outbox {
 
     /// Whether programs before forms 5 cannot read this outbox.
     pub(crate) fn needs_version_6(&self) -> bool {
-        let waiting = self.waiting.iter().map(|effect| &effect.kind);
-        waiting.chain(self.dead.iter().map(|letter| &letter.kind)).any(EffectKind::needs_version_6)
+        self.kinds().any(EffectKind::needs_version_6)
+    }
+
+    /// Returns the waiting effects and the dead letters.
+    pub(crate) fn kinds(&self) -> impl Iterator<Item = &EffectKind> {
+        self.waiting.iter().map(|effect| &effect.kind).chain(self.dead.iter().map(|letter| &letter.kind))
     }
 
     /// Returns the outbox for an agent that is restored from a backup. All waiting effects become dead letters, because
