@@ -4,6 +4,7 @@ mod answers;
 mod changes;
 mod in_cluster;
 mod mistakes;
+mod retiring;
 mod timers;
 mod types;
 mod versions;

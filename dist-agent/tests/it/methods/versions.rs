@@ -60,7 +60,7 @@ ticket!(unmarked_row {} { pub votes: u8, } {} lines, echoes, say, echo);
 ticket!(unmarked_field {} {} {} posts, echoes, say, echo);
 ticket!(unmarked_rename {} {} {} lines, echoes, add, echo);
 
-async fn restart_each(site: &Site, nodes: &mut Vec<Node>, program: fn() -> Registry) {
+pub(super) async fn restart_each(site: &Site, nodes: &mut Vec<Node>, program: fn() -> Registry) {
     for at in 0..nodes.len() {
         nodes.remove(at).stop().await;
         nodes.insert(at, site.start(at, program()).await.unwrap());
@@ -256,6 +256,21 @@ async fn an_upgrade_reads_keeps_and_deletes_former_collections() {
     }
     let rows = nodes[0].agents.stored(diary.id(), TIMEOUT).await.unwrap().rows;
     assert_eq!(Vec::from_iter(rows.collections().map(|(name, rows, _)| (name, rows))), [("marks", 0), ("lines", 1)]);
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_conversion_runs_the_upgrade_of_an_idle_agent() {
+    let site = Site::new(1, 1).on_disk();
+    let mut nodes = site.start_all(|_| registry::<diary::Diary>()).await;
+    for lines in [vec![], vec!["line".into()]] {
+        nodes[0].agents.get::<diary::Diary>("default", "d").unwrap().write(lines).await.unwrap();
+    }
+    restart_each(&site, &mut nodes, registry::<counted::Diary>).await;
+    assert_eq!(nodes[0].agents.convert("diary", true, TIMEOUT).await, Ok(Vec::new()));
+    let diary = nodes[0].agents.get::<counted::Diary>("default", "d").unwrap();
+    assert_eq!(nodes[0].agents.stored(diary.id(), TIMEOUT).await.unwrap().state.unwrap().0, 4);
+    assert_eq!(diary.show().await, Ok((vec!["line".into()], 1)));
     stop_all(nodes).await;
 }
 

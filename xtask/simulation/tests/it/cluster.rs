@@ -163,6 +163,8 @@ impl Nodes for Cluster<'_> {
         }
         self.note(format!("{} starts", self.world.name(node)));
         let serving = Arc::downgrade(self.nodes.borrow_mut()[node].insert(Serving::default()));
+        // The records of types and conversions are real files.
+        std::fs::create_dir_all(self.world.directory(node)).unwrap();
         let disk = self.faults.disk(node);
         let store =
             self.plan.memory_bytes[node].into_iter().fold(StoreConfig::default(), StoreConfig::with_memory_bytes);

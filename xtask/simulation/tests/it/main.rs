@@ -8,6 +8,7 @@ extern crate dist_agent_core as dist_agent;
 
 mod run;
 mod exact;
+mod prices;
 mod accounts;
 mod ledger;
 mod damage;

@@ -25,7 +25,7 @@ pub enum Feature {
     Restore,
     /// Shards split and merge.
     Moves,
-    /// The workloads in `accounts.rs` and `ledger.rs`.
+    /// The workloads in `accounts.rs`, `ledger.rs` and `prices.rs`.
     Bystanders,
 }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::{Feature, Plan};
-use crate::{accounts, damage, exact, ledger, replicas};
+use crate::{accounts, damage, exact, ledger, prices, replicas};
 
 /// With this interval, verifications overlap with all other work.
 const VERIFY_EVERY: Duration = Duration::from_secs(5);
@@ -50,6 +50,7 @@ fn modules(deliveries: &exact::Deliveries) -> Registry {
     registry.register::<exact::Subject>().unwrap();
     registry.register::<accounts::Account>().unwrap();
     registry.register::<ledger::Ledger>().unwrap();
+    registry.register::<prices::Prices>().unwrap();
     registry.sink(exact::SINK, deliveries.clone()).unwrap();
     registry
 }
@@ -67,6 +68,7 @@ async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, mut random:
         workloads.push(accounts::timers(cluster, seed()).boxed_local());
         workloads.push(accounts::ballast(cluster, seed()).boxed_local());
         workloads.push(ledger::answered_transfers(cluster, seed()).boxed_local());
+        workloads.push(prices::converted(cluster, seed()).boxed_local());
     }
     workloads.extend(cluster.plan.bad_disk.map(|node| damage::flip_bits(cluster, node, seed()).boxed_local()));
     let (erased, _) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads));
