@@ -60,6 +60,7 @@ mod history_messages;
 mod change_clock;
 mod moves;
 mod time_index;
+mod new_fields;
 mod size_check;
 mod version;
 mod archive;
@@ -67,8 +68,8 @@ mod archive;
 use std::time::Duration;
 
 use rafted_value::{
-    Context, Decider, DescribedTypes, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table, Tidied,
-    UpgradeError, Value,
+    CallerParts, Context, Decider, DescribedTypes, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table,
+    Tidied, UpgradeError, Value,
 };
 
 use self::cells::Cells;
@@ -81,6 +82,7 @@ use self::journal::Journal;
 use self::load::QueryLoads;
 pub(crate) use self::moves::Moved;
 use self::moves::{Moves, Tracker};
+use self::new_fields::NewFields;
 use self::parking::{KeyReader, Parker, Parking};
 use self::prefix_scan::PageCells;
 use self::requests::{ReceiptRows, RequestWriter};
@@ -135,6 +137,7 @@ pub struct Shard<K: KeyedValue> {
     checkpoints: Checkpoints<K>,
     journal: Journal,
     size_check: SizeCheck,
+    new_fields: NewFields,
 }
 
 /// The estimated memory of one replica of a shard.
@@ -164,6 +167,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             checkpoints: Checkpoints::default(),
             journal: Journal::default(),
             size_check: SizeCheck::default(),
+            new_fields: NewFields::default(),
         }
     }
 }
@@ -179,7 +183,12 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn described_types() -> Option<DescribedTypes> {
         let parts = K::VERSIONS.map(|versions| versions.parts);
-        (!K::EXTENSION.is_built_in).then(|| DescribedTypes::of(K::VERSION, parts).with_stored_replies())
+        (!K::EXTENSION.is_built_in).then(|| DescribedTypes::of(K::VERSION, parts).with_moving_content())
+    }
+
+    fn caller_parts() -> Option<CallerParts<Self>> {
+        let all = K::VERSIONS?;
+        Some(CallerParts { oldest: all.parts.oldest, reply: all.part()?, query: all.part()?, answer: all.part()? })
     }
 
     fn version_in(forms: u32) -> u32 {

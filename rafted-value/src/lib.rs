@@ -166,7 +166,7 @@ pub use crate::{
     storage::tables::TableStats,
     storage::wal::WalStats,
     transport::{Body, BoxFuture, Handler, Transport, TransportError},
-    value::conversions::PartsOf,
+    value::conversions::{CallerParts, PartsOf, mark_reply, unmark_reply},
     value::described::DescribedTypes,
     value::encoded_value::EncodedValue,
     value::erased_value::ValueFactory,

@@ -18,8 +18,8 @@ use std::any::{Any, TypeId};
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use self::conversions::PartsOf;
 pub(crate) use self::conversions::read_command;
+use self::conversions::{CallerParts, PartsOf};
 use self::described::DescribedTypes;
 use self::table::{Table, Tidied};
 pub use self::upgrade_error::UpgradeError;
@@ -132,6 +132,17 @@ pub trait Value: Wire + Clone + Default {
     #[doc(hidden)]
     fn described_types() -> Option<DescribedTypes> {
         Some(DescribedTypes::of(Self::VERSION, Self::PARTS))
+    }
+
+    /// Returns the conversions for callers of other versions. A container derives them from those of its content.
+    #[doc(hidden)]
+    fn caller_parts() -> Option<CallerParts<Self>> {
+        Self::PARTS.map(|all| CallerParts {
+            oldest: all.oldest,
+            reply: all.reply,
+            query: all.query,
+            answer: all.answer,
+        })
     }
 
     /// Runs a committed command.
@@ -404,6 +415,7 @@ pub struct Context<'a> {
     host: &'a dyn Host,
     keeps_log: bool,
     written_version: Option<u32>,
+    version_in_use: Option<u32>,
     /// The source of [`Context::query_time`]. Commands have none, because they must be deterministic.
     clock: Option<&'a (dyn Fn() -> LogTime + Sync)>,
     table: Option<(&'a Table, u64)>,
@@ -421,6 +433,7 @@ impl<'a> Context<'a> {
             host: &NoHost,
             keeps_log: false,
             written_version: None,
+            version_in_use: None,
             clock: None,
             table: None,
             is_scrubbing: false,
@@ -430,6 +443,18 @@ impl<'a> Context<'a> {
     /// Sets the version with which the command was written ([`Context::written_version`]).
     pub fn with_version(self, version: u32) -> Self {
         Self { written_version: Some(version), ..self }
+    }
+
+    /// Sets [`Context::version_in_use`].
+    #[doc(hidden)]
+    pub fn with_version_in_use(self, version_in_use: Option<u32>) -> Self {
+        Self { version_in_use, ..self }
+    }
+
+    /// In a command of a group: the newest version of all commands so far, including this one.
+    #[doc(hidden)]
+    pub fn version_in_use(&self) -> Option<u32> {
+        self.version_in_use
     }
 
     /// The command's log time. In a query, this is the log time of the last applied command.

@@ -73,6 +73,7 @@ impl<K: KeyedValue> Shard<K> {
             let (value, old_version) = current.map(|record| (&record.value, record.version)).unzip();
             let Outcome { mut next, reply, load, ran } =
                 run(&context.with_table(self.rows.table(), next_version), value, &mut recorder);
+            self.new_fields.reset(context, &mut next);
             let rows = RowUpdate::take(value, &mut next);
             self.size_check.assert_storable(context, &next);
             let version = match &next {

@@ -78,6 +78,7 @@ impl UntypedReplica {
     fn reply_in(&self, version: Option<u32>, reply: Bytes) -> Result<Bytes, ProposeError> {
         let converter = self.inner.shared.factory().types().and_then(|types| types.converter);
         let Some((version, converter)) = version.zip(converter) else { return Ok(reply) };
+        let version = self.inner.shared.factory().version_parts().content(version);
         converter.reply_in(version, reply).map_err(|error| {
             tracing::warn!(group = %self.inner.spec.group, version, error, "reply dropped: it cannot be converted");
             unknown(UnknownOutcome::ReplyGone)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use versioned_types::Record;
 
-use super::UntypedReplica;
+use super::{UntypedReplica, answer_fingerprint};
 use crate::config::MAX_ANSWER_BYTES;
 use crate::error::NotHappened;
 use crate::replica::peers::known_leader;
@@ -92,7 +92,7 @@ impl UntypedReplica {
         mut body: RequestBody,
         timeout: Duration,
     ) -> Answer {
-        let own = self.inner.shared.factory().version();
+        let own = converter.newest;
         let Some(query) = body.query_mut() else { return self.answer_client(body, timeout).await };
         let older = query.clone();
         match self.convert(move || (converter.query)(version, own, &older)).await {
@@ -100,6 +100,14 @@ impl UntypedReplica {
             // A client sends an empty query to find the leader.
             Err(_) if query.is_empty() => {}
             Err(error) => return Answer::malformed(format!("the query of version {version} cannot be read: {error}")),
+        }
+        // The caller knows the fingerprint of a converted answer. Without a translation, it would never wait.
+        if let RequestBody::QueryChanged { known, query, .. } = &mut body
+            && let Ok(answer) = self.read_any(query.clone()).await
+        {
+            let present = answer_fingerprint(&answer);
+            let older = self.convert(move || (converter.answer)(own, version, &answer)).await;
+            *known = if older.is_ok_and(|older| answer_fingerprint(&older) == *known) { present } else { !present };
         }
         let answer = match self.answer_client(body, timeout).await {
             Answer::Reply(answer) => answer,

@@ -14,14 +14,38 @@ use versioned_types::{ConversionError, FIRST_VERSION, Part};
 use crate::value::parts::Parts;
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceWriter, not_converted};
 use crate::value::upgrade_error::UpgradeError;
+use crate::value::version_parts::VersionParts;
 use crate::value::wire::{Wire, decode, with_encoded};
 use crate::value::{Value, kept_outcome};
 
 /// The conversions of the value `V`.
 pub type PartsOf<V> = Parts<V, <V as Value>::Command, <V as Value>::Reply, <V as Value>::Query, <V as Value>::Answer>;
 
+/// The conversions of the messages that have no version in them. For a container, these take the inner version.
+pub struct CallerParts<V: Value> {
+    /// The oldest version that the attributes cover.
+    pub oldest: u32,
+    /// The conversions of a reply.
+    pub reply: Part<V::Reply>,
+    /// The conversions of a query.
+    pub query: Part<V::Query>,
+    /// The conversions of an answer.
+    pub answer: Part<V::Answer>,
+}
+
 /// Precedes the version of a kept reply. Together they have 16 bytes, so the reply stays aligned.
 const REPLY_MARK: &[u8; 12] = b"\xffreply\xfe\xc0in\xc1\xf8";
+
+/// Prefixes a reply with its version.
+pub fn mark_reply(version: u32, reply: &[u8]) -> Vec<u8> {
+    [&REPLY_MARK[..], &version.to_le_bytes()[..], reply].concat()
+}
+
+/// Reverses [`mark_reply`]. Returns `None` for a reply without the prefix.
+pub fn unmark_reply(kept: &[u8]) -> Option<(u32, &[u8])> {
+    let (version, reply) = kept.strip_prefix(&REPLY_MARK[..])?.split_first_chunk::<4>()?;
+    Some((u32::from_le_bytes(*version), reply))
+}
 
 /// Converts encoded data from the first version to the second.
 type Convert = fn(u32, u32, &[u8]) -> Result<Bytes, String>;
@@ -30,6 +54,7 @@ type Convert = fn(u32, u32, &[u8]) -> Result<Bytes, String>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Converter {
     oldest: u32,
+    pub(crate) newest: u32,
     /// The version from which on queries and answers have their present formats.
     pub(crate) queries_changed: u32,
     reply: Convert,
@@ -40,23 +65,27 @@ pub(crate) struct Converter {
 impl Converter {
     /// Returns a kept reply in `version`, without its prefix.
     pub(crate) fn reply_in(&self, version: u32, kept: Bytes) -> Result<Bytes, String> {
-        let (written, reply) = match kept.strip_prefix(&REPLY_MARK[..]).and_then(|rest| rest.split_first_chunk::<4>()) {
-            Some((written, reply)) => (u32::from_le_bytes(*written), kept.slice_ref(reply)),
+        let (written, reply) = match unmark_reply(&kept) {
+            Some((written, reply)) => (written, kept.slice_ref(reply)),
             None => (self.oldest, kept.clone()),
         };
         if written == version {
             return Ok(reply);
         }
-        if written < self.oldest {
-            return Err(format!("its version {written} is retired"));
+        if !(self.oldest..=self.newest).contains(&written) {
+            return Err(format!("it has version {written}, but this program reads {} to {}", self.oldest, self.newest));
         }
         (self.reply)(written, version.max(self.oldest), &reply)
     }
 }
 
 /// Returns `None` for a value that has no attributes, or has never changed.
-fn changed_parts<V: Value>() -> Option<PartsOf<V>> {
-    V::PARTS.filter(|_| V::VERSION > FIRST_VERSION)
+fn changed_parts<V: Value>() -> Option<CallerParts<V>> {
+    if content::<V>(V::VERSION) > FIRST_VERSION { V::caller_parts() } else { None }
+}
+
+fn content<V: Value>(version: u32) -> u32 {
+    VersionParts { inner_bits: V::INNER_VERSION_BITS }.content(version)
 }
 
 fn parts_for<V: Value>(version: u32) -> Option<PartsOf<V>> {
@@ -64,15 +93,16 @@ fn parts_for<V: Value>(version: u32) -> Option<PartsOf<V>> {
 }
 
 pub(crate) fn converter<V: Value>() -> Option<Converter> {
-    if const { V::PARTS.is_none() } {
+    if const { V::PARTS.is_none() && V::INNER_VERSION_BITS == 0 } {
         return None;
     }
     changed_parts::<V>().map(|parts| Converter {
         oldest: parts.oldest,
+        newest: content::<V>(V::VERSION),
         queries_changed: parts.query.facts().and(parts.answer.facts()).changed,
-        reply: |from, to, bytes| convert(V::PARTS.map(|parts| parts.reply), (from, to), true, bytes),
-        query: |from, to, bytes| convert(V::PARTS.map(|parts| parts.query), (from, to), false, bytes),
-        answer: |from, to, bytes| convert(V::PARTS.map(|parts| parts.answer), (from, to), true, bytes),
+        reply: |from, to, bytes| convert(V::caller_parts().map(|parts| parts.reply), (from, to), true, bytes),
+        query: |from, to, bytes| convert(V::caller_parts().map(|parts| parts.query), (from, to), false, bytes),
+        answer: |from, to, bytes| convert(V::caller_parts().map(|parts| parts.answer), (from, to), true, bytes),
     })
 }
 
@@ -124,9 +154,9 @@ pub(super) fn keep_reply<V: Value>(version: u32, reply: &V::Reply) -> Result<Byt
     let Some(parts) = changed_parts::<V>() else {
         return with_encoded(reply, kept_outcome::of_reply).map_err(|error| error.to_string());
     };
-    let version = version.max(parts.oldest);
+    let version = content::<V>(version).max(parts.oldest);
     match parts.reply.write_lossy(version, reply) {
-        Ok(bytes) => Ok(kept_outcome::of_reply(&[&REPLY_MARK[..], &version.to_le_bytes()[..], &bytes[..]].concat())),
+        Ok(bytes) => Ok(kept_outcome::of_reply(&mark_reply(version, &bytes))),
         Err(error) => {
             Err(format!("the command has run, but its reply cannot be written in version {version}: {error}"))
         }
@@ -135,17 +165,18 @@ pub(super) fn keep_reply<V: Value>(version: u32, reply: &V::Reply) -> Result<Byt
 
 /// Reads the reply to a command of `version`.
 pub(super) fn read_reply<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Reply, ConversionError> {
-    match V::PARTS {
-        Some(parts) => parts.reply.read(version.max(parts.oldest), bytes),
+    match changed_parts::<V>() {
+        Some(parts) => parts.reply.read(content::<V>(version).max(parts.oldest), bytes),
         None => Ok(decode(bytes)?),
     }
 }
 
 /// Converts the reply to a command of `version` to this program's version.
 pub(crate) fn upgrade_reply<V: Value>(version: u32, reply: Bytes) -> Result<Bytes, String> {
-    match converter::<V>() {
-        Some(converter) if version < V::VERSION => (converter.reply)(version.max(converter.oldest), V::VERSION, &reply),
-        _ => Ok(reply),
+    let (version, own) = (content::<V>(version), content::<V>(V::VERSION));
+    match (version < own).then(converter::<V>).flatten() {
+        Some(converter) => (converter.reply)(version.max(converter.oldest), own, &reply),
+        None => Ok(reply),
     }
 }
 

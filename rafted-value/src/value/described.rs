@@ -34,7 +34,7 @@ pub struct DescribedTypes {
     /// Whether a command may pass rkyv's validation, and still be unreadable. The leader then decodes each command.
     pub(crate) needs_decoding: bool,
     pub(crate) converter: Option<Converter>,
-    stores_replies: bool,
+    content_moves: bool,
 }
 
 /// The purpose of a request, which determines the types that must match.
@@ -69,13 +69,13 @@ impl DescribedTypes {
         }
         let has_foreign = record.iter().any(|(_, _, part, ty)| part == COMMAND && ty.stored().contains("Foreign"));
         let (fingerprint, needs_decoding) = (stable_hash(record.text().into_bytes()), has_foreign || oldest < version);
-        Self { record, fingerprint, oldest, version, has_parts, needs_decoding, converter: None, stores_replies: false }
+        Self { record, fingerprint, oldest, version, has_parts, needs_decoding, converter: None, content_moves: false }
     }
 
-    /// Treats replies as stored data. By default they are not, because only the process that has sent a command can
-    /// get its remembered reply, and that process is checked as a caller.
-    pub fn with_stored_replies(self) -> Self {
-        Self { stores_replies: true, ..self }
+    /// Declares that the value stores its replies, and that callers carry states and replies to other groups. So these
+    /// two types must match for every purpose.
+    pub fn with_moving_content(self) -> Self {
+        Self { content_moves: true, ..self }
     }
 
     /// Returns the types of `V`. They are described once, and kept until the process ends.
@@ -105,7 +105,9 @@ impl DescribedTypes {
 
     fn needs(&self, usage: Usage, part: &str) -> bool {
         match usage {
-            Usage::Replication => part == STATE || part == COMMAND || (part == REPLY && self.stores_replies),
+            _ if self.content_moves && (part == STATE || part == REPLY) => true,
+            // Only the sender of a command can get its remembered reply, and that process is checked as a caller.
+            Usage::Replication => part == STATE || part == COMMAND,
             Usage::Command => part == COMMAND || part == REPLY,
             Usage::Query => part == QUERY || part == ANSWER,
         }
@@ -154,7 +156,9 @@ impl DescribedTypes {
             _ => return Vec::new(),
         };
         let mut nearest = Record::default();
-        for (_, _, part, ty) in peer.iter().filter(|(_, at, part, _)| *at == theirs && *part != COMMAND) {
+        for (_, _, part, ty) in
+            peer.iter().filter(|(_, at, part, _)| *at == theirs && *part != COMMAND && *part != STATE)
+        {
             let known = self.record.iter().find(|(_, at, name, _)| *at == own && *name == part);
             if !known.is_some_and(|(.., known)| appends_variants(known, ty) || appends_variants(ty, known)) {
                 nearest.insert(SUBJECT, own, part, ty.clone());
@@ -207,6 +211,17 @@ mod tests {
 
     fn asking<Q: Wire>(version: u32) -> DescribedTypes {
         DescribedTypes::of::<(), (), (), Q, ()>(version, None)
+    }
+
+    #[test]
+    fn a_caller_needs_the_same_state_only_if_it_can_carry_it_to_another_group() {
+        let own = || DescribedTypes::of::<First, (), (), (), ()>(1, None);
+        let peer = |version| DescribedTypes::of::<Inserted, (), (), (), ()>(version, None).record;
+        for usage in [Usage::Command, Usage::Query] {
+            assert_eq!(own().compare("g", usage, peer(1)), Ok(()));
+            assert!(own().with_moving_content().compare("g", usage, peer(1)).unwrap_err().contains("Sum"));
+            assert_eq!(own().with_moving_content().compare("g", usage, peer(2)), Ok(()));
+        }
     }
 
     #[test]

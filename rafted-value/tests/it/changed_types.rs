@@ -1,9 +1,10 @@
 //! Several releases of an invoice service. Marked changes go out node by node, and unmarked ones are refused.
 
 use bytes::Bytes;
+use rafted_value::rkyv::{self, rancor, with};
 use rafted_value::{
-    CommandError, CommandId, GroupConfig, NotHappened, QueryError, Replica, StartError, Value, ValueFactory,
-    encode_command, reply_of, send_query,
+    Candidate, CommandError, CommandId, Decider, Decision, GroupConfig, HEADER_BYTES, NotHappened, QueryError, Replica,
+    Round, StartError, Value, ValueFactory, answer_fingerprint, encode_command, reply_of, send_query,
 };
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, WAIT, eventually, wall};
@@ -65,6 +66,72 @@ release!(
     |_, _| ()
 );
 
+/// A command that passes the validation with any number, but cannot be deserialized with a zero.
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+#[rkyv(crate = rafted_value::rkyv)]
+struct Amount(#[rkyv(with = NotZero)] u8);
+
+struct NotZero;
+
+impl with::ArchiveWith<u8> for NotZero {
+    type Archived = u8;
+    type Resolver = ();
+
+    fn resolve_with(number: &u8, (): (), out: rkyv::Place<u8>) {
+        out.write(*number);
+    }
+}
+
+impl<S: rancor::Fallible + ?Sized> with::SerializeWith<u8, S> for NotZero {
+    fn serialize_with(_: &u8, _: &mut S) -> Result<(), S::Error> {
+        Ok(())
+    }
+}
+
+impl<D: rancor::Fallible<Error: rancor::Source> + ?Sized> with::DeserializeWith<u8, u8, D> for NotZero {
+    fn deserialize_with(number: &u8, _: &mut D) -> Result<u8, D::Error> {
+        std::num::NonZeroU8::try_from(*number).map(u8::from).map_err(rancor::Source::new)
+    }
+}
+
+/// These programs store the same types.
+macro_rules! total {
+    ($name:ident, $query:ty, $decider:expr) => {
+        rafted_value::messages! { #[derive(Default)] struct $name { sum: u8 } }
+
+        impl Value for $name {
+            type Command = Amount;
+            type Reply = u8;
+            type Query = $query;
+            type Answer = u8;
+
+            fn command(&mut self, Amount(amount): Amount) -> u8 {
+                self.sum += amount;
+                self.sum
+            }
+
+            fn query(&self, _: $query) -> u8 {
+                self.sum
+            }
+
+            fn decider() -> Option<Box<dyn Decider<Self>>> {
+                $decider
+            }
+        }
+    };
+}
+
+total!(Total, (), None);
+total!(DecidedTotal, String, Some(Box::new(Unchanged)));
+
+struct Unchanged;
+
+impl Decider<DecidedTotal> for Unchanged {
+    fn decide(&self, round: &Round<'_, DecidedTotal>, commands: Vec<Candidate<Amount>>) {
+        commands.iter().for_each(|command| round.decided(command.place, Decision::Unchanged));
+    }
+}
+
 async fn send<V: Value>(
     cluster: &Cluster,
     command: V::Command,
@@ -114,6 +181,12 @@ async fn a_field_and_a_variant_go_out_node_by_node_and_back_with_one_attribute_e
         let local = || cluster.nodes[name].replica.read_local(|numbers: &marked::Numbers, _| numbers.clone());
         eventually("the replicas are equal", || local() == Some(marked::Numbers { last, voided: 1 })).await;
     }
+
+    let (client, began) = (cluster.client("n1").typed::<first::Numbers>(), tokio::time::Instant::now());
+    let known = client.query(GROUP, Bytes::new(), TIMEOUT).await.unwrap();
+    let watch = client.query_changed(GROUP, Bytes::new(), answer_fingerprint(&known), TIMEOUT / 10, TIMEOUT);
+    assert_eq!(watch.await, Ok(known));
+    assert!(began.elapsed() >= TIMEOUT / 10, "the watch of an old caller must wait");
     cluster.shutdown().await;
 }
 
@@ -157,6 +230,29 @@ async fn an_unreadable_command_is_never_logged_and_never_skipped() {
     cluster.stop("n1").await;
     let error = cluster.start_as("n1", ValueFactory::of::<first::Numbers>(None)).await.unwrap_err();
     assert!(matches!(error, StartError::Unreadable { .. }), "{error}");
+    assert!(error.to_string().contains("do not have the format of their version"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_bytes_from_a_caller_stop_no_group_with_or_without_a_decider() {
+    for program in [ValueFactory::of::<Total>(None), ValueFactory::of::<DecidedTotal>(None)] {
+        let mut cluster = Cluster::durable_as(&["n1"], GroupConfig::default(), program.clone()).await;
+        let open = cluster.session.open(wall(), 10 * TIMEOUT).await;
+        assert_eq!(send::<Total>(&cluster, Amount(1), Some(open.id())).await, Ok(1));
+        // The decider never sees a command with a known id.
+        for id in [None, Some(open.id())] {
+            let cut = encode_command::<Total>(&Amount(1), id, 0).unwrap().slice(..HEADER_BYTES);
+            let refused = cluster.client("n1").command(GROUP, cut, TIMEOUT).await.unwrap_err();
+            assert!(matches!(refused, CommandError::NotHappened(NotHappened::Malformed(_))), "{refused}");
+        }
+        let error = send::<Total>(&cluster, Amount(0), None).await.unwrap_err();
+        assert!(error.to_string().contains("Amount"), "{error}");
+        assert_eq!(send::<Total>(&cluster, Amount(1), None).await, Ok(2));
+        cluster.stop("n1").await;
+        cluster.start_as("n1", program).await.unwrap();
+        assert_eq!(send::<Total>(&cluster, Amount(1), None).await, Ok(3));
+        cluster.shutdown().await;
+    }
 }
 
 /// Starts a group of one node, does some work, and stops the node.
@@ -175,6 +271,15 @@ async fn run<V: Value>(site: &Site, work: impl AsyncFnOnce(&Replica<V>)) -> Resu
 
 async fn start<V: Value>(site: &Site) -> Result<(), String> {
     run::<V>(site, async |_| ()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_type_of_queries_may_change_while_all_nodes_are_stopped() {
+    let site = Site::durable();
+    run(&site, async |total: &Replica<Total>| assert_eq!(total.command(Amount(5)).await, Ok(5))).await.unwrap();
+    run(&site, async |total: &Replica<DecidedTotal>| assert_eq!(total.query(String::new()).await, Ok(5)))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]

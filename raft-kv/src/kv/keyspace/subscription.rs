@@ -25,6 +25,9 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(30);
 /// The minimum time between two reads of a journal. On a busy shard, each read thus covers many commands.
 const READ_INTERVAL: Duration = Duration::from_millis(5);
+/// Replaces that time if a wait has ended without a change. A leader with older types never waits, because it does not
+/// recognize the fingerprint of a converted answer.
+const READ_INTERVAL_WITHOUT_WAIT: Duration = Duration::from_millis(100);
 /// The pause after an error.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How often a waiting follower checks that it still has subscribers.
@@ -174,7 +177,8 @@ impl<K: KeyedValue> FollowerTask<K> {
                 match answer {
                     Ok((None, encoded)) => {
                         unchanged = Some(answer_fingerprint(&encoded));
-                        began + READ_INTERVAL
+                        let may_be_older = K::VERSIONS.is_some() && until.is_some();
+                        began + if may_be_older { READ_INTERVAL_WITHOUT_WAIT } else { READ_INTERVAL }
                     }
                     Ok((Some(page), _)) => {
                         match &page.keys {

@@ -1,22 +1,14 @@
-//! Encodes the replies that a key remembers. A reply may outlive the version of its type, so it names that version:
-//!
-//! ```text
-//!   MAGIC (12 bytes) | version u32 | archive
-//! ```
-//!
-//! A reply without this header counts as version 1. rkyv reads an archive from its end, so a program that does not know
-//! the header ignores it.
+//! Encodes the replies that a key remembers. A reply may outlive the version of its type, so a header names that
+//! version ([`mark_reply`]). A reply without this header counts as version 1.
 
 use std::sync::Arc;
 
 use rafted_value::versioned_types::FIRST_VERSION;
-use rafted_value::{Context, Wire, decode, encode_to_vec};
+use rafted_value::{Context, Wire, decode, encode_to_vec, mark_reply, unmark_reply};
 
 use crate::forms::VERSIONED_REPLIES_SINCE;
 use crate::keyed_value::KeyedValue;
 use crate::shard::version::{declared, has_format, oldest_declared, reads_schema, schema_in};
-
-const MAGIC: &[u8] = b"\xff\xfekv.reply\xfe\xff";
 
 /// Encodes a reply in the version of its command, as the replicas with an older program do.
 pub(super) fn write<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R) -> Option<Arc<[u8]>> {
@@ -26,9 +18,9 @@ pub(super) fn write<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R) ->
         None => encode_to_vec(reply).ok()?,
     };
     let has_header = !K::EXTENSION.is_built_in
-        && (schema > FIRST_VERSION || bytes.starts_with(MAGIC))
+        && (schema > FIRST_VERSION || unmark_reply(&bytes).is_some())
         && (schema > oldest || has_format(context, VERSIONED_REPLIES_SINCE));
-    Some(if has_header { [MAGIC, &schema.to_le_bytes()[..], &bytes[..]].concat().into() } else { bytes.into() })
+    Some(if has_header { mark_reply(schema, &bytes).into() } else { bytes.into() })
 }
 
 /// Returns `None` if this program cannot read the reply.
@@ -36,8 +28,7 @@ pub(super) fn read<K: KeyedValue>(bytes: &[u8]) -> Option<K::Reply> {
     if K::VERSIONS.is_none() {
         return decode(bytes).ok();
     }
-    let header = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk::<4>());
-    let schema = header.map_or(FIRST_VERSION, |schema| u32::from_le_bytes(*schema));
+    let schema = unmark_reply(bytes).map_or(FIRST_VERSION, |(schema, _)| schema);
     // An `OlderForm` does not change the type of replies.
     let schema = reads_schema::<K>(schema).then_some(schema.max(oldest_declared::<K>()))?;
     declared::<K, K::Reply>(schema).map_or_else(|| decode(bytes).ok(), |part| part.read(schema, bytes).ok())

@@ -58,6 +58,8 @@ impl KeyedValue for Stock {
         let mut next = current.cloned().unwrap_or_default();
         match change {
             Change::Own(owner) => next.owner = owner,
+            // An old command that sets a new field.
+            Change::Add(0) => next.owner += 1,
             Change::Add(add) => next.count += u64::from(add),
         }
         let reply = next.query(key, ());
@@ -135,6 +137,15 @@ fn both_programs_write_the_same_snapshot_until_a_new_command_runs() {
 }
 
 #[test]
+fn an_old_command_sets_a_new_field_only_once_the_shard_uses_its_version() {
+    let mut new = replicas().1;
+    for (in_use, owner) in [(OLD, 0), (OLD + 1, 1), (OLD + 1, 2)] {
+        new.command_in(&at(3).with_version(OLD).with_version_in_use(Some(in_use)), run("k", Change::Add(0)));
+        assert_eq!(new.value("k").map(|stock| (stock.count, stock.owner)), Some((5, owner)));
+    }
+}
+
+#[test]
 fn a_retry_gets_its_reply_in_whichever_version_it_was_remembered() {
     let mut new = replicas().1;
     new.command_in(&at(3), named(2, Change::Own(9)));
@@ -208,7 +219,7 @@ fn a_description_hides_the_private_fields_of_this_crate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_with_other_types_is_refused_and_the_shard_continues() {
+async fn a_caller_with_other_types_is_refused_and_an_older_one_is_served() {
     let world = simulated(3);
     let nodes = start_all_with(&world, || KeyedTypes::new().with::<Stock>()).await;
     let stock = nodes[0].create_keyspace::<Stock>("stock", exactly(1)).timeout(DEADLINE).await.unwrap();
@@ -216,6 +227,12 @@ async fn a_caller_with_other_types_is_refused_and_the_shard_continues() {
     let Err(KvError::NotHappened(NotHappened::Malformed(reason))) = &refused else { panic!("{refused:?}") };
     assert!(reason.contains("Change"), "{reason}");
     assert_eq!(stock.command("k", Change::Add(1)).timeout(DEADLINE).await, Ok(Count { count: 1, owner: 0 }));
+
+    let old = nodes[2].keyspace::<OldStock>("stock");
+    stock.command("k", Change::Own(9)).timeout(DEADLINE).await.unwrap();
+    assert_eq!(old.command("k", OldChange::Add(1)).timeout(DEADLINE).await, Ok(OldCount { count: 2 }));
+    assert_eq!(old.query("k", ()).timeout(DEADLINE).await, Ok(OldCount { count: 2 }));
+    assert_eq!(stock.query("k", ()).timeout(DEADLINE).await, Ok(Count { count: 2, owner: 9 }));
     stop_all(nodes).await;
 }
 

@@ -225,6 +225,7 @@ impl Shared {
         let group_requests = CommandRequests::new(hooks.is_some());
         let context = Context::new(now, index, self.factory.environment()).with_term(term);
         let context = context.with_host(&group_requests).with_version(command.schema);
+        let context = context.with_version_in_use(state.sessions.version_in_use());
         let result = state.value.command(&context, command.schema, &command.payload);
         self.check_table()?;
         let asked = group_requests.take();

@@ -50,6 +50,18 @@ async fn a_node_starts_on_a_full_disk_under_a_new_boot_number_each_time() {
 }
 
 #[tokio::test]
+async fn a_full_disk_delays_the_record_of_the_types_but_not_the_start() {
+    let disk = FaultyDisk::default();
+    let store = open(&disk);
+    for capacity in [Some(disk.used_bytes()), None] {
+        disk.set_capacity(capacity);
+        store.check_types(vec![("g".into(), crate::ValueFactory::of::<Bag>(None), Vec::new())]).await.unwrap();
+        assert_eq!(disk.open_to_read(&Path::new(DIR).join("types")).is_ok(), capacity.is_none());
+    }
+    store.close().await;
+}
+
+#[tokio::test]
 async fn leftover_files_of_a_crash_do_not_block_a_start_on_a_full_disk() {
     let disk = FaultyDisk::default();
     open(&disk).close().await;
