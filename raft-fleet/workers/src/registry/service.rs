@@ -54,7 +54,7 @@ enum TicketHolder<W: Worker> {
     Attaching(Name, Arc<Core<W>>, oneshot::Sender<Answer>),
     /// The directory has called itself. The value is the ID of the call.
     Own(u64),
-    Elsewhere(Incoming),
+    Elsewhere(Box<Incoming>),
 }
 
 pub(super) struct Service<W: Worker> {
@@ -223,7 +223,7 @@ impl<W: MovableWorker> Service<W> {
     fn asked(&mut self, QueuedCall { directory_call, incoming, .. }: QueuedCall) {
         let DirectoryCall { from, clock, call } = directory_call;
         self.registry.directory.lock().nodes.advance_clock(clock);
-        let ticket = self.ticket(TicketHolder::Elsewhere(incoming));
+        let ticket = self.ticket(TicketHolder::Elsewhere(Box::new(incoming)));
         self.events.push_back(Event::Called { ticket, from, call });
     }
 
