@@ -145,9 +145,12 @@ impl<'a> Walk<'a> {
             let is_struct = |ty: &DescribedType| ty.variants.first().is_some_and(|first| first.name.is_empty());
             return self.then.types.get(then).map(is_struct) == self.now.types.get(now).map(is_struct);
         }
-        // A type that was opaque may be declared now, or have another name.
+        // An opaque type may get another name, or be declared. In a field, both at once suggest another type.
         let is_own = |ty: &Expression| ty.is_opaque() || ty.index().is_some();
-        (is_own(then) && is_own(now) || then.plain_name() == now.plain_name())
+        let is_root = self.seen.is_empty();
+        let is_same_name = || self.then.named(then.clone()).name == self.now.named(now.clone()).name;
+        let may_be_same = || is_root || then.is_opaque() == now.is_opaque() || is_same_name();
+        (is_own(then) && is_own(now) && may_be_same() || then.plain_name() == now.plain_name())
             && then.opaque_size().zip(now.opaque_size()).is_none_or(|(then, now)| then == now)
             && (then.bracket, then.arguments.len()) == (now.bracket, now.arguments.len())
             && then.arguments.iter().zip(&now.arguments).all(|(then, now)| self.matches(then, now, pairs))
@@ -214,7 +217,9 @@ impl<'a> Walk<'a> {
             (|name: &N| format!("{path}::{}", name.as_ref()), |at: usize| then[at].as_ref().to_owned());
         let (mut pairs, mut added) = (Vec::new(), Vec::new());
         for (at, name) in now.iter().enumerate() {
-            match then.iter().position(|old| old == name) {
+            // A name may repeat, because a renamed member is described by its first name.
+            let repeats = now[..at].iter().filter(|earlier| *earlier == name).count();
+            match (0..then.len()).filter(|old| then[*old] == *name).nth(repeats) {
                 Some(old) => pairs.push((old, at)),
                 None if then.len() == now.len() && !now.contains(&then[at]) && is_alike(self, at, at) => {
                     self.add(&member(name), Change::Renamed(former(at)));

@@ -43,6 +43,10 @@ differences! {
         false, "`B::0` was `u8`";
     opaque_and_larger: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); #[unversioned] pub struct B(u16); },
         false, "`A::0` was 1 bytes long, and is 2 bytes long";
+    former_name_used_again: { pub struct A { a: u8 } } => { pub struct A { #[was("a")] b: u8, a: u8 } },
+        false, "`A::a` is new";
+    now_opaque: { pub struct A(B); pub struct B(u8); } => { pub struct A(C); #[unversioned] pub struct C(u64); },
+        false, "`A::0` was `B`, and is `C`";
     declared_later: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); pub struct B(u8); },
         true, "`Vec<A>` is declared with other types";
 }
