@@ -13,7 +13,7 @@ use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::Error;
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
-use rkyv::with::{ArchiveWith, AsBox, AsVec, DeserializeWith, Identity, Map, SerializeWith, Skip};
+use rkyv::with::{ArchiveWith, AsBox, AsVec, DeserializeWith, Identity, Map, Niche, SerializeWith, Skip};
 
 use crate::layout::{ConversionError, Cursor, Layout};
 use crate::reader::Reader;
@@ -88,6 +88,38 @@ impl<T, W: StoredAs<T>> StoredAs<Vec<T>> for Map<W> {
 
     fn load(list: Self::Stored) -> Vec<T> {
         list.into_iter().map(W::load).collect()
+    }
+}
+
+impl<T: Versioned> StoredAs<Option<Box<T>>> for Niche {
+    type Stored = Niched<T>;
+
+    fn store(option: &Option<Box<T>>) -> impl Borrow<Niched<T>> {
+        Niched(option.clone())
+    }
+
+    fn load(stored: Niched<T>) -> Option<Box<T>> {
+        stored.0
+    }
+}
+
+/// A pointer that may have no target.
+#[derive(Clone, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Niched<T>(#[rkyv(with = Niche)] Option<Box<T>>);
+
+impl<T: Versioned> Versioned for Niched<T> {
+    const FACTS: Facts = T::FACTS;
+
+    fn describe(types: &mut Types) -> String {
+        Option::<Box<T>>::describe(types)
+    }
+
+    fn read_former(reader: &mut Reader<'_>, at: usize) -> Result<Self, ConversionError> {
+        reader.optional_pointer(&mut Cursor(at))?.map(|_| Box::read_former(reader, at)).transpose().map(Self)
+    }
+
+    fn write_former(&self, writer: &mut Writer<'_>) -> Result<Inline, ConversionError> {
+        self.0.as_ref().map_or(Ok(Inline::pointer(None)), |content| Box::write_former(content, writer))
     }
 }
 

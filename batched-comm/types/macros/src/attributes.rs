@@ -112,6 +112,12 @@ pub fn has_word(attributes: &[Attribute], name: &str, word: &str) -> bool {
     named(attributes, name).iter().any(|attribute| mentions(attribute.meta.to_token_stream(), &|one| one == word))
 }
 
+/// Whether `#[rkyv]` has this option. Unlike [`has_word`], this skips nested lists, such as bounds.
+pub fn has_rkyv_option(attributes: &[Attribute], option: &str) -> bool {
+    let lists = named(attributes, "rkyv").into_iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    lists.flat_map(|list| list.tokens.clone()).any(|token| token.to_string() == option)
+}
+
 /// Returns the wrapper from `#[rkyv(with = ..)]`.
 pub fn wrapper(attributes: &[Attribute]) -> syn::Result<Option<Type>> {
     let mut wrapper = None;

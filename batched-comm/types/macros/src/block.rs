@@ -38,6 +38,10 @@ impl Parse for Block {
 }
 
 impl Block {
+    pub fn is_plain(&self) -> bool {
+        self.mode == "plain"
+    }
+
     pub fn is_strict(&self) -> bool {
         self.mode == "strict"
     }
@@ -52,7 +56,7 @@ impl Block {
     }
 
     pub fn generation(&self) -> u8 {
-        if self.mode == "plain" { LAST_GENERATION } else { 0 }
+        if self.is_plain() { LAST_GENERATION } else { 0 }
     }
 
     pub fn field_generation(&self, era: &Era) -> u8 {

@@ -6,7 +6,7 @@ use quote::{ToTokens as _, format_ident, quote, quote_spanned};
 use syn::Member;
 use syn::spanned::Spanned as _;
 
-use crate::attributes::{NEVER, has_word, named};
+use crate::attributes::{FIRST, NEVER, has_word, named};
 use crate::block::Block;
 use crate::declaration::is_simple;
 use crate::item::{Era, Field, Item, Variant};
@@ -14,7 +14,7 @@ use crate::tokens::{text, walk};
 
 pub fn implement(block: &Block, item: &Item) -> TokenStream {
     let (path, name, shown, is_enum) = (&block.path, item.name(), item.shown_name(), item.is_enum);
-    let (conditions, number, generation) = (named(&item.written.attrs, "cfg"), block.number(), block.generation());
+    let (attributes, number, generation) = (item.generated_attributes(), block.number(), block.generation());
     let variants =
         Vec::from_iter(item.variants.iter().enumerate().map(|(index, variant)| Code { block, item, variant, index }));
     let (formats, defaults, shapes) =
@@ -22,9 +22,33 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
     let (reads, writes, facts) =
         (variants.iter().map(Code::read), variants.iter().map(Code::write), facts(block, item, false));
     let describe = if item.is_transparent { quote!(content) } else { quote!(declare) };
+    let conversions = (!item.may_shift_fields()).then(|| {
+        quote! {
+            #[inline]
+            fn read_former(__reader: &mut #path::Reader<'_>, __at: usize) -> __Result<Self, __Error> {
+                let (__version, __fields) = (__reader.version(), &mut __generated::Cursor(__at));
+                match __reader.variant(&__SHAPE, __fields)? {
+                    #(#reads)*
+                    _ => __Result::Err(__reader.unknown_variant(#shown)),
+                }
+            }
+
+            #[inline]
+            fn write_former(&self, __writer: &mut #path::Writer<'_>) -> __Result<#path::Inline, __Error> {
+                let __version = __writer.version();
+                match *self { #(#writes)* }
+            }
+        }
+    });
+    let check = conversions.is_none().then(|| {
+        let message = format!("`{shown}` contains a changed type, so its unnamed fields cannot have `cfg`: remove it");
+        quote!(::core::assert!(<#name as __Versioned>::FACTS.changed == #path::FIRST_VERSION, #message);)
+    });
+    // The expressions in the user's attributes may cause these warnings.
+    let allowed = (item.replaced() > FIRST).then(|| quote!(deprecated, unreachable_code, unused_variables));
     quote! {
-        #(#conditions)*
-        #[allow(clippy::all, clippy::pedantic, deprecated, non_snake_case, unreachable_code, unused_imports, unused_variables)]
+        #attributes
+        #[allow(clippy::all, clippy::pedantic, #allowed)]
         const _: () = {
             use ::core::result::Result as __Result;
             use #path::generated::{self as __generated, FieldFormat as __FieldFormat, Unknown as _};
@@ -32,6 +56,7 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
 
             #(#formats)*
             #(#defaults)*
+            #check
 
             static __SHAPE: __generated::Shape = __generated::Shape {
                 name: #shown,
@@ -53,20 +78,7 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
                 #[inline]
                 fn former_layout(__version: u32) -> #path::Layout { __SHAPE.layout(__version) }
 
-                #[inline]
-                fn read_former(__reader: &mut #path::Reader<'_>, __at: usize) -> __Result<Self, __Error> {
-                    let (__version, __fields) = (__reader.version(), &mut __generated::Cursor(__at));
-                    match __reader.variant(&__SHAPE, __fields)? {
-                        #(#reads)*
-                        _ => __Result::Err(__reader.unknown_variant(#shown)),
-                    }
-                }
-
-                #[inline]
-                fn write_former(&self, __writer: &mut #path::Writer<'_>) -> __Result<#path::Inline, __Error> {
-                    let __version = __writer.version();
-                    match *self { #(#writes)* }
-                }
+                #conversions
             }
         };
     }
@@ -83,6 +95,10 @@ fn facts(block: &Block, item: &Item, is_in_cycle: bool) -> TokenStream {
         let add =
             |ty: TokenStream| quote!(#(#conditions)* let __facts = __facts.and(<__generated::Probe<#ty>>::FACTS););
         for era @ Era { ty, .. } in field.eras().filter(|era| !era.is_foreign && !is_simple(&era.ty)) {
+            // A skipped field may end a cycle through another block. Only earlier releases have described it.
+            if block.is_plain() && era.is_skipped() {
+                continue;
+            }
             // The user's `omit_bounds` may end a cycle through another block.
             let may_hide_cycle = has_word(&field.attributes, "rkyv", "omit_bounds");
             if !is_in_cycle && !may_hide_cycle && !block.is_recursive(item, era) {
@@ -184,7 +200,7 @@ impl Code<'_> {
                 .as_ref()
                 .map_or(quote_spanned!(ty.span()=> ::core::default::Default::default()), |value| quote!(#value));
             let value = steps(field).fold(first, |value, (_, up, _)| quote!((#up)(#value)));
-            quote!(impl #name { #[doc(hidden)] fn #function() -> #ty { #value } })
+            quote!(impl #name { #[doc(hidden)] #[allow(non_snake_case)] fn #function() -> #ty { #value } })
         };
         self.variant.fields.iter().filter(|field| self.default(field).is_some()).map(declare).collect()
     }

@@ -16,18 +16,21 @@ use crate::tokens::{local_names, text};
 
 /// Returns the checks whose errors are more helpful than rkyv's. They precede all other output.
 pub fn checks(block: &Block, item: &Item) -> TokenStream {
-    let (path, conditions) = (&block.path, named(&item.written.attrs, "cfg"));
+    let (path, attributes) = (&block.path, item.generated_attributes());
     let is_checked =
         |attributes: &[Attribute]| item.has_versions && !block.is_strict() && named(attributes, "cfg").is_empty();
     let variants = item.variants.iter().filter(|variant| is_checked(&variant.attributes));
     let fields = variants.flat_map(|variant| &variant.fields).filter(|field| is_checked(&field.attributes));
     let check = |era: &Era| {
         let (ty, is_foreign) = (&era.ty, era.is_foreign);
-        let name =
-            if is_foreign { quote_spanned!(ty.span()=> ForeignType) } else { quote_spanned!(ty.span()=> Storable) };
+        let name = if is_foreign { quote!(ForeignType) } else { quote!(Storable) };
         let serde = is_foreign.then(|| quote!(#path::require_serde!();));
-        let bound = quote_spanned!(ty.span()=> #ty: #name);
-        quote!(#(#conditions)* const _: () = { #serde use #path::generated::#name; #[allow(dead_code)] fn check() where #bound {} };)
+        let bound = quote_spanned!(ty.span()=> #ty: __Bound);
+        quote!(#attributes const _: () = {
+            #serde
+            use #path::generated::#name as __Bound;
+            fn _check() where #bound {}
+        };)
     };
     fields.flat_map(Field::eras).filter(|era| era.wrapper.is_none() && !is_simple(&era.ty)).map(check).collect()
 }
@@ -129,7 +132,6 @@ fn added_wrapper(block: &Block, item: &Item, variant: &Variant, field: &Field) -
         Some(block.wrapper(&field.present))
     } else if field.checks_sizes() && is_concrete {
         Some(quote!(#path::generated::Checked<{
-            #[allow(unused_imports)]
             use #path::generated::Unknown as _;
             <#path::generated::Probe<#ty>>::IS_KNOWN
         }>))
@@ -140,7 +142,7 @@ fn added_wrapper(block: &Block, item: &Item, variant: &Variant, field: &Field) -
 
 /// Implements rkyv's `Serialize` without bounds on the fields. It fails for a removed variant.
 fn serialize(block: &Block, item: &Item) -> TokenStream {
-    let (path, name, conditions) = (&block.path, item.name(), named(&item.written.attrs, "cfg"));
+    let (path, name, attributes) = (&block.path, item.name(), item.generated_attributes());
     let rkyv = quote!(#path::rkyv);
     let arms = item.variants.iter().filter(|variant| variant.becomes.is_none()).map(|variant| {
         let (suffix, shown, until) = (variant.suffix(), item.shown_path(variant), variant.until);
@@ -156,8 +158,8 @@ fn serialize(block: &Block, item: &Item) -> TokenStream {
         quote!(#pattern => ::core::result::Result::Ok(__Resolver #suffix { #(#resolvers),* }))
     });
     quote! {
-        #(#conditions)*
-        #[allow(clippy::all, deprecated)]
+        #attributes
+        #[allow(clippy::all)]
         impl<__S> #rkyv::Serialize<__S> for #name
         where
             __S: #rkyv::rancor::Fallible + #rkyv::ser::Writer + #rkyv::ser::Allocator + #rkyv::ser::Sharing + ?Sized,

@@ -4,8 +4,8 @@ use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote};
 use syn::{Attribute, Data, DeriveInput, Error, Expr, Fields, Member, Type, parse_quote};
 
-use crate::attributes::{FIRST, Mark, NEVER, has_word, named, take, take_former_names, wrapper};
-use crate::tokens::{local_names, text, walk};
+use crate::attributes::{FIRST, Mark, NEVER, has_rkyv_option, has_word, named, take, take_former_names, wrapper};
+use crate::tokens::{local_names, mentions, text, walk};
 
 pub struct Item {
     /// The type as the user wrote it, but without this macro's attributes.
@@ -85,7 +85,7 @@ impl Item {
         let mut item = Self { is_enum, is_key, is_transparent, has_versions: false, written, variants };
         // The format of these types depends on more than their declaration.
         let is_opaque = !item.written.generics.params.is_empty()
-            || ["remote", "as"].iter().any(|option| has_word(&item.written.attrs, "rkyv", option))
+            || ["remote", "as"].iter().any(|option| has_rkyv_option(&item.written.attrs, option))
             || item.fields().any(|field| has_word(&field.attributes, "cfg_attr", "rkyv"));
         item.has_versions = !is_opaque && !is_unversioned;
         item.check(is_opaque).map_err(|message| Error::new(item.name().span(), message))?;
@@ -136,6 +136,19 @@ impl Item {
 
     pub fn keeps_removed_variant(&self) -> bool {
         self.variants.iter().any(|variant| variant.until != NEVER && variant.becomes.is_none())
+    }
+
+    /// Whether `cfg` may change the number of an unnamed field, so that generated code cannot name the field.
+    pub fn may_shift_fields(&self) -> bool {
+        let mut before_last = self.variants.iter().flat_map(|variant| variant.fields.iter().rev().skip(1));
+        before_last.any(|one| matches!(one.member, Member::Unnamed(_)) && !named(&one.attributes, "cfg").is_empty())
+    }
+
+    /// The attributes for generated items. A lint is allowed only where needed, because the user may forbid it.
+    pub fn generated_attributes(&self) -> TokenStream {
+        let (written, conditions) = (&self.written, named(&self.written.attrs, "cfg"));
+        let allowed = mentions(quote!(#written), &|word| word == "deprecated").then(|| quote!(#[allow(deprecated)]));
+        quote!(#(#conditions)* #allowed)
     }
 
     /// The name for messages. Generated types begin with underscores.
@@ -266,6 +279,13 @@ impl Field {
         let ways = ways.map(|list| text(list.tokens.clone()));
         let ways = ways.filter_map(|settings| Some(settings[settings.find("with=")?..].to_owned()));
         ways.fold(name, |name, way| format!("{name} {way}"))
+    }
+}
+
+impl Era {
+    pub fn is_skipped(&self) -> bool {
+        let Some(Type::Path(wrapper)) = &self.wrapper else { return false };
+        wrapper.path.segments.last().is_some_and(|last| last.ident == "Skip")
     }
 }
 

@@ -2,6 +2,7 @@
 #![allow(missing_docs, dead_code, clippy::unwrap_used)]
 
 mod attributes;
+mod declarations;
 mod descriptions;
 mod fields;
 mod same_bytes;
