@@ -13,7 +13,7 @@
 use std::any::type_name;
 
 use rkyv::util::AlignedVec;
-use versioned_types::{ConversionError, Wire};
+use versioned_types::{ConversionError, FIRST_VERSION, Wire};
 
 use crate::error::{DecodeError, EncodeError};
 use crate::format::{Format, Label};
@@ -197,6 +197,22 @@ pub(crate) fn archive<'a>(
     };
     let chosen = own.accept(sender, from).and_then(|agreement| choose_copy(&agreement.read_as, body));
     chosen.inspect_err(|reason| own.warn_of_refusal(from, reason))
+}
+
+/// If a body has copies, returns the oldest one, because plain bytes count as the oldest version. If that copy is
+/// missing, this logs the reason, and returns empty bytes.
+pub(crate) fn oldest_copy<'a>((body, label): (&'a [u8], &Label), from: &NodeName) -> Option<&'a [u8]> {
+    if !label.announced()?.has_copies() {
+        return None;
+    }
+    match choose_copy(&[Some(FIRST_VERSION), None], body) {
+        Ok((_, archive)) => Some(archive),
+        Err(reason) => {
+            let reason = format!("`Incoming::body` has only the oldest version, unlike `decode`, and {reason}");
+            Format::plain::<Vec<u8>>().warn_of_refusal(from, &reason);
+            Some(&body[..0])
+        }
+    }
 }
 
 /// Decodes a result of [`archive`].

@@ -47,6 +47,7 @@ pub(crate) struct Announced {
     pub(crate) text: String,
     /// A format of this process that has the same text.
     same: OnceLock<&'static Format>,
+    has_copies: OnceLock<bool>,
     /// The results of comparisons, each with the index of the receiver's format.
     verdicts: Mutex<Vec<(usize, Verdict)>>,
 }
@@ -185,7 +186,12 @@ impl Format {
 
 impl Announced {
     pub(crate) fn new(text: String) -> Announced {
-        Announced { text, same: OnceLock::new(), verdicts: Mutex::default() }
+        Announced { text, same: OnceLock::new(), has_copies: OnceLock::new(), verdicts: Mutex::default() }
+    }
+
+    /// Whether the sender sends the type in more than one version.
+    pub(crate) fn has_copies(&self) -> bool {
+        *self.has_copies.get_or_init(|| Outline::parse(&self.text).is_some_and(|outline| outline.versions.len() > 1))
     }
 
     pub(crate) fn is_carried(&self) -> bool {

@@ -153,10 +153,11 @@ pub struct Incoming {
 
 impl Incoming {
     /// The bytes of the message. They are 16-byte aligned. The sender's type is not checked, so use
-    /// [`Incoming::decode`] or [`Incoming::access`] for a [`Message`].
+    /// [`Incoming::decode`] or [`Incoming::access`] for a [`Message`]. If the sender has several
+    /// [versions](crate#changing-a-message), you get the oldest one, or no bytes if it cannot hold the value.
     pub fn body(&self) -> &[u8] {
         self.reply.iter().for_each(ReplyHandle::note_read);
-        &self.body
+        content::oldest_copy((&self.body[..], &self.label), &self.from).unwrap_or(&self.body[..])
     }
 
     /// The time at which the message arrived at this node. A receiver with a backlog can use this time to skip messages
@@ -297,7 +298,13 @@ impl Incoming {
     /// Splits the message into its sender, type number, body and reply handle. Only a call has a reply handle.
     pub fn into_parts(self) -> (NodeName, u32, Body, Option<ReplyHandle>) {
         self.reply.iter().for_each(ReplyHandle::note_read);
-        (self.from, self.type_number, self.body, self.reply)
+        let oldest = content::oldest_copy((&self.body[..], &self.label), &self.from).map(Body::copy_from);
+        (self.from, self.type_number, oldest.unwrap_or(self.body), self.reply)
+    }
+
+    /// Like [`Incoming::into_parts`], but drops the body.
+    pub(crate) fn without_body(self) -> (NodeName, u32, Option<ReplyHandle>) {
+        (self.from, self.type_number, self.reply)
     }
 }
 

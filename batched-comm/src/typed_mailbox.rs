@@ -59,7 +59,7 @@ impl<M: Message> TypedMailbox<M> {
 
     fn decode_or_refuse(&mut self, incoming: Incoming) -> Option<(NodeName, M, Reply<M>)> {
         let decoded = incoming.decode();
-        let (from, type_number, _, handle) = incoming.into_parts();
+        let (from, type_number, handle) = incoming.without_body();
         match decoded {
             Ok(message) => Some((from, message, Reply { handle, request: PhantomData })),
             Err(error) => {

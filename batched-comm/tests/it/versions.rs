@@ -156,3 +156,17 @@ async fn a_call_that_was_read_as_another_type_may_have_been_handled() {
     let ((), result) = tokio::join!(serve, a.call(&to, &OLD, DEADLINE));
     assert!(matches!(result, Err(CallError::Unanswered { .. })), "{result:?}");
 }
+
+#[tokio::test]
+async fn forwarded_bytes_have_the_oldest_version_or_are_refused() {
+    let (a, b) = pair().await;
+    let (mut mailbox, to) = (b.mailbox("pay", 10).unwrap(), at(&b, "pay"));
+    for (fee, expected) in [(0, Some(NEW)), (3, None)] {
+        a.send(&to, &new::Pay { fee, ..NEW }).await.unwrap();
+        let incoming = soon("the message", mailbox.recv()).await.unwrap();
+        let bytes = incoming.body().to_vec();
+        assert_eq!(incoming.into_parts().2.to_vec(), bytes);
+        b.send_bytes(&to, 2, &bytes).await.unwrap();
+        assert_eq!(soon("the forwarded message", mailbox.recv()).await.unwrap().decode::<new::Pay>().ok(), expected);
+    }
+}
