@@ -115,6 +115,10 @@ impl Outline {
                 }
                 let differences = ours.differences(theirs);
                 let is_harmless = differences.iter().all(Difference::is_harmless);
+                // Carried values have no conversions, so this is their only way to change during an upgrade.
+                if !is_harmless && self.basis == Basis::Carried && ours.differs_only_in_last_variants(theirs) {
+                    continue;
+                }
                 let explained = self.explain(sender, [differences, theirs.differences(ours)], is_harmless);
                 if !is_harmless {
                     return Err(explained);

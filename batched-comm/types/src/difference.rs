@@ -88,6 +88,25 @@ impl fmt::Display for Difference {
 impl Description {
     /// Returns how `now` differs from this earlier description. The result is empty if [`Self::is_same`] holds.
     pub fn differences(&self, now: &Self) -> Vec<Difference> {
+        self.compare(now, false)
+    }
+
+    /// Whether the only harmful differences are variants at the end of enums, which leave the layout unchanged. Then
+    /// each type reads the other's values correctly, and decoding an unknown variant fails.
+    #[doc(hidden)]
+    pub fn differs_only_in_last_variants(&self, other: &Self) -> bool {
+        self.compare(other, true).iter().all(Difference::is_harmless)
+    }
+
+    /// Whether `ty` is the whole value, and no part of it. Then it has the size of this description.
+    fn is_only_root(&self, ty: &DescribedType) -> bool {
+        let mut fields = self.types.iter().flat_map(|one| &one.variants).flat_map(|one| &one.fields);
+        self.root == "#0"
+            && self.types.first().is_some_and(|first| std::ptr::eq(first, ty))
+            && fields.all(|field| !field.1.contains("#0"))
+    }
+
+    fn compare(&self, now: &Self, skips_last_variants: bool) -> Vec<Difference> {
         if self.is_same(now) {
             return Vec::new();
         }
@@ -97,7 +116,8 @@ impl Description {
             walk.add(&name, Change::Other(format!("`{}`", self.name()), format!("`{name}`")));
         }
         while let Some((then, now)) = walk.left.pop_front() {
-            walk.types(then, now);
+            let common = if skips_last_variants { walk.common_variants(then, now) } else { None };
+            walk.types(then, now, common.unwrap_or(usize::MAX));
         }
         if self.size != now.size && walk.found.iter().all(Difference::is_harmless) {
             walk.add(&name, resized(self.size, now.size));
@@ -156,8 +176,24 @@ impl<'a> Walk<'a> {
             && then.arguments.iter().zip(&now.arguments).all(|(then, now)| self.matches(then, now, pairs))
     }
 
-    fn types(&mut self, then: &'a DescribedType, now: &'a DescribedType) {
-        let names = |ty: &'a DescribedType| Vec::from_iter(ty.variants.iter().map(|one| split(&one.name, " ").0));
+    /// If one enum continues the other, and certainly has its layout, returns the number of their common variants.
+    fn common_variants(&self, then: &'a DescribedType, now: &'a DescribedType) -> Option<usize> {
+        let (short, long) = if then.variants.len() < now.variants.len() { (then, now) } else { (now, then) };
+        let (common, further) = long.variants.split_at(short.variants.len());
+        // A variant needs no more room than one that begins with the same types.
+        let fits = |new: &DescribedVariant| {
+            let types = Vec::from_iter(new.fields.iter().map(|field| &field.1));
+            common.iter().any(|old| Vec::from_iter(old.fields.iter().take(types.len()).map(|field| &field.1)) == types)
+        };
+        let is_continued = common.iter().zip(&short.variants).all(|(one, other)| one.name == other.name);
+        let is_root = self.then.is_only_root(then) && self.now.is_only_root(now);
+        (is_continued && (is_root || further.iter().all(fits))).then_some(common.len())
+    }
+
+    /// Compares the first `count` variants.
+    fn types(&mut self, then: &'a DescribedType, now: &'a DescribedType, count: usize) {
+        let names =
+            |ty: &'a DescribedType| Vec::from_iter(ty.variants.iter().take(count).map(|one| split(&one.name, " ").0));
         let is_alike =
             |_: &Self, old: usize, new: usize| then.variants[old].fields.len() == now.variants[new].fields.len();
         for (old, new) in self.pair(&now.name, &names(then), &names(now), is_alike) {

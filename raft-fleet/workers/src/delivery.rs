@@ -9,24 +9,18 @@ use crate::wire::read;
 use crate::worker::Worker;
 use crate::worker::core::Delivered;
 
-/// The types on which the nodes of a group must agree. The reply is among them, so that a request is refused before it
-/// has any effect.
-pub(crate) fn group_types<W: Worker<Message: Wire, Reply: Wire>>() -> &'static Format {
+/// The types on which a sender and a worker must agree. The reply is among them, so that a request is refused before
+/// it has any effect.
+pub(crate) fn message_types<W: Worker<Message: Wire, Reply: Wire>>() -> &'static Format {
     Format::carried::<(W::Message, W::Reply)>(|| {
         vec![("message", describe::<W::Message>()), ("reply", describe::<W::Reply>())]
     })
 }
 
-/// The types on which the nodes of a registry must agree.
-pub(crate) fn registry_types<W: Worker<Args: Wire, Message: Wire, Reply: Wire, State: Wire>>() -> &'static Format {
-    Format::carried::<(W::Args, W::Message, W::Reply, W::State)>(|| {
-        vec![
-            ("arguments", describe::<W::Args>()),
-            ("message", describe::<W::Message>()),
-            ("reply", describe::<W::Reply>()),
-            ("state", describe::<W::State>()),
-        ]
-    })
+/// The types on which the nodes of a registry must agree, because they pass them on with the names. Messages are
+/// compared separately, so that nodes with different messages still agree on the worker of each name.
+pub(crate) fn registry_types<W: Worker<Args: Wire, State: Wire>>() -> &'static Format {
+    Format::carried::<W>(|| vec![("arguments", describe::<W::Args>()), ("state", describe::<W::State>())])
 }
 
 /// Returns the error for a message that could not be sent to another node, or that the other node could not decode.

@@ -78,3 +78,25 @@ fn a_shared_type_is_reported_once_with_a_number_for_all_its_users() {
     let conflicts = Vec::from_iter(program.conflicts_with(&recorded).iter().map(ToString::to_string));
     assert_eq!(conflicts, ["`Line::at` is new. Write `#[since(5)]` before `at`"]);
 }
+
+#[test]
+fn a_last_variant_is_tolerated_only_if_the_layout_stays() {
+    let described = |root: &str, variants: &str| {
+        let variants = variants.replace(' ', "\n\t\t").replace(':', "\n\t\t\t\t");
+        Description::parse(&format!("{root}\n\tOrder\n\t\t{variants}\n")).unwrap()
+    };
+    let (whole, list) = ("8\t#0", "8\tVec<#0>");
+    for (old_root, new_root, variants, expected) in [
+        (whole, whole, "A:u32 B C:i16", true),
+        (whole, "16\t#0", "A:u32 B C:u64", false),
+        (whole, whole, "A:u32 C B", false),
+        (whole, whole, "A:i32 B C", false),
+        (list, list, "A:u32 B C D:u32", true),
+        (list, list, "A:u32 B C:u64", false),
+        (list, list, "A:u32 B C:u32:u32", false),
+    ] {
+        let (old, new) = (described(old_root, "A:u32 B"), described(new_root, variants));
+        let found = [old.differs_only_in_last_variants(&new), new.differs_only_in_last_variants(&old)];
+        assert_eq!(found, [expected; 2], "{variants}");
+    }
+}

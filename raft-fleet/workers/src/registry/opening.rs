@@ -35,8 +35,8 @@ const MAILBOX_CAPACITY: usize = 65_536;
 /// waits because the other node may have stopped already, although the cluster still lists it as active. In that case,
 /// the cluster soon updates its list, and the stopped node's definition no longer counts.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a joining node waits for the other nodes to compare its types with theirs. A node that answers too late
-/// still refuses each message with other types.
+/// How long a joining node waits for a disconnected node to compare their types. A connected node gets
+/// [`AGREEMENT_TIMEOUT`]. If a difference is missed, the nodes refuse each other's calls, as in a partition.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a node cannot take part in a registry.
@@ -76,7 +76,7 @@ pub enum RegistryError {
         /// The name of the other node.
         node: String,
     },
-    /// The worker's types have other fields or variants on another node, so the nodes would misread each other's data.
+    /// The worker's `Args` or `State` differ on another node, so the nodes would misread each other's data.
     #[error("cannot open the registry {name:?}: {difference}. Undo the change, or use a new name for the registry")]
     OtherTypes {
         /// The name of the registry.
@@ -89,7 +89,7 @@ pub enum RegistryError {
 impl Workers {
     /// Returns a builder that joins a registry when you await it. From then on, this node can use the registry's names,
     /// and runs its share of the workers. All nodes that take part must use the same registry name, kind of worker, and
-    /// consistency mode. If you change the worker's associated types, such as its `Message`, use a new registry name.
+    /// consistency mode. Most [changes of the worker's types](crate#changing-a-workers-types) need a new registry name.
     ///
     /// ```no_run
     /// # use std::sync::Arc;
@@ -274,7 +274,9 @@ async fn compare_types<W: MovableWorker>(registry: &Arc<RegistryNode<W>>) -> Res
             && let Ok(node) = listed.info.name.parse()
         {
             let (registry, to) = (registry.clone(), Address { node, mailbox: registry.mailbox.clone() });
-            calls.spawn(async move { registry.call_node(&to, &CompareTypes, COMPARISON_TIMEOUT).await });
+            let process = ProcessId { node_id: listed.info.node_id, boot: listed.info.boot };
+            let within = if registry.address(process).is_some() { AGREEMENT_TIMEOUT } else { COMPARISON_TIMEOUT };
+            calls.spawn(async move { registry.call_node(&to, &CompareTypes, within).await });
         }
     }
     while let Some(answer) = calls.join_next().await {

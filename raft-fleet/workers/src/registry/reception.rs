@@ -12,6 +12,7 @@ use super::messages::{
 };
 use super::registry_node::{MovableWorker, RegistryNode};
 use super::remote_handle::forward;
+use crate::delivery::message_types;
 use crate::names::call::Answer;
 use crate::wire::read;
 use crate::worker::core::spawn;
@@ -44,7 +45,9 @@ pub(super) async fn receive<W: MovableWorker>(
     while mailbox.recv_many(&mut received, MAX_BATCH).await > 0 {
         // Ignore messages from clients (peers that are not nodes), because they have no directory and run no workers.
         for incoming in received.drain(..).filter(|incoming| !incoming.from.is_client()) {
-            if let Err(difference) = incoming.check_carried(registry.settings.types) {
+            let is_for_worker = incoming.type_number == MessageByName::TYPE;
+            let types = if is_for_worker { message_types::<W>() } else { registry.settings.types };
+            if let Err(difference) = incoming.check_carried(types) {
                 // The sender of a call gets the difference when the call is dropped.
                 if !incoming.is_call() {
                     registry.context.undelivered::<W::Message>(W::KIND, difference, None);

@@ -91,7 +91,7 @@ pub(crate) struct RegistrySettings {
     /// The registry's mode, its kind of worker, and a fingerprint of the worker's types. This text must be the same on
     /// all nodes. Otherwise they could run two workers under one name, or misread each other's messages.
     pub(crate) definition: String,
-    /// The structure of the worker's types, which the definition omits. Each message to another node refers to it.
+    /// The structure of the worker's arguments and state, which the definition omits.
     pub(crate) types: &'static Format,
     /// Whether this node may run workers, that is, whether [`Nodes`](super::Nodes) selects it.
     pub(crate) may_serve: bool,
@@ -302,7 +302,7 @@ impl<W: Worker> RegistryNode<W> {
             .then(|| Address { node, mailbox: self.mailbox.clone() })
     }
 
-    /// Calls the registry on another node, which refuses the call if its worker has other types.
+    /// Calls the registry on another node, which refuses the call if its `Args` or `State` differ.
     pub(super) async fn call_node<R: Request>(
         &self,
         to: &Address,

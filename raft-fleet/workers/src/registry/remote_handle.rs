@@ -13,7 +13,7 @@ use super::messages::MessageByName;
 use super::registry_node::{MovableWorker, NoAnswer, PAUSE, RegistryNode};
 use crate::ask::{Route, deliver_here};
 use crate::config::{DEFAULT_TIMEOUT, MAX_WAIT};
-use crate::delivery::{outcome, unreachable};
+use crate::delivery::{message_types, outcome, unreachable};
 use crate::error::{AskError, NotHappened, TellError, UnknownOutcome};
 use crate::names::call::{Answer, Call};
 use crate::names::run::{Name, ProcessId, Run};
@@ -72,7 +72,7 @@ impl<W: MovableWorker> ByName<W> {
             Ok(sent) => sent,
             Err(why) => return Err((unreachable(why), Some(message))),
         };
-        let answer = match self.registry.call_node(&address, &sent, within).await {
+        let answer = match self.registry.endpoint.call_carrying(message_types::<W>(), &address, &sent, within).await {
             Ok(outcome) => outcome.into_result(within),
             // A retry would fail in the same way.
             Err(CallError::NotSent(
@@ -151,7 +151,7 @@ impl<W: MovableWorker> RemoteRecipient<W> for ByName<W> {
             return Err(TellError::new(unknown, message));
         };
         let why = match self.message(&message, false, DEFAULT_TIMEOUT) {
-            Ok(sent) => match self.registry.endpoint.try_send_carrying(self.registry.settings.types, &address, &sent) {
+            Ok(sent) => match self.registry.endpoint.try_send_carrying(message_types::<W>(), &address, &sent) {
                 Ok(()) => return Ok(()),
                 // A retry would fail in the same way.
                 Err(why @ SendError::TooLarge { .. }) => NotHappened::Unreachable(why.to_string()),

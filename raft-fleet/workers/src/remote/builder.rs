@@ -15,7 +15,7 @@ use super::kind::{Kind, KindOf};
 use super::messages::{GROUPS_MAILBOX, REPORTS_MAILBOX};
 use super::net::{Net, receive_reports, report_groups, serve};
 use crate::context::Ended;
-use crate::delivery::group_types;
+use crate::delivery::message_types;
 use crate::local_group::RemoteLookup;
 use crate::worker::Worker;
 use crate::workers::{Workers, WorkersBuilder};
@@ -98,7 +98,7 @@ impl FleetWorkersBuilder {
         let kind = kind.to_owned();
         self.reaches.push(Box::new(move |builder, net| {
             let net = net.clone();
-            let types = group_types::<W>();
+            let types = message_types::<W>();
             let reach =
                 move |group: &str| Arc::new(RemoteGroup::new(&net, (kind.clone(), group.to_owned()), types)) as _;
             builder.resource(RemoteLookup::<W>(Box::new(reach)))

@@ -11,7 +11,7 @@ use super::group_nodes::Share;
 use super::messages::{AskEnd, Deliver, End, Outcome, Reason, Recipient};
 use crate::ask::{Route, deliver_here, try_tell};
 use crate::context::Context;
-use crate::delivery::group_types;
+use crate::delivery::message_types;
 use crate::error::NotHappened;
 use crate::everyone::all;
 use crate::local_group::{LocalGroup, Scope};
@@ -41,7 +41,7 @@ pub(crate) struct KindOf<W>(pub(crate) PhantomData<fn() -> W>);
 
 impl<W: Worker<Message: Wire, Reply: Wire>> Kind for KindOf<W> {
     fn check(&self, incoming: &Incoming) -> Result<(), String> {
-        incoming.check_carried(group_types::<W>()).map_err(|difference| {
+        incoming.check_carried(message_types::<W>()).map_err(|difference| {
             format!("the nodes have different types: {difference}. Undo the change, or give the worker a new kind")
         })
     }
