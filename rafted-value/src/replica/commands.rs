@@ -114,7 +114,7 @@ impl UntypedReplica {
         if factory.decides() {
             return Ok(());
         }
-        factory.check(command.schema, &command.payload).map_err(|error| refused(unreadable(&error)))
+        factory.admit(&command.payload).map_err(|error| refused(unreadable(&error)))
     }
 
     /// Checks a command that is large, has another version, or changes the group's settings.

@@ -60,6 +60,9 @@ const MAX_AGE_OF_VERSIONS: Duration = Duration::from_secs(1);
 /// How long the members' answers may be used to refuse a command's version. If the answers are older than
 /// `MAX_AGE_OF_VERSIONS`, the refusal also starts a new round in the background.
 const MAX_AGE_OF_REFUSALS: Duration = Duration::from_secs(10);
+/// Replaces `MAX_AGE_OF_REFUSALS` for a value with attributes. Its refused commands are resent in the old version, in
+/// which they cannot set new fields.
+const MAX_AGE_OF_DOWNGRADES: Duration = Duration::from_millis(1_500);
 /// How long the reported times may be used.
 const MAX_AGE_OF_CLOCKS: Duration = Duration::from_secs(10);
 /// When the reported times are this old, [`PeerInfo::time`] refreshes them in the background, and meanwhile uses the
@@ -176,7 +179,9 @@ impl PeerInfo {
         if !is_young {
             self.wanted.notify_one();
         }
-        let holds = |age: Duration, checked: &Result<_, _>| is_young || (checked.is_err() && age < MAX_AGE_OF_REFUSALS);
+        let has_attributes = self.shared.factory().types().is_some_and(|types| types.converter.is_some());
+        let max_age = if has_attributes { MAX_AGE_OF_DOWNGRADES } else { MAX_AGE_OF_REFUSALS };
+        let holds = |age: Duration, checked: &Result<_, _>| is_young || (checked.is_err() && age < max_age);
         checked.filter(|(age, checked)| holds(*age, checked)).map(|(_, checked)| checked)
     }
 

@@ -94,6 +94,12 @@ impl DescribedTypes {
         *KNOWN.write().entry(id).or_insert_with(|| made.map(|types| &*Box::leak(Box::new(types))))
     }
 
+    /// Whether a command has an undeclared type or a wrapper, whose `Deserialize` may be written by hand.
+    pub(crate) fn has_opaque_command(&self) -> bool {
+        let mut commands = self.record.iter().filter(|entry| entry.2 == COMMAND).map(|entry| entry.3.stored());
+        commands.any(|text| text.contains('?') || text.contains(" with"))
+    }
+
     /// Returns the descriptions of the stored types, under the name `subject`.
     pub(crate) fn stored(&self, subject: &str) -> Record {
         let mut stored = Record::default();

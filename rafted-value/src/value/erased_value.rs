@@ -108,13 +108,17 @@ pub struct ValueFactory {
     types: Option<&'static DescribedTypes>,
     verdicts: Arc<Verdicts>,
     lacks_older_pieces: fn() -> bool,
+    admit: fn(&[u8]) -> Result<(), UpgradeError>,
 }
 
 impl ValueFactory {
     /// Makes a factory for values of type `V`. The values can access `environment` through [`Context::environment`].
     pub fn of<V: Value>(environment: Option<Arc<dyn Any + Send + Sync>>) -> Self {
+        let types = DescribedTypes::of_value::<V>();
+        let may_reject = types.is_some_and(|types| types.needs_decoding || types.has_opaque_command());
         Self {
-            types: DescribedTypes::of_value::<V>(),
+            types,
+            admit: if may_reject { check_by_decoding::<V> } else { validate::<V> },
             verdicts: Arc::default(),
             lacks_older_pieces: conversions::lacks_older_pieces::<V>,
             type_name: std::any::type_name::<V>().into(),
@@ -270,6 +274,12 @@ impl ValueFactory {
         if version == self.version { (self.check)(payload) } else { self.can_read(version, payload) }
     }
 
+    /// Like [`Self::check`] for this program's version, but also runs a hand-written `Deserialize`. Earlier releases
+    /// did not do that, so their logs need not pass this check.
+    pub(crate) fn admit(&self, payload: &[u8]) -> Result<(), UpgradeError> {
+        (self.admit)(payload)
+    }
+
     /// Checks whether this program can apply a logged command. A command that it cannot read would stop the replica.
     pub(crate) fn can_read(&self, version: u32, payload: &[u8]) -> Result<(), UpgradeError> {
         (self.can_read)(version, payload)
@@ -334,7 +344,7 @@ impl<V: Value> AnyValue for TypedValue<V> {
             let command = match decode_command::<V>(schema, payload) {
                 Ok(command) => command,
                 // The leaders of all releases have validated each command, so invalid bytes prove that the types
-                // differ. But a hand-written `Deserialize` may reject valid bytes, on every replica alike.
+                // differ. But their logs may have valid bytes that a hand-written `Deserialize` rejects.
                 Err(UpgradeError::Malformed(error))
                     if schema == V::VERSION && !needs_decoding::<V>() && validate::<V>(payload).is_ok() =>
                 {

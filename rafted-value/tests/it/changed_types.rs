@@ -51,7 +51,7 @@ release!(unmarked, { pub voided: u64 }, { Void(String) }, {}, |_, _| ());
 // `Nothing` breaks the rule that an old command must not set a new field.
 release!(marked, { #[since(2)] pub voided: u64 }, { #[since(2)] Void(String) }, { rafted_value::versions!(); },
     |numbers, command| numbers.voided += u64::from(!matches!(command, Command::Take(_))));
-release!(abandoned, { #[since(2)] pub note: String }, {}, { rafted_value::versions!(); }, |_, _| ());
+release!(abandoned, { #[since(2, default = 5)] pub step: u8 }, {}, { rafted_value::versions!(); }, |_, _| ());
 release!(retired, { pub voided: u64 }, { Void(String) }, { rafted_value::versions!(2..); }, |_, _| ());
 release!(
     foreign,
@@ -191,6 +191,21 @@ async fn a_field_and_a_variant_go_out_node_by_node_and_back_with_one_attribute_e
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_command_sets_a_new_field_two_seconds_after_the_last_upgrade() {
+    let (old, new) = (ValueFactory::of::<first::Numbers>(None), ValueFactory::of::<marked::Numbers>(None));
+    let (mut cluster, mut last) = (Cluster::durable_as(&THREE, GroupConfig::default(), old).await, 0);
+    for name in ["n2", "n1"] {
+        replace(&mut cluster, name, new.clone(), &mut last).await;
+    }
+    cluster.stop("n3").await;
+    cluster.start_as("n3", new).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let reply = send::<marked::Numbers>(&cluster, marked::Command::Nothing, None).await;
+    assert_eq!(reply, Ok(marked::Numbers { last, voided: 1 }));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_caller_and_a_new_member_with_unmarked_changes_are_refused() {
     let old = ValueFactory::of::<first::Numbers>(None);
     let mut cluster = Cluster::durable_as(&["n1"], GroupConfig::default(), old.clone()).await;
@@ -246,6 +261,7 @@ async fn bad_bytes_from_a_caller_stop_no_group_with_or_without_a_decider() {
             assert!(matches!(refused, CommandError::NotHappened(NotHappened::Malformed(_))), "{refused}");
         }
         let error = send::<Total>(&cluster, Amount(0), None).await.unwrap_err();
+        assert!(matches!(error, CommandError::NotHappened(NotHappened::Malformed(_))), "{error}");
         assert!(error.to_string().contains("Amount"), "{error}");
         assert_eq!(send::<Total>(&cluster, Amount(1), None).await, Ok(2));
         cluster.stop("n1").await;
@@ -300,7 +316,10 @@ async fn a_start_is_refused_exactly_while_the_data_has_other_types() {
     // Earlier releases have recorded nothing.
     std::fs::remove_file(site.dir("n1").unwrap().join("types")).unwrap();
     assert!(start::<unmarked::Numbers>(&site).await.unwrap_err().contains("written with other types"));
-    start::<abandoned::Numbers>(&site).await.unwrap();
+    let replay = async |numbers: &Replica<abandoned::Numbers>| {
+        assert_eq!(numbers.query(()).await, Ok(abandoned::Numbers { last: 50, step: 5 }));
+    };
+    run(&site, replay).await.unwrap();
     let void = async |numbers: &Replica<marked::Numbers>| {
         assert_eq!(numbers.query(()).await.unwrap().last, 50);
         assert_eq!(numbers.convert_stored_data().await.unwrap(), 1);

@@ -197,11 +197,13 @@ impl Shared {
         let in_use = before.map_or(version, |before| self.factory.version_parts().newer(before, version));
         if before != Some(in_use) {
             let group = &self.group;
-            match before.map(|before| state.value.settle(before)) {
-                Some(Ok(Some(field))) => {
+            // Before the first command, new fields have the values of `Default`. If that command is old, they must have
+            // the defaults of their attributes, as on a replica that starts from an old snapshot.
+            match state.value.settle(before.unwrap_or(in_use)) {
+                Ok(Some(field)) if before.is_some() => {
                     tracing::warn!(%group, field, "new fields were reset: commands of an old version had set them");
                 }
-                Some(Err(error)) => {
+                Err(error) => {
                     tracing::error!(%group, %error, "replicas may differ: an old command stored data of a new version");
                 }
                 _ => {}
