@@ -35,8 +35,8 @@ use super::KeyedValue;
 /// ```
 ///
 /// With `versions!(3..)`, the attributes cover only version 3 and later ones. Write this if your value already has
-/// version 3, or if you have deleted the attributes up to that number. Older data is then refused, unless
-/// [`KeyedValue::older`](crate::KeyedValue::older) reads it.
+/// version 3. Older data is then refused, unless [`KeyedValue::older`](crate::KeyedValue::older) reads it. Do not
+/// delete attributes, because nothing converts all stored keys.
 ///
 /// With `versions!(1..=4)`, the version is at least 4. Write this if only the result of a command changes.
 #[macro_export]

@@ -59,7 +59,13 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
         // function does not convert them. So accept the chunk only if its values are already in the older version.
         // Some replicas may be unable to read any other version.
         ShardCommand::Install(chunk) if chunk.schema != schema => {
-            relabeled = chunk.keys.is_empty().then(|| ShardCommand::Install(Chunk { schema, ..chunk.clone() }))?;
+            // Sessions contain replies, which an older program would misread if their type has changed.
+            let has_newer_replies = !chunk.sessions.is_empty()
+                && K::VERSIONS.is_some_and(|all| schema < all.parts.reply.facts().changed.min(chunk.schema));
+            if !chunk.keys.is_empty() || has_newer_replies {
+                return None;
+            }
+            relabeled = ShardCommand::Install(Chunk { schema, ..chunk.clone() });
             &relabeled
         }
         other => other,

@@ -20,7 +20,7 @@ use crate::policy::Policy;
 use crate::shard::{Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
-use crate::types::shard_groups::{FleetShards, ShardGroups};
+use crate::types::shard_groups::{FleetShards, ShardGroups, is_held_back};
 
 /// The types of values that a node serves. Register the same types on every node.
 #[derive(Clone, Default)]
@@ -180,18 +180,16 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
 
     fn can_split(&self, fleet: &Fleet, group: &str) -> bool {
         let led = fleet.led::<Shard<K>>(group);
-        led.is_some_and(|led| led.read(|_, context| !context.keeps_log()) == Some(true))
+        let state = led.and_then(|led| led.read(|_, context| (context.keeps_log(), written_version(context))));
+        // Do not split a shard whose values the older program could not read after a rollback. Such values cannot move,
+        // so the split would be aborted.
+        state.is_some_and(|(keeps_log, schema)| !keeps_log && !is_held_back::<K>(fleet, schema))
     }
 
     fn split_at(&self, fleet: &Fleet, group: &str, by_load: bool) -> Option<KeyHash> {
-        let led = fleet.led::<Shard<K>>(group)?;
+        let led = fleet.led::<Shard<K>>(group).filter(|_| self.can_split(fleet, group))?;
         // Examine a clone of the shard, so that commands are not blocked. Cloning takes constant time.
-        let copied = |shard: &Shard<K>, context: &Context<'_>| {
-            // Do not split a shard whose values the older program could not read after a rollback. Such values cannot
-            // move, so the split would be aborted.
-            (!context.keeps_log()).then(|| (shard.clone(), context.log_time()))
-        };
-        let (shard, now) = led.read(copied).flatten()?;
+        let (shard, now) = led.read(|shard: &Shard<K>, context: &Context<'_>| (shard.clone(), context.log_time()))?;
         shard.split_at(now, by_load)
     }
 
@@ -216,9 +214,11 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         // Skip this `Tick` while an operator has put upgrades on *hold*, because a hold keeps the shard on its current
         // format.
         let (schema, format) = (K::version_in(fleet.written_forms()), SHARD.at(fleet.written_forms()));
-        let is_behind = shard.read(|_, context| {
-            (schema > K::version_in(Forms::FIRST) && written_version(context) < schema) || !has_format(context, format)
-        })? && !fleet.upgrade().is_held;
+        // A value with attributes must switch, too, because its new fields are reset until then.
+        let switches = K::VERSIONS.is_some() || schema > K::version_in(Forms::FIRST);
+        let is_behind = shard
+            .read(|_, context| (switches && written_version(context) < schema) || !has_format(context, format))?
+            && !fleet.upgrade().is_held;
         (is_due || is_behind).then(|| Box::pin(async move { shard.run_timeouts().await }) as BoxFuture<()>)
     }
 

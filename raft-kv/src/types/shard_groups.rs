@@ -54,6 +54,12 @@ pub(crate) struct ChunkRequest {
     pub(crate) from: Cursor,
 }
 
+/// Whether a hold keeps values in `schema`, although this program has a newer version. They must not move then, because
+/// a new shard begins in the newest version, which the old program could not read after a rollback.
+pub(super) fn is_held_back<K: KeyedValue>(fleet: &Fleet, schema: u32) -> bool {
+    K::VERSIONS.is_some() && schema < K::VERSION && fleet.upgrade().is_held
+}
+
 /// Implements [`ShardGroups`] for the value type `K` with the groups of a fleet.
 pub(super) struct FleetShards<K> {
     pub(super) fleet: Fleet,
@@ -93,7 +99,7 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
     }
 
     fn export(&self, group: String, part: ChunkRequest, timeout: Duration) -> BoxFuture<Result<Exported, QueryError>> {
-        let shard = self.fleet.group::<Shard<K>>(&group);
+        let (shard, fleet) = (self.fleet.group::<Shard<K>>(&group), self.fleet.clone());
         Box::pin(async move {
             let ChunkRequest { workflow, round, chunk, from } = part;
             let query = ShardQuery::Export { workflow, round, chunk, from };
@@ -105,6 +111,9 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
                 ShardAnswer::Exported(chunk) if !reads_schema::<K>(chunk.schema) => {
                     let (found, here) = (chunk.schema, K::VERSION);
                     Err(QueryError::Failed(format!("the chunk has value version {found}, this node has {here}")))
+                }
+                ShardAnswer::Exported(chunk) if is_held_back::<K>(&fleet, chunk.schema) => {
+                    Err(QueryError::Failed(format!("values of version {} move only after the hold", chunk.schema)))
                 }
                 ShardAnswer::Exported(chunk) => Ok(Ok(chunk)),
                 ShardAnswer::Unreadable(reason) => Err(QueryError::Failed(reason)),

@@ -200,6 +200,14 @@ fn keys_move_in_the_older_version() {
 }
 
 #[test]
+fn newer_replies_do_not_move_to_an_older_program() {
+    for (schema, sessions, moves) in [(2, vec![1], false), (2, vec![], true), (1, vec![1], true)] {
+        let install = ShardCommand::Install(Chunk { keys: Vec::new(), sessions, ..chunk(schema) });
+        assert_eq!(Shard::<Stock>::downgrade_command(OLD, &install).is_some(), moves);
+    }
+}
+
+#[test]
 fn a_usize_that_cannot_be_stored_fails_its_command_in_both_programs() {
     let ((mut old, mut new), context) = (replicas(), at(3).with_version(OLD));
     let failures = [
@@ -259,4 +267,28 @@ async fn unchanged_calls_work_node_by_node() {
         assert_eq!(new.fold((), 0, |sum, _, one| sum + one.count).timeout(DEADLINE).await, Ok(count));
     }
     stop_all(newer).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_keep_their_version_during_a_hold_and_then_switch_without_a_command() {
+    let world = simulated(1).on_disk();
+    let old = start_all_with(&world, || KeyedTypes::new().with::<OldStock>()).await;
+    old[0].create_keyspace::<OldStock>("stock", exactly(1)).timeout(DEADLINE).await.unwrap();
+    old[0].keyspace::<OldStock>("stock").command("k", OldChange::Add(1)).timeout(DEADLINE).await.unwrap();
+    old[0].fleet().hold_upgrade(true, "", DEADLINE).await.unwrap();
+    stop_all(old).await;
+
+    let new = start_with(&world, 0, KeyedTypes::new().with::<Stock>()).await;
+    within("ready", new.ready()).await;
+    new.set_policy("stock", exactly(2)).timeout(DEADLINE).await.unwrap();
+    let split = tokio::time::timeout(Duration::from_secs(10), has_shards(&new, "stock", 2)).await;
+    assert!(split.is_err(), "a new shard would have the new version");
+    new.set_policy("stock", exactly(1)).timeout(DEADLINE).await.unwrap();
+    new.fleet().hold_upgrade(false, "", DEADLINE).await.unwrap();
+    eventually("the shard uses the new version", || {
+        let shard = new.led_shards::<Stock>("stock").into_iter().next()?;
+        (shard.read(|_, context| written_version(context)) == Some(2)).then_some(())
+    })
+    .await;
+    stop(new).await;
 }
