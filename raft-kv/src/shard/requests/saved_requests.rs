@@ -14,13 +14,13 @@ use itertools::Itertools as _;
 use rafted_value::{LogTime, Table};
 
 use super::id::PROGRAM;
-use super::idempotency::KeyClients;
-use super::receipt_rows::{Slot, row_of, value_of};
+use super::idempotency::{KeptReply, KeyClients};
+use super::receipt_rows::{Slot, receipts_prefix, row_of, value_of};
 use super::receipts::{NameHash, PageId, Receipt};
-use super::retention::has_expired;
+use super::retention::{KEPT_FOR, has_expired};
 use crate::hash::{HashRange, KeyHash};
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::{Space, hash_of};
+use crate::rows::layout::{Space, hash_of, key_id};
 use crate::shard::archive::Key;
 use crate::shard::message::{RequestCursor, RequestPage, RequestPlace};
 
@@ -161,4 +161,46 @@ impl PageWriter {
 pub(crate) fn window_of(entry: &[u8]) -> Option<(&str, &str)> {
     let names = str::from_utf8(entry.strip_prefix(&[WINDOW_ENTRY])?.get(size_of::<u32>()..)?).ok()?;
     names.split_once('\0').filter(|(_, key)| KeyHash::of(key) == hash_of(entry))
+}
+
+/// A remembered reply in a page of saved records. Most records have only hashes of their key.
+#[derive(Debug)]
+pub struct SavedReply<'a> {
+    entry: &'a [u8],
+    /// The encoded reply.
+    pub bytes: Arc<[u8]>,
+    /// The time at which the key forgets the request.
+    pub until: LogTime,
+}
+
+impl<'a> SavedReply<'a> {
+    /// Returns the replies in a page.
+    pub fn all(page: &'a RowBatch) -> Vec<Self> {
+        let mut all = Vec::new();
+        for (entry, value) in page.iter() {
+            let (slot, start) = (Slot::new(Vec::new(), value), LogTime::default());
+            let window = if window_of(entry).is_some() { value } else { slot.window(start) };
+            let single = slot.live(start).filter(|_| window.is_none());
+            for receipt in Receipt::all(window.unwrap_or_default()).chain(single) {
+                if let KeptReply::Reply { bytes, .. } = receipt.kept() {
+                    all.push(Self { entry, bytes, until: receipt.time().saturating_add(KEPT_FOR) });
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns the hash of the key.
+    pub fn key_hash(&self) -> KeyHash {
+        hash_of(self.entry)
+    }
+
+    /// Whether this key remembers the reply.
+    pub fn is_of(&self, key: &str) -> bool {
+        match window_of(self.entry) {
+            Some((_, owner)) => owner == key,
+            None if KeyHash::of(key) != self.key_hash() => false,
+            None => self.entry.starts_with(&receipts_prefix(Space::Receipts, KeyHash::of(key), &key_id(key))),
+        }
+    }
 }
