@@ -21,7 +21,7 @@ pub struct Convert {
 #[cfg_attr(feature = "json", derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema))]
 #[cfg_attr(feature = "json", serde(default), schemars(!default))]
 pub struct Conversion {
-    /// `counting`, `converting`, `purging` or `ended`.
+    /// `counting`, `converting`, `replies`, `purging` or `ended`.
     pub stage: String,
     /// The module's newest version.
     pub version: u32,
@@ -33,6 +33,10 @@ pub struct Conversion {
     pub remaining: Vec<String>,
     /// The number of agents that have failed.
     pub failed: u64,
+    /// The number of remembered replies, if this run has counted them.
+    pub replies: u64,
+    /// The number of old messages for listeners. They are not converted.
+    pub messages: u64,
     /// The number of the pass that converts, from 1 on.
     pub pass: u32,
     /// The progress of the pass, from 0 to 2^32.
@@ -41,6 +45,8 @@ pub struct Conversion {
     pub pass_found_old: bool,
     pub after: Option<String>,
     pub pending: Vec<PendingAgent>,
+    pub next_reply: Vec<u8>,
+    pub replies_until_ms: u64,
     pub purge_ms: Option<u64>,
 }
 

@@ -57,6 +57,7 @@ fn activity(progress: &Conversion) -> String {
         ("counting", _) => format!("counting {scanned} {found} old items"),
         ("converting", 1) => format!("converting {} {done} of {found}", bar(done, found, BAR_WIDTH)),
         ("converting", _) => format!("verifying {scanned}"),
+        ("replies", _) => format!("counting remembered replies: {}", progress.replies),
         _ => "removing the old data from logs and snapshots".to_owned(),
     }
 }
@@ -72,6 +73,13 @@ fn report(module: &str, result: &Conversion, check: bool) -> String {
         0 if counts.is_empty() => lines.push("no agent has old data".to_owned()),
         0 => {}
         failed => lines.push(format!("{failed} agents have failed")),
+    }
+    if result.messages > 0 {
+        lines.push(format!(
+            "{} old messages for listeners stay until newer ones replace them. Without the attributes, a listener that \
+             has not read them gets `missed`",
+            result.messages
+        ));
     }
     lines.extend(result.remaining.iter().cloned());
     if result.retired {

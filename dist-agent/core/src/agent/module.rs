@@ -100,6 +100,8 @@ pub trait Module: Send + Sync {
     fn types(&self) -> Vec<ModuleType>;
     /// The version before which the program has retired all others.
     fn retired_before(&self) -> u32;
+    /// Whether the code knows a version of the state. Call this on [`Self::code_for`] that version.
+    fn reads_state(&self, version: u32) -> bool;
     /// Whether `version` has removed this command.
     fn is_removed(&self, command: (u32, &[u8]), version: u32) -> bool;
     /// Like [`Self::oldest_form`], for a program that has retired the versions before `first`.
@@ -387,6 +389,10 @@ impl<A: Agent> Module for TypedModule<A> {
 
     fn types(&self) -> Vec<ModuleType> {
         A::former().into_iter().flat_map(|former| former.0.types()).chain(conversions::types::<A>()).collect()
+    }
+
+    fn reads_state(&self, version: u32) -> bool {
+        conversions::reads_state::<A>(version)
     }
 
     fn retired_before(&self) -> u32 {

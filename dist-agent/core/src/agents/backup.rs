@@ -12,7 +12,7 @@ use crate::forms::{
 };
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
-use crate::stored::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Restore, Restored};
+use crate::stored::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
 use crate::stored::saved_cell::{is_of_version_5, is_of_version_6};
 
 /// The versions of encoded cells that can be restored. See [`cell_version`].
@@ -188,6 +188,11 @@ impl Agents {
         match reply {
             AgentReply::Restored { is_written } => Ok(Restored { is_written, was_changed: false, is_held: false }),
             AgentReply::RestoredHeld(restored) => Ok(restored),
+            // `restore_rows` may have refused a page.
+            AgentReply::Refused(Refusal::Malformed(reason)) if self.inner.registered(&id)?.retired_before() > 1 => {
+                let advice = "Rows of a retired version are refused, and need the program that has the attributes";
+                Err(malformed(&id, format!("{reason}. {advice}")))
+            }
             reply => Err(self.refusal(&id, reply)),
         }
     }

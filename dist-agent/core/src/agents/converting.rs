@@ -2,18 +2,21 @@
 //! step, and each step may be repeated.
 //!
 //! ```text
-//!   counting --> raise the floor --> converting, until a later pass finds nothing --> purging --> record it --> ended
+//!   counting --> raise the floor --> converting, until a later pass finds nothing --> replies --> purging --> ended
 //! ```
 //!
 //! A pass reads the agents of all modules, because their outboxes may have old commands. One pass is not enough: a
 //! follow-up moves once, possibly to an outbox that the pass has already read.
+//!
+//! Remembered replies cannot be converted: each has a hash of its command in the oldest version, but not the command.
+//! That also holds for a reply in the newest version. So all are counted once, and their last expiry is recorded.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use dist_agent_api::conversion::{Conversion, Convert, OldCount, PendingAgent};
 use futures_util::future::join_all;
 use raft_fleet::Fleet;
-use raft_kv::{KEPT_FOR, KeyAnswer, KeyHash, KvError, PrefixCursor};
+use raft_kv::{KeyAnswer, KeyHash, KvError, PrefixCursor, SavedReply};
 use rafted_value::{LogTime, decode};
 use tokio::time::Instant;
 
@@ -31,10 +34,11 @@ use crate::state_machine::converting::oldest_in;
 use crate::state_machine::local_state::retirements::Retirement;
 use crate::stored::conversion::{OldBatch, OldData, OldKind, RowPlace};
 use crate::stored::effects::EffectKind;
-use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery, AgentReply, Refusal};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal};
 
 const COUNTING: &str = "counting";
 const CONVERTING: &str = "converting";
+const REPLIES: &str = "replies";
 const PURGING: &str = "purging";
 const ENDED: &str = "ended";
 
@@ -67,6 +71,9 @@ impl Agents {
             let request = Convert { module: module.to_owned(), check: false, force, progress };
             let next = self.conversion_step(request, timeout).await?;
             if next.stage == ENDED {
+                if next.messages > 0 {
+                    tracing::warn!(module, count = next.messages, "old messages for listeners are not converted");
+                }
                 return Ok(next.remaining);
             }
             progress = Some(next);
@@ -96,7 +103,7 @@ impl Agents {
         let published = self.inner.nodes.latest(timeout).await;
         let obstacle = match published.known(&name).map(|known| &known.newest) {
             _ if progress.version != version => Some("the nodes run different programs: upgrade them".to_owned()),
-            _ if check && progress.stage == COUNTING => None,
+            _ if check && progress.pass == 0 && [COUNTING, REPLIES].contains(&progress.stage.as_str()) => None,
             _ if published.in_use(&name).is_held => {
                 Some("upgrades are on hold, and a conversion has no way back: run `ctl upgrade hold --end`".to_owned())
             }
@@ -125,18 +132,24 @@ impl Step<'_> {
         let (stage, entry) = (progress.stage.clone(), self.entry());
         let is_scanned = progress.position > u64::from(u32::MAX) && progress.pending.is_empty();
         // The rounds also differ if a step has changed the record, and its answer was lost.
-        if [CONVERTING, PURGING].contains(&stage.as_str()) && entry.round != progress.round {
+        if progress.pass > 0 && stage != ENDED && entry.round != progress.round {
             return self.raise_floor(progress).await;
         }
         match stage.as_str() {
             COUNTING | CONVERTING if !is_scanned => self.scan(progress).await?,
-            COUNTING if check => {
-                progress.retired =
-                    entry.oldest >= progress.version && progress.found.is_empty() && progress.failed == 0;
-                progress.stage = ENDED.into();
-            }
+            COUNTING if check => progress.stage = REPLIES.into(),
             COUNTING => self.raise_floor(progress).await?,
-            CONVERTING => self.end_pass(progress, force).await?,
+            CONVERTING => end_pass(progress),
+            REPLIES => {
+                let waits = !force && entry.oldest < progress.version;
+                let is_counted = entry.floor >= progress.version && entry.replies_until > 0;
+                if !waits || is_counted {
+                    progress.replies_until_ms = entry.replies_until;
+                } else if !self.count_replies(progress).await? {
+                    return Ok(());
+                }
+                self.conclude(progress, entry, waits).await?;
+            }
             PURGING => self.purge(progress).await?,
             _ => progress.stage = ENDED.into(),
         }
@@ -173,48 +186,88 @@ impl Step<'_> {
         (progress.round, progress.pass, progress.failed, progress.purge_ms) = (entry.round, 0, 0, None);
         progress.remaining.clear();
         if entry.floor < floor {
-            self.record(progress, Retirement { floor, converted_at: 0, ..entry }).await?;
+            self.record(progress, Retirement { floor, converted_at: 0, replies_until: 0, ..entry }).await?;
         }
         self.await_nodes(progress).await;
         begin_pass(progress);
         Ok(())
     }
 
-    async fn end_pass(&self, progress: &mut Conversion, force: bool) -> Result<(), AgentError> {
-        if progress.remaining.is_empty() && (progress.pass == 1 || progress.pass_found_old) {
-            if progress.pass < MAX_PASSES {
-                begin_pass(progress);
-                return Ok(());
+    /// Counts a page of remembered replies. Returns whether it was the last one.
+    async fn count_replies(&self, progress: &mut Conversion) -> Result<bool, AgentError> {
+        let page = self.agents.inner.keyspace.save_requests(None, &progress.next_reply, self.timeout).await?;
+        let (page, next) = page.ok_or_else(unexpected_answer)?;
+        let (mut replies, began) = (SavedReply::all(&page), Instant::now());
+        replies.sort_unstable_by_key(SavedReply::key_hash);
+        let (mut agents, mut end) = (Vec::new(), 0);
+        for reply in &replies {
+            // A late step stops seeking the owners. It may then count too many replies, but never too few.
+            if u64::from(reply.key_hash().0) >= end && began.elapsed() < self.timeout / 2 {
+                (agents, end) = self.agents_from(reply.key_hash()).await?;
             }
-            progress.remaining.push("old data keeps appearing: wait until restores and rewinds have ended".into());
-        }
-        if progress.remaining.is_empty() {
-            let (mut entry, now) =
-                (Retirement { round: progress.round, ..self.entry() }, self.fleet.store().clock().wall());
-            if entry.converted_at == 0 {
-                entry.converted_at = now.as_millis();
-                self.record(progress, entry).await?;
-            }
-            if !force && entry.oldest < progress.version {
-                progress.remaining = self.unexpired(LogTime::from_millis(entry.converted_at), now).await?;
+            if self.may_own(reply, &agents) {
+                progress.replies += 1;
+                progress.replies_until_ms = progress.replies_until_ms.max(reply.until.as_millis());
             }
         }
-        progress.stage = if progress.remaining.is_empty() { PURGING } else { ENDED }.into();
+        // In the record, 0 would mean that the replies have not been counted.
+        progress.replies_until_ms = progress.replies_until_ms.max(1);
+        progress.next_reply = next.unwrap_or_default();
+        Ok(progress.next_reply.is_empty())
+    }
+
+    /// Returns the names on a page of agents, and the first hash after that page.
+    async fn agents_from(&self, hash: KeyHash) -> Result<(Vec<String>, u64), AgentError> {
+        let query = AgentQuery::CheckExists { incarnation: 0 };
+        let page = self.agents.inner.keyspace.scan_prefix("", query, PrefixCursor::AtHash(hash), AGENTS_PER_PAGE);
+        let (answers, next) = page.timeout(self.timeout).await?;
+        let (position, after) = place_of(next);
+        Ok((answers.into_iter().map(|(agent, _)| agent).collect(), position + u64::from(after.is_some())))
+    }
+
+    /// Whether a reply may belong to the module. The name of an ended agent is gone, so only the format can tell.
+    fn may_own(&self, saved: &SavedReply<'_>, agents: &[String]) -> bool {
+        let Ok(AgentReply::Ran { reply, .. }) = decode::<AgentReply>(&saved.bytes) else { return false };
+        match agents.iter().find(|agent| saved.is_of(agent)) {
+            Some(agent) => AgentCell::history_group(agent) == Some(self.module.name()),
+            None => self.module.reply_for_agent(reply).is_ok(),
+        }
+    }
+
+    /// Ends a mere count, or records that no agent has old data. If it `waits`, data that has yet to expire remains.
+    async fn conclude(&self, progress: &mut Conversion, entry: Retirement, waits: bool) -> Result<(), AgentError> {
+        let (now, has_converted) = (self.fleet.store().clock().wall(), progress.pass > 0);
+        let is_recorded = entry.floor >= progress.version && entry.converted_at > 0;
+        let converted_at = if is_recorded { entry.converted_at } else { now.as_millis() };
+        let next = Retirement { converted_at, replies_until: progress.replies_until_ms, ..entry };
+        if has_converted && next != entry {
+            self.record(progress, next).await?;
+        }
+        if waits {
+            let unexpired = self.unexpired(next, progress.replies, now).await?;
+            progress.remaining.extend(unexpired);
+        }
+        progress.retired =
+            !has_converted && entry.oldest >= progress.version && progress.found.is_empty() && progress.failed == 0;
+        progress.stage = if has_converted && progress.remaining.is_empty() { PURGING } else { ENDED }.into();
         Ok(())
     }
 
     /// Describes the old data that is never converted, but expires.
-    async fn unexpired(&self, converted_at: LogTime, now: LogTime) -> Result<Vec<String>, AgentError> {
+    async fn unexpired(&self, entry: Retirement, replies: u64, now: LogTime) -> Result<Vec<String>, AgentError> {
+        let [converted_at, replies_until] = [entry.converted_at, entry.replies_until].map(LogTime::from_millis);
         let settings = self.agents.history_settings(self.timeout).await?;
         let find = |module: &str| settings.iter().find(|setting| setting.module == module);
         let history = find(self.module.name()).or(find(ALL_MODULES));
         let history = history.filter(|setting| setting.earliest.is_some_and(|earliest| earliest < converted_at));
+        let history_until = history.map(|setting| converted_at.saturating_add(setting.keep));
+        let replies = if replies > 0 { format!("{replies} remembered replies") } else { "remembered replies".into() };
         let kinds = [
-            ("remembered replies", Some(KEPT_FOR), "a retry of an earlier command then fails, but never runs twice"),
-            ("histories", history.map(|setting| setting.keep), "earlier changes can then not be shown or undone"),
+            (replies, Some(replies_until), "a retry of an earlier command then fails, but never runs twice"),
+            ("histories".to_owned(), history_until, "earlier changes can then not be shown or undone"),
         ];
-        Ok(Vec::from_iter(kinds.into_iter().filter_map(|(kind, keep, loss)| {
-            let until = Some(converted_at.saturating_add(keep?)).filter(|until| *until > now)?;
+        Ok(Vec::from_iter(kinds.into_iter().filter_map(|(kind, until, loss)| {
+            let until = until.filter(|until| *until > now)?;
             let until = dist_agent_api::rfc3339(UNIX_EPOCH + Duration::from_millis(until.as_millis()));
             Some(format!("{kind} may have old versions until {until}. Wait, or give them up with --force: {loss}"))
         })))
@@ -271,17 +324,14 @@ impl Step<'_> {
         let query = AgentQuery::CountOld(self.batch(RowPlace::default()));
         let page = self.agents.inner.keyspace.scan_prefix("", query, from, AGENTS_PER_PAGE);
         let (answers, next) = page.timeout(self.timeout).await?;
-        (progress.position, progress.after) = match next {
-            Some(PrefixCursor::AtHash(hash)) => (u64::from(hash.0), None),
-            Some(PrefixCursor::AfterKey(key)) => (u64::from(KeyHash::of(&key).0), Some(key)),
-            None => (u64::from(u32::MAX) + 1, None),
-        };
+        (progress.position, progress.after) = place_of(next);
         for (agent, answer) in answers {
             let found = match answer {
                 KeyAnswer::Encoded(bytes) => counted(decode(&bytes).map_err(|_| unexpected_answer())?),
                 KeyAnswer::Failed(reason) => Err(reason),
                 KeyAnswer::TooLarge { .. } => return Err(unexpected_answer()),
             };
+            progress.messages += found.as_ref().map_or(0, |found| found.messages);
             match found {
                 Ok(found) if progress.stage == CONVERTING && !found.counts.is_empty() => {
                     let effects = found.counts.iter().any(|(kind, ..)| *kind == OldKind::Effects);
@@ -324,7 +374,8 @@ impl Step<'_> {
 
     async fn convert_effects(&self, id: &AgentId) -> Result<Found, AgentError> {
         let (name, key) = (self.module.name(), id.as_stored());
-        let mut found = OldData { counts: Vec::new(), next: (id.module() == name).then(RowPlace::default) };
+        let mut found =
+            OldData { counts: Vec::new(), messages: 0, next: (id.module() == name).then(RowPlace::default) };
         let Some(AgentAnswer::Effects { outbox: Some(outbox), .. }) = self.ask(key, AgentQuery::Effects).await? else {
             return Ok(Ok(found));
         };
@@ -369,6 +420,15 @@ fn raised(module: &dyn Module, mut effect: EffectKind, sender: &str) -> Option<E
     Some(effect)
 }
 
+/// Returns the hash at which a scan continues, and the last key that it has read there.
+fn place_of(next: Option<PrefixCursor>) -> (u64, Option<String>) {
+    match next {
+        Some(PrefixCursor::AtHash(hash)) => (u64::from(hash.0), None),
+        Some(PrefixCursor::AfterKey(key)) => (u64::from(KeyHash::of(&key).0), Some(key)),
+        None => (u64::from(u32::MAX) + 1, None),
+    }
+}
+
 fn is_down(node: &str) -> String {
     format!(
         "node {node} is down or cannot write, and may have old data: start it with this program, or `ctl remove` it"
@@ -378,6 +438,17 @@ fn is_down(node: &str) -> String {
 fn begin_pass(progress: &mut Conversion) {
     (progress.stage, progress.pass, progress.pass_found_old) = (CONVERTING.into(), progress.pass + 1, false);
     (progress.position, progress.after, progress.pending) = (0, None, Vec::new());
+    (progress.messages, progress.replies, progress.replies_until_ms, progress.next_reply) = (0, 0, 0, Vec::new());
+}
+
+fn end_pass(progress: &mut Conversion) {
+    if progress.remaining.is_empty() && (progress.pass == 1 || progress.pass_found_old) {
+        if progress.pass < MAX_PASSES {
+            return begin_pass(progress);
+        }
+        progress.remaining.push("old data keeps appearing: wait until restores and rewinds have ended".into());
+    }
+    progress.stage = if progress.remaining.is_empty() { REPLIES } else { ENDED }.into();
 }
 
 fn counted(answer: AgentAnswer) -> Found {
@@ -390,7 +461,7 @@ fn counted(answer: AgentAnswer) -> Found {
 
 /// Adds the result of a batch to the progress.
 fn note(progress: &mut Conversion, agent: String, found: Found) {
-    let OldData { counts, next } = match found {
+    let OldData { counts, next, .. } = match found {
         Ok(found) => found,
         Err(reason) => {
             progress.failed += 1;

@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use raft_fleet::{Fleet, FleetBuilder, NodeInfo};
 use rafted_value::LogTime;
-use versioned_types::{FIRST_VERSION, Record};
+use versioned_types::FIRST_VERSION;
 
 use super::nodes::{CONVERTED_ATTRIBUTE, UNCHECKED_ATTRIBUTE, oldest_state_of, retirements_of};
 use super::{Agents, invalid};
 use crate::agent::module::Module;
+use crate::agent::versions::known_types::KnownTypes;
 use crate::error::AgentError;
 use crate::forms::ROWS_FORMS;
-use crate::state_machine::local_state::retirements::{Entries, Retirement, newest, read_file, text};
+use crate::state_machine::local_state::retirements::{Entries, Retirement, newest, text};
 use crate::state_machine::registry::Registry;
 
 /// The pause after a failure to store or publish the record.
@@ -57,24 +58,37 @@ fn check(module: &dyn Module, entry: Retirement, place: &str) -> Result<(), Stri
     Ok(())
 }
 
+/// Refuses a program that still converts some old versions by hand, but has dropped another one.
+fn check_gaps(module: &dyn Module, entry: Retirement, types: &KnownTypes) -> Result<(), String> {
+    let (name, needed) = (module.name(), entry.oldest..module.version());
+    let is_dropped = |version: &u32| needed.contains(version) && !module.code_for(*version).reads_state(*version);
+    let Some(version) = types.covered_versions(name).into_iter().find(is_dropped) else { return Ok(()) };
+    Err(format!(
+        "this program cannot read version {version} of module {name:?}, but this node may still have such data: read \
+         it in `Agent::upgrade`, or start the previous program, and run `ctl convert {name}` until it succeeds"
+    ))
+}
+
 /// Compares the program with the data directory, and adds the node's attributes. Writes nothing.
 pub(super) fn prepare(mut fleet: FleetBuilder, registry: &Registry) -> Result<FleetBuilder, String> {
-    let mut types = Record::default();
+    let mut types = KnownTypes::default();
     if let Some(directory) = fleet.directory() {
         registry.local.retirements.load(directory)?;
-        types = Record::parse(&read_file(&directory.join("modules"))?);
+        types = KnownTypes::read(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
     }
     let entries = registry.local.retirements.entries();
     for module in modules(registry) {
         // Without an entry, only the types show what has run here. Under earlier releases, an agent on the trait may
         // have dropped its old versions long ago.
-        let states = types.iter().filter(|(name, _, part, _)| *name == module.name() && *part == "state");
-        let versions = states.map(|(_, version, ..)| version);
+        let versions = types.state_versions(module.name()).into_iter();
         let oldest = if module.code_for(0).forms() >= ROWS_FORMS { versions.min() } else { versions.max() };
         match entries.get(module.name()).copied().or(oldest.map(|oldest| Retirement { oldest, ..Retirement::NONE })) {
             Some(entry) => check(module, entry, "this node")?,
             None if module.retired_before() > FIRST_VERSION => fleet = fleet.attribute(UNCHECKED_ATTRIBUTE, "1"),
             None => {}
+        }
+        if let Some(entry) = entries.get(module.name()) {
+            check_gaps(module, *entry, &types)?;
         }
     }
     Ok(match attribute(registry) {
@@ -89,14 +103,15 @@ pub(crate) async fn check_cluster(fleet: &Fleet, registry: &Registry) -> Result<
         fleet.catch_up(CATCH_UP_TIMEOUT).await;
     }
     let nodes = fleet.nodes();
-    let entries = newest(retirements_of(&nodes).into_iter().chain(registry.local.retirements.entries()));
-    modules(registry).try_for_each(|module| {
-        let checked = nodes.iter().filter(|node| !node.attributes.contains_key(UNCHECKED_ATTRIBUTE));
-        let oldest = checked.filter_map(|node| oldest_state_of(node, module.name())).max();
-        let entry =
-            entries.get(module.name()).copied().or(oldest.map(|oldest| Retirement { oldest, ..Retirement::NONE }));
-        entry.map_or(Ok(()), |entry| check(module, entry, "the cluster"))
-    })
+    modules(registry).try_for_each(|module| check_among(&nodes, registry, module))
+}
+
+fn check_among(nodes: &[NodeInfo], registry: &Registry, module: &dyn Module) -> Result<(), String> {
+    let entries = newest(retirements_of(nodes).into_iter().chain(registry.local.retirements.entries()));
+    let checked = nodes.iter().filter(|node| !node.attributes.contains_key(UNCHECKED_ATTRIBUTE));
+    let oldest = checked.filter_map(|node| oldest_state_of(node, module.name())).max();
+    let entry = entries.get(module.name()).copied().or(oldest.map(|oldest| Retirement { oldest, ..Retirement::NONE }));
+    entry.map_or(Ok(()), |entry| check(module, entry, "the cluster"))
 }
 
 fn attribute(registry: &Registry) -> Option<String> {
@@ -112,6 +127,13 @@ async fn exchange(fleet: &Fleet, registry: &Registry, changed: Entries) -> Resul
             (module.name().to_owned(), Retirement { oldest: module.retired_before(), ..Retirement::NONE })
         }));
     let nodes = fleet.nodes();
+    // `Agents::start` cannot refuse a new node. Its first entry must not tell the others that versions are retired.
+    let known = registry.local.retirements.entries();
+    for module in modules(registry) {
+        if module.retired_before() > FIRST_VERSION && !known.contains_key(module.name()) {
+            check_among(&nodes, registry, module)?;
+        }
+    }
     let all = newest(first.into_iter().chain(retirements_of(&nodes)).chain(changed));
     registry.local.retirements.adopt(all).map_err(|error| error.to_string())?;
     let value = attribute(registry);
@@ -172,7 +194,8 @@ impl Agents {
         tracing::warn!(module, "a restore or rewind may bring back old versions: run `ctl convert` again afterwards");
         // Skip rounds, so that this change wins against the concurrent last two steps of a conversion.
         let (round, floor, oldest) = (entry.round + 3, entry.floor.min(read), entry.oldest.min(read));
-        self.set_retirement(module, Retirement { round, floor, converted_at: 0, oldest, ..entry }).await
+        let entry = Retirement { round, floor, converted_at: 0, oldest, replies_until: 0, ..entry };
+        self.set_retirement(module, entry).await
     }
 
     /// Like [`Self::expect_old_data`], for a rewind to the time `to`.

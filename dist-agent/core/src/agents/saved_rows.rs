@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raft_kv::{KvError, RowBatch};
 
-use super::{Agents, unexpected_answer};
+use super::saved_versions::check_page;
+use super::{Agents, malformed, unexpected_answer};
 use crate::error::AgentError;
 use crate::forms::ROWS_FORMS;
 use crate::id::AgentId;
@@ -44,7 +45,7 @@ impl Agents {
         timeout: Duration,
     ) -> Result<(), AgentError> {
         let (id, keyspace) = (AgentId::from_stored(key)?, &self.inner.keyspace);
-        self.inner.registered(&id)?;
+        let module = self.inner.registered(&id)?;
         self.inner.nodes.require_forms(ROWS_FORMS, "an agent with collections", timeout).await?;
         let current = self.inner.quotas.incarnation(id.quota(), timeout).await?;
         if !replace {
@@ -54,6 +55,7 @@ impl Agents {
                 Err(error) => return Err(error.into()),
             }
         }
+        check_page(module, &rows).map_err(|reason| malformed(&id, reason))?;
         Ok(keyspace.stage_rows(key, stamp, rows, timeout).await?)
     }
 }

@@ -3,14 +3,18 @@
 use std::collections::BTreeSet;
 
 use raft_kv::{KeyedValue as _, RowBatch};
-use rafted_value::{Context, LogTime, Table};
+use rafted_value::{Context, LogTime, Table, decode};
+use serde::de::IgnoredAny;
 
-use crate::agent::module::{Inputs, Work, catch_panic};
+use crate::agent::collections::row::TRAILER_BYTES;
+use crate::agent::module::{Inputs, Module, Work, catch_panic};
+use crate::agent::versions::{FIRST_VERSION, foreign};
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
 use crate::stored::conversion::RowPlace;
 use crate::stored::effects::EffectKind;
 use crate::stored::message::AgentCell;
+use crate::stored::named_timers::StoredTimer;
 
 /// Returns the modules of which a saved agent has data: its own, and those to which it sends commands.
 pub(super) fn modules_in(id: &AgentId, saved: &[u8]) -> BTreeSet<String> {
@@ -71,4 +75,53 @@ fn check_effect(registry: &Registry, sender: &AgentId, effect: &EffectKind) -> R
         return Ok(());
     }
     Err(format!("{effect} has version {version}, which this program cannot convert: use the program of the backup"))
+}
+
+/// Refuses a page with rows or timers of a retired version.
+pub(super) fn check_page(module: &dyn Module, page: &RowBatch) -> Result<(), String> {
+    let first = module.retired_before();
+    // With former code, a row of version 1 may be valid: see `Inputs::read_in`.
+    if first == FIRST_VERSION || module.code_for(0).version() < module.version() {
+        return Ok(());
+    }
+    let Some(version) = page.iter().find_map(|(_, row)| version_before(first, row?)) else { return Ok(()) };
+    Err(format!(
+        "a row or timer has version {version}, and this program reads none before {first}: restore with the program \
+         that still has the attributes"
+    ))
+}
+
+/// Returns the version of a row, if it is below `first`. Pages arrive before their agent, so the row's collection is
+/// unknown. A row that can be valid in any kind of collection passes.
+fn version_before(first: u32, row: &[u8]) -> Option<u32> {
+    let &[.., last] = row.last_chunk::<TRAILER_BYTES>()?;
+    // A timer ends with a zero, so it gets past this line.
+    let written = Some(u32::from(last) + FIRST_VERSION).filter(|version| *version < first)?;
+    let has_foreign_value = |bytes: &[u8]| foreign::decode::<IgnoredAny>(bytes).is_ok();
+    if has_foreign_value(row) && !has_foreign_value(&row[..row.len() - 1]) {
+        return None;
+    }
+    Some(decode::<StoredTimer>(row).map_or(written, |timer| timer.command.version)).filter(|version| *version < first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::collections::row::{Native, RowFormat};
+    use crate::agent::floors::Writing;
+    use crate::stored::effects::VersionedCommand;
+
+    #[test]
+    fn old_rows_and_timers_are_recognized_without_their_collection() {
+        for (version, expected) in [(1, Some(1)), (2, Some(2)), (3, None)] {
+            let writing = Writing { module: "hall", version, floor: 1 };
+            let (_, row) = writing.run(|| <Native as RowFormat<u64>>::write(&5)).unwrap();
+            let (due, command) = (LogTime::from_millis(7), VersionedCommand { version, bytes: vec![1, 2] });
+            let timer = StoredTimer { due, first: due, period: 0, command, is_declared: false };
+            let timer = rafted_value::encode_to_vec(&timer).unwrap();
+            assert_eq!([version_before(3, &row), version_before(3, &timer)], [expected; 2]);
+        }
+        assert_eq!(version_before(3, &foreign::encode(&("foreign", u128::MAX, 0_u8)).unwrap()), None);
+        assert_eq!(version_before(3, &[1]), None, "the index of timers");
+    }
 }

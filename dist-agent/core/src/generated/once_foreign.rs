@@ -6,12 +6,9 @@ use std::sync::Arc;
 
 use rafted_value::{decode, encode};
 
-use crate::agent::collections::row::{RowFormat, Via, format_in};
+use crate::agent::collections::row::{RowFormat, TRAILER_BYTES, Via, format_in};
 use crate::agent::versions::{FIRST_VERSION, Versioned, decode_version, format_ids};
 use crate::stored::state::{HandlerError, failed};
-
-/// The size of the format id and the version at the end of a row that is not foreign.
-const TRAILER_BYTES: usize = 5;
 
 /// Like [`Via`], for values that were foreign before the version `UNTIL`. There, `W` has the format of a `Vec<u8>` with
 /// serde's bytes.

@@ -10,6 +10,7 @@ use crate::agent::versions::conversions::split_reply;
 use crate::id::AgentId;
 use crate::stored::conversion::{OldBatch, OldData, OldKind, RowPlace};
 use crate::stored::effects::EffectKind;
+use crate::stored::listeners::feed::Position;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentReply, Decision, Outgoing, Refusal, refuse};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, failed};
@@ -38,6 +39,10 @@ pub(super) fn count(context: &Context<'_>, key: &str, cell: &AgentCell, batch: &
                 module.code_for(state.version).visit_rows(inputs, state, &batch.from, batch.version, Work::Count)?.0;
             found.add(OldKind::Agents, state.version, u64::from(is_first && state.version < batch.version));
         }
+        if let Some(feed) = cell.feed().filter(|_| is_first && sender == batch.module) {
+            let kept = feed.after(context, key, Position::START);
+            found.messages = kept.messages().filter(|told| split_reply(&told.bytes).0 < batch.version).count() as u64;
+        }
         let effects = cell.outbox.iter().filter(|_| is_first).flat_map(|outbox| outbox.kinds());
         for version in effects.filter_map(|effect| oldest_in(effect, &batch.module, sender)) {
             found.add(OldKind::Effects, version, u64::from(version < batch.version));
@@ -62,7 +67,7 @@ pub(super) fn convert(
     let (outcome, (found, rows)) = if state.version < batch.version {
         let (outcome, rows) = module.convert_state(inputs, state).map_err(failed)?;
         let next = (rows.bytes() > 0).then(RowPlace::default);
-        (outcome, (OldData { counts: vec![(OldKind::Agents, state.version, 1)], next }, rows))
+        (outcome, (OldData { counts: vec![(OldKind::Agents, state.version, 1)], messages: 0, next }, rows))
     } else {
         let visited = module.visit_rows(inputs, state, &batch.from, batch.version, Work::Convert);
         (HandlerOutcome::unchanged(state), visited.map_err(failed)?)

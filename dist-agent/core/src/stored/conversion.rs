@@ -16,6 +16,8 @@ rafted_value::messages! {
     pub struct OldData {
         /// The number of items of each kind and version. Removed items have the version 0.
         pub(crate) counts: Vec<(OldKind, u32, u64)>,
+        /// The number of old messages for listeners.
+        pub(crate) messages: u64,
         pub(crate) next: Option<RowPlace>,
     }
 }

@@ -17,6 +17,9 @@ use crate::agent::versions::foreign::{self, Foreign};
 use crate::agent::versions::{FIRST_VERSION, Facts, Part, Types, Versioned, decode_version, format_ids};
 use crate::stored::state::{HandlerError, failed};
 
+/// The size of the format id and the version at the end of a row that is not foreign.
+pub(crate) const TRAILER_BYTES: usize = 5;
+
 /// A way to store values of the type `T` in rows.
 pub trait RowFormat<T> {
     /// Returns the oldest version of the module that can read the row, and the row.
@@ -80,7 +83,7 @@ impl<T: Versioned> RowFormat<T> for Native {
 
     fn read(row: &[u8]) -> Result<T, HandlerError> {
         let read = || {
-            let (value, &[form @ .., written]) = row.split_last_chunk::<5>()?;
+            let (value, &[form @ .., written]) = row.split_last_chunk::<TRAILER_BYTES>()?;
             decode_version(version_with::<T>(u32::from_le_bytes(form), u32::from(written) + FIRST_VERSION)?, value).ok()
         };
         read().ok_or_else(|| {

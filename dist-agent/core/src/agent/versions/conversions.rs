@@ -130,6 +130,14 @@ pub(crate) fn is_removed<A: Agent>(command: &A::Command, from: u32, to: u32) -> 
     }
 }
 
+/// Whether attributes or `Agent::upgrade` know a version of the state.
+pub(crate) fn reads_state<A: Agent>(version: u32) -> bool {
+    let upgrade = move || A::upgrade(version, &[]).map(drop);
+    version == A::VERSION
+        || known::<A>(version).is_some()
+        || !matches!(catch_unwind(upgrade), Ok(Err(UpgradeError::UnknownVersion { .. })))
+}
+
 /// Returns the version before which the program has *retired* all others, with `oldest = N`, or with `versions!(N..)`
 /// and no hand-written conversion.
 pub(crate) fn retired_before<A: Agent>() -> u32 {
@@ -144,10 +152,7 @@ pub(crate) fn retired_before<A: Agent>() -> u32 {
     if let Some(cached) = CACHE.read().get(&TypeId::of::<A>()) {
         return *cached;
     }
-    let is_unknown = |version| {
-        matches!(catch_unwind(move || A::upgrade(version, &[]).map(drop)), Ok(Err(UpgradeError::UnknownVersion { .. })))
-    };
-    let oldest = if (FIRST_VERSION..first).all(is_unknown) { first } else { FIRST_VERSION };
+    let oldest = if (FIRST_VERSION..first).any(reads_state::<A>) { FIRST_VERSION } else { first };
     *CACHE.write().entry(TypeId::of::<A>()).or_insert(oldest)
 }
 

@@ -46,6 +46,18 @@ impl KnownTypes {
         }
     }
 
+    /// Returns the versions of a module that `versions!` has covered here, except under releases without `ctl convert`.
+    pub(crate) fn covered_versions(&self, module: &str) -> Vec<u32> {
+        let replies = self.full.iter().filter(|(name, _, part, _)| *name == module && *part == "reply");
+        replies.map(|(_, version, ..)| version).collect()
+    }
+
+    /// Returns all recorded versions of a module's state.
+    pub(crate) fn state_versions(&self, module: &str) -> Vec<u32> {
+        let states = self.released.iter().filter(|(name, _, part, _)| *name == module && *part == "state");
+        states.map(|(_, version, ..)| version).collect()
+    }
+
     /// Whether `others` contains every released description of `self`.
     pub(crate) fn are_in(&self, others: &Self) -> bool {
         self.released.is_in(&others.released)

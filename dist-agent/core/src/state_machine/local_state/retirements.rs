@@ -26,18 +26,22 @@ pub(crate) struct Retirement {
     pub(crate) oldest: u32,
     /// Before this time, histories may have versions below `oldest`.
     pub(crate) oldest_at: u64,
+    /// The replies from before the conversion expire by this time; 0 if they have not been counted.
+    pub(crate) replies_until: u64,
 }
 
 impl Retirement {
-    pub(crate) const NONE: Self = Self { round: 0, floor: 1, converted_at: 0, oldest: 1, oldest_at: 0 };
+    pub(crate) const NONE: Self =
+        Self { round: 0, floor: 1, converted_at: 0, oldest: 1, oldest_at: 0, replies_until: 0 };
 }
 
 pub(crate) type Entries = BTreeMap<String, Retirement>;
 
 /// Writes entries for the file, or for a node's attribute.
 pub(crate) fn text(entries: &Entries) -> String {
-    let each = entries.iter().map(|(module, Retirement { round, floor, converted_at, oldest, oldest_at })| {
-        format!("{module}:{round}:{floor}:{converted_at}:{oldest}:{oldest_at}")
+    let each = entries.iter().map(|(module, entry)| {
+        let Retirement { round, floor, converted_at, oldest, oldest_at, replies_until } = entry;
+        format!("{module}:{round}:{floor}:{converted_at}:{oldest}:{oldest_at}:{replies_until}")
     });
     Vec::from_iter(each).join(",")
 }
@@ -47,9 +51,9 @@ pub(crate) fn parse(text: &str) -> impl Iterator<Item = (String, Retirement)> {
     text.trim().split(',').filter_map(|entry| {
         let (module, numbers) = entry.split_once(':')?;
         let numbers: Vec<u64> = numbers.split(':').map_while(|number| number.parse().ok()).collect();
-        let &[round, floor, converted_at, oldest, oldest_at] = numbers.first_chunk::<5>()?;
+        let &[round, floor, converted_at, oldest, oldest_at, replies_until] = numbers.first_chunk::<6>()?;
         let (floor, oldest) = (floor.try_into().ok()?, oldest.try_into().ok()?);
-        Some((module.to_owned(), Retirement { round, floor, converted_at, oldest, oldest_at }))
+        Some((module.to_owned(), Retirement { round, floor, converted_at, oldest, oldest_at, replies_until }))
     })
 }
 
@@ -63,7 +67,7 @@ pub(crate) fn newest(all: impl IntoIterator<Item = (String, Retirement)>) -> Ent
 }
 
 /// Reads a file. A missing one is empty.
-pub(crate) fn read_file(path: &Path) -> Result<String, String> {
+fn read_file(path: &Path) -> Result<String, String> {
     match std::fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(|error| format!("{}: {error}", path.display())),
@@ -125,9 +129,9 @@ mod tests {
     #[test]
     fn the_later_round_wins_even_with_lower_versions() {
         let known = Retirements::default();
-        known.adopt(newest(parse("a:2:3:70:3:70,b:1:2:0:1:0:9,broken:1"))).unwrap();
-        known.adopt(newest(parse("a:4:1:0:1:70,b:0:1:0:1:0"))).unwrap();
-        assert_eq!(text(&known.entries()), "a:4:1:0:1:70,b:1:2:0:1:0");
+        known.adopt(newest(parse("a:2:3:70:3:70:80,b:1:2:0:1:0:0:9,broken:1"))).unwrap();
+        known.adopt(newest(parse("a:4:1:0:1:70:0,b:0:1:0:1:0:0"))).unwrap();
+        assert_eq!(text(&known.entries()), "a:4:1:0:1:70:0,b:1:2:0:1:0:0");
         assert_eq!(known.floors(), Some(Arc::new(BTreeMap::from([("b".to_owned(), 2)]))));
     }
 }
