@@ -6,7 +6,9 @@ use std::time::Duration;
 use dist_agent::errors::ErrorCode;
 use dist_agent::testing::TestAgents;
 use dist_agent::{Agents, Effect, Registry};
+use dist_agent_core::agents::saved_versions::check_conversions;
 
+use super::retiring::save_large;
 use crate::decided::lead;
 use crate::in_process::{Node, Site, eventually, registry, stop_all};
 
@@ -189,6 +191,11 @@ mod diary {
             self.lines.extend(lines);
         }
 
+        #[since(3)]
+        pub fn mark(&mut self, count: u32) {
+            self.marks.extend((0..count).map(|_| 1));
+        }
+
         pub fn last(&self) -> Option<(u64, String)> {
             self.lines.range(..).next_back()
         }
@@ -231,7 +238,7 @@ mod counted {
         type Former = super::diary::Diary;
 
         fn state(former: Self::Former) -> Self {
-            Self { lines: former.lines.retyped(), marks: former.marks.len() }
+            Self { lines: former.lines.retyped(), marks: former.marks.iter().map(u64::from).sum() }
         }
 
         fn command(_: super::diary::DiaryCommand) -> DiaryCommand {
@@ -271,6 +278,22 @@ async fn a_conversion_runs_the_upgrade_of_an_idle_agent() {
     let diary = nodes[0].agents.get::<counted::Diary>("default", "d").unwrap();
     assert_eq!(nodes[0].agents.stored(diary.id(), TIMEOUT).await.unwrap().state.unwrap().0, 4);
     assert_eq!(diary.show().await, Ok((vec!["line".into()], 1)));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_check_of_a_backup_finds_an_upgrade_that_reads_too_many_rows() {
+    let site = Site::new(1, 1);
+    let nodes = site.start_all(|_| registry::<diary::Diary>()).await;
+    let diary = nodes[0].agents.get::<diary::Diary>("default", "d").unwrap();
+    diary.mark(10_001).await.unwrap();
+    let (_, cell, pages) = save_large(&nodes[0].agents).await;
+    let check = |program: Registry| {
+        check_conversions(&program, diary.id(), &cell, &mut pages.iter().map(|(_, page)| Ok(page.0.clone())))
+    };
+    assert_eq!(check(registry::<diary::Diary>()), Ok(()));
+    let error = check(registry::<counted::Diary>()).unwrap_err();
+    assert!(error.contains("10001 rows") && error.contains("#[changed]"), "{error}");
     stop_all(nodes).await;
 }
 

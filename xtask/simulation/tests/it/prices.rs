@@ -1,15 +1,18 @@
 //! The workload for conversions. An old client adds prices in euros, while the nodes convert them to cents.
 
-use dist_agent::{AgentError, Agents};
+use dist_agent::{AgentError, AgentId, Agents};
 use dist_agent_api::conversion::{Conversion, Convert};
 use testkit::Random;
 
 pub use self::cents::Prices;
 use crate::accounts::{MAX_PAUSE_MS, TIMEOUT};
 use crate::cluster::{Cluster, PATIENT, explained};
+use crate::plan::Feature;
 
 /// The conversion begins after this many commands.
 const OLD_COMMANDS: usize = 5;
+/// This agent has only the price 0, which restores and rewinds bring back in euros.
+const RETURNING: &str = "returning";
 
 macro_rules! prices {
     ($module:ident $amount:literal $($change:tt)*) => {
@@ -38,7 +41,23 @@ prices!(cents 500 #[changed(2, from = u64, with = |old: u64| old * 100, back = |
 /// Checks that each price is converted exactly once, and that no old data is left.
 pub async fn converted(cluster: &Cluster<'_>, mut random: Random) {
     let (client, mut added, mut progress) = (&cluster.clients[0], Vec::new(), None);
+    let (returning, mut saved) = (client.get::<euros::Prices>("default", RETURNING).unwrap(), None::<Vec<u8>>);
     while cluster.continues(&mut random, MAX_PAUSE_MS).await {
+        if added.is_empty() {
+            added.extend(returning.add(0).timeout(TIMEOUT).await.map(|()| (RETURNING.to_owned(), 0)));
+            continue;
+        }
+        let agent = returning.id().clone();
+        match (random.below(16), saved.clone()) {
+            (_, None) if cluster.plan.has(Feature::Restore) => {
+                saved = cluster.on_node(&mut random, |agents| save(agents, agent)).await.ok().flatten();
+            }
+            (0, Some(cell)) => drop(cluster.on_node(&mut random, |agents| restore(agents, agent, cell)).await),
+            (1, _) if cluster.plan.has(Feature::Rewind) => {
+                let _ = cluster.on_node(&mut random, |agents| rewind(agents, agent)).await;
+            }
+            _ => {}
+        }
         let (key, id) = (random.below(4).to_string(), random.number());
         let result = client.get::<euros::Prices>("default", &key).unwrap().add(id).timeout(TIMEOUT).await;
         added.extend(result.map(|()| (key, id)));
@@ -59,6 +78,29 @@ pub async fn converted(cluster: &Cluster<'_>, mut random: Random) {
         let read = async || prices.amount(id).await.map(|amount| assert_eq!(amount, Some(500))).map_err(explained);
         PATIENT.until("the price is read", read).await;
     }
+}
+
+async fn save(agents: Agents, id: AgentId) -> Result<Option<Vec<u8>>, AgentError> {
+    let mut from = None;
+    loop {
+        let (cells, next) = agents.save(from, TIMEOUT).await?;
+        let found = cells.into_iter().find(|(key, _)| key == id.as_stored());
+        if found.is_some() || next.is_none() {
+            return Ok(found.map(|(_, cell)| cell));
+        }
+        from = next;
+    }
+}
+
+async fn restore(agents: Agents, id: AgentId, cell: Vec<u8>) -> Result<bool, AgentError> {
+    agents.restore(id.as_stored(), cell, true, TIMEOUT).await
+}
+
+/// Undoes all changes but the first.
+async fn rewind(agents: Agents, id: AgentId) -> Result<(), AgentError> {
+    let changes = agents.history(&id, None, dist_agent::agents::history::MAX_PAGE, TIMEOUT).await?.changes;
+    let [newest, .., first] = &changes[..] else { return Ok(()) };
+    agents.rewind(&id, first.time, newest.id, true, TIMEOUT).await.map(drop)
 }
 
 /// Takes a step on any node. Returns the result if the conversion has ended. The next step then begins another one.
