@@ -63,6 +63,11 @@ impl Difference {
                 "A key cannot change: change it back, add another map with `#[since({version})]`, and move the entries"
             ),
             Change::Reordered(..) => "Restore the order, which is a part of the format".to_owned(),
+            Change::Other(old, new) if new == &format!("`{name}`") && old.starts_with(&format!("`{name} = ")) => {
+                "Restore its number. If the source still has that number, write `#[explicit_tags(N)]` before the enum, \
+                 where N is the number in the enum's previous `#[since]`, or 1"
+                    .to_owned()
+            }
             Change::Other(..) | Change::Redeclared => {
                 format!("Change it back, or convert the data by hand in a new version {version}")
             }

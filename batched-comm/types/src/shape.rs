@@ -23,6 +23,9 @@ pub struct Shape {
     pub is_enum: bool,
     /// The version from which on the type has its present format.
     pub changed: u32,
+    /// Before this version, tags count from 0, even if the source gives them. Earlier releases wrote the former
+    /// versions of such enums in this way.
+    pub explicit_tags_since: u32,
     /// A struct has one variant, without a name.
     pub variants: &'static [VariantShape],
 }
@@ -72,8 +75,8 @@ impl Shape {
     /// Returns the variants of a version, with their tags.
     pub(crate) fn tags(&self, version: u32) -> impl Iterator<Item = (u8, &VariantShape)> {
         let variants = self.variants.iter().filter(move |variant| (variant.since..variant.until).contains(&version));
-        variants.scan(u8::MAX, |tag, variant| {
-            *tag = variant.explicit_tag.unwrap_or(tag.wrapping_add(1));
+        variants.scan(u8::MAX, move |tag, variant| {
+            *tag = variant.explicit_tag.filter(|_| version >= self.explicit_tags_since).unwrap_or(tag.wrapping_add(1));
             Some((*tag, variant))
         })
     }
@@ -164,7 +167,12 @@ impl Types {
         if known.is_none() {
             // The entry precedes the fields, because a type may contain itself.
             self.met.push((shape, version, DescribedType { name: shape.name.to_owned(), variants: Vec::new() }));
-            self.met[index].2.variants = shape.tags(version).map(|(_, one)| self.variant(one, version)).collect();
+            let mut counted = 0_u8;
+            let variants = shape.tags(version).map(|(tag, variant)| {
+                let is_counted = std::mem::replace(&mut counted, tag.wrapping_add(1)) == tag;
+                self.variant(variant, Some(tag).filter(|_| !is_counted), version)
+            });
+            self.met[index].2.variants = variants.collect();
         }
         format!("#{index}")
     }
@@ -177,11 +185,12 @@ impl Types {
         fields.map(|field| (field.describe)(self, field.generation)).collect()
     }
 
-    fn variant(&mut self, variant: &VariantShape, version: u32) -> DescribedVariant {
-        let tag = variant.explicit_tag.filter(|_| self.detail == Detail::Full);
+    fn variant(&mut self, variant: &VariantShape, tag: Option<u8>, version: u32) -> DescribedVariant {
+        let tag = tag.filter(|_| self.detail == Detail::Full);
         let name = tag.map_or_else(|| variant.name.to_owned(), |tag| format!("{} = {tag}", variant.name));
         let is_full = self.detail == Detail::Full;
-        let is_shown = |field: &&FieldShape| !(is_full && field.name.contains(' ') && (field.layout)(version).size == 0);
+        let is_shown =
+            |field: &&FieldShape| !(is_full && field.name.contains(' ') && (field.layout)(version).size == 0);
         let describe = |field: &FieldShape| {
             // Nothing converts the content of an opaque type, so all versions expect its present format.
             let outer = std::mem::replace(&mut self.version, if field.is_known { version } else { NEWEST });

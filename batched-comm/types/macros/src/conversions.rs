@@ -21,6 +21,8 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
         (variants.iter().map(Code::formats), variants.iter().map(Code::defaults), variants.iter().map(Code::shape));
     let (reads, writes, facts) =
         (variants.iter().map(Code::read), variants.iter().map(Code::write), facts(block, item, false));
+    let last_added = item.variants.iter().filter(|_| !block.is_plain()).map(|variant| variant.since).max();
+    let explicit_tags_since = item.explicit_tags_since.or(last_added).unwrap_or(FIRST);
     let describe = if item.is_transparent { quote!(content) } else { quote!(declare) };
     let conversions = (!item.may_shift_fields()).then(|| {
         quote! {
@@ -63,6 +65,7 @@ pub fn implement(block: &Block, item: &Item) -> TokenStream {
                 type_name: ::core::any::type_name::<#name>,
                 is_enum: #is_enum,
                 changed: <#name as __Versioned>::FACTS.changed,
+                explicit_tags_since: #explicit_tags_since,
                 variants: &[#(#shapes),*],
             };
             #path::generated::inventory::submit!(__generated::Registered(&__SHAPE));

@@ -14,6 +14,8 @@ pub struct Item {
     pub is_key: bool,
     pub is_transparent: bool,
     pub has_versions: bool,
+    /// The number in `#[explicit_tags]`.
+    pub explicit_tags_since: Option<u32>,
     /// A struct has one variant, without a name.
     pub variants: Vec<Variant>,
 }
@@ -82,7 +84,10 @@ impl Item {
         let [is_key, is_transparent, is_unversioned] =
             ["key", "transparent", "unversioned"].map(|name| !take(&mut written.attrs, name).is_empty());
         let is_enum = matches!(written.data, Data::Enum(_));
-        let mut item = Self { is_enum, is_key, is_transparent, has_versions: false, written, variants };
+        let number = |attribute: Attribute| attribute.parse_args::<syn::LitInt>()?.base10_parse();
+        let explicit_tags_since = take(&mut written.attrs, "explicit_tags").pop().map(number).transpose()?;
+        let mut item =
+            Self { is_enum, is_key, is_transparent, explicit_tags_since, has_versions: false, written, variants };
         // The format of these types depends on more than their declaration.
         let is_opaque = !item.written.generics.params.is_empty()
             || ["remote", "as"].iter().any(|option| has_rkyv_option(&item.written.attrs, option))

@@ -114,3 +114,19 @@ fn explicit_tags_and_foreign_fields_convert() {
     assert_eq!((convert(1, &Old::High), convert(1, &New::Low)), (New::High, Old::Low));
     assert_eq!(convert::<Native, Foreign>(1, &convert(1, &Foreign { text: "tea".into() })).text, "tea");
 }
+
+/// Earlier releases have stored `High` with the tag 1 in version 1 of this enum.
+#[test]
+fn a_released_enum_keeps_its_counted_tags_and_a_new_addition_is_refused_with_advice() {
+    versioned_types::generated::declare! {
+        (versioned_types) released,
+        enum First { Low = 1, High = 2 }
+        enum Released { Low = 1, High = 2, #[since(2)] Urgent = 3 }
+        #[explicit_tags(1)]
+        enum Advised { Low = 1, High = 2, #[since(2)] Urgent = 3 }
+    }
+    assert_eq!((Part::NEW.read(1, &[1]), convert(1, &First::High)), (Ok(Released::High), Advised::High));
+    let differences = describe::<First>().differences(&Part::<Released>::NEW.describe(1, Detail::Full));
+    assert!(differences[0].advice(2).contains("#[explicit_tags(N)]"), "{differences:?}");
+    assert!(describe::<First>().is_same(&Part::<Advised>::NEW.describe(1, Detail::Full)));
+}
