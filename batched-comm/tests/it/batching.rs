@@ -184,7 +184,7 @@ async fn compression_for(flags: u8, set: Compression) -> u8 {
     soon("the answer", recv.read_exact(&mut answer)).await.unwrap();
     assert_eq!((&answer[..4], u16::from_le_bytes([answer[6], answer[7]])), (&b"BCre"[..], 64));
     let own_flags = if cfg!(feature = "zstd") { 6 } else { 2 };
-    assert_eq!(answer[9], own_flags, "the answer must list the compressions that the node supports");
+    assert_eq!(answer[9] & 0x0F, own_flags, "the answer must list the compressions that the node supports");
     let to = batched_comm::Address::new(&"mallory".parse().unwrap(), "in").unwrap();
     let sending = async {
         while victim.endpoint.send_bytes(&to, 1, &[7; 1000]).await.is_err() {

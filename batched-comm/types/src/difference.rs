@@ -77,7 +77,10 @@ impl Difference {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` ", self.member)?;
+        match &self.change {
+            Change::Other(_, new) if new.trim_matches('`') == self.member => f.write_str("the type ")?,
+            _ => write!(f, "`{}` ", self.member)?,
+        }
         match &self.change {
             Change::Added => f.write_str("is new"),
             Change::Removed => f.write_str("is missing"),

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use rafted_value::rkyv::{self, rancor, with};
 use rafted_value::{
-    Candidate, CommandError, CommandId, Decider, Decision, GroupConfig, HEADER_BYTES, NotHappened, QueryError, Replica,
-    Round, StartError, Value, ValueFactory, answer_fingerprint, encode_command, reply_of, send_query,
+    Candidate, CommandError, CommandId, Decider, Decision, GroupConfig, NotHappened, QueryError, Replica, Round,
+    StartError, Value, ValueFactory, answer_fingerprint, encode_command, reply_of, send_query,
 };
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, WAIT, eventually, wall};
@@ -256,7 +256,8 @@ async fn bad_bytes_from_a_caller_stop_no_group_with_or_without_a_decider() {
         assert_eq!(send::<Total>(&cluster, Amount(1), Some(open.id())).await, Ok(1));
         // The decider never sees a command with a known id.
         for id in [None, Some(open.id())] {
-            let cut = encode_command::<Total>(&Amount(1), id, 0).unwrap().slice(..HEADER_BYTES);
+            let whole = encode_command::<Total>(&Amount(1), id, 0).unwrap();
+            let cut = whole.slice(..whole.len() - rafted_value::encoded_size::<Amount>());
             let refused = cluster.client("n1").command(GROUP, cut, TIMEOUT).await.unwrap_err();
             assert!(matches!(refused, CommandError::NotHappened(NotHappened::Malformed(_))), "{refused}");
         }
