@@ -18,11 +18,11 @@ const MAX_LEVELS: usize = 128;
 /// The type of a `#[removed]` field. Create it with `Default::default()`.
 ///
 /// It carries the old value back to older programs. Your code cannot see that value, because the newest format drops
-/// it. So all values of this type are equal.
+/// it. So all values of this type are equal. `PARSES` says whether serde reads the value, or ignores it.
 #[derive(Clone, Copy)]
-pub struct Removed<T>(Option<T>);
+pub struct Removed<T, const PARSES: bool = true>(Option<T>);
 
-impl<T> Removed<T> {
+impl<T, const PARSES: bool> Removed<T, PARSES> {
     #[doc(hidden)]
     pub fn __new(value: T) -> Self {
         Self(Some(value))
@@ -34,45 +34,53 @@ impl<T> Removed<T> {
     }
 }
 
-impl<T> Default for Removed<T> {
+impl<T, const PARSES: bool> Default for Removed<T, PARSES> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T> fmt::Debug for Removed<T> {
+impl<T, const PARSES: bool> fmt::Debug for Removed<T, PARSES> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("removed")
     }
 }
 
-impl<T> PartialEq for Removed<T> {
+impl<T, const PARSES: bool> PartialEq for Removed<T, PARSES> {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl<T> Eq for Removed<T> {}
+impl<T, const PARSES: bool> Eq for Removed<T, PARSES> {}
 
-impl<T> PartialOrd for Removed<T> {
+impl<T, const PARSES: bool> PartialOrd for Removed<T, PARSES> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for Removed<T> {
+impl<T, const PARSES: bool> Ord for Removed<T, PARSES> {
     fn cmp(&self, _: &Self) -> Ordering {
         Ordering::Equal
     }
 }
 
-impl<T> Hash for Removed<T> {
+impl<T, const PARSES: bool> Hash for Removed<T, PARSES> {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-/// Older clients may still send the field.
+/// Older clients may still send the field. Its value is needed to recognize their retries.
 #[cfg(feature = "serde")]
-impl<'de, T> serde::Deserialize<'de> for Removed<T> {
+impl<'de, T: serde::Deserialize<'de>> serde::Deserialize<'de> for Removed<T, true> {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <T as serde::Deserialize<'de>>::deserialize(deserializer).map(Self::__new)
+    }
+}
+
+/// For a field with serde's `with` or `skip`, whose type may lack `Deserialize`.
+#[cfg(feature = "serde")]
+impl<'de, T> serde::Deserialize<'de> for Removed<T, false> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         <serde::de::IgnoredAny as serde::Deserialize>::deserialize(deserializer).map(|_| Self(None))
     }

@@ -99,7 +99,9 @@ fn declare_fields(block: &Block, item: &Item, variant: &Variant, fields: &mut Fi
         written.attrs.extend(block.needs_recursion(item, field).then(|| parse_quote!(#[rkyv(omit_bounds)])));
         if field.is_removed() {
             let ty = &written.ty;
-            written.ty = parse_quote!(#path::Removed<#ty>);
+            let custom = ["with", "deserialize_with", "skip", "skip_deserializing"];
+            let parses = !custom.iter().any(|option| has_word(&written.attrs, "serde", option));
+            written.ty = parse_quote!(#path::Removed<#ty, #parses>);
             let names = serde_names(take(&mut written.attrs, "serde"));
             let is_named = written.ident.is_some();
             let options = if is_named { quote!(#(#names,)* default, skip_serializing) } else { quote!(skip) };

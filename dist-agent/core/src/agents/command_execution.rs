@@ -1,6 +1,8 @@
 //! Sends one command to an agent, and retries until the outcome is known or the deadline passes. A command that creates
 //! an agent must carry a *slot*, which is room for one agent in the tenant's *quota*. A *module* is an agent type.
 
+mod former_hashes;
+
 use std::pin::pin;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
+use self::former_hashes::FormerHashes;
 use super::replies::replied;
 use super::{Inner, as_not_happened};
 use crate::agent::module::Module;
@@ -55,6 +58,7 @@ pub(crate) struct CommandExecution<'a> {
     /// oldest format that can represent it. A command without an idempotency key needs no hash, and this field is then
     /// 0.
     fingerprint: u64,
+    former: FormerHashes,
     /// The version of the module that encoded the command.
     version: u32,
     /// The length of a tick, which is the unit of agents' timers.
@@ -127,11 +131,12 @@ impl<'a> CommandExecution<'a> {
     ) -> Self {
         let (hash, began) = (fingerprint(id.as_stored().as_bytes()), Instant::now());
         let deadline = rafted_value::deadline_after(began, timeout);
+        let former = FormerHashes::read(&command);
         let fingerprint = key.as_ref().map_or(0, |_| {
             // After a conversion, the hash must be that of a program without the attributes.
             let floor = if module.version() > 1 { agents.nodes.published().retirement(module.name()).floor } else { 1 };
-            let form = if floor > 1 { module.form_from(floor, &command) } else { module.oldest_form(&command) };
-            fingerprint(form.as_deref().unwrap_or(&command))
+            let form = || if floor > 1 { module.form_from(floor, &command) } else { module.oldest_form(&command) };
+            former.hash(floor, form).unwrap_or_else(|| fingerprint(&command))
         });
         Self {
             agents,
@@ -140,6 +145,7 @@ impl<'a> CommandExecution<'a> {
             hash,
             command,
             fingerprint,
+            former,
             version: module.version(),
             tick_millis: 0,
             key,
@@ -297,7 +303,8 @@ impl<'a> CommandExecution<'a> {
         let (module, newest) = (self.module, self.module.version());
         let was_converted = self.agents.nodes.published().retirement(module.name()).round > 0;
         let command = was_converted.then(|| module.downgrade(self.version, newest, &self.command)).flatten();
-        let hash = |first: u32| Some((first, fingerprint(&module.form_from(first, command.as_deref()?)?)));
+        let Some(command) = command else { return false };
+        let hash = |first: u32| Some((first, self.former.hash(first, || module.form_from(first, &command))?));
         let next = (*floor + 1..=newest).filter_map(hash).find(|(_, hash)| *hash != self.fingerprint);
         let Some(next) = next else { return false };
         (*floor, self.fingerprint) = next;

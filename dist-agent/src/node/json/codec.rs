@@ -12,6 +12,7 @@ use dist_agent_core::agent::listeners::{self, Tells};
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::needs_rows_to_convert;
 use dist_agent_core::agent::versions::conversions::{read, read_command};
+use dist_agent_core::agents::Agents;
 use dist_agent_core::budget::{Budget, WideBudget};
 use dist_agent_core::generated::WAS_REMOVED;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -160,7 +161,7 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
     }
 
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
-        from_json::<A::Command>(json, integers)
+        Agents::encode_parsed::<A>(&parse::<A::Command>(json, integers)?).map_err(error)
     }
 
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String> {
@@ -189,10 +190,14 @@ impl<A: HttpAgent> Codec for TypedCodec<A> {
 }
 
 fn from_json<T: Wire + DeserializeOwned + Serialize>(json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError> {
+    encode_to_vec(&parse::<T>(json, integers)?).map_err(error)
+}
+
+fn parse<T: DeserializeOwned + Serialize>(json: &[u8], integers: Integers) -> Result<T, CodecError> {
     losses::check_reserved(json).map_err(CodecError)?;
     let value: T = read_json(json).map_err(|error| CodecError(plain(&error.to_string())))?;
     losses::check(json, &value, integers).map_err(CodecError)?;
-    encode_to_vec(&value).map_err(error)
+    Ok(value)
 }
 
 /// Parses JSON, and accepts the other spellings that [`spellings`] describes.
@@ -330,6 +335,28 @@ mod tests {
             assert!(read(removed).unwrap_err().contains("was removed in version 2"), "{:?}", read(removed));
         }
         assert!(read(r#""say""#).unwrap_err().contains("expected a name with an object"), "{:?}", read(r#""say""#));
+    }
+
+    #[test]
+    fn a_command_with_a_removed_value_carries_the_hash_of_the_old_program() {
+        crate::messages! {
+            pub struct Old { text: String, loud: bool, seen: u8 }
+            pub struct New { text: String, #[removed(2)] loud: bool, #[removed(2)] #[serde(skip)] seen: u8 }
+        }
+        impl Agent for New {
+            crate::versions!();
+            const MODULE: &'static str = "new";
+            type Command = New;
+            type Reply = ();
+            type Query = ();
+            type Answer = ();
+        }
+        let encode = |json: &str| TypedCodec::<New>(PhantomData).command(json.as_bytes(), Integers::Exact).unwrap();
+        let (with, without) = (encode(r#"{"text":"a long text","loud":true}"#), encode(r#"{"text":"a long text"}"#));
+        let old = encode_to_vec(&Old { text: "a long text".to_owned(), loud: true, seen: 0 }).unwrap();
+        let header = with.strip_suffix(&without[..]).unwrap();
+        assert!(header.ends_with(&raft_kv::fingerprint(&old).to_le_bytes()));
+        assert_eq!(encode_to_vec(&decode::<New>(&with).unwrap()).unwrap(), without);
     }
 
     #[test]
