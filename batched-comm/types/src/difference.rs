@@ -50,7 +50,14 @@ impl Difference {
         let name = self.member.rsplit("::").next().unwrap_or_default();
         match &self.change {
             Change::Added => format!("Write `#[since({version})]` before `{name}`"),
-            Change::Removed => format!("Put `{name}` back, and write `#[removed({version})]` before it"),
+            Change::Removed => {
+                // By convention, only the name of a variant begins with a capital letter.
+                let successor = match name.starts_with(char::is_uppercase) {
+                    true => ". If it is a variant of stored data, add `becomes = ..` to name its successor",
+                    false => "",
+                };
+                format!("Put `{name}` back in its former place, and write `#[removed({version})]` before it{successor}")
+            }
             Change::Renamed(old) | Change::Replaced(old) => format!(
                 "If this is a rename, write `#[was({old:?})]` before `{name}`. Otherwise write `#[since({version})]` \
                  there, and put `{old}` back with `#[removed({version})]`"

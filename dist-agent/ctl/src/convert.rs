@@ -5,6 +5,7 @@ use dist_agent_api::routes;
 use serde_json::json;
 
 use super::{Answer, Client, CtlError};
+use crate::load::counted;
 use crate::status_line::{StatusLine, bar};
 
 const BAR_WIDTH: usize = 24;
@@ -62,17 +63,23 @@ fn activity(progress: &Conversion) -> String {
     }
 }
 
+/// Writes a number of items. `kind` is a plural, such as "rows of removed collections".
+fn items(count: u64, kind: &str) -> String {
+    let one = kind.replace("s of ", " of a ").replace("s and ", " or ");
+    counted(count, one.trim_end_matches('s'), kind)
+}
+
 fn report(module: &str, result: &Conversion, check: bool) -> String {
     let (newest, counts) = (result.version, if check { &result.found } else { &result.converted });
     let (deleted, converted) = if check { ("found", "found") } else { ("deleted", "converted") };
     let mut lines = Vec::from_iter(counts.iter().map(|OldCount { kind, version, count }| match version {
-        0 => format!("{deleted} {count} {kind}"),
-        _ => format!("{converted} {count} {kind} of version {version}"),
+        0 => format!("{deleted} {}", items(*count, kind)),
+        _ => format!("{converted} {} of version {version}", items(*count, kind)),
     }));
     match result.failed {
         0 if counts.is_empty() => lines.push("no agent has old data".to_owned()),
         0 => {}
-        failed => lines.push(format!("{failed} agents have failed")),
+        failed => lines.push(format!("{} failed", counted(failed, "agent has", "agents have"))),
     }
     if result.messages > 0 {
         lines.push(format!(
@@ -86,7 +93,8 @@ fn report(module: &str, result: &Conversion, check: bool) -> String {
         lines.extend([
             format!("The attributes up to version {newest} may go. Delete:"),
             "- each member with `#[removed]`".to_owned(),
-            "- each `#[changed]`, and each `#[since]` without a `default`".to_owned(),
+            "- each `#[changed]`, and each `#[since]` unless it has a `default` or JSON clients omit its field"
+                .to_owned(),
             "- an `impl Upgrade`, with its former code and `version = ..`".to_owned(),
             format!("Write `#[agent({module:?}, oldest = {newest})]`, or `versions!({newest}..)` on the trait."),
             "Keep `#[was]` and defaults. Change a shared type only when all its modules are converted.".to_owned(),
@@ -100,6 +108,13 @@ fn report(module: &str, result: &Conversion, check: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_item_is_singular() {
+        assert_eq!(items(1, "timers"), "1 timer");
+        assert_eq!(items(1, "rows of removed collections"), "1 row of a removed collection");
+        assert_eq!(items(1, "effects and dead letters"), "1 effect or dead letter");
+    }
 
     #[test]
     fn only_a_retired_module_gets_the_line_to_write() {

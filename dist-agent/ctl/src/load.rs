@@ -287,6 +287,6 @@ impl Load<'_> {
 }
 
 /// Writes a number, and the words that fit it.
-fn counted(number: u64, one: &str, other: &str) -> String {
+pub(super) fn counted(number: u64, one: &str, other: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { other })
 }

@@ -26,7 +26,7 @@ differences! {
     added: { pub struct A { c: C } pub struct C; } => { pub struct A { b: B, c: C } pub struct B(u8); pub struct C; },
         false, "`A::b` is new. Write `#[since(2)]` before `b`";
     removed: { pub enum A { B, C } } => { pub enum A { C } },
-        false, "`A::B` is missing. Put `B` back, and write `#[removed(2)]` before it";
+        false, "`A::B` is missing. Put `B` back in its former place, and write `#[removed(2)]` before it";
     retyped: { pub enum A { B(u32) } } => { pub enum A { B(i32) } },
         false, "`A::B::0` was `u32`, and is `i32`. Write `#[changed(2, from = u32)]` before it";
     renamed: { pub struct A { a: u8 } } => { pub struct A { b: u8 } },

@@ -64,7 +64,7 @@ pub fn check_readable(registry: &Registry, id: &AgentId, cell: &[u8]) -> Result<
         let remedy = if found > newest {
             "use a newer program"
         } else {
-            "implement `Agent::upgrade` for it, or use the program that still has the attributes"
+            "use the program that still has the attributes, or implement `Agent::upgrade` for that version"
         };
         return Err(format!("its state has version {found}, and this program reads {oldest} to {newest}: {remedy}"));
     }
@@ -120,8 +120,8 @@ impl Agents {
         }
         if let Some((oldest, node)) = published.oldest_state(id.module()).filter(|(oldest, _)| found < *oldest) {
             return Err(malformed(format!(
-                "its state has version {found}, and node {node} cannot read versions before {oldest}: implement \
-                 `Agent::upgrade` for version {found}, or start the program that still has the attributes"
+                "its state has version {found}, and node {node} cannot read versions before {oldest}: start the \
+                 program that still has the attributes, or implement `Agent::upgrade` for version {found}"
             )));
         }
         let module = self.inner.registered(id)?;

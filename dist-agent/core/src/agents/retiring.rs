@@ -69,6 +69,12 @@ fn check_gaps(module: &dyn Module, entry: Retirement, types: &KnownTypes) -> Res
     ))
 }
 
+/// Fails with one line for each refused module.
+fn join_refusals(results: Vec<Result<(), String>>) -> Result<(), String> {
+    let refusals = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    if refusals.is_empty() { Ok(()) } else { Err(refusals.join(".\n")) }
+}
+
 /// Compares the program with the data directory, and adds the node's attributes. Writes nothing.
 pub(super) fn prepare(mut fleet: FleetBuilder, registry: &Registry) -> Result<FleetBuilder, String> {
     let mut types = KnownTypes::default();
@@ -77,20 +83,21 @@ pub(super) fn prepare(mut fleet: FleetBuilder, registry: &Registry) -> Result<Fl
         types = KnownTypes::read(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
     }
     let entries = registry.local.retirements.entries();
+    let mut results = Vec::new();
     for module in modules(registry) {
         // Without an entry, only the types show what has run here. Under earlier releases, an agent on the trait may
         // have dropped its old versions long ago.
         let versions = types.state_versions(module.name()).into_iter();
         let oldest = if module.code_for(0).forms() >= ROWS_FORMS { versions.min() } else { versions.max() };
         match entries.get(module.name()).copied().or(oldest.map(|oldest| Retirement { oldest, ..Retirement::NONE })) {
-            Some(entry) => check(module, entry, "this node")?,
+            Some(entry) => results.push(check(module, entry, "this node").and_then(|()| {
+                entries.get(module.name()).map_or(Ok(()), |stored| check_gaps(module, *stored, &types))
+            })),
             None if module.retired_before() > FIRST_VERSION => fleet = fleet.attribute(UNCHECKED_ATTRIBUTE, "1"),
             None => {}
         }
-        if let Some(entry) = entries.get(module.name()) {
-            check_gaps(module, *entry, &types)?;
-        }
     }
+    join_refusals(results)?;
     Ok(match attribute(registry) {
         Some(value) => fleet.attribute(CONVERTED_ATTRIBUTE, &value),
         None => fleet,
@@ -103,7 +110,7 @@ pub(crate) async fn check_cluster(fleet: &Fleet, registry: &Registry) -> Result<
         fleet.catch_up(CATCH_UP_TIMEOUT).await;
     }
     let nodes = fleet.nodes();
-    modules(registry).try_for_each(|module| check_among(&nodes, registry, module))
+    join_refusals(modules(registry).map(|module| check_among(&nodes, registry, module)).collect())
 }
 
 fn check_among(nodes: &[NodeInfo], registry: &Registry, module: &dyn Module) -> Result<(), String> {

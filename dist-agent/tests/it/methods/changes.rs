@@ -232,7 +232,7 @@ async fn the_refusal_names_methods_and_arguments_once() {
     node().agent::<first::Show>().start().await.unwrap().shutdown().await;
     let error = node().agent::<careless::Show>().start().await.map(drop).unwrap_err().to_string();
     for line in [
-        "`Show::promoter` is missing. Put `promoter` back, and write `#[removed(2)]`",
+        "`Show::promoter` is missing. Put `promoter` back in its former place, and write `#[removed(2)]`",
         "`#[changed(2, from = List<u32>)]`",
         "`#[changed(2, from = List<u64>, was_foreign)]`",
         "the argument `price` of `open` was `u32`, and is `u64`",

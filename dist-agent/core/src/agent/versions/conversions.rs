@@ -62,8 +62,9 @@ pub fn read<A: Agent>(state: StoredState<'_>) -> Result<A, HandlerError> {
         let cause = read.err().filter(|_| !is_other_format).map(|error| format!(" ({error})")).unwrap_or_default();
         return Err(HandlerError::OtherFormat(format!(
             "its state has version {version} of module {:?}, but this program has different types for that version: \
-             start the program that wrote the state, or write `#[since({})]` before each new field and variant, as in \
-             docs/build/versions.md{cause}",
+             start the program that wrote the state (see \"Go back\" in docs/operate/upgrades.md), \
+             or write `#[since({})]` before each new field and variant, and \
+             mark other changes with `#[changed]` or `#[removed]`, as in docs/build/versions.md{cause}",
             A::MODULE,
             version.saturating_add(1)
         )));

@@ -40,7 +40,7 @@ forgotten! {
         "`Top::priority` is new. Write `#[since(2)]` before `priority`";
     a_field_is_removed:
         { pub struct Top { title: String, priority: u8 } } => { pub struct Top { title: String } },
-        "`Top::priority` is missing. Put `priority` back, and write `#[removed(2)]` before it";
+        "`Top::priority` is missing. Put `priority` back in its former place, and write `#[removed(2)]` before it";
     fields_are_reordered:
         { pub struct Top { low: u32, high: u32 } } => { pub struct Top { high: u32, low: u32 } },
         "`Top` had `low` before `high`. Restore the order, which is a part of the format";
@@ -62,7 +62,8 @@ forgotten! {
         "`Line::at` is new. Write `#[since(2)]` before `at`";
     a_variant_is_removed:
         { pub enum Top { Open, Close, Escalate } } => { pub enum Top { Open, Close } },
-        "`Top::Escalate` is missing. Put `Escalate` back, and write `#[removed(2)]` before it";
+        "`Top::Escalate` is missing. Put `Escalate` back in its former place, and write `#[removed(2)]` before it. \
+         If it is a variant of stored data, add `becomes = ..` to name its successor";
     a_default_changes:
         { pub struct Top { title: String, #[since(2, default = 2)] stars: u8 } } =>
         { pub struct Top { title: String, #[since(2, default = 5)] stars: u8 } },
