@@ -1,5 +1,6 @@
 //! Unusual declarations that rkyv's derives accept. The macro must accept them, too, and add no warning.
 #![deny(warnings)]
+#![allow(clippy::enum_variant_names, clippy::upper_case_acronyms, reason = "the names collide on purpose")]
 #![forbid(unsafe_code)]
 
 use versioned_types::rkyv::rancor::Source;

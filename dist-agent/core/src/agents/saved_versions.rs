@@ -121,7 +121,7 @@ mod tests {
             let timer = rafted_value::encode_to_vec(&timer).unwrap();
             assert_eq!([version_before(3, &row), version_before(3, &timer)], [expected; 2]);
         }
-        assert_eq!(version_before(3, &foreign::encode(&("foreign", u128::MAX, 0_u8)).unwrap()), None);
+        assert_eq!(version_before(3, &foreign::encode(&("foreign".to_owned(), u128::MAX, 0_u8)).unwrap()), None);
         assert_eq!(version_before(3, &[1]), None, "the index of timers");
     }
 }
