@@ -158,6 +158,8 @@ async fn rounds(method: ReadMethod, number: usize) -> usize {
         (Duration::from_millis(50), Duration::from_millis(400), Duration::from_millis(800));
     let config = GroupConfig::default().with_timing(heartbeat, shortest, longest).unwrap();
     let mut cluster = Cluster::durable(&THREE, config).await;
+    // Only the first member is initialized. If it were cut off before its first commit, no other could be elected.
+    assert!(cluster.all(THREE[0]).await.unwrap().is_empty());
     let started = std::time::Instant::now();
     let (mut stale, mut count) = (0, 0);
     for number in 0..number {

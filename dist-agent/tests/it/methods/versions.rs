@@ -293,7 +293,7 @@ async fn the_check_of_a_backup_finds_an_upgrade_that_reads_too_many_rows() {
     };
     assert_eq!(check(registry::<diary::Diary>()), Ok(()));
     let error = check(registry::<counted::Diary>()).unwrap_err();
-    assert!(error.contains("10001 rows") && error.contains("#[changed]"), "{error}");
+    assert!(error.contains("only 10000 rows") && error.contains("#[changed]"), "{error}");
     stop_all(nodes).await;
 }
 
