@@ -4,17 +4,20 @@
 //! A *round* decides one batch of commands. A key's value is *settled* if no earlier command can still change it. The
 //! command that is being decided will then be applied to exactly that value, unless the leader changes.
 
+use std::ops::Bound::Unbounded;
+
 use rafted_value::{Context, DeciderHarness, HarnessCommand, HarnessRound, LogTime, SlowCode, Value};
 
 use super::*;
 use crate::hash::HashRange;
 use crate::keyed_value::{Basis, Next, Outcome};
+use crate::rows::Rows;
 use crate::shard::plan::calls::LATE_RESULT_KEPT_FOR;
 use crate::shard::{Once, Precondition, ShardId, ShardReply, Step};
 
 rafted_value::messages! {
     /// A counter with an optional deadline.
-    struct Count { n: u64, due: Option<u64> }
+    struct Count { n: u64, due: Option<u64>, rows: Rows }
 
     enum CountCommand {
         Add(u64),
@@ -33,6 +36,10 @@ rafted_value::messages! {
         /// A command that this program cannot decide.
         Unknown,
         Decided(Seen),
+        /// Adds a row. Tests apply this command without a decision.
+        AddRow,
+        /// Adds the number of rows that the decider can read.
+        CountRows,
     }
 
     /// The inputs that the decider saw, and the result that it computed.
@@ -47,6 +54,11 @@ impl Count {
     fn seen(&self, next: u64) -> Seen {
         Seen { n: Some(self.n), next, is_settled: false, is_overdue: false, due: None }
     }
+
+    /// Returns the next value, which keeps the rows.
+    fn after(current: Option<&Self>, n: u64, due: Option<u64>) -> Self {
+        Self { n, due, rows: current.map(|count| count.rows.clone()).unwrap_or_default() }
+    }
 }
 
 impl KeyedValue for Count {
@@ -57,7 +69,15 @@ impl KeyedValue for Count {
     type Query = ();
     type Answer = u64;
 
-    fn decide(deciding: &Deciding<'_, Self>, _: &str, command: CountCommand) -> Decided<Self> {
+    fn rows(&self) -> Option<&Rows> {
+        Some(&self.rows)
+    }
+
+    fn rows_mut(&mut self) -> Option<&mut Rows> {
+        Some(&mut self.rows)
+    }
+
+    fn decide(deciding: &Deciding<'_, Self>, key: &str, command: CountCommand) -> Decided<Self> {
         if matches!(command, CountCommand::Look) {
             return Decided::Neutral;
         }
@@ -72,7 +92,11 @@ impl KeyedValue for Count {
             CountCommand::Wake { due } => (1, Some(due)),
             CountCommand::AddAlone if is_settled => (1, None),
             CountCommand::AddAlone => return Decided::Later,
-            CountCommand::Double => return Decided::Unchanged,
+            CountCommand::CountRows => {
+                let rows = value.unwrap().rows.open(&deciding.context, key, "rows");
+                (rows.range(Unbounded, Unbounded).count() as u64, None)
+            }
+            CountCommand::Double | CountCommand::AddRow => return Decided::Unchanged,
             CountCommand::Panic => panic!("planned"),
             CountCommand::Unknown => return Decided::Elsewhere("unknown".into()),
             CountCommand::Look | CountCommand::Decided(_) => {
@@ -82,7 +106,7 @@ impl KeyedValue for Count {
         let n = value.map(|count| count.n);
         let next = n.unwrap_or(0) + more;
         let seen = Seen { n, next, is_settled, is_overdue: deciding.is_overdue, due };
-        Decided::Command { command: CountCommand::Decided(seen), next: Next::Set(Self { n: next, due }) }
+        Decided::Command { command: CountCommand::Decided(seen), next: Next::Set(Self::after(value, next, due)) }
     }
 
     fn decide_timeout(deciding: &Deciding<'_, Self>, _: &str) -> Decided<Self> {
@@ -92,24 +116,36 @@ impl KeyedValue for Count {
                     deciding.context.environment::<SlowCode>().unwrap().wait();
                 }
                 let seen = Seen { is_settled, ..count.seen(count.n + 100) };
-                let next = Next::Set(Self { n: seen.next, due: None });
+                let next = Next::Set(Self::after(Some(count), seen.next, None));
                 Decided::Command { command: CountCommand::Decided(seen), next }
             }
             _ => Decided::Later,
         }
     }
 
-    fn command_in(context: &Context<'_>, current: Option<&Self>, _: &str, command: CountCommand) -> Outcome<Self, u64> {
+    fn command_in(
+        context: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: CountCommand,
+    ) -> Outcome<Self, u64> {
         let n = current.map(|count| count.n);
         match command {
             CountCommand::Decided(Seen { n: seen, next, due, .. }) if seen == n => {
-                Outcome::set(Self { n: next, due }, next)
+                Outcome::set(Self::after(current, next, due), next)
             }
             CountCommand::Decided(_) => {
                 context.decide_again();
                 Outcome::refuse(0)
             }
-            CountCommand::Double => Outcome::set(Self { n: n.unwrap_or(0) * 2, due: None }, 0),
+            CountCommand::Double => Outcome::set(Self::after(current, n.unwrap_or(0) * 2, None), 0),
+            CountCommand::AddRow => {
+                let mut next = Self::after(current, n.unwrap_or(0), None);
+                let mut rows = next.rows.open(context, key, "rows");
+                rows.put(&rows.len().to_be_bytes(), b"row").unwrap();
+                next.rows.store(context, "rows", rows).unwrap();
+                Outcome::set(next, 0)
+            }
             _ => Outcome::keep(0),
         }
     }
@@ -316,6 +352,38 @@ fn a_late_result_waits_for_its_command_but_not_for_long() {
     assert_eq!(leader.see(vec![add(2, "a")]), ["busy"]);
     leader.decider.pass(LATE_RESULT_KEPT_FOR);
     assert_eq!(leader.see(vec![add(2, "a"), add(3, "a")]), ["nothing, settled", "1"]);
+}
+
+/// Returns a leader whose key `a` has one row, and a late result for the command 1.
+fn with_row_and_late_result() -> Leader {
+    let mut leader = Leader::new();
+    leader.shard.command(to(0, "a", CountCommand::AddRow).command);
+    assert_eq!(leader.see(vec![to(1, "a", CountCommand::AddSlowly)]), ["no decision"]);
+    leader.decider.finish_slow();
+    leader
+}
+
+/// A table keeps its files open, and a former leader has no further round in which it could drop one.
+#[test]
+fn a_late_result_keeps_no_table() {
+    let Leader { decider: _decider, shard, .. } = with_row_and_late_result();
+    let (_, row) = shard.table().rows().next().unwrap();
+    drop(shard);
+    assert_eq!(Arc::strong_count(&row), 1);
+}
+
+#[test]
+fn the_commands_after_a_late_result_read_the_current_rows() {
+    // Only the first call has seen a settled value, so the text shows whether its result is used.
+    for (has_new_row, expected) in [(false, ["0, settled", "1", "2"]), (true, ["0", "1", "3"])] {
+        let mut leader = with_row_and_late_result();
+        leader.round.is_current = false;
+        if has_new_row {
+            leader.shard.command(to(0, "a", CountCommand::AddRow).command);
+        }
+        let commands = vec![to(1, "a", CountCommand::AddSlowly), to(2, "a", CountCommand::CountRows), add(3, "a")];
+        assert_eq!(leader.see(commands), expected);
+    }
 }
 
 #[test]

@@ -73,6 +73,13 @@ async fn a_scrub_drops_held_entries_and_waits_for_a_missed_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scrub_ends_although_the_last_round_has_proposed_nothing() {
+    let group = delete_secret(with_secret(&[true]).await).await;
+    assert!(group.leader().command(Order::Refuse).await.is_err());
+    scrub(group.leader()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_scrub_waits_for_disk_space_and_skips_an_unchanged_replica() {
     let mut group = delete_secret(with_secret(&[true]).await).await;
     let (node, mut scrubber) = (group.leader(), Scrubber::new(group.leader().store().clone()));

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use parking_lot::Mutex;
+
 use crate::value::decider::{Candidate, Decider, Decision, Round};
 use crate::value::table::{Table, Tidied};
 use crate::value::{Context, LongQuery, Value};
@@ -31,6 +33,8 @@ pub(super) enum Order {
     Decided(u32),
     /// Writes or deletes a row that has these bytes as its key and value. The row is none of the counters.
     Mark([u8; 16], bool),
+    /// The decider refuses this command, and keeps a copy of the value until all rounds have ended.
+    Refuse,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -95,7 +99,7 @@ impl Value for Counters {
                 self.steps
             }
             Order::Apply(read) => self.read(read),
-            Order::Decide(_) => panic!("the command was not decided"),
+            Order::Decide(_) | Order::Refuse => panic!("the command was not decided"),
             Order::Decided(result) => result,
             Order::Mark(text, exists) => {
                 self.table.write(&text, exists.then_some(&text));
@@ -114,7 +118,7 @@ impl Value for Counters {
     }
 
     fn decider() -> Option<Box<dyn Decider<Self>>> {
-        Some(Box::new(Reader))
+        Some(Box::<Reader>::default())
     }
 
     fn stored_table(&mut self) -> Option<&mut Table> {
@@ -130,16 +134,25 @@ impl Value for Counters {
     }
 }
 
-struct Reader;
+#[derive(Default)]
+struct Reader(Mutex<Option<Counters>>);
 
 impl Decider<Counters> for Reader {
     fn decide(&self, round: &Round<'_, Counters>, commands: Vec<Candidate<Order>>) {
         for Candidate { place, command, .. } in commands {
             let decision = match (command, round.read(Counters::clone)) {
                 (Order::Decide(read), Some(copy)) => Decision::Decided(Order::Decided(copy.read(read))),
+                (Order::Refuse, copy) => {
+                    *self.0.lock() = copy;
+                    Decision::Elsewhere("refused".into())
+                }
                 _ => Decision::Unchanged,
             };
             round.decided(place, decision);
         }
+    }
+
+    fn all_ended(&self, _: u64) {
+        *self.0.lock() = None;
     }
 }
