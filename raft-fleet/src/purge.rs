@@ -57,8 +57,7 @@ pub(crate) async fn run_purges(node: Arc<Node>) {
             faulty_since = delay.is_fault.then(|| faulty_since.unwrap_or_else(Instant::now));
             let is_stuck = waited >= MAX_WAIT || faulty_since.is_some_and(|since| since.elapsed() >= MAX_FAULT_TIME);
             tracing::debug!(reason = delay.reason, "purge is waiting");
-            let before = std::mem::replace(&mut state.lock().failure, is_stuck.then(|| delay.reason.clone()));
-            if is_stuck && before.is_none() {
+            if state.lock().delay(&delay.reason, is_stuck, node.store.clock().wall()) {
                 tracing::warn!(reason = delay.reason, "purge is stuck; the node keeps trying");
             }
             waited / PAUSE_SHARE
@@ -119,9 +118,7 @@ async fn advance(node: &Node, scrubber: &mut Scrubber, began: LogTime) -> Result
     }
     store_time(node, began).await;
     tracing::info!("purge complete: the files contain no data that was deleted before it began");
-    let mut state = node.purges.state.lock();
-    (state.completed, state.covered, state.purged_at) = (state.begun, covered, Some(began));
-    (state.is_running, state.failure) = (false, None);
+    node.purges.state.lock().complete(covered, began);
     Ok(())
 }
 

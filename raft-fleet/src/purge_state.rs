@@ -30,6 +30,8 @@ pub(crate) struct PurgeState {
     pub(crate) is_running: bool,
     /// Why the latest round is stuck.
     pub(crate) failure: Option<String>,
+    /// Since when purges are stuck, and the latest reason. Unlike `failure`, this stays until a round is complete.
+    pub(crate) stuck: Option<(LogTime, String)>,
     /// When the last complete round began, possibly in an earlier process.
     pub(crate) purged_at: Option<LogTime>,
 }
@@ -56,5 +58,36 @@ impl PurgeState {
             (self.begun, self.is_running, self.failure) = (self.begun + 1, true, None);
         }
         begins
+    }
+
+    /// Records why the round cannot continue. Returns whether it has just become stuck.
+    pub(crate) fn delay(&mut self, reason: &str, is_stuck: bool, now: LogTime) -> bool {
+        let since = self.stuck.take().map(|(since, _)| since).or(is_stuck.then_some(now));
+        self.stuck = since.map(|since| (since, reason.to_owned()));
+        let before = std::mem::replace(&mut self.failure, is_stuck.then(|| reason.to_owned()));
+        is_stuck && before.is_none()
+    }
+
+    /// Records the end of the round that began at `began`.
+    pub(crate) fn complete(&mut self, covered: BTreeSet<u64>, began: LogTime) {
+        (self.completed, self.covered, self.purged_at) = (self.begun, covered, Some(began));
+        (self.is_running, self.failure, self.stuck) = (false, None, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_purge_counts_as_stuck_until_a_round_is_complete() {
+        let (mut state, at) = (PurgeState::default(), LogTime::from_millis);
+        assert!(state.begin(true) && !state.delay("a backup", false, at(1)));
+        assert_eq!(state.stuck, None);
+        assert!(state.delay("a backup", true, at(2)) && !state.delay("a backup", true, at(3)));
+        assert!(state.begin(true) && !state.delay("a transfer", false, at(4)));
+        assert_eq!(state.stuck, Some((at(2), "a transfer".to_owned())));
+        state.complete(BTreeSet::new(), at(4));
+        assert_eq!(state.stuck, None);
     }
 }

@@ -74,6 +74,12 @@ impl Fleet {
         .boxed()
     }
 
+    /// If this node's purge is stuck, returns since when, and why.
+    #[doc(hidden)]
+    pub fn stuck_purge(&self) -> Option<(LogTime, String)> {
+        self.node().purges.state.lock().stuck.clone()
+    }
+
     /// If this node's files may contain data that was deleted more than `erase_within` ago, returns since when that is
     /// the case. Also returns why the purge is stuck, if it is.
     #[doc(hidden)]

@@ -217,7 +217,7 @@ impl<K: KeyedValue> Turn<'_, K> {
         match late.map_or_else(|| self.run(&inputs, due.as_ref().map(|record| &record.value), call.began, decide), Ok) {
             Ok(decided) => Ok(self.plan.lock().record(call, inputs, decided)),
             Err(Late(decided)) => {
-                let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.into_rows() };
+                let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.rows() };
                 self.plan.lock().calls.store_late(call, late);
                 Err(Late(()))
             }

@@ -14,6 +14,7 @@ use super::keys::Record;
 use super::parking::Found;
 use crate::history::rules::HistoryRules;
 use crate::keyed_value::{Basis, Decided, KeyedValue, Next};
+use crate::rows::Identity;
 
 /// The capacity to which the plan shrinks when it is idle. Each round scans the whole plan, so a plan that stayed large
 /// after a burst of commands would slow down later rounds.
@@ -105,8 +106,9 @@ impl<K> Inputs<K> {
         self.prediction.rows.as_ref().map(|rows| &rows.table)
     }
 
-    pub(super) fn into_rows(self) -> Option<Box<PlannedRows>> {
-        self.prediction.rows
+    /// Identifies the key's predicted rows.
+    pub(super) fn rows(&self) -> Option<Identity> {
+        self.prediction.rows.as_ref()?.identity()
     }
 }
 
@@ -195,7 +197,7 @@ impl<K: KeyedValue> Plan<K> {
             // A command for the whole shard may have changed the key since the slow call began. So discard its result.
             Claim::Late(..) | Claim::Free => (false, None),
         };
-        let mut prediction = match expected {
+        let prediction = match expected {
             Expected::Predicted(prediction) => prediction.clone(),
             Expected::Applied => {
                 let rows = PlannedRows::applied(applied.as_ref().and_then(|record| record.value.rows()), table);
@@ -203,13 +205,9 @@ impl<K: KeyedValue> Plan<K> {
             }
             Expected::Unknown => Prediction { since: call.round, value: BaseValue::Nothing, rows: None },
         };
-        let decided = late.map(|late| {
-            // The writes of the new value continue the rows that its decision has read.
-            if let Decided::Command { next: Next::Set(_), .. } = late.decided {
-                prediction.rows = late.rows;
-            }
-            late.decided
-        });
+        // The writes of a late result fit only the rows that its call has read.
+        let rows = prediction.rows.as_deref().and_then(PlannedRows::identity);
+        let decided = late.filter(|late| late.rows == rows).map(|late| late.decided);
         if decided.is_none() {
             self.calls.start(call);
         }

@@ -127,10 +127,7 @@ pub(crate) async fn run(
             Some((round, times)) = in_flight.next(), if !in_flight.is_empty() => {
                 turns.end(times);
                 rounds.in_flight.remove(&round);
-                if rounds.in_flight.is_empty() {
-                    let decisions = idle.as_ref().and_then(|idle| idle.decisions.as_ref());
-                    decisions.into_iter().for_each(Decisions::all_ended);
-                }
+                rounds.report_if_all_ended(idle.as_ref());
                 batch.splice(0..0, later.drain(..));
             }
             proposed = &mut proposing, if idle.is_none() => {
@@ -142,6 +139,7 @@ pub(crate) async fn run(
                     in_flight.push(delivery);
                 } else {
                     turns.end(None);
+                    rounds.report_if_all_ended(idle.as_ref());
                 }
                 if !undecided.later.is_empty() {
                     later = undecided.later;
@@ -218,6 +216,16 @@ impl Rounds {
     /// Returns the last round before the oldest round in flight. If no round is in flight, returns the latest round.
     fn ended(&self) -> u64 {
         self.in_flight.first().map_or(self.last, |round| round.saturating_sub(1))
+    }
+
+    /// Notifies the decider, unless a round is running or in flight. Call this at the end of every round, because no
+    /// other round may follow, and the decider's predictions may keep old files of the table open.
+    fn report_if_all_ended(&self, idle: Option<&Proposer>) {
+        if self.in_flight.is_empty()
+            && let Some(decisions) = idle.and_then(|idle| idle.decisions.as_ref())
+        {
+            decisions.all_ended();
+        }
     }
 }
 

@@ -153,8 +153,8 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let single = [disk, stalled_tables(fleet), memory, slow, timeouts, forms, newer, replicas, streams, counts]
         .into_iter()
         .flatten();
-    let single =
-        single.chain(overdue_purge(fleet)).chain(not_reloaded().into_iter().map(|what| stale_file(node, what)));
+    let purge = overdue_purge(fleet).or_else(|| stuck_purge(fleet));
+    let single = single.chain(purge).chain(not_reloaded().into_iter().map(|what| stale_file(node, what)));
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
@@ -182,6 +182,12 @@ fn overdue_purge(fleet: &Fleet) -> Option<Problem> {
         "the files of {node} may contain data that was deleted more than --erase-within ago. Its purge {progress}"
     );
     Some(Problem::new(Severity::Warning, "purge_overdue", node, message).since(since.into()))
+}
+
+fn stuck_purge(fleet: &Fleet) -> Option<Problem> {
+    let (node, (since, reason)) = (fleet.name().as_str(), fleet.stuck_purge()?);
+    let message = format!("the purge of {node} is stuck, so deleted data stays in its files: {reason}");
+    Some(Problem::new(Severity::Warning, "purge_stuck", node, message).since(since.into()))
 }
 
 fn refused_streams(node: &str, streams: &StreamLimit) -> Option<Problem> {

@@ -12,8 +12,8 @@
 
 use std::time::Duration;
 
-use super::planned_rows::PlannedRows;
 use crate::keyed_value::{Decided, KeyedValue};
+use crate::rows::Identity;
 
 /// The command id that is used for all timeouts. The commands of users have higher ids.
 pub(crate) const TIMEOUT_ID: u128 = 0;
@@ -36,8 +36,9 @@ pub(crate) struct Call<'a> {
 pub(crate) struct LateResult<K: KeyedValue> {
     pub(crate) at: Duration,
     pub(crate) decided: Decided<K>,
-    /// The rows that the call has read.
-    pub(crate) rows: Option<Box<PlannedRows>>,
+    /// Identifies the rows that the call has read. A late result stays until the next round, which may never come. So
+    /// it must not contain a table, whose open files would block every purge.
+    pub(crate) rows: Option<Identity>,
 }
 
 /// The state in which a call finds its key.

@@ -33,11 +33,16 @@ impl PlannedRows {
     pub(super) fn followed_by(before: Option<Box<Self>>, key: &str, rows: Option<&mut Rows>) -> Option<Box<Self>> {
         let rows = rows?;
         let (identity, mut planned) = (rows.identity()?, before.unwrap_or_default());
-        if planned.pending.back().map(|last| last.0).or(planned.base) != Some(identity) {
+        if planned.identity() != Some(identity) {
             let writes = rows.write_to(&mut planned.table, key);
             planned.pending.push_back(Arc::new((identity, writes)));
         }
         Some(planned)
+    }
+
+    /// Identifies the rows after all pending writes.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        self.pending.back().map(|last| last.0).or(self.base)
     }
 
     /// The size of the latest pending writes.
