@@ -10,9 +10,9 @@ use rafted_value::versioned_types::wire::check_sizes;
 use rafted_value::versioned_types::{ConversionError, Inline, Layout, Reader, Types, Versioned, Writer};
 
 /// Implements `Versioned` for an envelope. List its variants and fields in the order of their declaration. A field
-/// that is not stored like its type names its `FieldFormat`. Skipped fields follow a semicolon.
+/// that is not stored like its type names its `FieldFormat`. Each skipped field follows a semicolon.
 macro_rules! envelope {
-    (struct $name:ident<$inner:ident>($($field:ident $(as $format:ty)?),* $(; $skipped:ident)?)) => {
+    (struct $name:ident<$inner:ident>($($field:ident $(as $format:ty)?),* $(; $skipped:ident)*)) => {
         envelope!(@impl $name<$inner> {
             fn former_layout(version: u32) -> Layout {
                 Layout::of_struct([
@@ -24,7 +24,7 @@ macro_rules! envelope {
                 let fields = &mut Cursor(at);
                 Ok(Self {
                     $($field: <envelope!(@format $($format)?) as FieldFormat<_>>::read(reader, fields)?,)*
-                    $($skipped: Default::default(),)?
+                    $($skipped: Default::default(),)*
                 })
             }
 

@@ -1,6 +1,7 @@
 //! The trait of a keyspace's values. Its functions are pure: they take the old state by reference and return the new
 //! one.
 
+mod default_size;
 mod extension;
 mod older;
 mod versions;
@@ -12,6 +13,7 @@ use rafted_value::{Context, LogTime, Wire};
 
 use crate::rows::Rows;
 
+pub(crate) use self::default_size::is_default_size;
 pub use self::extension::{Extension, Label};
 pub use self::older::{OlderForm, OlderForms};
 pub use self::versions::KeyedVersions;
@@ -216,9 +218,13 @@ pub trait KeyedValue: Wire + Clone {
     }
 
     /// Returns the size of the value in bytes, without the key. This size counts towards the policy's limit on a
-    /// shard's bytes. The default implementation does not count memory behind pointers.
+    /// shard's bytes.
+    ///
+    /// The default returns `size_of::<Self>()`, and the shard adds the encoded size of the data behind pointers, such
+    /// as strings and lists. If that is above 512 bytes, changes count with a delay: a shard measures about 4 MiB of
+    /// changed values each second. If you implement this function, the shard adds only the value's [`Rows`].
     fn size(&self) -> u64 {
-        size_of::<Self>() as u64
+        default_size::default_size::<Self>()
     }
 
     /// Returns the value's field of the type [`Rows`], if it has one. Implement [`KeyedValue::rows_mut`], too.

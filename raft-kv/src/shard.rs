@@ -52,6 +52,7 @@ mod parking;
 mod cells;
 mod load;
 mod keys;
+mod heap_size;
 mod tally;
 mod requests;
 mod message_versions;
@@ -451,3 +452,5 @@ impl<K: KeyedValue> Shard<K> {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod value_tests;

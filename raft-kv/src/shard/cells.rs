@@ -23,6 +23,7 @@ use rafted_value::LogTime;
 
 use super::archive::Key;
 use super::change_clock::ChangeClock;
+use super::heap_size::{MAX_SMALL_BYTES, MEASURED_BYTES_PER_TICK, OutdatedSizes};
 use super::keys::{Keys, Record, Sizes};
 use super::load::RecentLoad;
 use super::requests::{KEPT_FOR, KeyClients, NamedRequests, PageId, RequestCells, has_expired};
@@ -54,6 +55,7 @@ pub(crate) struct Cells<K> {
     pub(super) clock: ChangeClock,
     pub(super) batches: Batches,
     pub(super) parked: ParkedTotals,
+    pub(super) outdated: OutdatedSizes,
 }
 
 /// The keys of one cell.
@@ -135,9 +137,12 @@ impl<K: KeyedValue> Cells<K> {
         run: impl FnOnce(Option<&Record<K>>) -> (Next<K>, (u32, T)),
     ) -> T {
         let (mut before, mut after) = Default::default();
+        let (mut was_large, mut is_set, mut is_removed) = (false, false, false);
         let result = self.change(hash, |cell| {
             let (load, result) = cell.keys.update(key, version, |record| {
                 let (next, result) = run(record);
+                was_large = record.is_some_and(|record| record.heap.is_large());
+                (is_set, is_removed) = (matches!(next, Next::Set(_)), matches!(next, Next::Remove));
                 if let Next::Set(value) = &next {
                     (before, after) = (record.map(Record::label).unwrap_or_default(), (K::EXTENSION.label)(value));
                 }
@@ -147,7 +152,26 @@ impl<K: KeyedValue> Cells<K> {
             result
         });
         self.batches.record(before, after, || K::account(key));
+        if was_large && is_set {
+            self.outdated.insert(key);
+        } else if was_large && is_removed {
+            self.outdated.remove(key);
+        }
         result
+    }
+
+    /// Measures some of the values whose sizes are outdated.
+    pub(super) fn measure_outdated(&mut self) {
+        let mut bytes = 0;
+        while bytes < MEASURED_BYTES_PER_TICK
+            && let Some(key) = self.outdated.take()
+        {
+            let (key, hash) = (key.as_str(), KeyHash::of(key.as_str()));
+            // The key may have moved to another shard.
+            let is_here = self.get(hash, key).is_some();
+            let size = if is_here { self.change(hash, |cell| cell.keys.measure(key)) } else { 0 };
+            bytes += size.max(MAX_SMALL_BYTES);
+        }
     }
 
     /// Returns the *pages* (small arrays) of receipts in the range, in order. If `from` is given, begins with the page
@@ -570,6 +594,7 @@ impl<K> Default for Cells<K> {
             keys: 0,
             sizes: Sizes::default(),
             parked: ParkedTotals::default(),
+            outdated: OutdatedSizes::default(),
             request_bytes: 0,
             clock: ChangeClock::default(),
             batches: Batches::default(),

@@ -19,9 +19,10 @@ use crate::keyed_value::KeyedValue;
 const FORGOTTEN_PER_TICK: usize = 1_000;
 
 impl<K: KeyedValue> Shard<K> {
-    /// Whether the shard needs a `Tick` command to remove garbage rows, or expired checkpoints or requests.
+    /// Whether the shard needs a `Tick` to measure values, or to remove garbage rows, expired checkpoints or requests.
     pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
         self.checkpoints.needs_cleaning(now)
+            || !self.cells.outdated.is_empty()
             || self.has_rows_to_delete(CLEANED_AFTER, now)
             || self.keys().has_expired_clients(before(now, CLEANED_AFTER))
             || (has_format(context, RECEIPTS_SINCE) && self.cells.has_expired_requests(before(now, CLEANED_AFTER)))
@@ -38,6 +39,7 @@ impl<K: KeyedValue> Shard<K> {
         if has_format(context, RECEIPTS_SINCE) {
             self.cells.forget_idle(now, FORGOTTEN_PER_TICK);
         }
+        self.cells.measure_outdated();
         self.has_rows_to_delete(DELETED_AFTER, now)
     }
 

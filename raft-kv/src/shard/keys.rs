@@ -11,6 +11,7 @@ use rafted_value::rkyv::with::Skip;
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 
 use super::archive::{Entries, Key, SharedMap};
+use super::heap_size::HeapSize;
 use super::tally::CellTally;
 use super::time_index::update_index;
 use crate::envelope::envelope;
@@ -78,18 +79,34 @@ pub(crate) struct Record<K> {
     /// Saves a read when the key is parked again.
     #[rkyv(with = Skip)]
     pub(super) stored: Stored,
+    /// The bytes that `size` leaves out.
+    #[rkyv(with = Skip)]
+    pub(super) heap: HeapSize,
 }
 
-envelope!(struct Record<K>(value, version, size; stored));
+envelope!(struct Record<K>(value, version, size; stored; heap));
 
 impl<K: KeyedValue> Record<K> {
     pub(super) fn new(key: &str, value: K, version: u64) -> Self {
         let size = value.size().saturating_add(key.len() as u64);
-        Self { value, version, size, stored: Stored::Unknown }
+        Self { value, version, size, stored: Stored::Unknown, heap: HeapSize::default() }
+    }
+
+    /// The size of the key and its value, as far as this replica has measured it.
+    pub(super) fn bytes(&self) -> u64 {
+        self.size.saturating_add(self.heap.bytes())
+    }
+
+    fn measure(record: &mut Arc<Self>) {
+        let heap = HeapSize::of(&record.value);
+        if heap != record.heap {
+            Arc::make_mut(record).heap = heap;
+        }
     }
 
     pub(super) fn downgrade<O: OlderForm<K>>(&self) -> Option<Record<O>> {
-        Some(Record { value: O::downgrade(&self.value)?, version: self.version, size: self.size, stored: self.stored })
+        let &Self { version, size, stored, heap, .. } = self;
+        Some(Record { value: O::downgrade(&self.value)?, version, size, stored, heap })
     }
 
     /// The memory that parking would free; 0 if the key must stay in its cell.
@@ -98,14 +115,14 @@ impl<K: KeyedValue> Record<K> {
     }
 
     fn sizes(&self) -> Sizes {
-        let (data, memory) = (self.weight(), self.size.saturating_add(OVERHEAD_BYTES_PER_KEY));
+        let (data, memory) = (self.weight(), self.bytes().saturating_add(OVERHEAD_BYTES_PER_KEY));
         let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && !(K::EXTENSION.stays_in_memory)(&self.value);
         Sizes { data, memory, movable: if is_movable { memory + size_of::<K>() as u64 } else { 0 } }
     }
 
     /// The size including the key's rows.
     pub(super) fn weight(&self) -> u64 {
-        self.size.saturating_add(self.all_rows().map(Rows::memory_bytes).sum())
+        self.bytes().saturating_add(self.all_rows().map(Rows::memory_bytes).sum())
     }
 
     pub(super) fn has_rows(&self) -> bool {
@@ -170,7 +187,8 @@ impl<K: KeyedValue> Keys<K> {
             (Next::Remove, _) => self.remove(key),
             (Next::Set(value), None) => self.insert_new(Key::new(key), Arc::new(Record::new(key, value, version))),
             (Next::Set(value), Some((key, known))) => {
-                let record = Record { stored: known.stored, ..Record::new(key.as_str(), value, version) };
+                let heap = if known.heap.is_large() { known.heap } else { HeapSize::of(&value) };
+                let record = Record { stored: known.stored, heap, ..Record::new(key.as_str(), value, version) };
                 let (deadline, has_work, size) = (record.value.deadline(), record.value.has_work(), record.sizes());
                 let (old_deadline, old_size) = (known.value.deadline(), known.sizes());
                 let (label, old_label) = (record.label(), known.label());
@@ -251,8 +269,23 @@ impl<K: KeyedValue> Keys<K> {
         self.by_key.iter()
     }
 
+    /// Measures the value of a key again, and returns its size.
+    pub(super) fn measure(&mut self, key: &str) -> u64 {
+        let Some(record) = self.by_key.get_mut(key) else { return 0 };
+        let (old, label, account) = (record.sizes(), record.label(), K::account(key));
+        Record::measure(record);
+        let new = record.sizes();
+        self.tally.count(account, label, new.data, 1);
+        self.tally.count(account, label, old.data, -1);
+        self.sizes.replace(old, new);
+        record.bytes()
+    }
+
     /// Inserts a key that is not present yet, and adds it to the indexes.
-    pub(super) fn insert_new(&mut self, key: Key, record: Arc<Record<K>>) {
+    pub(super) fn insert_new(&mut self, key: Key, mut record: Arc<Record<K>>) {
+        if record.heap == HeapSize::default() {
+            Record::measure(&mut record);
+        }
         let (deadline, has_work, account) =
             (record.value.deadline(), record.value.has_work(), K::account(key.as_str()));
         let size = record.sizes();

@@ -167,7 +167,7 @@ fn write_as<K: KeyedValue, V: Wire>(
         for (lower, cell) in cells.cells() {
             let id = CellId { lower, is_received };
             let write_keys = |batch| write(Piece::Keys(id, downgrade(batch)?));
-            in_batches(cell.keys.entries(), |record| record.size, write_keys)?;
+            in_batches(cell.keys.entries(), Record::bytes, write_keys)?;
             let write_clients = |batch| write(Piece::Clients(id, batch));
             in_batches(cell.requests.clients.entries(), KeyClients::size, write_clients)?;
             let mut pages = cell.requests.receipts.pages(None).peekable();

@@ -123,6 +123,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/copying/incoming.rs",
             "shard/counting.rs",
             "shard/erasing.rs",
+            "shard/heap_size.rs",
             "shard/histories.rs",
             "shard/histories/reading.rs",
             "shard/history_messages.rs",

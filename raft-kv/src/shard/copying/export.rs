@@ -242,7 +242,7 @@ impl<K: KeyedValue> Export<'_, K> {
         let mut size = 0_u64;
         for (at, key) in keys.iter().enumerate() {
             let key = key.as_str();
-            let record = self.keys.record(key).map_or(0, |record| record.size);
+            let record = self.keys.record(key).map_or(0, |record| record.bytes());
             let clients = self.keys.clients(key).map_or(0, |clients| clients.size());
             size = size.saturating_add(record).saturating_add(clients).saturating_add(key.len() as u64);
             if size >= MAX_SIZE_PER_CHUNK {
