@@ -40,3 +40,5 @@ pub(crate) const WINDOW_ROWS_SINCE: u32 = SHARD.at(5);
 pub(crate) const VERSIONED_REPLIES_SINCE: u32 = SHARD.at(5);
 /// A command fails if its value has a `usize` that cannot be stored (`size_check.rs`).
 pub(crate) const CHECKED_SIZES_SINCE: u32 = SHARD.at(5);
+/// A command fails if its value refers to rows that its key does not have (`origin.rs`).
+pub(crate) const CHECKED_ROWS_SINCE: u32 = SHARD.at(5);

@@ -5,6 +5,7 @@
 //! stores that value, it moves the writes to the table. So rows change only together with their value, and a command
 //! that keeps the value, or panics, changes no row.
 
+pub(crate) mod origin;
 mod rebuilding;
 mod collection;
 pub(crate) mod batch;
@@ -33,6 +34,10 @@ const MAX_COMPRESSED_BYTES: usize = 64 << 20;
 /// The named collections of rows under one key. Make it a field of your value, and return it from
 /// [`KeyedValue::rows`](crate::KeyedValue::rows) and [`KeyedValue::rows_mut`](crate::KeyedValue::rows_mut). The
 /// rows move with their key, and are deleted with its value.
+///
+/// A clone or an encoding of `Rows` does not contain the rows. So a command must build its next `Rows` from those of
+/// the current value, or from `Rows::default()`. If it takes them from another key, an earlier state or a query's
+/// answer, the command fails, and changes nothing.
 ///
 /// ```
 /// use raft_kv::rafted_value::{Context, messages};

@@ -71,8 +71,9 @@ impl<K: KeyedValue> Shard<K> {
         // The cell, the load and the journal.
         let (reply, version, ran, rows) = self.cells.update(hash, key, (next_version, now), |current| {
             let (value, old_version) = current.map(|record| (&record.value, record.version)).unzip();
-            let Outcome { mut next, reply, load, ran } =
-                run(&context.with_table(self.rows.table(), next_version), value, &mut recorder);
+            let with_table = context.with_table(self.rows.table(), next_version);
+            let Outcome { mut next, reply, load, ran } = run(&with_table, value, &mut recorder);
+            self.rows.assert_present(&with_table, hash, value, &next);
             self.new_fields.reset(context, &mut next);
             let rows = RowUpdate::take(value, &mut next);
             self.size_check.assert_storable(context, &next);

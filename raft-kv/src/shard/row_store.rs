@@ -9,16 +9,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{LogTime, Table};
+use rafted_value::{Context, LogTime, Table};
 
 use super::message::StagedRows;
 use super::moves::{Ownership, Tracker};
 use super::requests::{Slot, is_receipt};
+use super::version::has_format;
+use crate::forms::CHECKED_ROWS_SINCE;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{cost_of, is_history, part_of};
 use crate::keyed_value::{KeyedValue, Next};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
+use crate::rows::origin::Origin;
 use crate::rows::{MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, Rows};
 
 /// A command that changes rows deletes this many rows of garbage, plus one for each row that it writes.
@@ -139,6 +142,28 @@ impl RowStore {
 
     pub(super) fn memory_bytes(&self) -> u64 {
         self.table.memory_bytes() + self.garbage_rows.memory_bytes()
+    }
+
+    /// Panics if the next value refers to rows that its key does not have. Like a panic in the value's own code, this
+    /// fails only one command. `context` is the one with which that code has run.
+    pub(super) fn assert_present<K: KeyedValue>(
+        &self,
+        context: &Context<'_>,
+        hash: KeyHash,
+        current: Option<&K>,
+        next: &Next<K>,
+    ) {
+        let Next::Set(next) = next else { return };
+        let is_checked = !K::EXTENSION.is_built_in && has_format(context, CHECKED_ROWS_SINCE);
+        let Some(rows) = next.rows().filter(|_| is_checked) else { return };
+        let (table, garbage) = (&self.table, &self.garbage_rows);
+        let origin = Origin { context, hash, table, garbage, may_be_decided: K::DECIDES };
+        assert!(
+            origin.allows(current.and_then(K::rows), rows) || current.and_then(K::EXTENSION.draft_rows) == Some(rows),
+            "the key is unchanged, because the `Rows` of its new value come from another key or an earlier state, and \
+             a copy of `Rows` does not contain the rows: begin with the current value's `Rows` or `Rows::default()`, \
+             and `put` each row, or restore a backup of the keyspace"
+        );
     }
 
     /// Writes a row that no move has to copy again.
@@ -311,7 +336,7 @@ impl RowStore {
 
 #[cfg(test)]
 mod tests {
-    use rafted_value::{Context, Value as _};
+    use rafted_value::Value as _;
 
     use super::*;
     use crate::shard::{Shard, ShardCommand, ShardId, Step};

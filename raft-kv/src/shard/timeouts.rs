@@ -64,6 +64,7 @@ impl<K: KeyedValue> Shard<K> {
             } else {
                 (K::EXTENSION.recorded_timeout)(&with_table, value, &key, recorder)
             };
+            self.rows.assert_present(&with_table, hash, Some(value), &outcome.next);
             self.size_check.assert_storable(context, &outcome.next);
             outcome
         }));
