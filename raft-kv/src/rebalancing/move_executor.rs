@@ -31,6 +31,9 @@ const MIN_SAVED_BYTES: u64 = 256 << 10;
 
 /// The timeout of each request to a shard. A step has no timeout, and continues where it stopped if a request fails.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces [`STEP_TIMEOUT`] for a chunk, which may take seconds on a busy node or a slow link. A retry begins the
+/// chunk again. So if the time is too short, the move never ends, and a frozen range stays unavailable.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl EffectError {
     /// Whether the driver should abort the move instead of retrying the step. That is the case if the step would always
@@ -109,7 +112,7 @@ impl Mover<'_> {
         loop {
             let request = ChunkRequest { chunk: chunk.chunk + 1, from: chunk.to.clone(), ..first.clone() };
             let is_last = request.from == Cursor::End;
-            let install = self.shards.install(target.clone(), chunk, STEP_TIMEOUT);
+            let install = self.shards.install(target.clone(), chunk, CHUNK_TIMEOUT);
             if is_last {
                 install.await??;
                 return Ok(());
@@ -122,7 +125,7 @@ impl Mover<'_> {
 
     async fn export(&self, request: ChunkRequest) -> Result<Chunk, EffectError> {
         let group = self.shard(self.range_move.source).group();
-        let exported = self.shards.export(group, request, STEP_TIMEOUT).await?;
+        let exported = self.shards.export(group, request, CHUNK_TIMEOUT).await?;
         exported.map_err(EffectError::NotExported)
     }
 

@@ -160,6 +160,8 @@ struct State {
     /// The test deletes the keyspace at the first call that matches this filter.
     deleted_at: Option<CallFilter>,
     late: Vec<Call>,
+    /// An export with a shorter timeout fails.
+    export_time: Duration,
     scenario: Scenario,
     begun: Instant,
     /// The items that are not appended yet. `key(item)` is the key of an item.
@@ -334,6 +336,7 @@ impl World {
             fails: |_| false,
             deleted_at: None,
             late: Vec::new(),
+            export_time: Duration::ZERO,
             scenario,
             begun: Instant::now(),
             items: (0..ITEMS).collect(),
@@ -554,11 +557,11 @@ impl ShardGroups for World {
         Box::pin(async move { taken(world.call(Call::Install(group.clone(), chunk)).await, &group) })
     }
 
-    fn export(&self, group: String, part: ChunkRequest, _: Duration) -> BoxFuture<Result<Exported, QueryError>> {
-        let world = self.clone();
+    fn export(&self, group: String, part: ChunkRequest, timeout: Duration) -> BoxFuture<Result<Exported, QueryError>> {
+        let (world, is_in_time) = (self.clone(), timeout >= self.state.lock().export_time);
         Box::pin(async move {
             match world.call(Call::Export(group.clone(), part)).await {
-                Ok(Answer::Exported(exported)) => Ok(exported),
+                Ok(Answer::Exported(exported)) if is_in_time => Ok(exported),
                 _ => Err(no_leader(&group).into()),
             }
         })
@@ -666,6 +669,15 @@ async fn a_failing_step_is_retried_with_pauses_even_if_it_is_too_late_to_abort()
         let end = world.state.lock().end();
         assert!(end.phases.values().all(|phase| matches!(phase, Phase::Serving { .. })), "{what}: {end:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_ends_although_each_chunk_takes_many_seconds() {
+    let world = World::new(Scenario { shards: (1, 2), aborted: None }).await;
+    world.state.lock().export_time = Duration::from_secs(8);
+    world.change_shards();
+    tokio::time::timeout(Duration::from_secs(60), world.drive()).await.expect("the move ends");
+    assert_eq!(world.state.lock().end().shards.len(), 2);
 }
 
 mod lifecycle;
