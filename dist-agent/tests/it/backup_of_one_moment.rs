@@ -52,6 +52,11 @@ fn transfer(from: &str, to: &str, cents: usize) -> (String, Value) {
     (from.to_owned(), json!({"transfer": {"to": to, "cents": cents}}))
 }
 
+/// Whether the account has delivered all its transfers.
+fn is_idle(client: &Client, key: &str) -> bool {
+    client.get(&format!("/v1/agents/default/account/{key}")).json()["effects_waiting"] == 0
+}
+
 /// Reads all accounts, and returns the sum of their balances. Returns `None` if a transfer may be in progress: either
 /// an account has an undelivered effect, or a second read gives different balances.
 fn settled_sum(client: &Client) -> Option<u64> {
@@ -66,9 +71,8 @@ fn settled_sum(client: &Client) -> Option<u64> {
             path = format!("/v1/query_all/default/account?cursor={cursor}");
         }
     };
-    let is_idle = |key| client.get(&format!("/v1/agents/default/account/{key}")).json()["effects_waiting"] == 0;
     let before = balances();
-    (before.keys().all(is_idle) && balances() == before).then(|| before.values().sum())
+    (before.keys().all(|key| is_idle(client, key)) && balances() == before).then(|| before.values().sum())
 }
 
 fn write_chain(client: &Client, round: usize) {
@@ -111,12 +115,20 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
             let (client, sent, runs) = (cluster.client(sender), &sent, &runs);
             let next = move |_| {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
-                // Every tenth transfer goes to a new account, and so creates that account.
-                let to = if number % 10 == 0 { ACCOUNTS + number } else { number * 31 % ACCOUNTS };
+                // Every tenth transfer creates an account, up to a limit, because `settled_sum` must read them all.
+                let to = if number % 10 == 0 { ACCOUNTS + number % (2 * transfers) } else { number * 31 % ACCOUNTS };
                 transfer(&(number % ACCOUNTS).to_string(), &to.to_string(), 1 + number % 7)
             };
             scope.spawn(move || {
-                std::iter::repeat(()).take_while(|()| runs()).for_each(|()| commands(client, (0..4).map(next)))
+                // Stay one batch ahead of the deliveries. So transfers are under way, but cannot pile up.
+                let mut previous: Vec<(String, Value)> = Vec::new();
+                while runs() {
+                    let batch = Vec::from_iter((0..4).map(next));
+                    commands(client, batch.iter().cloned());
+                    for (from, _) in std::mem::replace(&mut previous, batch) {
+                        until(TIMEOUT, "a transfer arrives", || (!runs() || is_idle(client, &from)).then_some(()));
+                    }
+                }
             });
         }
         put_keyspace(client, "agents", 8);
