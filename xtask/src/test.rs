@@ -3,9 +3,10 @@
 //! There are three tiers. The first tier has the checks to run before each commit. The full tier (`--full`), which CI
 //! runs, adds the slower checks. The last tier (`--all`) adds the heavy tests, for which CI has no time.
 //!
-//! The last line of the output is `N passed, N failed`, and counts the steps.
+//! The output ends with the last lines of each failed step, and then with `N passed, N failed`, which counts the steps.
 
 mod steps;
+mod tail;
 
 use std::{
     io,
@@ -19,6 +20,7 @@ use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
 use self::steps::{COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
+use self::tail::Tail;
 use crate::{cluster, dist, tidy, workspace};
 
 #[derive(Args)]
@@ -67,6 +69,7 @@ struct StepResult {
     took: Duration,
     /// If the step was skipped, its name and the reason.
     skipped: Option<String>,
+    tail: Tail,
 }
 
 /// Runs all steps, even if some fail.
@@ -78,15 +81,16 @@ pub fn run(options: &Options) -> ExitCode {
     let run = |step: &&Step| {
         println!("\n== {}", step.name);
         let (started, missing_tool) = (Instant::now(), step.needs.as_ref().filter(|tool| !is_installed(tool)));
+        let tail = Tail::default();
         let has_failed = match missing_tool {
-            Some(tool) => missing(tool, options.strict),
-            None => !run_step(step, tier, options, &xtask).unwrap_or_else(|error| {
-                eprintln!("error: {error:#}");
+            Some(tool) => missing(tool, options.strict, &tail),
+            None => !run_step(step, tier, options, &xtask, &tail).unwrap_or_else(|error| {
+                tail.print(&format!("error: {error:#}"));
                 false
             }),
         };
         let skipped = missing_tool.map(|tool| format!("{} ({} is missing)", step.name, tool.name));
-        StepResult { name: step.name, has_failed, took: started.elapsed(), skipped }
+        StepResult { name: step.name, has_failed, took: started.elapsed(), skipped, tail }
     };
     let wanted =
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
@@ -125,32 +129,37 @@ fn print_summary(ended: &[StepResult]) {
     if !skipped.is_empty() {
         println!("skipped: {}", skipped.join("; "));
     }
+    for step in ended.iter().filter(|step| step.has_failed) {
+        println!("\n== FAILED: {}\n{}\n", step.name, step.tail.text());
+    }
     let passed = ended.iter().filter(|step| !step.has_failed && step.skipped.is_none()).count();
     println!("{passed} passed, {} failed", ended.iter().filter(|step| step.has_failed).count());
 }
 
-fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathBuf>) -> Result<bool> {
+fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathBuf>, tail: &Tail) -> Result<bool> {
     let xtask = || xtask.as_ref().map_err(|error| anyhow!("cannot find the path of xtask: {error}"));
     match &step.work {
         Work::QuickTests => {
             let packages = options.packages.iter().flat_map(|package| ["--package", package]);
-            run_cargo(&["test", "--no-fail-fast"].into_iter().chain(packages).collect::<Vec<_>>(), &[])
+            run_cargo(&["test", "--no-fail-fast"].into_iter().chain(packages).collect::<Vec<_>>(), &[], tail)
         }
         Work::LongTests => {
             // Long tests put more load on the machine than quick ones, so fewer run at the same time.
             let threads = format!("--test-threads={}", std::thread::available_parallelism()?.get() + 2);
             let skip: &[&str] = if tier == Tier::All { &[] } else { &["--skip", "::heavy_"] };
-            run_cargo(&[&["test", "--no-fail-fast", "--tests", "--", "--ignored", &threads], skip].concat(), &[])
+            run_cargo(&[&["test", "--no-fail-fast", "--tests", "--", "--ignored", &threads], skip].concat(), &[], tail)
         }
         Work::Tidy => Ok(tidy::run() == ExitCode::SUCCESS),
-        Work::Cargo { arguments, environment } => run_cargo(arguments, environment),
+        Work::Cargo { arguments, environment } => run_cargo(arguments, environment, tail),
         Work::Check { arguments } => {
             Ok(workspace::build(workspace::cargo(&[&["clippy"], *arguments].concat()))?.warnings == 0)
         }
         Work::Versions => dist::resolve().map(|()| true),
-        Work::Script { words } => run_script(words),
-        Work::Cluster { arguments, code } => run_cluster(xtask()?, arguments).map(|ended| ended == i32::from(*code)),
-        Work::Year { arguments } => run_year(xtask()?, arguments),
+        Work::Script { words } => run_script(words, tail),
+        Work::Cluster { arguments, code } => {
+            run_cluster(xtask()?, arguments, tail).map(|ended| ended == i32::from(*code))
+        }
+        Work::Year { arguments } => run_year(xtask()?, arguments, tail),
     }
 }
 
@@ -166,19 +175,20 @@ fn year_node() -> Result<&'static Path> {
     NODE.get_or_init(cluster::debug_year_node).as_deref().map_err(|error| anyhow!("{error:#}"))
 }
 
-fn run_cargo(arguments: &[&str], environment: &[(&str, &str)]) -> Result<bool> {
+fn run_cargo(arguments: &[&str], environment: &[(&str, &str)], tail: &Tail) -> Result<bool> {
     println!("cargo {}", arguments.join(" "));
     let mut cargo = workspace::cargo(arguments);
-    let status = cargo.envs(environment.iter().copied()).status().context("cannot run cargo")?;
-    Ok(status.success())
+    cargo.envs(environment.iter().copied());
+    Ok(tail.run(cargo)?.success())
 }
 
 /// Runs a script. The environment variable `DIST_AGENT_PROGRAM` gives the script the path of the node executable that
 /// was built together with the tests.
-fn run_script(words: &[&str]) -> Result<bool> {
+fn run_script(words: &[&str], tail: &Tail) -> Result<bool> {
     println!("{}", words.join(" "));
-    let status = program(words).env("DIST_AGENT_PROGRAM", node()?).stdin(Stdio::null()).status();
-    Ok(status.with_context(|| format!("cannot run {}", words[0]))?.success())
+    let mut script = program(words);
+    script.env("DIST_AGENT_PROGRAM", node()?);
+    Ok(tail.run(script)?.success())
 }
 
 /// Returns a command that runs in the root of the repository. `words` has the program and its arguments.
@@ -193,22 +203,23 @@ fn program(words: &[&str]) -> Command {
 }
 
 /// Runs `cargo xtask cluster` with the node executable that was built together with the tests. Returns the exit code.
-fn run_cluster(xtask: &Path, arguments: &[&str]) -> Result<i32> {
+fn run_cluster(xtask: &Path, arguments: &[&str], tail: &Tail) -> Result<i32> {
     // With so little memory, the nodes move each key to its shard's table, so the faults hit that code, too.
     let (variable, size) = ("DIST_AGENT_MAX_MEMORY", "1MiB");
     println!("{variable}={size} cargo xtask cluster {}", arguments.join(" "));
     let node = node()?;
     let mut cluster = Command::new(xtask);
     cluster.arg("cluster").args(arguments).arg("--program").arg(node).current_dir(workspace::root());
-    let status = cluster.env(variable, size).stdin(Stdio::null()).status().context("cannot run xtask")?;
+    cluster.env(variable, size);
+    let status = tail.run(cluster)?;
     status.code().with_context(|| format!("the cluster ended with {status}"))
 }
 
-fn run_year(xtask: &Path, arguments: &[&str]) -> Result<bool> {
+fn run_year(xtask: &Path, arguments: &[&str], tail: &Tail) -> Result<bool> {
     println!("cargo xtask chaos --year {}", arguments.join(" "));
     let mut year = Command::new(xtask);
     year.args(["chaos", "--year", "--program"]).arg(year_node()?).args(arguments).current_dir(workspace::root());
-    Ok(year.stdin(Stdio::null()).status().context("cannot run xtask")?.success())
+    Ok(tail.run(year)?.success())
 }
 
 fn is_installed(tool: &Tool) -> bool {
@@ -217,8 +228,8 @@ fn is_installed(tool: &Tool) -> bool {
 }
 
 /// Reports a missing tool. Returns whether that is a failure.
-fn missing(tool: &Tool, strict: bool) -> bool {
-    println!("{} is missing: {}", tool.name, tool.remedy);
+fn missing(tool: &Tool, strict: bool, tail: &Tail) -> bool {
+    tail.print(&format!("{} is missing: {}", tool.name, tool.remedy));
     if strict {
         println!("with --strict, a missing tool is an error");
     }
