@@ -151,8 +151,9 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
         }
         Work::Tidy => Ok(tidy::run() == ExitCode::SUCCESS),
         Work::Cargo { arguments, environment } => run_cargo(arguments, environment, tail),
+        // Clippy checks our crates again whenever its flags change, so all steps must pass the same ones.
         Work::Check { arguments } => {
-            Ok(workspace::build(workspace::cargo(&[&["clippy"], *arguments].concat()))?.warnings == 0)
+            run_cargo(&[&["clippy"], *arguments, &["--", "-D", "warnings"]].concat(), &[], tail)
         }
         Work::Versions => dist::resolve().map(|()| true),
         Work::Script { words } => run_script(words, tail),

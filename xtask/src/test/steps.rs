@@ -103,12 +103,7 @@ pub(super) const STEPS: &[Step] = &[
 
 /// The steps that only compile. They run with a low priority, at the same time as [`RUNNING_STEPS`].
 pub(super) const COMPILER_STEPS: &[Step] = &[
-    Step {
-        name: "lints",
-        tier: Tier::First,
-        needs: CLIPPY,
-        work: cargo(&["clippy", "--all-targets", "--", "-D", "warnings"]),
-    },
+    Step { name: "lints", tier: Tier::First, needs: CLIPPY, work: Work::Check { arguments: &["--all-targets"] } },
     Step {
         name: "lints of the attacks",
         tier: Tier::Full,
@@ -172,7 +167,7 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         name: "lints of the benchmarks",
         tier: Tier::Full,
         needs: CLIPPY,
-        work: cargo(&["clippy", "--manifest-path", BENCHMARKS, "--all-targets", "--", "-D", "warnings"]),
+        work: Work::Check { arguments: &["--manifest-path", BENCHMARKS, "--all-targets"] },
     },
 ];
 
