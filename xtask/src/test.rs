@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
-use self::steps::{COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
+use self::steps::{CLIENT_STEPS, COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
 use self::tail::Tail;
 use crate::{cluster, dist, tidy, workspace};
 
@@ -107,8 +107,11 @@ pub fn run(options: &Options) -> ExitCode {
             // Ignore an error here: each step that needs the executable reports it.
             let _ = (node(), year_node());
         }
+        let clients = scope.spawn(|| run_all(CLIENT_STEPS));
         ended.extend(run_all(RUNNING_STEPS));
-        ended.extend(compiling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        for thread in [clients, compiling] {
+            ended.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        }
         ended
     });
     print_summary(&ended);
@@ -251,7 +254,7 @@ mod tests {
         options: Options,
     }
 
-    const ALL: [&[Step]; 3] = [STEPS, COMPILER_STEPS, RUNNING_STEPS];
+    const ALL: [&[Step]; 4] = [STEPS, COMPILER_STEPS, CLIENT_STEPS, RUNNING_STEPS];
 
     fn steps(arguments: &[&str]) -> Vec<&'static str> {
         let options = Cli::parse_from([&["test"], arguments].concat()).options;
