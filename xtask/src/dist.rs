@@ -33,7 +33,8 @@ pub struct Options {
     /// Build everything, and test it. The packages for pip and npm are installed and used in an empty folder. Those for
     /// crates.io are used by a crate outside the workspace, with the newest versions of all dependencies. They must
     /// also compile with the lowest allowed versions of their direct dependencies. On Linux, the program must resolve
-    /// host names among the libraries of a second distribution
+    /// host names among the libraries of a second distribution. The first program of each README must work with only
+    /// the features that it names
     #[arg(long, conflicts_with = "crates")]
     check: bool,
     /// Check that the release archive is reproducible: build it again in another folder, and compare it with the
@@ -59,7 +60,8 @@ fn check() -> anyhow::Result<()> {
         static_linking::check(&program)?;
     }
     pip_and_npm::check()?;
-    outside::check()
+    outside::check()?;
+    outside::check_first_programs()
 }
 
 pub use self::outside::resolve;

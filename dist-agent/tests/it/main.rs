@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod in_process;
+mod outside;
 mod support;
 
 mod agents_in_process;

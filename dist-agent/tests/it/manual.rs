@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 #[cfg(unix)]
+mod first_programs;
+#[cfg(unix)]
 mod tutorial;
 
 const MAX_TUTORIAL_WORDS: usize = 999;

@@ -65,6 +65,12 @@ pub(super) fn check() -> Result<()> {
     run(&mut cargo(&["check", "--locked", "--package", "dist-agent", "--features", "otel,workers"], &sources))
 }
 
+/// Builds the first program of each README as a cargo project of its own, and runs its test.
+pub(super) fn check_first_programs() -> Result<()> {
+    let tests = ["test", "--test", "it", "manual::first_programs::", "--", "--ignored", "--test-threads=1"];
+    run(workspace::cargo(&tests).env("BUILD_WITH_CARGO", "1"))
+}
+
 /// Generates a new `Cargo.lock` in `folder`.
 fn lock(folder: &Path, arguments: &[&str]) -> Result<()> {
     let arguments = [&["generate-lockfile", "--quiet"], arguments].concat();

@@ -25,12 +25,23 @@ pub fn example(name: &str) -> PathBuf {
     FRESH.lock().entry(name.to_owned()).or_insert_with(fresh).clone()
 }
 
-/// Builds an example with the profile and the features of the running test, so that cargo reuses the test's libraries.
 fn build(example: &str) -> PathBuf {
-    let test = env::current_exe().unwrap();
-    let profile = test.parent().unwrap().parent().unwrap();
+    build_messages(example);
+    profile_folder().join("examples").join(example).with_extension(EXE_EXTENSION)
+}
+
+/// Returns the folder of the running test's profile, such as `target/debug`.
+fn profile_folder() -> PathBuf {
+    env::current_exe().unwrap().parent().unwrap().parent().unwrap().to_owned()
+}
+
+/// Builds an example with the profile and the features of the running test, so that cargo reuses the test's libraries.
+/// Returns cargo's JSON messages, which name the files of these libraries.
+pub fn build_messages(example: &str) -> String {
+    let profile = profile_folder();
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--example", example, "--target-dir"]).arg(profile.parent().unwrap());
+    cargo.arg("--message-format=json-render-diagnostics");
     cargo.args(profile.ends_with("release").then_some("--release"));
     // Without this flag, cargo selects the crate in the working directory, which is the crate under test.
     cargo.args(cfg!(feature = "whole-workspace").then_some("--workspace"));
@@ -41,7 +52,7 @@ fn build(example: &str) -> PathBuf {
         "cannot build the example {example}:\n{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    profile.join("examples").join(example).with_extension(EXE_EXTENSION)
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns a path beside the executable `test_node` under which it runs the program `name`. The path is a hard link,

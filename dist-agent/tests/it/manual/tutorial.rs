@@ -8,13 +8,14 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use testkit::Process;
 
 use super::repository;
+use crate::outside::{share_build, target};
 
 /// The maximum wait for a line of the console. Its first line comes only after cargo has linked the program.
 const LINE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -67,12 +68,7 @@ impl Reader {
 
     fn enter(&mut self, project: &str) {
         self.folder.push(project);
-        fs::copy(repository().join("Cargo.lock"), self.folder.join("Cargo.lock")).unwrap();
-        let manifest = fs::read_to_string(repository().join("Cargo.toml")).unwrap();
-        let profiles = &manifest[manifest.find("[profile.").unwrap()..];
-        fs::create_dir(self.folder.join(".cargo")).unwrap();
-        fs::write(self.folder.join(".cargo/config.toml"), profiles).unwrap();
-        symlink(target(), self.folder.join("target")).unwrap();
+        share_build(&repository(), &self.folder);
     }
 
     fn run(&mut self, command: &str) {
@@ -104,10 +100,6 @@ impl Reader {
             self.urls.push((line[start..].to_owned(), printed[start..].to_owned()));
         }
     }
-}
-
-fn target() -> &'static Path {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap()
 }
 
 #[test]

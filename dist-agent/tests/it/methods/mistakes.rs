@@ -1,7 +1,7 @@
 //! Compiles agents with usual mistakes. The first error must be at the user's line, and must say what to do. The test
 //! runs rustc on the library that cargo has just built, because a project of its own would take minutes to build.
 
-use std::process::Command;
+use crate::outside::rustc;
 
 const AGENT: &str = r#"#[dist_agent::agent("room")]
 pub mod room {
@@ -58,20 +58,11 @@ const MISTAKES: &[(&str, &str, &str)] = &[
 ];
 
 fn first_error(source: &str) -> Option<String> {
-    let dependencies = std::env::current_exe().unwrap().with_file_name("");
-    let is_library = |name: &str| name.starts_with("libdist_agent-") && name.ends_with(".rlib");
-    let libraries =
-        dependencies.read_dir().unwrap().flatten().filter(|file| is_library(&file.file_name().to_string_lossy()));
-    let library = libraries.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap().path();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("room.rs");
     std::fs::write(&file, source.replace("ITEM", "").replace("FIELD", "").replace("METHOD", "")).unwrap();
-    let output = Command::new(std::env::var_os("RUSTC").unwrap_or("rustc".into()))
-        .args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "--error-format=short", "-Awarnings"])
-        .args([
-            format!("-Ldependency={}", dependencies.display()),
-            format!("--extern=dist_agent={}", library.display()),
-        ])
+    let output = rustc(&["dist-agent"])
+        .args(["--crate-type=lib", "--emit=metadata", "--error-format=short", "-Awarnings"])
         .arg("--out-dir")
         .args([directory.path(), &file])
         .output();
