@@ -1,8 +1,8 @@
 //! Runs the first `rust` block of each README in a temporary folder, with the dependencies of its first `toml` block.
 //!
-//! A test changes only the ports, and inserts a hundred times the load after the program's own work. It compiles the
-//! program with [`rustc`], which finds a missing dependency, but no missing feature. If `BUILD_WITH_CARGO` is set, as in
-//! `cargo xtask dist --check`, cargo builds each program with exactly the features that its README names.
+//! A test changes only the ports, and inserts a hundred times the load after the program's requests. It compiles the
+//! program with [`rustc`], which finds a missing dependency, but no missing feature. If `BUILD_WITH_CARGO` is set, as
+//! in `cargo xtask dist --check`, cargo builds each program with exactly the features that its README names.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -127,10 +127,10 @@ fn run_alone(folder: &str, last_line: &str, load: &str) {
 }
 
 /// Runs a program on three nodes, and kills and restarts the first one. At each start, the program runs `command`,
-/// which adds `step` to the answer of `query`.
-fn run_three_nodes(folder: &str, command: &str, query: &str, step: u64) {
+/// which adds `step` to the answer of `query`. In the end, the second node must print `last_output`.
+fn run_three_nodes(folder: &str, command: &str, query: &str, step: u64, last_output: &str) {
     let mut project = Project::of(folder);
-    assert!(project.source.contains(command) && project.source.contains("7000 + n"), "{}", project.source);
+    assert!(project.source.contains("7000 + n"), "{}", project.source);
     let ports = [(); 3].map(|()| free_udp().port());
     project.source = project.source.replace("7000 + n", &format!("{ports:?}[usize::from(n) - 1]"));
     let load = format!(
@@ -140,7 +140,7 @@ fn run_three_nodes(folder: &str, command: &str, query: &str, step: u64) {
             println!("total {{}}", hundred(|| {query}.timeout(LOAD_TIMEOUT)).await[0]);
         }}"#
     );
-    project.insert_after(query, &load);
+    project.insert_after(command, &load);
     project.build();
 
     let mut nodes = vec![project.start(&["n1"])];
@@ -157,6 +157,9 @@ fn run_three_nodes(folder: &str, command: &str, query: &str, step: u64) {
     nodes[0] = project.start(&["n1"]);
     nodes[0].line_with("ready for the load", TIMEOUT);
     assert_eq!(total_after_load(&mut nodes[..1]), 604 * step);
+    // At the end of its input, the node continues with the rest of the README's program.
+    nodes[1].close_input();
+    nodes[1].line_with(last_output, TIMEOUT);
 }
 
 /// Runs the load on these nodes at the same time. Returns the answer of the node that has finished its commands last.
@@ -176,20 +179,26 @@ fn of_batched_comm() {
 #[test]
 #[ignore = "long"]
 fn of_rafted_value() {
-    run_three_nodes("rafted-value", r#"queue.command(Command::Push("hello".into()))"#, "queue.query(())", 1);
+    run_three_nodes(
+        "rafted-value",
+        r#"queue.command(Command::Push("hello".into()))"#,
+        "queue.query(())",
+        1,
+        "604 waiting",
+    );
 }
 
 #[test]
 #[ignore = "long"]
 fn of_raft_fleet() {
-    run_three_nodes("raft-fleet", "visits.command(IntCommand::Increment)", "visits.query(())", 1);
+    run_three_nodes("raft-fleet", "visits.command(IntCommand::Increment)", "visits.query(())", 1, "604 visits");
 }
 
 #[test]
 #[ignore = "long"]
 fn of_raft_kv() {
     let command = r#"accounts.command("alice", AccountCommand::Deposit(500))"#;
-    run_three_nodes("raft-kv", command, r#"accounts.query("alice", ())"#, 500);
+    run_three_nodes("raft-kv", command, r#"accounts.query("alice", ())"#, 500, "302000 cents");
 }
 
 #[test]
@@ -240,5 +249,5 @@ fn of_the_repository() {
     fs::write(project.folder().join("script"), script.join("\n")).unwrap();
     let output = project.run(&["dev", "--base-port", "0", "--script", "script"]);
     assert!(output.lines().any(|line| line == r#"["still here","hi"]"#), "{output}");
-    assert!(output.lines().filter_map(|line| line.parse::<u64>().ok()).eq(0..202), "{output}");
+    assert!(output.lines().filter_map(|line| line.parse::<u64>().ok()).eq(0..202_u64), "{output}");
 }
