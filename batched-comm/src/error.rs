@@ -41,7 +41,7 @@ pub enum IdentityError {
     /// A file does not contain a valid certificate or key.
     #[error("{path} has no valid {what}: {reason}")]
     Content {
-        /// The file, or "memory" for an identity that was created in memory.
+        /// The file, the argument of `Identity::from_pem`, or "memory" for an identity that was created in memory.
         path: PathBuf,
         /// The expected content, such as "certificate" or "private key".
         what: &'static str,
@@ -63,7 +63,11 @@ pub enum IdentityError {
         name: NodeName,
     },
     /// The certificate is for a different node.
-    #[error("the certificate in {path} is for {found:?}, not for {expected}: issue one for {expected}")]
+    #[error(
+        "the certificate in {path} is for {found:?}, not for {expected}: issue one for {expected}. Only a URI names a \
+         node, so with openssl, add the extension subjectAltName=URI:node:{expected}. In a chain, put the node's \
+         certificate first"
+    )]
     OtherName {
         /// The file.
         path: PathBuf,
@@ -73,7 +77,10 @@ pub enum IdentityError {
         expected: NodeName,
     },
     /// The certificate was not issued by this CA, or is not valid now.
-    #[error("the certificate of {name} is not accepted by the CA in ca.pem: {reason}; issue it again with that CA")]
+    #[error(
+        "the certificate of {name} is not accepted by the trusted CA (ca.pem): {reason}; issue it again with that CA, \
+         with basicConstraints=CA:FALSE and extendedKeyUsage=serverAuth,clientAuth, and append any intermediate CAs"
+    )]
     NotIssued {
         /// The node to which the certificate belongs.
         name: NodeName,
@@ -211,7 +218,8 @@ pub enum ConnectError {
     /// One side has rejected the other's certificate.
     #[error(
         "{address}: a certificate was rejected ({reason}): both sides need a valid certificate from the same CA; \
-         compare their ca.pem files, and their clocks"
+         compare their ca.pem files, and their clocks. Each certificate needs subjectAltName=URI:node:NAME, and must \
+         allow both serverAuth and clientAuth"
     )]
     Certificate {
         /// The address that was dialled.

@@ -15,6 +15,7 @@
 //! both create a certificate for the CA. This is harmless, because the two certificates are interchangeable: both have
 //! the same key, and the same CA name, which is derived from that key.
 
+mod from_pem;
 mod rotation;
 mod over_tcp;
 mod issue;
@@ -139,8 +140,12 @@ impl Identity {
         }
         verify_chain(first, rest, &roots, UnixTime::now())
             .map_err(|error| IdentityError::NotIssued { name: name.clone(), reason: error.to_string() })?;
-        rustls::sign::CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider())
-            .map_err(|error| content(format!("the certificate does not match the private key: {error}")))?;
+        rustls::sign::CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider()).map_err(|error| {
+            content(format!(
+                "the certificate does not match the private key: {error}; give the key for which it was issued \
+                 (ECDSA P-256 or P-384, Ed25519, or RSA with 2,048 to 4,096 bits)"
+            ))
+        })?;
         let inner = Inner { name, chain, key, roots: Arc::new(roots) };
         Ok(Identity { inner: Arc::new(inner) })
     }
@@ -289,7 +294,7 @@ impl ServerCertVerifier for CaVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         verify_chain(end_entity, intermediates, &self.roots, now)?;
         if names_in(end_entity).is_empty() {
-            return Err(rustls::Error::General("the certificate contains no node name".into()));
+            return Err(rustls::Error::General("the certificate contains no node name (URI:node:NAME)".into()));
         }
         Ok(ServerCertVerified::assertion())
     }

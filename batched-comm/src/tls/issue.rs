@@ -235,15 +235,26 @@ pub(super) fn read_certificates(
     path: &Path,
     hint: &'static str,
 ) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let pem = read(path, hint)?;
-    let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
+    parse_certificates(&read(path, hint)?, path)
+}
+
+/// `path` names the origin of `pem` in errors.
+pub(super) fn parse_certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    let found = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|error| invalid_certificate(path, error))?;
-    if found.is_empty() { Err(invalid_certificate(path, "no PEM certificate was found")) } else { Ok(found) }
+    let none = "no PEM certificate was found: give text with the line -----BEGIN CERTIFICATE-----; \
+                `openssl x509 -inform der -in FILE` converts a binary certificate";
+    if found.is_empty() { Err(invalid_certificate(path, none)) } else { Ok(found) }
 }
 
 pub(super) fn read_key_der(path: &Path, hint: &'static str) -> Result<PrivateKeyDer<'static>, IdentityError> {
-    let pem = read_secret(path, hint)?;
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|error| invalid_key(path, error))
+    parse_key(&read_secret(path, hint)?, path)
+}
+
+/// `path` names the origin of `pem` in errors. The parser's own error is left out, because it may quote the key.
+pub(super) fn parse_key(pem: &[u8], path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
+    let advice = "give a complete, unencrypted PEM key with its line breaks, as `openssl pkey -in FILE` prints it";
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid_key(path, advice))
 }
 
 fn read_key(path: &Path, hint: &'static str) -> Result<KeyPair, IdentityError> {
