@@ -366,7 +366,8 @@ pub enum SendError {
     },
     /// The send queue for this peer is full.
     #[error(
-        "{max_queued_bytes} bytes are already queued for {peer}: send more slowly, or use send(), which waits for room"
+        "{max_queued_bytes} bytes are already queued for {peer}: send more slowly, or use send() or \
+         reply_waiting(), which wait for room"
     )]
     Full {
         /// The node.

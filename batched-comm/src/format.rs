@@ -9,7 +9,6 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use versioned_types::{
@@ -17,11 +16,10 @@ use versioned_types::{
 };
 
 use crate::clock;
+use crate::drop_log::Throttle;
 use crate::name::NodeName;
 use crate::outline::{Agreement, Basis, Outline};
 
-/// The minimum time between two warnings about refused messages of one type.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const BUCKETS: usize = 128;
 /// The name of the only part of an ordinary message.
 const BODY: &str = "body";
@@ -38,8 +36,7 @@ pub struct Format {
     /// The format of a request's reply, if `versions!` converts the reply.
     pub(crate) reply: Option<Box<Format>>,
     has_warned_of_rename: AtomicBool,
-    /// The time of the last warning, and the number of refusals since then.
-    refusals: Mutex<(Option<Instant>, u64)>,
+    refusals: Mutex<Throttle>,
 }
 
 /// An outline as its sender announces it.
@@ -170,17 +167,10 @@ impl Format {
 
     /// Logs a refusal, unless another one was logged recently.
     pub(crate) fn warn_of_refusal(&self, from: &NodeName, reason: &str) {
-        if let Some(refused) = self.count_refusal(clock::now()) {
+        let due = self.refusals.lock().count(1, clock::now());
+        if let Some(refused) = due {
             tracing::warn!(%from, refused, "a received `{}` is refused: {reason}", self.name);
         }
-    }
-
-    /// If a warning is due, returns the number of refusals since the previous warning.
-    fn count_refusal(&self, now: Instant) -> Option<u64> {
-        let mut refusals = self.refusals.lock();
-        refusals.1 += 1;
-        let is_due = refusals.0.is_none_or(|last| now.saturating_duration_since(last) >= WARNING_INTERVAL);
-        is_due.then(|| std::mem::replace(&mut *refusals, (Some(now), 0)).1)
     }
 }
 
@@ -247,12 +237,5 @@ mod tests {
         assert!(!sender.label().is(own));
         own.accept(&sender, &"n1".parse().unwrap()).unwrap();
         assert!(matches!(sender.label(), Label::Own(_)) && sender.label().is(own));
-    }
-
-    #[test]
-    fn warnings_are_rare_and_count_all_refusals() {
-        let (format, now) = (Format::converted::<u8>(1, 1), clock::now());
-        let warned = [now, now, now, now + WARNING_INTERVAL].map(|at| format.count_refusal(at));
-        assert_eq!(warned, [Some(1), None, None, Some(3)]);
     }
 }

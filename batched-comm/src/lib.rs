@@ -33,6 +33,7 @@ mod hello;
 mod frame;
 mod compression;
 pub mod tls;
+mod drop_log;
 pub mod stats;
 mod config;
 mod network;

@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 use crate::batcher::{Batcher, Batches, Pushed};
 use crate::config::{Batching, EndpointConfig};
 use crate::content::Content;
+use crate::drop_log::DropLog;
 use crate::error::SendError;
 use crate::frame::{Head, Tag};
 use crate::lane_outlines::SentOutlines;
@@ -47,6 +48,8 @@ const MAX_QUEUED_REFUSALS: usize = 64 * 1024;
 /// The queue of messages to one peer.
 pub(crate) struct Outbox {
     peer: NodeName,
+    /// The log is stored here, because the handles for answers know only the outbox.
+    pub(crate) drop_log: DropLog,
     max_queued_bytes: usize,
     max_message_bytes: usize,
     state: Mutex<OutboxState>,
@@ -235,6 +238,7 @@ impl Drop for Ticket<'_> {
 impl Outbox {
     pub(crate) fn new(peer: NodeName, config: &EndpointConfig, batching: Batching) -> Outbox {
         Outbox {
+            drop_log: DropLog::new(peer.clone()),
             peer,
             max_queued_bytes: config.max_queued_bytes(),
             max_message_bytes: config.max_message_bytes(),

@@ -291,9 +291,10 @@ impl Peer {
         self.removed.load(Ordering::SeqCst)
     }
 
-    /// Counts a cast (a message that needs no answer) that could not be sent.
-    pub(crate) fn dropped_cast(&self, error: &SendError) {
-        self.stats.dropped(DropReason::of(error), 1);
+    /// Counts and logs dropped messages. `mailbox` is empty if it is not known.
+    pub(crate) fn dropped(&self, reason: DropReason, mailbox: &str, messages: u64) {
+        self.stats.dropped(reason, messages);
+        self.outbox.drop_log.add(reason, mailbox, messages);
     }
 
     /// Passes an incoming connection from this peer to the driver. Returns the offer as an error if too many offers are

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use crate::clock;
+use crate::drop_log::Throttle;
 use crate::error::SendError;
 use crate::mailbox::{Incoming, Mailbox, ReplyHandle};
 use crate::message::{Message, Request};
@@ -17,12 +19,13 @@ use crate::name::{MailboxName, NodeName};
 pub struct TypedMailbox<M> {
     mailbox: Mailbox,
     undecodable: u64,
+    warnings: Throttle,
     message: PhantomData<fn() -> M>,
 }
 
 impl<M: Message> TypedMailbox<M> {
     pub(crate) fn new(mailbox: Mailbox) -> TypedMailbox<M> {
-        TypedMailbox { mailbox, undecodable: 0, message: PhantomData }
+        TypedMailbox { mailbox, undecodable: 0, warnings: Throttle::default(), message: PhantomData }
     }
 
     /// The mailbox's name.
@@ -64,7 +67,10 @@ impl<M: Message> TypedMailbox<M> {
             Ok(message) => Some((from, message, Reply { handle, request: PhantomData })),
             Err(error) => {
                 self.undecodable += 1;
-                tracing::debug!(%from, type_number, mailbox = %self.name(), %error, "message could not be decoded");
+                if let Some(dropped) = self.warnings.count(1, clock::now()) {
+                    let mailbox = self.name();
+                    tracing::warn!(%from, type_number, %mailbox, dropped, %error, "undecodable messages were dropped");
+                }
                 handle.into_iter().for_each(|mut handle| handle.not_understood());
                 None
             }
@@ -88,7 +94,8 @@ impl<M> Reply<M> {
 }
 
 impl<R: Request> Reply<R> {
-    /// Answers the message. This never waits.
+    /// Answers the message. This never waits, so it drops the answer if the send queue to the caller is full. A server
+    /// should normally use [`Reply::reply_waiting`].
     ///
     /// # Errors
     /// The errors of [`Incoming::reply`](crate::Incoming::reply).

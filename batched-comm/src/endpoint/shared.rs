@@ -17,6 +17,7 @@ use super::batch_settings::BatchSettings;
 use crate::bulk::BulkRegistry;
 use crate::config::EndpointConfig;
 use crate::content::{Content, labelled_body};
+use crate::drop_log::DropLog;
 use crate::error::{BulkError, CallError, SendError};
 use crate::format::Label;
 use crate::hello::Purpose;
@@ -63,6 +64,7 @@ pub(super) struct Shared {
     /// A *cast* is a message that needs no answer. A dropped cast is normally counted in the statistics of its
     /// destination peer. It is counted here instead if its destination is this node itself or an unknown node.
     pub(super) dropped_casts: Drops,
+    drop_log: DropLog,
     /// The runtime on which the peers' tasks run. It is stored because peers can be added from threads outside of any
     /// runtime.
     runtime: runtime::Handle,
@@ -162,6 +164,7 @@ impl Shared {
     ) -> Shared {
         Shared {
             dropped_casts: Drops::new(&name),
+            drop_log: DropLog::new(name.clone()),
             name,
             address,
             batch_settings: Mutex::new(BatchSettings::new(config.batching())),
@@ -311,13 +314,14 @@ impl Shared {
             let target = target.borrow();
             let sent = target.try_send(self, to, type_number, content);
             if let (Err(error), Target::Peer(peer)) = (&sent, target) {
-                peer.dropped_cast(error);
+                peer.dropped(DropReason::of(error), to.mailbox.as_str(), 1);
                 return Ok(());
             }
             sent
         });
         if let Err(error) = sent {
             self.dropped_casts.add(DropReason::of(&error), 1);
+            self.drop_log.add(DropReason::of(&error), to.mailbox.as_str(), 1);
         }
     }
 

@@ -14,7 +14,8 @@ use crate::format::{Format, Label};
 use crate::frame::{Head, Kind, Refused};
 use crate::message::Body;
 use crate::name::NodeName;
-use crate::outbox::{MessageClass, Outbox, PendingReply};
+use crate::outbox::{MessageClass, Outbox, PendingReply, PushError};
+use crate::stats::DropReason;
 
 /// A handle for answering a call. If the handle is dropped unused, the caller gets
 /// [`CallError::Unanswered`](crate::error::CallError::Unanswered).
@@ -159,7 +160,7 @@ impl Caller {
         let head = Head { kind: Kind::Reply, mailbox: "", type_number: 0, call: *call };
         let pushed = outbox.push_waiting(&head, MessageClass::Answer { lane: *lane }, content).await;
         // On an error, `self.route` stays set, so dropping `self` sends a refusal to the caller.
-        pushed.map_err(|error| outbox.send_error(error))?;
+        pushed.map_err(|error| dropped_answer(outbox, error))?;
         self.route = None;
         Ok(())
     }
@@ -170,7 +171,7 @@ impl Caller {
             Some(Route::Remote { outbox, lane, call }) => {
                 let head = Head { kind: Kind::Reply, mailbox: "", type_number: 0, call: *call };
                 let class = MessageClass::Answer { lane: *lane };
-                outbox.push(&head, class, content).map_err(|error| outbox.send_error(error))?;
+                outbox.push(&head, class, content).map_err(|error| dropped_answer(outbox, error))?;
             }
             Some(Route::Local { max_bytes, .. }) => {
                 let (body, label) = labelled_body(content, *max_bytes)?;
@@ -210,6 +211,15 @@ impl Caller {
             None => {}
         }
     }
+}
+
+/// Logs why an answer was dropped, because servers usually ignore the error, and the caller does not get the reason.
+fn dropped_answer(outbox: &Outbox, error: PushError) -> SendError {
+    let error = outbox.send_error(error);
+    if !matches!(error, SendError::NotConnected { .. }) {
+        outbox.drop_log.add(DropReason::of(&error), "", 1);
+    }
+    error
 }
 
 impl Drop for Caller {

@@ -198,7 +198,11 @@ impl Delivery {
         };
         if let Err(refused) = run.push(&mut self.gathered, arrived) {
             reply().into_iter().for_each(|reply| reply.refuse(refused));
-            self.peer.stats.dropped(drop_reason(refused), 1);
+            match call {
+                // The caller gets an error, so the log need not have one.
+                Some(_) => self.peer.stats.dropped(drop_reason(refused), 1),
+                None => self.peer.dropped(drop_reason(refused), mailbox, 1),
+            }
         }
     }
 
@@ -206,7 +210,7 @@ impl Delivery {
     fn flush_run(&mut self, run: &mut Run<'_>) {
         self.counted_outline = 0;
         if let Some((refused, count)) = run.deliver(&mut self.gathered) {
-            self.peer.stats.dropped(drop_reason(refused), count);
+            self.peer.dropped(drop_reason(refused), run.mailbox(), count);
         }
     }
 

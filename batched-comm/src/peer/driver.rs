@@ -415,6 +415,7 @@ impl Driver {
     /// queue gets priority. If that sender's future is no longer polled, the other senders would wait forever. So this
     /// method takes the priority away from such a sender.
     fn maintain_queues(&self) {
+        self.peer.outbox.drop_log.flush(clock::now());
         let backlog = self.peer.outbox.maintain();
         self.peer.stats.set_gauges(backlog, self.peer.calls.lock().pending());
     }
@@ -480,7 +481,7 @@ impl Driver {
         self.peer.lane_state.send_replace(LaneState::Down);
         tasks.shutdown().await;
         self.fail_calls(&unsent);
-        self.peer.stats.dropped(DropReason::NoConnection, unsent.messages);
+        self.peer.dropped(DropReason::NoConnection, "", unsent.messages);
         self.peer.stats.set_gauges(Backlog::default(), 0);
         // Bulk transfers (streams of large data) use separate connections. Close those too, unless the peer has merely
         // reconnected without restarting.

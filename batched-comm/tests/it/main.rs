@@ -11,6 +11,7 @@ mod batching;
 mod bulk;
 mod clients;
 mod closing;
+mod drop_log;
 mod examples;
 mod lifecycle;
 mod limits;

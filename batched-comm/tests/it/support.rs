@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use batched_comm::test_net::TestNet;
 use batched_comm::{
     Address, BindError, Endpoint, EndpointConfig, Identity, Mailbox, MemoryCa, Message, PeerEvent, PeerState, Request,
     rkyv,
@@ -66,6 +67,18 @@ pub async fn pair() -> (Endpoint, Endpoint) {
     let (a, b) = (bind(&ca, "a").await, bind(&ca, "b").await);
     connect(&a, &b).await;
     (a, b)
+}
+
+/// Like [`pair`], but in a simulated network.
+pub async fn simulated_pair() -> (TestNet, Endpoint, Endpoint) {
+    let (net, ca) = (TestNet::new(1), ca());
+    let mut nodes = Vec::new();
+    for (name, host) in [("a", 1), ("b", 2)] {
+        let address = SocketAddr::from(([10, 0, 0, host], 1));
+        nodes.push(Endpoint::bind_in(&net, address, ca.issue(name).unwrap(), EndpointConfig::new()).await.unwrap());
+    }
+    connect(&nodes[0], &nodes[1]).await;
+    (net, nodes.remove(0), nodes.remove(0))
 }
 
 pub async fn connect(from: &Endpoint, to: &Endpoint) {
