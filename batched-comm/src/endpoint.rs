@@ -3,6 +3,7 @@
 mod accept;
 mod sending;
 mod sender;
+mod stream;
 mod shared;
 mod batch_settings;
 mod watching;
@@ -37,6 +38,7 @@ use crate::typed_mailbox::TypedMailbox;
 pub use sender::Sender;
 pub use shared::{MAX_CLIENTS, MAX_PEERS};
 use shared::{Shared, Target};
+pub use stream::MessageStream;
 pub use watching::{PeerWatch, PeersWatch};
 
 /// The size of the socket's send and receive buffers. Larger buffers would only add queueing delay.
@@ -154,6 +156,7 @@ impl Endpoint {
             name: identity.name().clone(),
             is_client: config.is_client(),
             reads_outlines: true,
+            accepts_flows: true,
             cluster: None,
             instance,
             compressions: Compressions::OWN,
@@ -307,7 +310,8 @@ impl Endpoint {
         .boxed()
     }
 
-    /// Creates a mailbox that receives the messages sent to `name`, and holds up to `capacity` of them.
+    /// Creates a mailbox that receives the messages sent to `name`, and holds up to `capacity` of them. The messages of
+    /// [streams](MessageStream) have room of their own. Unused capacity costs no memory.
     ///
     /// # Errors
     /// If a mailbox of this name exists, or if the name or the capacity is not allowed.

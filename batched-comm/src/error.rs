@@ -461,6 +461,46 @@ impl CallError {
     }
 }
 
+/// The reason why a [`MessageStream`](crate::MessageStream) could not be opened, or could not send.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum StreamError {
+    /// The stream was not opened, or this one message was not sent.
+    #[error(transparent)]
+    NotSent(#[from] SendError),
+    /// The node did not confirm the new stream in time.
+    #[error("{peer} did not open the stream within {after:?}: try again")]
+    Timeout {
+        /// The node.
+        peer: NodeName,
+        /// The timeout.
+        after: Duration,
+    },
+    /// The node runs an earlier release, which has no streams.
+    #[error("{peer} runs a release of batched-comm without streams: upgrade it, or send each message as a call")]
+    Unsupported {
+        /// The node.
+        peer: NodeName,
+    },
+    /// The stream has ended, because its mailbox was closed.
+    #[error(
+        "the mailbox {mailbox} of {node} was closed, and the messages since the last flush may be lost: \
+         open a new stream"
+    )]
+    Closed {
+        /// The receiver.
+        node: NodeName,
+        /// The mailbox.
+        mailbox: String,
+    },
+    /// The stream has ended together with its connection.
+    #[error("the connection to {peer} has ended, and the messages since the last flush may be lost: open a new stream")]
+    Lost {
+        /// The node.
+        peer: NodeName,
+    },
+}
+
 /// The endpoint is shut down, so the watched value does not change any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("the watch has ended, because its endpoint is shut down")]

@@ -52,7 +52,7 @@ pub(crate) struct Announced {
 type Verdict = Result<Arc<Agreement>, String>;
 
 /// The sender's outline of a message.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) enum Label {
     /// The sender has sent bytes, or runs an earlier release.
     #[default]

@@ -82,6 +82,12 @@ pub(crate) enum Kind {
     /// Announces that the sender has joined a cluster. The body has the cluster's id (u128) and generation (u64). The
     /// generation increases with each disaster recovery, and each time the cluster is restored from a backup.
     Cluster = 6,
+    /// Opens a [flow](crate::flow) to the mailbox. It is sent only to a node whose hello announces flows.
+    OpenFlow = 7,
+    /// A message in an open flow.
+    FlowMessage = 8,
+    /// The receiver's report on a flow. The `type` field has the flow's state, and the body has the taken bytes (u64).
+    FlowReport = 9,
 }
 
 const CLUSTER_BYTES: usize = 24;
@@ -139,7 +145,7 @@ pub(crate) struct Head<'a> {
     pub mailbox: &'a str,
     /// The message's type number. In a [`Kind::Refused`] frame, this is the number of the [`Refused`] reason instead.
     pub type_number: u32,
-    /// The id of the call; zero for casts.
+    /// The id of the call or flow; zero for casts.
     pub call: u64,
 }
 
@@ -336,13 +342,16 @@ fn split_frame(bytes: &[u8]) -> Result<(Frame<'_>, &[u8]), FrameError> {
         4 => Kind::Refused,
         5 => Kind::CastMany,
         6 => Kind::Cluster,
+        7 => Kind::OpenFlow,
+        8 => Kind::FlowMessage,
+        9 => Kind::FlowReport,
         other => return Err(FrameError::Kind(other)),
     };
     let mailbox_bytes = header[1] as usize;
     let allowed = match kind {
-        Kind::Cast | Kind::Call => 1..=MAX_MAILBOX_NAME_BYTES,
+        Kind::Cast | Kind::Call | Kind::OpenFlow | Kind::FlowMessage => 1..=MAX_MAILBOX_NAME_BYTES,
         Kind::CastMany => 1..=MAX_JOINED_NAMES_BYTES,
-        Kind::Reply | Kind::Refused | Kind::Cluster => 0..=0,
+        Kind::Reply | Kind::Refused | Kind::Cluster | Kind::FlowReport => 0..=0,
     };
     if !allowed.contains(&mailbox_bytes) {
         return Err(FrameError::MailboxName);
@@ -546,6 +555,17 @@ mod tests {
         assert_eq!(decode_cluster(&body), Ok(cluster));
         for bytes in [&body[..0], &body[..23], &[0; 25]] {
             assert!(decode_cluster(bytes).is_err());
+        }
+    }
+
+    #[test]
+    fn golden_kinds_of_a_flow() {
+        for (kind, mailbox, number) in
+            [(Kind::OpenFlow, "in", 7), (Kind::FlowMessage, "in", 8), (Kind::FlowReport, "", 9)]
+        {
+            let head = Head { kind, mailbox, type_number: 1, call: 2 };
+            let bytes = frame(&head, b"");
+            assert_eq!((bytes[0], split_frame(&bytes).unwrap().0.head), (number, head));
         }
     }
 

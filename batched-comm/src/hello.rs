@@ -18,7 +18,8 @@
 //! can decompress LZ4, and bit `0x4` if it can decompress zstd. A node uses only algorithms that the other node can
 //! decompress. Bit `0x8` is set if the sender is a *client*: an endpoint that cannot be dialled. A client may use the
 //! same certificate, and thus the same `name`, as other processes. Bit `0x10` is set if the sender reads
-//! [outlines](crate::outline), which describe the types of messages.
+//! [outlines](crate::outline), which describe the types of messages. Bit `0x20` is set if it also accepts
+//! [flows](crate::flow).
 
 use thiserror::Error;
 
@@ -46,6 +47,7 @@ const UNPACKS_LZ4: u8 = 2;
 const UNPACKS_ZSTD: u8 = 4;
 const IS_CLIENT: u8 = 8;
 const READS_OUTLINES: u8 = 16;
+const ACCEPTS_FLOWS: u8 = 32;
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +70,8 @@ pub(crate) struct Introduction {
     pub is_client: bool,
     /// Whether frames to the node may describe their types. Earlier releases cannot read such frames.
     pub reads_outlines: bool,
+    /// Whether the node reads the frames of flows. Earlier releases would close the connection.
+    pub accepts_flows: bool,
     pub cluster: Option<ClusterId>,
     pub instance: u64,
     /// The compression algorithms that the node can decompress.
@@ -180,6 +184,7 @@ fn encode(magic: [u8; 4], code: u8, own: &Introduction, text: &str) -> Vec<u8> {
         (own.compressions.zstd, UNPACKS_ZSTD),
         (own.is_client, IS_CLIENT),
         (own.reads_outlines, READS_OUTLINES),
+        (own.accepts_flows, ACCEPTS_FLOWS),
     ];
     out.push(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
     out.extend_from_slice(&(name.len() as u16).to_le_bytes());
@@ -216,8 +221,9 @@ fn decode(magic: [u8; 4], bytes: &[u8]) -> Result<(u8, Introduction, String), He
     let cluster = frame::decode_cluster(&fixed[16..40]).ok().filter(|_| has(HAS_CLUSTER));
     let compressions = Compressions { lz4: has(UNPACKS_LZ4), zstd: has(UNPACKS_ZSTD) };
     let (is_client, instance) = (has(IS_CLIENT), frame::number_u64(fixed, 40));
-    let reads_outlines = has(READS_OUTLINES);
-    Ok((fixed[8], Introduction { name, is_client, reads_outlines, cluster, instance, compressions }, text.to_owned()))
+    let (reads_outlines, accepts_flows) = (has(READS_OUTLINES), has(ACCEPTS_FLOWS));
+    let node = Introduction { name, is_client, reads_outlines, accepts_flows, cluster, instance, compressions };
+    Ok((fixed[8], node, text.to_owned()))
 }
 
 #[cfg(test)]
@@ -227,7 +233,15 @@ mod tests {
     fn own(cluster: Option<u128>) -> Introduction {
         let cluster = cluster.map(|id| ClusterId { id, generation: 3 });
         let (name, compressions) = ("n1".parse().unwrap(), Compressions::default());
-        Introduction { name, is_client: false, reads_outlines: false, cluster, instance: 0x1122, compressions }
+        Introduction {
+            name,
+            is_client: false,
+            reads_outlines: false,
+            accepts_flows: false,
+            cluster,
+            instance: 0x1122,
+            compressions,
+        }
     }
 
     #[test]
@@ -244,7 +258,7 @@ mod tests {
             let mut bytes = encode_hello(&node, Purpose::Lane);
             table += &format!("{cluster:?} lz4 {lz4} zstd {zstd} client {is_client}: {}\n", bytes[9]);
             // A flag of a later version is ignored.
-            bytes[9] |= 0xe0;
+            bytes[9] |= 0xc0;
             assert_eq!(decode_hello(&bytes), Ok((node.clone(), Purpose::Lane)));
             let answer = encode_answer(&node, Ok(()));
             assert_eq!((answer[9], decode_answer(&answer, &own(None))), (bytes[9] & 15, Ok((node, Ok(())))));
@@ -260,6 +274,9 @@ mod tests {
         let node = Introduction { reads_outlines: true, ..own(None) };
         let bytes = encode_hello(&node, Purpose::Lane);
         assert_eq!((bytes[9], decode_hello(&bytes)), (0x10, Ok((node, Purpose::Lane))));
+        let node = Introduction { accepts_flows: true, ..own(None) };
+        let bytes = encode_hello(&node, Purpose::Lane);
+        assert_eq!((bytes[9], decode_hello(&bytes)), (0x20, Ok((node, Purpose::Lane))));
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod test_net;
 mod typed_mailbox;
 mod mailbox;
 mod outbox;
+mod flow;
 mod wait_queue;
 mod lane_outlines;
 mod content;
@@ -50,7 +51,7 @@ pub use rkyv;
 pub use versioned_types::{Wire, messages};
 
 pub use config::{Batching, Compression, EndpointConfig, EndpointConfigBuilder};
-pub use endpoint::{Endpoint, Sender};
+pub use endpoint::{Endpoint, MessageStream, Sender};
 pub use mailbox::{Incoming, Mailbox, ReplyHandle};
 pub use message::{Body, Message, Request};
 pub use name::{Address, MailboxName, NodeName};
@@ -68,6 +69,7 @@ pub mod limits {
     pub use crate::bulk::{MAX_BULK_BACKLOG, MAX_BULK_HEADER_BYTES};
     pub use crate::config::{MAX_BATCH_BYTES, MAX_MESSAGE_BYTES};
     pub use crate::endpoint::{MAX_CLIENTS, MAX_PEERS};
+    pub use crate::flow::STREAM_WINDOW_BYTES;
     pub use crate::mailbox::{MAX_MAILBOX_BYTES, MAX_MAILBOX_CAPACITY};
     pub use crate::name::{MAX_MAILBOX_NAME_BYTES, MAX_NODE_NAME_BYTES};
     pub use crate::peer::MAX_ADDRESSES;

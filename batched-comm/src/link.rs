@@ -544,6 +544,7 @@ mod tests {
             name: name.parse().unwrap(),
             is_client: false,
             reads_outlines: true,
+            accepts_flows: true,
             cluster: Some(ClusterId { id, generation: 1 }),
             instance: 1,
             compressions: Compressions::default(),

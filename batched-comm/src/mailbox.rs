@@ -3,6 +3,7 @@
 //! Delivery never waits: a full mailbox refuses messages. A peer sends its messages for all mailboxes over one QUIC
 //! stream, so waiting for one slow receiver would block the other mailboxes. A message is either a *call*, whose sender
 //! waits for an answer, or a *cast*, which gets no answer. Answers do not go through mailboxes.
+//! The messages of [flows](crate::flow) are never refused, because their senders wait for room.
 
 mod queue;
 mod reply;
@@ -126,7 +127,10 @@ impl Drop for Mailbox {
             queues.by_name.remove(&self.name);
         }
         drop(queues);
-        self.taken.close(&self.queue);
+        let dropped = self.taken.close(&self.queue);
+        if dropped > 0 {
+            tracing::warn!(mailbox = %self.name, dropped, "a mailbox was dropped with unread messages of streams");
+        }
     }
 }
 

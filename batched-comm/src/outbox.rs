@@ -14,7 +14,9 @@
 //! Senders that find no room wait in a [`WaitQueue`]. That queue prevents a busy sender from starving the others.
 
 mod pending_reply;
+mod reports;
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::atomic::Ordering;
 
@@ -28,6 +30,7 @@ use crate::config::{Batching, EndpointConfig};
 use crate::content::Content;
 use crate::drop_log::DropLog;
 use crate::error::SendError;
+use crate::flow::Report;
 use crate::frame::{Head, Tag};
 use crate::lane_outlines::SentOutlines;
 use crate::name::NodeName;
@@ -79,6 +82,8 @@ struct OutboxState {
     answer_bytes: usize,
     /// The number of refusals in the buffer.
     queued_refusals: usize,
+    /// The latest unsent report on each of the peer's flows.
+    reports: BTreeMap<u64, Report>,
     /// Whether a batch or the buffer is full. If so, the writer need not wait for more messages.
     is_full: bool,
     batching: Batching,
@@ -93,6 +98,8 @@ struct OutboxState {
 pub(crate) enum MessageClass {
     /// An ordinary message. If its limit is reached, the sender waits or gets an error.
     Message,
+    /// Like `Message`, but part of a flow, which must not continue on a later lane.
+    Flow { lane: u64 },
     /// An answer to a call that arrived over `lane`. Answers have a limit of their own.
     Answer { lane: u64 },
     /// The refusal of a call that arrived over `lane`. This class has its own limit, so a refusal is accepted even if
@@ -135,7 +142,7 @@ impl OutboxState {
     /// The senders that are waiting to push a message of `class`.
     fn waiters(&mut self, class: MessageClass) -> &mut WaitQueue {
         match class {
-            MessageClass::Message => &mut self.messages,
+            MessageClass::Message | MessageClass::Flow { .. } => &mut self.messages,
             MessageClass::Answer { .. } | MessageClass::Refusal { .. } => &mut self.answers,
         }
     }
@@ -143,7 +150,7 @@ impl OutboxState {
     /// Whether the queued bytes of `class` are below the limit.
     fn is_below(&self, class: MessageClass, max_queued_bytes: usize) -> bool {
         match class {
-            MessageClass::Message => self.message_bytes < max_queued_bytes,
+            MessageClass::Message | MessageClass::Flow { .. } => self.message_bytes < max_queued_bytes,
             MessageClass::Answer { .. } | MessageClass::Refusal { .. } => self.answer_bytes < max_queued_bytes,
         }
     }
@@ -152,16 +159,18 @@ impl OutboxState {
     fn has_room(&self, class: MessageClass, ticket: Option<u64>, max_queued_bytes: usize) -> Result<bool, PushError> {
         let lane = match class {
             MessageClass::Message => self.lane,
-            MessageClass::Answer { lane } | MessageClass::Refusal { lane } => Some(lane),
+            MessageClass::Answer { lane } | MessageClass::Refusal { lane } | MessageClass::Flow { lane } => Some(lane),
         };
         if self.lane.is_none() || self.lane != lane {
             return Err(PushError::NoLane);
         }
-        if self.finishing.is_some() && class == MessageClass::Message {
+        if self.finishing.is_some() && matches!(class, MessageClass::Message | MessageClass::Flow { .. }) {
             return Err(PushError::NoLane);
         }
         Ok(match (class, ticket) {
-            (MessageClass::Message, _) => self.message_bytes < max_queued_bytes && self.messages.may_take(ticket),
+            (MessageClass::Message | MessageClass::Flow { .. }, _) => {
+                self.message_bytes < max_queued_bytes && self.messages.may_take(ticket)
+            }
             // This sender is not in the wait queue. Its answer may overtake the answers of the senders that are
             // waiting.
             (MessageClass::Answer { .. }, None) => self.answer_bytes < max_queued_bytes,
@@ -284,7 +293,7 @@ impl Outbox {
         let pushed = state.append(head, content, self.max_message_bytes).map_err(PushError::Refused)?;
         let bytes = state.batcher.queued_bytes() - before;
         match class {
-            MessageClass::Message => state.message_bytes += bytes,
+            MessageClass::Message | MessageClass::Flow { .. } => state.message_bytes += bytes,
             MessageClass::Answer { .. } => state.answer_bytes += bytes,
             MessageClass::Refusal { .. } => state.queued_refusals += 1,
         }
@@ -376,6 +385,7 @@ impl Outbox {
     pub(crate) fn close(&self) -> Batches {
         let mut state = self.state.lock();
         state.lane = None;
+        state.reports.clear();
         let (unsent, mut wakers) = state.take(Batches::default());
         wakers.extend(state.answers.take_all_wakers());
         wakers.extend(state.messages.take_all_wakers());
@@ -396,7 +406,7 @@ impl Outbox {
                 if state.lane != Some(lane) {
                     return Next::Gone;
                 }
-                if state.batcher.queued_bytes() > 0 {
+                if state.batcher.queued_bytes() > 0 || !state.reports.is_empty() {
                     break state.batching.max_wait();
                 }
                 let ends = match state.finishing {
@@ -430,6 +440,7 @@ impl Outbox {
             if state.lane != Some(lane) {
                 return Next::Gone;
             }
+            state.append_reports();
             state.take(spare)
         };
         wakers.into_iter().for_each(Waker::wake);

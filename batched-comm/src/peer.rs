@@ -11,6 +11,7 @@
 mod driver;
 mod lane;
 mod delivery;
+mod flows;
 mod packing;
 
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use crate::clock;
 use crate::config::{Batching, EndpointConfig};
 use crate::content::Content;
 use crate::error::{CallError, EncodeError, Refusal, SendError};
+use crate::flow::sending::Outflows;
 use crate::format::Label;
 use crate::frame::{Head, Kind, MAILBOX_SEPARATOR, MAX_JOINED_NAMES, MAX_JOINED_NAMES_BYTES, Refused};
 use crate::link::PeerConnection;
@@ -46,7 +48,7 @@ pub const MAX_ADDRESSES: usize = 16;
 /// accept or refuse it.
 const MAX_OFFERS: usize = 8;
 /// The maximum timeout of a call. Longer timeouts are capped, because the deadline could overflow an `Instant`.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(crate) const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A snapshot of a peer's state.
 #[derive(Debug, Clone)]
@@ -216,6 +218,7 @@ pub(crate) struct Peer {
     pub(crate) name: NodeName,
     outbox: Arc<Outbox>,
     calls: Mutex<Calls<Answer>>,
+    flows: Outflows,
     /// Wakes the driver when a new call has the earliest deadline, or when the peer has announced its cluster.
     wake_driver: Notify,
     stats: Stats,
@@ -231,6 +234,9 @@ pub(crate) struct Peer {
 
 struct Status {
     state: PeerState,
+    /// The id of the current lane.
+    lane: Option<u64>,
+    accepts_flows: bool,
     last_address: Option<SocketAddr>,
     instance: Option<u64>,
     /// The cluster that the peer has reported as its own.
@@ -247,11 +253,19 @@ impl Peer {
         desired: DesiredState,
     ) -> (Arc<Peer>, mpsc::Receiver<Box<Offer>>) {
         let (offers, received_offers) = mpsc::channel(MAX_OFFERS);
-        let status =
-            Status { state: PeerState::Idle, last_address: None, instance: None, cluster: None, last_error: None };
+        let status = Status {
+            state: PeerState::Idle,
+            lane: None,
+            accepts_flows: false,
+            last_address: None,
+            instance: None,
+            cluster: None,
+            last_error: None,
+        };
         let peer = Peer {
             outbox: Arc::new(Outbox::new(name.clone(), config, batching)),
             calls: Mutex::new(Calls::new()),
+            flows: Outflows::default(),
             wake_driver: Notify::new(),
             stats: Stats::new(&name),
             status: Mutex::new(status),
@@ -468,7 +482,7 @@ impl Peer {
         Ok(PendingCall { peer: self, id: inserted.id, answered: false })
     }
 
-    async fn wait_for_lane(&self, deadline: Instant) -> Result<(), SendError> {
+    pub(crate) async fn wait_for_lane(&self, deadline: Instant) -> Result<(), SendError> {
         let mut lane_state = self.lane_state.subscribe();
         let changed = lane_state.wait_for(|state| *state != LaneState::Down);
         match timeout_at(deadline.into(), changed).await {

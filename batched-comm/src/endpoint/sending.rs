@@ -18,9 +18,9 @@ impl Endpoint {
     /// senders are not served strictly in order, but no sender starves.
     ///
     /// `Ok` means that the message was queued. It can still be lost if the connection breaks. The receiving node drops
-    /// the message if the mailbox is full or unknown. That node counts the drop in its statistics, but does not notify
-    /// the sender. Messages from this node to one mailbox arrive in order. Sending to a mailbox of this node never
-    /// waits.
+    /// the message if the mailbox is full or unknown. That node counts and logs the drop, but does not notify the
+    /// sender. To wait for a slow receiver instead, use [`Endpoint::open_stream`]. Messages from this node to one
+    /// mailbox arrive in order. Sending to a mailbox of this node never waits.
     ///
     /// # Errors
     /// An error means that the message was certainly not sent. If there is no connection, the error is returned

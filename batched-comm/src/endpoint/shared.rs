@@ -19,6 +19,7 @@ use crate::config::EndpointConfig;
 use crate::content::{Content, labelled_body};
 use crate::drop_log::DropLog;
 use crate::error::{BulkError, CallError, SendError};
+use crate::flow::sending::Outflows;
 use crate::format::Label;
 use crate::hello::Purpose;
 use crate::link::{Close, Connector};
@@ -54,6 +55,8 @@ pub(super) struct Shared {
     changing_batching: Mutex<()>,
     pub(super) connector: Arc<Connector>,
     pub(super) registry: Arc<Registry>,
+    /// The flows to the mailboxes of this node itself.
+    pub(super) local_flows: Arc<Outflows>,
     pub(super) bulk_registry: Arc<BulkRegistry>,
     peers: RwLock<Peers>,
     pub(super) events: broadcast::Sender<PeerEvent>,
@@ -171,6 +174,7 @@ impl Shared {
             changing_batching: Mutex::default(),
             connector: Arc::new(connector),
             registry: Arc::default(),
+            local_flows: Arc::default(),
             bulk_registry: Arc::default(),
             peers: RwLock::default(),
             events: broadcast::Sender::new(EVENT_BACKLOG),

@@ -6,6 +6,7 @@
 //! the queue's counters only once per chunk.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use std::task::Waker;
@@ -14,6 +15,9 @@ use tokio::time::Instant;
 
 use super::MAX_MAILBOX_BYTES;
 use super::reply::Caller;
+use crate::error::FrameError;
+use crate::flow::receiving::{Inflow, Inflows};
+use crate::flow::{FlowState, Report, Reporter};
 use crate::format::Label;
 use crate::frame::Refused;
 use crate::message::Body;
@@ -49,6 +53,8 @@ type Messages = VecDeque<Arrived>;
 /// Messages of one sender, in order.
 struct Chunk {
     from: NodeName,
+    /// If set, the messages count towards the window of this flow, instead of the limits of the queue.
+    flow: Option<Arc<Inflow>>,
     messages: Messages,
 }
 
@@ -148,13 +154,17 @@ impl<'a> Run<'a> {
         if count > 0 {
             match state.chunks.back_mut() {
                 // Append to the last chunk, so that chunks fill up even if messages arrive one by one.
-                Some(last) if last.from == *self.from && last.messages.len() + count <= MAX_CHUNK_MESSAGES => {
+                Some(last)
+                    if last.flow.is_none()
+                        && last.from == *self.from
+                        && last.messages.len() + count <= MAX_CHUNK_MESSAGES =>
+                {
                     last.messages.append(messages);
                 }
                 _ => {
                     let spare = state.spares.pop().unwrap_or_default();
                     let messages = std::mem::replace(messages, spare);
-                    state.chunks.push_back(Chunk { from: self.from.clone(), messages });
+                    state.chunks.push_back(Chunk { from: self.from.clone(), flow: None, messages });
                 }
             }
             state.messages += count;
@@ -169,6 +179,43 @@ impl<'a> Run<'a> {
             reply.refuse(refused);
         }
         (refusals > 0).then_some((refused, refusals))
+    }
+
+    /// Opens the flow `id` into the mailbox, and reports the result.
+    pub(crate) fn open_flow(&self, id: u64, reporter: &Arc<dyn Reporter>) {
+        match self.queue.map(|queue| queue.state.lock()).filter(|state| !state.closed) {
+            Some(mut state) => state.flows.open(self.from, id, reporter, MAX_MAILBOX_BYTES),
+            None => reporter.report(id, Report { state: FlowState::UnknownMailbox, taken_bytes: 0 }),
+        }
+    }
+
+    /// Delivers a message of the flow `id`. Call [`GatheredMessages::wake`] afterwards. Returns `false` if the flow's
+    /// mailbox was closed.
+    pub(crate) fn deliver_in_flow(
+        &self,
+        id: u64,
+        arrived: Arrived,
+        gathered: &mut GatheredMessages,
+    ) -> Result<bool, FrameError> {
+        let Some(queue) = self.queue else { return Ok(false) };
+        let mut state = queue.state.lock();
+        let Some(flow) = state.flows.get(self.from, id) else { return Ok(false) };
+        let (label, outline_bytes) = flow.receive(arrived.body.len(), arrived.label)?;
+        let arrived = Arrived { label, outline_bytes, ..arrived };
+        let is_same = |other: &Arc<Inflow>| Arc::ptr_eq(other, &flow);
+        match state.chunks.back_mut() {
+            Some(last) if last.flow.as_ref().is_some_and(is_same) && last.messages.len() < MAX_CHUNK_MESSAGES => {
+                last.messages.push_back(arrived);
+            }
+            _ => {
+                state.chunks.push_back(Chunk { from: self.from.clone(), flow: Some(flow), messages: [arrived].into() })
+            }
+        }
+        state.flow_messages += 1;
+        if let Some(waker) = state.waker.take() {
+            gathered.waker = Some(waker);
+        }
+        Ok(true)
     }
 }
 
@@ -213,6 +260,9 @@ struct QueueState {
     messages: usize,
     /// The memory used by all messages in the queue.
     bytes: usize,
+    /// The number of messages of flows, which `messages` and `bytes` leave out.
+    flow_messages: usize,
+    flows: Inflows,
     spares: Vec<Messages>,
     waker: Option<Waker>,
     closed: bool,
@@ -229,6 +279,7 @@ impl Queue {
         let mut state = self.state.lock();
         self.has_ended.store(true, Relaxed);
         state.closed = true;
+        state.flows.close();
         let mut calls = Vec::new();
         for chunk in &mut state.chunks {
             let all = std::mem::take(&mut chunk.messages).into_iter();
@@ -236,8 +287,9 @@ impl Queue {
             chunk.messages = kept;
             calls.push(ended);
         }
-        state.messages = state.chunks.iter().map(|chunk| chunk.messages.len()).sum();
-        state.bytes = state.chunks.iter().flat_map(|chunk| &chunk.messages).map(Arrived::bytes).sum();
+        let counted = state.chunks.iter().filter(|chunk| chunk.flow.is_none()).flat_map(|chunk| &chunk.messages);
+        let (messages, bytes) = counted.fold((0, 0), |(count, bytes), arrived| (count + 1, bytes + arrived.bytes()));
+        (state.messages, state.bytes) = (messages, bytes);
         let waker = state.waker.take();
         drop(state);
         waker.into_iter().for_each(Waker::wake);
@@ -275,12 +327,13 @@ pub(super) struct TakenMessages {
     chunks: VecDeque<Chunk>,
     messages: usize,
     bytes: usize,
+    flow_messages: usize,
     emptied: Vec<Messages>,
 }
 
 impl TakenMessages {
     pub(super) fn is_empty(&self) -> bool {
-        self.messages == 0
+        self.messages == 0 && self.flow_messages == 0
     }
 
     /// Takes all messages from the queue. Each message still counts towards the mailbox's limits until
@@ -290,10 +343,11 @@ impl TakenMessages {
         let mut state = queue.state.lock();
         std::mem::swap(&mut self.chunks, &mut state.chunks);
         (self.messages, self.bytes) = (std::mem::take(&mut state.messages), std::mem::take(&mut state.bytes));
+        self.flow_messages = std::mem::take(&mut state.flow_messages);
         queue.set_taken(self.messages, self.bytes);
         let room = MAX_SPARE_CHUNKS.saturating_sub(state.spares.len()).min(self.emptied.len());
         state.spares.extend(self.emptied.drain(..room));
-        if let Some(waker) = waker.filter(|_| self.messages == 0) {
+        if let Some(waker) = waker.filter(|_| self.is_empty()) {
             match &mut state.waker {
                 Some(waiting) => waiting.clone_from(waker),
                 None => state.waker = Some(waker.clone()),
@@ -312,6 +366,11 @@ impl TakenMessages {
                 self.emptied.extend(emptied.into_iter().take(room));
                 continue;
             };
+            if let Some(flow) = &chunk.flow {
+                self.flow_messages -= 1;
+                flow.take(arrived.body.len(), arrived.outline_bytes);
+                return Some((chunk.from.clone(), arrived));
+            }
             self.messages -= 1;
             self.bytes -= arrived.bytes();
             queue.set_taken(self.messages, self.bytes);
@@ -323,16 +382,19 @@ impl TakenMessages {
     }
 
     /// Closes the queue when the receiver is dropped. Refuses all calls that the receiver has not yet returned to user
-    /// code.
-    pub(super) fn close(&mut self, queue: &Queue) {
+    /// code. Returns the number of unread messages of flows.
+    pub(super) fn close(&mut self, queue: &Queue) -> usize {
         let mut state = queue.state.lock();
         state.closed = true;
         (state.messages, state.bytes) = (0, 0);
+        state.flows.close();
+        let unread = self.flow_messages + state.flow_messages;
         let untaken = std::mem::take(&mut state.chunks);
         drop(state);
         let chunks = std::mem::take(&mut self.chunks).into_iter().chain(untaken);
         for reply in chunks.flat_map(|chunk| chunk.messages).filter_map(|arrived| arrived.reply) {
             reply.refuse(Refused::UnknownMailbox);
         }
+        unread
     }
 }

@@ -13,6 +13,7 @@ use crate::calls::Delivered;
 use crate::compression::Unpacker;
 use crate::config::{Compression, MAX_BATCH_MESSAGES};
 use crate::error::FrameError;
+use crate::flow::{FlowState, Report, Reporter};
 use crate::format::Label;
 use crate::frame::{self, BATCH_HEADER_BYTES, Frame, Frames, Kind, MAX_JOINED_NAMES, Refused};
 use crate::lane_outlines::ReceivedOutlines;
@@ -37,6 +38,7 @@ pub(super) struct Delivery {
     peer: Arc<Peer>,
     registry: Arc<Registry>,
     lane: u64,
+    reporter: Arc<dyn Reporter>,
     outlines: ReceivedOutlines,
     /// The number of an outline whose memory a message in `gathered` already counts, or 0.
     counted_outline: u16,
@@ -63,6 +65,7 @@ impl Delivery {
         let (gathered, answers) = (GatheredMessages::default(), Vec::new());
         let (outlines, counted_outline) = (ReceivedOutlines::default(), 0);
         Delivery {
+            reporter: peer.outbox.reporter(lane),
             peer,
             registry,
             lane,
@@ -161,6 +164,36 @@ impl Delivery {
                 }
             }
             Kind::Call => self.gather(mailboxes, run, head.mailbox, frame, Some(head.call)),
+            Kind::OpenFlow => {
+                self.peer.outbox.check_unsent_reports()?;
+                mailboxes.run(head.mailbox, run.from()).open_flow(head.call, &self.reporter);
+            }
+            Kind::FlowMessage => self.deliver_in_flow(mailboxes, run, frame)?,
+            Kind::FlowReport => {
+                let (state, taken_bytes) = (FlowState::from_number(head.type_number), frame::number_u64(frame.body, 0));
+                self.peer.flows.report(head.call, Report { state, taken_bytes });
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver_in_flow<'a>(
+        &mut self,
+        mailboxes: &'a Mailboxes<'_>,
+        run: &mut Run<'a>,
+        frame: &Frame<'a>,
+    ) -> Result<(), FrameError> {
+        let (mailbox, type_number) = (frame.head.mailbox, frame.head.type_number);
+        // The gathered messages were sent earlier, so they go first.
+        self.flush_run(run);
+        if run.mailbox() != mailbox {
+            self.gathered.wake();
+            *run = mailboxes.run(mailbox, run.from());
+        }
+        let (body, label) = (Body::copy_from(frame.body), self.outlines.label(frame.tag.number));
+        let arrived = Arrived { type_number, body, label, outline_bytes: 0, reply: None, at: self.now };
+        if !run.deliver_in_flow(frame.head.call, arrived, &mut self.gathered)? {
+            self.peer.dropped(DropReason::UnknownMailbox, mailbox, 1);
         }
         Ok(())
     }

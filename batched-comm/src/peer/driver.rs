@@ -269,6 +269,8 @@ impl Driver {
             let mut status = self.peer.status.lock();
             status.last_address = Some(connection.remote_address());
             status.instance = Some(instance);
+            status.lane = Some(self.lanes);
+            status.accepts_flows = introduction.accepts_flows;
             status.cluster = introduction.cluster;
             status.last_error = name_conflict;
         }
@@ -480,6 +482,7 @@ impl Driver {
         let unsent = self.peer.outbox.close();
         self.peer.lane_state.send_replace(LaneState::Down);
         tasks.shutdown().await;
+        self.peer.lose_flows();
         self.fail_calls(&unsent);
         self.peer.dropped(DropReason::NoConnection, "", unsent.messages);
         self.peer.stats.set_gauges(Backlog::default(), 0);
@@ -546,6 +549,7 @@ impl Drop for Driver {
     fn drop(&mut self) {
         let unsent = self.peer.outbox.close();
         self.fail_calls(&unsent);
+        self.peer.lose_flows();
         let removed = self.desired.borrow().stop == Some(Stop::Removed);
         self.peer.bulk.end(if removed { Close::Removed } else { Close::ShutDown });
         self.peer.lane_state.send_replace(LaneState::Ended);

@@ -22,5 +22,6 @@ mod order;
 mod refusals;
 mod rotation;
 mod sending;
+mod streams;
 mod versions;
 mod watches;
