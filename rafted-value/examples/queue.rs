@@ -53,6 +53,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .member("n3", address(3))
         .start(&store, &endpoint)
         .await?;
+    eprintln!("waiting for the other members");
+    queue.ready().await?;
     println!("type a line to push it as a job, or an empty line to pop a job");
     let (lines, mut typed) = tokio::sync::mpsc::channel(16);
     std::thread::spawn(move || {

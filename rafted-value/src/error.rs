@@ -12,6 +12,8 @@ use crate::status::{LogPosition, ReplicaId};
 use crate::value::LogTime;
 pub use crate::value::UpgradeError;
 pub use crate::value::snapshot_pieces::PieceError;
+#[doc(inline)]
+pub use crate::value::wire::WireError;
 
 /// Why there is no reply to a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -125,6 +127,7 @@ pub enum NotHappened {
     /// own clock, so either the sender's clock or the group's clock is wrong.
     #[error(
         "the command is valid until {not_after}, which is hours ahead of the time of group {group} ({log_time}): \
+         an expiry time may be at most 2 h ahead; if you did not choose it, \
          correct the sender's clock, or the clocks of the group's nodes"
     )]
     TooFarAhead {

@@ -42,14 +42,17 @@ mod formats;
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
 pub use crate::replica::decisions::MAX_DECIDED_BYTES;
 #[cfg(feature = "quic")]
-pub use crate::standalone::{Replica, ReplicaBuilder};
+pub use crate::standalone::{Replica, ReplicaBuilder, value_client::ValueClient};
 pub use crate::status::{LogPosition, Member, Members, ReplicaId, Role, Status};
 pub use crate::storage::snapshot::SnapshotLimits;
 pub use crate::storage::store::{Store, StoreConfig, StoreConfigBuilder};
+pub use crate::testing::determinism::assert_deterministic;
 pub use crate::value::decider::{Candidate, Decider, Decision, Late, Round};
 pub use crate::value::hook::{AppliedCommand, LeaderHook, Leading};
 pub use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
 pub use crate::value::wire::Wire;
+#[doc(inline)]
+pub use crate::value::wire::{decode, encode_to_vec};
 pub use crate::value::{Context, LogTime, LongQuery, Value};
 #[doc(inline)]
 pub use versioned_types::messages;
@@ -73,9 +76,9 @@ pub use versioned_types::{self, hash::stable_hash};
 /// # }
 /// ```
 pub mod requests {
-    pub use crate::sessions::client_session::RequestId;
+    pub use crate::sessions::client_session::{ClientSession, RequestId};
     #[cfg(feature = "quic")]
-    pub use crate::standalone::{CommandRequest, ConfigRequest, MembershipRequest, QueryRequest};
+    pub use crate::standalone::{CommandRequest, ConfigRequest, MembershipRequest, QueryRequest, watch::Watch};
 }
 
 /// Recovery of a group that has permanently lost its majority.
@@ -172,7 +175,7 @@ pub use crate::{
     value::erased_value::ValueFactory,
     value::parts::Parts,
     value::table::{Table, Tidied},
-    value::wire::{WireError, decode, encode, encode_to_vec, encoded_size},
+    value::wire::{WireError, encode, encoded_size},
     value::{MalformedRecords, SessionRecords},
 };
 #[doc(hidden)]

@@ -3,6 +3,11 @@
 mod deprecated;
 mod members;
 mod config_change;
+mod ready;
+pub(crate) mod value_client;
+pub(crate) mod watch;
+mod caller;
+mod remote_route;
 mod route;
 pub(crate) mod maintenance;
 pub(crate) mod rejoin;
@@ -13,12 +18,13 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use batched_comm::{Endpoint, NodeName};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
+use self::caller::Caller;
 pub use self::config_change::ConfigRequest;
 pub use self::members::{DEFAULT_MEMBERSHIP_TIMEOUT, MembershipRequest};
 use self::route::MemberRoute;
@@ -121,7 +127,7 @@ impl<V: Value> Replica<V> {
     /// Runs a command once. The reply comes when the command is durable on a majority. To send the command, await the
     /// request; you can set a [`timeout`](CommandRequest::timeout) first.
     pub fn command(&self, command: V::Command) -> CommandRequest<V> {
-        CommandRequest { replica: self.clone(), command, timeout: DEFAULT_TIMEOUT, id: None }
+        CommandRequest { caller: self.caller(), command, timeout: DEFAULT_TIMEOUT, id: None, key: None }
     }
 
     /// Returns an id for a single command. Use it if you may have to retry the command. With this id, the command runs
@@ -135,7 +141,7 @@ impl<V: Value> Replica<V> {
     /// Answers a query linearizably: the answer reflects every command that was acknowledged before this call. Any
     /// member can be asked.
     pub fn query(&self, query: V::Query) -> QueryRequest<V> {
-        QueryRequest { replica: self.clone(), query, max_staleness: None, timeout: DEFAULT_TIMEOUT }
+        QueryRequest { caller: self.caller(), query, max_staleness: None, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Answers a query with bounded staleness, from a member's local state. The answer is at most `max` out of date: it
@@ -147,7 +153,7 @@ impl<V: Value> Replica<V> {
     /// one round trip to the leader. The member measures the confirmation's age with its monotonic clock, so wrong wall
     /// clocks do no harm. On Linux, the age includes any time during which the machine was suspended.
     pub fn query_with_staleness(&self, query: V::Query, max: Duration) -> QueryRequest<V> {
-        QueryRequest { replica: self.clone(), query, max_staleness: Some(max), timeout: DEFAULT_TIMEOUT }
+        QueryRequest { caller: self.caller(), query, max_staleness: Some(max), timeout: DEFAULT_TIMEOUT }
     }
 
     /// Answers a query from the commands that this member has applied. The answer may be stale, but the query needs no
@@ -155,6 +161,10 @@ impl<V: Value> Replica<V> {
     pub async fn query_local(&self, query: V::Query) -> Result<V::Answer, QueryError> {
         self.inner.check_member()?;
         send_query::<V, _>(&query, |query| self.inner.member.replica.read_any(query)).await
+    }
+
+    fn caller(&self) -> Caller {
+        Caller::Member(self.inner.clone())
     }
 
     /// Returns the state of the group as this member knows it.
@@ -297,7 +307,7 @@ impl<V: Value> ReplicaBuilder<V> {
     }
 
     /// Starts this node's replica with the data in `store`. Returns as soon as the replica is running. At that point,
-    /// the group may still be waiting for its other members.
+    /// the group may still be waiting for its other members: see [`Replica::ready`].
     pub async fn start(self, store: &Store, endpoint: &Endpoint) -> Result<Replica<V>, StartError> {
         let here = endpoint.name().as_str().to_owned();
         let join_mode = self.join_mode(&here)?;
@@ -406,11 +416,13 @@ impl<V: Value> ReplicaBuilder<V> {
 
 /// A command. It is sent when you await it.
 pub struct CommandRequest<V: Value> {
-    replica: Replica<V>,
+    caller: Caller,
     command: V::Command,
     timeout: Duration,
     /// The id that the caller gave, if any.
     id: Option<CommandId>,
+    /// The idempotency key and its expiry time. They take precedence over `id`.
+    key: Option<(String, SystemTime)>,
 }
 
 impl<V: Value> CommandRequest<V> {
@@ -448,6 +460,23 @@ impl<V: Value> CommandRequest<V> {
         self
     }
 
+    /// Names the command, such as `order-4711`, so that any process can retry it, even after a restart. With the same
+    /// `key` and `expires`, the command runs at most once. So save both before the first call, or derive them from
+    /// saved data. The key replaces an id from [`CommandRequest::idempotency`].
+    ///
+    /// Until `expires`, a retry gets the first reply. Afterwards, the command no longer runs, and fails with
+    /// [`Expired`](crate::error::UnknownOutcome::Expired): query the value then. `expires` is rounded down to seconds,
+    /// and compared with the group's [log time](crate::LogTime). It may be at most 2 h ahead. A group remembers about
+    /// 500,000 keys, and then refuses all commands until some expire. So choose a short time if you send many.
+    ///
+    /// Give each command its own key, which must not be empty. The group compares only keys: another command with a
+    /// used key does not run, and gets the first command's reply. `NotHappened` describes only this call, so an
+    /// earlier call with the key may still have run.
+    pub fn idempotency_key(mut self, key: &str, expires: SystemTime) -> Self {
+        self.key = Some((key.to_owned(), expires));
+        self
+    }
+
     /// Sets how long the request may take, including retries (default [`DEFAULT_TIMEOUT`]).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -455,10 +484,14 @@ impl<V: Value> CommandRequest<V> {
     }
 
     async fn run(self) -> Result<V::Reply, CommandError> {
-        let inner = &self.replica.inner;
-        inner.check_member()?;
-        let send = |id, left| inner.member.client.typed_command::<V>(&inner.group, &self.command, Some(id), 0, left);
-        reply_of::<V>(&inner.run_once(self.id, self.timeout, send).await?)
+        let (client, group) = (self.caller.client()?, self.caller.group());
+        let (session, clock) = self.caller.session();
+        let id = match &self.key {
+            Some((key, expires)) => Some(CommandId::of_key(key, *expires)?),
+            None => self.id,
+        };
+        let send = |id, left| client.typed_command::<V>(group, &self.command, Some(id), 0, left);
+        reply_of::<V>(&session.run(group, id, self.timeout, || clock.wall(), send).await?)
     }
 }
 
@@ -466,7 +499,7 @@ awaited!(CommandRequest<V: Value> => Result<V::Reply, CommandError>);
 
 /// A query. It is sent when you await it.
 pub struct QueryRequest<V: Value> {
-    replica: Replica<V>,
+    caller: Caller,
     query: V::Query,
     /// `None` for a linearizable answer from the leader.
     max_staleness: Option<Duration>,
@@ -481,11 +514,10 @@ impl<V: Value> QueryRequest<V> {
     }
 
     async fn run(self) -> Result<V::Answer, QueryError> {
-        let inner = &self.replica.inner;
-        inner.check_member()?;
+        let (client, group) = (self.caller.client()?, self.caller.group());
         let send = async |query| match self.max_staleness {
-            None => inner.member.client.query(&inner.group, query, self.timeout).await,
-            Some(max) => inner.member.client.query_with_staleness(&inner.group, query, max, self.timeout).await,
+            None => client.query(group, query, self.timeout).await,
+            Some(max) => client.query_with_staleness(group, query, max, self.timeout).await,
         };
         send_query::<V, _>(&self.query, send).await
     }

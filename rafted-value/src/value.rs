@@ -31,7 +31,7 @@ use crate::value::wire::Wire;
 ///
 /// [`Value::command`] and [`Value::query`] must be pure: the same value and argument give the same result on every
 /// replica, at any time. So they must not use a clock (use [`Context::log_time`]), random numbers, the order of a
-/// hash map or anything else from outside.
+/// hash map or anything else from outside. Test that with [`assert_deterministic`](crate::assert_deterministic).
 ///
 /// Later versions of your program replay the commands in the log. So a command that was logged with an older version
 /// must keep its former result. If you change the result of a command, or fix a command that panics, raise
@@ -332,7 +332,7 @@ pub trait Value: Wire + Clone + Default {
 
     /// Decodes a snapshot that has another [`Value::VERSION`] and consists of a single piece. The default returns an
     /// error. With `versions!(3..)`, this method and those for commands are called only for versions before 3, and
-    /// for versions that are newer than the program.
+    /// for versions that are newer than the program. [`decode`](crate::decode) reads `bytes` as your old type.
     fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
         conversions::upgrade_state(version, bytes)
     }

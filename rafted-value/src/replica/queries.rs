@@ -251,6 +251,13 @@ impl UntypedReplica {
         .boxed()
     }
 
+    /// Waits, without a timeout, until this replica has applied all that was committed before the call. Returns `false`
+    /// if too many queries wait.
+    pub(crate) async fn catch_up(&self) -> bool {
+        let shared = &self.inner.shared;
+        self.inner.queries.freshness.reached(shared.monotonic(), shared.applied_count()).await.is_ok()
+    }
+
     /// Waits until the query fits within [`MAX_BYTES_IN_FLIGHT`], and reserves its bytes. Dropping the permit releases
     /// them.
     async fn reserve_query_bytes(&self, query: &Bytes) -> Result<OwnedSemaphorePermit, NotHappened> {

@@ -67,6 +67,9 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(40);
 const ANY_GROUP: &str = "";
 
 /// The session of one client process. The process uses it for all groups.
+///
+/// In `raft-fleet`, [`ClientSession::open`] gives you a [`RequestId`], with which this process can retry a command. For
+/// a retry after a restart, give the command an idempotency key instead.
 #[derive(Debug, Clone)]
 pub struct ClientSession {
     inner: Arc<SessionState>,

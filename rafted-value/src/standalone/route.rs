@@ -73,15 +73,19 @@ impl Route for MemberRoute {
         if member.addresses.is_empty() || member.name == self.here {
             return;
         }
-        match member.name.parse::<NodeName>() {
-            Ok(name) => {
-                let configured =
-                    self.configured.get(&member.name).filter(|address| !member.addresses.contains(address));
-                self.endpoint.set_peer(&name, member.addresses.iter().chain(configured).copied().collect());
-            }
-            Err(error) => {
-                tracing::warn!(member = member.name, %error, "member not reachable: its name is not a valid node name")
-            }
+        set_addresses(&self.endpoint, &self.configured, member);
+    }
+}
+
+/// Gives the endpoint a member's addresses, followed by the address that was configured for that member.
+pub(super) fn set_addresses(endpoint: &Endpoint, configured: &BTreeMap<String, SocketAddr>, member: &Member) {
+    match member.name.parse::<NodeName>() {
+        Ok(name) => {
+            let configured = configured.get(&member.name).filter(|address| !member.addresses.contains(address));
+            endpoint.set_peer(&name, member.addresses.iter().chain(configured).copied().collect());
+        }
+        Err(error) => {
+            tracing::warn!(member = member.name, %error, "member not reachable: its name is not a valid node name")
         }
     }
 }

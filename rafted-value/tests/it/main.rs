@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
+mod callers;
 mod changed_types;
 mod clocks;
 mod cluster;

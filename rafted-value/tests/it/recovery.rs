@@ -78,7 +78,10 @@ async fn loses_its_majority(count: usize, survivors: &[&str]) {
     for name in survivors {
         assert_eq!(site.all(name).await, expected, "at {name}");
     }
-    site.add(newest, 20).await;
+    // A client must learn that the group was recovered.
+    let (client, endpoint) = site.client(survivors).await;
+    client.command(crate::cluster::Command::Add(20)).timeout(TIMEOUT).await.unwrap();
+    endpoint.shutdown().await;
     let mut kept: Vec<_> = survivors.to_vec();
     kept.sort_unstable();
     assert_eq!(site.node(newest).members(), kept);

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use batched_comm::test_net::TestNet;
-use batched_comm::{Endpoint, Identity};
-use rafted_value::{GroupConfig, Replica, ReplicaBuilder, Role, Store};
+use batched_comm::{Endpoint, EndpointConfig, Identity};
+use rafted_value::{GroupConfig, Replica, ReplicaBuilder, Role, Store, ValueClient};
 
 use crate::cluster::{Command, Journal, Query, eventually, is_virtual, open};
 
@@ -68,7 +68,7 @@ impl Site {
 
     fn new(dirs: Option<tempfile::TempDir>) -> Self {
         let ca = Identity::in_memory_ca().unwrap();
-        let names = ["n1", "n2", "n3", "n4", "n5", "n6", "n7"];
+        let names = ["n1", "n2", "n3", "n4", "n5", "n6", "n7", "web"];
         let identities = names.map(|name| (name.to_owned(), ca.issue(name).unwrap())).into();
         Self {
             nodes: BTreeMap::new(),
@@ -97,10 +97,21 @@ impl Site {
     }
 
     pub async fn endpoint(&self, name: &str) -> Endpoint {
+        self.bind(name, EndpointConfig::default()).await
+    }
+
+    /// Returns a client that knows the nodes `members`, and its endpoint.
+    pub async fn client(&self, members: &[&str]) -> (ValueClient<Journal>, Endpoint) {
+        let endpoint = self.bind("web", EndpointConfig::builder().client().build().unwrap()).await;
+        let members = members.iter().map(|name| (name, self.node(name).address()));
+        (ValueClient::new(&endpoint, "journal", members).unwrap(), endpoint)
+    }
+
+    async fn bind(&self, name: &str, config: EndpointConfig) -> Endpoint {
         let (address, identity) = (([127, 0, 0, 1], 0).into(), self.identity(name));
         match is_virtual() {
-            true => Endpoint::bind_in(&self.net, address, identity, Default::default()).await.unwrap(),
-            false => Endpoint::bind(address, identity).await.unwrap(),
+            true => Endpoint::bind_in(&self.net, address, identity, config).await.unwrap(),
+            false => Endpoint::bind_with(address, identity, config).await.unwrap(),
         }
     }
 
