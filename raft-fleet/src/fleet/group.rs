@@ -4,11 +4,11 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rafted_value::{
-    CommandError, Context, GroupClient, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role, Value,
-    awaited, reply_of, send_query, send_readable,
+    CommandError, CommandId, Context, GroupClient, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role,
+    Value, awaited, reply_of, send_query, send_readable,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -42,7 +42,7 @@ impl<V: Value> Group<V> {
     /// timeout.
     pub fn command(&self, command: V::Command) -> GroupCommand<'static, V> {
         let timeout = self.access.request_timeout;
-        GroupCommand { group: self.clone(), command, timeout, open: None, key_hash: 0 }
+        GroupCommand { group: self.clone(), command, timeout, open: None, key: None, key_hash: 0 }
     }
 
     /// Sends a linearizable query. You can await the returned value directly, or first set a timeout on it.
@@ -69,6 +69,8 @@ pub struct GroupCommand<'a, V: Value> {
     command: V::Command,
     timeout: Duration,
     open: Option<&'a RequestId>,
+    /// The idempotency key and its expiry time. They take precedence over `open`.
+    key: Option<(String, SystemTime)>,
     key_hash: u32,
 }
 
@@ -82,8 +84,15 @@ impl<'a, V: Value> GroupCommand<'a, V> {
     /// unknown, you can send the command again with the same id, and it still runs only once. If you divide keys among
     /// groups, this holds even after the key that the command affects has moved to another group (see `key_hash`).
     pub fn open<'b>(self, open: &'b RequestId) -> GroupCommand<'b, V> {
-        let Self { group, command, timeout, key_hash, .. } = self;
-        GroupCommand { group, command, timeout, open: Some(open), key_hash }
+        let Self { group, command, timeout, key, key_hash, .. } = self;
+        GroupCommand { group, command, timeout, open: Some(open), key, key_hash }
+    }
+
+    /// Names the command, so that any node or client can retry it, even after a restart. With the same `key` and
+    /// `expires`, the command runs at most once in this group. `expires` may be at most 2 h ahead.
+    /// [`rafted_value::requests::CommandRequest::idempotency_key`] has the rules.
+    pub fn idempotency_key(self, key: &str, expires: SystemTime) -> Self {
+        Self { key: Some((key.to_owned(), expires)), ..self }
     }
 
     /// Sets the hash of the key that the command affects. This matters if your keys can move between groups. A group
@@ -98,7 +107,11 @@ impl<'a, V: Value> GroupCommand<'a, V> {
         let deadline = rafted_value::deadline_in(self.timeout);
         access.find(&self.group.name, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
-        let how = (self.open.map(RequestId::id), self.key_hash);
+        let id = match &self.key {
+            Some((key, expires)) => Some(CommandId::of_key(key, *expires)?),
+            None => self.open.map(RequestId::id),
+        };
+        let how = (id, self.key_hash);
         access.command::<V>((&*self.group.client, &access.session), &self.group.name, &self.command, how, left).await
     }
 }

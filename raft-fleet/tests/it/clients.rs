@@ -176,3 +176,19 @@ async fn a_client_that_is_there_before_its_cluster_waits_for_it() {
     assert_eq!(client.group::<Int>("g").command(IntCommand::Increment).timeout(DEADLINE).await, Ok(0));
     shutdown_all(fleets).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_client_retries_with_its_idempotency_key() {
+    let world = simulated(1, 1);
+    let fleets = world.start_all(0..1).await;
+    fleets[0].add_group::<Int>("g", 1).await.unwrap();
+    let expires = std::time::SystemTime::now() + Duration::from_secs(3_600);
+    for (key, reply) in [("a", 0), ("b", 1), ("a", 0)] {
+        let client = connect(&world, "app", &[0]).await;
+        let command = client.group::<Int>("g").command(IntCommand::Increment).idempotency_key(key, expires);
+        assert_eq!(command.timeout(DEADLINE).await, Ok(reply));
+        within("shutdown", client.shutdown()).await;
+    }
+    assert_eq!(value(&fleets[0], "g").await, 2);
+    shutdown_all(fleets).await;
+}
