@@ -40,6 +40,7 @@ mod overview;
 mod undelivered;
 mod state_store;
 mod mailbox;
+mod lease_timer;
 mod sizing;
 mod balance;
 mod supervisor;

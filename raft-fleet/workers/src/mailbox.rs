@@ -10,11 +10,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::mem::take;
-
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use tokio::sync::oneshot;
 
+use crate::lease_timer::LeaseTimer;
 use crate::stop_reason::StopReason;
 use crate::sync::Mutex;
 
@@ -187,6 +188,18 @@ struct Own<M, R> {
     unanswered: Unanswered<M, R>,
     /// Why the last instance ended.
     last_ending: Option<Box<StopReason>>,
+    /// The lease under which the worker runs. Only the workers of a consistent registry have one.
+    lease: Option<Arc<LeaseTimer>>,
+}
+
+impl<M, R> Own<M, R> {
+    /// Asks the loop to end if the lease has expired. The check runs under the mailbox's lock. So even if the process
+    /// is paused right afterwards, the loop can only get a message that arrived during the lease.
+    fn check_lease(&mut self) {
+        if self.lease.as_deref().is_some_and(LeaseTimer::has_expired) && !matches!(self.request, LoopRequest::End(_)) {
+            self.request = LoopRequest::End(Box::new(StopReason::LeaseLost));
+        }
+    }
 }
 
 const NO_ANSWER: &str = "it dropped the message without a reply";
@@ -210,7 +223,13 @@ impl<M, R> Mailbox<M, R> {
             idle: true,
             unanswered: None,
             last_ending: None,
+            lease: None,
         }))
+    }
+
+    /// Sets the lease after whose end the worker gets no further message.
+    pub(crate) fn set_lease(&self, lease: Option<Arc<LeaseTimer>>) {
+        self.0.lock().lease = lease;
     }
 
     /// Queues a message, and returns its sequence number. If `waits` is false, a full queue refuses the message.
@@ -230,6 +249,7 @@ impl<M, R> Mailbox<M, R> {
     /// loop is woken when a message arrives.
     pub(crate) fn poll_message(&self, context: &Context<'_>) -> Found<M, R> {
         let mut own = self.0.lock();
+        own.check_lease();
         let unanswered = take(&mut own.unanswered);
         let (found, came_in) = if matches!(own.request, LoopRequest::End(_) | LoopRequest::Pause) {
             own.is_seen = true;
@@ -265,6 +285,7 @@ impl<M, R> Mailbox<M, R> {
         poll_fn(|context| {
             let mut own = self.0.lock();
             own.reader = Some(context.waker().clone());
+            own.check_lease();
             if let LoopRequest::End(ending) = &own.request {
                 return Poll::Ready(Err(StopReason::clone(ending)));
             }
@@ -359,6 +380,7 @@ impl<M, R> Mailbox<M, R> {
     /// Returns why the loop must end, or `None` if it may continue.
     pub(crate) fn ending(&self) -> Option<StopReason> {
         let mut own = self.0.lock();
+        own.check_lease();
         let ending = match &own.request {
             LoopRequest::End(ending) => Some(StopReason::clone(ending)),
             LoopRequest::Pause => Some(StopReason::Stopped),

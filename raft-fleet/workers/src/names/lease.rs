@@ -24,7 +24,8 @@
 //! runs more than 9 % too fast or too slow. Time synchronization stays within this limit: chrony changes a clock's
 //! speed by up to 8.3 % (`maxslewrate`), and ntpd and adjtime(3) change it by 0.05 %.
 //!
-//! If a process is paused and later resumes, it may act although its lease has expired. Fencing tokens protect against
+//! If a process is paused beyond its lease, its workers get no further message (see `lease_timer.rs`). But when the
+//! process resumes, they may finish their current work although the lease has expired. Fencing tokens protect against
 //! this case: each start of a worker gets a higher token, and the store for worker state refuses older tokens. Any
 //! database that checks the tokens gets the same protection.
 
@@ -265,6 +266,13 @@ mod tests {
         assert!(!lease.holds(at(12_000)) && lease_deadline.renew(None));
         lease.read(at(12_400), at(12_390));
         assert!(!lease.holds(at(12_999)) && lease.holds(at(13_000)), "the old lease must expire first");
+    }
+
+    #[test]
+    fn a_read_that_began_before_a_long_pause_gives_no_lease_after_it() {
+        let mut lease = settled();
+        lease.read(at(19_000), at(10_000));
+        assert!(!lease.holds(at(19_000)) && lease.end() == at(14_000));
     }
 
     #[test]

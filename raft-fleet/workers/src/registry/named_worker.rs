@@ -10,6 +10,7 @@ use super::registry_node::{Input, MovableWorker, RegistryNode};
 use super::state_slot::StateSlot;
 use crate::guard::catch_panic;
 use crate::handover::{LifecycleHandler, StartParams};
+use crate::lease_timer::LeaseTimer;
 use crate::names::call::Event;
 use crate::names::run::{Bytes, Name};
 use crate::stop_reason::StopReason;
@@ -44,6 +45,7 @@ impl<W: MovableWorker> RegistryNode<W> {
         (token, is_first): (u64, bool),
         args: Bytes,
         state: Option<Bytes>,
+        lease: Option<Arc<LeaseTimer>>,
     ) -> Option<NewWorker> {
         if !self.mark_starting(&name, token) {
             return None;
@@ -59,7 +61,9 @@ impl<W: MovableWorker> RegistryNode<W> {
         let slot = store.map(|store| Arc::new(StateSlot::new(store, &self.name, &name, token, is_first)));
         let (registry, has_started, state) = (Arc::downgrade(self), AtomicBool::new(false), Mutex::new(state));
         let named = NamedWorker { registry, name: name.clone(), token, is_first, has_started, slot, state };
-        Some(self.hosting.prepare::<W>(name, Arc::new(args), Arc::new(named)).1)
+        let (core, worker) = self.hosting.prepare::<W>(name, Arc::new(args), Arc::new(named));
+        core.mailbox.set_lease(lease);
+        Some(worker)
     }
 }
 

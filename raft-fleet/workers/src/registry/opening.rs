@@ -134,8 +134,9 @@ impl<W: MovableWorker> RegistryBuilder<W> {
     /// knows. When the network heals, two workers may have the same name. One of them then ends with
     /// [`StopReason::Conflict`](crate::StopReason::Conflict).
     ///
-    /// A worker that blocks its thread cannot be stopped, and a paused machine cannot stop its workers in time. To be
-    /// safe in these cases, use [`WorkerContext::token`](crate::WorkerContext::token) as a fencing token.
+    /// A worker that blocks its thread cannot be stopped, and a paused machine cannot stop its workers in time. Such a
+    /// worker gets no further message after the 4 seconds, but may finish its current work. To be safe in these cases,
+    /// use [`WorkerContext::token`](crate::WorkerContext::token) as a fencing token.
     pub fn consistent(mut self) -> Self {
         self.mode = Mode::Consistent;
         self

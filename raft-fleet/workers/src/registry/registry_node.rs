@@ -458,13 +458,13 @@ impl<W: Worker> RegistryNode<W> {
                 StopReason::Stopped => !self.context.is_shut_down(),
                 _ => false,
             };
-        // If the worker ended because this node is leaving or shutting down, another node must restart it. This does
-        // not apply to a worker that the directory had ordered to end.
+        // If the worker ended because this node is leaving, shutting down or without a lease, it must be restarted.
+        // This does not apply to a worker that the directory had ordered to end.
         let is_ordered =
             core.supervisor.is_none() || matches!(hosted, Some(HostedRun::Ending(_) | HostedRun::Forwarding(..)));
         let is_shut_down = self.context.is_shut_down();
-        let has_left =
-            ending == StopReason::Moved || (is_shut_down && matches!(ending, StopReason::Stopped | StopReason::CutOff));
+        let has_left = matches!(ending, StopReason::Moved | StopReason::LeaseLost)
+            || (is_shut_down && matches!(ending, StopReason::Stopped | StopReason::CutOff));
         let again = !is_ordered && has_left;
         let registrar = self.view.borrow().as_ref().and_then(|view| view.registrar(Slot::of(name)));
         if again && is_shut_down && registrar == Some(self.here) {

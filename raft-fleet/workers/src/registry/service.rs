@@ -26,6 +26,7 @@ use super::registry_node::{Input, MovableWorker, RegistryNode};
 use super::remote_handle::ByName;
 use super::silence::SilenceTracker;
 use crate::config::DEFAULT_GRACE;
+use crate::lease_timer::LeaseTimer;
 use crate::names::call::{Answer, Call, Changes, Copied, Effect, EndReason, Event, Ticket};
 use crate::names::directory::Mode;
 use crate::names::lease::STOP_MARGIN;
@@ -71,13 +72,18 @@ pub(super) struct Service<W: Worker> {
     to_start: Vec<NewWorker>,
     silence: SilenceTracker,
     silent: BTreeSet<ProcessId>,
+    /// The lease under which new workers start. `None` if the registry needs no lease.
+    lease: Option<Arc<LeaseTimer>>,
 }
 
 impl<W: MovableWorker> Service<W> {
     pub(super) fn new(registry: Arc<RegistryNode<W>>) -> Self {
         let (askers, attaching, events, silence, silent) = Default::default();
         let (began, to_start) = (registry.clock.monotonic(), Vec::new());
-        Self { registry, began, askers, attaching, last_ticket: 0, events, to_start, silence, silent }
+        let clock = registry.clock.clone();
+        let now = move || clock.monotonic().saturating_sub(began);
+        let lease = (registry.settings.mode == Mode::Consistent).then(|| LeaseTimer::new(Arc::new(now)));
+        Self { registry, began, askers, attaching, last_ticket: 0, events, to_start, silence, silent, lease }
     }
 
     /// Runs the service until the registry ends on this node. Then ends all local workers, because other nodes are
@@ -159,6 +165,11 @@ impl<W: MovableWorker> Service<W> {
                     Some(event) => directory.handle(registry.now(self.began), event),
                     None => directory.finish(),
                 };
+                if let Some(lease) = &mut self.lease {
+                    // One step can both lose a lease and get the next one, so `lease_end` does not show every loss.
+                    let was_lost = effects.iter().any(|effect| matches!(effect, Effect::Stop { .. }));
+                    LeaseTimer::update(lease, was_lost, directory.nodes.lease_end());
+                }
                 if !registry.lease_deadline.lock().renew(directory.nodes.lease_end()) {
                     self.events.push_front(Event::LeaseUsedUp);
                 }
@@ -255,7 +266,7 @@ impl<W: MovableWorker> Service<W> {
             }
             Effect::Reply { ticket, answer } => self.reply(ticket, answer, clock),
             Effect::Start { name, token, args, state, is_first } => {
-                self.to_start.extend(registry.prepare(name, (token, is_first), args, state));
+                self.to_start.extend(registry.prepare(name, (token, is_first), args, state, self.lease.clone()));
             }
             Effect::End { name, token, why } => {
                 let successor = matches!(why, EndReason::Moved | EndReason::Conflict)
@@ -278,6 +289,7 @@ impl<W: MovableWorker> Service<W> {
             Some(TicketHolder::Attaching(name, core, asker)) => {
                 self.attaching.remove(&core.number);
                 if let Answer::Registered(run) = &answer {
+                    core.mailbox.set_lease(self.lease.clone());
                     self.registry.add(&name, run.token, &core);
                     spawn(self.registry.clone().follow(name, run.token, core));
                 }

@@ -85,6 +85,9 @@ impl<W: Worker> Inbox<W> {
 
     /// Returns why the loop must end, or `None` if it may continue. A loop that goes a long time without calling `recv`
     /// should check this regularly.
+    ///
+    /// In a consistent registry, this method and `recv` compare the node's lease with the clock. So they report its end
+    /// even immediately after a pause of the process.
     pub fn ending(&self) -> Option<StopReason> {
         self.core.mailbox.ending()
     }

@@ -5,6 +5,7 @@ mod consistent;
 mod list_and_watch;
 mod message_order;
 mod meter;
+mod pauses;
 mod saved;
 
 use std::sync::Arc;
