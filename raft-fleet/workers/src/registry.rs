@@ -13,6 +13,7 @@ mod state_slot;
 mod messages;
 mod nodes;
 mod silence;
+mod trace;
 
 use std::fmt;
 use std::sync::Arc;

@@ -86,6 +86,8 @@ impl<W: MovableWorker> LifecycleHandler<W> for NamedWorker<W> {
                 let (answer, answered) = oneshot::channel();
                 let _ = registry.inputs.send(Input::Token(self.name.clone(), answer));
                 params.token = answered.await?;
+                let (worker, token) = (&*self.name, params.token);
+                tracing::debug!(registry = &*registry.name, worker, token, "restarting a failed worker");
             }
             Ok(params)
         })

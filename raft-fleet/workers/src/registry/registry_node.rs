@@ -477,6 +477,7 @@ impl<W: Worker> RegistryNode<W> {
     }
 
     pub(super) fn did_not_start(&self, name: &Name, token: u64, why: &str) {
+        tracing::debug!(registry = &*self.name, worker = &**name, token, "a worker did not start: {why}");
         self.workers.lock().remove(name, token);
         self.notify(Event::Started { name: name.clone(), token, result: Err(why.into()) });
         // Also report the end, because a caller may be waiting for the worker to end.

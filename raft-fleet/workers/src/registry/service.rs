@@ -25,6 +25,7 @@ use super::reception::{QueuedCall, receive};
 use super::registry_node::{Input, MovableWorker, RegistryNode};
 use super::remote_handle::ByName;
 use super::silence::SilenceTracker;
+use super::trace::trace;
 use crate::config::DEFAULT_GRACE;
 use crate::lease_timer::LeaseTimer;
 use crate::names::call::{Answer, Call, Changes, Copied, Effect, EndReason, Event, Ticket};
@@ -241,6 +242,7 @@ impl<W: MovableWorker> Service<W> {
     /// Carries out a decision of the directory. `clock` is the greatest fencing token that the directory has seen.
     fn perform(&mut self, effect: Effect, clock: u64) {
         let registry = self.registry.clone();
+        trace(&registry.name, &effect);
         match effect {
             Effect::Call { id, to, call } if to == registry.here => {
                 let ticket = self.ticket(TicketHolder::Own(id));
@@ -289,6 +291,8 @@ impl<W: MovableWorker> Service<W> {
             Some(TicketHolder::Attaching(name, core, asker)) => {
                 self.attaching.remove(&core.number);
                 if let Answer::Registered(run) = &answer {
+                    let registry = &*self.registry.name;
+                    tracing::debug!(registry, worker = &*name, token = run.token, "attaching a task");
                     core.mailbox.set_lease(self.lease.clone());
                     self.registry.add(&name, run.token, &core);
                     spawn(self.registry.clone().follow(name, run.token, core));
