@@ -57,7 +57,7 @@ fn main() -> ExitCode {
     let node = Node::builder().workers(|node| async move {
         let (fleet, store) = (node.fleet(), node.state_store("bells")?);
         let workers = Workers::builder().fleet(fleet).kind::<Bell>().start().await?;
-        let bells = workers.registry(fleet, "bells").state_store(store.clone()).await?;
+        let bells = workers.registry(fleet, "bells").majority_wins().state_store(store.clone()).await?;
         tokio::spawn(ring(workers.clone(), bells, store));
         Ok(workers)
     });

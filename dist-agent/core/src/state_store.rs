@@ -51,7 +51,8 @@ const PAGE: u32 = 1_000;
 /// #     agents: &dist_agent::Agents, fleet: &raft_fleet::Fleet, workers: &Workers,
 /// # ) -> Result<(), Failure> {
 /// let store = Arc::new(dist_agent::AgentStateStore::new(agents, "devices")?);
-/// let devices: Registry<Device> = workers.registry(fleet, "devices").state_store(store.clone()).await?;
+/// let devices = workers.registry(fleet, "devices").majority_wins();
+/// let devices: Registry<Device> = devices.state_store(store.clone()).await?;
 /// // Nodes keep names in memory. After all nodes were down, this registers the names again, with the saved states:
 /// for name in store.names("devices").await? {
 ///     let seen: u64 = store.saved("devices", &name).await?.unwrap_or(0);

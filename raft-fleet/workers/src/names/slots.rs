@@ -179,6 +179,11 @@ impl View {
         self.members.iter().filter(is_new).map(|member| member.process).collect()
     }
 
+    /// The version of a process's entry. See [`Participant::changed`].
+    pub(crate) fn changed(&self, process: ProcessId) -> Option<u64> {
+        self.members.iter().find(|member| member.process == process).map(|member| member.changed)
+    }
+
     pub(crate) fn lists(&self, process: ProcessId) -> bool {
         self.members.iter().any(|member| member.process == process)
     }

@@ -107,7 +107,7 @@ impl Workers {
     pub fn registry<W: MovableWorker>(&self, fleet: &Fleet, name: &str) -> RegistryBuilder<W> {
         let (mode, nodes, store) = (Mode::Available, Nodes::default(), None);
         let (context, fleet, name) = (self.0.clone(), fleet.clone(), name.to_owned());
-        RegistryBuilder { context, fleet, name, mode, nodes, store, kind: PhantomData }
+        RegistryBuilder { context, fleet, name, mode, majority_wins: false, nodes, store, kind: PhantomData }
     }
 }
 
@@ -118,6 +118,7 @@ pub struct RegistryBuilder<W> {
     fleet: Fleet,
     name: String,
     mode: Mode,
+    majority_wins: bool,
     nodes: Nodes,
     store: Option<Arc<dyn StateStore>>,
     kind: PhantomData<fn() -> W>,
@@ -132,13 +133,31 @@ impl<W: MovableWorker> RegistryBuilder<W> {
     ///
     /// By default, a registry is *available* instead: each side of a partition runs workers for all names that it
     /// knows. When the network heals, two workers may have the same name. One of them then ends with
-    /// [`StopReason::Conflict`](crate::StopReason::Conflict).
+    /// [`StopReason::Conflict`](crate::StopReason::Conflict). See also [`Self::majority_wins`].
     ///
     /// A worker that blocks its thread cannot be stopped, and a paused machine cannot stop its workers in time. Such a
     /// worker gets no further message after the 4 seconds, but may finish its current work. To be safe in these cases,
     /// use [`WorkerContext::token`](crate::WorkerContext::token) as a fencing token.
     pub fn consistent(mut self) -> Self {
         self.mode = Mode::Consistent;
+        self
+    }
+
+    /// Lets the workers on the majority's side of a network partition keep their names, states and fencing tokens when
+    /// the network heals. By default, a node that is cut off starts its own instances of these workers, which then
+    /// replace them.
+    ///
+    /// With this option, only the side with the majority of the Raft voters takes over the names of unreachable nodes.
+    /// A node that is cut off keeps its workers and its share of the names. Its calls about the other side's names time
+    /// out. After the heal, each of its workers that the majority has restarted ends, and passes its state to
+    /// [`Worker::resolve_conflict`](crate::Worker::resolve_conflict). If no side has a majority, the workers of a
+    /// crashed node are restarted only when there is a majority again.
+    ///
+    /// You can add the option node by node. It takes effect if the nodes that are cut off have it. A worker that was
+    /// moving to such a node when the partition began may lose to its successor there. A
+    /// [consistent](Self::consistent) registry has no conflicts, and ignores the option.
+    pub fn majority_wins(mut self) -> Self {
+        self.majority_wins = true;
         self
     }
 
@@ -165,7 +184,7 @@ impl<W: MovableWorker> RegistryBuilder<W> {
     }
 
     async fn open(self) -> Result<Registry<W>, RegistryError> {
-        let Self { context, fleet, name, mode, nodes, store, .. } = self;
+        let Self { context, fleet, name, mode, majority_wins, nodes, store, .. } = self;
         if context.is_shut_down() {
             return Err(RegistryError::ShutDown(name));
         }
@@ -178,6 +197,7 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         let settings = RegistrySettings { mode, definition, types: registry_types::<W>(), may_serve, store };
         let named = (&*name, mailbox.name().clone());
         let registry = Arc::new(RegistryNode::<W>::new(&fleet, &context, named, here, sender, settings));
+        registry.directory.lock().nodes.majority_wins = majority_wins && mode == Mode::Available;
         let Some(position) = context.add_shutdown_target(registry.clone()) else {
             return Err(RegistryError::ShutDown(name));
         };

@@ -533,9 +533,8 @@ impl<W: Worker> RegistryNode<W> {
     pub(super) async fn leave(registry: Weak<Self>) {
         let Some(this) = registry.upgrade() else { return };
         let nodes = this.listed.clone();
-        // To check which nodes are reachable, use `view`, which can reflect this node's own observations. The cluster's
-        // list of nodes may be outdated, because the cluster may be unable to update it.
-        let is_reachable = |process| this.view.borrow().as_ref().is_some_and(|view| view.is_reachable(process));
+        // Ask the directory which nodes are reachable, because the cluster may be unable to update its list of nodes.
+        let is_reachable = |process| this.directory.lock().nodes.reaches(process);
         let is_other = |m: &Participant| m.serves && m.process != this.here && is_reachable(m.process);
         let has_others = || this.list(&nodes.borrow()).members.iter().any(is_other);
         let is_drained = this.is_draining();

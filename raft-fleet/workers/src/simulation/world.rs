@@ -114,6 +114,8 @@ pub(super) struct World {
     /// Whether a batch can hold several events. This is true for every fourth seed. After each event, the batch then
     /// continues in about half of the cases.
     groups_events: bool,
+    /// The number of nodes that use the option `majority_wins`.
+    majority_wins: usize,
     trace: bool,
 }
 
@@ -151,12 +153,20 @@ impl World {
             episode: 0,
             max_bytes: (seed % 2 == 1).then_some(250),
             groups_events: seed % 4 == 3,
+            majority_wins: 0,
             trace: std::env::var("FLEET_WORKERS_TRACE").is_ok(),
         };
         (0..NODES).for_each(|at| world.start_node(at));
         world.plan(Duration::ZERO, Planned::CheckNodes);
         world.plan(Duration::ZERO, Planned::Operate);
         world
+    }
+
+    /// Sets the option `majority_wins` on all nodes but `except`.
+    pub(super) fn with_majority_wins(mut self, except: usize) -> Self {
+        self.majority_wins = NODES - except;
+        self.nodes[..self.majority_wins].iter_mut().for_each(|node| node.directory.nodes.majority_wins = true);
+        self
     }
 
     pub(super) fn run(mut self) -> Result<(), String> {
@@ -312,6 +322,7 @@ impl World {
         if let Some(max_bytes) = self.max_bytes {
             node.directory.limit(max_bytes, 2);
         }
+        node.directory.nodes.majority_wins = at < self.majority_wins;
         node.last_contact = (0..NODES).map(|other| (other, self.now)).collect();
         if at < self.nodes.len() {
             self.nodes[at] = node;

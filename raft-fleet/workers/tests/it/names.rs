@@ -3,6 +3,7 @@
 mod restarts;
 mod consistent;
 mod list_and_watch;
+mod majority;
 mod message_order;
 mod meter;
 mod pauses;

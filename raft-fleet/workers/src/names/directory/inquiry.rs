@@ -19,6 +19,9 @@ use super::{
 /// How long this node keeps a slot's records after the slot has moved to other nodes. By then, those nodes have
 /// received the records.
 const RETENTION: Duration = Duration::from_secs(60);
+/// How long a returning node (see [`Nodes::is_returning`]) waits for the reports. It also waits for unresponsive nodes,
+/// because its connections are restored one by one. The limit matters only if a link between two nodes stays broken.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node's report that has not arrived completely yet.
 #[derive(Debug, Default)]
@@ -206,7 +209,9 @@ impl Inquiry {
     /// Begins to open `slots` once all required reports have arrived. Returns whether slots are opening.
     pub(super) fn open(&mut self, nodes: &Nodes, slots: impl Iterator<Item = Slot>) -> bool {
         let is_late = nodes.now >= self.begun + REPORT_TIMEOUT;
-        let may_miss = |process| nodes.mode == Mode::Available && (is_late || nodes.is_silent(process));
+        let needs_all =
+            nodes.mode == Mode::Consistent || (nodes.is_returning() && nodes.now < self.begun + RETURN_TIMEOUT);
+        let may_miss = |process| !needs_all && (is_late || nodes.is_silent(process));
         let is_missed = |process| !self.reported.contains(&process) && !may_miss(process);
         if self.opening.is_none() && !nodes.others().any(is_missed) && !nodes.awaits_leases() {
             self.to_clean = slots.collect();

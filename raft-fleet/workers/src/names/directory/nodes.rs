@@ -19,12 +19,19 @@ use super::{Mode, ProcessId, Slot, Time, View};
 /// The maximum number of views to keep. Old views keep reports short: a registrar can ask for only the slots that it
 /// has taken over since an older view. This node needs that view and all later ones to find those slots.
 const MAX_VIEWS: usize = 64;
+/// The number of low bits in a token that are a counter. The high bits are the token's *epoch*: the revision of the
+/// list under which it was issued, or a higher number if the counter has overflowed.
+const COUNTER_BITS: u32 = 24;
 
 /// This node's knowledge of all nodes. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(super) here: ProcessId,
     pub(super) mode: Mode,
+    /// Whether this node keeps to the committed list even while it is cut off. It then takes over no slots, and its
+    /// tokens stay below those of the majority, whose list is newer. The greater run still wins a conflict, so nodes
+    /// with and without this setting choose the same winner.
+    pub(crate) majority_wins: bool,
     pub(super) now: Time,
     /// Whether this node may assign names and run workers. In [`Mode::Consistent`], where no name ever has two workers,
     /// this requires a lease.
@@ -35,6 +42,10 @@ pub(crate) struct Nodes {
     silent: BTreeSet<ProcessId>,
     /// The greatest token that this node has seen.
     clock: u64,
+    /// An epoch that `clock` had reached before a successful read began. Tokens up to it indicate no newer list.
+    checked_epoch: u64,
+    /// The next value of `checked_epoch`, and the time by which `clock` had reached it.
+    unchecked_epoch: (u64, Time),
     /// Whether the list or `silent` has changed since the last view was made.
     has_changed: bool,
     /// The recent views, oldest first. The last entry is the current view.
@@ -52,12 +63,15 @@ impl Nodes {
         Self {
             here,
             mode,
+            majority_wins: false,
             now,
             is_active: mode == Mode::Available,
             lease: Lease::new(here, now),
             stopping_until: now,
             silent: BTreeSet::new(),
             clock: 0,
+            checked_epoch: 0,
+            unchecked_epoch: (0, now),
             has_changed: false,
             views: Vec::new(),
             settled: None,
@@ -100,6 +114,28 @@ impl Nodes {
     /// Whether the current view is settled.
     pub(super) fn is_settled(&self) -> bool {
         self.settled.is_some_and(|settled| settled + 1 == self.views.len())
+    }
+
+    /// With `majority_wins`: whether this node's entry in the list has changed since the latest settled view. Other
+    /// nodes may have owned its slots meanwhile.
+    pub(super) fn is_returning(&self) -> bool {
+        let entry = |view: &Arc<View>| view.changed(self.here);
+        self.majority_wins
+            && !self.is_settled()
+            && self.settled.and_then(|settled| entry(&self.views[settled])) != self.view().and_then(entry)
+    }
+
+    /// With `majority_wins`: whether this node may have the majority's high tokens, but not yet its records. This node
+    /// must then delay requests and restarts, because a new run would take the name from the majority's worker.
+    pub(super) fn is_behind(&self) -> bool {
+        let has_old_list = (self.clock >> COUNTER_BITS) > self.revision().max(self.checked_epoch);
+        (self.majority_wins && has_old_list) || self.is_returning()
+    }
+
+    /// Whether `process` is reachable. If the list may be outdated, this node's own observations count, too.
+    pub(crate) fn reaches(&self, process: ProcessId) -> bool {
+        let is_lost = self.lease.is_cut_off(self.now) && self.is_silent(process);
+        !is_lost && self.view().is_some_and(|view| view.is_reachable(process))
     }
 
     /// Whether `process` may run workers, as far as this node knows.
@@ -153,7 +189,7 @@ impl Nodes {
     /// Issues a token for a slot whose current version is `version`. The token is greater than every token that this
     /// node has seen. It is also greater than every token that any node issued under an earlier revision of the list.
     pub(super) fn next_token(&mut self, version: u64) -> u64 {
-        self.clock = (self.clock + 1).max(self.revision() << 24).max(version + 1);
+        self.clock = (self.clock + 1).max(self.revision() << COUNTER_BITS).max(version + 1);
         self.clock
     }
 
@@ -165,6 +201,10 @@ impl Nodes {
     /// Handles a completed linearizable read of the list. Returns whether the number of nodes that may still run
     /// workers has dropped.
     pub(super) fn read(&mut self, begun: Time) -> bool {
+        if begun >= self.unchecked_epoch.1 {
+            self.checked_epoch = self.unchecked_epoch.0;
+            self.unchecked_epoch = (self.clock >> COUNTER_BITS, self.now);
+        }
         let expiring = self.lease.expiring();
         self.lease.read(self.now, begun);
         self.mode == Mode::Consistent && self.lease.expiring() < expiring
@@ -209,7 +249,7 @@ impl Nodes {
     /// processes that have lost their data since the previous view. A process loses its data when it replaces its
     /// `Directory`, the state machine that manages its names.
     pub(super) fn change_view(&mut self) -> Option<(Option<Arc<View>>, Vec<ProcessId>)> {
-        let is_own = self.mode == Mode::Available && self.lease.is_cut_off(self.now);
+        let is_own = self.mode == Mode::Available && !self.majority_wins && self.lease.is_cut_off(self.now);
         if !self.has_changed && self.view().is_none_or(|view| view.is_own == is_own) {
             return None;
         }

@@ -99,6 +99,9 @@ impl Directory {
 
     /// Retries the failed worker starts whose backoff has expired.
     pub(super) fn retry_starts(&mut self) {
+        if self.nodes.is_behind() {
+            return;
+        }
         for name in self.tasks.due(self.nodes.now) {
             if let Some(record) = self.states.record(&name).cloned() {
                 self.reconcile_name(name.clone(), record);

@@ -49,6 +49,9 @@ impl Directory {
         if !self.nodes.is_open(slot) {
             return self.parked.push((ticket, from, call));
         }
+        if self.nodes.is_behind() {
+            return self.out.reply(ticket, elsewhere);
+        }
         if self.unreconciled.contains(&slot) {
             self.reconcile_now(slot);
         }
@@ -171,6 +174,8 @@ impl Directory {
     /// run. An attached worker cannot be restarted, so its name is freed instead.
     pub(super) fn restart(&mut self, name: Name, record: Record, state: Option<Bytes>) {
         match record.args {
+            // The worker may be running on another node. `retry_starts` checks again when this node has caught up.
+            Some(_) if state.is_none() && self.nodes.is_behind() => self.tasks.fail(&name, self.nodes.now),
             Some(args) => self.start(name, Some(record.origin), args, state, None),
             None => self.remove(&name, None),
         }
@@ -210,6 +215,19 @@ impl Directory {
         let Some(&Task::Starting { token, ticket, is_move }) = self.tasks.get(name) else { return false };
         if token != run.token {
             return false;
+        }
+        if self.nodes.majority_wins
+            && result.is_ok()
+            && let Some(winner) = self.states.record(name).map(|known| known.run).filter(|known| *known > run)
+        {
+            // The start has outlasted a partition, during which the majority started its own worker.
+            self.nodes.advance_clock(winner.token);
+            if let Some(ticket) = ticket {
+                self.out.reply(ticket, Answer::Taken(winner));
+            }
+            self.end_run(name.clone(), run, EndReason::Conflict);
+            self.free(name, None);
+            return true;
         }
         match result {
             Ok(()) => {

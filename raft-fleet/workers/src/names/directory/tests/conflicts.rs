@@ -55,3 +55,59 @@ fn a_worker_is_restarted_if_it_wins_after_it_was_ordered_to_end() {
         assert!(nodes.find("a") > Some(newer.run));
     }
 }
+
+fn where_the_majority_wins() -> Cluster {
+    let mut nodes = Cluster::new(3);
+    nodes.directories.iter_mut().for_each(|directory| directory.nodes.majority_wins = true);
+    nodes
+}
+
+fn registration() -> Call {
+    Call::Register { name: "a".into(), args: Bytes::from([1]) }
+}
+
+#[test]
+fn a_returning_node_assigns_no_name_before_it_has_the_records_of_the_majority() {
+    let mut nodes = where_the_majority_wins();
+    let [returning, host, other] = nodes.nodes_of("a");
+    nodes.list(&[host, other]);
+    nodes.register("a", b"");
+    let winner = nodes.find("a").unwrap();
+    // A message with the majority's clock arrives before the new list.
+    nodes.directories[returning].nodes.advance_clock(winner.token);
+    let ticket = nodes.begin(returning, registration());
+    assert!(matches!(nodes.answers[&ticket], Answer::Elsewhere { .. }));
+    // The list arrives before the host's report.
+    nodes.muted = Some(host);
+    nodes.list(&[0, 1, 2]);
+    assert!(matches!(nodes.register("a", b""), Answer::Elsewhere { .. }));
+    nodes.muted = None;
+    nodes.pass(Duration::from_secs(1));
+    assert_eq!(nodes.register("a", b""), Answer::Taken(winner));
+}
+
+#[test]
+fn a_later_registration_in_the_minority_loses_even_if_its_start_outlasts_the_partition() {
+    for is_slow in [false, true] {
+        let mut nodes = where_the_majority_wins();
+        let [cut_off, host, other] = nodes.nodes_of("a");
+        nodes.list(&[host, other]);
+        nodes.register("a", b"");
+        let (winner, hosts) = (nodes.find("a"), nodes.runs("a"));
+        nodes.holds = is_slow;
+        nodes.begin(cut_off, registration());
+        assert_eq!(nodes.runs("a").len(), 2);
+        nodes.list(&[0, 1, 2]);
+        nodes.release();
+        assert_eq!((nodes.find("a"), nodes.runs("a")), (winner, hosts), "slow: {is_slow}");
+    }
+}
+
+#[test]
+fn an_overflow_of_the_token_counter_delays_requests_only_until_the_list_is_read() {
+    let mut nodes = where_the_majority_wins();
+    nodes.directories.iter_mut().for_each(|directory| directory.nodes.advance_clock(1 << 40));
+    assert!(matches!(nodes.register("a", b""), Answer::Elsewhere { .. }));
+    nodes.pass(Duration::from_secs(1));
+    assert!(matches!(nodes.register("a", b""), Answer::Registered(_)));
+}
