@@ -147,6 +147,13 @@ impl Bucket {
         self.updated
     }
 
+    /// How long after `updated` the bucket is full.
+    pub(crate) fn time_to_fill(&self) -> Duration {
+        let (tokens, refilled) = self.missing;
+        let whole = self.rate.time_per_token * u32::try_from(tokens).unwrap_or(u32::MAX);
+        whole.saturating_sub(Duration::from_nanos(refilled))
+    }
+
     /// Returns the bucket as a meter, including the tokens that have accrued since `updated`. The meter's time 0
     /// corresponds to `now`.
     #[inline]

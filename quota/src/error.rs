@@ -6,6 +6,9 @@ use thiserror::Error;
 
 use crate::reservation::Recall;
 
+/// The pause between two attempts of a key that has found no room, if the real time is unknown.
+const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The reason why a rate is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RateError {
@@ -56,10 +59,14 @@ pub enum TakeError {
 
 impl TakeError {
     /// The time to wait before trying again; `None` if waiting does not help.
+    ///
+    /// [`TakeError::TooManyBuckets`] contains no time, so its result is one second.
+    /// [`Limiter::retry_after`](crate::Limiter::retry_after) computes the real time.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         match *self {
             TakeError::Wait { retry_after } => Some(retry_after),
+            TakeError::TooManyBuckets { max_buckets: 1.. } => Some(ROOM_POLL_INTERVAL),
             TakeError::MoreThanMax { .. } | TakeError::UnknownBucket | TakeError::TooManyBuckets { .. } => None,
         }
     }

@@ -2,6 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod limiter;
+mod wait_queue;
 
 mod bucket;
 mod ledger;

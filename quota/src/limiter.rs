@@ -1,11 +1,13 @@
 //! A thread-safe map from keys to token buckets.
 //!
-//! The map is divided into shards, and each shard has its own lock. A bucket that has not been used for a long time is
-//! full, like a new one, so it can be dropped. A *sweep* drops all such buckets of a shard. Three things trigger a
-//! sweep: the shard has doubled in size since its last sweep; a new key arrives while the limiter has its maximum
-//! number of buckets; or [`Limiter::drop_idle`] is called.
+//! The map is divided into shards, and each shard has its own lock. A *sweep* scans a shard and drops buckets. Idle
+//! buckets are swept when the shard has doubled in size, and by [`Limiter::drop_idle`].
+//!
+//! If a new key finds the limiter at its maximum, full buckets are swept, too, because they equal new ones. Each shard
+//! records when such a sweep can next succeed, so a flood of new keys is refused without scans.
 
 use std::{
+    borrow::Borrow,
     collections::HashMap,
     hash::{BuildHasher, Hash, RandomState},
     sync::{
@@ -18,6 +20,7 @@ use std::{
 use crate::{
     bucket::{Bucket, Rate},
     error::{IdleError, TakeError},
+    wait_queue::WaitQueues,
 };
 
 /// The default time after which an unused bucket is dropped. It is long enough that the bucket of a busy key is not
@@ -34,10 +37,9 @@ const SHARD_COUNT: usize = 64;
 /// A shard's growth triggers a sweep only if the shard has at least this many buckets.
 const MIN_SWEEP_LENGTH: usize = 64;
 
-/// While the limiter has its maximum number of buckets, each new key can trigger a sweep. To keep a flood of new keys
-/// cheap, a shard runs at most this many such sweeps per `idle_after`. That is the time after which an unused bucket is
-/// dropped.
-const SWEEPS_PER_IDLE_TIMEOUT: u32 = 8;
+/// After a sweep that makes room, a shard's next one waits this long for each remaining bucket: 156 ms in a limiter
+/// with a million buckets. Otherwise, buckets that become full one by one would cost a sweep each.
+const SWEEP_PAUSE_PER_BUCKET: Duration = Duration::from_micros(10);
 
 /// The behaviour when tokens are taken from an unknown bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,6 +64,7 @@ pub struct Limiter<K> {
     /// The number of buckets in all shards. If several threads insert at the same time, it can exceed `max_buckets` by
     /// up to one bucket per thread.
     bucket_count: AtomicUsize,
+    waiters: WaitQueues,
 }
 
 #[derive(Debug)]
@@ -69,15 +72,17 @@ struct Shard<K> {
     buckets: HashMap<K, Bucket>,
     /// The number of buckets at which the next sweep is due.
     sweep_at: usize,
-    /// The time of the last sweep.
-    swept: Option<Instant>,
+    /// No bucket can make room before this time; `None` for never.
+    evictable_at: Option<Instant>,
+    /// The time of the last sweep to make room, and the pause that follows it.
+    evicted: Option<(Instant, Duration)>,
 }
 
 impl<K: Hash + Eq> Limiter<K> {
     /// Creates a limiter whose buckets have this rate, unless a call passes another one.
     #[must_use]
     pub fn new(rate: Rate) -> Limiter<K> {
-        let shard = || Shard { buckets: HashMap::new(), sweep_at: MIN_SWEEP_LENGTH, swept: None };
+        let shard = || Shard { buckets: HashMap::new(), sweep_at: MIN_SWEEP_LENGTH, evictable_at: None, evicted: None };
         Limiter {
             rate,
             idle_after: DEFAULT_IDLE_AFTER.max(rate.refill()),
@@ -86,6 +91,7 @@ impl<K: Hash + Eq> Limiter<K> {
             hasher: RandomState::new(),
             shards: (0..SHARD_COUNT).map(|_| Mutex::new(shard())).collect(),
             bucket_count: AtomicUsize::new(0),
+            waiters: WaitQueues::default(),
         }
     }
 
@@ -103,8 +109,8 @@ impl<K: Hash + Eq> Limiter<K> {
         Ok(self)
     }
 
-    /// Sets the maximum number of buckets. At the maximum, new keys are refused until an existing bucket becomes idle
-    /// and is dropped.
+    /// Sets the maximum number of buckets. At the maximum, buckets that are full again make room for new keys. With
+    /// [`UnknownBuckets::Refuse`], only idle buckets do, because a dropped key would be locked out.
     #[must_use]
     pub fn with_max_buckets(mut self, max_buckets: usize) -> Limiter<K> {
         self.max_buckets = max_buckets;
@@ -126,14 +132,17 @@ impl<K: Hash + Eq> Limiter<K> {
 
     /// Takes `tokens` from the bucket of `key`, at the limiter's rate and the current time.
     ///
+    /// **This replaces any other rate that the bucket has**, and drops the tokens above the limiter's burst. If a key
+    /// has its own rate, call [`take_with_rate`](Self::take_with_rate) every time.
+    ///
     /// # Errors
     /// See [`TakeError`]. After an error, no token was taken.
     pub fn take(&self, key: K, tokens: u32) -> Result<(), TakeError> {
         self.take_at(key, tokens, self.rate, Instant::now())
     }
 
-    /// Takes tokens like [`take`](Self::take), at another rate. The bucket keeps this rate until a call passes another
-    /// one.
+    /// Takes tokens like [`take`](Self::take), at another rate. The bucket refills at this rate until the next take,
+    /// which sets the rate again.
     ///
     /// # Errors
     /// See [`TakeError`]. After an error, no token was taken.
@@ -150,21 +159,99 @@ impl<K: Hash + Eq> Limiter<K> {
             let max_tokens = rate.max_tokens();
             return Err(TakeError::MoreThanMax { asked: tokens, max_tokens });
         }
-        let mut shard = self.shard(&key);
-        if let Some(bucket) = shard.buckets.get_mut(&key) {
-            if !self.is_idle(bucket, now) {
-                return bucket.take(tokens, rate, now);
+        loop {
+            let mut shard = self.shard(&key);
+            if let Some(bucket) = shard.buckets.get_mut(&key) {
+                if !self.is_idle(bucket, now) {
+                    if bucket.rate() == rate {
+                        return bucket.take(tokens, rate, now);
+                    }
+                    let taken = bucket.take(tokens, rate, now);
+                    let evictable_at = self.evictable_at(bucket);
+                    shard.note_evictable(evictable_at);
+                    return taken;
+                }
+                shard.buckets.remove(&key);
+                self.bucket_count.fetch_sub(1, Ordering::Relaxed);
             }
-            shard.buckets.remove(&key);
-            self.bucket_count.fetch_sub(1, Ordering::Relaxed);
+            if self.unknown == UnknownBuckets::Refuse {
+                return Err(TakeError::UnknownBucket);
+            }
+            if self.has_room() {
+                return self.insert_new(&mut shard, key, tokens, rate, now);
+            }
+            drop(shard);
+            self.make_room(now)?;
         }
-        if self.unknown == UnknownBuckets::Refuse {
-            return Err(TakeError::UnknownBucket);
+    }
+
+    /// Takes tokens like [`take_with_rate`](Self::take_with_rate), but waits for them, and for room for a new bucket.
+    /// `sleep` is the timer of your runtime, such as `tokio::time::sleep`.
+    ///
+    /// The waiting callers of a key get their tokens in the order of their arrival, but a call that does not wait can
+    /// overtake them. If you drop the future, for instance in a timeout, it takes no token.
+    ///
+    /// # Errors
+    /// If waiting does not help: see [`TakeError::retry_after`].
+    pub async fn take_waiting<F: Future>(
+        &self,
+        key: K,
+        tokens: u32,
+        rate: Rate,
+        mut sleep: impl FnMut(Duration) -> F,
+    ) -> Result<(), TakeError>
+    where
+        K: Clone,
+    {
+        if tokens > rate.max_tokens() {
+            return Err(TakeError::MoreThanMax { asked: tokens, max_tokens: rate.max_tokens() });
         }
-        let mut bucket = Bucket::new(rate, now);
-        let taken = bucket.take(tokens, rate, now);
-        self.insert_new(&mut shard, key, bucket, now)?;
-        taken
+        let ticket = self.waiters.enter(self.hasher.hash_one(&key));
+        ticket.turn().await;
+        loop {
+            let now = Instant::now();
+            let Err(refused) = self.take_at(key.clone(), tokens, rate, now) else { return Ok(()) };
+            let wait = self.retry_after(refused, now).ok_or(refused)?;
+            sleep(wait).await;
+        }
+    }
+
+    /// How many tokens [`take`](Self::take) can get from the bucket of `key` now. This changes nothing. An unknown key
+    /// has a full bucket, or no tokens with [`UnknownBuckets::Refuse`].
+    #[must_use]
+    pub fn remaining<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> u32
+    where
+        K: Borrow<Q>,
+    {
+        self.remaining_at(key, self.rate, Instant::now())
+    }
+
+    /// Like [`remaining`](Self::remaining), for a call of [`take_at`](Self::take_at) with this rate and time.
+    #[must_use]
+    pub fn remaining_at<Q: Hash + Eq + ?Sized>(&self, key: &Q, rate: Rate, now: Instant) -> u32
+    where
+        K: Borrow<Q>,
+    {
+        let copy = self.shard(key).buckets.get(key).copied().filter(|bucket| !self.is_idle(bucket, now));
+        match (copy, self.unknown) {
+            (Some(mut copy), _) => copy.take(0, rate, now).map_or(0, |()| copy.tokens(now)),
+            (None, UnknownBuckets::Create) => rate.max_tokens(),
+            (None, UnknownBuckets::Refuse) => 0,
+        }
+    }
+
+    /// Like [`TakeError::retry_after`], but for [`TakeError::TooManyBuckets`] it computes how long it takes from `now`
+    /// until a bucket can make room. Further takes from that bucket delay this, and another key may get the room.
+    #[must_use]
+    pub fn retry_after(&self, refused: TakeError, now: Instant) -> Option<Duration> {
+        match refused {
+            TakeError::TooManyBuckets { .. } if self.has_room() => Some(Duration::ZERO),
+            TakeError::TooManyBuckets { .. } => {
+                let room_at = self.shards.iter().filter_map(|shard| lock(shard).room_at()).min();
+                room_at.map(|at| at.saturating_duration_since(now)).or(refused.retry_after())
+            }
+            _ => refused.retry_after(),
+        }
     }
 
     /// Creates a full bucket, unless there is one already.
@@ -175,18 +262,27 @@ impl<K: Hash + Eq> Limiter<K> {
         self.insert_at(key, self.rate, Instant::now())
     }
 
-    /// Creates a bucket like [`insert`](Self::insert), with a rate and a time that the caller passes in.
+    /// Creates a bucket like [`insert`](Self::insert), with a rate and a time that the caller passes in. The rate lasts
+    /// only until the next take: [`take`](Self::take) replaces it with the limiter's rate.
     ///
     /// # Errors
     /// [`TakeError::TooManyBuckets`] if there is no room for another bucket.
     pub fn insert_at(&self, key: K, rate: Rate, now: Instant) -> Result<(), TakeError> {
-        let mut shard = self.shard(&key);
-        match shard.buckets.get_mut(&key) {
-            Some(bucket) if self.is_idle(bucket, now) => *bucket = Bucket::new(rate, now),
-            Some(_) => {}
-            None => self.insert_new(&mut shard, key, Bucket::new(rate, now), now)?,
+        loop {
+            let mut shard = self.shard(&key);
+            if shard.buckets.get(&key).is_some_and(|bucket| !self.is_idle(bucket, now)) {
+                return Ok(());
+            }
+            let was_idle = shard.buckets.remove(&key).is_some();
+            if was_idle {
+                self.bucket_count.fetch_sub(1, Ordering::Relaxed);
+            }
+            if was_idle || self.has_room() {
+                return self.insert_new(&mut shard, key, 0, rate, now);
+            }
+            drop(shard);
+            self.make_room(now)?;
         }
-        Ok(())
     }
 
     /// Drops the bucket of `key`. Returns whether there was one.
@@ -201,7 +297,7 @@ impl<K: Hash + Eq> Limiter<K> {
     /// Drops all idle buckets and returns their number. New keys trigger this cleanup automatically, so you need this
     /// method only to free memory in a limiter that gets no new keys.
     pub fn drop_idle(&self, now: Instant) -> usize {
-        let sweep = |shard: &Mutex<Shard<K>>| self.sweep(&mut lock(shard), now);
+        let sweep = |shard: &Mutex<Shard<K>>| self.sweep(&mut lock(shard), |bucket| self.is_idle(bucket, now));
         self.shards.iter().map(sweep).sum()
     }
 
@@ -211,7 +307,7 @@ impl<K: Hash + Eq> Limiter<K> {
         self.bucket_count.load(Ordering::Relaxed)
     }
 
-    fn shard(&self, key: &K) -> MutexGuard<'_, Shard<K>> {
+    fn shard<Q: Hash + ?Sized>(&self, key: &Q) -> MutexGuard<'_, Shard<K>> {
         let hash = self.hasher.hash_one(key);
         lock(&self.shards[(hash >> 32) as usize % SHARD_COUNT])
     }
@@ -223,34 +319,80 @@ impl<K: Hash + Eq> Limiter<K> {
         now.saturating_duration_since(bucket.updated()) >= threshold
     }
 
-    fn insert_new(&self, shard: &mut Shard<K>, key: K, bucket: Bucket, now: Instant) -> Result<(), TakeError> {
+    /// When the bucket may be dropped to make room; `None` if that is beyond the clock's range.
+    fn evictable_at(&self, bucket: &Bucket) -> Option<Instant> {
+        bucket.updated().checked_add(match self.unknown {
+            UnknownBuckets::Create => bucket.time_to_fill(),
+            UnknownBuckets::Refuse => self.idle_after.max(bucket.rate().refill()),
+        })
+    }
+
+    fn has_room(&self) -> bool {
+        self.bucket_count() < self.max_buckets
+    }
+
+    /// Creates a bucket, and takes its first tokens.
+    fn insert_new(&self, shard: &mut Shard<K>, key: K, tokens: u32, rate: Rate, now: Instant) -> Result<(), TakeError> {
         if shard.buckets.len() >= shard.sweep_at {
-            self.sweep(shard, now);
+            self.sweep(shard, |bucket| self.is_idle(bucket, now));
         }
-        if self.bucket_count() >= self.max_buckets {
-            let pause = self.idle_after / SWEEPS_PER_IDLE_TIMEOUT;
-            if shard.swept.is_none_or(|swept| now.saturating_duration_since(swept) >= pause) {
-                self.sweep(shard, now);
-            }
-            if self.bucket_count() >= self.max_buckets {
-                return Err(TakeError::TooManyBuckets { max_buckets: self.max_buckets });
-            }
-        }
+        // A thread with a later time may just have evicted this key. The time in between must not yield tokens twice.
+        let mut bucket = Bucket::new(rate, shard.evicted.map_or(now, |(at, _)| at.max(now)));
+        bucket.take(tokens, rate, now)?;
+        shard.note_evictable(self.evictable_at(&bucket));
         shard.buckets.insert(key, bucket);
         self.bucket_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn sweep(&self, shard: &mut Shard<K>, now: Instant) -> usize {
+    /// Sweeps shards until there is room for a bucket. The caller must hold no lock.
+    fn make_room(&self, now: Instant) -> Result<(), TakeError> {
+        for shard in &self.shards {
+            let mut shard = lock(shard);
+            if shard.room_at().is_some_and(|at| at <= now) {
+                let mut earliest = None;
+                self.sweep(&mut shard, |bucket| {
+                    let at = self.evictable_at(bucket);
+                    earliest = earlier(earliest, at.filter(|at| *at > now));
+                    at.is_some_and(|at| at <= now)
+                });
+                let pause = SWEEP_PAUSE_PER_BUCKET * u32::try_from(shard.buckets.len()).unwrap_or(u32::MAX);
+                shard.evictable_at = earliest;
+                shard.evicted = Some((now, pause));
+            }
+            if self.has_room() {
+                return Ok(());
+            }
+        }
+        Err(TakeError::TooManyBuckets { max_buckets: self.max_buckets })
+    }
+
+    fn sweep(&self, shard: &mut Shard<K>, mut is_dropped: impl FnMut(&Bucket) -> bool) -> usize {
         let before = shard.buckets.len();
-        shard.buckets.retain(|_, bucket| !self.is_idle(bucket, now));
+        shard.buckets.retain(|_, bucket| !is_dropped(bucket));
         let after = shard.buckets.len();
         shard.sweep_at = (after * 2).max(MIN_SWEEP_LENGTH);
         shard.buckets.shrink_to(shard.sweep_at);
-        shard.swept = Some(now);
         self.bucket_count.fetch_sub(before - after, Ordering::Relaxed);
         before - after
     }
+}
+
+impl<K> Shard<K> {
+    fn note_evictable(&mut self, at: Option<Instant>) {
+        self.evictable_at = earlier(self.evictable_at, at);
+    }
+
+    /// The earliest time at which a sweep can make room.
+    fn room_at(&self) -> Option<Instant> {
+        let evictable_at = self.evictable_at?;
+        Some(self.evicted.map_or(evictable_at, |(at, pause)| evictable_at.max(at + pause)))
+    }
+}
+
+/// Returns the earlier of two times, where `None` means never.
+fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    one.into_iter().chain(other).min()
 }
 
 /// Locks a shard, even if a thread has panicked while it held the lock. Such a panic leaves the shard intact, because
@@ -350,7 +492,69 @@ mod tests {
     }
 
     #[test]
-    fn at_the_bound_a_new_key_is_refused_until_others_are_idle() {
+    fn a_full_bucket_of_any_shard_makes_room_exactly_at_the_announced_time() {
+        let (mut now, daily) = (Instant::now(), rate(86_400, 1_000));
+        let limiter = Limiter::new(daily).with_max_buckets(2);
+        limiter.take_at(0_u32, 1_000, daily, now).unwrap();
+        limiter.take_at(1, 1, daily, now).unwrap();
+        for key in 2..102 {
+            let refused = limiter.take_at(key, 1, daily, now).unwrap_err();
+            assert!(refused.retry_after().is_some());
+            assert_eq!(limiter.retry_after(refused, now), Some(MS * 86_400));
+            now += MS * 86_400;
+            assert_eq!(limiter.take_at(key, 1, daily, now - MS), Err(refused));
+            assert_eq!(limiter.take_at(key, 1, daily, now), Ok(()));
+        }
+        assert_eq!(limiter.remaining_at(&0, daily, now), 100, "a bucket that is not full stays");
+    }
+
+    #[test]
+    fn a_faster_rate_makes_room_sooner() {
+        let (start, slow) = (Instant::now(), rate(10_000, 1));
+        let limiter = Limiter::new(slow).with_max_buckets(1);
+        limiter.take_at("a", 1, slow, start).unwrap();
+        limiter.take_at("a", 0, rate(1, 1), start).unwrap();
+        assert_eq!(limiter.insert_at("b", slow, start + MS), Ok(()));
+    }
+
+    #[test]
+    fn a_key_that_must_be_inserted_makes_room_only_when_idle() {
+        let (start, rate) = (Instant::now(), rate(1, 1));
+        let limiter = Limiter::new(rate).with_max_buckets(1).with_unknown_buckets(UnknownBuckets::Refuse);
+        limiter.insert_at("a", rate, start).unwrap();
+        assert!(limiter.insert_at("b", rate, start + DEFAULT_IDLE_AFTER - MS).is_err());
+        assert_eq!(limiter.remaining(&"b"), 0);
+        assert_eq!(limiter.insert_at("b", rate, start + DEFAULT_IDLE_AFTER), Ok(()));
+    }
+
+    #[test]
+    fn a_flood_of_new_keys_causes_few_sweeps() {
+        // One key arrives per microsecond, and the buckets become full one by one.
+        let (start, rate) = (Instant::now(), rate(10, 1));
+        let limiter = Limiter::new(rate).with_max_buckets(8_000);
+        let (mut sweeps, mut admitted) = (0, 0);
+        for key in 0..20_000_u32 {
+            let now = start + MS * key / 1_000;
+            admitted += u32::from(limiter.take_at(key, 1, rate, now).is_ok());
+            sweeps += u32::from(lock(&limiter.shards[0]).evicted.is_some_and(|(at, _)| at == now));
+        }
+        assert!((1..30).contains(&sweeps), "{sweeps} sweeps of a shard with about 125 buckets");
+        assert!(admitted > 14_000 && limiter.bucket_count() <= 8_000, "{admitted} keys were admitted");
+    }
+
+    #[test]
+    fn reading_the_remaining_tokens_changes_nothing_but_a_take_replaces_the_rate() {
+        let (now, usual, gold) = (Instant::now(), rate(100, 20), rate(1, 1_000));
+        let limiter = Limiter::<String>::new(usual);
+        assert_eq!((limiter.remaining("a"), limiter.bucket_count()), (20, 0));
+        limiter.insert_at("a".to_owned(), gold, now).unwrap();
+        assert_eq!([usual, gold].map(|rate| limiter.remaining_at("a", rate, now)), [20, 1_000]);
+        limiter.take_at("a".to_owned(), 5, usual, now).unwrap();
+        assert_eq!(limiter.remaining_at("a", gold, now + MS * 250), 17);
+    }
+
+    #[test]
+    fn at_the_bound_a_new_key_is_refused_until_others_are_full() {
         let start = Instant::now();
         let rate = rate(1, 1);
         let limiter = Limiter::new(rate).with_idle_after(MS * 10).unwrap().with_max_buckets(1_000);

@@ -6,6 +6,9 @@
 #[path = "../../examples/limits.rs"]
 mod limits;
 
+mod http;
+mod waiting;
+
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     thread,
