@@ -29,6 +29,7 @@ mod bootstrap;
 mod cluster;
 pub mod info;
 mod event;
+mod advice;
 mod config;
 mod error;
 mod forms;
@@ -86,6 +87,7 @@ pub use crate::{disaster_recovery::*, discovery::*, former_names::*, info::*, li
 // Public only for the crates that are built on this one.
 #[doc(hidden)]
 pub use crate::{
+    advice::Advice,
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
     fleet::purging::PurgeReport,

@@ -12,6 +12,7 @@ use rafted_value::{DirectoryStart, QueryError, ReplicaId, Store};
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
+use crate::advice::Advice;
 use crate::bootstrap::{Bootstrap, BootstrapRole, Event};
 use crate::cluster::{Answer, Cluster, Query};
 use crate::config::FleetConfig;
@@ -100,6 +101,7 @@ pub(crate) struct Joining {
     /// This node's settings for creating a new cluster. The field `members` is not filled in here.
     pub(crate) plan: BootstrapPlan,
     pub(crate) waiting: Waiting,
+    pub(crate) advice: Advice,
     /// The number of nodes with which a new cluster begins. The number is used only if this process helps to create the
     /// cluster.
     pub(crate) expected_nodes: usize,

@@ -12,7 +12,7 @@ use dist_agent_core::memory_limit::memory_limit;
 use dist_agent_core::node_support::text_file::FileError;
 use dist_agent_core::state_machine::registry::Registry;
 use metrics_exporter_prometheus::PrometheusHandle;
-use raft_fleet::{Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
+use raft_fleet::{Advice, Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailure};
 use rafted_value::StoreConfig;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -351,6 +351,15 @@ async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
         .with_max_kept_log_bytes(args.max_kept_log);
     let listen = address_of("--listen", &args.listen).await?;
     let mut builder = Fleet::builder(&args.name).zone(&args.zone).listen(listen).config(config).replace(args.replace);
+    builder = builder.advice(Advice {
+        bootstrap_expect: "--bootstrap-expect",
+        bootstrap_node: "--bootstrap-node",
+        seeds: "--seed",
+        replace: "--replace",
+        remove_node: "ctl remove",
+        with_number: |name, number| format!("{name} {number}"),
+        with_node: |name, node| format!("{name} {node}"),
+    });
     if let Some(advertise) = &args.advertise {
         builder = builder.advertise(address_of("--advertise", advertise).await?);
     }

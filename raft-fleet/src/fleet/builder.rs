@@ -18,6 +18,7 @@ use rafted_value::{
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 
+use crate::advice::Advice;
 use crate::bootstrap::BootstrapRole;
 use crate::cluster::Cluster;
 use crate::config::FleetConfig;
@@ -67,6 +68,7 @@ pub struct FleetBuilder {
     bootstrap_expect: Option<u32>,
     bootstrap_node: Option<String>,
     replace: bool,
+    advice: Advice,
     network_thread: bool,
     attributes: BTreeMap<String, String>,
     config: FleetConfig,
@@ -101,6 +103,7 @@ impl Fleet {
             bootstrap_expect: None,
             bootstrap_node: None,
             replace: false,
+            advice: Advice::default(),
             network_thread: true,
             attributes: BTreeMap::new(),
             config: FleetConfig::default(),
@@ -236,6 +239,13 @@ impl FleetBuilder {
     /// the cluster has declared the other node dead.
     pub fn replace(mut self, replace: bool) -> Self {
         self.replace = replace;
+        self
+    }
+
+    /// Makes the node's messages name your program's flags and commands instead of this crate's methods.
+    #[doc(hidden)]
+    pub fn advice(mut self, advice: Advice) -> Self {
+        self.advice = advice;
         self
     }
 
@@ -466,6 +476,7 @@ impl FleetBuilder {
             role,
             plan,
             waiting: Waiting::default(),
+            advice: self.advice,
             expected_nodes: self.bootstrap_expect.unwrap_or(1) as usize,
             is_founder: AtomicBool::new(false),
         };

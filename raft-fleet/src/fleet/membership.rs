@@ -35,10 +35,10 @@ impl Fleet {
         let names: Vec<&str> = view.nodes().map(|(name, _)| name.as_str()).collect();
         (!self.is_complete(&view)).then(|| {
             format!(
-                "{} waits until {} nodes have joined the new cluster (--bootstrap-expect). So far: {}. Start the \
-                 others",
+                "{} waits until {} nodes have joined the new cluster ({}). So far: {}. Start the others",
                 node.name,
                 node.joining.awaited_nodes(),
+                node.joining.advice.bootstrap_expect,
                 names.join(", ")
             )
         })

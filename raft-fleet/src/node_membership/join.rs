@@ -192,7 +192,8 @@ async fn initialize(node: &Node, members: Vec<FirstMember>) -> Result<(), NodeFa
                 1 => tracing::info!(
                     node = %node.name,
                     "created a new cluster with this node as its only member. To join another cluster instead, stop \
-                     the node, empty its data directory, and start it with --seed"
+                     the node, empty its data directory, and start it with {}",
+                    node.joining.advice.seeds
                 ),
                 _ => tracing::info!(?nodes, "created a new cluster"),
             }

@@ -126,10 +126,12 @@ async fn register_until_done(node: &Node) -> Result<u64, NodeFailure> {
             Ok(Reply::Refused(refusal)) => {
                 let is_in_use = matches!(refusal, Refusal::NameInUse { .. });
                 in_use_since = is_in_use.then(|| in_use_since.unwrap_or_else(Instant::now));
-                if let Refusal::WaitsForPurge { node_id, .. } = refusal
-                    && !std::mem::replace(&mut has_warned, true)
-                {
-                    warn_of_namesake(node, node_id);
+                if let Refusal::WaitsForPurge { node_id, .. } = refusal {
+                    let reason = namesake_reason(node, node_id);
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(node = %node.name, "{reason}");
+                    }
+                    node.joining.waiting.set(&node.name, reason, false);
                 }
                 let in_use_for = in_use_since.map_or(Duration::ZERO, |since| since.elapsed());
                 if let Some(failure) = final_failure(refusal, node.name.as_str(), in_use_for) {
@@ -147,14 +149,14 @@ async fn register_until_done(node: &Node) -> Result<u64, NodeFailure> {
     }
 }
 
-fn warn_of_namesake(node: &Node, node_id: u64) {
+fn namesake_reason(node: &Node, node_id: u64) -> String {
     let (name, window) = (&node.name, node.config.purge_after());
-    tracing::warn!(
-        node = %name,
+    let (remove, replace) = (node.joining.advice.removing(name.as_str()), node.joining.advice.replace);
+    format!(
         "another node named {name}, with another data directory ({node_id:016x}), is registered and does not answer: \
-         waiting until it has been unreachable for {window:?}. If its data is lost, run `ctl remove {name}` on \
-         another node, or start this node with --replace"
-    );
+         waiting until it has been unreachable for {window:?}. If its data is lost, run `{remove}` on \
+         another node, or start this node with {replace}"
+    )
 }
 
 /// Converts a refused registration into a failure of the node. Returns `None` if the node should retry. `in_use_for` is

@@ -14,6 +14,7 @@ use batched_comm::{ConnectError, Refusal};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::advice::Advice;
 use crate::bootstrap::{Bootstrap, BootstrapRole};
 use crate::discovery::seeds::ContactAttempt;
 use crate::messages::BootstrapPlan;
@@ -27,6 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The information from which a node explains why it is waiting for a new cluster.
 struct Situation {
+    advice: Advice,
     name: String,
     address: SocketAddr,
     role: BootstrapRole,
@@ -63,7 +65,7 @@ pub(crate) async fn report_bootstrap(node: &Node, since: Instant, tried: &Contac
     };
     let others = answering.into_iter().zip(plans).map(|(name, plan)| (name, plan.ok())).collect();
     let (name, address, role) = (node.name.to_string(), node.profile.address, node.joining.role);
-    let mut reason = Situation { name, address, role, plan, initiator, others }.reason();
+    let mut reason = Situation { advice: node.joining.advice, name, address, role, plan, initiator, others }.reason();
     if !tried.failures.is_empty() {
         reason = format!("{reason}. No answer: {tried}");
     }
@@ -129,15 +131,17 @@ impl Situation {
     fn collects(&self, initiator: &str, plan: &BootstrapPlan) -> String {
         let (expected, there) = (plan.expect.unwrap_or(1), plan.members.len());
         let reason = format!(
-            "creates the cluster when {expected} nodes are there (--bootstrap-expect {expected}). So far: {}",
+            "creates the cluster when {expected} nodes are there ({}). So far: {}",
+            self.advice.expecting(expected as usize),
             list(&plan.members)
         );
         let missing = self.others.iter().filter(|(name, _)| name != initiator && !plan.members.contains(name));
         let differing: Vec<String> =
-            missing.filter_map(|(name, theirs)| differs(name, theirs.as_ref()?, plan)).collect();
+            missing.filter_map(|(name, theirs)| differs(&self.advice, name, theirs.as_ref()?, plan)).collect();
         if differing.is_empty() {
             return format!(
-                "{reason}. Start the others. If there are none, restart all nodes with --bootstrap-expect {there}"
+                "{reason}. Start the others. If there are none, restart all nodes with {}",
+                self.advice.expecting(there)
             );
         }
         format!("{reason}. {}. Start all initial nodes with the same settings", differing.join("; "))
@@ -145,6 +149,7 @@ impl Situation {
 
     fn waits_for_initiator(&self) -> String {
         let (name, plan) = (&self.name, &self.plan);
+        let Advice { bootstrap_expect, bootstrap_node, .. } = self.advice;
         let others = if self.others.is_empty() {
             "no other node answers either".to_owned()
         } else {
@@ -153,12 +158,12 @@ impl Situation {
         let Some(initiator) = &self.initiator else {
             return match (&plan.initiator, &plan.first_seed) {
                 (Some(wanted), _) => format!(
-                    "{name} waits for {wanted}, which --bootstrap-node names as the cluster's creator. No node of this \
-                     name answers; {others}. Start {wanted}, or correct --bootstrap-node on all nodes"
+                    "{name} waits for {wanted}, which {bootstrap_node} names as the cluster's creator. No node of this \
+                     name answers; {others}. Start {wanted}, or correct {bootstrap_node} on all nodes"
                 ),
                 (None, first) => format!(
                     "{name} waits for the node at the first seed, {}, to create the cluster, but no node answers \
-                     there. Start that node, or name another node with --bootstrap-node on all nodes",
+                     there. Start that node, or name another node with {bootstrap_node} on all nodes",
                     first.as_deref().unwrap_or("which is missing")
                 ),
             };
@@ -167,9 +172,9 @@ impl Situation {
         if initiator == name {
             return format!(
                 "the first seed, {first}, leads to {name} itself, but {name} does not know this address as its own, so \
-                 it does not create the cluster. On all nodes, put {} first among the seeds, or pass \
-                 --bootstrap-node {name}",
-                self.address
+                 it does not create the cluster. On all nodes, put {} first among the seeds, or use {}",
+                self.address,
+                self.advice.created_by(name)
             );
         }
         let theirs = self.others.iter().find(|(other, _)| other == initiator).and_then(|(_, plan)| plan.as_ref());
@@ -181,25 +186,26 @@ impl Situation {
                 format!("{name} waits for {initiator}, which {}", self.collects(initiator, theirs))
             }
             Some(theirs) => {
-                let why = differs(initiator, theirs, plan).unwrap_or_else(|| {
+                let why = differs(&self.advice, initiator, theirs, plan).unwrap_or_else(|| {
                     format!("{initiator} does not know that {first}, the first seed, is its own address")
                 });
                 format!(
                     "{name} waits for {initiator} to create the cluster, but {why}. Start all initial nodes with \
-                     --bootstrap-node {initiator} and the same --bootstrap-expect"
+                     {} and the same {bootstrap_expect}",
+                    self.advice.created_by(initiator)
                 )
             }
         }
     }
 
     fn waits_for_cluster(&self) -> String {
-        let name = &self.name;
+        let (name, bootstrap_expect) = (&self.name, self.advice.bootstrap_expect);
         let creating = self.others.iter().find_map(|(other, plan)| Some((other, plan.as_ref()?)));
         let creating = creating.filter(|(_, plan)| !plan.members.is_empty());
         if let Some((initiator, plan)) = creating {
             return format!(
                 "{name} waits until {initiator} has created the cluster, and is not one of the initial nodes, \
-                 because it has no --bootstrap-expect. {initiator} {}",
+                 because it has no {bootstrap_expect}. {initiator} {}",
                 self.collects(initiator, plan)
             );
         }
@@ -209,25 +215,25 @@ impl Situation {
             format!("{} are not in a cluster either", list(self.others.iter().map(|(name, _)| name)))
         };
         format!(
-            "{name} has no --bootstrap-expect, so it waits to join an existing cluster, but {others}. To create a new \
-             cluster, start each initial node with --bootstrap-expect set to the number of initial nodes"
+            "{name} has no {bootstrap_expect}, so it waits to join an existing cluster, but {others}. To create a new \
+             cluster, start each initial node with {bootstrap_expect} set to the number of initial nodes"
         )
     }
 }
 
 /// Explains why the node `name` does not take part in creating the cluster: describes how its plan, `theirs`, differs
 /// from `plan`.
-fn differs(name: &str, theirs: &BootstrapPlan, plan: &BootstrapPlan) -> Option<String> {
+fn differs(advice: &Advice, name: &str, theirs: &BootstrapPlan, plan: &BootstrapPlan) -> Option<String> {
     if theirs.expect.is_none() {
-        return Some(format!("{name} has no --bootstrap-expect"));
+        return Some(format!("{name} has no {}", advice.bootstrap_expect));
     }
     if (&theirs.initiator, &theirs.first_seed) == (&plan.initiator, &plan.first_seed) {
         return None;
     }
     match (&theirs.initiator, &theirs.first_seed) {
-        (Some(other), _) => Some(format!("{name} has --bootstrap-node {other}")),
+        (Some(other), _) => Some(format!("{name} has {}", advice.created_by(other))),
         (None, Some(seed)) if plan.initiator.is_none() => Some(format!("{name} has another first seed, {seed}")),
-        (None, _) => Some(format!("{name} has no --bootstrap-node")),
+        (None, _) => Some(format!("{name} has no {}", advice.bootstrap_node)),
     }
 }
 
@@ -252,7 +258,7 @@ mod tests {
         let others = others.iter().map(|(name, text)| ((*name).to_owned(), Some(plan(text)))).collect();
         let (name, initiator) = (name.to_owned(), initiator.map(str::to_owned));
         let address = ([10, 0, 0, 1], 7_101).into();
-        Situation { name, address, role, plan: plan(own), initiator, others }.reason()
+        Situation { advice: Advice::default(), name, address, role, plan: plan(own), initiator, others }.reason()
     }
 
     #[test]
@@ -263,7 +269,7 @@ mod tests {
             (
                 "two of three are started",
                 reason("n1", creates, collecting, None, &[("n2", "3 10.0.0.1:7101")]),
-                &["when 3 nodes are there", "So far: n1, n2", "Start the others", "--bootstrap-expect 2"],
+                &["when 3 nodes are there", "So far: n1, n2", "Start the others", "bootstrap_expect(2)"],
             ),
             (
                 "two of three are started, as n2 sees it",
@@ -271,9 +277,9 @@ mod tests {
                 &["n2 waits for n1, which creates", "So far: n1, n2"],
             ),
             (
-                "the third node has no --bootstrap-expect",
+                "the third node has no FleetBuilder::bootstrap_expect",
                 reason("n1", creates, collecting, None, &[("n2", "3 10.0.0.1:7101"), ("n3", "- 10.0.0.1:7101")]),
-                &["n3 has no --bootstrap-expect", "the same settings"],
+                &["n3 has no FleetBuilder::bootstrap_expect", "the same settings"],
             ),
             (
                 "the third node has another first seed",
@@ -284,33 +290,34 @@ mod tests {
                 "a misspelt name",
                 reason("n1", BootstrapRole::Founder, "3 N1", None, &[("n2", "3 N1"), ("n3", "3 N1")]),
                 &[
-                    "waits for N1, which --bootstrap-node names",
+                    "waits for N1, which FleetBuilder::bootstrap_node names",
                     "those that answer are n2, n3",
-                    "correct --bootstrap-node",
+                    "correct FleetBuilder::bootstrap_node",
                 ],
             ),
             (
                 "the first seed is an external address of this node",
                 reason("n1", BootstrapRole::Founder, "3 1.2.3.4:7101", Some("n1"), &[]),
-                &["1.2.3.4:7101, leads to n1 itself", "put 10.0.0.1:7101 first", "--bootstrap-node n1"],
+                &["1.2.3.4:7101, leads to n1 itself", "put 10.0.0.1:7101 first", "bootstrap_node(\"n1\")"],
             ),
             (
                 "the first seed is an external address of n1, as n2 sees it",
                 reason("n2", BootstrapRole::Founder, "3 1.2.3.4:7101", Some("n1"), &[("n1", "3 1.2.3.4:7101")]),
-                &["n1 does not know that 1.2.3.4:7101", "--bootstrap-node n1"],
+                &["n1 does not know that 1.2.3.4:7101", "bootstrap_node(\"n1\")"],
             ),
             (
-                "no node has --bootstrap-expect",
+                "no node has FleetBuilder::bootstrap_expect",
                 reason("n1", BootstrapRole::Joiner, &format!("- {first}"), None, &[("n2", &format!("- {first}"))]),
-                &["n1 has no --bootstrap-expect", "n2 are not in a cluster", "start each initial node"],
+                &["n1 has no FleetBuilder::bootstrap_expect", "n2 are not in a cluster", "start each initial node"],
             ),
             (
-                "only this node has no --bootstrap-expect",
+                "only this node has no FleetBuilder::bootstrap_expect",
                 reason("n3", BootstrapRole::Joiner, &format!("- {first}"), None, &[("n1", collecting)]),
                 &["until n1 has created", "not one of the initial nodes", "So far: n1, n2"],
             ),
         ];
         for (what, reason, parts) in table {
+            assert!(!reason.contains("--"), "{what}: a library has no flags: {reason}");
             for text in parts {
                 assert!(reason.contains(text), "{what}: no {text:?} in: {reason}");
             }

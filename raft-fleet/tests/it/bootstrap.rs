@@ -96,7 +96,7 @@ async fn waiting_nodes_report_missing_nodes_and_differing_settings() {
     await_reason(&n1, &missing).await;
     let joiner = world.place(raft_fleet::Fleet::builder("n2")).listen(world.address(2)).identity(world.identity("n2"));
     let joiner = joiner.seeds(vec![world.address(0)]).in_memory().start().await.unwrap();
-    await_reason(&n0, &["n2 has no --bootstrap-expect"]).await;
+    await_reason(&n0, &["n2 has no FleetBuilder::bootstrap_expect"]).await;
     await_reason(&joiner, &["n2 waits until n0 has created the cluster"]).await;
     shutdown_all(vec![joiner]).await;
     let n2 = world.start(2).await;
@@ -111,7 +111,8 @@ async fn waiting_nodes_report_missing_nodes_and_differing_settings() {
     for node in 0..2 {
         fleets.push(world.builder(node).bootstrap_node("N0").start().await.unwrap());
     }
-    await_reason(&fleets[0], &["waits for N0", "those that answer are n1", "correct --bootstrap-node"]).await;
+    await_reason(&fleets[0], &["waits for N0", "those that answer are n1", "correct FleetBuilder::bootstrap_node"])
+        .await;
     shutdown_all(fleets).await;
 }
 
@@ -145,5 +146,31 @@ async fn the_first_seed_may_be_another_address_of_its_machine() {
     }
     all_ready(&fleets).await;
     assert_eq!(clusters(&fleets).len(), 1);
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_a_new_disk_advises_a_call_that_lets_it_join() {
+    let world = simulated(3, 3).on_disk();
+    let mut fleets = world.start_all(0..3).await;
+    shutdown_all(fleets.split_off(2)).await;
+    std::fs::remove_dir_all(world.directory(2)).unwrap();
+    fleets.push(world.start(2).await);
+    await_reason(&fleets[2], &["Fleet::remove_node(\"n2\")", "FleetBuilder::replace(true)"]).await;
+    fleets[0].remove_node("n2").await.unwrap();
+    within("ready", fleets[2].ready()).await.unwrap();
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_program_has_its_own_flags_advised() {
+    let advice = raft_fleet::Advice {
+        bootstrap_expect: "--nodes",
+        with_number: |flag, number| format!("{flag}={number}"),
+        ..Default::default()
+    };
+    let world = simulated(3, 3).with(move |_, builder| builder.advice(advice));
+    let fleets = vec![world.start(0).await, world.start(1).await];
+    await_reason(&fleets[0], &["restart all nodes with --nodes=2"]).await;
     shutdown_all(fleets).await;
 }
