@@ -163,7 +163,7 @@ impl FleetConfig {
         self
     }
 
-    /// The settings of all groups.
+    /// The settings of all groups that do not have their own.
     pub fn group(&self) -> &GroupConfig {
         &self.group
     }
@@ -222,7 +222,7 @@ impl FleetConfig {
 }
 
 impl FleetConfigBuilder {
-    /// Sets the timing and limits of all groups.
+    /// Sets the timing and limits of all groups, except those that have [their own](crate::Fleet::set_group_config).
     ///
     /// By default, a leader sends heartbeats every 200 ms, and a member that has received no heartbeat for 1.8 to 2.4 s
     /// starts an election (see [`GroupConfig::with_timing`]). If the leader's whole node fails, the other nodes detect

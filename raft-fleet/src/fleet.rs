@@ -5,6 +5,7 @@
 mod leaving;
 mod membership;
 pub(crate) mod purging;
+mod group_config;
 mod recovery;
 mod redundancy;
 mod upgrades;
@@ -112,8 +113,7 @@ impl Fleet {
         &self.inner.node
     }
 
-    /// Returns a weak handle, which does not keep the node running. Use it for background work that should end with the
-    /// node.
+    /// Returns a weak handle, which does not keep the node running. Use it for work that should end with the node.
     pub fn downgrade(&self) -> WeakFleet {
         WeakFleet(Arc::downgrade(&self.inner))
     }

@@ -10,3 +10,4 @@ pub(crate) mod creation;
 pub(crate) mod damage;
 pub(crate) mod replica_gc;
 pub(crate) mod membership_plan;
+pub(crate) mod timing;

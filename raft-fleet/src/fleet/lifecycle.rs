@@ -17,6 +17,7 @@ use crate::groups::creation::{found_groups, initialize_groups};
 use crate::groups::damage::{report_damage, settle_copies};
 use crate::groups::reconciler::reconcile;
 use crate::groups::replica_gc::clean_up;
+use crate::groups::timing::apply_timings;
 use crate::hibernation::{check_leaders, put_to_sleep, wake_groups};
 use crate::node_context::Node;
 use crate::node_membership::contacts::{MAX_TIMEOUT, check_seeds};
@@ -45,6 +46,7 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "leaderless groups", node, report_leaderless_groups);
     supervise(tasks, &name, "draining", node, report_drain);
     supervise(tasks, &name, "replica restart", node, restart_stopped_replicas);
+    supervise(tasks, &name, "timing", node, apply_timings);
     supervise(tasks, &name, "damage", node, report_damage);
     supervise(tasks, &name, "kept copies", node, settle_copies);
     supervise(tasks, &name, "verification", node, run_verifications);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use rafted_value::{CommandError, NotHappened, QueryError};
+use rafted_value::{CommandError, NotHappened, QueryError, StoredReplica};
 use tokio::time::Instant;
 
 use crate::cluster::{CLUSTER_GROUP, Cluster, Command, NodePhase, Refusal, Registration, Reply, min_replicas};
@@ -25,6 +25,7 @@ use crate::node_membership::contacts::find_cluster_nodes;
 use crate::node_membership::copied_directory::NAME_TIMEOUT;
 use crate::node_membership::waiting::report_majority;
 use crate::recovery::executor::is_current;
+use crate::replicas::Hosted;
 use crate::upgrade::{self, Agreed, UpgradeState};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// each failed restart is logged.
 const RESTART_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of replicas that start concurrently.
-const MAX_CONCURRENT_STARTS: usize = 8;
+pub(crate) const MAX_CONCURRENT_STARTS: usize = 8;
 
 /// Registers this node, and then starts its replicas.
 pub(crate) async fn register(node: &Node) -> Result<(), NodeFailure> {
@@ -240,26 +241,30 @@ async fn start_replicas(node: &Node) {
     let stored = node.replicas.stored().into_iter().filter(|stored| is_current(&view, stored));
     // A damaged replica is replaced instead (`groups/damage.rs`).
     let stored = stored.filter(|stored| !node.replicas.is_damaged(stored.replica));
-    let starts = stored.filter(|stored| node.replicas.get(stored.replica).is_none()).map(|stored| async move {
-        match node.replicas.start(stored.replica).await {
-            // Stop the replica if it became outdated while it was starting. The task that stops outdated replicas would
-            // have missed it.
-            Ok(_) if !is_current(&node.view.get(), &stored) => {
-                node.replicas.stop(stored.replica).await;
-                None
-            }
-            Ok(hosted) => start_asleep(&node.config, &hosted).then_some(hosted),
-            Err(error) => {
-                let (group, replica) = (&stored.group, stored.replica);
-                tracing::error!(%group, %replica, %error, "stored replica did not start");
-                None
-            }
-        }
-    });
+    let stored = stored.filter(|stored| node.replicas.get(stored.replica).is_none());
+    let starts = stored.map(|stored| start_stored(node, stored));
     let started: Vec<_> = futures_util::stream::iter(starts).buffer_unordered(MAX_CONCURRENT_STARTS).collect().await;
     // Wake the replicas only after all have started, because their elections would slow down the remaining starts.
     for hosted in started.iter().flatten() {
         queue_after_start(node, hosted);
+    }
+}
+
+/// Starts a stored replica. Returns the replica if it sleeps: the caller must then pass it to `queue_after_start`.
+pub(crate) async fn start_stored(node: &Node, stored: StoredReplica) -> Option<Hosted> {
+    match node.replicas.start(stored.replica).await {
+        // Stop the replica if it became outdated while it was starting. The task that stops outdated replicas would
+        // have missed it.
+        Ok(_) if !is_current(&node.view.get(), &stored) => {
+            node.replicas.stop(stored.replica).await;
+            None
+        }
+        Ok(hosted) => start_asleep(&node.config, &hosted).then_some(hosted),
+        Err(error) => {
+            let (group, replica) = (&stored.group, stored.replica);
+            tracing::error!(%group, %replica, %error, "stored replica did not start");
+            None
+        }
     }
 }
 

@@ -18,6 +18,7 @@ mod example;
 mod failover;
 mod failure_detection;
 mod failures;
+mod group_config;
 mod group_creation;
 mod groups;
 mod hibernation;

@@ -62,6 +62,12 @@ impl UntypedReplica {
         }
     }
 
+    /// Returns [`Status::config_awaits_restart`]. This is cheaper than [`UntypedReplica::status`].
+    #[doc(hidden)]
+    pub fn config_awaits_restart(&self) -> bool {
+        self.inner.core_config.needs_restart_for(&self.inner.shared.config())
+    }
+
     /// Whether the replica has stopped, that is, whether its role is [`Role::Stopped`]. This is cheaper than
     /// [`UntypedReplica::status`].
     pub fn has_stopped(&self) -> bool {
