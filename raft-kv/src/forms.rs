@@ -4,10 +4,14 @@
 use rafted_value::VersionByForms;
 
 /// The value that lists the keyspaces.
-pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 6, 6]);
+pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 6, 7]);
 pub(crate) const FIRST_RELEASE_VERSION: u32 = KEYSPACES.at(1);
 /// From these forms on, a split can move its lower part, and former default policies are replaced.
 pub(crate) const LARGE_SHARDS_FORMS: u32 = 4;
+/// From these forms on, shards can take checkpoints.
+pub(crate) const CHECKPOINT_FORMS: u32 = 3;
+/// From these forms on, values of any type can be imported, and a keyspace can be renamed.
+pub const IMPORT_FORMS: u32 = 5;
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.
@@ -30,6 +34,8 @@ pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);
 pub(crate) const HISTORY_SINCE: u32 = SHARD.at(4);
 /// Receipts are rows (`receipt_rows.rs`). Requests can be kept for more than a day, and restored from a backup.
 pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);
+/// Pages of a backup can be imported (`importing.rs`).
+pub(crate) const IMPORT_SINCE: u32 = SHARD.at(IMPORT_FORMS);
 /// A restore cannot hide or lower the serial that an erasure has kept, and an erasure drops staged rows (`erasing.rs`).
 pub(crate) const FULL_ERASURE_SINCE: u32 = SHARD.at(5);
 /// A value that returns to earlier rows keeps the counters of its collections (`Rows::keep_counters`).

@@ -28,6 +28,7 @@ pub(crate) mod node_demand;
 pub(crate) mod split_merge_plan;
 pub(crate) mod workflow;
 pub(crate) mod move_state;
+pub(crate) mod drafts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +37,7 @@ use rafted_value::{
     Context, DescribedTypes, LogTime, PieceError, PieceWriter, UpgradeError, Value, Wire, decode, encode,
 };
 
-use crate::forms::{FIRST_RELEASE_VERSION, KEYSPACES};
+use crate::forms::{FIRST_RELEASE_VERSION, KEYSPACES, LARGE_SHARDS_FORMS};
 use crate::hash::{HashRange, Remainder};
 use crate::keyspaces::move_state::{Ended, Move, MoveNext, MoveStep};
 use crate::keyspaces::shard_load::LARGE_REPORT_INTERVAL;
@@ -160,6 +161,13 @@ rafted_value::messages! {
             /// The expected policy, and the new one.
             policies: Box<(Policy, Policy)>,
         },
+        /// Renames a keyspace, unless the new name is in use.
+        Rename {
+            /// Its name.
+            from: String,
+            /// Its new name.
+            to: String,
+        },
     }
 
     /// The reply to a command.
@@ -233,6 +241,7 @@ impl Value for Keyspaces {
     ///   version 3.
     /// - 5: a report can end a shard's cool-down early.
     /// - 6: a split can move its lower part; `ReplacePolicy`.
+    /// - 7: `Rename`.
     const VERSION: u32 = KEYSPACES.newest();
 
     type Command = KeyspacesCommand;
@@ -256,6 +265,7 @@ impl Value for Keyspaces {
             }
             KeyspacesCommand::SetPolicy { name, policy } => self.set_policy(context, &name, policy),
             KeyspacesCommand::Delete { name } => self.delete(&name),
+            KeyspacesCommand::Rename { from, to } => self.rename(&from, to),
             KeyspacesCommand::Done { keyspace, effect, ended } => self.done(context, keyspace, effect, ended),
             KeyspacesCommand::Report { keyspace, reports } => self.report(context, keyspace, reports),
             KeyspacesCommand::Abort { keyspace, workflow } => self.abort(context, keyspace, workflow),
@@ -283,6 +293,8 @@ impl Value for Keyspaces {
 
     fn downgrade_command(version: u32, command: &KeyspacesCommand) -> Option<Vec<u8>> {
         let command = match *command {
+            KeyspacesCommand::Rename { .. } => return None,
+            _ if version >= KEYSPACES.at(LARGE_SHARDS_FORMS) => command,
             KeyspacesCommand::ReplacePolicy { .. } => return None,
             KeyspacesCommand::Done { keyspace, effect, ended: Ended::LowerIsLighter } => {
                 &KeyspacesCommand::Done { keyspace, effect, ended: Ended::Done }
@@ -460,6 +472,16 @@ impl Keyspaces {
     fn next_id(&mut self, context: &Context<'_>) -> u64 {
         self.last_id = context.index().max(self.last_id + 1);
         self.last_id
+    }
+
+    fn rename(&mut self, from: &str, to: String) -> KeyspacesReply {
+        if let Some((id, keyspace)) = self.find(&to) {
+            return KeyspacesReply::AlreadyExists { id, type_name: keyspace.type_name.clone() };
+        }
+        let Some((id, _)) = self.find(from) else { return KeyspacesReply::NotFound };
+        self.by_id.entry(id).and_modify(|keyspace| keyspace.name = to);
+        self.revision += 1;
+        KeyspacesReply::Accepted { id }
     }
 
     fn delete(&mut self, name: &str) -> KeyspacesReply {

@@ -2,6 +2,7 @@
 //! of one type. It is divided into shards, each of which is a Raft group. Another Raft group, called `keyspaces`,
 //! stores the list of keyspaces and the *table of shards*. Each node keeps a copy of this table, its *routing table*.
 
+pub(crate) mod backup;
 pub(crate) mod checkpoint;
 pub(crate) mod client;
 pub(crate) mod data_meter;
@@ -129,7 +130,12 @@ impl Kv {
         supervise(&mut tasks, node, "follower", &following, |(fleet, dispatcher)| follow(fleet, dispatcher));
         supervise(&mut tasks, node, "announcer", &fleet, announce);
         let value_tick = watch::Sender::new(MAX_TICK);
-        let ticker = Ticker { fleet: fleet.clone(), types: types.clone(), value_tick: value_tick.subscribe() };
+        let ticker = Ticker {
+            fleet: fleet.clone(),
+            types: types.clone(),
+            dispatcher: dispatcher.clone(),
+            value_tick: value_tick.subscribe(),
+        };
         supervise(&mut tasks, node, "ticker", &ticker, Ticker::run);
         Self { fleet, types, dispatcher, wakeup, value_tick, tasks: Arc::new(Mutex::new(tasks)) }
     }
@@ -326,6 +332,17 @@ impl Kv {
         limit: TimeLimit,
     ) -> Result<Option<String>, KvError> {
         check_name(name)?;
+        self.create_unchecked(name, type_name, policy, limit).await
+    }
+
+    /// Like `create`, but accepts any name.
+    async fn create_unchecked(
+        &self,
+        name: &str,
+        type_name: &str,
+        policy: Policy,
+        limit: TimeLimit,
+    ) -> Result<Option<String>, KvError> {
         let is_fixed = !self.keyed(type_name)?.moves();
         let (named, typed) = (name.to_owned(), type_name.to_owned());
         let command = KeyspacesCommand::Create { name: named, type_name: typed, policy, is_fixed };

@@ -29,6 +29,7 @@ mod forms;
 pub use crate::error::KvError;
 pub use crate::hash::{KeyHash, fingerprint};
 pub use crate::keyed_value::{Basis, Decided, Deciding, KeyedValue, Next, OlderForm, OlderForms, Outcome};
+pub use crate::kv::backup::error::BackupError;
 pub use crate::kv::client::Client;
 pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
@@ -71,12 +72,14 @@ pub use crate::{former_names::*, limits::*, request::*};
 pub use crate::{
     blocking::{BeingRead, run_blocking, with_pauses},
     error::is_request_name,
+    forms::IMPORT_FORMS,
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
     keyed_value::{Extension, KeyedVersions, Label},
+    keyspaces::drafts::final_name,
     kv::KnownShards,
-    kv::checkpoint::Checkpoint,
+    kv::checkpoint::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint},
     kv::data_meter::DataMeter,
     kv::keyspace::{PrefixCursor, Subscription},
     routing::admission::Permit,

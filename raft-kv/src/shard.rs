@@ -31,6 +31,7 @@ mod queries;
 mod pieces;
 mod splitting;
 mod decisions;
+mod importing;
 mod running;
 mod timeouts;
 mod cleaning;
@@ -42,6 +43,8 @@ mod plan;
 mod changed_cells;
 mod prefix_scan;
 mod checkpoints;
+mod saving;
+mod saved_types;
 mod scanning;
 mod journal;
 mod schema_upgrade;
@@ -57,6 +60,7 @@ mod tally;
 mod requests;
 mod message_versions;
 mod message;
+mod backup_messages;
 mod history_messages;
 mod change_clock;
 mod moves;
@@ -94,6 +98,7 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
 pub use self::activity::ShardActivity;
+pub(crate) use self::backup_messages::{Entry, Import, Imported, SaveCursor, SavePlace, SavedPage};
 pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub(crate) use self::commit::KeyTransition;
@@ -113,6 +118,7 @@ pub use self::requests::{
     MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, SavedReply, TEXT, WINDOW,
 };
 pub(crate) use self::salvaging::{Doubts, KeyRemains};
+pub(crate) use self::saved_types::check_saved_types;
 pub use self::tally::{KeyCount, Tally};
 pub(crate) use self::version::has_format;
 pub(crate) use self::version::reads_schema;
@@ -221,6 +227,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             | ShardCommand::RemovePrefix { .. }
             | ShardCommand::ForgetClient { .. }
             | ShardCommand::RestoreRequests(_)
+            | ShardCommand::Import(_)
                 if is_paused =>
             {
                 Err(Moved::WAIT)
@@ -234,6 +241,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardCommand::ForgetClient { key, client, after } => self.forget_client(now, &key, &client, after),
             ShardCommand::StageRows(page) => self.stage_rows(context, &page),
             ShardCommand::RestoreRequests(page) => self.restore_requests(context, &page),
+            ShardCommand::Import(page) => self.import(context, &page),
             ShardCommand::KeepHistory(rule) => self.keep_history(now, &rule),
             ShardCommand::Take(step) => Ok(ShardReply::Taken(self.take(context, step))),
             ShardCommand::Install(chunk) => Ok(ShardReply::Taken(self.install(context, chunk))),
@@ -288,6 +296,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn may_be_large(command: &Self::Command) -> bool {
         match command {
             ShardCommand::Run(run) => K::may_be_large(&run.command),
+            ShardCommand::Import(_) => true,
             ShardCommand::Install(chunk) => matches!(chunk.from, Cursor::Rows(_)),
             _ => false,
         }

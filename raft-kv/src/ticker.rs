@@ -4,6 +4,7 @@
 //! a hibernating (idle) group only when one of its timeouts is due.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_fleet::Fleet;
@@ -12,6 +13,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::blocking::{BeingRead, run_blocking};
+use crate::keyspaces::drafts::final_name;
+use crate::routing::dispatcher::Dispatcher;
+use crate::shard::ShardId;
 use crate::types::registry::KeyedTypes;
 
 /// The maximum time between two ticks. A timeout runs at most this long after its deadline, plus the time to commit and
@@ -23,6 +27,7 @@ pub(crate) const MAX_TICK: Duration = Duration::from_secs(1);
 pub(crate) struct Ticker {
     pub(crate) fleet: Fleet,
     pub(crate) types: KeyedTypes,
+    pub(crate) dispatcher: Arc<Dispatcher>,
     /// An additional tick interval, set by `Kv::follow_ticks`. The ticker checks for due timeouts at each multiple of
     /// this interval, as well as at each multiple of `MAX_TICK`. This is for value types that measure time in fixed
     /// steps, such as 100 ms.
@@ -70,9 +75,12 @@ impl Ticker {
     /// Finds the shards that have a due timeout, and sends them to the channel `found`. Each tick starts a new search,
     /// even if an earlier one is still running.
     fn find_due(&self, being_read: &BeingRead, found: &mpsc::UnboundedSender<DueTimeouts>) {
+        let routes = self.dispatcher.routing.all();
+        let drafts = Vec::from_iter(routes.iter().filter_map(|route| final_name(&route.name).and(Some(route.id))));
         for led in self.fleet.led_groups() {
+            let is_draft = drafts.iter().any(|id| ShardId::of_group(&led.name).is_some_and(|own| own.keyspace == *id));
             let Some(keyed) = self.types.of_group(&led.type_name) else { continue };
-            let timeouts = being_read.read(&led.name, || keyed.timeouts(&self.fleet, &led.name));
+            let timeouts = being_read.read(&led.name, || keyed.timeouts(&self.fleet, &led.name, is_draft));
             if let Some(timeouts) = timeouts.flatten() {
                 // This fails only if the ticker has ended.
                 let _ = found.send((led.name, timeouts));

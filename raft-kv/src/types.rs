@@ -6,5 +6,6 @@
 
 pub(crate) mod registry;
 pub(crate) mod shard_groups;
+pub(crate) mod saved_pages;
 pub(crate) mod hook;
 pub(crate) mod led_shard;

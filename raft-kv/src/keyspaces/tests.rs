@@ -249,12 +249,23 @@ fn a_split_moves_a_lighter_lower_part_unless_an_older_version_is_written() {
 }
 
 #[test]
+fn a_rename_needs_a_free_name_and_the_newest_version() {
+    let mut keyspaces = movable(1);
+    let rename = |to: &str| KeyspacesCommand::Rename { from: "a".into(), to: to.into() };
+    assert_eq!(Keyspaces::downgrade_command(6, &rename("b")), None);
+    assert!(matches!(keyspaces.command(rename("a")), KeyspacesReply::AlreadyExists { id: 3, .. }));
+    assert_eq!(keyspaces.command(rename("b")), KeyspacesReply::Accepted { id: 3 });
+    assert_eq!(keyspaces.command(rename("c")), KeyspacesReply::NotFound);
+}
+
+#[test]
 fn only_the_expected_policy_is_replaced() {
     let mut keyspaces = movable(1);
     let first = keyspaces.by_id[&3].policy.clone();
     for (expected, result) in [(policy(7), first.clone()), (first, policy(1))] {
         let command = KeyspacesCommand::ReplacePolicy { name: "a".into(), policies: Box::new((expected, policy(1))) };
         assert_eq!(Keyspaces::downgrade_command(5, &command), None);
+        assert!(Keyspaces::downgrade_command(6, &command).is_some());
         at(&mut keyspaces, 9, command);
         assert_eq!(keyspaces.by_id[&3].policy, result);
     }

@@ -21,10 +21,16 @@ use tokio::time::Instant;
 use super::Kv;
 use crate::error::KvError;
 use crate::hash::{HashRange, fingerprint};
+use crate::keyspaces::drafts::final_name;
 use crate::routing::Route;
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::MAX_PAUSE;
 use crate::types::shard_groups::ShardGroups;
+
+/// How long a backup's checkpoint is kept after its last renewal. So an abandoned backup holds memory for this long.
+pub const CHECKPOINT_KEPT_FOR: Duration = Duration::from_secs(180);
+/// A backup renews its checkpoint if the last renewal is this old.
+pub const CHECKPOINT_RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The maximum number of shards that get a request at the same time.
 const MAX_SHARDS_AT_ONCE: usize = 1_024;
@@ -50,6 +56,23 @@ pub struct Checkpoint {
     pub newest_keyspace: u64,
 }
 
+/// The keyspaces of a checkpoint.
+#[derive(Clone)]
+pub(super) enum Selection {
+    /// All keyspaces except these, and except unfinished imports.
+    Without(Vec<String>),
+    Only(String),
+}
+
+impl Selection {
+    fn has(&self, route: &Route) -> bool {
+        match self {
+            Self::Without(names) => !names.contains(&route.name) && final_name(&route.name).is_none(),
+            Self::Only(name) => *name == route.name,
+        }
+    }
+}
+
 /// The shards of one keyspace.
 struct Shards {
     route: Arc<Route>,
@@ -65,10 +88,14 @@ impl Kv {
     /// cluster's data formats, so call this method only if all nodes support that version.
     #[doc(hidden)]
     pub fn take_checkpoint(&self, without: Vec<String>, keep: Duration) -> Request<Option<Checkpoint>> {
+        self.take_checkpoint_of(Selection::Without(without), keep)
+    }
+
+    pub(super) fn take_checkpoint_of(&self, which: Selection, keep: Duration) -> Request<Option<Checkpoint>> {
         let kv = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             for _ in 0..MAX_ATTEMPTS {
-                let before = kv.serving_shards(&without, limit).await?;
+                let before = kv.serving_shards(&which, limit).await?;
                 // First check that every shard has a leader. Otherwise one leaderless shard would keep all other shards
                 // paused for `PAUSE_TIMEOUT`.
                 let stats = to_each(&before, |groups, group| groups.stats(group, limit.left())).await;
@@ -81,7 +108,7 @@ impl Kv {
                 if let Ok(Some(checkpoint)) = taken {
                     // If a keyspace was created meanwhile, try again. The new keyspace is not in the checkpoint, but
                     // clients may have written to it before the pause.
-                    if kv.serving_shards(&without, limit).await?.iter().all(|shards| known.contains(&shards.route.id)) {
+                    if kv.serving_shards(&which, limit).await?.iter().all(|shards| known.contains(&shards.route.id)) {
                         return Ok(Some(checkpoint));
                     }
                     kv.keep_checkpoint(checkpoint, Duration::ZERO).await?;
@@ -99,11 +126,16 @@ impl Kv {
     /// checkpoint. If a shard does not answer, its part of the checkpoint may keep the previous expiry time.
     #[doc(hidden)]
     pub fn keep_checkpoint(&self, checkpoint: Checkpoint, keep: Duration) -> Request<()> {
+        self.keep_checkpoint_of(Selection::Without(Vec::new()), checkpoint, keep)
+    }
+
+    pub(super) fn keep_checkpoint_of(&self, which: Selection, checkpoint: Checkpoint, keep: Duration) -> Request<()> {
         let kv = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             kv.dispatcher.refresh(limit).await?;
             let routes = kv.dispatcher.routing.all().into_iter().filter(|route| route.id <= checkpoint.newest_keyspace);
-            let all: Vec<Shards> = routes.filter_map(|route| kv.shards_of(route).ok()).collect();
+            let all: Vec<Shards> =
+                routes.filter(|route| which.has(route)).filter_map(|route| kv.shards_of(route).ok()).collect();
             to_each(&all, |groups, group| groups.resume(group, checkpoint.id, keep, limit.left())).await;
             Ok(())
         })
@@ -142,7 +174,7 @@ impl Kv {
     /// Pauses and resumes all shards. Returns a checkpoint only if all shards were paused at the same time, and their
     /// ranges covered every hash.
     async fn pause_and_resume(&self, all: &[Shards], keep: Duration) -> Option<Checkpoint> {
-        let (id, limit) = (self.new_checkpoint_id(), TimeLimit::new(PAUSE_TIMEOUT));
+        let (id, limit) = (self.new_id(), TimeLimit::new(PAUSE_TIMEOUT));
         let paused = to_each(all, |groups, group| groups.pause(group, id, limit.left())).await;
         let time = self.fleet.store().clock().wall();
         let is_whole = paused.into_iter().all(|ranges| HashRange::are_all(ranges.into_iter().flatten()));
@@ -156,10 +188,10 @@ impl Kv {
     }
 
     /// Returns the shards of each keyspace, from the latest routing table. Waits for keyspaces that are being created.
-    async fn serving_shards(&self, without: &[String], limit: TimeLimit) -> Result<Vec<Shards>, KvError> {
+    async fn serving_shards(&self, which: &Selection, limit: TimeLimit) -> Result<Vec<Shards>, KvError> {
         self.dispatcher.refresh(limit).await?;
         let mut all = Vec::new();
-        for route in self.dispatcher.routing.all().into_iter().filter(|route| !without.contains(&route.name)) {
+        for route in self.dispatcher.routing.all().into_iter().filter(|route| which.has(route)) {
             match self.dispatcher.route(&route.name, &route.type_name, limit).await {
                 Ok(route) => all.push(self.shards_of(route)?),
                 Err(KvError::KeyspaceNotFound { .. }) => {}
@@ -173,7 +205,8 @@ impl Kv {
         Ok(Shards { groups: self.keyed(&route.type_name)?.shards(self.fleet.clone()), route })
     }
 
-    fn new_checkpoint_id(&self) -> u64 {
+    /// Returns an id for a checkpoint or an import.
+    pub(super) fn new_id(&self) -> u64 {
         static TAKEN: AtomicU64 = AtomicU64::new(0);
         let (process, number) = (self.fleet.endpoint().instance(), TAKEN.fetch_add(1, Ordering::Relaxed));
         fingerprint(format!("{} {process} {number}", self.fleet.name()).as_bytes())

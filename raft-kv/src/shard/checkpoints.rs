@@ -26,6 +26,7 @@ use super::message::{Answer, CheckpointRead, Once, ShardAnswer};
 use super::moves::Moves;
 use super::parking::KeyReader;
 use super::requests::{KeyRequests, ReceiptRows, save_requests};
+use super::saving::save;
 use super::scanning::ScanPage;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -165,6 +166,7 @@ impl<K: KeyedValue> Copied<K> {
             CheckpointRead::SavedRequests(from) => {
                 ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, self.at)))
             }
+            CheckpointRead::Saved(from) => save(context, &keys, &from, self.at)?,
             CheckpointRead::Requests(requests) => {
                 let here = requests.into_iter().take_while(|(key, _)| moves.serves(KeyHash::of(key)).is_ok());
                 let remembered = |(key, once): (String, Once)| {

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use super::backup_messages::{Import, Imported, SaveCursor, SavedPage};
 use super::change_clock::ReadAt;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
@@ -83,6 +84,8 @@ rafted_value::messages! {
         RestoreRequests(Box<RowBatch>),
         /// Sets how long some keys keep their histories.
         KeepHistory(Box<KeepHistory>),
+        /// Writes a page of a backup.
+        Import(Box<Import>),
     }
 
     /// The arguments of [`ShardCommand::StageRows`].
@@ -222,6 +225,8 @@ rafted_value::messages! {
         RestoredRequests(u32),
         /// The reply to [`ShardCommand::KeepHistory`]: the highest hash that the shard serves.
         KeepsHistory(KeyHash),
+        /// The result of `Import`.
+        Imported(Box<Imported>),
     }
 
     /// The reply to a command, and the version of the value after the command.
@@ -433,6 +438,8 @@ rafted_value::messages! {
         Weighed((u64, u64)),
         /// The answer to [`ShardQuery::History`].
         History(Box<HistoryAnswer>),
+        /// A page of a backup.
+        Saved(Box<SavedPage>),
     }
 
     /// The position at which a page of saved requests begins.
@@ -507,6 +514,8 @@ rafted_value::messages! {
         Get { key: String, query: Vec<u8> },
         /// Like [`ShardQuery::SavedRequests`].
         SavedRequests(Box<RequestCursor>),
+        /// Reads a page of a backup. Only programs that can read version 5 of the data formats support this.
+        Saved(Box<SaveCursor>),
     }
 
     /// Whether a key remembers a named request.

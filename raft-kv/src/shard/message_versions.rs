@@ -19,13 +19,14 @@ envelope! {
     enum ShardCommand<C> {
         Run(0), Tick(limit), RemovePrefix(prefix, limit), Take(0), Install(0), ForgetClient(key, client, after),
         Timeouts(keys, more), Pause(id), Resume(id, keep_ms), StageRows(0), RestoreRequests(0), KeepHistory(0),
+        Import(0),
     }
 }
 
 envelope! {
     enum ShardReply<R> {
         Ran(0), Refused(0), Moved(wait, to), Ticked(0), Removed(0), Taken(0), Forgot(0), Paused(0), Resumed(0),
-        Staged(), RestoredRequests(0), KeepsHistory(0),
+        Staged(), RestoredRequests(0), KeepsHistory(0), Imported(0),
     }
 }
 
@@ -43,6 +44,7 @@ envelope! {
         Got(answer, version), NotFound(), Moved(wait, to), Keys(range, keys, more), Accounts(0), Stats(0), Exported(0),
         NotExported(0), Scanned(0), Unreadable(0), ScannedWithDeadlines(0), Room(wait_ms), PrefixPage(0 as Encoded<A>),
         Remembered(0), ChangedCells(0), Unchanged(), Journal(0), Versions(0), SavedRequests(0), Weighed(0), History(0),
+        Saved(0),
     }
 }
 
@@ -98,7 +100,7 @@ impl HasEncoded for Box<CheckpointQuery> {
         match &mut self.read {
             CheckpointRead::Scan { query, .. } => query.encoded(),
             CheckpointRead::Get { query, .. } => vec![query],
-            CheckpointRead::Requests(_) | CheckpointRead::SavedRequests(_) => Vec::new(),
+            CheckpointRead::Requests(_) | CheckpointRead::SavedRequests(_) | CheckpointRead::Saved(_) => Vec::new(),
         }
     }
 }

@@ -222,6 +222,13 @@ impl RowStore {
         self.write(tracker, &Staged::key(hash, page.stamp), Some(&staged.to_bytes()));
     }
 
+    /// Joins the values of the rows that are staged under a stamp.
+    pub(super) fn staged_bytes(&self, hash: KeyHash, stamp: u64) -> Option<Vec<u8>> {
+        let (prefix, mut bytes) = (rows_prefix(hash, self.staged(hash, stamp)?.generation), Vec::new());
+        self.table.range(&prefix, &after_prefix(&prefix)).for_each(|(_, part)| bytes.extend_from_slice(&part));
+        Some(bytes)
+    }
+
     /// Turns the staged rows of a hash into garbage. They do not name their key, so this also affects another key with
     /// the same hash. A restore of that key then fails, and can be repeated.
     pub(super) fn drop_staged(&mut self, tracker: &mut Tracker<'_>, hash: KeyHash) {

@@ -6,7 +6,9 @@ use rafted_value::{UpgradeError, decode, encode};
 use super::message::{Chunk, DueKey, Run, ShardCommand};
 use super::moves::Cursor;
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
-use crate::forms::{CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE};
+use crate::forms::{
+    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, IMPORT_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE,
+};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
 /// Implements `Value::upgrade_command`.
@@ -25,6 +27,7 @@ pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<Shard
         ShardCommand::Install(chunk) if !reads_schema::<K>(chunk.schema) => {
             Err(unknown::<K>(join(FORMAT, chunk.schema)))
         }
+        ShardCommand::Import(page) if !reads_schema::<K>(page.schema) => Err(unknown::<K>(join(FORMAT, page.schema))),
         command => Ok(command),
     }
 }
@@ -37,6 +40,7 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
         ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }) => ROWS_SINCE,
         ShardCommand::RestoreRequests(_) => RECEIPT_ROWS_SINCE,
         ShardCommand::KeepHistory(_) => HISTORY_SINCE,
+        ShardCommand::Import(_) => IMPORT_SINCE,
         _ => FIRST_FORMAT,
     };
     let schema = schema_of(version).filter(|_| format_of(version) >= oldest_format)?;
@@ -55,6 +59,7 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
     let relabeled;
     let command = match command {
         ShardCommand::Timeouts { .. } if schema < K::DECIDES_SINCE => return None,
+        ShardCommand::Import(page) if schema < page.schema => return None,
         // A chunk is a batch of keys that move here from another shard. Its values are already encoded, and this
         // function does not convert them. So accept the chunk only if its values are already in the older version.
         // Some replicas may be unable to read any other version.
@@ -149,6 +154,7 @@ fn copy_for<C, D>(command: &ShardCommand<C>) -> Option<ShardCommand<D>> {
         ShardCommand::StageRows(page) => ShardCommand::StageRows(page.clone()),
         ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page.clone()),
         ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule.clone()),
+        ShardCommand::Import(page) => ShardCommand::Import(page.clone()),
         ShardCommand::Take(step) => ShardCommand::Take(*step),
         ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
         ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },

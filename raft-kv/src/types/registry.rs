@@ -20,6 +20,7 @@ use crate::policy::Policy;
 use crate::shard::{Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
+use crate::types::saved_pages::{PagesOf, SavedPages};
 use crate::types::shard_groups::{FleetShards, ShardGroups, is_held_back};
 
 /// The types of values that a node serves. Register the same types on every node.
@@ -56,12 +57,14 @@ pub(crate) trait KeyedType: Send + Sync {
     fn activity(&self, fleet: &Fleet, group: &str, hot: usize) -> Option<ShardActivity>;
     /// Returns a future that runs the due timeouts of a shard; `None` if no timeout is due, or if this node does not
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
-    fn timeouts(&self, fleet: &Fleet, group: &str) -> Option<BoxFuture<()>>;
+    fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool) -> Option<BoxFuture<()>>;
     /// Returns [`Shard::memory`] of a replica, which need not be the leader. This method blocks while a command
     /// runs, so call it only where blocking is allowed.
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory>;
     /// Returns a handle for sending requests to the shards of this type.
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups>;
+    /// Returns the backup operations; `None` for a built-in type, whose values may depend on data outside the keyspace.
+    fn pages(&self) -> Option<Box<dyn SavedPages>>;
 }
 
 struct Typed<K> {
@@ -200,9 +203,14 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         Some(shard.activity(group, now, hot))
     }
 
-    fn timeouts(&self, fleet: &Fleet, group: &str) -> Option<BoxFuture<()>> {
+    fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool) -> Option<BoxFuture<()>> {
         let shard = LedShard::new(group.into(), fleet.led::<Shard<K>>(group)?);
         let now = shard.latest_log_time();
+        // An unfinished import only cleans up. The hooks of its timeouts would act on data that may be discarded.
+        if is_draft {
+            let is_needed = shard.read(|shard, context| shard.needs_cleaning(context, now))?;
+            return is_needed.then(|| Box::pin(async move { drop(shard.propose_tick(0).await) }) as BoxFuture<()>);
+        }
         let is_due = shard.read(|shard, context| shard.due(now) > 0 || shard.needs_cleaning(context, now))?;
         // After an upgrade, a shard switches to the newest format when it applies a command in that format. The switch
         // should happen soon, for two reasons. In the old format, the leader does not compute the results of commands
@@ -224,6 +232,10 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
 
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory> {
         replica.read(Shard::<K>::memory)
+    }
+
+    fn pages(&self) -> Option<Box<dyn SavedPages>> {
+        if const { K::EXTENSION.is_built_in } { None } else { Some(Box::new(PagesOf::<K>(PhantomData))) }
     }
 
     fn shards(&self, fleet: Fleet) -> Box<dyn ShardGroups> {

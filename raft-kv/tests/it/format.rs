@@ -124,7 +124,7 @@ fn former_default_policy() -> Policy {
 
 #[test]
 fn the_keyspaces_have_these_bytes() {
-    assert_eq!(Keyspaces::VERSION, 6);
+    assert_eq!(Keyspaces::VERSION, 7);
     let mut keyspaces = Keyspaces::default();
     let policy = former_default_policy().with_shards(2..=2).unwrap();
     let create = KeyspacesCommand::Create { name: "one".into(), type_name: "list".into(), policy, is_fixed: false };

@@ -2,6 +2,7 @@
 //! simple model.
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod clients;
 mod clocks;
 mod copying;

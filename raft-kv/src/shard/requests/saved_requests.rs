@@ -22,10 +22,8 @@ use crate::hash::{HashRange, KeyHash};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, hash_of, key_id};
 use crate::shard::archive::Key;
+use crate::shard::backup_messages::WINDOW_ENTRY;
 use crate::shard::message::{RequestCursor, RequestPage, RequestPlace};
-
-/// The first byte of a window's entry. No row of a table begins with it.
-const WINDOW_ENTRY: u8 = u8::MAX;
 
 /// A page ends once records of this size were read, including those that are left out.
 const PAGE_BYTES: usize = 128 << 10;

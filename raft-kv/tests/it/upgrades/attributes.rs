@@ -292,3 +292,37 @@ async fn keys_keep_their_version_during_a_hold_and_then_switch_without_a_command
     .await;
     stop(new).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_import_converts_an_older_version_and_refuses_a_newer_or_unmarked_one() {
+    use rafted_value::blocks::{BlockReader, BlockWriter, Format};
+
+    let old = start_all_with(&simulated(1), || KeyedTypes::new().with::<OldStock>()).await.remove(0);
+    let new = start_all_with(&simulated(1), || KeyedTypes::new().with::<Stock>()).await.remove(0);
+    let stock = old.create_keyspace::<OldStock>("stock", Policy::by_load()).await.unwrap();
+    stock.command("k", OldChange::Add(5)).await.unwrap();
+    let (mut older, mut newer, mut unmarked) = (Vec::<u8>::new(), Vec::<u8>::new(), Vec::<u8>::new());
+    old.export_keyspace("stock", &mut older).await.unwrap();
+    new.import_keyspace::<Stock>("stock", &older[..]).await.unwrap();
+    assert_eq!(new.keyspace::<Stock>("stock").command("k", Change::Own(9)).await, Ok(Count { count: 5, owner: 9 }));
+
+    new.export_keyspace("stock", &mut newer).await.unwrap();
+    new.import_keyspace::<Stock>("copy", &newer[..]).await.unwrap();
+    assert_eq!(new.keyspace::<Stock>("copy").query("k", ()).await, Ok(Count { count: 5, owner: 9 }));
+
+    // Forge the backup of a program whose field has another type in the same version.
+    let (format, mut input) = (Format { magic: "raft-kv backup\n", version: 1 }, &older[..]);
+    let mut head = BlockReader::open(&mut input, format).await.unwrap().read().await.unwrap().unwrap();
+    while let Some(at) = head.windows(5).position(|word| word == b"usize") {
+        head[at] = b'i';
+    }
+    let mut writer = BlockWriter::begin(&mut unmarked, format).await.unwrap();
+    writer.write(&head).await.unwrap();
+    writer.finish().await.unwrap();
+    for (file, reason) in [(newer, "version 2 of the type stock"), (unmarked, "changed without a new version")] {
+        let error = old.import_keyspace::<OldStock>("copy", &file[..]).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert_eq!(old.keyspaces().await.unwrap().len(), 1);
+    stop_all(vec![old, new]).await;
+}

@@ -1,0 +1,38 @@
+//! The error of exports and imports.
+
+use rafted_value::blocks::FileError;
+
+use crate::error::KvError;
+
+/// Why a keyspace was not exported or imported.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// A request to the cluster has failed, despite retries.
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    /// The output has failed.
+    #[error("the backup cannot be written: {0}")]
+    Write(#[from] std::io::Error),
+    /// The input has failed, or is not a complete and undamaged backup.
+    #[error("the backup cannot be read: {0}")]
+    File(#[from] FileError),
+    /// The backup is undamaged, but this program cannot restore its values.
+    #[error("the backup cannot be restored: {0}")]
+    NotRestorable(String),
+    /// Some data of the keyspace cannot be saved.
+    #[error("the keyspace cannot be saved: {0}")]
+    NotSavable(String),
+    /// A keyspace with this name exists.
+    #[error("there is a keyspace {0} already, and an import overwrites nothing: use another name, or delete it first")]
+    AlreadyExists(String),
+    /// The shards could not be copied at one moment.
+    #[error("the shards could not be paused at the same time, because they are overloaded or moving: try again later")]
+    NotPaused,
+    /// A shard no longer has the copy that the export was reading.
+    #[error("a shard has lost its copy, because a node has restarted, or too many backups have begun: export again")]
+    CopyLost,
+    /// The cluster still uses the data formats of a release that has no such backups.
+    #[error("this needs newer data formats: upgrade all nodes, release the upgrade, and try again")]
+    UpgradePending,
+}

@@ -1,0 +1,96 @@
+//! Writes the pages of a backup (`backup_messages.rs`). Rows are staged, so a key appears with all its rows, or not at
+//! all. Pages must arrive in order, but each may be repeated.
+
+use rafted_value::Context;
+
+use super::Shard;
+use super::backup_messages::{Entry, Import, Imported};
+use super::commit::Change;
+use super::message::{Reply, ShardReply, StagedRows};
+use super::moves::Moved;
+use super::saved_types::read_value;
+use super::version::reads_schema;
+use crate::hash::{KeyHash, fingerprint};
+use crate::keyed_value::{KeyedValue, Outcome};
+use crate::rows::batch::RowBatch;
+use crate::rows::layout::hash_of;
+
+const INCOMPLETE: &str = "its earlier pages are missing or have expired: repeat the restore";
+
+impl<K: KeyedValue> Shard<K> {
+    /// Writes the entries, up to the first one that the shard cannot take now.
+    pub(super) fn import(&mut self, context: &Context<'_>, page: &Import) -> Reply<K> {
+        if !reads_schema::<K>(page.schema) {
+            context.cannot_run(format_args!(
+                "values of version {} were imported here: start a program that reads that version",
+                page.schema
+            ));
+            return Err(Moved::WAIT);
+        }
+        let mut done = Imported::default();
+        for entry in page.entries.iter() {
+            match self.import_entry(context, page, entry, &mut done) {
+                Ok(()) => done.handled += 1,
+                Err(_) if done.handled > 0 => break,
+                Err(moved) => return Err(moved),
+            }
+        }
+        Ok(ShardReply::Imported(Box::new(done)))
+    }
+
+    fn import_entry(
+        &mut self,
+        context: &Context<'_>,
+        page: &Import,
+        (name, bytes): (&[u8], Option<&[u8]>),
+        done: &mut Imported,
+    ) -> Result<(), Moved> {
+        self.tracker(context.log_time()).check_rate(hash_of(name))?;
+        let Some((key, entry)) = Entry::read(name, bytes) else {
+            done.failed.push("an entry cannot be parsed".to_owned());
+            return Ok(());
+        };
+        let value = match entry {
+            Entry::Request => {
+                let mut request = RowBatch::default();
+                request.push(name, bytes);
+                return self.restore_requests(context, &request).map(drop);
+            }
+            _ if !page.replaces && self.keys().version_and_deadline(key).is_some() => {
+                done.kept += u64::from(entry.is_value());
+                return Ok(());
+            }
+            Entry::Rows { stamp, rows } => {
+                let staged = StagedRows { key: key.to_owned(), stamp, rows: RowBatch(rows.to_vec()) };
+                return self.stage_rows(context, &staged).map(drop);
+            }
+            Entry::Value(bytes) => read_value::<K>(page.schema, bytes),
+            // The parts stay until they expire, because this page may be repeated.
+            Entry::StagedValue { stamp } => match self.rows.staged_bytes(KeyHash::of(key), stamp) {
+                Some(bytes) if fingerprint(&bytes) == stamp => read_value::<K>(page.schema, &bytes),
+                _ => Err(INCOMPLETE.to_owned()),
+            },
+        };
+        match value.and_then(|value| self.import_value(context, key, value)) {
+            Ok(()) => done.restored += 1,
+            Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
+        }
+        Ok(())
+    }
+
+    fn import_value(&mut self, context: &Context<'_>, key: &str, mut value: K) -> Result<(), String> {
+        let change = Change { is_hooked: false, ..self.prepare(context, KeyHash::of(key), key) };
+        let (_, is_written) = self.commit(context, change, |context, current, _| {
+            if let Some(rows) = value.rows_mut() {
+                // If this page is repeated, the key already has the rows that were staged.
+                let same = current.and_then(K::rows).filter(|own| own.stamp() == rows.stamp());
+                let Some(restored) = rows.clone().restored(context, key).or_else(|| same.cloned()) else {
+                    return Outcome::refuse(());
+                };
+                *rows = restored;
+            }
+            Outcome::set(value, ()).with_load(0)
+        });
+        if is_written { Ok(()) } else { Err(INCOMPLETE.to_owned()) }
+    }
+}

@@ -1,0 +1,64 @@
+//! Describes the types of a backup, compares them with those of this program, and converts saved values.
+
+use rafted_value::decode;
+use rafted_value::versioned_types::{Detail, Record, describe};
+
+use super::version::{declared, oldest_declared, reads_schema};
+use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+
+/// Describes the values and the remembered replies in all versions up to `schema`. A backup has no commands.
+pub(super) fn described<K: KeyedValue>(schema: u32) -> Record {
+    let mut record = Record::default();
+    for at in oldest_declared::<K>()..=schema {
+        let (state, reply) = match K::VERSIONS {
+            Some(all) => (all.parts.state.describe(at, Detail::Full), all.parts.reply.describe(at, Detail::Full)),
+            None => (describe::<K>(), describe::<K::Reply>()),
+        };
+        record.insert(K::NAME, at, "state", state);
+        record.insert(K::NAME, at, "reply", reply);
+    }
+    record
+}
+
+/// Fails if this program would misread a page that has this version and these types.
+pub(crate) fn check_saved_types<K: KeyedValue>(schema: u32, types: &str) -> Result<(), String> {
+    let (name, oldest, newest) = (K::NAME, oldest_declared::<K>(), K::VERSION);
+    if !reads_schema::<K>(schema) {
+        return Err(format!(
+            "it has version {schema} of the type {name}, but this program has the versions {oldest} to {newest}: use \
+             a program that reads version {schema}"
+        ));
+    }
+    let conflicts = described::<K>(newest).conflicts_with(&Record::parse(types));
+    let harmful = conflicts.iter().filter(|conflict| !conflict.difference.is_harmless());
+    let lines = Vec::from_iter(harmful.map(|conflict| format!("\n- {conflict}."))).concat();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "the type {name} has changed without a new version. Mark each change, and write `versions!();` in the type's \
+         `impl`:{lines}"
+    ))
+}
+
+pub(super) fn read_value<K: KeyedValue>(schema: u32, bytes: &[u8]) -> Result<K, String> {
+    match declared::<K, K>(schema) {
+        Some(part) => part.read(schema, bytes).map_err(|error| error.to_string()),
+        None if schema == K::VERSION => decode::<K>(bytes).map_err(|error| error.to_string()),
+        None => K::older(schema, ReadValue(bytes)),
+    }
+}
+
+struct ReadValue<'a>(&'a [u8]);
+
+impl<K: KeyedValue> OlderForms<K> for ReadValue<'_> {
+    type Found = Result<K, String>;
+
+    fn form<O: OlderForm<K>>(self) -> Self::Found {
+        decode::<O>(self.0).map(O::upgrade).map_err(|error| error.to_string())
+    }
+
+    fn unknown(self) -> Self::Found {
+        Err("this program does not know the version of the value".to_owned())
+    }
+}
