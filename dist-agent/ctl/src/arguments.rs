@@ -267,7 +267,7 @@ pub(crate) enum CtlCommand {
     Backup {
         /// The backup file to write
         file: PathBuf,
-        /// Leave out these keyspaces. A backup cannot hold a keyspace that has a value type of your own program
+        /// Leave out these keyspaces
         #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
         without: Vec<String>,
         /// Never make commands wait. The shards are then read at different moments

@@ -95,7 +95,11 @@ struct Totals {
 
 impl Totals {
     /// Adds the answer to a block. Call this in the order of the file.
-    fn add(&mut self, block: &Block, answer: RestoreCounts) {
+    fn add(&mut self, block: &Block, mut answer: RestoreCounts) {
+        if let Block::TypedKeys { .. } = block {
+            // If the type is wrong, all pages of the keyspace fail for the same reason.
+            answer.failed.retain(|reason| self.failed.named.last() != Some(reason));
+        }
         self.restored.add(block, Some(answer.restored));
         self.kept.add(block, Some(answer.kept));
         self.expired += answer.expired;
@@ -120,6 +124,8 @@ impl Stage {
     fn of(block: &Block) -> Self {
         match block {
             Block::Moment { .. } | Block::Quotas(_) | Block::Keyspace { .. } | Block::End => Self::Settings,
+            // These pages depend on each other, so they are sent one at a time, like settings.
+            Block::TypedKeyspace { .. } | Block::TypedKeys { .. } => Self::Settings,
             Block::Rows { .. } => Self::Rows,
             Block::Keys { .. } | Block::ExpiringKeys { .. } | Block::Agents { .. } => Self::Values,
             Block::Requests { .. } => Self::Requests,

@@ -136,8 +136,7 @@ impl NodeBuilder {
     /// Sets the value types for your own [keyspaces](NodeHandle::kv), which are sharded key-value maps. Every node
     /// needs the same types. The keyspaces of `/v1/kv` keep working beside them.
     ///
-    /// Only Rust code can read and write the keys of your types. **A backup cannot hold them**: `ctl backup` fails,
-    /// unless you leave these keyspaces out with `--without`.
+    /// Only Rust code can read and write the keys of your types. `ctl backup` saves them with all other data.
     pub fn keyspace_types(mut self, types: KeyedTypes) -> Self {
         self.own.get_mut().types = types;
         self

@@ -337,7 +337,7 @@ impl KeyedValue for Stock {
 }
 
 #[tokio::test]
-async fn keyspaces_of_own_types_work_beside_plain_ones_and_a_backup_names_them() {
+async fn keyspaces_of_own_types_work_beside_plain_ones_and_are_saved_and_restored() {
     let (give, handle) = oneshot::channel();
     let builder = NodeBuilder::default().keyspace_types(KeyedTypes::new().with::<Stock>());
     let node =
@@ -365,15 +365,26 @@ async fn keyspaces_of_own_types_work_beside_plain_ones_and_a_backup_names_them()
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");
-    let backup = async |flags: &str| {
-        let line = format!("dist-agent ctl --http {} backup {} {flags}", node.address, file.display());
+    let ctl = async |command: &str, flags: &str| {
+        let line = format!("dist-agent ctl --http {} {command} {} {flags}", node.address, file.display());
         let Command::Ctl(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
             panic!()
         };
         tokio::task::spawn_blocking(move || dist_agent_ctl::run(&args, Ok(Default::default()))).await.unwrap()
     };
-    assert_eq!((backup("").await, file.exists()), (std::process::ExitCode::FAILURE, false));
-    assert_eq!(backup("--without other,items").await, std::process::ExitCode::SUCCESS);
+    for flags in ["", "--no-pause"] {
+        assert_eq!(ctl("backup", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
+        items.command("tea", 8).await.unwrap();
+        for (flags, left) in [("--dry-run", 8), ("", 8), ("--replace --only-keyspace items", 7)] {
+            assert_eq!(ctl("restore", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
+            assert_eq!(items.query("tea", ()).await, Ok(left), "{flags}");
+        }
+    }
+    handle.kv().delete_keyspace("items").await.unwrap();
+    assert_eq!(ctl("restore", "").await, std::process::ExitCode::SUCCESS);
+    assert_eq!(items.query("tea", ()).await, Ok(7));
+    node.expect("GET /v1/keyspaces/items", "", 200, r#""max_shards":7"#).await;
+    assert_eq!(ctl("backup", "--without other,items").await, std::process::ExitCode::SUCCESS);
     let saved = String::from_utf8_lossy(&std::fs::read(&file).unwrap()).into_owned();
     assert!(saved.contains("over HTTP") && !saved.contains("items"), "{saved:?}");
     node.stop().await;

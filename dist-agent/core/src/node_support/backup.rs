@@ -56,6 +56,10 @@ pub enum Block {
     Rows { agent: String, stamp: u64, rows: RowBatch },
     /// A page of the idempotency keys of a keyspace. These blocks follow its keys or agents.
     Requests { keyspace: String, requests: RowBatch },
+    /// The first page of a keyspace whose values have a type of the user's program. `raft-kv` encodes the page.
+    TypedKeyspace { name: String, page: Vec<u8> },
+    /// A further page of such a keyspace, and its number of keys. These pages must be restored in order.
+    TypedKeys { keyspace: String, keys: u64, page: Vec<u8> },
     /// The end of the backup. Without it, the file is not complete.
     End,
 }
@@ -175,6 +179,17 @@ impl Block {
                 body.extend(stamp.to_le_bytes());
                 put(&mut body, &rows.0);
             }
+            Self::TypedKeyspace { name, page } => {
+                body.push(10);
+                put(&mut body, name.as_bytes());
+                put(&mut body, page);
+            }
+            Self::TypedKeys { keyspace, keys, page } => {
+                body.push(11);
+                put(&mut body, keyspace.as_bytes());
+                body.extend(keys.to_le_bytes());
+                put(&mut body, page);
+            }
             Self::Requests { keyspace, requests } => {
                 body.push(9);
                 put(&mut body, keyspace.as_bytes());
@@ -237,6 +252,8 @@ impl Fields<'_> {
             7 => Block::Moment { time: self.number()? },
             8 => Block::Rows { agent: self.text()?, stamp: self.number()?, rows: RowBatch(self.bytes()?.to_vec()) },
             9 => Block::Requests { keyspace: self.text()?, requests: RowBatch(self.bytes()?.to_vec()) },
+            10 => Block::TypedKeyspace { name: self.text()?, page: self.bytes()?.to_vec() },
+            11 => Block::TypedKeys { keyspace: self.text()?, keys: self.number()?, page: self.bytes()?.to_vec() },
             _ => return None,
         };
         self.0.is_empty().then_some(block)
@@ -305,6 +322,8 @@ mod tests {
             Block::of_keys("demo".into(), vec![("k".into(), vec![1], Some(7)), ("l".into(), vec![2], None)]),
             Block::Agents { version: 2, agents: vec![("q/m/a".into(), vec![1])] },
             Block::Requests { keyspace: "demo".into(), requests: RowBatch(vec![1]) },
+            Block::TypedKeyspace { name: "own".into(), page: vec![1] },
+            Block::TypedKeys { keyspace: "own".into(), keys: 3, page: vec![2] },
             Block::Moment { time: 7 },
             Block::End,
         ]
@@ -360,7 +379,7 @@ mod tests {
             [&[1, 0, 0, 0], &checksum[..], &[kind]].concat()
         };
         assert_eq!(
-            (Block::from_bytes(&of_kind(0)), Block::from_bytes(&of_kind(10))),
+            (Block::from_bytes(&of_kind(0)), Block::from_bytes(&of_kind(12))),
             (Ok(Block::End), Err(FormatError::Unknown))
         );
     }

@@ -82,7 +82,7 @@ impl Writer<'_> {
                 self.output.keyspace(name, policy.as_ref().unwrap_or(&Policy::default()))?;
                 keyspace.read::<Blob>(self.salvage, &None, self)?;
             }
-            _ => self.salvage.add_loss(&format!("the keyspace {name}"), "a backup can hold only agents and plain keys"),
+            _ => self.salvage.add_loss(&format!("the keyspace {name}"), "only agents and plain keys can be salvaged"),
         }
         self.flush()
     }

@@ -75,6 +75,7 @@ impl Progress {
             Block::Rows { agent, .. } => hash(agent),
             Block::Requests { .. } | Block::End => u32::MAX,
             Block::Moment { .. } | Block::Quotas(_) | Block::Keyspace { .. } => 0,
+            Block::TypedKeyspace { .. } | Block::TypedKeys { .. } => 0,
         };
     }
 
@@ -101,7 +102,8 @@ impl Counts {
         let all = |length: usize| count.unwrap_or(length as u64);
         match block {
             Block::Quotas(quotas) => self.quotas += all(quotas.len()),
-            Block::Keyspace { .. } => self.keyspaces += all(1),
+            Block::Keyspace { .. } | Block::TypedKeyspace { .. } => self.keyspaces += all(1),
+            Block::TypedKeys { keys, .. } => self.keys += count.unwrap_or(*keys),
             Block::Keys { keys, .. } => self.keys += all(keys.len()),
             Block::ExpiringKeys { keys, .. } => self.keys += all(keys.len()),
             Block::Agents { agents, .. } => self.agents += all(agents.len()),

@@ -31,6 +31,9 @@ pub(crate) fn check(registry: &Registry, file: &Path) -> Result<Answer, CtlError
                 pages.take_if(|pages| (&pages.agent, pages.stamp) != (agent, *stamp));
                 pages.get_or_insert_with(|| RowPages::new(agent, *stamp)).add(&rows.0);
             }
+            Block::TypedKeyspace { name, .. } => {
+                eprintln!("only the checksums of the keyspace {name} are checked: to check its type, use --dry-run");
+            }
             Block::Quotas(saved) => quotas.extend(saved.iter().map(|(name, _)| name.clone())),
             Block::ExpiringKeys { keys, .. } => {
                 let expired = keys.iter().filter(|(_, _, end)| end.is_some_and(|end| u128::from(end) <= now)).count();

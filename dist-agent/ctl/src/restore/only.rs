@@ -97,7 +97,7 @@ impl Part {
                     self.unmatched.paths.remove(name);
                 }
             }
-            Block::Keyspace { name, .. } if name != AGENTS_KEYSPACE => {
+            Block::Keyspace { name, .. } | Block::TypedKeyspace { name, .. } if name != AGENTS_KEYSPACE => {
                 self.keyspaces.add(name);
                 self.unmatched.keyspaces.remove(name);
             }
@@ -181,6 +181,8 @@ impl Part {
                 !requests.0.is_empty()
             }
             Block::Keyspace { name: keyspace, .. }
+            | Block::TypedKeyspace { name: keyspace, .. }
+            | Block::TypedKeys { keyspace, .. }
             | Block::Keys { keyspace, .. }
             | Block::ExpiringKeys { keyspace, .. }
             | Block::Requests { keyspace, .. } => self.only.keyspaces.contains(keyspace),

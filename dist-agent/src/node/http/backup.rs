@@ -13,6 +13,7 @@
 
 mod large_agent;
 mod requests;
+mod typed;
 
 use std::time::Duration;
 
@@ -29,22 +30,20 @@ use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS, LASTING_KEYS_FORMS}
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
-use raft_kv::{Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor};
+use raft_kv::{
+    CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyHash, KeyedValue as _, KvError, ScanCursor,
+    final_name,
+};
 use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
 use self::large_agent::LargeAgent;
 use self::requests::Requests;
+use self::typed::Typed;
 use super::Shared;
 use super::quotas::{limits_of, read_all};
 use super::request::{ApiQuery, Options, Page, cursor};
 use crate::node::http::state::Serving;
-
-/// How long the shards keep a checkpoint after its last renewal. So an abandoned backup holds memory for this long.
-const CHECKPOINT_KEPT_FOR: Duration = Duration::from_secs(180);
-
-/// A request renews the checkpoint if the last renewal is this old.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The time limit for renewing or deleting a checkpoint.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,6 +54,9 @@ const QUOTAS_PER_BLOCK: u32 = 200;
 /// A scheduled backup would otherwise replace the very file that the cluster waits for.
 const RESTORING: &str = "the cluster waits for a restore, so a backup would be incomplete: finish the restore first. \
                          See `ctl status`";
+
+const LOST: &str = "a shard has lost its copy for this backup, because a node has restarted, the backup has stalled, \
+                    or too many other backups have begun";
 
 /// The cursor of a backup.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,7 +85,7 @@ impl Cursor {
 }
 
 /// A serializable [`Checkpoint`], and the time of its last renewal. Times are in ms since 1970.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Moment {
     id: u64,
     time: u64,
@@ -116,6 +118,7 @@ enum NextBlock {
     },
     LargeAgent(LargeAgent),
     Requests(Requests),
+    Typed(Typed),
 }
 
 /// A serializable [`ScanCursor`]: the keyspace's id, the lowest hash that remains to be scanned, and the last key that
@@ -192,10 +195,6 @@ async fn writes_forms(serving: &Serving, forms: u32, options: &Options) -> bool 
 
 /// Takes a checkpoint.
 async fn begin(serving: &Serving, without: &[String], options: &Options) -> Result<Moment, ApiError> {
-    // Check the keyspaces first, so that no shard is paused for a backup that would fail anyway.
-    for keyspace in serving.kv.keyspaces().await?.iter().filter(|keyspace| !without.contains(&keyspace.name)) {
-        first_block(&keyspace.name, &keyspace.type_name)?;
-    }
     let taken = serving.kv.take_checkpoint(without.to_vec(), CHECKPOINT_KEPT_FOR).timeout(options.timeout()).await?;
     let Some(Checkpoint { id, time, newest_keyspace }) = taken else {
         let message = "the shards could not be paused at the same time, because they are overloaded or moving: back \
@@ -208,7 +207,7 @@ async fn begin(serving: &Serving, without: &[String], options: &Options) -> Resu
 /// Renews the checkpoint if that is due.
 async fn renewed(serving: &Serving, moment: Moment) -> Result<Moment, ApiError> {
     let now = serving.fleet().store().clock().wall().as_millis();
-    if Duration::from_millis(now.abs_diff(moment.renewed)) < RENEWAL_INTERVAL {
+    if Duration::from_millis(now.abs_diff(moment.renewed)) < CHECKPOINT_RENEWAL_INTERVAL {
         return Ok(moment);
     }
     serving.kv.keep_checkpoint(moment.checkpoint(), CHECKPOINT_KEPT_FOR).timeout(RENEWAL_TIMEOUT).await?;
@@ -245,16 +244,14 @@ async fn block(
     without: &[String],
     options: &Options,
 ) -> Result<(Block, Option<NextBlock>), ApiError> {
-    let lost = || {
-        let reason = "a shard has lost its copy for this backup, because a node has restarted, the backup has stalled, or \
-             too many other backups have begun";
-        give_up(serving, checkpoint, reason)
-    };
+    let lost = || give_up(serving, checkpoint, LOST);
     match position {
         NextBlock::Quotas { after } => quotas(serving, after, options).await,
         NextBlock::Keyspace { after } => {
             let is_saved = |name: &String| {
-                !without.contains(name) && checkpoint.is_none_or(|at| serving.kv.is_in_checkpoint(name, at))
+                !without.contains(name)
+                    && final_name(name).is_none()
+                    && checkpoint.is_none_or(|at| serving.kv.is_in_checkpoint(name, at))
             };
             let found = serving.kv.keyspaces_after(after.as_deref(), usize::MAX).await?;
             let Some(keyspace) = found.into_iter().find(|keyspace| is_saved(&keyspace.name)) else {
@@ -262,7 +259,9 @@ async fn block(
             };
             let name = keyspace.name;
             let policy = to_json(&keyspace.policy)?;
-            let next = first_block(&name, &keyspace.type_name)?;
+            let Some(next) = first_block(&name, &keyspace.type_name) else {
+                return Typed::new(name).block(serving, checkpoint, options).await;
+            };
             Ok((Block::Keyspace { name, policy }, Some(next)))
         }
         NextBlock::Keys { keyspace: name, from } => {
@@ -287,6 +286,7 @@ async fn block(
             };
             Ok((Block::of_keys(name, keys), Some(next)))
         }
+        NextBlock::Typed(position) => position.block(serving, checkpoint, options).await,
         NextBlock::LargeAgent(position) => match position.block(serving, checkpoint, options).await? {
             Some((block, next)) => Ok((block, Some(next))),
             None => Err(lost().await),
@@ -351,19 +351,12 @@ async fn scan_keys(
     Ok((scan.keys.into_iter().map(saved_key).collect(), scan.next))
 }
 
-/// Returns the cursor of a keyspace's first block of keys or agents. Fails if the keyspace has a custom value type,
-/// because a backup cannot hold such values.
-fn first_block(keyspace: &str, type_name: &str) -> Result<NextBlock, ApiError> {
+/// Returns the cursor of a keyspace's first block of keys or agents; `None` if its values have a type of the user.
+fn first_block(keyspace: &str, type_name: &str) -> Option<NextBlock> {
     match (keyspace, type_name) {
-        (_, Blob::NAME) => Ok(NextBlock::Keys { keyspace: keyspace.to_owned(), from: None }),
-        (AGENTS_KEYSPACE, _) => Ok(NextBlock::Agents { from: None }),
-        _ => {
-            let message = format!(
-                "the keyspace {keyspace:?} has the type {type_name:?}, and a backup can hold only agents and plain \
-                 keys: to save all other data, run `ctl backup FILE --without {keyspace}`"
-            );
-            Err(ApiError::new(Code::WrongState, message))
-        }
+        (_, Blob::NAME) => Some(NextBlock::Keys { keyspace: keyspace.to_owned(), from: None }),
+        (AGENTS_KEYSPACE, _) => Some(NextBlock::Agents { from: None }),
+        _ => None,
     }
 }
 
@@ -410,10 +403,9 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_of_another_type_ends_the_backup_with_its_name() {
+    fn the_type_of_a_keyspace_selects_its_blocks() {
         assert_eq!(first_block("k", Blob::NAME).unwrap(), NextBlock::Keys { keyspace: "k".into(), from: None });
         assert_eq!(first_block(AGENTS_KEYSPACE, AgentCell::NAME).unwrap(), NextBlock::Agents { from: None });
-        let error = first_block("orders", "order").unwrap_err();
-        assert!(error.code == Code::WrongState && error.message.contains("\"orders\" has the type \"order\""));
+        assert_eq!(first_block("orders", "order"), None);
     }
 }

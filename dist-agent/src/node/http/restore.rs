@@ -1,6 +1,8 @@
 //! The routes that restore a backup, block by block. A block can be restored twice without harm, so an interrupted
 //! restore can simply be started again.
 
+mod typed;
+
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -21,7 +23,7 @@ use dist_agent_core::quotas::state::{DEFAULT_QUOTA, RestoreStep};
 use dist_agent_core::state_store::restoring;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell, Restored};
 use futures_util::stream::{self, StreamExt as _};
-use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
+use raft_kv::{IMPORT_FORMS, KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
 
 use super::quotas::{GivenLimits, read_limits, store_limits};
@@ -88,11 +90,19 @@ pub(super) async fn restore(
             let (nodes, feature) = (serving.agents.nodes(), "restoring idempotency keys");
             nodes.require_forms(LASTING_KEYS_FORMS, feature, options.timeout()).await.map_err(ApiError::from)
         }
+        Block::TypedKeyspace { .. } | Block::TypedKeys { .. } => {
+            let (nodes, feature) = (serving.agents.nodes(), "restoring a keyspace of your own type");
+            nodes.require_forms(IMPORT_FORMS, feature, options.timeout()).await.map_err(ApiError::from)
+        }
         _ if hold => require_forms(&serving, &options).await,
         _ => Ok(()),
     };
     if check {
         return Answer::json(&RestoreCounts { expired, ..checked(&serving, &block, has_forms) });
+    }
+    if has_forms.is_err() && matches!(block, Block::TypedKeyspace { .. } | Block::TypedKeys { .. }) {
+        // Report the keyspace as failed, so that all other data is still restored.
+        return Answer::json(&checked(&serving, &block, has_forms));
     }
     has_forms?;
     serving.agents.nodes().published().check_room()?;
@@ -124,6 +134,9 @@ pub(super) async fn restore(
                 _ => kv.keyspace::<Blob>(&keyspace).restore_requests(&requests, timeout).await?,
             }
             RestoreCounts::default()
+        }
+        Block::TypedKeyspace { name: keyspace, page } | Block::TypedKeys { keyspace, page, .. } => {
+            typed::restore(&serving.kv, &keyspace, &page, replace, options.timeout()).await?
         }
         Block::Moment { .. } | Block::End => RestoreCounts::default(),
     };
@@ -195,6 +208,10 @@ fn checked(serving: &Serving, block: &Block, has_forms: Result<(), ApiError>) ->
         }
         Block::Moment { .. } | Block::Requests { .. } => {
             counts.failed.extend(has_forms.err().map(|error| error.message))
+        }
+        Block::TypedKeyspace { name, page } => counts = typed::check(&serving.kv, name, page, 1, has_forms),
+        Block::TypedKeys { keyspace, keys, page } => {
+            counts = typed::check(&serving.kv, keyspace, page, *keys, has_forms)
         }
         Block::Rows { .. } | Block::End => {}
     }

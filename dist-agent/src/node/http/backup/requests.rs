@@ -24,9 +24,12 @@ pub(super) struct Requests {
 
 impl Requests {
     /// Returns `next`, unless `block` has the last values of a keyspace. Its idempotency keys then come first.
+    /// The pages of a user's type already contain them.
     pub(super) fn between(block: &Block, next: NextBlock) -> NextBlock {
         match next {
-            NextBlock::Keyspace { after: Some(keyspace) } if !matches!(block, Block::Requests { .. }) => {
+            NextBlock::Keyspace { after: Some(keyspace) }
+                if !matches!(block, Block::Requests { .. } | Block::TypedKeys { .. }) =>
+            {
                 NextBlock::Requests(Self { keyspace, from: String::new() })
             }
             next => next,
