@@ -7,6 +7,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+#[doc(inline)]
+pub use crate::blocks::FileError;
 pub use crate::config::ConfigError;
 use crate::status::{LogPosition, ReplicaId};
 use crate::value::LogTime;

@@ -25,6 +25,8 @@ mod membership;
 mod raft_types;
 mod clock;
 pub mod error;
+#[doc(hidden)]
+pub mod blocks;
 mod disk;
 mod value;
 mod status;

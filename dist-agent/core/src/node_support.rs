@@ -7,10 +7,11 @@ pub mod http_error;
 pub mod salvage;
 pub mod backup;
 pub mod text_file;
-pub mod compressed;
 pub mod duration;
 pub mod time;
 pub mod stored_reply;
 pub mod rate;
 pub mod size;
 pub mod own_name;
+
+pub use rafted_value::blocks::compressed;

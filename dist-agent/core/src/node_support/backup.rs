@@ -1,33 +1,17 @@
 //! The backup format. Backup files have this format. Nodes and the command-line tool `ctl` also use it to send backup
 //! data to each other.
 //!
-//! ```text
-//!   file:   "dist-agent backup\n"  version u32  block…  (the last block is `Block::End`)
-//!   block:  length of the rest u32  crc32c of the rest u32  kind u8  fields
-//!   field:  a number u64, or a length u32 followed by that many bytes; a list extends to the end of its block
-//! ```
-//!
-//! All numbers are little-endian. Each block is sent and restored separately.
+//! [`rafted_value::blocks`] defines the framing. A list extends to the end of its block. The last block is
+//! `Block::End`. Each block is sent and restored separately.
 
 use raft_kv::RowBatch;
+use rafted_value::blocks::{self, Format, put};
+pub use rafted_value::blocks::{BLOCK_HEAD_BYTES, FileError as FormatError, MAX_BLOCK_BYTES, block_bytes};
 
-use super::compressed::{self, Compressed};
-
-/// The first bytes of every backup.
-const MAGIC: &[u8] = b"dist-agent backup\n";
-
-/// The version of the format. Increase it whenever an older program would misread the new files.
-const VERSION: u32 = 1;
+const FORMAT: Format = Format { magic: "dist-agent backup\n", version: 1 };
 
 /// The length of the file header, which precedes the first block.
-pub const HEAD_BYTES: usize = MAGIC.len() + 4;
-
-/// The length of a block header, which contains the block's length and checksum.
-pub const BLOCK_HEAD_BYTES: usize = 8;
-
-/// The maximum size of a block. Most blocks are much smaller, because a node stops adding values once a block has a few
-/// hundred KiB. A block exceeds a few MiB only if its last value is an agent with a very large state.
-pub const MAX_BLOCK_BYTES: usize = 63 << 20;
+pub const HEAD_BYTES: usize = FORMAT.magic.len() + 4;
 
 /// A part of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,65 +54,13 @@ pub type SavedKey = (String, Vec<u8>, Option<u64>);
 /// The number that is written in place of the expiry time if a key does not expire.
 const NO_EXPIRY: u64 = u64::MAX;
 
-/// The error for bytes that are not a valid backup.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FormatError {
-    /// The file does not begin with `MAGIC` and a version.
-    #[error("it is not a dist-agent backup")]
-    NoBackup,
-    /// The file must be unpacked first.
-    #[error(transparent)]
-    Compressed(#[from] Compressed),
-    /// A program has treated the backup as text.
-    #[error(
-        "it is damaged, because it was converted as text, which has changed its {changed}: copy the original in binary \
-         mode, or let `ctl backup FILE` write the file directly"
-    )]
-    Converted { changed: &'static str },
-    /// A newer program wrote the file.
-    #[error("its format has version {found}, and this program reads version {VERSION}: use the program that wrote it")]
-    OtherVersion { found: u32 },
-    /// The checksum is wrong.
-    #[error("it is damaged: a checksum is wrong")]
-    Damaged,
-    /// The block's length exceeds [`MAX_BLOCK_BYTES`].
-    #[error("it is damaged: a block has {bytes} bytes, and at most {MAX_BLOCK_BYTES} are possible")]
-    TooLarge { bytes: usize },
-    /// The checksum is right, but the fields cannot be parsed.
-    #[error("a block cannot be parsed: was the backup written by a newer program?")]
-    Unknown,
-}
-
 /// The header of a backup file.
 pub fn head() -> Vec<u8> {
-    [MAGIC, &VERSION.to_le_bytes()].concat()
+    FORMAT.head()
 }
 
 pub fn check_head(head: &[u8]) -> Result<(), FormatError> {
-    compressed::refuse(head)?;
-    let version = head.strip_prefix(MAGIC).and_then(|version| version.try_into().ok()).map(u32::from_le_bytes);
-    match version {
-        Some(VERSION) => Ok(()),
-        Some(found) => Err(FormatError::OtherVersion { found }),
-        None => Err(converted(head).map_or(FormatError::NoBackup, |changed| FormatError::Converted { changed })),
-    }
-}
-
-/// If `head` begins a backup that was converted as text, returns the property that the conversion has changed.
-fn converted(head: &[u8]) -> Option<&'static str> {
-    if head.strip_prefix(MAGIC.trim_ascii_end()).is_some_and(|rest| rest.starts_with(b"\r")) {
-        return Some("line ends");
-    }
-    // In UTF-16, the header has room only for the first word.
-    let is_backup = batched_comm::text::decode(head).is_ok_and(|text| text.starts_with("dist-agent"));
-    (is_backup && !head.is_ascii()).then_some("encoding")
-}
-
-/// Reads a block header, and returns the number of bytes that follow it.
-pub fn block_bytes(head: [u8; BLOCK_HEAD_BYTES]) -> Result<usize, FormatError> {
-    let [a, b, c, d, ..] = head;
-    let bytes = u32::from_le_bytes([a, b, c, d]) as usize;
-    if bytes <= MAX_BLOCK_BYTES { Ok(bytes) } else { Err(FormatError::TooLarge { bytes }) }
+    FORMAT.check_head(head)
 }
 
 impl Block {
@@ -201,23 +133,13 @@ impl Block {
                 put_pairs(&mut body, agents);
             }
         }
-        [&length(&body).to_le_bytes()[..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
+        blocks::frame(&body)
     }
 
     /// Decodes exactly one block, including its header.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, FormatError> {
-        let (head, body) = bytes.split_first_chunk::<BLOCK_HEAD_BYTES>().ok_or(FormatError::Damaged)?;
-        let checksum = crc32c::crc32c(body).to_le_bytes();
-        if block_bytes(*head)? != body.len() || head[4..] != checksum {
-            return Err(FormatError::Damaged);
-        }
-        Fields(body).block().ok_or(FormatError::Unknown)
+        Fields(blocks::Fields(blocks::unframe(bytes)?)).block().ok_or(FormatError::Unknown)
     }
-}
-
-fn put(body: &mut Vec<u8>, bytes: &[u8]) {
-    body.extend(length(bytes).to_le_bytes());
-    body.extend_from_slice(bytes);
 }
 
 fn put_pairs(body: &mut Vec<u8>, pairs: &[(String, Vec<u8>)]) {
@@ -227,21 +149,13 @@ fn put_pairs(body: &mut Vec<u8>, pairs: &[(String, Vec<u8>)]) {
     }
 }
 
-/// The length of `bytes` as the `u32` that the format uses. Values and blocks are far below 4 GiB. For 4 GiB or more,
-/// the length would be wrong, and the block would be unreadable.
-fn length(bytes: &[u8]) -> u32 {
-    u32::try_from(bytes.len()).unwrap_or(u32::MAX)
-}
-
 /// The unread part of a block's body.
-struct Fields<'a>(&'a [u8]);
+struct Fields<'a>(blocks::Fields<'a>);
 
 impl Fields<'_> {
     /// Reads the whole block; `None` if bytes are missing or left over.
     fn block(&mut self) -> Option<Block> {
-        let (&kind, rest) = self.0.split_first()?;
-        self.0 = rest;
-        let block = match kind {
+        let block = match self.0.kind()? {
             0 => Block::End,
             1 => Block::Quotas(self.limits()?),
             2 => Block::Keyspace { name: self.text()?, policy: self.bytes()?.to_vec() },
@@ -290,20 +204,15 @@ impl Fields<'_> {
     }
 
     fn number(&mut self) -> Option<u64> {
-        let (number, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u64::from_le_bytes(*number))
+        self.0.number()
     }
 
     fn bytes(&mut self) -> Option<&[u8]> {
-        let (length, rest) = self.0.split_first_chunk()?;
-        let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        self.0 = rest;
-        Some(bytes)
+        self.0.bytes()
     }
 
     fn text(&mut self) -> Option<String> {
-        String::from_utf8(self.bytes()?.to_vec()).ok()
+        self.0.text()
     }
 }
 
@@ -354,7 +263,7 @@ mod tests {
         assert_eq!(Block::Moment { time: 9 }.to_bytes()[BLOCK_HEAD_BYTES..], *b"\x07\x09\0\0\0\0\0\0\0");
         let limits = b"\x01\x01\0\0\0a\x07\0\0\0\0\0\0\0\x01\0\0\0b\xff\xff\xff\xff\xff\xff\xff\xff";
         let quotas = vec![("a".into(), br#"{"limit":7}"#.to_vec()), ("b".into(), br#"{"limit":null}"#.to_vec())];
-        assert_eq!(Fields(limits).block(), Some(Block::Quotas(quotas)));
+        assert_eq!(Fields(blocks::Fields(limits)).block(), Some(Block::Quotas(quotas)));
     }
 
     #[test]
@@ -372,12 +281,12 @@ mod tests {
             }
         }
         assert_eq!(check_head(&head()), Ok(()));
-        assert_eq!(check_head(b"dist-agent backup\n\x02\0\0\0"), Err(FormatError::OtherVersion { found: 2 }));
-        assert_eq!(check_head(b"PK"), Err(FormatError::NoBackup));
-        let of_kind = |kind: u8| {
-            let checksum = crc32c::crc32c(&[kind]).to_le_bytes();
-            [&[1, 0, 0, 0], &checksum[..], &[kind]].concat()
-        };
+        assert_eq!(
+            check_head(b"dist-agent backup\n\x02\0\0\0"),
+            Err(FormatError::OtherVersion { found: 2, supported: 1 })
+        );
+        assert!(matches!(check_head(b"PK"), Err(FormatError::OtherKind { .. })));
+        let of_kind = |kind: u8| blocks::frame(&[kind]);
         assert_eq!(
             (Block::from_bytes(&of_kind(0)), Block::from_bytes(&of_kind(12))),
             (Ok(Block::End), Err(FormatError::Unknown))

@@ -4,6 +4,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it is compressed with {format}: unpack it with {tool}")]
 pub struct Compressed {
+    /// The name of the compression.
     pub format: &'static str,
     tool: &'static str,
 }
