@@ -16,6 +16,7 @@
 //! A command's *id* lets the group recognize retries, so that the command runs only once. Each id has an expiry time.
 //! After that time, the group forgets the id, and refuses commands that carry it.
 
+mod export;
 mod membership_change;
 
 use std::collections::BTreeMap;

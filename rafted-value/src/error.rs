@@ -3,10 +3,13 @@
 //! After [`NotHappened`], the request was not carried out, and will not be: it is safe to send it again. After
 //! [`UnknownOutcome`], the request may have been carried out, or may still be carried out later.
 
+mod export;
+
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use self::export::{ExportError, ImportError};
 #[doc(inline)]
 pub use crate::blocks::FileError;
 pub use crate::config::ConfigError;

@@ -24,6 +24,7 @@ mod rpc;
 mod membership;
 mod raft_types;
 mod clock;
+mod exported;
 pub mod error;
 #[doc(hidden)]
 pub mod blocks;
@@ -151,6 +152,7 @@ pub use crate::{
     client::{GroupClient, Route, command_transfer_time, deadline_after, deadline_in},
     clock::{Clock, SystemClock},
     codec::Malformed,
+    exported::ExportedValue,
     forms::Forms,
     membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts},
     membership::plan::is_close,

@@ -20,6 +20,7 @@ pub(crate) mod queries;
 mod config_change;
 mod status;
 mod request_handler;
+mod exports;
 mod commands;
 mod sleep_wake;
 mod rejoin_state;
@@ -129,6 +130,7 @@ struct RunningReplica {
     proposals: mpsc::UnboundedSender<Proposal>,
     limits: Limits,
     queries: Queries,
+    exports: exports::Exports,
     peers: Peers,
     /// Set after the first warning about entries that this program cannot read, so that the warning is logged once.
     warned_unreadable: AtomicBool,

@@ -12,6 +12,7 @@
 
 pub(crate) mod labeler;
 pub(crate) mod sender_identity;
+pub(crate) mod export;
 mod membership;
 mod outcome;
 mod rejoin;
@@ -37,6 +38,7 @@ const QUERY: u8 = 7;
 const QUERY_ANY: u8 = 8;
 const QUERY_WITH_STALENESS: u8 = 20;
 const QUERY_CHANGED: u8 = 23;
+const EXPORT: u8 = 50;
 /// Stands in the place of a request's `kind` if a label follows.
 const LABELED: u8 = 40;
 
@@ -142,6 +144,11 @@ pub(crate) enum RequestBody {
         known: u64,
         wait: std::time::Duration,
         query: Bytes,
+    },
+    /// A step of the export with the random number `id`.
+    Export {
+        id: u64,
+        step: export::ExportStep,
     },
     /// Asks the leader for its read index. The answer is a number `n`: the first `n` entries of the log include all
     /// entries committed so far.
@@ -306,7 +313,7 @@ pub(crate) fn peek_request(request: &Bytes) -> Option<ClientRequest> {
     read_label(&mut reader).ok()?;
     match reader.u8().ok()? {
         COMMAND => Some(ClientRequest::Command { group }),
-        QUERY | QUERY_ANY | QUERY_WITH_STALENESS | QUERY_CHANGED => Some(ClientRequest::Query),
+        QUERY | QUERY_ANY | QUERY_WITH_STALENESS | QUERY_CHANGED | EXPORT => Some(ClientRequest::Query),
         _ => None,
     }
 }
@@ -448,6 +455,7 @@ coded!(enum RequestBody {
     21 => ReadIndex,
     22 => VersionAndTime,
     QUERY_CHANGED => QueryChanged { known, wait, query },
+    EXPORT => Export { id, step },
     30 => IsMember { replica },
     31 => Restarted { node, start, after, asker },
     32 => Introduce(member),

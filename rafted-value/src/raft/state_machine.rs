@@ -339,6 +339,15 @@ impl Shared {
         (content, self.backlog.lock().applied())
     }
 
+    /// Copies the value for an export. A type with attributes loses nothing in the version that its group uses, and the
+    /// older program can import that version after a rollback. Other types get this program's version.
+    pub(crate) fn freeze_for_export(&self) -> Box<dyn AnyValue> {
+        let state = self.state.read();
+        let converts = self.factory.types().is_some_and(|types| types.converter.is_some());
+        let in_use = if converts { self.factory.written(state.sessions.version_in_use()) } else { None };
+        state.value.freeze(in_use.unwrap_or(self.factory.version()))
+    }
+
     /// The last applied entry, and the members at that entry.
     pub(crate) fn applied_meta(&self) -> SnapshotMeta {
         self.state.read().meta.clone()

@@ -98,6 +98,7 @@ impl UntypedReplica {
             RequestBody::QueryChanged { known, wait, query } => {
                 from_read(self.read_changed(query, known, wait, timeout).await)
             }
+            RequestBody::Export { id, step } => self.answer_export(id, step, timeout).await,
             RequestBody::QueryAny(query) => self.read_any(query).await.into(),
             RequestBody::QueryWithStaleness { max, query } => {
                 self.read_with_staleness(query, max, timeout).await.into()
@@ -125,6 +126,7 @@ impl UntypedReplica {
             RequestBody::Change { change, within } if self.inner.spec.is_alone => {
                 self.change(change, within.min(timeout)).await.into()
             }
+            RequestBody::Export { id, step } => self.answer_export(id, step, timeout).await,
             RequestBody::IsMember { replica } => self.answer_is_member(replica).await,
             RequestBody::Restarted { node, start, after, asker } if self.inner.spec.is_alone => match envelope.from {
                 Some(from) => self.answer_restarted(from, node, start, after, asker).await,

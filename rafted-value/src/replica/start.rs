@@ -128,6 +128,7 @@ impl UntypedReplica {
             proposals,
             limits,
             queries,
+            exports: Default::default(),
             peers,
             warned_unreadable: AtomicBool::new(false),
             participation: Participation::new(rejoin_state),

@@ -228,6 +228,7 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::QueryAny(_)
         | RequestBody::QueryWithStaleness { .. }
         | RequestBody::QueryChanged { .. }
+        | RequestBody::Export { .. }
         | RequestBody::ReadIndex
         | RequestBody::VersionAndTime
         | RequestBody::Hello { .. }

@@ -156,6 +156,11 @@ impl Threads {
         }
     }
 
+    /// Whether work may wait for a task. In a simulation, that would stop all tasks.
+    pub(crate) fn may_block(&self) -> bool {
+        matches!(self, Self::Pool(_))
+    }
+
     /// Puts the calling thread to sleep. In a simulation, the work has no thread of its own, so this does nothing.
     pub(crate) fn sleep(&self, pause: Duration) {
         match self {

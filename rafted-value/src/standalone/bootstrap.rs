@@ -198,11 +198,39 @@ impl Formation {
         }
     }
 
+    /// Waits until all members have promised that this replica may create the group, and returns them. Fails with the
+    /// name of a node that has the group, or has given its promise to another replica. The replica may be stopped.
+    pub(crate) async fn reserve(self) -> Result<BTreeMap<ReplicaId, Member>, String> {
+        let (mut pauses, mut founder, mut reported_at) = (PAUSES, false, Instant::now());
+        let replica = &self.member.replica;
+        loop {
+            if replica.has_log() || (founder && !replica.promise_to_be_founder().await) {
+                return Err(self.member.me.name.clone());
+            }
+            let answers = self.ask_all(founder).await;
+            if let Some((node, _)) = answers.iter().find(|(_, (_, _, refused))| *refused) {
+                return Err(node.clone());
+            }
+            let silent: Vec<_> = self.others.keys().filter(|node| !answers.contains_key(*node)).collect();
+            if founder && silent.is_empty() {
+                return Ok(self.first_members(&answers));
+            }
+            founder = silent.is_empty();
+            if !founder && reported_at.elapsed() >= JOIN_TIMEOUT {
+                tracing::warn!(group = %replica.spec().group, ?silent, "import waits for members; start them");
+                reported_at = Instant::now();
+            }
+            tokio::time::sleep(pauses.step()).await;
+        }
+    }
+
+    fn first_members(&self, answers: &BTreeMap<String, (ReplicaId, Member, bool)>) -> BTreeMap<ReplicaId, Member> {
+        let others = answers.values().map(|(id, member, _)| (*id, member.clone()));
+        others.chain([(self.member.replica.spec().replica, self.member.me.clone())]).collect()
+    }
+
     async fn initialize(&self, answers: &BTreeMap<String, (ReplicaId, Member, bool)>) {
-        let mut members: BTreeMap<ReplicaId, Member> =
-            answers.values().map(|(id, member, _)| (*id, member.clone())).collect();
-        members.insert(self.member.replica.spec().replica, self.member.me.clone());
-        if let Err(error) = self.member.replica.initialize(members).await {
+        if let Err(error) = self.member.replica.initialize(self.first_members(answers)).await {
             tracing::warn!(group = %self.member.replica.spec().group, %error, "group creation failed; trying again");
         }
     }

@@ -109,6 +109,13 @@ impl DescribedTypes {
         stored
     }
 
+    /// Returns the description of the state in one version.
+    pub(crate) fn state_in(&self, version: u32) -> Record {
+        let mut state = self.record.clone();
+        state.retain(|_, at, part| at == version && part == STATE);
+        state
+    }
+
     fn needs(&self, usage: Usage, part: &str) -> bool {
         match usage {
             _ if self.content_moves && (part == STATE || part == REPLY) => true,

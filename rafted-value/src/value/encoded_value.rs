@@ -6,6 +6,8 @@ use crate::value::{UpgradeError, Value};
 /// A value is encoded as a list of chunks, called pieces. `EncodedValue::bytes` counts this many bytes of overhead for
 /// each piece.
 const PIECE_BYTES: usize = 8;
+/// The version that marks a reference.
+const REFERENCE: u32 = u32::MAX;
 
 crate::messages! {
     /// A value, encoded as for a snapshot: see [`Value::write_pieces`].
@@ -33,8 +35,22 @@ impl EncodedValue {
             value.write_pieces(&mut PieceWriter::to_list(&mut pieces))?;
         }
         let encoded = Self { version, pieces };
-        encoded.read(|version, pieces| V::read_pieces(version, &mut PieceReader::new(pieces)))?;
+        encoded.clone().read(|version, pieces| V::read_pieces(version, &mut PieceReader::new(pieces)))?;
         Ok(encoded)
+    }
+
+    pub(crate) fn of_pieces(version: u32, pieces: Vec<Vec<u8>>) -> Self {
+        Self { version, pieces }
+    }
+
+    /// Returns a stand-in for a value that is stored elsewhere. The caller defines the meaning of `location`.
+    pub fn reference(location: Vec<u8>) -> Self {
+        Self::of_pieces(REFERENCE, vec![location])
+    }
+
+    /// Returns the location, if this is a [reference](Self::reference).
+    pub fn as_reference(&self) -> Option<&[u8]> {
+        self.pieces.first().filter(|_| self.version == REFERENCE).map(Vec::as_slice)
     }
 
     /// The encoded size in bytes, including 8 bytes of overhead per piece.
@@ -48,10 +64,10 @@ impl EncodedValue {
 
     /// Decodes the value with `read`, which calls the user's code. Fails if `read` leaves pieces unread.
     pub(crate) fn read<T>(
-        &self,
+        self,
         read: impl FnOnce(u32, &mut dyn PieceSource) -> Result<T, UpgradeError>,
     ) -> Result<T, UpgradeError> {
-        let mut pieces = self.pieces.clone().into_iter();
+        let mut pieces = self.pieces.into_iter();
         let value = read(self.version, &mut pieces)?;
         match pieces.len() {
             0 => Ok(value),

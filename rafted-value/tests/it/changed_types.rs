@@ -340,3 +340,38 @@ async fn a_start_is_refused_exactly_while_the_data_has_other_types() {
     };
     run(&site, read).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_export_is_converted_by_a_marked_type_and_refused_by_others() {
+    let site = Site::memory();
+    let (store, endpoint) = (site.store("n1").await, site.endpoint("n1").await);
+    let old = Replica::<first::Numbers>::builder("old").member("n1", endpoint.local_address());
+    let old = old.start(&store, &endpoint).await.unwrap();
+    old.command(first::Command::Take(50)).await.unwrap();
+    let [mut file, mut before_use, mut after_use] = [const { Vec::<u8>::new() }; 3];
+    old.export(&mut file).await.unwrap();
+
+    let new = Replica::<marked::Numbers>::builder("new").member("n1", endpoint.local_address());
+    let new = new.import(&file[..], &store, &endpoint).await.unwrap();
+    new.export(&mut before_use).await.unwrap();
+    let void = async || new.command(marked::Command::Void("x".into())).await.ok();
+    assert_eq!(WAIT.until("version 2 begins", void).await, marked::Numbers { last: 50, voided: 1 });
+    new.export(&mut after_use).await.unwrap();
+
+    let table = [
+        (&before_use, ValueFactory::of::<first::Numbers>(None), "accepted"),
+        (&after_use, ValueFactory::of::<retired::Numbers>(None), "accepted"),
+        (&after_use, ValueFactory::of::<first::Numbers>(None), "use the newer program"),
+        (&file, ValueFactory::of::<unmarked::Numbers>(None), "#[since(2)]"),
+        (&file, ValueFactory::of::<retired::Numbers>(None), "version 1"),
+        (&file, ValueFactory::of::<Total>(None), "with its own type"),
+    ];
+    for (bytes, program, expected) in table {
+        let read = rafted_value::ExportedValue::read(&mut bytes.as_slice(), program).await;
+        let outcome = read.map_or_else(|error| error.to_string(), |_| "accepted".into());
+        assert!(outcome.contains(expected), "{expected}: {outcome}");
+    }
+    old.shutdown().await;
+    new.shutdown().await;
+    endpoint.shutdown().await;
+}

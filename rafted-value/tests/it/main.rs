@@ -8,6 +8,7 @@ mod clocks;
 mod cluster;
 mod containment;
 mod exactly_once;
+mod exports;
 mod failures;
 mod group;
 mod hooks;
