@@ -37,6 +37,7 @@
 //! Each data directory has a random number, its *directory number* (`node_id`). A node that restarts with an empty
 //! directory keeps its name, but gets a new directory number. The cluster treats it as a different node.
 
+pub(crate) mod imports;
 mod groups;
 mod nodes;
 pub(crate) mod min_replicas;
@@ -239,6 +240,8 @@ messages! {
         Recover { group: String, recovery: Recovery, absent: Vec<(String, u64)> },
         /// Records that a node has deleted its replicas of these removed groups. Idempotent.
         CleanedUp { node: String, groups: Vec<(String, u64)> },
+        /// Removes a group that still waits for its imported value. Only from `IMPORT_FORMS` on.
+        CancelImport { group: String, incarnation: u64 },
     }
 
     /// The registration of a node.
@@ -433,6 +436,7 @@ impl Value for Cluster {
             Command::SetReplicas { group, replicas } => self.set_replicas(index, &group, replicas),
             Command::Recover { group, recovery, absent } => self.recover(index, &group, recovery, &absent),
             Command::CleanedUp { node, groups } => self.cleaned_up(index, &node, &groups),
+            Command::CancelImport { group, incarnation } => self.cancel_import(index, &group, incarnation),
         };
         match result {
             Ok(()) => Reply::Done { index: self.changed_at },
@@ -498,16 +502,6 @@ impl Cluster {
 
     pub(crate) fn groups(&self) -> impl Iterator<Item = (&String, &GroupRecord)> {
         self.groups.iter().map(|(name, group)| (name, group.as_ref()))
-    }
-
-    /// Returns the groups that have never reported a leader. The groups that have waited longest come first, because
-    /// callers handle them in this order. If they were sorted by name, new groups could starve an old one.
-    pub(crate) fn new_groups(&self) -> Vec<(&String, &GroupRecord)> {
-        let is_new =
-            |group: &GroupRecord| matches!(group.phase, GroupPhase::Forming { .. } | GroupPhase::Founded { .. });
-        let mut groups: Vec<_> = self.groups().filter(|(_, group)| is_new(group)).collect();
-        groups.sort_by_key(|(_, group)| group.incarnation);
-        groups
     }
 
     /// Returns the groups that have changed since this log index.

@@ -192,8 +192,8 @@ pub enum GroupError {
     },
     /// The initial value is too large.
     #[error(
-        "the value takes {bytes} bytes, but an initial value may take at most {max_bytes}; add the group with a part \
-         of the value, and send the rest in commands"
+        "the value takes {bytes} bytes, but an initial value may take at most {max_bytes}; export a group with \
+         this value, and call `import_group`, or send a part of the value in commands"
     )]
     ValueTooLarge {
         /// The encoded size of the value.
@@ -256,6 +256,37 @@ pub enum GroupError {
     /// An internal error occurred in the cluster group.
     #[error("the cluster group failed: {0}")]
     Failed(String),
+}
+
+/// Why a group was not imported.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImportError {
+    /// The file was refused. Nothing has changed.
+    #[error("the file was not imported, because {0}")]
+    File(#[from] rafted_value::error::FileError),
+    /// The cluster has refused the group, or the outcome is unknown.
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    /// The cluster can still be rolled back to a program that cannot import a value of this size. Nothing has changed.
+    #[error(
+        "the value takes {bytes} bytes, but may take at most {max_bytes} until the upgrade is released; upgrade all \
+         nodes and call `release_upgrade`, or import into a new cluster"
+    )]
+    UpgradePending {
+        /// The encoded size of the value.
+        bytes: usize,
+        /// The maximum size in bytes.
+        max_bytes: usize,
+    },
+    /// The cluster has removed the unfinished group. You can repeat the import.
+    #[error("the import of {name} was cancelled, and can be repeated: {reason}")]
+    Cancelled {
+        /// The name that was given.
+        name: String,
+        /// The cause.
+        reason: String,
+    },
 }
 
 /// Why a node was not drained, activated or removed.

@@ -3,6 +3,7 @@
 //! The methods delegate to the crate's other modules. `lifecycle` starts and stops their background tasks.
 
 mod leaving;
+mod import;
 mod membership;
 pub(crate) mod purging;
 mod group_config;
@@ -268,8 +269,7 @@ impl Fleet {
         self.add(name, self.type_name::<V>()?, replicas, None).await
     }
 
-    /// Adds a group that starts with this value instead of `V::default()`, for instance to restore a removed group. To
-    /// keep the value of a group that you remove, read it with a query first.
+    /// Adds a group that starts with this value instead of `V::default()`. See also [`Fleet::import_group`].
     ///
     /// The group serves no request before it has the value. So it never starts empty, even if a node crashes or this
     /// call fails with an unknown outcome. When this returns without an error, a majority of the replicas has stored

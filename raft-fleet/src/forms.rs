@@ -17,6 +17,9 @@ pub(crate) const PURGE_FORMS: u32 = 4;
 /// A program that reads these forms understands the request `AskVerified`.
 pub(crate) const VERIFY_FORMS: u32 = 5;
 
+/// From these forms on, an initial value may refer to an import, and nodes send `AskImport` and `CancelImport`.
+pub(crate) const IMPORT_FORMS: u32 = 5;
+
 // These versions are the same under all forms.
 pub(crate) const NODE_STATE_FILE: u8 = 2;
 pub(crate) const RECOVERY_TEXT: u8 = 1;

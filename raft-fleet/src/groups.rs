@@ -7,6 +7,7 @@
 
 pub(crate) mod reconciler;
 pub(crate) mod creation;
+pub(crate) mod imports;
 pub(crate) mod damage;
 pub(crate) mod replica_gc;
 pub(crate) mod membership_plan;

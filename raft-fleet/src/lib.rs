@@ -17,6 +17,7 @@ mod supervise;
 mod recovery;
 mod node_context;
 mod purge_state;
+mod import_state;
 mod disk_faults;
 mod routing;
 mod leave_work;
@@ -36,7 +37,9 @@ mod forms;
 
 pub use crate::cluster::placement::place;
 pub use crate::config::{ConfigError, FleetConfig, FleetConfigBuilder};
-pub use crate::error::{AttributeError, ClientError, FleetError, GroupError, NodeError, NodeFailure, UpgradeRefused};
+pub use crate::error::{
+    AttributeError, ClientError, FleetError, GroupError, ImportError, NodeError, NodeFailure, UpgradeRefused,
+};
 pub use crate::event::FleetEvent;
 pub use crate::fleet::builder::FleetBuilder;
 pub use crate::fleet::client::{Client, ClientBuilder};

@@ -346,6 +346,27 @@ messages! {
         Unsupported,
     }
 
+    /// A request to the node that runs the import `id`. Only from `IMPORT_FORMS` on.
+    pub(crate) struct AskImport {
+        pub(crate) id: u64,
+        pub(crate) step: ImportStep,
+    }
+
+    pub(crate) enum ImportStep {
+        /// Asks whether the import still runs.
+        Check,
+        Block { incarnation: u64, number: u64 },
+        /// Ends the import for this reason.
+        Fail(String),
+    }
+
+    pub(crate) enum ImportAnswer {
+        Running,
+        /// The body of a block; `None` after the last one.
+        Block(Option<Vec<u8>>),
+        Ended,
+    }
+
     /// The sender gets no answer from `node`, and asks whether the receiver has the same problem.
     pub(crate) struct IsSilent {
         pub(crate) node: String,
@@ -404,4 +425,5 @@ message_types! {
     24 AskPurge => PurgeProgress,
     27 AskVerified => Verified,
     30 PollState => PollStateReply,
+    40 AskImport => ImportAnswer,
 }

@@ -21,6 +21,7 @@ use crate::discovery::seeds::Seeds;
 use crate::disk_faults::DiskFaults;
 use crate::error::NodeFailure;
 use crate::event::FleetEvent;
+use crate::import_state::Imports;
 use crate::leave_work::LeaveWork;
 use crate::messages::{BootstrapPlan, FLEET_MAILBOX, NodeStart};
 use crate::node_state_file::{NodeStateFile, Refused};
@@ -213,6 +214,7 @@ pub(crate) struct Node {
     pub(crate) peers: Arc<Peers>,
     pub(crate) disk_faults: DiskFaults,
     pub(crate) purges: Purges,
+    pub(crate) imports: Imports,
     pub(crate) view: Arc<View>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) leaderless: Leaderless,

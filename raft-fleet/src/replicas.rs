@@ -323,7 +323,7 @@ impl Replicas {
         Ok(hosted)
     }
 
-    fn factory(&self, type_name: &str) -> Result<&ValueFactory, ReplicaError> {
+    pub(crate) fn factory(&self, type_name: &str) -> Result<&ValueFactory, ReplicaError> {
         let unknown = || {
             let what = format!("this program does not know the type {type_name}");
             failed(format!("{what}: start this node with a program that registers it"))

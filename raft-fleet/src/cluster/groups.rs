@@ -212,6 +212,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the groups that have never reported a leader. The groups that have waited longest come first, because
+    /// callers handle them in this order. If they were sorted by name, new groups could starve an old one.
+    pub(crate) fn new_groups(&self) -> Vec<(&String, &GroupRecord)> {
+        let is_new =
+            |group: &GroupRecord| matches!(group.phase, GroupPhase::Forming { .. } | GroupPhase::Founded { .. });
+        let mut groups: Vec<_> = self.groups().filter(|(_, group)| is_new(group)).collect();
+        groups.sort_by_key(|(_, group)| group.incarnation);
+        groups
+    }
+
     pub(super) fn initial_value(&self, name: &str, incarnation: u64) -> Option<&InitialValue> {
         self.group(name).filter(|group| group.incarnation == incarnation)?;
         self.initial_values.get(name).map(Arc::as_ref)

@@ -505,6 +505,7 @@ impl FleetBuilder {
             leaderless: Leaderless::default(),
             disk_faults: DiskFaults::default(),
             purges: Purges::default(),
+            imports: Default::default(),
             preferred_leaders: PreferredLeaders::default(),
             replicas,
             waking,

@@ -6,10 +6,12 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use rafted_value::error::ExportError;
 use rafted_value::{
     CommandError, CommandId, Context, GroupClient, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role,
     Value, awaited, reply_of, send_query, send_readable,
 };
+use tokio::io::AsyncWrite;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -34,6 +36,16 @@ impl<V: Value> Group<V> {
     /// The group's name.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Writes the value to `out`, and returns the number of bytes. [`import_group`](crate::Fleet::import_group)
+    /// restores it.
+    ///
+    /// The export has the value of one moment, with every command that was acknowledged before this call. Commands
+    /// wait only while the leader clones the value. `out` is flushed; if it is a file, sync it afterwards.
+    pub async fn export(&self, mut out: impl AsyncWrite + Unpin + Send) -> Result<u64, ExportError> {
+        self.access.find(&self.name, rafted_value::deadline_in(self.access.request_timeout)).await?;
+        self.client.export(&self.name, &mut out).await
     }
 
     /// Sends a command to the group's leader, which runs it once. The reply comes when the command is durable on a

@@ -15,6 +15,7 @@ use crate::failover::leader_failover::fail_over_silent_nodes;
 use crate::failover::leaderless_monitor::report_leaderless_groups;
 use crate::groups::creation::{found_groups, initialize_groups};
 use crate::groups::damage::{report_damage, settle_copies};
+use crate::groups::imports::cancel_interrupted_imports;
 use crate::groups::reconciler::reconcile;
 use crate::groups::replica_gc::clean_up;
 use crate::groups::timing::apply_timings;
@@ -40,6 +41,7 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "reconciler", node, reconcile);
     supervise(tasks, &name, "founding", node, found_groups);
     supervise(tasks, &name, "initializing", node, initialize_groups);
+    supervise(tasks, &name, "imports", node, cancel_interrupted_imports);
     supervise(tasks, &name, "recovering", node, run_recoveries);
     supervise(tasks, &name, "cleanup", node, clean_up);
     supervise(tasks, &name, "monitor", node, monitor);

@@ -29,11 +29,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use rafted_value::{InitializeError, Member, ReplicaId};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use self::retries::Retries;
+use crate::cluster::imports::ImportSource;
 use crate::cluster::{self, Answer, Cluster, Command, FirstMember, GroupPhase, GroupRecord, Query, Refusal, Reply};
+use crate::groups::imports::found_with_import;
 use crate::messages::{CreateReplica, Created};
 use crate::node_context::{Node, leadership};
 
@@ -235,8 +237,13 @@ async fn create_all(
 pub(crate) async fn initialize_groups(node: Arc<Node>) {
     let mut view = node.view.subscribe();
     let mut founded_since: BTreeMap<(String, u64), Instant> = BTreeMap::new();
+    // Each group with an initial value gets a task, because a large import would delay all other groups. There are at
+    // most `MAX_INITIAL_VALUES` such groups.
+    let (mut tasks, mut busy) = (JoinSet::<()>::new(), BTreeMap::<u64, AbortHandle>::new());
     loop {
         node.running().await;
+        while tasks.try_join_next().is_some() {}
+        busy.retain(|_, task| !task.is_finished());
         let cluster = view.borrow_and_update().clone();
         let mut seen = BTreeMap::new();
         let mut initializing = Vec::new();
@@ -248,7 +255,15 @@ pub(crate) async fn initialize_groups(node: Arc<Node>) {
             let is_late = since.elapsed() > INITIALIZER_TIMEOUT;
             let first = initializer(&cluster, founders, &group.type_name, is_late);
             if first.is_some_and(|first| node.is_here(&first.node) && first.node_id == node.start.node_id) {
-                initializing.push(initialize(&node, name, group, founders));
+                if !group.has_initial_value {
+                    initializing.push(initialize(&node, name, group, founders));
+                } else {
+                    busy.entry(group.incarnation).or_insert_with(|| {
+                        let (node, name, group, founders) =
+                            (node.clone(), name.clone(), group.clone(), founders.clone());
+                        tasks.spawn(async move { initialize(&node, &name, &group, &founders).await })
+                    });
+                }
             }
         }
         founded_since = seen;
@@ -315,6 +330,9 @@ async fn initialize_with_value(
     let request = Query::InitialValue { group: name.to_owned(), incarnation: group.incarnation };
     match node.access.cluster_query(request, COMMAND_TIMEOUT).await {
         Ok(Answer::InitialValue(Some(value))) => {
+            if let Some(source) = ImportSource::of(&value.value) {
+                return found_with_import(node, group, (id, members), (source, value.log_time_ms)).await;
+            }
             let founded = node.replicas.found(id, &group.type_name, members, value).await;
             founded.map_err(|error| error.to_string())
         }

@@ -13,7 +13,7 @@ use crate::cluster::{CLUSTER_GROUP, NodePhase};
 use crate::groups::replica_gc;
 use crate::hibernation::{follow_to_sleep, lost_leader, not_leading};
 use crate::messages::{
-    AskBootstrapStatus, AskHeld, AskMembers, AskPurge, AskReports, AskStopped, AskVerified, BootstrapPlan,
+    AskBootstrapStatus, AskHeld, AskImport, AskMembers, AskPurge, AskReports, AskStopped, AskVerified, BootstrapPlan,
     BootstrapStatusReply, CreateReplica, Created, DiskReport, Follow, GivePromise, GroupMembers, Held, IsSilent,
     KnownStart, LastStart, LeaderCheck, LeaderCheckReply, Leading, Lost, Membership, Namesake, NodeStart, PromiseTaken,
     Released, Silence, Sleep, Slept, Stray,
@@ -79,6 +79,7 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
         AskPurge::TYPE => on_sync(incoming, |request: AskPurge| purge::progress(&node, request.id)),
         AskVerified::TYPE => on_sync(incoming, |request| verification::answer(&node, request)),
         AskHeld::TYPE => on_sync(incoming, |request: AskHeld| held(&node, request.replicas)),
+        AskImport::TYPE => serve_import(&node, incoming).await,
         AskReports::TYPE => on(incoming, |request: AskReports| own_reports(&node, request.groups)).await,
         AskMembers::TYPE => on_sync(incoming, |request: AskMembers| led_members(&node, &request.after)),
         AskStopped::TYPE => on_sync(incoming, |request: AskStopped| stopped_replicas(&node, &request.after)),
@@ -130,6 +131,13 @@ async fn on<R: Request, F: Future<Output = R::Reply>>(
 ) -> Result<(), String> {
     let request = incoming.decode::<R>().map_err(|error| error.to_string())?;
     drop(incoming.reply(&answer(request).await));
+    Ok(())
+}
+
+/// Waits for room before it replies, because the blocks of several imports can fill the connection's queue.
+async fn serve_import(node: &Node, incoming: Incoming) -> Result<(), String> {
+    let answer = node.imports.answer(incoming.decode::<AskImport>().map_err(|error| error.to_string())?);
+    drop(incoming.reply_waiting(&answer).await);
     Ok(())
 }
 

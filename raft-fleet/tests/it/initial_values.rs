@@ -52,7 +52,7 @@ async fn start_all(world: &World, count: usize) -> Vec<Fleet> {
     fleets
 }
 
-async fn write(fleet: &Fleet, group: &str, note: &str) -> u64 {
+pub async fn write(fleet: &Fleet, group: &str, note: &str) -> u64 {
     fleet.group::<Notes>(group).command(NotesCommand::Write(note.into())).timeout(DEADLINE).await.unwrap()
 }
 

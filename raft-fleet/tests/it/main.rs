@@ -15,6 +15,7 @@ mod damage;
 mod draining;
 mod events;
 mod example;
+mod exports;
 mod failover;
 mod failure_detection;
 mod failures;
