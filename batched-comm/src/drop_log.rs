@@ -10,6 +10,8 @@ use crate::stats::DropReason;
 
 /// The minimum time between two log lines about the same problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two checks for lines that have become due.
+pub(crate) const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// Whenever a node starts or stops, a few messages miss their mailbox or connection. Up to this many per line are
 /// logged as information, and more as a warning.
 const MAX_ROUTINE_DROPS: u64 = 100;

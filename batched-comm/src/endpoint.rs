@@ -165,6 +165,7 @@ impl Endpoint {
         let connector = Connector::new((quic, network.clone()), socket, client, own, config.hello_timeout());
         let shared = Arc::new(Shared::new(name, local_address, connector, config, (handle, network), rng));
         shared.spawn(accept::run(shared.clone()));
+        shared.spawn(shared.clone().flush_drop_logs());
         Ok(Endpoint { handle: Arc::new(Handle { shared }) })
     }
 

@@ -62,7 +62,7 @@ impl Mailbox {
 
     /// Waits until a message is available, and then appends up to `limit` queued messages to `buffer`. Messages that
     /// arrive while `buffer` is being filled may stay in the queue. However large `limit` is, this method appends at
-    /// most twice as many messages as the mailbox can hold.
+    /// most twice as many messages as the mailbox can hold, including the windows of its streams.
     ///
     /// Returns the number of appended messages. That number is zero if `limit` is zero. It is also zero once the
     /// endpoint is shut down and the mailbox is empty. This method is cancel safe: no message is lost if the future is

@@ -305,6 +305,10 @@ impl Peer {
         self.removed.load(Ordering::SeqCst)
     }
 
+    pub(crate) fn flush_drop_log(&self, now: Instant) {
+        self.outbox.drop_log.flush(now);
+    }
+
     /// Counts and logs dropped messages. `mailbox` is empty if it is not known.
     pub(crate) fn dropped(&self, reason: DropReason, mailbox: &str, messages: u64) {
         self.stats.dropped(reason, messages);

@@ -11,13 +11,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::runtime;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::batch_settings::BatchSettings;
 use crate::bulk::BulkRegistry;
 use crate::config::EndpointConfig;
 use crate::content::{Content, labelled_body};
-use crate::drop_log::DropLog;
+use crate::drop_log::{DropLog, FLUSH_INTERVAL};
 use crate::error::{BulkError, CallError, SendError};
 use crate::flow::sending::Outflows;
 use crate::format::Label;
@@ -325,7 +325,18 @@ impl Shared {
         });
         if let Err(error) = sent {
             self.dropped_casts.add(DropReason::of(&error), 1);
-            self.drop_log.add(DropReason::of(&error), to.mailbox.as_str(), 1);
+            // Log the whole address, because its node may be an unknown one.
+            self.drop_log.add(DropReason::of(&error), &to.to_string(), 1);
+        }
+    }
+
+    /// Logs the end of each burst of drops, whether or not its peer is connected. Runs until it is cancelled.
+    pub(super) async fn flush_drop_logs(self: Arc<Self>) {
+        loop {
+            sleep(FLUSH_INTERVAL).await;
+            let now = Instant::now().into_std();
+            self.drop_log.flush(now);
+            self.all_peers().iter().for_each(|peer| peer.flush_drop_log(now));
         }
     }
 

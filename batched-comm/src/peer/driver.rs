@@ -417,7 +417,6 @@ impl Driver {
     /// queue gets priority. If that sender's future is no longer polled, the other senders would wait forever. So this
     /// method takes the priority away from such a sender.
     fn maintain_queues(&self) {
-        self.peer.outbox.drop_log.flush(clock::now());
         let backlog = self.peer.outbox.maintain();
         self.peer.stats.set_gauges(backlog, self.peer.calls.lock().pending());
     }

@@ -46,6 +46,8 @@ async fn expect_one_warning(part: &str) {
 #[tokio::test(start_paused = true)]
 async fn drops_are_logged_rarely_and_completely() {
     tracing::subscriber::set_global_default(Collector).unwrap();
+    // Another test may have cached the lack of a subscriber while this one was being installed.
+    tracing::callsite::rebuild_interest_cache();
     let (_net, a, b) = simulated_pair().await;
     let _full = b.mailbox("full", 1).unwrap();
     // A single message for a missing mailbox causes no warning.
@@ -62,4 +64,13 @@ async fn drops_are_logged_rarely_and_completely() {
     let call = || a.call_bytes(&to, 1, b"", DEADLINE);
     assert_eq!(tokio::join!(serving, call(), call()).0, [true, false]);
     expect_one_warning("reply_waiting").await;
+
+    // A burst is also logged completely if its destination is a node that stays down, or an unknown one.
+    b.shutdown().await;
+    eventually("the end of the connection", || !is_up(&a, &b)).await;
+    (0..300).for_each(|number| a.cast(&to, &note(number)));
+    expect_one_warning("peer=b mailbox=\"files\" dropped=299 ").await;
+    a.remove_peer(b.name());
+    (0..200).for_each(|number| a.cast(&to, &note(number)));
+    expect_one_warning(&format!("mailbox=\"{to}\" dropped=199 ")).await;
 }
