@@ -264,14 +264,15 @@ impl UntypedReplica {
     /// Compares a request's *incarnation* with this replica's. The incarnation is a number that is incremented whenever
     /// an operator recovers the group after it has lost its majority. The check applies only in standalone groups, and
     /// only to the requests `Hello`, `IsMember` and `Restarted`. A `Hello` with `ANY_INCARNATION` always matches.
-    /// It also applies to a command or query with a lower incarnation, so that a client learns the current one.
+    /// It also applies to a client's request with a lower incarnation, so that the client learns the current one.
     ///
     /// If the request's incarnation is lower, returns `Answer::Ended`, which tells the sender that the group was
     /// recovered without it. If the request's incarnation is higher and this replica has no data, this replica adopts
     /// that incarnation. It then waits to be added as a member.
     pub(super) async fn check_incarnation(&self, request: &mut Request) -> Option<Answer> {
         let spec = self.spec();
-        let is_call = matches!(request.body, RequestBody::Command(_)) || request.body.query_mut().is_some();
+        let is_call = matches!(request.body, RequestBody::Command(_) | RequestBody::Export { .. })
+            || request.body.query_mut().is_some();
         let envelope = &mut request.envelope;
         let is_outdated_call = is_call && envelope.incarnation < self.sender().incarnation();
         let asks = is_outdated_call

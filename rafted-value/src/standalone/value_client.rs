@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::Endpoint;
+use tokio::io::AsyncWrite;
 
 use super::caller::{Caller, Remote};
 use super::remote_route::RemoteRoute;
 use super::watch::Watch;
 use super::{CommandRequest, DEFAULT_TIMEOUT, QueryRequest};
 use crate::clock::SystemClock;
-use crate::error::StartError;
+use crate::error::{ExportError, StartError};
 use crate::sessions::client_session::ClientSession;
 use crate::value::Value;
 
@@ -64,6 +65,11 @@ impl<V: Value> ValueClient<V> {
     /// Follows the answer to a query.
     pub fn watch(&self, query: V::Query) -> Watch<V> {
         Watch::new(self.caller.clone(), query)
+    }
+
+    /// Writes the value to `out`, and returns the number of bytes, like [`Replica::export`](crate::Replica::export).
+    pub async fn export(&self, mut out: impl AsyncWrite + Unpin + Send) -> Result<u64, ExportError> {
+        self.caller.client()?.export(self.caller.group(), &mut out).await
     }
 }
 

@@ -83,6 +83,10 @@ async fn a_command_with_a_key_runs_once_for_all_callers() {
     assert!(add("", now + hour).await.unwrap_err().to_string().contains("key is empty"));
     assert_eq!(client.query(Query::All).await.unwrap(), [7, 8, 7]);
     assert_eq!(client.query_with_staleness(Query::All, Duration::ZERO).await.unwrap(), [7, 8, 7]);
+    let (mut of_client, mut of_member) = (Vec::<u8>::new(), Vec::<u8>::new());
+    client.export(&mut of_client).await.unwrap();
+    site.replica("n3").export(&mut of_member).await.unwrap();
+    assert_eq!(of_client, of_member);
     let nobody = Vec::<(&str, std::net::SocketAddr)>::new();
     assert!(ValueClient::<Journal>::new(&endpoint, "journal", nobody).is_err());
     site.shutdown().await;

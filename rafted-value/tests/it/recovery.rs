@@ -81,6 +81,9 @@ async fn loses_its_majority(count: usize, survivors: &[&str]) {
     // A client must learn that the group was recovered.
     let (client, endpoint) = site.client(survivors).await;
     client.command(crate::cluster::Command::Add(20)).timeout(TIMEOUT).await.unwrap();
+    let members = [(newest, site.node(newest).address())];
+    let exporter = rafted_value::ValueClient::<crate::cluster::Journal>::new(&endpoint, "journal", members).unwrap();
+    exporter.export(tokio::io::sink()).await.unwrap();
     endpoint.shutdown().await;
     let mut kept: Vec<_> = survivors.to_vec();
     kept.sort_unstable();
