@@ -131,6 +131,8 @@ struct RunningReplica {
     limits: Limits,
     queries: Queries,
     exports: exports::Exports,
+    /// Held while an idempotency key is checked against the group's limit.
+    key_check: tokio::sync::Mutex<()>,
     peers: Peers,
     /// Set after the first warning about entries that this program cannot read, so that the warning is logged once.
     warned_unreadable: AtomicBool,

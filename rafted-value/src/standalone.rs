@@ -468,7 +468,8 @@ impl<V: Value> CommandRequest<V> {
     /// Until `expires`, a retry gets the first reply. Afterwards, the command no longer runs, and fails with
     /// [`Expired`](crate::error::UnknownOutcome::Expired): query the value then. `expires` is rounded down to seconds,
     /// and compared with the group's [log time](crate::LogTime). It may be at most 2 h ahead. A group remembers about
-    /// 500,000 keys, and then refuses all commands until some expire. So choose a short time if you send many.
+    /// 450,000 keys, and then refuses new ones with `Overloaded` until some expire. So choose a short time if you send
+    /// many.
     ///
     /// Give each command its own key, which must not be empty. The group compares only keys: another command with a
     /// used key does not run, and gets the first command's reply. `NotHappened` describes only this call, so an

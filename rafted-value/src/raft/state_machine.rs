@@ -18,6 +18,7 @@
 mod scrubbing;
 mod answering;
 mod applying;
+mod key_limit;
 mod tidying;
 mod effective_config;
 mod builder;
@@ -119,6 +120,7 @@ pub(crate) struct Shared {
     commands_per_entry: AtomicU64,
     /// See [`Shared::origin`].
     origin: AtomicU64,
+    key_limit: key_limit::KeyLimit,
 }
 
 impl Shared {
@@ -160,6 +162,7 @@ impl Shared {
             last_result_at: Mutex::default(),
             commands_per_entry: AtomicU64::new(1),
             origin: AtomicU64::new(scrubbing::next_origin()),
+            key_limit: key_limit::KeyLimit::new(),
         })
     }
 
@@ -357,6 +360,7 @@ impl Shared {
     pub(crate) fn restore(&self, next: Content, bytes: u64) {
         let (applied, log_time) = (next.meta.last_log_id.map_or(0, |id| id.index + 1), next.log_time);
         self.remember_version(&next);
+        self.key_limit.update(&next);
         self.needs_log.store(false, Ordering::Release);
         self.outgrew_older_form.store(false, Ordering::Release);
         self.note_membership(&next.meta.last_membership);

@@ -68,6 +68,9 @@ impl UntypedReplica {
         } else {
             Box::pin(self.check_unusual(&command, max_bytes)).await?;
         }
+        if command_envelope::has_key(&command) && self.inner.shared.is_key_limit_reached() && self.leads() {
+            Box::pin(self.check_key(&command, timeout)).await?;
+        }
         let replied = self.queue(command, max_queued)?;
         match tokio::time::timeout(timeout, replied).await {
             Ok(Ok(outcome)) => self.reply_in(version, outcome?),
@@ -107,6 +110,22 @@ impl UntypedReplica {
         let stopped = |_| refused(NotHappened::stopped(group, "the replica was stopped"));
         self.inner.proposals.send(proposal).map_err(stopped)?;
         Ok(replied)
+    }
+
+    /// Refuses a new idempotency key if the group has no room for it.
+    async fn check_key(&self, command: &Bytes, timeout: Duration) -> Result<(), ProposeError> {
+        let Some(id) = decode(command)?.id else { return Ok(()) };
+        let (group, shared) = (&self.inner.spec.group, self.inner.shared.clone());
+        let check = async {
+            // A burst must not occupy all threads while a slow command holds the state.
+            let _turn = self.inner.key_check.lock().await;
+            self.inner.store.threads().run(move || shared.admit_key(&id)).await
+        };
+        match tokio::time::timeout(timeout, check).await {
+            Ok(Ok(admitted)) => admitted.map_err(refused),
+            Ok(Err(error)) => Err(refused(NotHappened::stopped(group, error))),
+            Err(_) => Err(unknown(UnknownOutcome::Timeout(timeout))),
+        }
     }
 
     /// Checks a command that has this program's version. A command's *version* identifies its encoding.

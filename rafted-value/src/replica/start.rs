@@ -129,6 +129,7 @@ impl UntypedReplica {
             limits,
             queries,
             exports: Default::default(),
+            key_check: Default::default(),
             peers,
             warned_unreadable: AtomicBool::new(false),
             participation: Participation::new(rejoin_state),

@@ -35,6 +35,9 @@ const TO_GROUP: u8 = 1;
 const TO_AT: usize = 2;
 const SCHEMA_AT: std::ops::Range<usize> = 4..8;
 const STAMP_AT: std::ops::Range<usize> = 8..16;
+const SERIAL_AT: std::ops::Range<usize> = 32..40;
+/// The serial of every command with an idempotency key. No client's session reaches it.
+pub(crate) const KEY_SERIAL: u64 = 1 << 62;
 /// The content of the field `schema` in a packed command.
 const PACKED: u32 = u32::MAX - 1;
 const PACKED_SCHEMA_AT: std::ops::Range<usize> = HEADER_BYTES..HEADER_BYTES + 4;
@@ -179,6 +182,11 @@ pub(crate) fn stamped(encoded: Bytes, now: LogTime) -> Bytes {
 /// Sets the stamp of an encoded command, which must have a complete header.
 pub(crate) fn set_stamp(encoded: &mut [u8], now: LogTime) {
     encoded[STAMP_AT].copy_from_slice(&now.as_millis().to_le_bytes());
+}
+
+/// Whether an encoded command has an idempotency key.
+pub(crate) fn has_key(encoded: &[u8]) -> bool {
+    encoded.get(SERIAL_AT).is_some_and(|serial| serial == KEY_SERIAL.to_le_bytes())
 }
 
 /// Returns the version of the payload's format, or `None` if the command is for the group itself.

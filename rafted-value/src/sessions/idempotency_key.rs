@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ring::digest::{SHA256, digest};
 
 use crate::error::NotHappened;
-use crate::sessions::command_envelope::{CommandId, SessionId};
+use crate::sessions::command_envelope::{CommandId, KEY_SERIAL, SessionId};
 use crate::value::LogTime;
 
 impl CommandId {
@@ -25,7 +25,7 @@ impl CommandId {
         // Callers often save a time without its fraction of a second.
         let seconds = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let not_after = LogTime::default() + Duration::from_secs(seconds);
-        Ok(Self { session, serial: 1, low_water: 0, not_after, attempt: 0 })
+        Ok(Self { session, serial: KEY_SERIAL, low_water: 0, not_after, attempt: 0 })
     }
 }
 
@@ -39,7 +39,7 @@ mod tests {
     #[test]
     fn a_key_has_this_id_and_never_runs_twice_across_a_snapshot() {
         let id = CommandId::of_key("abc", UNIX_EPOCH + Duration::from_millis(9_500)).unwrap();
-        assert_eq!((id.session.0, id.serial), (0xba78_16bf_8f01_cfea_4141_40de_5dae_2223, 1));
+        assert_eq!((id.session.0, id.serial), (0xba78_16bf_8f01_cfea_4141_40de_5dae_2223, 1 << 62));
         let (mut sessions, mut restored, reply) = (Sessions::default(), Sessions::default(), Bytes::from("reply"));
         assert_eq!(sessions.check(&id, LogTime::from_millis(1)), SessionDecision::Run);
         sessions.record(&id, 0, reply.clone(), true);

@@ -56,6 +56,9 @@ pub(crate) use self::transfer::{Moved, read as read_moved};
 /// The maximum combined number of records and sessions in one group. At this number, the table takes about 200 MiB. New
 /// commands are then refused.
 pub(crate) const MAX_REMEMBERED: usize = 1 << 20;
+/// At this number of records and sessions, a leader refuses new idempotency keys. The rest of the table is for commands
+/// without a key, and for those that are already queued. Unit tests use a number that they can reach quickly.
+pub(crate) const MAX_REMEMBERED_FOR_KEYS: usize = if cfg!(test) { 8 } else { 900_000 };
 /// The maximum total size of the replies that one group stores. Once this size is reached, the group records only that
 /// a command ran, without its reply.
 pub(crate) const MAX_KEPT_REPLY_BYTES: usize = 64 << 20;
@@ -166,6 +169,12 @@ impl Sessions {
     /// Whether the table has recorded an outcome for this attempt of the command. [`Sessions::check`] uses that record.
     pub(crate) fn has_outcome(&self, id: &CommandId) -> bool {
         self.ran(id).is_some()
+    }
+
+    /// Whether there is room for another idempotency key, once the entries that expire before `now` are removed.
+    pub(crate) fn has_room_for_key(&self, now: LogTime) -> bool {
+        let Some(excess) = self.remembered().checked_sub(MAX_REMEMBERED_FOR_KEYS) else { return true };
+        self.expiry.iter().take_while(|(at, ..)| *at < now).nth(excess).is_some()
     }
 
     /// The number of records and sessions.

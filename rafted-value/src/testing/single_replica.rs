@@ -8,6 +8,7 @@ mod first_attempt;
 mod frozen;
 mod full;
 mod hung;
+mod key_limit;
 mod long_queries;
 #[cfg(unix)]
 mod open_files;

@@ -71,6 +71,7 @@ impl Shared {
                 }
             }
             self.backlog.lock().add(amount, last);
+            self.key_limit.update(&state);
             if self.tidy_locked(&mut state) {
                 self.table().inspect(|table| table.wake().notify_one());
             }
