@@ -37,6 +37,15 @@ impl SnapshotStore {
         (self.wal.stats().live_bytes, room)
     }
 
+    /// If a snapshot of this length needs a file for which the disk has no room, returns the number of free bytes.
+    pub(crate) async fn lacks_room_for(&self, bytes: usize) -> Option<u64> {
+        if bytes <= MAX_INLINE_BYTES {
+            return None;
+        }
+        let (_, room) = self.log_size().await;
+        (room < bytes as u64).then_some(room)
+    }
+
     /// Whether the disk has room for these further bytes of an offered snapshot.
     pub(crate) async fn can_receive(&self, bytes: u64) -> bool {
         let bytes = if bytes > MAX_INLINE_BYTES as u64 { bytes } else { 0 };

@@ -58,6 +58,11 @@ impl Store {
             if self.wal().is_short() {
                 return Err(failed(&"the disk is full"));
             }
+            let bytes = value.bytes();
+            if let Some(free) = self.snapshots_of(replica).lacks_room_for(bytes).await {
+                let reason = format!("the disk is full: the value needs {bytes} bytes, and {free} are free");
+                return Err(InitializeError::Storage(reason));
+            }
             let membership = all_voting(members);
             let (reading, given) = (factory.clone(), value.version());
             let read = move || value.read(|version, pieces| reading.restore(version, pieces));

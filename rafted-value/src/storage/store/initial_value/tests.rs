@@ -117,3 +117,18 @@ async fn only_a_replica_that_holds_nothing_and_does_not_run_is_founded() {
     assert!(matches!(stranger, Err(InitializeError::NotAllowed(_))), "{stranger:?}");
     store.close().await;
 }
+
+#[tokio::test]
+async fn a_value_that_does_not_fit_on_the_disk_is_refused_until_there_is_room() {
+    let (disk, text) = (FaultyDisk::default(), "x".repeat(2 << 20));
+    let store = open(&disk).unwrap();
+    store.create_replica("g", 1, Vec::new()).await.unwrap();
+    disk.set_capacity(Some(disk.used_bytes() + (3 << 19)));
+    let error = found(&store, &text).await.unwrap_err().to_string();
+    assert!(error.contains("the disk is full: the value needs"), "{error}");
+    assert!(held(&store).await.is_none());
+    disk.set_capacity(None);
+    found(&store, &text).await.unwrap();
+    assert!(held(&store).await == Some((3, text)));
+    store.close().await;
+}
