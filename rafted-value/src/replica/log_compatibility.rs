@@ -74,7 +74,7 @@ fn check(factory: &ValueFactory, index: u64, command: Bytes) -> Result<(), Unrea
 }
 
 /// Checks a replica's log from the index `next` to the end, and passes each checked chunk to `on_checked`. Returns the
-/// last group settings that these entries contain, if any. The entry with these settings may be uncommitted. This
+/// last group settings that these entries contain, if any, and the index of their entry. It may be uncommitted. This
 /// function reads from disk, so it must not run on a network thread.
 pub(crate) fn log(
     factory: &ValueFactory,
@@ -82,7 +82,7 @@ pub(crate) fn log(
     replica: u64,
     mut next: u64,
     mut on_checked: impl FnMut(Vec<LogEntry>) -> io::Result<()>,
-) -> io::Result<Result<Option<GroupConfig>, UnreadableEntry>> {
+) -> io::Result<Result<Option<(u64, GroupConfig)>, UnreadableEntry>> {
     let mut settings = None;
     loop {
         let entries = wal.read(replica, next..u64::MAX, STEP_BYTES)?;
@@ -91,7 +91,7 @@ pub(crate) fn log(
         for found in &entries {
             for command in commands_of(&found.payload) {
                 match settings_in(factory, command) {
-                    Ok(newer) => settings = newer.or(settings),
+                    Ok(newer) => settings = newer.map(|newer| (found.index, newer)).or(settings),
                     Err(error) => return Ok(Err(UnreadableEntry { index: found.index, error })),
                 }
             }

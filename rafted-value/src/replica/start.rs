@@ -142,8 +142,8 @@ impl UntypedReplica {
 }
 
 /// Reads the newest snapshot, and then the log entries that follow it. If any of these entries changes the group's
-/// settings, also returns the settings from the last such entry. The work runs on a blocking thread, so that it does
-/// not stall the network.
+/// settings, also returns the settings from the last such entry, unless it is applied. The work runs on a blocking
+/// thread, so that it does not stall the network.
 async fn read_stored(
     store: &Store,
     spec: &ReplicaSpec,
@@ -170,7 +170,11 @@ async fn read_stored(
         let committed = wal.state(replica).and_then(|state| state.committed);
         let apply = |entries| shared.replay(entries, committed);
         match log_compatibility::log(shared.factory(), &wal, replica, next, apply) {
-            Ok(Ok(settings)) => Ok((machine, settings)),
+            Ok(Ok(settings)) => {
+                // An applied entry may have changed nothing, if it was a late retry or had expired.
+                let applied = *shared.applied_count().borrow();
+                Ok((machine, settings.filter(|(index, _)| *index >= applied).map(|(_, settings)| settings)))
+            }
             Ok(Err(error)) => Err(StartError::Unreadable { group, reason: error.to_string() }),
             // An error of the operating system does not mean that the stored data is damaged.
             Err(error) if error.raw_os_error().is_some() => Err(StoreError::Io { path: wal_dir, error }.into()),

@@ -105,6 +105,24 @@ async fn a_member_that_joins_late_has_them_from_the_log_or_from_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_retry_of_former_settings_does_not_set_the_timing_at_a_restart() {
+    let mut cluster = Cluster::durable(&["n1"], GroupConfig::default()).await;
+    {
+        let open = cluster.session.open(wall(), TIMEOUT).await;
+        cluster.client("n1").change_config(GROUP, &GroupConfig::default(), open.id(), TIMEOUT).await.unwrap();
+        change(&cluster, "n1", &other()).await.unwrap();
+        cluster.client("n1").change_config(GROUP, &GroupConfig::default(), open.id(), TIMEOUT).await.unwrap();
+    }
+    cluster.add("n1", 1).await.unwrap();
+    cluster.stop("n1").await;
+    cluster.start("n1").await;
+    cluster.add("n1", 2).await.unwrap();
+    let after = status(&cluster, "n1");
+    assert_eq!((after.config, after.config_awaits_restart), (other(), false));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_over_the_agreed_bound_is_refused_by_every_member_until_it_is_raised() {
     let cluster = Cluster::memory(&THREE).await;
     let command = encode_command::<Journal>(&Command::Add(1), None, 0).unwrap();
