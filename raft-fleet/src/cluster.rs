@@ -149,6 +149,8 @@ messages! {
         pub(crate) replicas: u32,
         /// Whether the group was added with an initial value, instead of the default of its type.
         pub(crate) has_initial_value: bool,
+        /// Whether the group's import can still be cancelled. For older programs, this byte is padding, and zero.
+        pub(crate) is_importing: bool,
         pub(crate) incarnation: u64,
         pub(crate) phase: GroupPhase,
         /// The last recovery of the group. It is kept after the recovery has ended, because a node with a surviving

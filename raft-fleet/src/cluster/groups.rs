@@ -54,6 +54,7 @@ impl Cluster {
             type_name,
             replicas,
             has_initial_value: value.is_some(),
+            is_importing: value.as_ref().is_some_and(|initial| initial.value.as_reference().is_some()),
             incarnation: index,
             phase: GroupPhase::Forming { founders },
             recovery: None,
@@ -125,7 +126,7 @@ impl Cluster {
             GroupPhase::Forming { .. } => return Err(Refusal::Outdated),
             GroupPhase::Running => {}
             GroupPhase::Founded { .. } | GroupPhase::Recovering => {
-                (group.phase, group.changed_at) = (GroupPhase::Running, index);
+                (group.phase, group.is_importing, group.changed_at) = (GroupPhase::Running, false, index);
                 self.changed_at = index;
                 self.initial_values.remove(name);
             }
@@ -207,7 +208,7 @@ impl Cluster {
             GroupPhase::Founded { .. } | GroupPhase::Running | GroupPhase::Recovering => {}
         }
         (group.phase, group.incarnation, group.changed_at) = (GroupPhase::Recovering, index, index);
-        group.recovery = Some(recovery);
+        (group.recovery, group.is_importing) = (Some(recovery), false);
         self.changed_at = index;
         Ok(())
     }

@@ -1,9 +1,11 @@
 //! The cluster group's part of an import. An imported value may be too large for the cluster group, which therefore
 //! stores only a reference to it as the new group's initial value.
+//!
+//! Callers send no requests to a group that `is_importing`, so that a cancellation deletes no acknowledged command.
 
 use rafted_value::EncodedValue;
 
-use super::{Cluster, GroupPhase, GroupRecord, Refusal};
+use super::{Cluster, Refusal};
 
 /// The node that has an imported value in its memory, and the id of the import there.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,26 +26,18 @@ impl ImportSource {
     }
 }
 
-impl GroupRecord {
-    /// Whether the group has yet to report that a majority has its initial value. Until then, callers send it no
-    /// requests, so that a cancelled import deletes no acknowledged command.
-    pub(crate) fn awaits_value(&self) -> bool {
-        self.has_initial_value && matches!(self.phase, GroupPhase::Forming { .. } | GroupPhase::Founded { .. })
-    }
-}
-
 impl Cluster {
     /// Returns the group, its incarnation and the source of each unfinished import. Copies of the state have none.
     pub(crate) fn imports(&self) -> Vec<(String, u64, ImportSource)> {
         let imports = self.initial_values.iter().filter_map(|(name, initial)| {
-            let group = self.group(name).filter(|group| group.awaits_value())?;
+            let group = self.group(name).filter(|group| group.is_importing)?;
             Some((name.clone(), group.incarnation, ImportSource::of(&initial.value)?))
         });
         imports.collect()
     }
 
     pub(super) fn cancel_import(&mut self, index: u64, name: &str, incarnation: u64) -> Result<(), Refusal> {
-        if !self.group_of(name, incarnation)?.awaits_value() {
+        if !self.group_of(name, incarnation)?.is_importing {
             return Err(Refusal::Outdated);
         }
         self.remove_group(index, name)
@@ -52,11 +46,39 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
-    use rafted_value::Value;
+    use rafted_value::{Value, decode, encode, messages};
 
     use super::*;
+    use crate::cluster::replica_report::Recovery;
     use crate::cluster::tests::cluster_of;
-    use crate::cluster::{Command, Reply};
+    use crate::cluster::{Command, GroupPhase, GroupRecord, Reply};
+
+    messages! {
+        struct FormerRecord {
+            type_name: String,
+            replicas: u32,
+            has_initial_value: bool,
+            incarnation: u64,
+            phase: GroupPhase,
+            recovery: Option<Recovery>,
+            changed_at: u64,
+        }
+    }
+
+    #[test]
+    fn only_an_import_is_marked_and_older_programs_ignore_the_mark() {
+        let ordinary = EncodedValue::in_version(&Cluster::default(), <Cluster as Value>::VERSION).unwrap();
+        let imported = ImportSource { node: "n1".into(), id: 7 }.to_value();
+        for (value, is_importing) in [(None, false), (Some(ordinary), false), (Some(imported), true)] {
+            let mut cluster = cluster_of(&[(true, "t")]);
+            cluster.command(Command::AddGroup { group: "g".into(), type_name: "t".into(), replicas: 1, value });
+            let group: GroupRecord = cluster.group("g").unwrap().clone();
+            assert_eq!(group.is_importing, is_importing);
+            let former: FormerRecord = decode(&encode(&group).unwrap()).unwrap();
+            let again: GroupRecord = decode(&encode(&former).unwrap()).unwrap();
+            assert_eq!(again, GroupRecord { is_importing: false, ..group });
+        }
+    }
 
     #[test]
     fn an_import_either_runs_or_is_cancelled() {

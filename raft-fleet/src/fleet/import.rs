@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{ADMIN_TIMEOUT, Fleet, MAX_INITIAL_VALUE_BYTES, check_name, settled};
 use crate::cluster::imports::ImportSource;
-use crate::cluster::{Cluster, Command};
+use crate::cluster::{Cluster, Command, GroupRecord};
 use crate::error::{GroupError, ImportError};
 use crate::forms::IMPORT_FORMS;
 use crate::import_state::Offer;
@@ -104,9 +104,12 @@ impl Fleet {
 
 /// Returns `None` until the group runs or is removed.
 fn outcome_of(cluster: &Cluster, name: &str, added_at: u64, offer: &Offer<'_>) -> Option<Result<(), ImportError>> {
+    let has_offer = |group: &GroupRecord| {
+        offer.incarnation() == Some(group.recovery.as_ref().map_or(group.incarnation, |recovery| recovery.ended))
+    };
     match settled(cluster, name, added_at)? {
         // After a cancellation, another caller may have added a group of the same name.
-        Ok(()) if cluster.group(name).map(|group| group.incarnation) == offer.incarnation() => Some(Ok(())),
+        Ok(()) if cluster.group(name).is_some_and(has_offer) => Some(Ok(())),
         Err(GroupError::TypeMissing { type_name, nodes, .. }) => {
             offer.fail(format!("the nodes {} have not registered the type {type_name}", nodes.join(", ")));
             None

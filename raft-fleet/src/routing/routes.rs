@@ -92,12 +92,12 @@ impl GroupLocator {
     }
 
     /// Returns the group's incarnation (its epoch number), which each request to the group must include. Returns `None`
-    /// if this process does not know the group yet, or if the group still waits for its initial value.
+    /// if this process does not know the group yet, or if the group is still being imported.
     pub(crate) fn incarnation(&self, group: &str) -> Option<u64> {
         if group == CLUSTER_GROUP {
             return Some(CLUSTER_INCARNATION);
         }
-        self.view.get().group(group).filter(|record| !record.awaits_value()).map(|record| record.incarnation)
+        self.view.get().group(group).filter(|record| !record.is_importing).map(|record| record.incarnation)
     }
 }
 
