@@ -7,11 +7,16 @@
 //! The numbers are little-endian.
 
 use rafted_value::Table;
+use rafted_value::rkyv::Place;
+use rafted_value::rkyv::rancor::Fallible;
+use rafted_value::rkyv::ser::{Allocator, Writer};
+use rafted_value::rkyv::vec::{ArchivedVec, VecResolver};
+use rafted_value::rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
 
 rafted_value::messages! {
     /// A sequence of encoded writes.
     #[derive(Default, Eq)]
-    pub struct RowBatch(pub Vec<u8>);
+    pub struct RowBatch(#[rkyv(with = InOneCopy)] pub Vec<u8>);
 }
 
 impl RowBatch {
@@ -42,5 +47,30 @@ impl RowBatch {
     /// Applies the writes, with `prefix` before each key.
     pub(crate) fn write_to(&self, table: &mut Table, prefix: &[u8]) {
         self.iter().for_each(|(key, value)| table.write(&[prefix, key].concat(), value));
+    }
+}
+
+/// Keeps the format of a `Vec<u8>`, but decodes it with one copy. In a debug build, rkyv decodes it byte by byte.
+#[derive(Debug)]
+pub struct InOneCopy;
+
+impl ArchiveWith<Vec<u8>> for InOneCopy {
+    type Archived = ArchivedVec<u8>;
+    type Resolver = VecResolver;
+
+    fn resolve_with(bytes: &Vec<u8>, resolver: VecResolver, out: Place<ArchivedVec<u8>>) {
+        ArchivedVec::resolve_from_len(bytes.len(), resolver, out);
+    }
+}
+
+impl<S: Fallible + Allocator + Writer + ?Sized> SerializeWith<Vec<u8>, S> for InOneCopy {
+    fn serialize_with(bytes: &Vec<u8>, serializer: &mut S) -> Result<VecResolver, S::Error> {
+        ArchivedVec::serialize_from_slice(bytes.as_slice(), serializer)
+    }
+}
+
+impl<D: Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, Vec<u8>, D> for InOneCopy {
+    fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<Vec<u8>, D::Error> {
+        Ok(bytes.as_slice().to_vec())
     }
 }

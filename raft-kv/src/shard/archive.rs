@@ -35,10 +35,6 @@ pub(crate) type Entries<V> = Vec<(Key, Arc<V>)>;
 /// Stores an `Arc<[u8]>` as a plain byte vector.
 pub(crate) struct AsBytes;
 
-/// Keeps the format of a `Vec<u8>`, but decodes it with one copy. In a debug build, rkyv decodes it byte by byte.
-#[derive(Debug)]
-pub struct InOneCopy;
-
 opaque!(Key);
 
 impl Key {
@@ -164,26 +160,5 @@ impl<S: Fallible + Allocator + Writer + ?Sized> SerializeWith<Arc<[u8]>, S> for 
 impl<D: Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, Arc<[u8]>, D> for AsBytes {
     fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<Arc<[u8]>, D::Error> {
         Ok(Arc::from(bytes.as_slice()))
-    }
-}
-
-impl ArchiveWith<Vec<u8>> for InOneCopy {
-    type Archived = ArchivedVec<u8>;
-    type Resolver = VecResolver;
-
-    fn resolve_with(bytes: &Vec<u8>, resolver: VecResolver, out: Place<ArchivedVec<u8>>) {
-        ArchivedVec::resolve_from_len(bytes.len(), resolver, out);
-    }
-}
-
-impl<S: Fallible + Allocator + Writer + ?Sized> SerializeWith<Vec<u8>, S> for InOneCopy {
-    fn serialize_with(bytes: &Vec<u8>, serializer: &mut S) -> Result<VecResolver, S::Error> {
-        ArchivedVec::serialize_from_slice(bytes.as_slice(), serializer)
-    }
-}
-
-impl<D: Fallible + ?Sized> DeserializeWith<ArchivedVec<u8>, Vec<u8>, D> for InOneCopy {
-    fn deserialize_with(bytes: &ArchivedVec<u8>, _: &mut D) -> Result<Vec<u8>, D::Error> {
-        Ok(bytes.as_slice().to_vec())
     }
 }

@@ -121,7 +121,7 @@ rafted_value::messages! {
         /// The version of the value type in which the chunk's values are encoded.
         pub schema: u32,
         /// The encoded keys, or a fragment of one large key.
-        #[rkyv(with = crate::shard::archive::InOneCopy)]
+        #[rkyv(with = crate::rows::batch::InOneCopy)]
         pub keys: Vec<u8>,
         /// The position of the fragment, if `keys` is a fragment of a key that is too large for one chunk.
         pub fragment: Option<Fragment>,
