@@ -26,7 +26,7 @@ use super::message::{Answer, CheckpointRead, Once, ShardAnswer};
 use super::moves::Moves;
 use super::parking::KeyReader;
 use super::requests::{KeyRequests, ReceiptRows, save_requests};
-use super::saving::save;
+use super::saving::{LargeValueCache, save};
 use super::scanning::ScanPage;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -69,6 +69,7 @@ pub(super) struct Copied<K> {
     /// The hash range that the shard served.
     range: Option<HashRange>,
     at: LogTime,
+    large_value: LargeValueCache,
 }
 
 impl<K> Default for Checkpoints<K> {
@@ -103,7 +104,8 @@ impl<K: KeyedValue> Checkpoints<K> {
         }
         let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
         let (cells, table, receipts) = (keys.cells.clone(), keys.table.clone(), receipts.clone());
-        self.kept.push((lease, Some(Copied { cells, table, receipts, range: keys.moves.served().ok(), at })));
+        let (range, large_value) = (keys.moves.served().ok(), LargeValueCache::default());
+        self.kept.push((lease, Some(Copied { cells, table, receipts, range, at, large_value })));
     }
 
     /// Ends the pause, and keeps the checkpoint for `keep_ms` from now. The value 0 deletes the checkpoint. Returns
@@ -166,7 +168,7 @@ impl<K: KeyedValue> Copied<K> {
             CheckpointRead::SavedRequests(from) => {
                 ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, self.at)))
             }
-            CheckpointRead::Saved(from) => save(context, &keys, &from, self.at)?,
+            CheckpointRead::Saved(from) => save(context, &keys, &self.large_value, &from, self.at)?,
             CheckpointRead::Requests(requests) => {
                 let here = requests.into_iter().take_while(|(key, _)| moves.serves(KeyHash::of(key)).is_ok());
                 let remembered = |(key, once): (String, Once)| {

@@ -1,5 +1,8 @@
 //! Reads a checkpoint page by page, for a backup. `backup_messages.rs` describes the pages.
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::backup_messages::{Entry, SaveCursor, SavePlace, SavedPage};
@@ -21,16 +24,30 @@ const KEYS_PER_PAGE: usize = 512;
 /// The position of the next page, or the reason why a page cannot be written.
 type Next = Result<Option<SaveCursor>, String>;
 
+/// Keeps a large value while its parts are read. Encoding it for each part would take quadratic time. It could also
+/// give different bytes, because a parked `HashMap` has a new order each time it is loaded.
+pub(super) type LargeValueCache = Arc<Mutex<Option<Arc<LargeValue>>>>;
+
+/// An encoded value that needs its own pages.
+#[derive(Debug)]
+pub(super) struct LargeValue {
+    key: String,
+    schema: u32,
+    stamp: u64,
+    bytes: Vec<u8>,
+}
+
 /// Returns the page that begins at `from`. The checkpoint was taken at the time `at`.
 pub(super) fn save<K: KeyedValue>(
     context: &Context<'_>,
     keys: &KeyReader<'_, K>,
+    cache: &LargeValueCache,
     from: &SaveCursor,
     at: LogTime,
 ) -> Answer<K> {
     let served = keys.moves.serves(from.hash)?;
     let write = |schema: u32| -> Result<SavedPage, String> {
-        let mut page = PageWriter { keys, served, schema, entries: RowBatch::default() };
+        let mut page = PageWriter { keys, cache, served, schema, entries: RowBatch::default() };
         let next = page.fill(context, from, at)?;
         Ok(SavedPage { schema, types: described::<K>(schema).text(), entries: page.entries, next })
     };
@@ -42,6 +59,7 @@ pub(super) fn save<K: KeyedValue>(
 
 struct PageWriter<'a, 'b, K> {
     keys: &'a KeyReader<'b, K>,
+    cache: &'a LargeValueCache,
     served: HashRange,
     schema: u32,
     entries: RowBatch,
@@ -60,6 +78,7 @@ impl<K: KeyedValue> PageWriter<'_, '_, K> {
     }
 
     fn add_keys(&mut self, context: &Context<'_>, lower: KeyHash, after: Option<&str>) -> Next {
+        *self.cache.lock() = None;
         let range = HashRange::new(lower, self.served.upper()).unwrap_or(self.served);
         for (index, key) in self.keys.walk(range, after, KEYS_PER_PAGE).iter().enumerate() {
             let rest = self.add_key(context, key.as_str(), &[], 0)?;
@@ -97,6 +116,7 @@ impl<K: KeyedValue> PageWriter<'_, '_, K> {
         }
         let bytes = self.encoded(key, &record.value)?;
         if bytes.len() > PAGE_BYTES {
+            self.keep(key, bytes);
             return Ok(Some(SavePlace::Value { key: key.to_owned(), offset: 0, stamp: 0 }));
         }
         Entry::Value(&bytes).write(key, &mut self.entries);
@@ -106,12 +126,17 @@ impl<K: KeyedValue> PageWriter<'_, '_, K> {
     /// Adds a part of a large value. `first_stamp` is the fingerprint that the value had for its first part.
     fn add_fragment(&mut self, key: &str, offset: u64, first_stamp: u64) -> Result<Option<SavePlace>, String> {
         let changed = || format!("the shard's leader or version has changed while {key:?} was read: begin again");
-        let bytes = self.encoded(key, &self.keys.record(key).ok_or_else(changed)?.value)?;
+        let cached = self.cache.lock().clone();
+        let value = match cached {
+            Some(value) if value.key == key && value.schema == self.schema => value,
+            _ => self.keep(key, self.encoded(key, &self.keys.record(key).ok_or_else(changed)?.value)?),
+        };
+        let bytes = value.bytes.as_slice();
         if offset == 0 && bytes.len() <= MAX_ROW_BYTES {
-            Entry::Value(&bytes).write(key, &mut self.entries);
+            Entry::Value(bytes).write(key, &mut self.entries);
             return Ok(None);
         }
-        let (stamp, mut rows) = (fingerprint(&bytes), RowBatch::default());
+        let (stamp, mut rows) = (value.stamp, RowBatch::default());
         let rest = bytes.get(offset as usize..).filter(|_| offset == 0 || stamp == first_stamp).ok_or_else(changed)?;
         rows.push(&offset.to_be_bytes(), rest.chunks(MAX_ROW_BYTES).next());
         Entry::Rows { stamp, rows: &rows.0 }.write(key, &mut self.entries);
@@ -129,6 +154,13 @@ impl<K: KeyedValue> PageWriter<'_, '_, K> {
         let Some(next) = page.next else { return Ok(None) };
         let place = SavePlace::Requests(Some(encode_to_vec(&next).map_err(|error| error.to_string())?));
         Ok(Some(SaveCursor { hash: next.hash, place }))
+    }
+
+    fn keep(&self, key: &str, bytes: Vec<u8>) -> Arc<LargeValue> {
+        let (schema, stamp) = (self.schema, fingerprint(&bytes));
+        let value = Arc::new(LargeValue { key: key.to_owned(), schema, stamp, bytes });
+        *self.cache.lock() = Some(value.clone());
+        value
     }
 
     fn encoded(&self, key: &str, value: &K) -> Result<Vec<u8>, String> {

@@ -1,4 +1,4 @@
-//! Saves and restores single pages of a keyspace. No node keeps any state between two pages.
+//! Saves and restores single pages of a keyspace. Any node can handle the next page.
 //!
 //! ```text
 //!   page:  kind u8 | name of the type | its version | its description | content
