@@ -50,6 +50,7 @@ impl Kv {
     ///
     /// # Errors
     /// Each request is retried for a minute. After an error, the output is incomplete, and an import refuses it.
+    /// An export begins with a command to each shard, so it fails while a full disk refuses commands.
     pub fn export_keyspace(
         &self,
         name: &str,

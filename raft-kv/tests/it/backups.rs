@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use raft_kv::{BackupError, KeyedTypes, KeyedValue, Kv, KvError, Outcome, Policy, Rows};
-use rafted_value::{Context, StoreConfig};
+use rafted_value::{Context, FaultyDisk, StoreConfig};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, duplex};
+use tokio::time::{sleep, timeout};
 
 use crate::harness::{DEADLINE, World, lists, simulated, start_all, start_all_with, stop, stop_all};
 use crate::values::{List, ListCommand, Versions};
@@ -162,7 +163,7 @@ impl Load {
             for key in BUSY_KEYS.into_iter().cycle().take_while(|_| !is_done.get()) {
                 mail.command(key, (0, 1, 8)).timeout(SLOW).await.unwrap();
                 // Limit the rate, which also lets virtual time advance.
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                sleep(Duration::from_millis(10)).await;
             }
         };
         let save = async {
@@ -318,6 +319,93 @@ async fn an_interrupted_import_shows_nothing_and_can_be_repeated() {
     assert_eq!(copied.command("a", ListCommand::Append(8)).idempotency_key("order", 2).await, Ok(2));
     assert_eq!(copied.query("a", ()).await, Ok(vec![7, 8]));
     stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_export_and_an_import_continue_after_another_node_has_crashed() {
+    let mut nodes = start_all(&simulated(3)).await;
+    let (kv, mut file) = (nodes.remove(0), Vec::<u8>::new());
+    let source = kv.create_keyspace::<List>("lists", policy(3)).timeout(DEADLINE).await.unwrap();
+    for key in 0..20_u32 {
+        source.command(&key.to_string(), ListCommand::Append(key)).await.unwrap();
+    }
+    kv.export_keyspace("lists", &mut file).await.unwrap();
+    let ((out, mut from), (mut to, input)) = (duplex(16), duplex(16));
+    let relay = async {
+        copy(&mut (&mut from).take(file.len() as u64 / 3), &mut to).await.unwrap();
+        let both = names(&kv).await;
+        assert_eq!(both.len(), 2, "the draft exists");
+        nodes.sort_by_key(|node| both.iter().map(|name| node.led_shards::<List>(name).len()).sum::<usize>());
+        let busiest = nodes.pop().unwrap();
+        busiest.shutdown().await;
+        testkit::fleet::crash(busiest.fleet().clone()).await;
+        copy(&mut from, &mut to).await.unwrap();
+        to.shutdown().await.unwrap();
+    };
+    let export = async { kv.export_keyspace("lists", out).await.unwrap() };
+    let import = async { kv.import_keyspace::<List>("copy", input).await.unwrap() };
+    assert_eq!(tokio::join!(export, import, relay), (20, 20, ()));
+    for key in 0..20_u32 {
+        assert_eq!(kv.keyspace::<List>("copy").query(&key.to_string(), ()).timeout(DEADLINE).await, Ok(vec![key]));
+    }
+    nodes.push(kv);
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_export_to_a_full_output_fails_and_lets_shards_split_again() {
+    let kv = start_all(&simulated(1)).await.remove(0);
+    let mut room = saved_list(&kv).await;
+    let failed = kv.export_keyspace("lists", std::io::Cursor::new(&mut room[50..])).await;
+    assert!(matches!(failed, Err(BackupError::Write(_))), "{failed:?}");
+    kv.set_policy("lists", policy(2)).timeout(DEADLINE).await.unwrap();
+    timeout(raft_kv::CHECKPOINT_KEPT_FOR / 2, until_split(&kv, "lists", 2)).await.unwrap();
+    stop(kv).await;
+}
+
+/// Adds keys until the node has refused one for a minute.
+async fn fill_log(kv: &Kv) {
+    for number in 0..10_000 {
+        let write = async {
+            while lists(kv).command(&format!("{number:0250}"), ListCommand::Append(1)).await.is_err() {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        if timeout(DEADLINE, write).await.is_err() {
+            return;
+        }
+    }
+    panic!("the log never became full");
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn an_import_that_a_full_disk_has_stopped_shows_nothing_and_can_be_repeated() {
+    let disk = FaultyDisk::default();
+    let store = StoreConfig::default().with_faulty_disk(disk.clone(), 64 << 10);
+    let world = simulated(1).on_disk().with(move |_, builder| builder.store_config(store.clone()));
+    let kv = start_all(&world).await.remove(0);
+    let (file, (mut pipe, input)) = (saved_list(&kv).await, duplex(16));
+    let feed = async {
+        // The last page, which has the requests, ends after the disk has become full.
+        let (first, rest) = file.split_at(file.len() - 60);
+        pipe.write_all(first).await.unwrap();
+        disk.set_capacity(Some(0));
+        fill_log(&kv).await;
+        // The import may end before it has read everything.
+        let _ = pipe.write_all(rest).await;
+        pipe.shutdown().await.unwrap();
+    };
+    let (failed, ()) = tokio::join!(kv.import_keyspace::<List>("copy", input), feed);
+    assert!(matches!(failed, Err(BackupError::Kv(_))), "{failed:?}");
+    disk.set_capacity(None);
+    WAIT.until("commands run again", async || lists(&kv).command("b", ListCommand::Append(1)).await.is_ok()).await;
+    let copied = kv.keyspace::<List>("copy");
+    assert!(matches!(copied.query("a", ()).await, Err(KvError::KeyspaceNotFound { .. })));
+    assert_eq!(kv.import_keyspace::<List>("copy", &file[..]).await.unwrap(), 1);
+    assert_eq!(names(&kv).await, ["copy", "lists"]);
+    assert_eq!(copied.query("a", ()).await, Ok(vec![7, 8]));
+    stop(kv).await;
 }
 
 #[tokio::test(start_paused = true)]
