@@ -36,8 +36,9 @@ const MAX_COMPRESSED_BYTES: usize = 64 << 20;
 /// rows move with their key, and are deleted with its value.
 ///
 /// A clone or an encoding of `Rows` does not contain the rows. So a command must build its next `Rows` from those of
-/// the current value, or from `Rows::default()`. If it takes them from another key, an earlier state or a query's
-/// answer, the command fails, and changes nothing.
+/// the current value, or from `Rows::default()`. If it takes them from another key or an earlier state, the command
+/// fails, and changes nothing. An earlier state with the same number and size of rows may go unnoticed. The command's
+/// writes then apply to the current rows.
 ///
 /// ```
 /// use raft_kv::rafted_value::{Context, messages};

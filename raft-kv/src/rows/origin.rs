@@ -2,6 +2,7 @@
 //! encoded, so it may come from another key, from an earlier state, or from another cluster.
 //!
 //! All replicas must reach the same verdict. So the check reads only stored data, and its rules must never change.
+//! Nor may it read `KeyedValue::DECIDES`, because another release of the user's program may run the same log.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,8 @@ use super::layout::{Space, Staged, after_prefix, rows_prefix};
 use super::{Directory, Rows, draw_id};
 use crate::hash::KeyHash;
 
-/// How often one command may call `Rows::store` for a change that writes no row.
-const MAX_STORES_WITHOUT_WRITES: usize = 1 << 16;
+/// How many calls of `Rows::store` that write no row are recognized by their stamps.
+const MAX_STORES_WITHOUT_WRITES: usize = 32;
 
 /// A command on one key, and the rows of its shard.
 pub(crate) struct Origin<'a> {
@@ -23,8 +24,6 @@ pub(crate) struct Origin<'a> {
     pub(crate) table: &'a Table,
     /// The rows of `Space::Garbage`.
     pub(crate) garbage: &'a Table,
-    /// Whether the leader may have computed the next rows, with a seed that the replicas do not know.
-    pub(crate) may_be_decided: bool,
 }
 
 impl Origin<'_> {
@@ -34,8 +33,7 @@ impl Origin<'_> {
         match current.and_then(|rows| rows.0.as_deref()).filter(|current| current.generation == next.generation) {
             None => self.is_new(next) || self.is_staged(next),
             Some(current) if current.stamp == next.stamp => current.heads == next.heads,
-            Some(current) if self.may_be_decided => self.fits(current, next),
-            Some(current) => self.was_stored_after(current, next),
+            Some(current) => self.was_stored_after(current, next) || self.fits(current, next),
         }
     }
 
@@ -62,7 +60,8 @@ impl Origin<'_> {
         staged.is_some_and(|staged| (staged.generation, staged.count) == (next.generation, count))
     }
 
-    /// Whether the writes of `next` explain how it differs from `current`.
+    /// Whether the writes of `next` explain how it differs from `current`. A decision or a query may have made those
+    /// writes, with a seed that the replicas do not know.
     fn fits(&self, current: &Directory, next: &Directory) -> bool {
         // A type without `rows_mut` has kept its writes in its value, so the table shows nothing about them.
         if !current.unwritten.is_empty() {
@@ -135,7 +134,7 @@ mod tests {
         ];
         let (context, garbage) = (&Context::new(LogTime::default(), 0, None), &Table::default());
         let allows = |table: &Table, current: Option<&Rows>, next: &Rows| {
-            Origin { context, hash: KeyHash::of("k"), table, garbage, may_be_decided: true }.allows(current, next)
+            Origin { context, hash: KeyHash::of("k"), table, garbage }.allows(current, next)
         };
         let (mut table, mut states) = (Table::default(), Vec::<Rows>::new());
         for (seed, change) in (1..).zip(changes) {

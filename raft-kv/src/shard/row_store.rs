@@ -157,7 +157,7 @@ impl RowStore {
         let is_checked = !K::EXTENSION.is_built_in && has_format(context, CHECKED_ROWS_SINCE);
         let Some(rows) = next.rows().filter(|_| is_checked) else { return };
         let (table, garbage) = (&self.table, &self.garbage_rows);
-        let origin = Origin { context, hash, table, garbage, may_be_decided: K::DECIDES };
+        let origin = Origin { context, hash, table, garbage };
         assert!(
             origin.allows(current.and_then(K::rows), rows) || current.and_then(K::EXTENSION.draft_rows) == Some(rows),
             "the key is unchanged, because the `Rows` of its new value come from another key or an earlier state, and \

@@ -139,11 +139,23 @@ fn rows_of_another_cluster_another_key_or_an_earlier_state_are_refused() {
     assert_refused(&mut serving(), "a", &first);
     assert_refused(&mut shard, "b", &first);
     assert_eq!(put(&mut shard, "a", Some(&first), &[]), first);
-    // These writes leave the totals as they are.
-    let second = put(&mut shard, "a", Some(&first), &[(1, 3), (2, 4)]);
+    let second = put(&mut shard, "a", Some(&first), &[(1, 3), (3, 4)]);
     assert_refused(&mut shard, "a", &first);
     put(&mut shard, "a", Some(&Rows::default()), &[(1, 5), (2, 6)]);
     assert_refused(&mut shard, "a", &second);
+}
+
+#[test]
+fn a_program_that_no_longer_decides_replays_rows_that_a_leader_has_computed() {
+    let mut shard = serving();
+    let (mut rows, table) = (put(&mut shard, "a", None, &[(1, 1)]), shard.table().clone());
+    let deciding = context().with_table(&table, 77);
+    let mut mails = rows.open(&deciding, "a", "mails");
+    mails.put(&[2], &[2]).unwrap();
+    rows.store(&deciding, "mails", mails).unwrap();
+    let stored = put(&mut shard, "a", Some(&rows), &[]);
+    let mails = stored.open(&context().with_table(shard.table(), 0), "a", "mails");
+    assert_eq!((mails.len(), mails.get(&[2]).is_some()), (2, true));
 }
 
 #[test]
