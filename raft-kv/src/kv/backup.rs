@@ -51,12 +51,12 @@ impl Kv {
     /// # Errors
     /// Each request is retried for a minute. After an error, the output is incomplete, and an import refuses it.
     /// An export begins with a command to each shard, so it fails while a full disk refuses commands.
-    pub fn export_keyspace(
+    pub async fn export_keyspace(
         &self,
         name: &str,
         mut out: impl AsyncWrite + Unpin + Send,
-    ) -> impl Future<Output = Result<u64, BackupError>> + Send {
-        async move { self.export(name, &mut out).await }.boxed()
+    ) -> Result<u64, BackupError> {
+        self.export(name, &mut out).await
     }
 
     /// Creates a keyspace from a backup of [`Kv::export_keyspace`], and returns the number of keys. The name and the
@@ -69,12 +69,12 @@ impl Kv {
     /// # Errors
     /// Fails if the keyspace exists, if the backup is cut or damaged, or if this program would misread its values.
     /// Nothing has changed then. After [`KvError::Unknown`], the keyspace is either complete or missing.
-    pub fn import_keyspace<K: KeyedValue>(
+    pub async fn import_keyspace<K: KeyedValue>(
         &self,
         name: &str,
         mut input: impl AsyncRead + Unpin + Send,
-    ) -> impl Future<Output = Result<u64, BackupError>> + Send {
-        async move { self.import(name, K::NAME, &mut input).await }.boxed()
+    ) -> Result<u64, BackupError> {
+        self.import(name, K::NAME, &mut input).await
     }
 
     fn export<'a>(&'a self, name: &'a str, out: Sink<'a>) -> BoxFuture<'a, Counted> {

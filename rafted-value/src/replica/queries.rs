@@ -253,7 +253,7 @@ impl UntypedReplica {
 
     /// Waits, without a timeout, until this replica has applied all that was committed before the call. Returns `false`
     /// if too many queries wait.
-    pub(crate) async fn catch_up(&self) -> bool {
+    pub(crate) async fn wait_until_current(&self) -> bool {
         let shared = &self.inner.shared;
         self.inner.queries.freshness.reached(shared.monotonic(), shared.applied_count()).await.is_ok()
     }

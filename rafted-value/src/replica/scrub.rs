@@ -247,9 +247,8 @@ impl UntypedReplica {
 
     /// Waits until all entries that are committed now are applied. Returns the number of applied entries.
     pub(super) async fn catch_up(&self) -> Result<u64, ScrubDelay> {
-        let reached = self.inner.queries.freshness.reached(self.inner.shared.monotonic(), self.applied());
-        match tokio::time::timeout(CATCH_UP_TIMEOUT, reached).await {
-            Ok(Ok(())) => Ok(*self.applied().borrow()),
+        match tokio::time::timeout(CATCH_UP_TIMEOUT, self.wait_until_current()).await {
+            Ok(true) => Ok(*self.applied().borrow()),
             _ if self.leads() || self.leader_node().is_none() => {
                 Err(ScrubDelay::fault("cannot reach a majority of its group; start the nodes that are down"))
             }
