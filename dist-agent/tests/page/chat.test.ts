@@ -120,6 +120,8 @@ test("three chat pages show every line once and in order, although a node is kil
   assert.deepEqual([...complaints, ...violations.map(({ id }) => id)], []);
 
   // The node's own page shows the messages of a room, but not its hidden state.
+  // It loads only the states on the screen, so leave room for the cluster's problems above them.
+  await other.page.setViewportSize({ width: 1_280, height: 3_000 });
   await other.page.goto(`${other.balancer.address}/#/agents/default/room`);
   await other.page.locator(".preview", { hasText: "does not show its state" }).first().waitFor();
   await other.page.goto(`${other.balancer.address}/#/agents/default/room/lobby`);
