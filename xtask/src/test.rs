@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
 
-use self::steps::{CLIENT_STEPS, COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
+use self::steps::{COMPILER_STEPS, RUNNING_STEPS, STEPS, Step, Tier, Work};
 use self::tail::Tail;
 use crate::{cluster, dist, tidy, workspace};
 
@@ -94,25 +94,20 @@ pub fn run(options: &Options) -> ExitCode {
     };
     let wanted =
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
-    let run_all = |steps: &'static [Step]| wanted(steps).iter().map(run).collect::<Vec<_>>();
-    // Tests, clients and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
-    let ended = std::thread::scope(|scope| {
+    let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
+    if tier >= Tier::Full {
+        // Look up the executables now, because cargo would later wait while `COMPILER_STEPS` lock the build folder.
+        // Ignore an error here: each step that needs the executable reports it.
+        let _ = (node(), year_node());
+    }
+    // Clients and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
+    std::thread::scope(|scope| {
         let compiling = scope.spawn(|| {
-            workspace::use_cargo_in_background();
-            run_all(COMPILER_STEPS)
+            workspace::lower_cargo_priority();
+            wanted(COMPILER_STEPS).iter().map(run).collect::<Vec<_>>()
         });
-        let mut ended = run_all(STEPS);
-        if tier >= Tier::Full {
-            // Look up the executables now, because cargo may replace a file that a step is about to start.
-            // Ignore an error here: each step that needs the executable reports it.
-            let _ = (node(), year_node());
-        }
-        let clients = scope.spawn(|| run_all(CLIENT_STEPS));
-        ended.extend(run_all(RUNNING_STEPS));
-        for thread in [clients, compiling] {
-            ended.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        }
-        ended
+        ended.extend(wanted(RUNNING_STEPS).iter().map(run));
+        ended.extend(compiling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
     });
     print_summary(&ended);
     if ended.iter().all(|step| !step.has_failed) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -254,7 +249,7 @@ mod tests {
         options: Options,
     }
 
-    const ALL: [&[Step]; 4] = [STEPS, COMPILER_STEPS, CLIENT_STEPS, RUNNING_STEPS];
+    const ALL: [&[Step]; 3] = [STEPS, COMPILER_STEPS, RUNNING_STEPS];
 
     fn steps(arguments: &[&str]) -> Vec<&'static str> {
         let options = Cli::parse_from([&["test"], arguments].concat()).options;

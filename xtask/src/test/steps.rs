@@ -101,7 +101,7 @@ pub(super) const STEPS: &[Step] = &[
     },
 ];
 
-/// The steps that only compile. They run with a low priority, at the same time as all other steps.
+/// The steps that only compile. They run with a low priority, at the same time as [`RUNNING_STEPS`].
 pub(super) const COMPILER_STEPS: &[Step] = &[
     Step { name: "lints", tier: Tier::First, needs: CLIPPY, work: Work::Check { arguments: &["--all-targets"] } },
     Step {
@@ -171,8 +171,8 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
     },
 ];
 
-/// The steps that test clients with real nodes. They wait much, so they run at the same time as [`RUNNING_STEPS`].
-pub(super) const CLIENT_STEPS: &[Step] = &[
+/// The steps that run the executables that [`STEPS`] have built.
+pub(super) const RUNNING_STEPS: &[Step] = &[
     Step {
         name: "clients in Python and TypeScript",
         tier: Tier::Full,
@@ -180,20 +180,16 @@ pub(super) const CLIENT_STEPS: &[Step] = &[
         work: Work::Script { words: &["python3", "dist-agent/clients/check"] },
     },
     Step {
-        name: "the web page in a browser",
-        tier: Tier::Full,
-        needs: BROWSER,
-        work: Work::Script { words: &["python3", "dist-agent/tests/page/check"] },
-    },
-];
-
-/// The other steps that run the executables that [`STEPS`] have built.
-pub(super) const RUNNING_STEPS: &[Step] = &[
-    Step {
         name: "packages for pip and npm",
         tier: Tier::Full,
         needs: PYTHON_AND_NODE,
         work: Work::Script { words: &["python3", "dist-agent/clients/node/check.py"] },
+    },
+    Step {
+        name: "the web page in a browser",
+        tier: Tier::Full,
+        needs: BROWSER,
+        work: Work::Script { words: &["python3", "dist-agent/tests/page/check"] },
     },
     Step {
         name: "files for containers and systemd",
