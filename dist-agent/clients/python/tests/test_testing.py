@@ -94,12 +94,14 @@ with run_node() as node:
 def test_the_console_works_with_tokens_and_origins(tmp_path: Path) -> None:
     origin = "http://localhost:5173"
     flags = ["--tokens", str(tokens_file(tmp_path, WITHOUT_ADMIN + ADMIN)), "--allowed-origins", origin]
-    command = [PROGRAM, "dev", "--nodes", "1", "--base-port", "0", *flags]
+    # `bench` stops retrying when its time is over, and counts a slow command as an error. So it must not wait for a
+    # disk, or for the creation of many agents.
+    command = [PROGRAM, "dev", "--nodes", "1", "--base-port", "0", "--memory", *flags]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as dev:
         url = next(line.split()[1] for line in dev.stdout or () if line.startswith("  n1"))
         answer = httpx2.get(f"{url}v1/nodes", headers={"Origin": origin}, trust_env=False, timeout=DEADLINE)
         assert (answer.status_code, answer.headers["Access-Control-Allow-Origin"]) == (401, origin)
-        output, _ = dev.communicate('stat\ncommand new counter c1 {"add":7}\nbench 1\n', timeout=DEADLINE)
+        output, _ = dev.communicate('stat\ncommand new counter c1 {"add":7}\nbench 1 1\n', timeout=DEADLINE)
     assert dev.returncode == 0, output
     assert "\n7\n" in output
     assert " 0 errors" in output
