@@ -60,6 +60,9 @@ class Report:
 CLOCK_MARGIN = 100
 """How much earlier than by the wall clock a hold may end, because the cluster has its own clock."""
 
+LONGEST_RETRY = 30_000
+"""The maximum timeout of a retry."""
+
 
 def now() -> float:
     return time.time() * 1000
@@ -158,14 +161,16 @@ class Spenders:
         self, send: Callable[[], Awaitable[Any]], first: Callable[[], Awaitable[Any]] | None = None
     ) -> Any:
         """Makes a call until it has a reply, and returns its result. `first` replaces the first use of `send`."""
-        call = (first or send)()
+        call, timeout = (first or send)(), self._plan.timeout
         while True:
             try:
                 result = await call
                 break
             except UnknownOutcome as unknown:
                 self._report.unknown_outcomes += 1
-                call = unknown.retry(timeout=self._plan.timeout * 2 / 1000)
+                # With a fixed timeout, slow nodes would spend their time on retries that nobody waits for.
+                timeout = min(timeout * 2, LONGEST_RETRY)
+                call = unknown.retry(timeout=timeout / 1000)
             except NotHappened:
                 await asyncio.sleep(0.05)
                 call = send()

@@ -21,6 +21,8 @@ interface Plan {
 
 /** How much earlier than by the wall clock a hold may end, because the cluster has its own clock. */
 const CLOCK_MARGIN = 100;
+/** The maximum timeout of a retry. */
+const LONGEST_RETRY = 30_000;
 
 const plan = JSON.parse(process.argv[2] ?? "") as Plan;
 const report = {
@@ -112,7 +114,7 @@ async function holdOf(budget: Budget, units: Units): Promise<Hold | undefined> {
 
 /** Makes a call until it has a reply, and returns its result. `first` replaces the first use of `send`. */
 async function complete(send: () => Promise<unknown>, first = send): Promise<unknown> {
-  let call = first();
+  let [call, timeout] = [first(), plan.timeout];
   for (;;) {
     try {
       const result = await call;
@@ -124,7 +126,9 @@ async function complete(send: () => Promise<unknown>, first = send): Promise<unk
     } catch (error) {
       if (error instanceof UnknownOutcome) {
         report.unknown_outcomes += 1;
-        call = error.retry({ timeout: plan.timeout * 2 });
+        // With a fixed timeout, slow nodes would spend their time on retries that nobody waits for.
+        timeout = Math.min(timeout * 2, LONGEST_RETRY);
+        call = error.retry({ timeout });
       } else if (error instanceof NotHappened) {
         call = sleep(50).then(send);
       } else {
