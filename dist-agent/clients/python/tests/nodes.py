@@ -106,15 +106,22 @@ def end_with_parent() -> None:
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)
 
 
+_given_ports: set[int] = set()
+
+
 def free_port() -> int:
     """Returns a port that is free for TCP and UDP. The port is below the ephemeral range, so that no outgoing
-    connection can take it while its node is down."""
+    connection can take it while its node is down. No port is returned twice, because a port still looks free until its
+    node has started."""
     while True:
         port = random.randrange(12_000, 30_000)
+        if port in _given_ports:
+            continue
         with contextlib.suppress(OSError):
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 with socket.socket(socket.AF_INET, kind) as probe:
                     probe.bind(("127.0.0.1", port))
+            _given_ports.add(port)
             return port
 
 

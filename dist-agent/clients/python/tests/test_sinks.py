@@ -21,6 +21,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -94,7 +95,13 @@ def is_listening(port: int) -> bool:
 
 def all_delivered(node: Node) -> bool:
     """Returns whether all timers have ended. A timer is listed as long as it has undelivered notes or dead letters."""
-    return not get(node, "/v1/agents/default")["agents"]
+    try:
+        return not get(node, "/v1/agents/default")["agents"]
+    except urllib.error.HTTPError as error:
+        # The list needs a leader in each shard, and an election may still be running.
+        if error.code in (503, 504):
+            return False
+        raise
 
 
 class Example:
