@@ -19,9 +19,6 @@ use crate::sessions::shared_entry;
 use crate::storage::wal::Purpose;
 use crate::value::UpgradeError;
 
-/// A larger command is checked on another thread, because the heartbeats of all groups would wait for its check.
-const MAX_CHECKED_IN_PLACE_BYTES: usize = 1 << 20;
-
 impl UntypedReplica {
     /// The maximum size of an encoded command that the group may accept, not counting the command's header. This is the
     /// larger of two limits: the current limit, and the limit with which this replica was started. The second limit
@@ -63,7 +60,7 @@ impl UntypedReplica {
         };
         let version = command_envelope::schema(&command);
         let is_own_version = version == Some(self.inner.shared.factory().version());
-        if is_own_version && command.len() <= HEADER_BYTES + max_bytes.min(MAX_CHECKED_IN_PLACE_BYTES) {
+        if is_own_version && command.len() <= HEADER_BYTES + max_bytes {
             self.check_own_version(&decode(&command)?)?;
         } else {
             Box::pin(self.check_unusual(&command, max_bytes)).await?;
@@ -157,22 +154,10 @@ impl UntypedReplica {
                 settings.map(drop).map_err(|error| refused(unreadable(&error)))
             }
             Recipient::Value if command.schema == self.inner.shared.factory().version() => {
-                self.check_large(command).await
+                self.check_own_version(&command)
             }
             Recipient::Value => self.check_other_version(command).await,
         }
-    }
-
-    /// Like [`UntypedReplica::check_own_version`], but on one of the threads that apply commands.
-    async fn check_large(&self, command: Command) -> Result<(), ProposeError> {
-        let (group, factory) = (&self.inner.spec.group, self.inner.shared.factory().clone());
-        if factory.decides() {
-            return Ok(());
-        }
-        let checked = self.inner.store.threads().run(move || factory.admit(&command.payload)).await;
-        checked
-            .map_err(|error| refused(NotHappened::stopped(group, error)))?
-            .map_err(|error| refused(unreadable(&error)))
     }
 
     /// Checks a command that the user's code must convert from another version. That code must not block a network
