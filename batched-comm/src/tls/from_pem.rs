@@ -1,6 +1,9 @@
 //! Loads an identity from PEM text, which may come from files of any name, the environment or a secret store.
 
+use std::error::Error;
 use std::path::Path;
+
+use rustls::pki_types::UnixTime;
 
 use super::Identity;
 use super::issue::{parse_certificates, parse_key};
@@ -26,7 +29,21 @@ impl Identity {
         let chain = parse_certificates(&normalized(certificate.as_ref()), origin)?;
         let key = parse_key(&normalized(key.as_ref()), Path::new("the argument `key`"))?;
         let roots = parse_certificates(&normalized(ca.as_ref()), Path::new("the argument `ca`"))?;
-        Identity::new(name.parse()?, chain, key, roots, origin)
+        let identity = Identity::new(name.parse()?, chain, key, roots, origin)?;
+        let refused = |error: Box<dyn Error>| IdentityError::NotIssued {
+            name: identity.name().clone(),
+            reason: error.to_string(),
+        };
+        identity.check_client_usage().map_err(refused)?;
+        Ok(identity)
+    }
+
+    /// Checks that other nodes accept the certificate when this node dials them.
+    fn check_client_usage(&self) -> Result<(), Box<dyn Error>> {
+        if let Some((first, rest)) = self.inner.chain.split_first() {
+            self.client_verifier().build()?.verify_client_cert(first, rest, UnixTime::now())?;
+        }
+        Ok(())
     }
 }
 
@@ -64,7 +81,14 @@ mod tests {
         let only_dns = rcgen::CertificateParams::new(["n1".to_owned()]).unwrap();
         let only_dns = only_dns.self_signed(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap().pem();
         let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
+        let one_line = format!("{key}{certificate}").replace('\n', " ");
+        let mut only_server = rcgen::CertificateParams::default();
+        only_server.subject_alt_names = vec![rcgen::SanType::URI("node:n1".try_into().unwrap())];
+        only_server.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+        let only_server = only_server.self_signed(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap().pem();
         for (certificate, key, ca, expected) in [
+            (&one_line, &key, &ca, "the PEM text is malformed"),
+            (&only_server, &key, &only_server, "for client authentication"),
             (&only_dns, &key, &ca, "subjectAltName=URI:node:n1"),
             (&key, &certificate, &ca, "the argument `certificate` has no valid certificate"),
             (&certificate, &encrypted, &ca, "openssl pkey"),

@@ -241,7 +241,9 @@ pub(super) fn read_certificates(
 /// `path` names the origin of `pem` in errors.
 pub(super) fn parse_certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let found = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-    let found = found.map_err(|error| invalid_certificate(path, error))?;
+    // The parser's own error may quote a key that is in the same text.
+    let malformed = "the PEM text is malformed: give complete certificates with their line breaks";
+    let found = found.map_err(|_| invalid_certificate(path, malformed))?;
     let none = "no PEM certificate was found: give text with the line -----BEGIN CERTIFICATE-----; \
                 `openssl x509 -inform der -in FILE` converts a binary certificate";
     if found.is_empty() { Err(invalid_certificate(path, none)) } else { Ok(found) }
