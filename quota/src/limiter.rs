@@ -212,12 +212,13 @@ impl<K: Hash + Eq> Limiter<K> {
             let now = Instant::now();
             let Err(refused) = self.take_at(key.clone(), tokens, rate, now) else { return Ok(()) };
             let wait = self.retry_after(refused, now).ok_or(refused)?;
-            sleep(wait).await;
+            // Room can also appear earlier, because a bucket is removed.
+            sleep(refused.retry_after().map_or(wait, |interval| wait.min(interval))).await;
         }
     }
 
     /// How many tokens [`take`](Self::take) can get from the bucket of `key` now. This changes nothing. An unknown key
-    /// has a full bucket, or no tokens with [`UnknownBuckets::Refuse`].
+    /// has a full bucket, even if there is no room for it, or no tokens with [`UnknownBuckets::Refuse`].
     #[must_use]
     pub fn remaining<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> u32
     where

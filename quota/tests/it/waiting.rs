@@ -45,3 +45,16 @@ fn a_cancelled_caller_takes_nothing_and_lets_the_next_one_proceed() {
     drop(first);
     assert_eq!(second.as_mut().poll(&mut context), Poll::Ready(Ok(())));
 }
+
+#[tokio::test]
+async fn a_caller_that_waits_for_room_notices_a_removed_bucket() {
+    let rate = Rate::new(Duration::from_secs(3_600), 1).unwrap();
+    let limiter = Limiter::new(rate).with_max_buckets(1);
+    limiter.take("a", 1).unwrap();
+    let sleep = |wait: Duration| {
+        assert!(wait <= Duration::from_secs(1), "{wait:?}");
+        let _ = limiter.remove(&"a");
+        std::future::ready(())
+    };
+    assert_eq!(limiter.take_waiting("b", 1, rate, sleep).await, Ok(()));
+}
