@@ -32,6 +32,9 @@ struct Polls {
     /// The last answer.
     known: Option<Bytes>,
     must_pause: bool,
+    /// Whether the previous poll's result was dropped as outdated. The next one is kept, so that a caller that cancels
+    /// often still gets answers.
+    has_dropped: bool,
     /// At most one poll. It outlives a cancelled call, so that the next call does not add a second poll at the leader.
     running: JoinSet<Result<Bytes, QueryError>>,
 }
@@ -45,25 +48,33 @@ impl<V: Value> Replica<V> {
 
 impl<V: Value> Watch<V> {
     pub(super) fn new(caller: Caller, query: V::Query) -> Self {
-        Self { query, polls: Polls { caller, known: None, must_pause: false, running: JoinSet::new() } }
+        Self {
+            query,
+            polls: Polls { caller, known: None, must_pause: false, has_dropped: false, running: JoinSet::new() },
+        }
     }
 
     /// Returns the current answer at the first call. Each later call waits until the answer differs from the last one.
     ///
     /// Answers never go back in time, even if the leader changes. Nothing is queued for a slow caller: it skips the
-    /// answers in between, and gets the latest. This method is cancel-safe, so you can use it in `select!`.
+    /// answers in between, and gets the latest. This method is cancel-safe, so you can use it in `select!`. After
+    /// several cancelled calls, an older answer may come before the latest.
     ///
     /// # Errors
-    /// Like a query: for example, if no leader can be reached for 5 to 10 s. To continue, call this method again.
+    /// Like a query: for example, if no leader can be reached for 5 to 15 s. To continue, call this method again.
     pub async fn next(&mut self) -> Result<V::Answer, QueryError>
     where
         V::Answer: PartialEq,
     {
         let malformed = |error: WireError| NotHappened::Malformed(error.to_string());
         let query = encode_query::<V>(&self.query).map_err(malformed)?;
+        if !self.polls.has_dropped && self.polls.running.try_join_next().is_some() {
+            (self.polls.has_dropped, self.polls.must_pause) = (true, false);
+        }
         loop {
             self.polls.start(query.clone());
             let Some(polled) = self.polls.running.join_next().await else { continue };
+            self.polls.has_dropped = false;
             let bytes = polled.map_err(|error| NotHappened::stopped(self.polls.caller.group(), error))??;
             let answer = decode_answer::<V>(&bytes).map_err(malformed)?;
             let is_same = |known: Bytes| known == bytes || decode_answer::<V>(&known).is_ok_and(|old| old == answer);
