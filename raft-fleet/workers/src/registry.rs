@@ -67,7 +67,10 @@ pub enum NameError {
     StartFailed(String),
     /// Nothing was done, because the request did not reach the node that is responsible for the name. The value is the
     /// timeout that expired.
-    #[error("no node handled the request within {0:?}: check that a reachable node runs workers of the registry")]
+    #[error(
+        "no node handled the request within {0:?}: check that a reachable node runs workers of the registry, and that \
+         this node reaches a majority of the cluster"
+    )]
     NotReached(Duration),
     /// Nothing was done, because this node cannot reach the cluster. Only a registry that was opened with
     /// `RegistryBuilder::consistent` returns this error.

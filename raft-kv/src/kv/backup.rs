@@ -149,7 +149,12 @@ impl Kv {
             };
             drop(running);
             let _ = keeper.await;
-            keys
+            keys.map_err(|error| match error {
+                BackupError::Kv(KvError::KeyspaceNotFound { .. }) => BackupError::NotRestorable(format!(
+                    "another import or a caller has deleted {draft}: import on only one node"
+                )),
+                other => other,
+            })
         }
         .boxed()
     }

@@ -15,9 +15,9 @@ pub enum BackupError {
     #[error("the backup cannot be written: {0}")]
     Write(#[from] std::io::Error),
     /// The input has failed, or is not a complete and undamaged backup.
-    #[error("the backup cannot be read: {0}")]
+    #[error("the backup was not imported: {0}")]
     File(#[from] FileError),
-    /// The backup is undamaged, but this program cannot restore its values.
+    /// The backup is undamaged, but its values cannot be restored.
     #[error("the backup cannot be restored: {0}")]
     NotRestorable(String),
     /// Some data of the keyspace cannot be saved.
