@@ -55,6 +55,12 @@ async fn a_watch_reports_only_changes_and_outlives_the_leader() {
     for watch in &mut watches {
         assert_eq!(timeout(TIMEOUT, watch.next()).await.unwrap().unwrap(), [1, 2]);
     }
+    assert!(timeout(Duration::from_millis(100), watches[0].next()).await.is_err());
+    for item in [3, 4] {
+        site.add("n3", item).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(watches[0].next().await.unwrap(), [1, 2, 3, 4], "the cancelled call's answer is outdated");
     site.stop("n3").await;
     assert!(timeout(2 * TIMEOUT, watches[0].next()).await.unwrap().unwrap_err().is_retryable());
     site.shutdown().await;
