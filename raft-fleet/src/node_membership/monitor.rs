@@ -114,11 +114,24 @@ async fn check_nodes(node: &Node, led: Leadership, seen: &mut Observations) {
     let Observations { silent_since, paused } = seen;
     silent_since.retain(|name, _| cluster.node(name).is_some());
     paused.retain(|name, at| cluster.node(name).is_some() && at.elapsed() < IGNORE_OTHERS_FOR);
-    let Some(log_time) = node.replicas.of_group(CLUSTER_GROUP).map(|hosted| hosted.replica.log_time()) else { return };
+    let Some(hosted) = node.replicas.of_group(CLUSTER_GROUP) else { return };
+    let (log_time, members) = (hosted.replica.log_time(), hosted.replica.status().members);
+    drop(hosted);
+    let answering = cluster
+        .nodes()
+        .filter(|(name, record)| {
+            node.is_here(name) || peers.get(*name).is_some_and(|peer| is_registered_start(peer, record))
+        })
+        .map(|(name, _)| name.clone())
+        .collect();
+    // This leader may itself be cut off. After the heal, its commands would reach the next leader, which would then
+    // record healthy nodes as unreachable.
+    if !hold_majority(&members, &answering) {
+        return silent_since.clear();
+    }
     let mut commands = Vec::new();
     for (name, record) in cluster.nodes() {
-        let answers = node.is_here(name) || peers.get(name).is_some_and(|peer| is_registered_start(peer, record));
-        if answers {
+        if answering.contains(name) {
             silent_since.remove(name);
             if was_paused(record, log_time.as_millis()) {
                 paused.insert(name.clone(), Instant::now());
