@@ -120,13 +120,14 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
                 transfer(&(number % ACCOUNTS).to_string(), &to.to_string(), 1 + number % 7)
             };
             scope.spawn(move || {
-                // Stay one batch ahead of the deliveries. So transfers are under way, but cannot pile up.
+                // After the required transfers, stay one batch ahead of the deliveries, so that no more pile up.
+                let must_wait = || runs() && sent.load(Ordering::Relaxed) >= transfers;
                 let mut previous: Vec<(String, Value)> = Vec::new();
                 while runs() {
                     let batch = Vec::from_iter((0..4).map(next));
                     commands(client, batch.iter().cloned());
                     for (from, _) in std::mem::replace(&mut previous, batch) {
-                        until(TIMEOUT, "a transfer arrives", || (!runs() || is_idle(client, &from)).then_some(()));
+                        until(TIMEOUT, "a transfer arrives", || (!must_wait() || is_idle(client, &from)).then_some(()));
                     }
                 }
             });
