@@ -131,7 +131,9 @@ impl Run {
         child.env("TMPDIR", directory.path());
         let output = child.env_remove(PLANT).envs(has_plant.then_some((PLANT, "1"))).output().unwrap();
         let finding = format!("{}\n{}", output.status, String::from_utf8_lossy(&output.stderr).trim_end());
-        let (trace, finding) = (String::from_utf8_lossy(&output.stdout).into(), Some(finding));
+        // The test harness prints this line on a slow machine.
+        let notice = "test one_seed has been running for over 60 seconds\n";
+        let (trace, finding) = (String::from_utf8_lossy(&output.stdout).replace(notice, ""), Some(finding));
         Self { seed, has_plant, trace, finding: finding.filter(|_| !output.status.success()) }
     }
 
