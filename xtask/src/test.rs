@@ -94,20 +94,22 @@ pub fn run(options: &Options) -> ExitCode {
     };
     let wanted =
         |steps: &'static [Step]| steps.iter().filter(|step| is_wanted(step, tier, options)).collect::<Vec<_>>();
-    let mut ended: Vec<StepResult> = wanted(STEPS).iter().map(run).collect();
-    if tier >= Tier::Full {
-        // Look up the executables now, because cargo would later wait while `COMPILER_STEPS` lock the build folder.
-        // Ignore an error here: each step that needs the executable reports it.
-        let _ = (node(), year_node());
-    }
-    // Clients and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
-    std::thread::scope(|scope| {
+    let run_all = |steps: &'static [Step]| wanted(steps).iter().map(run).collect::<Vec<_>>();
+    // Tests, clients and nodes often wait. `COMPILER_STEPS` have the lowest priority, and so use only that idle time.
+    let ended = std::thread::scope(|scope| {
         let compiling = scope.spawn(|| {
-            workspace::lower_cargo_priority();
-            wanted(COMPILER_STEPS).iter().map(run).collect::<Vec<_>>()
+            workspace::use_cargo_in_background();
+            run_all(COMPILER_STEPS)
         });
-        ended.extend(wanted(RUNNING_STEPS).iter().map(run));
+        let mut ended = run_all(STEPS);
+        if tier >= Tier::Full {
+            // Look up the executables now, because cargo may replace a file that a step is about to start.
+            // Ignore an error here: each step that needs the executable reports it.
+            let _ = (node(), year_node());
+        }
+        ended.extend(run_all(RUNNING_STEPS));
         ended.extend(compiling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        ended
     });
     print_summary(&ended);
     if ended.iter().all(|step| !step.has_failed) { ExitCode::SUCCESS } else { ExitCode::FAILURE }

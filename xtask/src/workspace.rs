@@ -22,26 +22,28 @@ pub fn target_directory() -> Option<PathBuf> {
 }
 
 thread_local! {
-    static HAS_LOW_PRIORITY: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    static IS_IN_BACKGROUND: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 /// Gives the lowest priority to the cargo commands that this thread creates from now on, so that these commands do not
-/// slow down concurrent tests. This has no effect on Windows.
-pub fn lower_cargo_priority() {
-    HAS_LOW_PRIORITY.set(cfg!(unix));
+/// slow down concurrent tests. On Windows, the priority stays the same. The commands build in `target/background`,
+/// because cargo locks its build folder, and tests call cargo, too.
+pub fn use_cargo_in_background() {
+    IS_IN_BACKGROUND.set(true);
 }
 
 /// Returns a cargo command that runs in the root of the repository. It uses the same cargo that started xtask.
 pub fn cargo(arguments: &[&str]) -> Command {
     let program = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(if HAS_LOW_PRIORITY.get() { "nice".as_ref() } else { program.as_os_str() });
-    if HAS_LOW_PRIORITY.get() {
+    let has_low_priority = cfg!(unix) && IS_IN_BACKGROUND.get();
+    let mut command = Command::new(if has_low_priority { "nice".as_ref() } else { program.as_os_str() });
+    if has_low_priority {
         command.args(["-n", "19"]).arg(program);
     }
     command.args(arguments).current_dir(root());
     // Use xtask's target directory for all builds, including the separate workspace of the benchmarks.
     if let Some(target) = target_directory() {
-        command.env("CARGO_TARGET_DIR", target);
+        command.env("CARGO_TARGET_DIR", if IS_IN_BACKGROUND.get() { target.join("background") } else { target });
     }
     testkit::remove_cargo_run_variables(&mut command);
     command

@@ -101,7 +101,7 @@ pub(super) const STEPS: &[Step] = &[
     },
 ];
 
-/// The steps that only compile. They run with a low priority, at the same time as [`RUNNING_STEPS`].
+/// The steps that only compile. They run with a low priority, at the same time as all other steps.
 pub(super) const COMPILER_STEPS: &[Step] = &[
     Step { name: "lints", tier: Tier::First, needs: CLIPPY, work: Work::Check { arguments: &["--all-targets"] } },
     Step {
