@@ -146,25 +146,31 @@ impl StoreBuilder<Types, LogStore, FillsGaps, Option<TempDir>> for Mode {
     }
 }
 
-async fn passes(mode: Mode) {
-    Suite::test_all(mode).await.unwrap_or_else(|error| panic!("{mode:?}: {error}"));
+fn passes(mode: Mode) {
+    /// One function of the suite holds the futures of all its tests. Without optimization, they need about 2 MiB.
+    const STACK_BYTES: usize = 8 << 20;
+    let run = move || {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(Suite::test_all(mode)).unwrap_or_else(|error| panic!("{mode:?}: {error}"));
+    };
+    std::thread::Builder::new().stack_size(STACK_BYTES).spawn(run).unwrap().join().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn openrafts_suite_passes_in_memory() {
-    passes(Mode::Memory).await;
+#[test]
+fn openrafts_suite_passes_in_memory() {
+    passes(Mode::Memory);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 #[ignore = "long"]
-async fn openrafts_suite_passes_on_files() {
-    passes(Mode::Files).await;
+fn openrafts_suite_passes_on_files() {
+    passes(Mode::Files);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 #[ignore = "long"]
-async fn openrafts_suite_passes_on_files_without_a_cache() {
-    passes(Mode::FilesWithoutCache).await;
+fn openrafts_suite_passes_on_files_without_a_cache() {
+    passes(Mode::FilesWithoutCache);
 }
 
 #[tokio::test]
