@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, command_of, example, number_from, until};
+use crate::support::{Client, Cluster, command_of, example, number_from, until, until_count};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ACCOUNTS: usize = 600;
@@ -134,8 +134,8 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
         }
         put_keyspace(client, "agents", 8);
         for (number, file) in files.iter().enumerate() {
-            let is_due = || (sent.load(Ordering::Relaxed) >= transfers * (number + 1) / backups).then_some(());
-            until(TIMEOUT, "enough transfers have been sent", is_due);
+            let due = transfers * (number + 1) / backups;
+            until_count(TIMEOUT, "enough transfers have been sent", due, || sent.load(Ordering::Relaxed));
             assert!(ctl(cluster.client(number), &["backup", text(file)])["moment"].is_string());
         }
     });

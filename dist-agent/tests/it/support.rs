@@ -16,6 +16,19 @@ pub use testkit::{Process, example, free_tcp, free_udp, number_from, wait::until
 /// The timeout for a cluster to become ready.
 pub const START: Duration = Duration::from_secs(40);
 
+/// Waits until `count` returns at least `goal`, and returns that number. Panics if the number stops growing for
+/// `max_pause`. Use this for work whose total time depends on the machine's load.
+pub fn until_count(max_pause: Duration, what: &str, goal: usize, mut count: impl FnMut() -> usize) -> usize {
+    let mut reached = 0;
+    while reached < goal {
+        reached = until(max_pause, what, || match count() {
+            now if now > reached => Ok(now),
+            now => Err(format!("stalled at {now} of {goal}")),
+        });
+    }
+    reached
+}
+
 /// Returns a command for the program under test.
 pub fn program() -> Command {
     command_of(Path::new(NODE))
