@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, START, ctl, example, until};
+use crate::support::{Cluster, START, ctl, example, until, until_count};
 
 fn bank() -> Cluster {
     let cluster = Cluster::of(&example("trait_bank"), 1, false, &[]);
@@ -34,9 +34,9 @@ fn wait_for_health(cluster: &Cluster, has_letters: bool) {
     });
 }
 
-fn wait_for_bob(cluster: &Cluster, cents: u64) {
-    let balance = || cluster.client(0).query("account/bob", "null").json()["answer"].take();
-    until(START, "Bob has the money", || (balance() == cents).then_some(()));
+fn wait_for_bob(cluster: &Cluster, cents: usize) {
+    let balance = || cluster.client(0).query("account/bob", "null").json()["answer"].as_u64().unwrap_or(0) as usize;
+    assert_eq!(until_count(START, "Bob has the money", cents, balance), cents);
 }
 
 #[test]
