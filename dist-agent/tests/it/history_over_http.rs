@@ -60,13 +60,17 @@ fn send_all(client: &Client, module: &str, commands: impl Iterator<Item = (Strin
         json!({"module": module, "key": key, "command": command, "idempotency_key": once})
     };
     for mut batch in Vec::from_iter(commands.map(item)).chunks(250).map(<[Value]>::to_vec) {
-        // A busy node refuses some commands.
-        until(START, "all commands have run", || {
-            let answer = client.post("/v1/agents/q", json!({"commands": batch, "ordered": false}).to_string());
-            let answer = answer.expect(200).json();
-            let mut results = answer["results"].as_array().unwrap().iter();
-            batch.retain(|_| results.next().unwrap().get("reply").is_none());
-            if batch.is_empty() { Ok(()) } else { Err(answer.to_string()) }
-        });
+        // A busy node refuses some commands, so only require that the rest keeps shrinking. The deadline is for the
+        // whole batch. With the default one, commands can spend most of it in a queue, and time out in each attempt.
+        while !batch.is_empty() {
+            until(START, "more commands have run", || {
+                let (before, body) = (batch.len(), json!({"commands": batch, "ordered": false}).to_string());
+                let answer = client.send("POST", "/v1/agents/q", &[("X-Timeout-Ms", "25000")], Some(body.as_bytes()));
+                let answer = answer.expect(200).json();
+                let mut results = answer["results"].as_array().unwrap().iter();
+                batch.retain(|_| results.next().unwrap().get("reply").is_none());
+                if batch.len() < before { Ok(()) } else { Err(answer.to_string()) }
+            });
+        }
     }
 }
