@@ -7,10 +7,16 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{balance, changes, deposit, expect_ctl, mark, send_all, start};
-use crate::support::{Cluster, NodeProcess, Process, START, program, until};
+use crate::support::{Client, Cluster, NodeProcess, Process, START, program, until};
 
-/// The total time of a command that visits all agents depends on the other tests. But its output must never stall.
+/// The total time of a command that visits all agents or rows depends on the other tests. But its output must never
+/// stall.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
+
+fn start_ctl(client: &Client, line: &str) -> Process {
+    let line = format!("ctl --http {} {line}", client.address);
+    Process::spawn(program().args(line.split(' ')).stdout(Stdio::piped()))
+}
 
 /// Restarts one node after another with other code.
 fn deploy(cluster: &mut Cluster, code: &str) {
@@ -46,14 +52,10 @@ fn two_commands_repair_the_accounts_that_a_bad_deploy_has_damaged() {
     expected.remove("a2");
     deploy(&mut cluster, "good");
 
-    let start_ctl = |line: &str| {
-        let line = format!("ctl --http {} {line}", client.address);
-        Process::spawn(program().args(line.split(' ')).stdout(Stdio::piped()))
-    };
     std::thread::scope(|scope| {
         let operator = scope.spawn(|| {
             expect_ctl(&client, "history show q account a0", 0, &["add_interest", "state.cents: 100 -> -1"]);
-            let mut rewind = start_ctl(&format!("rewind q account --to {time} --command add_interest --yes"));
+            let mut rewind = start_ctl(&client, &format!("rewind q account --to {time} --command add_interest --yes"));
             rewind.line_with("undone in 501 agents", MAX_PAUSE);
             rewind.line_with("Rewound 100 agents", MAX_PAUSE);
             assert_eq!(rewind.wait(MAX_PAUSE).code(), Some(0));
@@ -63,7 +65,7 @@ fn two_commands_repair_the_accounts_that_a_bad_deploy_has_damaged() {
             *expected.get_mut(&key).unwrap() += 1;
         }
     });
-    let mut query = start_ctl("query-all q account balance --output json");
+    let mut query = start_ctl(&client, "query-all q account balance --output json");
     for _ in 0..expected.len() {
         let row: Value = serde_json::from_str(&query.next_line(MAX_PAUSE)).unwrap();
         assert_eq!(expected.remove(row["key"].as_str().unwrap()), row["answer"].as_i64(), "{row}");
@@ -84,7 +86,12 @@ fn a_rewind_of_many_rows_ends_although_all_nodes_are_killed() {
             client.command("account/ann", &command.to_string()).expect(200);
         }
     };
-    let rows = || expect_ctl(&client, "rows q account ann bookings", 0, &[]);
+    let rows = || {
+        let mut ctl = start_ctl(&client, "rows q account ann bookings");
+        let rows = Vec::from_iter((0..ROWS).map(|_| ctl.next_line(MAX_PAUSE)));
+        assert_eq!((ctl.wait(MAX_PAUSE).code(), ctl.read_to_end().as_str()), (Some(0), ""));
+        rows
+    };
     let check = || client.command("account/ann", r#""refuse""#).status;
     write(1);
     let (before, time) = (rows(), mark(&client));
