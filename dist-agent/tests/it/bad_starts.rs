@@ -4,7 +4,7 @@
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
-use crate::support::{Cluster, free_tcp, free_udp, run};
+use crate::support::{Cluster, START, free_tcp, free_udp, run, until};
 
 fn node<'a>(listen: &'a str, http: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let mut arguments = vec!["node", "--name", "n1", "--listen", listen, "--http", http];
@@ -164,6 +164,12 @@ fn a_second_node_of_one_name_is_refused_and_the_first_lives() {
         let (code, text) = run(&node(&listen, &http, &["--memory", "--dev-tls", &tls, "--seed", &seed]));
         assert_eq!(code, 1, "{text}");
         assert!(text.contains("n1"), "{text}");
-        first.client.get("/readyz").expect(200);
+        // A busy leader may miss the probe's deadline. Any other reason, such as a lost membership, fails.
+        until(START, "the first node is ready", || {
+            let response = first.client.get("/readyz");
+            let text = String::from_utf8_lossy(&response.body).into_owned();
+            assert!(response.status == 200 || text.contains("not answer"), "{text}");
+            (response.status == 200).then_some(()).ok_or(text)
+        });
     }
 }
