@@ -279,9 +279,17 @@ fn messages_are_streamed_over_http_and_listeners_have_their_own_limit() {
         let response = agent.get(url).header("Last-Event-ID", last).call().unwrap();
         assert_eq!(response.headers()["content-type"], "text/event-stream");
         let mut lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
-        move || lines.by_ref().take_while(|line| !line.is_empty()).collect::<Vec<_>>()
+        // Skip keep-alive comments, but only a few, so that a missing event fails the test.
+        move || {
+            let event = lines.by_ref().take(12).skip_while(|line| line.is_empty() || line.starts_with(':'));
+            event.take_while(|line| !line.is_empty()).collect::<Vec<_>>()
+        }
     };
-    let publish = |value: &str| client.post("/v1/agents/default/topic/l/command", format!(r#"{{"publish": {value}}}"#));
+    // On a busy machine, just converting the largest value can use up the default deadline.
+    let publish = |value: &str| {
+        let (path, body) = ("/v1/agents/default/topic/l/command", format!(r#"{{"publish": {value}}}"#));
+        client.send("POST", path, &[("X-Timeout-Ms", "25000")], Some(body.as_bytes()))
+    };
 
     let mut first = listen("", "");
     assert_eq!(first(), ["retry: 500", "event: ready", "id: 0", "data: {}"]);
