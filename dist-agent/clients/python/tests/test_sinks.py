@@ -47,9 +47,12 @@ NODE_MODULES = Path(__file__).parents[2] / "typescript/node_modules"
 needs_nodes = pytest.mark.skipif(not PROGRAM, reason="DIST_AGENT_PROGRAM is not set")
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE
+def until(what: str, condition: Callable[[], object], progress: Callable[[], int] = lambda: 0) -> None:
+    """Waits for `condition`. The timeout restarts whenever `progress` grows."""
+    reached, deadline = 0, time.monotonic() + DEADLINE
     while not condition():
+        if (count := progress()) > reached:
+            reached, deadline = count, time.monotonic() + DEADLINE
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(POLL)
 
@@ -176,21 +179,31 @@ def test_each_effect_arrives_under_one_key_while_the_sinks_are_killed(tmp_path: 
             stack.callback(sink.kill)
         flags = [f"--sink={sink.name}=http://127.0.0.1:{sink.port}/hook" for sink in sinks]
         nodes = stack.enter_context(running(tmp_path, lambda _: flags))
-        client = stack.enter_context(Client([node.address for node in nodes.values()]))
-        began = time.monotonic()
+        client = stack.enter_context(Client([node.address for node in nodes.values()], timeout=DEADLINE))
+        began, kills_ended = time.monotonic(), threading.Event()
 
         def schedule(timer: int) -> None:
             for number in range(timer, EFFECTS, TIMERS):
+                # Hold the last effects back, so that fast nodes cannot deliver everything before the last kill.
+                if number >= max(EFFECTS - TIMERS, EFFECTS * KILLS // (KILLS + 1)):
+                    kills_ended.wait()
                 for sink in sinks:
                     after = {"ticks": 1, "note": [number], "sink": sink.name}
                     client.agent("default", "timer", f"{sink.name}-{timer}").command({"after": after})
 
+        def arrived() -> int:
+            return sum(len({note for _, _, note in sink.calls()}) for sink in sinks)
+
         with ThreadPoolExecutor(TIMERS) as threads:
             scheduled = threads.map(schedule, range(TIMERS))
-            # Restart the sinks on this thread, because each process ends with the thread that started it.
-            until("all kills are done", lambda: sum(sink.restart_if_due() for sink in sinks) == len(sinks))
-            list(scheduled)
-        until("all effects are delivered", lambda: all_delivered(nodes["n1"]))
+            try:
+                # Restart the sinks on this thread, because each process ends with the thread that started it.
+                until("all kills are done", lambda: sum(sink.restart_if_due() for sink in sinks) == len(sinks), arrived)
+            finally:
+                kills_ended.set()
+                # If a failed command has caused a timeout above, this raises its error.
+                list(scheduled)
+        until("all effects are delivered", lambda: all_delivered(nodes["n1"]), arrived)
 
         distinct = [set(sink.calls()) for sink in sinks]
         assert len({key for calls in distinct for key, _, _ in calls}) == 2 * EFFECTS, "no key for two effects"
