@@ -12,6 +12,7 @@ mod listener;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -84,20 +85,23 @@ impl Load {
     }
 
     /// Posts all lines through `nodes`, and waits until every listener has them. Calls `meanwhile` once the listeners
-    /// have a third of the lines.
+    /// have a third of the lines. The last line of each room waits until `meanwhile` has returned.
     fn talk(&mut self, nodes: &[SocketAddr], meanwhile: impl FnOnce()) {
         let observed = self.observed.clone();
         let (rooms, lines) = (observed.arrivals.len(), observed.arrivals[0].len());
         let interval = Duration::from_millis(number_from("CHAT_INTERVAL_MS", 50) as u64);
         let (began, total) = (Instant::now(), self.count * lines);
+        let may_end = Arc::new(AtomicBool::new(false));
         let speakers: Vec<_> = (0..rooms)
             .map(|room| {
                 let (nodes, first) = (nodes.to_vec(), began + interval * room as u32 / rooms as u32);
-                std::thread::spawn(move || speak(&nodes, room, lines, first, interval))
+                let may_end = may_end.clone();
+                std::thread::spawn(move || speak(&nodes, room, lines, first, interval, &may_end))
             })
             .collect();
         self.wait("a third of the lines has arrived", || observed.received.load(Relaxed) >= total / 3);
         meanwhile();
+        may_end.store(true, Relaxed);
         self.wait("all lines are said", || speakers.iter().all(|speaker| speaker.is_finished()));
         let replies: Vec<Vec<Instant>> = speakers.into_iter().map(|speaker| speaker.join().unwrap()).collect();
         self.wait("all lines have arrived", || observed.received.load(Relaxed) == total);
@@ -117,10 +121,20 @@ impl Load {
 
 /// Posts the lines of one room at a fixed rate, with the same requests as the chat's web page. Returns the time of each
 /// reply.
-fn speak(nodes: &[SocketAddr], room: usize, lines: usize, first: Instant, interval: Duration) -> Vec<Instant> {
+fn speak(
+    nodes: &[SocketAddr],
+    room: usize,
+    lines: usize,
+    first: Instant,
+    interval: Duration,
+    may_end: &AtomicBool,
+) -> Vec<Instant> {
     let mut clients = nodes.iter().cycle().skip(room).map(|node| Client::new(*node));
     let mut client = clients.next().unwrap();
     let say = |number: usize| {
+        if number > 0 && number + 1 == lines {
+            until(TIMEOUT, "the last line may be said", || may_end.load(Relaxed));
+        }
         std::thread::sleep((first + interval * number as u32).saturating_duration_since(Instant::now()));
         let (key, command) = (format!("line-{number}"), json!({"say": {"from": "ann", "text": text(number)}}));
         let (path, command) = (format!("{}/command", path(room)), command.to_string());
