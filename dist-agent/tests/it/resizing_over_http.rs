@@ -130,13 +130,17 @@ fn resize(cluster: &mut Cluster, keyspaces: [(&str, u64); 2], victim: usize) -> 
     let state = |keyspace: &str| other.get(&format!("/v1/keyspaces/{keyspace}")).json();
     let is_moving =
         || keyspaces.iter().any(|(keyspace, _)| state(keyspace)["moves"].as_u64().is_some_and(|moves| moves > 0));
+    let is_done = |(keyspace, shards): &(&str, u64)| {
+        let state = state(keyspace);
+        state["shards"] == *shards && state["moves"] == 0
+    };
     until(CHANGE, "hash ranges begin to move", || is_moving().then_some(()));
     if kills() {
         cluster.nodes[victim].kill();
         // The other nodes must continue the resize without the killed node.
         let (killed, before) = (Instant::now(), state("agents"));
-        // Wait until the number of shards changes, unless the resize had finished before the kill.
-        while state("agents")["shards"] == before["shards"] && before["moves"] != 0 {
+        // Wait until the number of shards changes or the resize ends. The last move may have changed it already.
+        while state("agents")["shards"] == before["shards"] && before["moves"] != 0 && !is_done(&keyspaces[0]) {
             if killed.elapsed() > CHANGE {
                 let states = keyspaces.map(|(keyspace, _)| state(keyspace).to_string());
                 let logs: Vec<_> = cluster.nodes.iter().map(NodeProcess::logged).collect();
@@ -150,10 +154,6 @@ fn resize(cluster: &mut Cluster, keyspaces: [(&str, u64); 2], victim: usize) -> 
         cluster.nodes[victim].start();
         cluster.nodes[victim].wait_until_ready();
     }
-    let is_done = |(keyspace, shards): &(&str, u64)| {
-        let state = state(keyspace);
-        state["shards"] == *shards && state["moves"] == 0
-    };
     until(CHANGE, &format!("{keyspaces:?}"), || keyspaces.iter().all(is_done).then_some(()));
     started.elapsed()
 }
