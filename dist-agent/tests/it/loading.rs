@@ -1,8 +1,10 @@
 //! Tests requests with many commands, and `ctl load`, on real nodes.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -209,11 +211,22 @@ fn a_load_that_is_killed_and_continued_runs_each_line_once_and_in_order() {
     const LINES: usize = 600;
     let cluster = start(1);
     let file = write(&cluster, (0..LINES).map(|line| item("log", line % AGENTS, json!({"append": line}))));
-    let entries = |key| cluster.client(0).query(&format!("log/{key}"), r#"{"from": 0}"#).json()["answer"].take();
+    let entries =
+        |client: &Client, key: usize| client.query(&format!("log/{key}"), r#"{"from": 0}"#).json()["answer"].take();
     for (signal, after) in [("KILL", 5), ("KILL", 80), ("INT", 135)] {
-        let mut loading = Process::spawn(program().args(load_arguments(&cluster, &file)));
-        until(START, "some lines have run", || entries(0).as_array().filter(|all| all.len() >= after).map(drop));
+        let (client, is_signalled) = (cluster.client(0).clone(), Arc::new(AtomicBool::new(false)));
+        let is_due = move || entries(&client, 0).as_array().is_some_and(|all| all.len() >= after);
+        // While the signal is due, hold the answers back, so that the load cannot finish first.
+        let address = proxy(cluster.client(0).address, {
+            let (is_due, is_signalled) = (is_due.clone(), is_signalled.clone());
+            move |_| until(START, "the signal is sent", || is_signalled.load(Ordering::Relaxed) || !is_due())
+        });
+        let mut loading =
+            Process::spawn(program().args(["ctl", "--http", &address.to_string(), "load", "q"]).arg(&file));
+        until(START, "some lines have run", is_due);
+        assert!(loading.status().is_none(), "{}", loading.output());
         loading.signal(signal);
+        is_signalled.store(true, Ordering::Relaxed);
         loading.wait(START);
     }
     let (code, text) = load(&cluster, &file, &[]);
@@ -221,7 +234,7 @@ fn a_load_that_is_killed_and_continued_runs_each_line_once_and_in_order() {
     let (code, text) = load(&cluster, &file, &[]);
     assert!(code == 0 && text.contains("nothing was sent"), "{text}");
     for key in 0..AGENTS {
-        assert_eq!(entries(key), (key..LINES).step_by(AGENTS).collect::<Value>());
+        assert_eq!(entries(cluster.client(0), key), (key..LINES).step_by(AGENTS).collect::<Value>());
     }
 }
 
@@ -280,21 +293,34 @@ fn a_load_names_failed_lines_and_refuses_to_continue_unsafely() {
     expect(&file, &["--progress", other.to_str().unwrap()], 1, &["line 2: invalid_request", "2 lines have run"]);
 }
 
-/// Starts a proxy that delays the first answer on each connection. Its threads end with the test's process.
-fn slow_proxy(node: SocketAddr, delay: Duration) -> SocketAddr {
+/// Starts a proxy that calls `delay` before it forwards bytes from the node. The argument is whether they are the first
+/// bytes on their connection. The proxy's threads end with the test's process.
+fn proxy(node: SocketAddr, delay: impl Fn(bool) + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let serve = move |mut client: TcpStream| {
+    let serve = move |mut client: TcpStream| -> io::Result<()> {
         let mut node = TcpStream::connect(node)?;
         let (mut requests, mut to_node) = (client.try_clone()?, node.try_clone()?);
-        thread::spawn(move || io::copy(&mut requests, &mut to_node));
-        let mut first = [0];
-        node.read_exact(&mut first)?;
-        thread::sleep(delay);
-        client.write_all(&first)?;
-        io::copy(&mut node, &mut client)
+        thread::spawn(move || {
+            drop(io::copy(&mut requests, &mut to_node));
+            to_node.shutdown(Shutdown::Both)
+        });
+        let (mut buffer, mut is_first) = ([0; 8_192], true);
+        loop {
+            let length = node.read(&mut buffer)?;
+            if length == 0 {
+                return Ok(());
+            }
+            delay(std::mem::take(&mut is_first));
+            client.write_all(&buffer[..length])?;
+        }
     };
-    thread::spawn(move || listener.incoming().flatten().for_each(|client| drop(thread::spawn(move || serve(client)))));
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let serve = serve.clone();
+            thread::spawn(move || serve(client));
+        }
+    });
     address
 }
 
@@ -303,7 +329,8 @@ fn slow_proxy(node: SocketAddr, delay: Duration) -> SocketAddr {
 fn a_load_waits_longer_for_a_slow_cluster() {
     let cluster = start(1);
     let file = write(&cluster, [add("a"), add("a")]);
-    let proxy = slow_proxy(cluster.client(0).address, Duration::from_secs(5)).to_string();
+    let delay = |is_first: bool| thread::sleep(Duration::from_secs(if is_first { 5 } else { 0 }));
+    let proxy = proxy(cluster.client(0).address, delay).to_string();
     let (code, text) = run(&["ctl", "--http", &proxy, "--timeout", "10s", "load", "q", file.to_str().unwrap()]);
     assert!(code == 0 && text.starts_with("2 lines have run"), "{text}");
     assert_eq!(cluster.client(0).query("counter/a", "\"get\"").json(), json!({"answer": 2}));
