@@ -1,7 +1,7 @@
 //! Tests a cluster of three processes over HTTP. Any node must be able to answer any request. When nodes with data on
 //! disk are killed, no acknowledged command may be lost or run twice.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -17,12 +17,16 @@ fn increments_over_all_nodes_are_exact_while_a_node_is_killed_and_started() {
     let mut cluster = Cluster::start(3, false, &[]);
     cluster.client(0).put_quota("q", "null");
     let clients: Vec<Client> = (0..3).map(|at| cluster.client(at).clone()).collect();
-    let done = AtomicU64::new(0);
+    let (done, is_back) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         for number in 0..CLIENTS {
-            let (clients, done) = (&clients, &done);
+            let (clients, done, is_back) = (&clients, &done, &is_back);
             scope.spawn(move || {
                 for serial in 0..INCREMENTS / CLIENTS {
+                    // Keep some increments for the restarted node, however fast the others are.
+                    if serial == INCREMENTS / CLIENTS * 9 / 10 {
+                        until(Duration::from_secs(120), "the node is back", || is_back.load(Ordering::Relaxed));
+                    }
                     increment(clients, number, serial);
                     done.fetch_add(1, Ordering::Relaxed);
                 }
@@ -33,8 +37,9 @@ fn increments_over_all_nodes_are_exact_while_a_node_is_killed_and_started() {
         cluster.nodes[1].kill();
         until(Duration::from_secs(120), "60 % of the increments are done", || reached(6).then_some(()));
         cluster.nodes[1].start();
+        cluster.nodes[1].wait_until_ready();
+        is_back.store(true, Ordering::Relaxed);
     });
-    cluster.nodes[1].wait_until_ready();
     let expected = json!({"answer": INCREMENTS / CLIENTS * CLIENTS});
     for client in &clients {
         assert_eq!(client.query("counter/total", "\"get\"").expect(200).json(), expected);
