@@ -399,8 +399,7 @@ impl UntypedReplica {
 
     /// Whether this replica has stored any entries or a snapshot.
     pub(crate) fn has_log(&self) -> bool {
-        let state = self.inner.store.wal().state(self.inner.spec.replica.get()).unwrap_or_default();
-        state.last.is_some() || state.snapshot.is_some()
+        self.inner.store.has_log(self.inner.spec.replica)
     }
 
     /// Stores a durable *promise* that this node accepts no other replica as the group's *founder*. The founder is the

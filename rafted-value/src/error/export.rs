@@ -33,7 +33,7 @@ pub enum ImportError {
     /// One of the members has or had a group of this name. That group is unchanged.
     #[error(
         "group {group} already exists on {node}, and an import creates a new group: use empty directories or another \
-         name; to continue with the existing group, call `start`"
+         name; to continue with the existing group, call `start` unless it is running"
     )]
     AlreadyExists {
         /// The group.

@@ -66,6 +66,9 @@ impl<V: Value> ReplicaBuilder<V> {
         let factory = ValueFactory::of::<V>(None);
         let exported = ExportedValue::read(&mut input, factory.clone()).await?;
         let value = exported.into_value(factory.clone()).await?;
+        if store.replicas_of(&self.group).iter().any(|stored| store.has_log(stored.replica)) {
+            return Err(ImportError::AlreadyExists { group: self.group.clone(), node: here.to_owned() });
+        }
         // This records the types, and creates the replica, which must be stopped to take the value.
         let stopped = self.start_replica(store, endpoint).await?;
         stopped.shutdown().await;

@@ -558,6 +558,12 @@ impl Store {
         self.inner.node.lock().removed.contains(&replica.get())
     }
 
+    /// Whether a replica has stored any entries or a snapshot.
+    pub(crate) fn has_log(&self, replica: ReplicaId) -> bool {
+        let state = self.wal().state(replica.get()).unwrap_or_default();
+        state.last.is_some() || state.snapshot.is_some()
+    }
+
     pub(crate) fn wal(&self) -> &Wal {
         &self.inner.wal
     }

@@ -150,6 +150,7 @@ async fn a_refused_or_interrupted_import_changes_nothing() {
     assert_eq!(second.status().members.position, None);
     let third = new.start(2).await;
     let first = new.import(0, &file).await.unwrap();
+    assert!(matches!(new.import(0, &file).await, Err(ImportError::AlreadyExists { .. })), "the group is running");
     first.command(1).timeout(LONG).await.unwrap();
     first.shutdown().await;
     assert!(matches!(new.import(0, &file).await, Err(ImportError::AlreadyExists { .. })));
