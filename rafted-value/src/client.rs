@@ -382,9 +382,9 @@ impl GroupClient {
     }
 
     /// Like [`GroupClient::query`], but waits until the [`answer_fingerprint`](crate::answer_fingerprint) of the answer
-    /// differs from `known`. After `wait`, it returns the answer even if it has not changed. The whole call may take
-    /// `wait + timeout`. `timeout` is the extra time for network delays and for finding the leader, which may involve
-    /// an election.
+    /// differs from `known`. After `wait`, it returns the answer even if it has not changed. Attempts begin for up to
+    /// `wait + timeout`, and the last one may take `wait` longer. `timeout` is the extra time for network delays and
+    /// for finding the leader, which may involve an election.
     pub fn query_changed<'a>(
         &'a self,
         group: &'a str,
@@ -407,7 +407,8 @@ impl GroupClient {
     ) -> Result<Bytes, QueryError> {
         check_length(&query)?;
         let wait = changed.map_or(Duration::ZERO, |(_, wait)| wait);
-        let mut search = Search::new(self, group, deadline_in(wait.saturating_add(timeout)));
+        let began = Instant::now();
+        let mut search = Search::new(self, group, deadline_after(began, wait.saturating_add(timeout)));
         while let Some((node, attempt_timeout)) = search.next().await {
             let query = query.clone();
             let body = match changed {
@@ -426,7 +427,8 @@ impl GroupClient {
                 Outcome::MayHaveRun(_) | Outcome::Replaced(_) => search.mark_silent(&node),
             }
         }
-        Err(NotHappened::NoLeader { group: group.to_owned(), waited: timeout }.into())
+        let waited = if wait.is_zero() { timeout } else { began.elapsed() };
+        Err(NotHappened::NoLeader { group: group.to_owned(), waited }.into())
     }
 
     /// Sends an encoded query to any member, trying this node's replica first. The answer is stale by at most `max`: it

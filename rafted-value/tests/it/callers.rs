@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use rafted_value::{CommandError, NotHappened, Replica, UnknownOutcome, ValueClient};
-use tokio::time::timeout;
+use rafted_value::{CommandError, NotHappened, QueryError, Replica, UnknownOutcome, ValueClient};
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::{Command, Journal, Query, TIMEOUT, wall};
 use crate::site::{Node, Site};
@@ -63,6 +63,10 @@ async fn a_watch_reports_only_changes_and_outlives_the_leader() {
     assert_eq!(watches[0].next().await.unwrap(), [1, 2, 3, 4], "the cancelled call's answer is outdated");
     site.stop("n3").await;
     assert!(timeout(2 * TIMEOUT, watches[0].next()).await.unwrap().unwrap_err().is_retryable());
+    let began = Instant::now();
+    let error = watches[0].next().await.unwrap_err();
+    let QueryError::NotHappened(NotHappened::NoLeader { waited, .. }) = error else { panic!("{error}") };
+    assert!(began.elapsed().abs_diff(waited) < Duration::from_secs(1), "{waited:?} after {:?}", began.elapsed());
     site.shutdown().await;
 }
 
