@@ -41,6 +41,9 @@ pub(crate) trait LifecycleHandler<W: Worker>: Send + Sync {
     /// Called when an instance has started, and is about to run.
     fn started(&self, _: &Arc<Core<W>>) {}
 
+    /// Called when an instance has ended, and the next one will start after a pause.
+    fn will_restart(&self, _: &StopReason) {}
+
     /// Called when the worker has stopped permanently, or its first start has failed.
     fn gone(&self, _: &Core<W>, _: &StopReason) {}
 }

@@ -588,8 +588,11 @@ impl<W: Worker> SupervisedWorker for RestartableWorker<W> {
         }
     }
 
-    fn await_restart(&self) {
+    fn await_restart(&self, ending: &StopReason) {
         self.core.await_restart(self.home());
+        if let Owner::Registry(lifecycle) = &self.owner {
+            lifecycle.will_restart(ending);
+        }
     }
 
     fn gone(&self, ending: &StopReason) {

@@ -26,7 +26,7 @@ pub(crate) trait SupervisedWorker: Send {
     fn ended(&self, _: &StopReason) {}
     /// Called when the worker will be restarted after a pause. Its inbox may hold messages that were addressed to its
     /// group as a whole. Other members of the group can take over these messages during the pause.
-    fn await_restart(&self);
+    fn await_restart(&self, ending: &StopReason);
     fn gone(&self, ending: &StopReason);
     /// Whether the worker is idle, waiting for a message.
     fn is_free(&self) -> bool;
@@ -211,7 +211,7 @@ impl SupervisorTask {
                     self.entries.get(&id).and_then(|entry| entry.task.as_ref()).map(AbortHandle::abort);
                 }
                 Order::AwaitRestart { id, ending, pause } => {
-                    self.entries.get(&id).map(|entry| catch_panic(|| entry.member.await_restart()));
+                    self.entries.get(&id).map(|entry| catch_panic(|| entry.member.await_restart(&ending)));
                     self.report_end(id, ending, Some(pause));
                 }
                 Order::Gone { id, ending } => {

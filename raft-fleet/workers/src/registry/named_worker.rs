@@ -101,6 +101,16 @@ impl<W: MovableWorker> LifecycleHandler<W> for NamedWorker<W> {
         }
     }
 
+    fn will_restart(&self, ending: &StopReason) {
+        if let Some(registry) = self.registry.upgrade() {
+            tracing::debug!(
+                registry = &*registry.name,
+                worker = &*self.name,
+                "a worker will restart, because {ending}"
+            );
+        }
+    }
+
     /// Reports the end of the worker, and deletes its saved state if no node will start it again.
     fn gone(&self, core: &Core<W>, ending: &StopReason) {
         let Some(registry) = self.registry.upgrade() else { return };

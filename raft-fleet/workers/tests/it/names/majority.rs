@@ -92,6 +92,12 @@ async fn the_workers_of_the_majority_survive_repeated_cuts_and_the_changes_are_t
     }
     assert!(read_all(&nodes[1], ToMeter::Save).await.is_some(), "the store has fenced a surviving worker");
 
+    let meter = within("registered", nodes[1].meters.register("failing", &0)).await.unwrap();
+    assert!(meter.ask(ToMeter::Fail).timeout(CUT).await.is_err());
+    let cause = "will restart, because it failed: as asked";
+    WAIT.until("the cause is logged", async || (count(&events, cause) > 0).then_some(())).await;
+    ask(&meter, ToMeter::Add(0)).await;
+
     end(vec![take(&mut nodes, &readings[0].node)]).await;
     for text in ["starting a new worker", "restarting a lost worker", "lost a name conflict", "moving a worker"] {
         assert!(count(&events, text) > 0, "no event contains {text:?}");
