@@ -15,7 +15,7 @@ impl Identity {
     /// intermediate CAs. `key` has the node's unencrypted private key, and `ca` has the CAs that the node trusts.
     /// [Certificates](crate#certificates) lists the requirements for the node's certificate.
     ///
-    /// The text may be indented, and its line breaks may be written as `\n`, as is usual in environment variables.
+    /// The text may be indented or in quotes, and its line breaks may be written as `\n`, as is usual in `.env` files.
     ///
     /// # Errors
     /// If an argument has no valid certificate or key, or does not match the other arguments.
@@ -51,6 +51,8 @@ impl Identity {
 fn normalized(pem: &[u8]) -> Vec<u8> {
     let Ok(pem) = text::decode(pem) else { return pem.to_vec() };
     let pem = pem.replace("\\r", "").replace("\\n", "\n");
+    // Quotes are never part of PEM. Several quoted certificates may have been joined.
+    let pem = pem.replace(['"', '\'', '`'], "");
     pem.lines().flat_map(|line| line.trim().bytes().chain(*b"\n")).collect()
 }
 
@@ -71,6 +73,11 @@ mod tests {
         for (start, line_end) in [("", "\n"), ("\u{feff}", "\r\n"), ("  ", "\n  "), ("", "\\n"), ("", "\\r\\n")] {
             let [certificate, key, ca] =
                 texts.each_ref().map(|pem| format!("{start}{}", pem.trim().replace('\n', line_end)));
+            assert_eq!(Identity::from_pem("n1", certificate, key, ca).unwrap().name().as_str(), "n1");
+        }
+        for (quote, line_end, last) in [('"', "\\n", ""), ('"', "\\n", "\\n"), ('\'', "\n", ""), ('`', "\r\n", "")] {
+            let [certificate, key, ca] =
+                texts.each_ref().map(|pem| format!("{quote}{}{last}{quote}\n", pem.trim().replace('\n', line_end)));
             assert_eq!(Identity::from_pem("n1", certificate, key, ca).unwrap().name().as_str(), "n1");
         }
     }
