@@ -50,3 +50,30 @@ impl OutboxState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::EndpointConfig;
+    use crate::flow::FlowState;
+
+    #[test]
+    fn no_flow_may_open_while_too_many_reports_are_unsent() {
+        let config = EndpointConfig::new();
+        let outbox = Arc::new(Outbox::new("n2".parse().unwrap(), &config, config.batching()));
+        outbox.open(1, true);
+        let (reporter, report) = (outbox.reporter(1), Report { state: FlowState::Open, taken_bytes: 0 });
+        for flow in 1..MAX_UNSENT_REPORTS as u64 {
+            reporter.report(flow, report);
+        }
+        reporter.report(1, report);
+        outbox.reporter(2).report(0, report);
+        assert_eq!(outbox.check_unsent_reports(), Ok(()), "a repeated report, or one of another lane, needs no room");
+
+        reporter.report(0, report);
+        let error = outbox.check_unsent_reports().unwrap_err().to_string();
+        assert!(error.replace(',', "").contains(&MAX_UNSENT_REPORTS.to_string()), "{error}");
+        outbox.state.lock().append_reports();
+        assert_eq!(outbox.check_unsent_reports(), Ok(()));
+    }
+}
