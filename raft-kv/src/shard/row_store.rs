@@ -33,8 +33,12 @@ pub(super) const SWEPT_PER_TICK: usize = 5_000;
 /// In the limits above, a large row counts as one more row for each of this many bytes, because it is read from disk.
 const SWEPT_BYTES_PER_ROW: usize = 2 << 10;
 
-/// About one in this many deletions makes the table find the first row of the collection again (`Table::queue`).
-const DELETIONS_PER_PROBE: u64 = 32;
+/// For about one in this many deletions, the table *probes*: it finds the deleted rows around the deleted key, so that
+/// later scans skip them. Handlers read clones of the table, so their own scans cannot record that.
+const DELETIONS_PER_PROBE: usize = 16;
+
+/// A change of a key's rows causes at most this many probes, because each may read the disk.
+const MAX_PROBES: usize = 8;
 
 /// The key and the value of a row.
 type Row = (Arc<[u8]>, Arc<[u8]>);
@@ -114,6 +118,17 @@ impl RowUpdate {
         ];
         changes.iter().any(Option::is_some).then_some(Self(changes))
     }
+}
+
+/// Returns a sample of the deleted keys, each with the start and the end of its collection in the table.
+fn probes(rows: &Rows, hash: KeyHash, written: &RowBatch) -> impl Iterator<Item = [Vec<u8>; 3]> {
+    let deleted = move || written.iter().filter(|(_, value)| value.is_none());
+    let step = deleted().count().div_ceil(MAX_PROBES).max(DELETIONS_PER_PROBE);
+    deleted().skip(rows.stamp() as usize % step).step_by(step).filter_map(move |(row, _)| {
+        let row = [&rows.prefix(hash)?[..], row].concat();
+        let (start, end) = rows.ranges(hash).into_iter().find(|(start, end)| *start <= row && row < *end)?;
+        Some([row, start, end])
+    })
 }
 
 /// Whether a row belongs to `RowStore::garbage_rows`.
@@ -278,13 +293,11 @@ impl RowStore {
                 tracker.mark_row(&[&prefix, row].concat(), Some(value.map_or(0, <[u8]>::len)));
             }
         }
-        let deleted = written.iter().filter(|(_, value)| value.is_none()).count() as u64;
-        if deleted > 0 {
+        if written.iter().any(|(_, value)| value.is_none()) {
             self.table.note_freed(before.bytes().saturating_sub(after.bytes()));
-        }
-        // A map may be used as a queue. Handlers read clones of the table, so they cannot record where it begins.
-        if after.stamp() % DELETIONS_PER_PROBE < deleted {
-            after.ranges(hash).iter().for_each(|(start, end)| drop(self.table.queue(start, end)));
+            if self.table.has_files() {
+                probes(&after, hash, &written).for_each(|[row, start, end]| self.table.find_gap(&row, &start, &end));
+            }
         }
         for (start, end) in after.garbage_since(&before, hash) {
             match &mut kept {
@@ -362,6 +375,24 @@ mod tests {
         }
 
         fn query(&self, _: &str, (): ()) {}
+    }
+
+    #[test]
+    fn a_large_deletion_is_probed_a_few_times_in_each_collection() {
+        let (context, hash) = (Context::new(LogTime::default(), 1, None), KeyHash::of("k"));
+        let (mut rows, mut table) = (Rows::default(), Table::default());
+        for name in ["a", "b"] {
+            let mut lines = crate::Collection::default();
+            (0..=200).for_each(|key| lines.put(&[key], name.as_bytes()).unwrap());
+            assert!((0..200).all(|key| lines.remove(&[key]).is_some()));
+            rows.store(&context, name, lines).unwrap();
+        }
+        let (written, mut names) = (rows.write_to(&mut table, "k"), Vec::<u8>::new());
+        for [row, start, end] in probes(&rows, hash, &written) {
+            assert!(table.get(&row).is_none());
+            names.extend(table.range(&start, &end).map(|(_, name)| name[0]));
+        }
+        assert_eq!(names, b"aaaabbbb");
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl Tables {
     ) -> io::Result<Arc<Self>> {
         let tables = Self {
             unclaimed: Mutex::new(engine.list()?),
-            folder: Arc::new(Folder::new(engine, threads)),
+            folder: Arc::new(Folder::new(engine, threads, shares.gaps())),
             disk,
             clock,
             shares,

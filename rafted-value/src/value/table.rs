@@ -16,7 +16,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use self::gaps::Gaps;
+use self::gaps::{GapCache, Parts};
 use self::overlay::Overlay;
 
 /// All keys are below this one.
@@ -24,6 +24,15 @@ pub(crate) const END: &[u8] = &[u8::MAX];
 
 /// The memory that a change needs in addition to its key and value.
 const OVERHEAD_BYTES_PER_CHANGE: u64 = 110;
+
+/// A table may use this much memory for each of its two sets of gaps, even if its share of the node's memory is less.
+const MIN_GAP_BYTES: u64 = 64 << 10;
+
+/// [`Table::queue`] may exceed the memory for gaps by this much, so that its few gaps do not replace each other.
+const QUEUE_GAP_BYTES: u64 = 64 << 10;
+
+/// Stepping over this many deleted rows is assumed to cost more than a seek in the files.
+const LONG_GAP_ROWS: usize = 32;
 
 /// A key or a value.
 type Shared = Arc<[u8]>;
@@ -34,6 +43,14 @@ pub(crate) trait Base: Any + Send + Sync {
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = (Shared, Shared)> + '_>;
     /// Marks the replica as damaged.
     fn fail(&self, reason: &dyn fmt::Display);
+    /// Returns the table's share of the node's memory for gaps.
+    fn gap_bytes(&self) -> u64 {
+        0
+    }
+    /// Whether scans continue after damage. A gap would then hide that damage from later reads.
+    fn omits_damaged_rows(&self) -> bool {
+        false
+    }
 }
 
 /// Rows, sorted by their keys. No key may begin with the byte 255.
@@ -45,7 +62,7 @@ pub struct Table {
     change_bytes: u64,
     /// An estimate of the space in the files that the changes free.
     freed_bytes: u64,
-    gaps: Gaps,
+    gaps: GapCache,
 }
 
 /// The result of [`Value::tidy_table`](crate::Value::tidy_table).
@@ -95,14 +112,14 @@ impl Table {
 
     /// Returns the rows from `start` up to, but not including, `end`.
     pub fn range(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = (Shared, Shared)> + use<'_> {
-        let after_gap = self.gaps.end_of(start);
-        let start = after_gap.as_deref().unwrap_or(start);
-        let rows = (start < end).then(|| {
-            let changes = self.changes.range::<_, [u8]>((Included(start), Excluded(end)));
-            let base = self.base.as_ref().map(|base| base.range(start, end));
-            Overlay::new(changes.map(|(key, value)| (key.clone(), value.clone())), base.into_iter().flatten())
-        });
-        rows.into_iter().flatten()
+        let gaps = self.gaps.lock();
+        let (after_gap, before_gap) = (gaps.all.end_of(start), gaps.all.start_of(end));
+        let (start, end) = (after_gap.as_deref().unwrap_or(start), before_gap.as_deref().unwrap_or(end));
+        let parts = gaps.long.overlaps(start, end).then(|| gaps.long.parts(start, end));
+        drop(gaps);
+        // Most ranges have only one part, and need no copies of their bounds.
+        let whole = (parts.is_none() && start < end).then(|| self.scan(start, end));
+        whole.into_iter().flatten().chain(parts.map(|parts| self.scan_parts(parts)).into_iter().flatten())
     }
 
     /// Like [`Table::range`], for a range that is polled, or whose rows are deleted from the front. The table remembers
@@ -110,14 +127,39 @@ impl Table {
     pub fn queue(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = (Shared, Shared)> + use<'_> {
         let mut rows = self.range(start, end).peekable();
         if self.base.is_some() {
-            self.gaps.add(start, rows.peek().map_or(end, |(first, _)| first));
+            let first = rows.peek().map_or(end, |(first, _)| first);
+            self.gaps.lock().all.add(start, first, self.max_gap_bytes() + QUEUE_GAP_BYTES);
         }
         rows
     }
 
+    /// Finds the rows before and after a deleted `key`, so that later reads skip all deleted rows between them. The
+    /// search stays between `start` and `end`, and may read the disk. If the row exists, nothing happens.
+    #[doc(hidden)]
+    pub fn find_gap(&self, key: &[u8], start: &[u8], end: &[u8]) {
+        let is_complete = self.base.as_ref().is_some_and(|base| !base.omits_damaged_rows());
+        if !is_complete || key < start || key >= end || self.get(key).is_some() {
+            return;
+        }
+        let rows = |start: &[u8], end: &[u8]| {
+            let parts = self.gaps.lock().all.parts(start, end);
+            self.scan_parts(parts)
+        };
+        let after_previous = rows(start, key).next_back().map(|(previous, _)| [&previous[..], &[0]].concat());
+        let next = rows(key, end).next().map(|(next, _)| next);
+        let (start, end) = (after_previous.as_deref().unwrap_or(start), next.as_deref().unwrap_or(end));
+        // The files do not report their deleted rows, so only those in memory are counted.
+        let is_long = self.changes.range::<_, [u8]>((Included(start), Excluded(end))).nth(LONG_GAP_ROWS - 1).is_some();
+        let (max_bytes, mut gaps) = (self.max_gap_bytes(), self.gaps.lock());
+        gaps.all.add(start, end, max_bytes);
+        if is_long || gaps.long.overlaps(start, end) {
+            gaps.long.add(start, end, max_bytes);
+        }
+    }
+
     /// Whether [`Table::queue`] has found this range empty. This never reads the disk.
     pub fn is_known_empty(&self, start: &[u8], end: &[u8]) -> bool {
-        self.gaps.end_of(start).is_some_and(|known| *known >= *end)
+        self.gaps.lock().all.covers(start, end)
     }
 
     /// Returns all rows.
@@ -182,6 +224,22 @@ impl Table {
             self.changes.insert(key, value)
         };
         self.change_bytes -= old.as_ref().map_or(0, size);
+    }
+
+    /// Reads a range without regard to the gaps. `start` must be below `end`.
+    fn scan(&self, start: &[u8], end: &[u8]) -> impl DoubleEndedIterator<Item = (Shared, Shared)> + use<'_> {
+        let changes = self.changes.range::<_, [u8]>((Included(start), Excluded(end)));
+        let base = self.base.as_ref().map(|base| base.range(start, end));
+        Overlay::new(changes.map(|(key, value)| (key.clone(), value.clone())), base.into_iter().flatten())
+    }
+
+    fn scan_parts(&self, parts: Parts) -> Box<dyn DoubleEndedIterator<Item = (Shared, Shared)> + '_> {
+        Box::new(parts.flat_map(move |(start, end)| self.scan(&start, &end)))
+    }
+
+    /// Returns the limit for each of the two sets of gaps.
+    fn max_gap_bytes(&self) -> u64 {
+        self.base.as_ref().map_or(0, |base| base.gap_bytes() / 2).max(MIN_GAP_BYTES)
     }
 }
 

@@ -40,4 +40,8 @@ impl Base for SalvagedBase {
     fn fail(&self, _: &dyn fmt::Display) {
         self.incomplete.lock().push(Vec::new());
     }
+
+    fn omits_damaged_rows(&self) -> bool {
+        true
+    }
 }

@@ -46,6 +46,11 @@ impl Shares {
         Self { movable: self.movable.min(max_data / 3), changes: self.changes.min(max_data / 4), ..self }
     }
 
+    /// Returns the memory in which tables remember where their deleted rows are.
+    pub(super) fn gaps(self) -> u64 {
+        self.cache / 4
+    }
+
     /// Returns the size from which a table's changes are worth a file.
     pub(super) fn min_flush(self) -> u64 {
         MIN_FLUSH_BYTES.min(self.changes / 8)

@@ -30,6 +30,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Folder {
     pub(super) engine: Arc<dyn Engine>,
     threads: Threads,
+    /// The memory for the gaps of all tables (`value/table/gaps.rs`).
+    gap_bytes: u64,
     /// Each write and compaction holds this lock for reading.
     is_open: RwLock<bool>,
 }
@@ -88,8 +90,8 @@ pub(super) fn replica_of(name: &str) -> Option<u64> {
 }
 
 impl Folder {
-    pub(super) fn new(engine: Arc<dyn Engine>, threads: Threads) -> Self {
-        Self { engine, threads, is_open: RwLock::new(true) }
+    pub(super) fn new(engine: Arc<dyn Engine>, threads: Threads, gap_bytes: u64) -> Self {
+        Self { engine, threads, gap_bytes, is_open: RwLock::new(true) }
     }
 
     pub(super) fn close(&self) -> bool {
@@ -282,6 +284,12 @@ impl Base for TreeBase {
 
     fn fail(&self, reason: &dyn fmt::Display) {
         self.tree.alarm.fail(reason);
+    }
+
+    fn gap_bytes(&self) -> u64 {
+        // The node has one reference to the folder, and each tree has another.
+        let folder = &self.tree.place.folder;
+        folder.gap_bytes / (Arc::strong_count(folder) as u64 - 1).max(1)
     }
 }
 

@@ -1,55 +1,194 @@
 //! Remembers *gaps*: ranges of a table that have no rows. A deleted row stays in the files until they are compacted,
-//! and each scan must step over it. Without gaps, emptying a range from its front would take quadratic time.
+//! and each scan must step over it. Without gaps, emptying a range from one end would take quadratic time.
+//!
+//! Gaps are a cache in memory. It is always safe to forget one, but a gap must never contain a row.
+
+use std::mem::replace;
+use std::ops::Bound::{Excluded, Unbounded};
 
 use imbl::OrdMap;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Shared;
 
-/// Beyond this number, a new gap replaces one whose key has the same first byte. So one kind of row cannot take the
-/// gaps of the others.
-const MAX_GAPS: usize = 1_024;
+/// The memory that a gap needs in addition to its two keys.
+const OVERHEAD_BYTES_PER_GAP: u64 = 110;
 
-/// The end of each gap, by its start. Gaps neither overlap nor touch.
+/// The gaps of one table. A clone is independent, because its rows can change separately.
 #[derive(Default)]
-pub(super) struct Gaps(Mutex<OrdMap<Shared, Shared>>);
+pub(super) struct GapCache(Mutex<KnownGaps>);
+
+#[derive(Clone, Default)]
+pub(super) struct KnownGaps {
+    /// A scan skips these gaps at the ends of its range.
+    pub(super) all: Gaps,
+    /// The gaps with many deleted rows. A scan also skips them inside its range, which costs a seek in the files.
+    pub(super) long: Gaps,
+}
+
+/// Gaps that neither overlap nor touch. Each includes its start, and excludes its end.
+#[derive(Clone, Default)]
+pub(super) struct Gaps {
+    ends_by_start: OrdMap<Shared, Shared>,
+    bytes: u64,
+}
+
+/// Yields the start and the end of each part of a range that lies outside the gaps.
+pub(super) struct Parts {
+    gaps: Gaps,
+    start: Shared,
+    end: Shared,
+}
+
+impl GapCache {
+    /// Do not read rows while you hold this lock.
+    pub(super) fn lock(&self) -> MutexGuard<'_, KnownGaps> {
+        self.0.lock()
+    }
+
+    /// Ends the gaps that contain a new row before that row.
+    pub(super) fn fill(&mut self, key: &[u8]) {
+        let known = self.0.get_mut();
+        known.all.fill(key);
+        known.long.fill(key);
+    }
+}
+
+impl Clone for GapCache {
+    fn clone(&self) -> Self {
+        Self(Mutex::new(self.0.lock().clone()))
+    }
+}
 
 impl Gaps {
     /// Returns the end of the gap that contains `key`.
     pub(super) fn end_of(&self, key: &[u8]) -> Option<Shared> {
-        self.0.lock().get_prev(key).map(|(_, end)| end).filter(|end| ***end > *key).cloned()
+        self.around(key).map(|(_, end)| end.clone())
     }
 
-    pub(super) fn add(&self, start: &[u8], end: &[u8]) {
-        if start >= end || self.end_of(start).is_some_and(|known| *known >= *end) {
+    /// Returns the start of the gap that contains `end`, or ends there.
+    pub(super) fn start_of(&self, end: &[u8]) -> Option<Shared> {
+        self.ends_by_start.get_prev(end).filter(|(_, to)| ***to >= *end).map(|(start, _)| start.clone())
+    }
+
+    pub(super) fn covers(&self, start: &[u8], end: &[u8]) -> bool {
+        self.around(start).is_some_and(|(_, to)| **to >= *end)
+    }
+
+    pub(super) fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        self.first_in(start, end).is_some()
+    }
+
+    pub(super) fn parts(&self, start: &[u8], end: &[u8]) -> Parts {
+        Parts { gaps: self.clone(), start: start.into(), end: end.into() }
+    }
+
+    /// Beyond `max_bytes`, the new gap replaces the next gaps whose keys have the same first byte. So one kind of row
+    /// cannot take the gaps of the others, and unused gaps are replaced wherever they are.
+    pub(super) fn add(&mut self, start: &[u8], end: &[u8], max_bytes: u64) {
+        if start >= end || self.covers(start, end) {
             return;
         }
-        let (mut gaps, mut start, mut end) = (self.0.lock(), Shared::from(start), Shared::from(end));
-        while let Some((from, to)) = gaps.get_prev(&end).filter(|(_, to)| **to >= start) {
-            let from = from.clone();
-            (start, end) = (start.min(from.clone()), end.max(to.clone()));
-            gaps.remove(&from);
+        let (mut start, mut end) = (Shared::from(start), Shared::from(end));
+        while let Some((from, to)) = self.ends_by_start.get_prev(&end).filter(|(_, to)| **to >= start).map(owned) {
+            self.remove(&from);
+            (start, end) = (start.min(from), end.max(to));
         }
         let kind = start.get(..1).unwrap_or_default();
-        if gaps.len() >= MAX_GAPS
-            && let Some(other) = gaps.get_next(kind).map(|(other, _)| other.clone()).filter(|key| key.starts_with(kind))
-        {
-            gaps.remove(&other);
+        for from in [&start[..], kind] {
+            while self.bytes + gap_bytes(&start, &end) > max_bytes {
+                let next = self.ends_by_start.get_next(from).map(|(other, _)| other.clone());
+                let Some(other) = next.filter(|other| other.starts_with(kind)) else { break };
+                self.remove(&other);
+            }
         }
-        gaps.insert(start, end);
+        self.insert(start, end);
     }
 
-    /// Ends the gap that contains a new row before that row.
-    pub(super) fn fill(&mut self, key: &[u8]) {
-        let gaps = self.0.get_mut();
-        if let Some((start, _)) = gaps.get_prev(key).filter(|(_, end)| ***end > *key) {
-            gaps.insert(start.clone(), key.into());
+    fn fill(&mut self, key: &[u8]) {
+        let Some((start, _)) = self.around(key).map(owned) else { return };
+        self.remove(&start);
+        if *start < *key {
+            self.insert(start, key.into());
+        }
+    }
+
+    fn around(&self, key: &[u8]) -> Option<(&Shared, &Shared)> {
+        self.ends_by_start.get_prev(key).filter(|(_, end)| ***end > *key)
+    }
+
+    fn first_in(&self, start: &[u8], end: &[u8]) -> Option<(Shared, Shared)> {
+        self.around(start).or_else(|| self.ends_by_start.get_next(start)).filter(|(from, _)| ***from < *end).map(owned)
+    }
+
+    fn last_in(&self, start: &[u8], end: &[u8]) -> Option<(Shared, Shared)> {
+        let last = self.ends_by_start.range::<_, [u8]>((Unbounded, Excluded(end))).next_back();
+        last.filter(|(_, to)| ***to > *start).map(owned)
+    }
+
+    fn insert(&mut self, start: Shared, end: Shared) {
+        self.bytes += gap_bytes(&start, &end);
+        self.ends_by_start.insert(start, end);
+    }
+
+    fn remove(&mut self, start: &[u8]) {
+        if let Some(end) = self.ends_by_start.remove(start) {
+            self.bytes -= gap_bytes(start, &end);
         }
     }
 }
 
-impl Clone for Gaps {
-    fn clone(&self) -> Self {
-        Self(Mutex::new(self.0.lock().clone()))
+impl Iterator for Parts {
+    type Item = (Shared, Shared);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.start < self.end {
+            let gap = self.gaps.first_in(&self.start, &self.end);
+            let (gap_start, gap_end) = gap.unwrap_or_else(|| (self.end.clone(), self.end.clone()));
+            let start = replace(&mut self.start, gap_end);
+            if start < gap_start {
+                return Some((start, gap_start));
+            }
+        }
+        None
+    }
+}
+
+impl DoubleEndedIterator for Parts {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        while self.start < self.end {
+            let gap = self.gaps.last_in(&self.start, &self.end);
+            let (gap_start, gap_end) = gap.unwrap_or_else(|| (self.start.clone(), self.start.clone()));
+            let end = replace(&mut self.end, gap_start);
+            if gap_end < end {
+                return Some((gap_end, end));
+            }
+        }
+        None
+    }
+}
+
+fn owned((start, end): (&Shared, &Shared)) -> (Shared, Shared) {
+    (start.clone(), end.clone())
+}
+
+fn gap_bytes(start: &[u8], end: &[u8]) -> u64 {
+    (start.len() + end.len()) as u64 + OVERHEAD_BYTES_PER_GAP
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_in_use_replace_unused_gaps_of_their_kind() {
+        let (mut gaps, max_bytes) = (Gaps::default(), 11 * gap_bytes(&[0; 3], &[0; 3]));
+        gaps.add(&[1, 0, 0], &[1, 0, 1], max_bytes);
+        for owner in (100..200).chain(0..5).chain(0..5) {
+            gaps.add(&[0, owner, 0], &[0, owner, 1], max_bytes);
+        }
+        assert_eq!((gaps.ends_by_start.len(), gaps.bytes), (11, max_bytes));
+        assert!((0..5).all(|owner| gaps.covers(&[0, owner, 0], &[0, owner, 1])));
+        assert!(gaps.covers(&[1, 0, 0], &[1, 0, 1]));
     }
 }

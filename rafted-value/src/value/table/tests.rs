@@ -26,6 +26,10 @@ impl Base for Counting {
     fn fail(&self, reason: &dyn fmt::Display) {
         panic!("{reason}");
     }
+
+    fn gap_bytes(&self) -> u64 {
+        1 << 20
+    }
 }
 
 fn base_of(table: &Table) -> Arc<Counting> {
@@ -67,6 +71,9 @@ fn a_table_that_is_flushed_under_writes_equals_a_map() {
                 _ => {
                     table.write(&key, None);
                     model.remove(&key[..]);
+                    if random.random_bool(0.2) {
+                        table.find_gap(&key, &number.saturating_sub(50).to_be_bytes(), &end);
+                    }
                 }
             }
         }
@@ -86,4 +93,100 @@ fn emptying_a_queue_reads_each_row_only_twice() {
     }
     assert_eq!(base.1.load(Ordering::Relaxed), 2_000);
     assert!(table.is_known_empty(&[], END));
+}
+
+/// Returns keys in ascending order. No key lies between that of an even number and the next one.
+fn dense_key(number: u16) -> Vec<u8> {
+    let mut key = (number / 2).to_be_bytes().to_vec();
+    key.resize(2 + usize::from(number % 2), 0);
+    key
+}
+
+#[test]
+fn gaps_hide_no_row_of_a_table_or_its_clone() {
+    let mut scans_with_long_gaps = 0;
+    for seed in 0..6 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (mut table, mut model) = (Table::on(base_of(&Table::default())), BTreeMap::<Shared, Shared>::new());
+        let (mut other, mut flushed) = ((table.clone(), model.clone()), table.clone());
+        for _ in 0..400 {
+            let first = random.random_range(0..300_u16);
+            let (start, end) = (dense_key(first.saturating_sub(60)), dense_key(first + random.random_range(1..100)));
+            match random.random_range(0..40) {
+                0 => {
+                    table = table.rebased(&flushed, base_of(&flushed)).unwrap();
+                    flushed = table.clone();
+                }
+                1 => other = (table.clone(), model.clone()),
+                2 => {
+                    (table, model) = std::mem::replace(&mut other, (table, model));
+                    flushed = table.clone();
+                }
+                3..10 => {
+                    for key in (first..first + random.random_range(1..70)).map(dense_key) {
+                        table.write(&key, None);
+                        model.remove(&key[..]);
+                    }
+                }
+                10..30 => {
+                    for key in (first..first + random.random_range(1..6)).map(dense_key) {
+                        table.write(&key, Some(&end[..]));
+                        model.insert(key.into(), Shared::from(&end[..]));
+                    }
+                }
+                _ => {}
+            }
+            table.find_gap(&dense_key(first), &start, &end);
+            let (start, end) = (dense_key(random.random_range(0..150)), dense_key(random.random_range(150..400)));
+            scans_with_long_gaps += u32::from(table.gaps.lock().long.overlaps(&start, &end));
+            let expected = model.range::<[u8], _>((Included(&start[..]), Excluded(&end[..])));
+            let mut expected = expected.map(|(key, value)| (key.clone(), value.clone()));
+            let (mut found, forward_share) = (table.range(&start, &end), [0.0, 0.5, 1.0][usize::from(first % 3)]);
+            for _ in 0..=expected.clone().count() {
+                match random.random_bool(forward_share) {
+                    true => assert_eq!(found.next(), expected.next(), "seed {seed}"),
+                    false => assert_eq!(found.next_back(), expected.next_back(), "seed {seed}"),
+                }
+            }
+        }
+        assert!(table.rows().eq(model), "seed {seed}");
+    }
+    assert!(scans_with_long_gaps > 100, "{scans_with_long_gaps}");
+}
+
+#[test]
+fn pages_read_no_deleted_rows_at_either_end_or_in_the_middle() {
+    let mut table = Table::default();
+    (0..1_000).for_each(|number| table.write(&dense_key(number), Some(&[])));
+    let base = base_of(&table);
+    let mut table = Table::on(base.clone());
+    for key in (0..300).chain(310..600).chain((610..1_000).rev()).map(dense_key) {
+        table.write(&key, None);
+        table.find_gap(&key, &[], END);
+    }
+    assert!(base.1.swap(0, Ordering::Relaxed) <= 3_000, "a search reads the deleted row and its two neighbours");
+    for count in 20..23_u16 {
+        let reader = table.clone();
+        assert_eq!(Vec::from_iter(reader.range(&[], END)).len(), usize::from(count));
+        assert_eq!(Vec::from_iter(reader.range(&[], END).rev()).len(), usize::from(count));
+        assert_eq!(base.1.swap(0, Ordering::Relaxed), 40);
+        table.write(&dense_key(1_000 + count), Some(&[]));
+    }
+}
+
+#[test]
+fn thousands_of_ranges_keep_their_gaps() {
+    let key = |owner: u16, row: u8| [0, (owner >> 8) as u8, owner as u8, row];
+    let mut table = Table::default();
+    (0..2_000).for_each(|owner| table.write(&key(owner, 1), Some(&[])));
+    let base = base_of(&table);
+    let mut table = Table::on(base.clone());
+    for owner in 0..2_000 {
+        table.write(&key(owner, 1), None);
+        table.write(&key(owner, 2), Some(&[]));
+        table.find_gap(&key(owner, 1), &key(owner, 0), &key(owner, 9));
+    }
+    base.1.store(0, Ordering::Relaxed);
+    assert!((0..2_000).all(|owner| table.range(&key(owner, 0), &key(owner, 9)).count() == 1));
+    assert_eq!(base.1.load(Ordering::Relaxed), 0);
 }
