@@ -180,6 +180,20 @@ impl Collection {
         self.head.floor = Ord::max(&key[..key.len().min(MAX_ROW_KEY_BYTES + 1)], &self.head.floor).to_vec();
     }
 
+    /// Like [`Collection::trim_before`] with the key that follows the first `count` rows, but in one scan. If there
+    /// is no such key, changes nothing, and returns `false`.
+    #[doc(hidden)]
+    pub fn trim_first(&mut self, count: usize) -> bool {
+        let mut rows = self.range(Unbounded, Unbounded);
+        let bytes: u64 = rows.by_ref().take(count).map(|(key, value)| (key.len() + value.len()) as u64).sum();
+        let Some((floor, _)) = rows.next() else { return false };
+        drop(rows);
+        self.head.len -= count as u64;
+        self.head.bytes -= bytes;
+        self.head.floor = floor;
+        true
+    }
+
     /// The size of the changes that are not stored yet.
     #[doc(hidden)]
     pub fn written_bytes(&self) -> usize {
@@ -204,5 +218,23 @@ impl Collection {
 impl std::fmt::Debug for Collection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Collection({} rows)", self.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trimming_by_count_equals_trimming_by_key() {
+        let [mut by_count, mut by_key] = [Collection::default(), Collection::default()];
+        for key in ["a", "cc", "eee", "g"].map(str::as_bytes) {
+            by_count.put(key, key).unwrap();
+            by_key.put(key, key).unwrap();
+        }
+        assert!(!by_count.trim_first(4));
+        assert!(by_count.trim_first(2));
+        by_key.trim_before(b"eee");
+        assert_eq!(by_count.head, by_key.head);
     }
 }

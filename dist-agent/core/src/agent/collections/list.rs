@@ -2,11 +2,9 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Bound::Unbounded;
 use std::ops::RangeBounds;
 
 use super::Untyped;
-use super::key::decode;
 use super::row::{Native, RowFormat};
 
 /// A list that can grow without making its agent slower. Make it a field of the agent's struct.
@@ -104,8 +102,9 @@ impl<T, F> List<T, F> {
     pub fn keep_last(&mut self, count: u64) {
         if self.len() > count {
             let excess = usize::try_from(self.len() - count).unwrap_or(usize::MAX);
-            let first = self.rows.rows.range(Unbounded, Unbounded).nth(excess);
-            self.trim_before(first.and_then(|(number, _)| decode(&number).ok()).unwrap_or(u64::MAX));
+            if count == 0 || !self.rows.rows.trim_first(excess) {
+                self.trim_before(u64::MAX);
+            }
         }
     }
 

@@ -178,10 +178,13 @@ pub(crate) fn too_early_to_declare() -> HandlerError {
 
 /// Returns how a command changes the agent's timeout.
 pub(super) fn next_timeout(inputs: Inputs<'_>, timers: &NamedTimers, is_converted: bool) -> OnTick {
+    if !is_converted && timers.0.written_bytes() == 0 {
+        return OnTick::Keep;
+    }
     // A new timeout is at least a tick away. So keep one that is due, or a busy agent would postpone it for ever.
     let due = |timers: &NamedTimers| Some(timers.earliest()?.max(inputs.moment.log_time()));
-    let is_changed = is_converted || (timers.0.written_bytes() > 0 && due(timers) != due(&inputs.timers()));
-    if is_changed { inputs.timeout_at(due(timers)) } else { OnTick::Keep }
+    let next = due(timers);
+    if is_converted || next != due(&inputs.timers()) { inputs.timeout_at(next) } else { OnTick::Keep }
 }
 
 /// Stores the collections and the timers in `rows`. Returns the oldest version of the module that can read the changes.
