@@ -43,7 +43,7 @@ impl ChangesSince {
         let Some(span) = ends.and_then(|((first, _), (last, _))| HashRange::new(first.lower(), last.upper())) else {
             return;
         };
-        let (found, upper) = with_prefix(stored.table, &self.prefix, span);
+        let (found, upper) = with_prefix(stored.table, &self.prefix, span, PAGE_KEYS);
         if upper < span.upper() {
             page.next = Some(KeyHash(upper.0 + 1));
         }

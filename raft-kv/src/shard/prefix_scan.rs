@@ -13,6 +13,7 @@ use std::time::Duration;
 use itertools::{EitherOrBoth, Itertools};
 use rafted_value::{Context, LogTime, Table, decode, encode_to_vec};
 
+use super::archive::Key;
 use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
 use super::moves::Moved;
@@ -62,14 +63,22 @@ impl<K: KeyedValue> PageCells<K> {
         ShardAnswer::PrefixPage(Box::new(self.read(&context.with_table(&self.table, 0), scan)))
     }
 
+    fn parked(&self, prefix: &str, limit: usize) -> (Vec<(KeyHash, Key)>, KeyHash) {
+        if self.has_parked {
+            with_prefix(&self.table, prefix, self.range, limit)
+        } else {
+            (Vec::new(), self.range.upper())
+        }
+    }
+
     /// Reads the page. Each page makes progress: it has at least one key, or covers all its cells.
     fn read(&self, context: &Context<'_>, scan: &PrefixScan) -> PrefixPage {
-        let parked = self.has_parked.then(|| with_prefix(&self.table, &scan.prefix, self.range));
-        let (parked, upper) = parked.unwrap_or((Vec::new(), self.range.upper()));
+        let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
+        // The range may begin with the last key of the previous page.
+        let (parked, upper) = self.parked(&scan.prefix, limit + 1);
         let (range, began) =
             (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), (K::EXTENSION.scan_clock)(context));
         let is_late = || (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME;
-        let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
         let in_cells = self.cells.iter().flat_map(|cell| {
             let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))

@@ -42,9 +42,9 @@ const HASH_END: usize = 5;
 /// A larger record has a row of its own.
 const MAX_SMALL_BYTES: usize = 1 << 10;
 
-/// [`with_prefix`] returns about this many keys at most, and reads at most [`MAX_SCANNED_ROWS`] summaries.
-const MAX_FOUND_KEYS: usize = 2_048;
-const MAX_SCANNED_ROWS: usize = 16_384;
+/// [`with_prefix`] reads about this many records at most, and [`NAMES_PER_MISS`] names for each one without the prefix.
+pub(super) const MAX_SCANNED_ROWS: usize = 16_384;
+const NAMES_PER_MISS: usize = 2;
 
 /// How far a poll of an index reads ahead. Polls within this time then need no disk. Reading further would cross the
 /// deleted entries of all keys that have woken.
@@ -273,23 +273,44 @@ pub(crate) fn names<'a>(table: &'a Table, prefix: &str, after: Option<&str>) -> 
     table.queue(&first.max(next.unwrap_or_default()), &end).map(|(row, _)| text(&row[1..]))
 }
 
-/// Returns the keys of records that begin with `prefix`, sorted by hash. The work is limited, so the result covers only
-/// the start of the range, up to the returned hash.
-pub(crate) fn with_prefix(table: &Table, prefix: &str, range: HashRange) -> (Vec<(KeyHash, Key)>, KeyHash) {
-    let few: Vec<Key> = names(table, prefix, None).take(MAX_FOUND_KEYS).collect();
-    if few.len() < MAX_FOUND_KEYS {
-        let hashed = few.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
-        return (hashed.filter(|(hash, _)| range.contains(*hash)).sorted().collect(), range.upper());
-    }
+/// Returns about `limit` keys of records that begin with `prefix`, sorted by hash. The result covers only the start of
+/// the range, up to the returned hash.
+///
+/// A common prefix is found fastest in the records, which have the right order. For a rare prefix, it is faster to read
+/// and sort all its names. Both searches run in step, and the first one that ends gives the result.
+pub(crate) fn with_prefix(
+    table: &Table,
+    prefix: &str,
+    range: HashRange,
+    limit: usize,
+) -> (Vec<(KeyHash, Key)>, KeyHash) {
     let ((start, end), mut found, mut last) = (records_of(range), Vec::new(), range.lower());
+    let (mut unread_names, mut read_names) = (names(table, prefix, None).peekable(), Vec::new());
     for (count, (row, _)) in table.range(&start, &end).enumerate() {
-        if hash_of(&row) > last && (count >= MAX_SCANNED_ROWS || found.len() >= MAX_FOUND_KEYS) {
+        if unread_names.peek().is_none() {
+            return first_by_hash(read_names, range, limit);
+        }
+        if hash_of(&row) > last && (count >= MAX_SCANNED_ROWS || found.len() >= limit) {
             return (found, last);
         }
         last = hash_of(&row);
-        found.extend(row[HASH_END..].starts_with(prefix.as_bytes()).then(|| place(&row)));
+        if row[HASH_END..].starts_with(prefix.as_bytes()) {
+            found.push(place(&row));
+        } else {
+            read_names.extend(unread_names.by_ref().take(NAMES_PER_MISS));
+        }
     }
     (found, range.upper())
+}
+
+/// Computes the result of [`with_prefix`] from all keys that have the prefix.
+fn first_by_hash(keys: Vec<Key>, range: HashRange, limit: usize) -> (Vec<(KeyHash, Key)>, KeyHash) {
+    let hashed = keys.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
+    let mut found: Vec<(KeyHash, Key)> = hashed.filter(|(hash, _)| range.contains(*hash)).collect();
+    found.sort_unstable();
+    let upper = found.get(limit).map_or(range.upper(), |(hash, _)| *hash);
+    found.retain(|(hash, _)| *hash <= upper);
+    (found, upper)
 }
 
 /// Whether commands find keys through this row, by their names or deadlines.

@@ -99,6 +99,23 @@ fn a_purge_deletes_the_outdated_rows_of_woken_keys() {
     assert_eq!(layout::names(shard.table(), "", None).count(), 300);
 }
 
+#[test]
+fn a_rare_prefix_is_found_without_reading_the_records_of_other_keys() {
+    let (mut table, mut wanted) = (Table::default(), Vec::new());
+    for key in (0..2_100).map(|number| format!("a{number}")) {
+        let (hash, record) = (KeyHash::of(&key), Record::new(&key, Item::default(), 1));
+        assert!(layout::store(&mut table, (hash, key.as_str()), &record, <Item as KeyedValue>::VERSION).is_some());
+        wanted.push((hash, Key::new(&key)));
+    }
+    wanted.sort();
+    // A search through the records would reach its limit within these.
+    for hash in 0..layout::MAX_SCANNED_ROWS as u32 {
+        table.write(&layout::record_key(KeyHash(hash), "b"), Some(&[]));
+    }
+    assert_eq!(with_prefix(&table, "a", HashRange::ALL, 10), (wanted[..=10].to_vec(), wanted[10].0));
+    assert_eq!(with_prefix(&table, "a", HashRange::ALL, 3_000), (wanted, KeyHash(u32::MAX)));
+}
+
 /// Two shards. Each has a replica that never parks, and one that does.
 struct World {
     shards: [[Shard<Item>; 2]; 2],
