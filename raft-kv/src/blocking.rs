@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use rafted_value::spawn_blocking;
@@ -19,24 +18,6 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
         // The runtime is shutting down, and will drop this task, too.
         Err(Err(_)) => std::future::pending().await,
     }
-}
-
-/// [`with_pauses`] sleeps for `PAUSE` after each `ITEMS_PER_PAUSE` items.
-const ITEMS_PER_PAUSE: usize = 32;
-const PAUSE: Duration = Duration::from_micros(50);
-
-/// Yields the items, and regularly puts the thread to sleep for a moment. Use it in long loops that share processors
-/// with commands. Do not use it in an asynchronous task.
-///
-/// On Linux, a thread that wakes up may wait for several milliseconds while another thread runs, even if the running
-/// thread has a low priority. Each sleep lets the waiting thread run.
-pub fn with_pauses<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
-    items.into_iter().enumerate().map(|(index, item)| {
-        if index % ITEMS_PER_PAUSE == ITEMS_PER_PAUSE - 1 {
-            std::thread::sleep(PAUSE);
-        }
-        item
-    })
 }
 
 /// The set of shards that a periodic task is currently reading. Each shard is identified by the name of its Raft group.

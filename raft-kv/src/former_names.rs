@@ -1,4 +1,6 @@
-//! Aliases for renamed types and functions, so that programs that use the old names still compile.
+//! Renamed and retired types and functions, so that programs that use the old names still compile.
+
+use std::time::Duration;
 
 use crate::blocking::run_blocking;
 use crate::kv::keyspace::{ScanCursor, WatchedKey};
@@ -31,3 +33,17 @@ pub type Ran<R> = VersionedReply<R>;
 /// The former name of [`WatchedKey`].
 #[deprecated(note = "renamed to `request::WatchedKey`")]
 pub type Seen<A> = WatchedKey<A>;
+
+/// Yields the items, and regularly puts the thread to sleep for a moment.
+#[doc(hidden)]
+#[deprecated(note = "iterate directly: on busy cores, each pause can take milliseconds")]
+pub fn with_pauses<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    const ITEMS_PER_PAUSE: usize = 32;
+    const PAUSE: Duration = Duration::from_micros(50);
+    items.into_iter().enumerate().map(|(index, item)| {
+        if index % ITEMS_PER_PAUSE == ITEMS_PER_PAUSE - 1 {
+            std::thread::sleep(PAUSE);
+        }
+        item
+    })
+}

@@ -70,7 +70,7 @@ pub use crate::{former_names::*, limits::*, request::*};
 // Crates that are built on this one use these items to access the shards that a node leads.
 #[doc(hidden)]
 pub use crate::{
-    blocking::{BeingRead, run_blocking, with_pauses},
+    blocking::{BeingRead, run_blocking},
     error::is_request_name,
     forms::IMPORT_FORMS,
     hash::HashRange,

@@ -10,7 +10,6 @@ use dist_agent_api::bodies::{KeyAnswer, PageQuery};
 use dist_agent_api::{Code, routes};
 use dist_agent_client::Request;
 use dist_agent_core::node_support::own_name::own_name;
-use raft_kv::with_pauses;
 use serde_json::value::RawValue;
 
 use super::events::{Members, exit_when_pipe_closes};
@@ -32,8 +31,7 @@ pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Resul
         let call = routes::QUERY_ALL.at(&[&args.quota, &args.module]).query(&page).bytes(query.clone());
         let page = call.answer(&fetch(client, Request::of(&call))?)?;
         let mut lines = String::new();
-        // `ctl` often runs on the machine of a node, where it should not delay commands.
-        for row in with_pauses(page.agents) {
+        for row in page.agents {
             if row.error.is_some() {
                 failures += 1;
                 first_failure.get_or_insert_with(|| format!("{:?}: {}", row.key, message(&row)));

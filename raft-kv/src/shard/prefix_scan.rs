@@ -18,7 +18,6 @@ use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
 use super::moves::Moved;
 use super::parking::{KeyReader, load, with_prefix};
-use crate::blocking::with_pauses;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -96,7 +95,7 @@ impl<K: KeyedValue> PageCells<K> {
             EitherOrBoth::Right((hash, key)) => Some((key, load(&self.table, hash, key)?)),
         });
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        for (key, record) in with_pauses(all.filter(|(_, record)| !record.has_expired(|| self.copied_at))) {
+        for (key, record) in all.filter(|(_, record)| !record.has_expired(|| self.copied_at)) {
             let answer = answer_of(context, self.copied_at, key, &record.value, &scan.query);
             bytes += key.len() + answer.bytes();
             keys.push((key.to_owned(), answer));
