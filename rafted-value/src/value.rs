@@ -169,7 +169,7 @@ pub trait Value: Wire + Clone + Default {
     ///
     /// To answer a query in the background, copy the data that it needs, and return a function that computes the answer
     /// from the copy. Commands wait only for this method, so the copy should be cheap, such as a clone of an `Arc`. The
-    /// function runs on a thread with a low priority. It should read nothing but the copy and its context, so that its
+    /// function runs on a thread of its own. It should read nothing but the copy and its context, so that its
     /// answer reflects one moment. Its context is like `context`, but has no [session
     /// records](Context::session_records). If the function panics, the caller gets an error.
     ///

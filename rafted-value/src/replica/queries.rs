@@ -209,7 +209,7 @@ impl UntypedReplica {
             let _permit = permit;
             rest()
         };
-        let answer = self.inner.store.threads().run_in_background(run).await;
+        let answer = self.inner.store.threads().run_long(run).await;
         answer.map_err(|error| NotHappened::stopped(group, error))?
     }
 

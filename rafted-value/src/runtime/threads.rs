@@ -107,14 +107,30 @@ impl Threads {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
+        self.run_on_new_thread(lower_priority, work).await
+    }
+
+    /// Runs long work for which a caller waits. It has the usual priority, but leaves the pool's threads to commands.
+    pub(crate) async fn run_long<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        self.run_on_new_thread(|| (), work).await
+    }
+
+    async fn run_on_new_thread<T: Send + 'static>(
+        &self,
+        prepare: fn(),
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
         match self {
             Self::Pool(pool) => {
                 let (runtime, (done, result)) = (pool.runtime.clone(), oneshot::channel());
-                self.start_in_background(Box::new(move || {
-                    // Enter the runtime, so that the user's code can use it just as on the pool's threads.
-                    let _entered = runtime.enter();
-                    drop(done.send(work()));
-                }));
+                self.start_thread(
+                    prepare,
+                    Box::new(move || {
+                        // Enter the runtime, so that the user's code can use it just as on the pool's threads.
+                        let _entered = runtime.enter();
+                        drop(done.send(work()));
+                    }),
+                );
                 result.await.map_err(|_| io::Error::other("background work panicked"))
             }
             #[cfg(any(test, feature = "test-store"))]
@@ -122,12 +138,12 @@ impl Threads {
         }
     }
 
-    /// Runs the work on a new thread with a low priority. A thread of the pool cannot be used, because it would keep
-    /// the low priority afterwards: only a privileged process may raise a priority.
-    fn start_in_background(&self, work: Box<dyn FnOnce() + Send>) {
+    /// Runs `prepare` and the work on a new thread. `prepare` never runs on a thread of the pool, which would keep a
+    /// low priority afterwards: only a privileged process may raise a priority.
+    fn start_thread(&self, prepare: fn(), work: Box<dyn FnOnce() + Send>) {
         let (hand, taken) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
         let run = move || {
-            lower_priority();
+            prepare();
             if let Ok(work) = taken.recv() {
                 work();
             }
@@ -211,6 +227,7 @@ mod tests {
         let nice = || rustix::process::getpriority_process(None).unwrap();
         let usual = nice();
         assert_eq!(threads.run_in_background(nice).await.unwrap(), LOWEST.min(usual + NICE));
+        assert_eq!(threads.run_long(nice).await.unwrap(), usual);
         assert_eq!((threads.run(nice).await.unwrap(), nice()), (usual, usual));
     }
 }
