@@ -269,6 +269,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
         match query {
             ShardQuery::AtCheckpoint(query) => Ok(self.read_checkpoint_later(context, *query)),
+            ShardQuery::History(query) => self.find_changed_later(&query).ok_or(ShardQuery::History(query)),
             query => self.get_later(context, query),
         }
     }

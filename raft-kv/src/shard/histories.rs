@@ -188,3 +188,6 @@ fn by_age(table: &Table, group: u32, oldest: u64) -> impl Iterator<Item = (Vec<u
     let ages = table.range(&age_start(group, oldest), &age_start(group, u64::MAX));
     ages.map(|(age, length)| (row_of_age(&age), length.first_chunk().copied().map_or(0, u32::from_be_bytes) as usize))
 }
+
+#[cfg(test)]
+mod tests;

@@ -122,6 +122,17 @@ impl<K: KeyedValue> Shard<K> {
         }))
     }
 
+    /// If the query searches this shard for changed keys, returns a function that answers it without blocking commands.
+    pub(super) fn find_changed_later(&self, query: &HistoryQuery) -> Option<LongQuery<ShardAnswer<K::Answer>>> {
+        let HistoryQuery::Changed { prefix, after, from, limit } = query else { return None };
+        let (served, table) = (self.moves.serves(query.hash()).ok()?, self.table().clone());
+        let (prefix, after, from, limit) = (prefix.clone(), *after, from.clone(), clamp_limit((*limit).max(1)));
+        Some(Box::new(move |_| {
+            let (keys, next) = histories::changed_keys::<K>(&table, served, (prefix.as_str(), after), from, limit);
+            ShardAnswer::History(Box::new(HistoryAnswer::Changed(keys, next)))
+        }))
+    }
+
     /// Returns a function that reads a checkpoint without blocking commands.
     pub(super) fn read_checkpoint_later(
         &self,

@@ -8,7 +8,7 @@ use crate::history::layout::{self, BYTES_PER_SMALL_ROW, PREFIX_BYTES};
 use crate::keyed_value::KeyedValue;
 use crate::rows::layout::{Space, after_prefix};
 
-/// The maximum number of rows that are examined for one page of changed keys. Commands wait meanwhile.
+/// The maximum number of rows that are examined for one page of changed keys. Other queries may wait meanwhile.
 const READS_PER_PAGE: usize = 500;
 
 /// A seek reads from each level of the table, so it is cheaper to step over this many small rows.
