@@ -4,6 +4,7 @@ pub(crate) mod changes;
 pub(crate) mod codec;
 pub(crate) mod methods;
 pub(crate) mod command_names;
+pub(crate) mod flat;
 mod losses;
 mod spellings;
 #[cfg(test)]

@@ -65,18 +65,22 @@ pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> R
 
 /// If an object begins with a member of this name, serde_json's `Value` parses the member's string as JSON, with a new
 /// limit for the depth. That would change the data, and nested strings could overflow the stack.
-const RESERVED_NAME: &str = r#""$serde_json::private::RawValue""#;
+pub(super) const RESERVED_NAME: &str = r#""$serde_json::private::RawValue""#;
 
 /// Refuses an object that begins with [`RESERVED_NAME`]. Call this before `text` is parsed.
 pub(super) fn check_reserved(text: &[u8]) -> Result<(), String> {
     let mut is_first = false;
     for token in tokens(text) {
         if is_first && token.len() >= RESERVED_NAME.len() && unescaped(token) == RESERVED_NAME.as_bytes() {
-            return Err(format!("the member name {RESERVED_NAME} is reserved: use another name"));
+            return Err(reserved_name_error());
         }
         is_first = token == b"{";
     }
     Ok(())
+}
+
+pub(super) fn reserved_name_error() -> String {
+    format!("the member name {RESERVED_NAME} is reserved: use another name")
 }
 
 /// Splits JSON into tokens: strings with their quotes, numbers, and single bytes for everything else except

@@ -6,10 +6,9 @@ pub(crate) use self::json_list::JsonList;
 mod json_list {
     use std::ops::Bound::{Excluded, Unbounded};
 
-    #[foreign]
-    use serde_json::Value;
-
     use crate::List;
+    #[foreign]
+    use crate::node::json::flat::FlatJson;
 
     const DEFAULT_PAGE_ITEMS: usize = 100;
     const MAX_PAGE_ITEMS: usize = 1_000;
@@ -18,12 +17,12 @@ mod json_list {
 
     #[derive(Default)]
     pub struct JsonList {
-        items: List<Value>,
+        items: List<FlatJson>,
     }
 
     pub struct Item {
         number: u64,
-        value: Value,
+        value: FlatJson,
     }
 
     pub struct Page {
@@ -34,7 +33,7 @@ mod json_list {
 
     impl JsonList {
         /// Appends a value, and returns its number. With `keep`, only that many of the newest values stay.
-        pub fn append(&mut self, value: Value, keep: Option<u64>) -> u64 {
+        pub fn append(&mut self, value: FlatJson, keep: Option<u64>) -> u64 {
             let number = self.items.push(value);
             self.items.keep_last(keep.unwrap_or(u64::MAX));
             number
@@ -72,25 +71,15 @@ mod json_list {
         }
     }
 
-    fn page(rows: impl Iterator<Item = (u64, Value)>, limit: Option<usize>) -> Page {
+    fn page(rows: impl Iterator<Item = (u64, FlatJson)>, limit: Option<usize>) -> Page {
         let (mut items, mut bytes) = (Vec::<Item>::new(), 0);
         for (number, value) in rows {
             if items.len() >= limit.unwrap_or(DEFAULT_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS) || bytes >= PAGE_BYTES {
                 return Page { next: items.last().map(|last| last.number), items };
             }
-            bytes += size(&value);
+            bytes += value.estimated_bytes();
             items.push(Item { number, value });
         }
         Page { items, next: None }
-    }
-
-    /// Estimates the size of a value's JSON, without reading its strings.
-    fn size(value: &Value) -> usize {
-        2 + match value {
-            Value::String(text) => text.len(),
-            Value::Array(items) => items.iter().map(size).sum(),
-            Value::Object(fields) => fields.iter().map(|(name, field)| name.len() + size(field)).sum(),
-            Value::Null | Value::Bool(_) | Value::Number(_) => size_of::<f64>(),
-        }
     }
 }

@@ -9,9 +9,9 @@ mod timers {
 
     use dist_agent_core::agent::module::BuiltIn;
     use dist_agent_core::forms::DECLARED_TIMERS_FORMS;
-    #[foreign]
-    use serde_json::Value;
 
+    #[foreign]
+    use crate::node::json::flat::FlatJson;
     use crate::{Agent, Context, List, LogTime};
 
     const MAX_NOTE_BYTES: usize = 64 << 10;
@@ -39,7 +39,7 @@ mod timers {
     pub struct Fired {
         name: String,
         at_ms: LogTime,
-        note: Value,
+        note: FlatJson,
     }
 
     pub struct Pending {
@@ -61,7 +61,7 @@ mod timers {
             at_ms: Option<LogTime>,
             every_ms: Option<u64>,
             sink: Option<String>,
-            #[serde(default)] note: Value,
+            #[serde(default)] note: FlatJson,
             #[since(2)] declared: bool,
         ) -> Result<LogTime, String> {
             at_ms.map_or(Ok(()), |time| check_unit(time.as_millis()))?;
@@ -113,7 +113,7 @@ mod timers {
         }
 
         #[internal]
-        pub fn fire(&mut self, cx: &mut Context<Self>, name: String, sink: Option<String>, note: Value) {
+        pub fn fire(&mut self, cx: &mut Context<Self>, name: String, sink: Option<String>, note: FlatJson) {
             let fired = Fired { name, at_ms: cx.now(), note };
             match sink {
                 Some(sink) => cx.deliver(&sink, fired.note.to_string()),

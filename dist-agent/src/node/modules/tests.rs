@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::node::json::codec::{Codecs, HttpAgent, Integers};
+use crate::node::json::flat::FlatJson;
 
 /// A test harness for one agent, which gets its commands as JSON. A tick is one second.
 struct Harness {
@@ -276,6 +277,22 @@ fn json_that_is_no_command_of_the_module_is_refused_with_a_message() {
 }
 
 #[test]
+fn a_command_with_many_small_objects_takes_less_memory_than_one_tree() {
+    const OBJECTS: usize = 2_000;
+    const TREE_BYTES_PER_OBJECT: usize = 600;
+    let mut codecs = Codecs::default();
+    codecs.insert::<JsonList>();
+    codecs.insert::<super::Schedule>();
+    let value = Value::Array(vec![json!({"x": 1}); OBJECTS]);
+    let (append, set) = (json!({"append": {"value": value}}), json!({"set": {"name": "a", "note": value}}));
+    for (module, command) in [("list", append), ("schedule", set)] {
+        let (codec, text) = (codecs.get(module).unwrap(), command.to_string());
+        let counted = allocation_counter::measure(|| drop(codec.command(text.as_bytes(), Integers::Exact).unwrap()));
+        assert!(counted.bytes_max < (OBJECTS * TREE_BYTES_PER_OBJECT) as u64, "{module}: {counted:?}");
+    }
+}
+
+#[test]
 fn descriptions_name_every_request() {
     use crate::node::json::{command_names::variants, methods::rows};
 
@@ -297,7 +314,7 @@ fn a_schedule_with_many_timers_lists_the_earliest() {
     let agents = crate::testing::TestAgents::new().with::<super::Schedule>();
     let schedule = agents.get::<super::Schedule>("q", "s");
     for number in (1..=1_001).rev() {
-        schedule.set(number.to_string(), Some(number), None, None, None, Value::Null, false).unwrap().unwrap();
+        schedule.set(number.to_string(), Some(number), None, None, None, FlatJson::default(), false).unwrap().unwrap();
     }
     let listed = json!(schedule.pending().unwrap());
     assert_eq!(json!([listed[0]["name"], listed[999]["name"], listed[1_000]]), json!(["1", "1000", null]));
