@@ -148,6 +148,12 @@ impl GroupClient {
         self.route.identity(group).is_some()
     }
 
+    /// Returns the group's last known leader, unless it is this node. Sends no request.
+    #[doc(hidden)]
+    pub fn remote_leader(&self, group: &str) -> Option<String> {
+        self.route.leader(group).filter(|leader| leader.as_str() != self.route.here())
+    }
+
     /// Sends an encoded command (see [`encode_command`](crate::encode_command)) to the leader, and returns its reply.
     ///
     /// A command with an id is retried as often as needed, and runs once. A command without an id is retried only if it

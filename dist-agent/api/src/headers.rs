@@ -51,6 +51,9 @@ headers! {
 /// The header in which a block of a backup names the next block. The last block has no such header.
 pub const NEXT_CURSOR: &str = "next-cursor";
 
+/// The header in which an answer names the node that leads the request's shard, if that is another node.
+pub const LEADER: &str = "x-leader";
+
 /// The highest value of [`Header::MaxAge`]. A higher value is probably a mistake, such as a timestamp.
 pub const HIGHEST_MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
 

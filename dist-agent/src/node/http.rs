@@ -32,13 +32,14 @@ mod unread;
 mod admission;
 mod cross_origin;
 mod large_bodies;
+mod answer;
+mod leader_hint;
 mod request;
 pub(crate) mod connections;
 mod sse;
 mod stream_limit;
 pub(crate) mod auth;
 mod dashboard;
-mod answer;
 
 use std::pin::pin;
 use std::sync::{Arc, LazyLock, OnceLock};

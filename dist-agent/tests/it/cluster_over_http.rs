@@ -44,6 +44,30 @@ fn increments_over_all_nodes_are_exact_while_a_node_is_killed_and_started() {
     for client in &clients {
         assert_eq!(client.query("counter/total", "\"get\"").expect(200).json(), expected);
     }
+    only_other_nodes_name_the_leader(&cluster);
+}
+
+/// Checks the header `X-Leader`. The leader may still move, so each check waits until the nodes agree.
+fn only_other_nodes_name_the_leader(cluster: &Cluster) {
+    let policy = br#"{"min_shards": 1, "max_shards": 1}"#;
+    cluster.client(0).send("PUT", "/v1/keyspaces/demo", &[("X-Timeout-Ms", "25000")], Some(policy)).expect(201);
+    let batch = r#"{"commands": [{"module": "counter", "key": "total", "command": {"add": 0}}]}"#;
+    let requests = [
+        ("POST", "/v1/agents/q/counter/total/command", Some(r#"{"add": 0}"#)),
+        ("POST", "/v1/agents/q/counter/total/query", Some(r#""get""#)),
+        ("POST", "/v1/agents/q", Some(batch)),
+        ("PUT", "/v1/kv/demo/k", Some("hello")),
+        ("GET", "/v1/kv/demo/k", None),
+    ];
+    for (method, path, body) in requests {
+        until(Duration::from_secs(60), &format!("two nodes name the third after {method} {path}"), || {
+            let answers = [0, 1, 2].map(|at| cluster.client(at).send(method, path, &[], body.map(str::as_bytes)));
+            let leader = answers.iter().position(|answer| answer.header("x-leader").is_none())?;
+            let name = cluster.nodes[leader].argument_after("--name");
+            let naming = answers.iter().filter(|answer| answer.header("x-leader") == Some(name.as_str())).count();
+            (naming == 2).then_some(())
+        });
+    }
 }
 
 /// Sends one increment, and retries on the next node until it succeeds. All attempts use the same idempotency key.

@@ -28,6 +28,7 @@ use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
 use super::auth::Action;
+use super::leader_hint::LeaderHint;
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::state::Serving;
 use crate::node::http::answer::Answer;
@@ -70,6 +71,7 @@ pub(super) async fn run_command(
         })?
     };
     serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+    let hint = LeaderHint::of_agent(&serving.kv, id, &options);
     let timeout = options.timeout();
     let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
     let reply = codec.reply(&reply).map_err(|error| match codec.description() {
@@ -77,7 +79,7 @@ pub(super) async fn run_command(
         // Users' agents on the trait keep their released code.
         None => ApiError::new(Code::Internal, error.to_string()),
     })??;
-    Answer::json(&Reply { reply })
+    Ok(Answer::json(&Reply { reply })?.with_hint(hint))
 }
 
 pub(super) async fn query(
@@ -107,10 +109,11 @@ pub(super) async fn run_query(
         Ok(_) => malformed("query", id, &format_args!("{error}. If you mean a command, post it to …/command")),
         Err(_) => malformed("query", id, &error),
     })?;
+    let hint = if max_age.is_zero() { LeaderHint::of_agent(&serving.kv, id, &options) } else { LeaderHint::default() };
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
     let found = serving.agents.query_with(id, query, options).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
-    Answer::json(&QueryAnswer { answer: found })
+    Ok(Answer::json(&QueryAnswer { answer: found })?.with_hint(hint))
 }
 
 /// Ends (deletes) one agent. Its module must accept commands over HTTP.

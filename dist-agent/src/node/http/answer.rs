@@ -8,6 +8,8 @@ use dist_agent_api::Code;
 use dist_agent_core::node_support::http_error::ApiError;
 use serde::Serialize;
 
+use super::leader_hint::LeaderHint;
+
 /// A successful response. If it is JSON, it has the type `A`.
 pub(super) struct Answer<A>(Response, PhantomData<fn() -> A>);
 
@@ -19,6 +21,11 @@ impl<A: Serialize> Answer<A> {
     /// Answers with server-sent events instead of JSON.
     pub(super) fn stream(events: Response) -> Self {
         Self(events, PhantomData)
+    }
+
+    pub(super) fn with_hint(mut self, hint: LeaderHint) -> Self {
+        hint.add_to(&mut self.0);
+        self
     }
 }
 

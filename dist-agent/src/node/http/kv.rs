@@ -16,6 +16,7 @@ use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::{Keyspace, KvError, Precondition, fingerprint};
 
+use super::leader_hint::LeaderHint;
 use super::request::{ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::{Shared, expiry};
 use crate::node::http::answer::Answer;
@@ -93,9 +94,10 @@ async fn write(
     options: &Options,
     command: BlobCommand,
 ) -> Result<Response, ApiError> {
-    shared.serving()?.agents.quotas().check_unblocked(options.timeout()).await?;
+    let serving = shared.serving()?;
+    serving.agents.quotas().check_unblocked(options.timeout()).await?;
     if let Some(name) = &options.idempotency {
-        name.check_keep(shared.serving()?.agents.nodes(), options.timeout()).await?;
+        name.check_keep(serving.agents.nodes(), options.timeout()).await?;
     }
     let named = options.idempotency.as_ref().map(|key| (key, fingerprint(&fingerprint_input(&command, &condition))));
     let precondition = match condition {
@@ -114,6 +116,7 @@ async fn write(
     if let Some(version) = written?.version {
         response.headers_mut().insert(header::ETAG, etag(version)?);
     }
+    LeaderHint::of_key(&serving.kv, keyspace.name(), key, options).add_to(&mut response);
     Ok(response)
 }
 
@@ -148,6 +151,7 @@ pub(super) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let keyspace = open_for(&shared, &keyspace, &key)?;
+    let serving = shared.serving()?;
     let (bytes, version) = keyspace.query(&key, ()).max_age(max_age).timeout(options.timeout()).versioned().await?;
     let etag = etag(version)?;
     let listed = |name, weak| {
@@ -163,6 +167,9 @@ pub(super) async fn read(
         _ => ([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response(),
     };
     response.headers_mut().insert(header::ETAG, etag);
+    if max_age.is_zero() {
+        LeaderHint::of_key(&serving.kv, keyspace.name(), &key, &options).add_to(&mut response);
+    }
     Ok(response)
 }
 

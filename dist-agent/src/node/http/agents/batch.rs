@@ -22,12 +22,14 @@ use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::{AgentId, check_name};
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use raft_kv::Kv;
 use serde_json::value::RawValue;
 
 use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::auth::Action;
+use crate::node::http::leader_hint::LeaderHint;
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
 
 /// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
@@ -88,7 +90,8 @@ pub(in crate::node::http) async fn commands(
     }
     let (is_ordered, large_replies_bytes) = (ordered.unwrap_or(true), AtomicUsize::new(0));
     let batch = Batch { shared: &shared, agents: &serving.agents, caller, options, is_ordered, large_replies_bytes };
-    Answer::json(&Results { results: batch.run(&quota, &commands).await })
+    let (results, hint) = batch.run(&serving.kv, &quota, &commands).await;
+    Ok(Answer::json(&Results { results })?.with_hint(hint))
 }
 
 /// Refuses a request that has `Idempotency-…` headers. These headers have no effect on a batch. A client that relied on
@@ -100,8 +103,8 @@ fn refuse_idempotency_headers(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 impl Batch<'_> {
-    /// Runs all commands. Returns their results, in the order of the request.
-    async fn run(&self, quota: &str, items: &[RawJson]) -> Vec<CommandResult> {
+    /// Runs all commands. Returns their results in the order of the request, and the hint for the answer.
+    async fn run(&self, kv: &Kv, quota: &str, items: &[RawJson]) -> (Vec<CommandResult>, LeaderHint) {
         let mut results = vec![CommandResult::default(); items.len()];
         let mut by_agent: HashMap<AgentId, Vec<Waiting>> = HashMap::new();
         let mut independent = Vec::new();
@@ -113,8 +116,13 @@ impl Batch<'_> {
             }
         }
         let mut by_shard: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut hints = Vec::new();
         for (id, commands) in by_agent.into_iter().chain(independent) {
-            by_shard.entry(self.agents.shard_of(&id)).or_default().push(Box::pin(self.run_in_order(id, commands)));
+            let of_shard = by_shard.entry(self.agents.shard_of(&id)).or_default();
+            if of_shard.is_empty() {
+                hints.push(LeaderHint::of_agent(kv, &id, &self.options));
+            }
+            of_shard.push(Box::pin(self.run_in_order(id, commands)));
         }
         let running = if self.options.user.is_some() { MAX_RUNNING_FOR_USER } else { MAX_RUNNING_PER_SHARD };
         let mut shards = FuturesUnordered::new();
@@ -126,7 +134,7 @@ impl Batch<'_> {
                 results[index] = result;
             }
         }
-        results
+        (results, LeaderHint::of_all(hints))
     }
 
     /// Runs the commands of one agent. Returns the position and the result of each.
