@@ -151,6 +151,13 @@ pub struct Rules {
     pub deadline: Duration,
 }
 
+impl Rules {
+    /// Whether the call can still succeed on another node if its first node never answers.
+    pub fn survives_silent_node(&self) -> bool {
+        (self.is_repeatable || !self.changes) && self.timeout <= self.deadline / 2
+    }
+}
+
 /// Where to retry a failed attempt, if at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {

@@ -3,6 +3,7 @@
 mod call;
 mod resolver;
 mod events;
+mod leader;
 mod proof;
 mod response;
 #[cfg(feature = "https")]
@@ -33,6 +34,7 @@ use ureq::{
 
 use self::{
     call::{Attempt, Call, FIRST_ATTEMPT_TIMEOUT, Outcome, Rules, Step, defect, node_timeout},
+    leader::LeaderSearch,
     proof::Proof,
     resolver::Cached,
 };
@@ -84,6 +86,7 @@ pub struct Client {
     agent: ureq::Agent,
     targets: RwLock<Vec<Target>>,
     first: FirstNode,
+    leader: Mutex<LeaderSearch>,
     /// The bearer token of all requests.
     token: Option<String>,
     is_cancelled: fn() -> bool,
@@ -263,7 +266,8 @@ impl Client {
     }
 
     /// Returns a client for these URLs, which begin with `http://` or `https://`. The client tries them in the given
-    /// order. Later calls start at the node that answered last.
+    /// order. Later calls start at the node that answered last. If that node keeps forwarding calls to one leader, the
+    /// client looks for the leader among these URLs.
     pub fn at(bases: impl IntoIterator<Item = String>, config: ConfigBuilder<AgentScope>) -> Client {
         let targets = bases.into_iter().map(|base| Target::new("", base, true)).collect();
         Self::of(targets, FirstNode::LastSuccessful(AtomicUsize::new(0)), config)
@@ -310,6 +314,7 @@ impl Client {
             agent: ureq::Agent::with_parts(config, DefaultConnector::new(), Cached::<DefaultResolver>::default()),
             targets,
             first,
+            leader: Mutex::default(),
             token: None,
             is_cancelled: || false,
             has_short_deadline,
@@ -363,10 +368,24 @@ impl Client {
     /// when `should_cancel` returns `true`.
     pub fn send(&self, request: &Request<'_>, should_cancel: impl Fn() -> bool) -> Result<Response, Problem> {
         let targets = self.targets();
-        let first = self.first(targets.len());
+        let may_be_old = request.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(Header::MaxAge.name()));
+        let seeks_leader = matches!(self.first, FirstNode::LastSuccessful(_)) && targets.len() > 1 && !may_be_old;
+        let trial = if seeks_leader { self.leader.lock().trial(Instant::now()) } else { None };
+        let trial = trial.filter(|node| *node < targets.len() && self.rules(request).survives_silent_node());
+        let first = trial.unwrap_or_else(|| self.first(targets.len()));
         let (sent, node) = self.call(&targets, first, request, should_cancel);
         if let (Ok(_), FirstNode::LastSuccessful(last_successful)) = (&sent, &self.first) {
             last_successful.store(node, Ordering::Relaxed);
+        }
+        if seeks_leader {
+            let (mut search, nodes, now) = (self.leader.lock(), targets.len(), Instant::now());
+            for passed in (first..first + nodes).map(|at| at % nodes).take_while(|at| *at != node) {
+                search.failed(passed, now);
+            }
+            match &sent {
+                Ok(answer) => search.succeeded(node, nodes, answer.header(api::headers::LEADER), now),
+                Err(_) => search.failed(node, now),
+            }
         }
         sent
     }
@@ -374,6 +393,7 @@ impl Client {
     /// Makes later calls start at the next node. Call this if a node has accepted a request, but could not handle it.
     pub fn prefer_next_node(&self) {
         if let FirstNode::LastSuccessful(index) = &self.first {
+            self.leader.lock().failed(index.load(Ordering::Relaxed), Instant::now());
             index.store((index.load(Ordering::Relaxed) + 1) % self.targets().len().max(1), Ordering::Relaxed);
         }
     }

@@ -89,8 +89,9 @@ fn answer(mut connection: TcpStream, server: usize, shared: &Shared) -> io::Resu
         _ => (200, "application/json", answer["bytes"].as_str().map_or_else(|| answer.to_string(), str::to_owned)),
     };
     let etag = answer["etag"].as_str().map(|etag| format!("ETag: {etag}\r\n")).unwrap_or_default();
+    let leader = answer["leader"].as_str().map(|name| format!("X-Leader: {name}\r\n")).unwrap_or_default();
     let length = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
-    write!(connection, "HTTP/1.1 {status} X\r\nContent-Type: {kind}\r\n{etag}{length}\r\n{body}")
+    write!(connection, "HTTP/1.1 {status} X\r\nContent-Type: {kind}\r\n{etag}{leader}{length}\r\n{body}")
 }
 
 /// Sends the request of a case, and returns the answer in the format of `cases.json`.
@@ -190,6 +191,42 @@ fn every_case_of_the_clients_holds() {
             assert!(passed >= Duration::from_millis(pause.as_u64().unwrap()), "{}: {passed:?}", case["name"]);
         }
     }
+}
+
+#[test]
+fn every_search_for_the_leader_holds() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/cases.json");
+    let cases: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    for (name, steps) in cases["leader_searches"].as_object().unwrap() {
+        let (mut search, start) = (LeaderSearch::default(), Instant::now());
+        for step in steps.as_array().unwrap() {
+            let number = |at: usize| step[at].as_u64().unwrap();
+            let (now, node) = (start + Duration::from_secs(number(0)), number(2) as usize);
+            for _ in 0..number(1) {
+                match &step[3] {
+                    Value::Bool(_) => search.failed(node, now),
+                    leader => search.succeeded(node, 3, leader.as_str(), now),
+                }
+            }
+            assert_eq!(json!(search.trial(now)), step[4], "{name}: {step}");
+        }
+    }
+}
+
+#[test]
+fn only_a_call_that_can_be_retried_tries_another_node_for_the_leader() {
+    let hints = leader::HINTS_BEFORE_TRIAL as usize;
+    let mut answers = vec![json!({"reply": 1, "leader": "n3"}); hints + 1];
+    answers.extend([json!("break"), json!({"reply": 1}), json!({"reply": 1})]);
+    let (client, shared) = serve(&Value::Array(answers), &Value::Null);
+    for _ in 0..=hints {
+        client.send(&Request::post(COMMAND, b"1"), || false).unwrap();
+    }
+    for _ in 0..2 {
+        client.send(&Request::post(COMMAND, b"1").idempotent(), || false).unwrap();
+    }
+    let servers: Vec<usize> = shared.asked.lock().unwrap().iter().map(|one| one.server).collect();
+    assert_eq!(servers[hints..], [0, 1, 2, 2]);
 }
 
 /// Starts test servers that give these answers, and sends a request to them. Returns its outcome, and the number of

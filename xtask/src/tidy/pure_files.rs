@@ -178,7 +178,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
     ),
     ("quota", &["bucket.rs", "meter.rs", "calendar.rs", "ledger.rs", "error.rs", "reservation.rs"]),
     ("dist-agent", &["node/modules/timer.rs", "node/http/readiness.rs", "node/measuring/history.rs"]),
-    ("dist-agent/client", &["call.rs", "events.rs"]),
+    ("dist-agent/client", &["call.rs", "events.rs", "leader.rs"]),
     (
         "dist-agent/core",
         &[

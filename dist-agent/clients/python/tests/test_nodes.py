@@ -141,6 +141,8 @@ class Interruption:
 def second_first(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Returns the addresses with the second node first, so that the client starts on the node that will be killed."""
     monkeypatch.setattr(random, "sample", lambda given, _: given)
+    # The client must stay there, even if another node leads.
+    monkeypatch.setattr("dist_agent._leader.LeaderSearch.trial", lambda *_: None)
     return nodes.addresses[1:] + nodes.addresses[:1]
 
 

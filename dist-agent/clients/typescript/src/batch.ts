@@ -213,7 +213,9 @@ export function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] 
     const { results } = JSON.parse(text) as { results: Record<string, unknown>[] };
     // Keep the text of each result, because parsing it and writing it again would change some numbers.
     const texts = objectsInList(text);
-    if (results.length === count && texts.length === count) return results.map((one, at) => answerOf(one, texts[at]));
+    if (results.length === count && texts.length === count) {
+      return results.map((one, at) => answerOf(one, texts[at], got.leader));
+    }
   } catch {
     // The return below handles this case.
   }
@@ -221,7 +223,7 @@ export function answersOf(got: Answer | Lost, count: number): (Answer | Lost)[] 
   return forAll({ status: got.status, body: new Uint8Array() });
 }
 
-function answerOf(result: Readonly<Record<string, unknown>>, text = JSON.stringify(result)): Answer {
+function answerOf(result: Readonly<Record<string, unknown>>, text = JSON.stringify(result), leader?: string): Answer {
   const { status } = result;
-  return { status: typeof status === "number" ? status : 200, body: new TextEncoder().encode(text) };
+  return { status: typeof status === "number" ? status : 200, body: new TextEncoder().encode(text), leader };
 }

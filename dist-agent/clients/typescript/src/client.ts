@@ -264,7 +264,7 @@ export class Client {
         got = this.#lost(node, error, timer);
       } finally {
         timer.abort();
-        if (response === undefined || response.status >= 500) this.#first.after(node, false, undefined);
+        if (response === undefined || response.status >= 500) this.#first.after(node, false, undefined, now());
       }
       step = call.after(now(), got);
     }
@@ -373,8 +373,9 @@ export class Client {
     const { changes, endsAgent, isKeyless } = request;
     const left = changes ? kept - Math.min(KEPT_MARGIN, kept / 2) - ageOf(sending) : Infinity;
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
-    const deadline = now() + Math.min(this.timeoutOf(options), left);
-    const first = this.#first.choose(request.mayBeOld === true);
+    const [start, timeout] = [now(), Math.min(this.timeoutOf(options), left)];
+    const deadline = start + timeout;
+    const first = this.#first.choose(request.mayBeOld === true, isKeyless ? 0 : timeout, start);
     const kind = { changes, endsAgent, isKeyless, isInBrowser: IS_BROWSER };
     return new Call({ nodes: this.#nodes.length, first, deadline, mayHaveHappened, ...kind });
   }
@@ -592,7 +593,8 @@ function isStream({ status, headers }: Response): boolean {
 async function answerOf(response: Response): Promise<NodeAnswer> {
   const body = new Uint8Array(await response.arrayBuffer());
   const { status, headers } = response;
-  return { status, body, etag: headers.get("etag"), confirmsExpiry: headers.has("x-expires-in-ms") };
+  const leader = headers.get("x-leader") ?? undefined;
+  return { status, body, leader, etag: headers.get("etag"), confirmsExpiry: headers.has("x-expires-in-ms") };
 }
 
 function shuffled<T>(given: readonly T[]): T[] {

@@ -32,6 +32,7 @@
  */
 
 import { parse } from "./json.js";
+import { LeaderSearch } from "./leader.js";
 
 /**
  * The maximum number of serials from a name's oldest open serial to its newest serial, inclusive. Nodes remember only
@@ -92,6 +93,8 @@ export interface Answer {
   readonly etag?: string | null;
   /** Whether the response has the header `X-Expires-In-Ms`. */
   readonly confirmsExpiry?: boolean;
+  /** The header `X-Leader`. */
+  readonly leader?: string | undefined;
   /** Where to retry after a 401, if the client can get a new token. */
   readonly withNewToken?: "here" | "elsewhere";
 }
@@ -463,26 +466,38 @@ export class Names {
  */
 export class FirstNodes {
   readonly #nodes: number;
+  readonly #search: LeaderSearch;
   #usual = 0;
   #forOldReads: number | undefined;
   #aborts = 0;
 
   constructor(nodes: number) {
     this.#nodes = nodes;
+    this.#search = new LeaderSearch(nodes);
   }
 
-  /** Returns the node for the first attempt of a call. */
-  choose(mayBeOld: boolean): number {
-    return (mayBeOld ? this.#forOldReads : undefined) ?? this.#usual;
+  /** Returns the node for the first attempt of a call that can be retried for `retryTime`. */
+  choose(mayBeOld: boolean, retryTime: number, now: number): number {
+    if (mayBeOld) return this.#forOldReads ?? this.#usual;
+    // The node on trial may hang, so it gets only calls that could then still succeed elsewhere.
+    return (retryTime >= 2 * SHORTEST_FIRST_ATTEMPT ? this.#search.trial(now) : undefined) ?? this.#usual;
   }
 
   /** Records the result of an attempt. `undefined` stands for an attempt that was aborted. */
-  after(node: number, mayBeOld: boolean, got: Answer | Lost | undefined): void {
-    const status = got !== undefined && "status" in got ? got.status : 0;
+  after(node: number, mayBeOld: boolean, got: Answer | Lost | undefined, now: number): void {
+    const answer = got !== undefined && "status" in got ? got : undefined;
+    const status = answer?.status ?? 0;
     if ((status >= 200 && status < 300) || (mayBeOld && status === 404)) {
-      if (mayBeOld) [this.#forOldReads, this.#aborts] = [node, 0];
-      else this.#usual = node;
-    } else if (got === undefined || classify(got)[1] === "elsewhere") {
+      if (mayBeOld) {
+        [this.#forOldReads, this.#aborts] = [node, 0];
+      } else {
+        this.#usual = node;
+        this.#search.succeeded(node, answer?.leader, now);
+      }
+      return;
+    }
+    this.#search.failed(node, now);
+    if (got === undefined || classify(got)[1] === "elsewhere") {
       const next = (node + 1) % this.#nodes;
       if (this.#usual === node) this.#usual = next;
       if (!mayBeOld || this.#forOldReads !== node) return;

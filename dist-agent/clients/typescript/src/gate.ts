@@ -238,7 +238,7 @@ export class Gate {
   #land(flight: Flight, whole: Result | undefined): void {
     const [{ tickets, lane, began }, time] = [flight, now()];
     const got = whole && this.#share(tickets, whole);
-    this.#first.after(tickets[0].send.node, tickets[0].sending.request.mayBeOld === true, got);
+    this.#first.after(tickets[0].send.node, tickets[0].sending.request.mayBeOld === true, got, time);
     flight.isOpen = false;
     if (got === undefined || lane === ALONE || !isTemporary(got)) {
       this.#flights = this.#flights.filter((other) => other !== flight);

@@ -14,6 +14,7 @@ import * as undici from "undici";
 
 import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, Refused, START } from "../src/index.js";
 import type { Agent } from "../src/index.js";
+import { LeaderSearch } from "../src/leader.js";
 import { folder, Nodes, program, skip } from "./nodes.js";
 
 const isFull = process.env["DIST_AGENT_FULL"] !== undefined;
@@ -114,6 +115,8 @@ void describe("on real nodes", { skip }, () => {
     const [first = "", ...others] = nodes.known.nodes;
     const agent = counter(new Client([...others, first], { timeout }), "typescript");
     order.mock.restore();
+    // The client must stay there, even if another node leads.
+    context.mock.method(LeaderSearch.prototype, "trial", () => undefined);
     const [replies, watched]: [number[], number[]] = [[], []];
     let [left, sent] = [count, Promise.resolve()];
     const watching = (async () => {

@@ -185,7 +185,7 @@ class AsyncClient(AsyncSender):
                 got = self._not_from_node(sending, call, 200, str(error))
             finally:
                 if response is None or response.is_server_error:
-                    self._first.after(step.node, may_be_old=False, got=None)
+                    self._first.after(step.node, may_be_old=False, got=None, now=time.monotonic())
                 if response is not None:
                     await response.aclose()
                 await transport.aclose()

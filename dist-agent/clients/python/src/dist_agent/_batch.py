@@ -208,7 +208,7 @@ def answers_of(got: Answer | Lost, count: int) -> list[Answer | Lost]:
     try:
         results = json.loads(got.body)["results"]
         if len(results) == count:
-            return [Answer(int(result.get("status", 200)), json.dumps(result).encode()) for result in results]
+            return [Answer(int(one.get("status", 200)), json.dumps(one).encode(), leader=got.leader) for one in results]
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         pass
     # The response is not from a node. An empty body makes each command fail with an unknown outcome.

@@ -60,7 +60,8 @@ def is_stream(response: httpx2.Response) -> bool:
 def answer_of(response: httpx2.Response) -> Answer:
     """Converts a response to an `Answer`. The response's body must have been read."""
     headers = response.headers
-    return Answer(response.status_code, response.content, headers.get("etag"), "x-expires-in-ms" in headers)
+    etag, leader = headers.get("etag"), headers.get("x-leader")
+    return Answer(response.status_code, response.content, etag, "x-expires-in-ms" in headers, leader)
 
 
 _forks = 0
@@ -214,10 +215,11 @@ class Cluster(Generic[H]):
             seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - sending.age())
             if seconds <= 0:
                 raise ValueError("too late to retry: the request could run twice; check whether it took effect")
+        now = time.monotonic()
         return Call(
             nodes=len(self._nodes),
-            first=self._first.choose(sending.request.may_be_old),
-            deadline=time.monotonic() + seconds,
+            first=self._first.choose(sending.request.may_be_old, 0 if sending.request.is_keyless else seconds, now),
+            deadline=now + seconds,
             changes=sending.request.changes,
             may_have_happened=sending.may_have_happened,
             ends_agent=sending.request.ends_agent,

@@ -32,6 +32,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from ._leader import LeaderSearch
+
 WINDOW = 64
 """The maximum number of serials from a name's oldest open serial to its newest serial, inclusive. Nodes remember only
 the 64 highest serials of each name."""
@@ -85,6 +87,8 @@ class Answer:
     etag: str | None = None
     confirms_expiry: bool = False
     """Whether the response has the header `X-Expires-In-Ms`."""
+    leader: str | None = None
+    """The header `X-Leader`."""
 
 
 @dataclass(frozen=True)
@@ -347,19 +351,27 @@ class FirstNodes:
     def __init__(self, nodes: int) -> None:
         self._nodes, self._usual, self._cancels = nodes, 0, 0
         self._for_old_reads: int | None = None
+        self._search = LeaderSearch(nodes)
 
-    def choose(self, may_be_old: bool) -> int:
-        """Returns the node for the first attempt of a call."""
-        return self._for_old_reads if may_be_old and self._for_old_reads is not None else self._usual
+    def choose(self, may_be_old: bool, retry_time: float, now: float) -> int:
+        """Returns the node for the first attempt of a call that can be retried for `retry_time` seconds."""
+        if may_be_old:
+            return self._usual if self._for_old_reads is None else self._for_old_reads
+        # The node on trial may hang, so it gets only calls that could then still succeed elsewhere.
+        trial = self._search.trial(now) if retry_time >= 2 * SHORTEST_FIRST_ATTEMPT else None
+        return self._usual if trial is None else trial
 
-    def after(self, node: int, may_be_old: bool, got: Answer | Lost | None) -> None:
+    def after(self, node: int, may_be_old: bool, got: Answer | Lost | None, now: float) -> None:
         """Records the result of an attempt. `None` stands for an attempt that was cancelled."""
         if isinstance(got, Answer) and (200 <= got.status < 300 or (may_be_old and got.status == 404)):
             if may_be_old:
                 self._for_old_reads, self._cancels = node, 0
             else:
                 self._usual = node
-        elif got is None or classify(got)[1] is Next.ELSEWHERE:
+                self._search.succeeded(node, got.leader, now)
+            return
+        self._search.failed(node, now)
+        if got is None or classify(got)[1] is Next.ELSEWHERE:
             following = (node + 1) % self._nodes
             if self._usual == node:
                 self._usual = following

@@ -176,7 +176,7 @@ class Gate:
                 self._finish(ticket, result)
             # A batch counts as a success of the node if any command has a final result.
             got = got and next((result for result in results if not _is_temporary(result)), results[0])
-        self._first.after(first.send.node, first.sending.request.may_be_old, got)
+        self._first.after(first.send.node, first.sending.request.may_be_old, got, now)
         if flight in self._flights and (got is None or flight.lane is None or not _is_temporary(got)):
             self._flights.remove(flight)
         if isinstance(got, Answer):

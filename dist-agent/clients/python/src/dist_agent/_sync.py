@@ -179,7 +179,7 @@ class Client(Sender):
             finally:
                 stop.connection = None
                 if response is None or response.is_server_error:
-                    self._first.after(step.node, may_be_old=False, got=None)
+                    self._first.after(step.node, may_be_old=False, got=None, now=time.monotonic())
                 if response is not None:
                     response.close()
                 transport.close()
