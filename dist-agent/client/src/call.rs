@@ -151,13 +151,6 @@ pub struct Rules {
     pub deadline: Duration,
 }
 
-impl Rules {
-    /// Whether the call can still succeed on another node if its first node never answers.
-    pub fn survives_silent_node(&self) -> bool {
-        (self.is_repeatable || !self.changes) && self.timeout <= self.deadline / 2
-    }
-}
-
 /// Where to retry a failed attempt, if at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
@@ -181,6 +174,8 @@ enum Classified {
 pub struct Call<'a> {
     nodes: &'a [String],
     node: usize,
+    /// During an attempt on a node that is on trial, the node at which the call would have begun otherwise.
+    fallback: Option<usize>,
     rules: Rules,
     may_have_happened: bool,
     attempt_began: Duration,
@@ -207,6 +202,7 @@ impl<'a> Call<'a> {
         Call {
             nodes,
             node: first,
+            fallback: None,
             rules,
             may_have_happened: false,
             attempt_began: Duration::ZERO,
@@ -215,6 +211,15 @@ impl<'a> Call<'a> {
             shortest_pause,
             by_node,
         }
+    }
+
+    /// Adds an attempt on the node `trial` before the first round. Even a refusal from that node is retried, because
+    /// the node may have other tokens or modules.
+    pub fn with_trial(mut self, trial: Option<usize>) -> Call<'a> {
+        if let Some(trial) = trial.filter(|trial| *trial != self.node) {
+            self.fallback = Some(std::mem::replace(&mut self.node, trial));
+        }
+        self
     }
 
     /// Returns the first attempt.
@@ -231,6 +236,7 @@ impl<'a> Call<'a> {
             Classified::Failed(problem, retry) => (problem, retry),
         };
         self.by_node[self.node] = Some(problem.clone());
+        let retry = if retry == Retry::Never && self.fallback.is_some() { Retry::OnNextNode } else { retry };
         match retry {
             Retry::Settled => return self.end(problem, false),
             Retry::Never => return self.end(problem, self.may_have_happened),
@@ -275,9 +281,14 @@ impl<'a> Call<'a> {
 
     /// Chooses the node for the next attempt, and returns the pause before that attempt.
     fn choose_node(&mut self, problem: &Problem, retry: Retry) -> Duration {
+        let fallback = self.fallback.take();
         if retry == Retry::OnSameNode {
             self.start_round();
             return problem.retry_after.unwrap_or(LONGEST_PAUSE);
+        }
+        if let Some(fallback) = fallback {
+            self.node = fallback;
+            return Duration::ZERO;
         }
         self.node = (self.node + 1) % self.nodes.len();
         self.asked += 1;

@@ -371,15 +371,16 @@ impl Client {
         let may_be_old = request.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(Header::MaxAge.name()));
         let seeks_leader = matches!(self.first, FirstNode::LastSuccessful(_)) && targets.len() > 1 && !may_be_old;
         let trial = if seeks_leader { self.leader.lock().trial(Instant::now()) } else { None };
-        let trial = trial.filter(|node| *node < targets.len() && self.rules(request).survives_silent_node());
-        let first = trial.unwrap_or_else(|| self.first(targets.len()));
-        let (sent, node) = self.call(&targets, first, request, should_cancel);
+        let trial = trial.filter(|node| *node < targets.len() && self.suits_trial(request));
+        let first = self.first(targets.len());
+        let (sent, node) = self.call(&targets, first, trial, request, should_cancel);
         if let (Ok(_), FirstNode::LastSuccessful(last_successful)) = (&sent, &self.first) {
             last_successful.store(node, Ordering::Relaxed);
         }
         if seeks_leader {
             let (mut search, nodes, now) = (self.leader.lock(), targets.len(), Instant::now());
-            for passed in (first..first + nodes).map(|at| at % nodes).take_while(|at| *at != node) {
+            let order = trial.into_iter().chain((first..first + nodes).map(|at| at % nodes));
+            for passed in order.take_while(|at| *at != node) {
                 search.failed(passed, now);
             }
             match &sent {
@@ -404,7 +405,7 @@ impl Client {
         let found = self.targets().into_iter().find(|target| target.name == node);
         let target: Vec<_> = found.iter().map(|target| Target::new(node, target.base.clone(), true)).collect();
         let once = Request { is_idempotent: false, waits: Waits::Never, ..request.clone() };
-        self.call(&target, 0, &once, || false).0
+        self.call(&target, 0, None, &once, || false).0
     }
 
     /// Runs a call. Returns its result, and the index of the node that was tried last.
@@ -412,6 +413,7 @@ impl Client {
         &self,
         targets: &[Target],
         first: usize,
+        trial: Option<usize>,
         request: &Request<'_>,
         should_cancel: impl Fn() -> bool,
     ) -> (Result<Response, Problem>, usize) {
@@ -421,7 +423,7 @@ impl Client {
         }
         let nodes: Vec<String> = targets.iter().map(|target| target.base.clone()).collect();
         let rules = self.rules(request);
-        let (start, mut call) = (Instant::now(), Call::new(&nodes, first, rules));
+        let (start, mut call) = (Instant::now(), Call::new(&nodes, first, rules).with_trial(trial));
         let is_cancelled = || should_cancel() || (self.is_cancelled)();
         let mut next = call.begin();
         loop {
@@ -540,6 +542,12 @@ impl Client {
             FirstNode::Random => RandomState::new().hash_one(()) as usize % count.max(1),
             FirstNode::LastSuccessful(last_successful) => last_successful.load(Ordering::Relaxed),
         }
+    }
+
+    /// Whether the request can afford an attempt on a node that hangs. A write needs a key, even if it is idempotent:
+    /// the node could run it late, and so undo a newer write.
+    fn suits_trial(&self, request: &Request<'_>) -> bool {
+        (request.key.is_some() || !request.changes) && request.timeout <= self.rules(request).deadline / 2
     }
 
     fn rules(&self, request: &Request<'_>) -> Rules {

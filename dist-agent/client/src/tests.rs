@@ -214,19 +214,23 @@ fn every_search_for_the_leader_holds() {
 }
 
 #[test]
-fn only_a_call_that_can_be_retried_tries_another_node_for_the_leader() {
-    let hints = leader::HINTS_BEFORE_TRIAL as usize;
-    let mut answers = vec![json!({"reply": 1, "leader": "n3"}); hints + 1];
-    answers.extend([json!("break"), json!({"reply": 1}), json!({"reply": 1})]);
-    let (client, shared) = serve(&Value::Array(answers), &Value::Null);
-    for _ in 0..=hints {
-        client.send(&Request::post(COMMAND, b"1"), || false).unwrap();
+fn a_trial_spares_writes_without_a_key_and_falls_back_to_the_usual_node() {
+    let (hints, reply) = (leader::HINTS_BEFORE_TRIAL as usize, json!({"reply": 1}));
+    let cases: [(Value, &[usize]); 3] =
+        [(reply.clone(), &[0, 1, 1]), (json!("break"), &[0, 1, 0, 0]), (json!([404, "unknown_module"]), &[0, 1, 0, 0])];
+    for (on_trial, expected) in cases {
+        let mut answers = vec![json!({"reply": 1, "leader": "n3"}); hints + 1];
+        answers.extend([on_trial, reply.clone(), reply.clone()]);
+        let (client, shared) = serve(&Value::Array(answers), &Value::Null);
+        for _ in 0..=hints {
+            client.send(&Request::post(COMMAND, b"1").idempotent(), || false).unwrap();
+        }
+        for serial in 1..=2 {
+            client.send(&Request::post(COMMAND, b"1").once(format!("web:{serial}")), || false).unwrap();
+        }
+        let servers: Vec<usize> = shared.asked.lock().unwrap().iter().map(|one| one.server).collect();
+        assert_eq!(&servers[hints..], expected);
     }
-    for _ in 0..2 {
-        client.send(&Request::post(COMMAND, b"1").idempotent(), || false).unwrap();
-    }
-    let servers: Vec<usize> = shared.asked.lock().unwrap().iter().map(|one| one.server).collect();
-    assert_eq!(servers[hints..], [0, 1, 2, 2]);
 }
 
 /// Starts test servers that give these answers, and sends a request to them. Returns its outcome, and the number of

@@ -32,12 +32,12 @@ def test_every_search_holds(name: str) -> None:
         assert search.trial(now) == trial, step
 
 
-def test_batches_start_a_trial_that_spares_old_reads_and_calls_without_time_to_retry() -> None:
+def test_batches_start_a_trial_that_spares_calls_without_time_to_retry() -> None:
     first, batch = FirstNodes(3), Answer(200, b'{"results":[{"reply":1},{"reply":2}]}', leader="n2")
     for _ in range(HINTS_BEFORE_TRIAL):
         first.after(0, False, answers_of(batch, 2)[0], 0)
         first.after(0, True, Answer(200), 0)
-    assert [first.choose(False, 10, 0), first.choose(True, 10, 0), first.choose(False, 1, 0)] == [1, 0, 0]
+    assert [first.trial(8, 0), first.trial(7, 0)] == [1, None]
 
 
 @pytest.mark.anyio
@@ -53,3 +53,14 @@ async def test_a_client_stays_at_the_leader_until_it_fails(kind: Any, monkeypatc
             for _ in answers[1:]:
                 await done(client.keyspace("orders").put("o-17", b"new"))
     assert [one.server for one in servers.asked] == [0] * HINTS_BEFORE_TRIAL + [1] * (many + 1) + [2] * many
+
+
+@pytest.mark.parametrize("failure", ["break", [404, None]])
+def test_a_failed_trial_falls_back_to_the_usual_node(failure: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(random, "sample", lambda given, _: given)
+    forwarded = {"no_content": {"ETag": '"1"', "X-Leader": "n2"}}
+    answers = [*[forwarded] * HINTS_BEFORE_TRIAL, failure, forwarded, forwarded]
+    with Servers(answers, []) as servers, Client(servers.addresses) as client:
+        for _ in answers[1:]:
+            client.keyspace("orders").put("o-17", b"new")
+    assert [one.server for one in servers.asked[HINTS_BEFORE_TRIAL:]] == [1, 0, 0]

@@ -90,7 +90,7 @@ export class Batch<Reply> {
   #begin(command: Checked<Reply>): void {
     this.#options.signal?.throwIfAborted();
     const sending = this.#client.prepare(command.request, this.#options);
-    const call = this.#client.callOf(sending, this.#options);
+    const call = this.#client.callOf(sending, this.#options, { isOrdered: true });
     this.#open.push({ ...command, sending, call, step: call.begin(performance.now()) });
   }
 

@@ -367,7 +367,7 @@ export class Client {
   }
 
   /** @internal */
-  callOf(sending: Sending<unknown>, options: CallOptions): Call {
+  callOf(sending: Sending<unknown>, options: CallOptions, { isOrdered = false } = {}): Call {
     options.signal?.throwIfAborted();
     const { request, kept, mayHaveHappened } = sending;
     const { changes, endsAgent, isKeyless } = request;
@@ -375,9 +375,11 @@ export class Client {
     if (left <= 0) throw new TypeError("too late to retry: the request could run twice; check whether it took effect");
     const [start, timeout] = [now(), Math.min(this.timeoutOf(options), left)];
     const deadline = start + timeout;
-    const first = this.#first.choose(request.mayBeOld === true, isKeyless ? 0 : timeout, start);
+    const first = this.#first.choose(request.mayBeOld === true);
+    // A trial retries refusals. In an ordered batch, a refused command could then run after later ones.
+    const trial = isOrdered || request.mayBeOld || isKeyless ? undefined : this.#first.trial(timeout, start);
     const kind = { changes, endsAgent, isKeyless, isInBrowser: IS_BROWSER };
-    return new Call({ nodes: this.#nodes.length, first, deadline, mayHaveHappened, ...kind });
+    return new Call({ nodes: this.#nodes.length, first, trial, deadline, mayHaveHappened, ...kind });
   }
 
   async #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {

@@ -229,6 +229,8 @@ export class Call {
   readonly #isInBrowser: boolean;
   /** Whether a refusal may have been the response to a write that the browser had sent twice. */
   #mayBeResent = false;
+  /** Where to continue if the node on trial fails, or refuses: it may have other tokens or modules. */
+  #fallback: number | undefined;
   #deadline: number;
   #attemptBegan = 0;
   #mayHaveHappened: boolean;
@@ -244,6 +246,7 @@ export class Call {
   constructor(options: {
     nodes: number;
     first: number;
+    trial?: number | undefined;
     deadline: number;
     changes: boolean;
     mayHaveHappened?: boolean;
@@ -251,7 +254,8 @@ export class Call {
     isKeyless?: boolean | undefined;
     isInBrowser?: boolean;
   }) {
-    this.node = options.first;
+    this.node = options.trial ?? options.first;
+    this.#fallback = this.node === options.first ? undefined : options.first;
     this.#nodes = options.nodes;
     this.#deadline = options.deadline;
     this.#changes = options.changes;
@@ -289,7 +293,9 @@ export class Call {
     this.#mayBeResent ||= this.#isInBrowser && this.#changes && mayFollowSuccess(problem);
     // If a request is malformed, the browser's first copy was malformed too.
     const isInDoubt = this.#mayBeResent && problem.status !== 400;
-    if (next === "nowhere") return this.#end(problem, this.#mayHaveHappened || isInDoubt);
+    if (next === "nowhere" && this.#fallback === undefined) {
+      return this.#end(problem, this.#mayHaveHappened || isInDoubt);
+    }
     if (problem.kind === "unknown") {
       this.#mayHaveHappened ||= this.#changes;
       if (this.#isKeyless) return this.#end(problem, true);
@@ -325,11 +331,17 @@ export class Call {
   }
 
   /** Chooses the node for the next attempt, and returns the pause before that attempt. */
-  #chooseNode(problem: Problem, next: "elsewhere" | "here"): number {
+  #chooseNode(problem: Problem, next: "elsewhere" | "here" | "nowhere"): number {
+    const fallback = this.#fallback;
+    this.#fallback = undefined;
     if (next === "here") {
       this.#startRound();
       // After a 401, the next attempt waits for a new token instead.
       return problem.status === 401 ? 0 : problem.retryAfter || LONGEST_PAUSE;
+    }
+    if (fallback !== undefined) {
+      this.node = fallback;
+      return 0;
     }
     this.node = (this.node + 1) % this.#nodes;
     this.#asked += 1;
@@ -476,11 +488,14 @@ export class FirstNodes {
     this.#search = new LeaderSearch(nodes);
   }
 
-  /** Returns the node for the first attempt of a call that can be retried for `retryTime`. */
-  choose(mayBeOld: boolean, retryTime: number, now: number): number {
-    if (mayBeOld) return this.#forOldReads ?? this.#usual;
-    // The node on trial may hang, so it gets only calls that could then still succeed elsewhere.
-    return (retryTime >= 2 * SHORTEST_FIRST_ATTEMPT ? this.#search.trial(now) : undefined) ?? this.#usual;
+  /** Returns the node at which a call's first round begins. */
+  choose(mayBeOld: boolean): number {
+    return (mayBeOld ? this.#forOldReads : undefined) ?? this.#usual;
+  }
+
+  /** Returns the node that is on trial, if a call with this timeout can afford that the node hangs. */
+  trial(timeout: number, now: number): number | undefined {
+    return timeout >= 2 * FIRST_ATTEMPT_TIMEOUT ? this.#search.trial(now) : undefined;
   }
 
   /** Records the result of an attempt. `undefined` stands for an attempt that was aborted. */

@@ -39,7 +39,7 @@ export interface Sender {
   run<T>(request: Request<T>, options: CallOptions): Promise<T>;
   prepare<T>(request: Request<T>, options: CallOptions): Sending<T>;
   runAgain<T>(sending: Sending<T>, options: CallOptions): Promise<T>;
-  callOf(sending: Sending<unknown>, options: CallOptions): Call;
+  callOf(sending: Sending<unknown>, options: CallOptions, kind?: { isOrdered?: boolean }): Call;
   attempt(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost>;
   settle<T>(sending: Sending<T>, call: Call, step: Exclude<Step, { send: Send }>): T;
   timeoutOf(options: CallOptions): number;

@@ -33,14 +33,13 @@ for (const [name, steps] of Object.entries(searches)) {
   });
 }
 
-test("batches start a trial that spares old reads and calls without time to retry", () => {
+test("batches start a trial that spares calls without time to retry", () => {
   const [first, body] = [new FirstNodes(3), new TextEncoder().encode('{"results":[{"reply":1},{"reply":2}]}')];
   for (const batch of times(HINTS_BEFORE_TRIAL, { status: 200, body, leader: "n2" })) {
     first.after(0, false, answersOf(batch, 2)[0], 0);
     first.after(0, true, { status: 200, body }, 0);
   }
-  const chosen = [first.choose(false, 10_000, 0), first.choose(true, 10_000, 0), first.choose(false, 1_000, 0)];
-  assert.deepEqual(chosen, [1, 0, 0]);
+  assert.deepEqual([first.trial(8_000, 0), first.trial(7_000, 0)], [1, undefined]);
 });
 
 test("a client stays at the leader until it fails", async (context) => {
@@ -55,3 +54,16 @@ test("a client stays at the leader until it fails", async (context) => {
   const asked = servers.asked.map(({ server }) => server);
   assert.deepEqual(asked, [...times(hints, 0), ...times(many + 1, 1), ...times(many, 2)]);
 });
+
+for (const failure of ["break", [404, null]] as const) {
+  test(`a trial falls back to the usual node after ${JSON.stringify(failure)}`, async (context) => {
+    const forwarded = { noContent: { ETag: '"1"', "X-Leader": "n2" } };
+    const servers = await Servers.start([...times(HINTS_BEFORE_TRIAL, forwarded), failure, forwarded, forwarded]);
+    context.after(() => servers.stop());
+    context.mock.method(Math, "random", () => 0);
+    const orders = new Client(servers.addresses).keyspace("orders");
+    for (const value of times(HINTS_BEFORE_TRIAL + 2, "new")) await orders.put("o-17", value);
+    const asked = servers.asked.map(({ server }) => server);
+    assert.deepEqual(asked.slice(HINTS_BEFORE_TRIAL), [1, 0, 0]);
+  });
+}

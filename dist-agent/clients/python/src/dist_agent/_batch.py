@@ -90,7 +90,7 @@ class Batch:
         if not self._open and not self._stuck:
             for checked in next(self._parts, []):
                 sending = self._cluster._prepare(checked.request, self._timeout)
-                call = self._cluster._call(sending, self._timeout)
+                call = self._cluster._call(sending, self._timeout, is_ordered=True)
                 self._open.append(_Open(checked, sending, call, call.begin(time.monotonic())))
         if not self._open:
             return None

@@ -209,16 +209,19 @@ class Cluster(Generic[H]):
     def _seconds(self, timeout: float | None) -> float:
         return self._timeout if timeout is None else _checked(timeout)
 
-    def _call(self, sending: Sending[Any], timeout: float | None) -> Call:
+    def _call(self, sending: Sending[Any], timeout: float | None, *, is_ordered: bool = False) -> Call:
         seconds = self._seconds(timeout)
         if sending.request.changes:
             seconds = min(seconds, sending.kept - min(KEPT_MARGIN, sending.kept / 2) - sending.age())
             if seconds <= 0:
                 raise ValueError("too late to retry: the request could run twice; check whether it took effect")
         now = time.monotonic()
+        # A trial retries refusals. In an ordered batch, a refused command could then run after later ones.
+        skips_trial = is_ordered or sending.request.may_be_old or sending.request.is_keyless
         return Call(
             nodes=len(self._nodes),
-            first=self._first.choose(sending.request.may_be_old, 0 if sending.request.is_keyless else seconds, now),
+            first=self._first.choose(sending.request.may_be_old),
+            trial=None if skips_trial else self._first.trial(seconds, now),
             deadline=now + seconds,
             changes=sending.request.changes,
             may_have_happened=sending.may_have_happened,

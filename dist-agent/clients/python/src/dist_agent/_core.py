@@ -230,8 +230,11 @@ class Call:
         may_have_happened: bool = False,
         ends_agent: bool = False,
         is_keyless: bool = False,
+        trial: int | None = None,
     ) -> None:
-        self.node = first
+        self.node = first if trial is None else trial
+        self._fallback = None if self.node == first else first
+        """Where to continue if the node on trial fails, or refuses: it may have other tokens or modules."""
         self._nodes = nodes
         self._deadline = deadline
         self._changes = changes
@@ -271,7 +274,7 @@ class Call:
             return got
         if then is Next.SETTLED:
             return self._end(problem)
-        if then is Next.NOWHERE:
+        if then is Next.NOWHERE and self._fallback is None:
             return self._end(problem, unknown=self._may_have_happened)
         if problem.kind is Kind.UNKNOWN:
             self._may_have_happened |= self._changes
@@ -308,9 +311,13 @@ class Call:
 
     def _choose_node(self, problem: Problem, then: Next) -> float:
         """Chooses the node for the next attempt, and returns the pause before that attempt."""
+        fallback, self._fallback = self._fallback, None
         if then is Next.HERE:
             self._start_round()
             return problem.retry_after or LONGEST_PAUSE
+        if fallback is not None:
+            self.node = fallback
+            return 0.0
         self.node = (self.node + 1) % self._nodes
         self._asked += 1
         self._shortest_pause = min(self._shortest_pause, problem.retry_after or self._round_pause)
@@ -353,13 +360,13 @@ class FirstNodes:
         self._for_old_reads: int | None = None
         self._search = LeaderSearch(nodes)
 
-    def choose(self, may_be_old: bool, retry_time: float, now: float) -> int:
-        """Returns the node for the first attempt of a call that can be retried for `retry_time` seconds."""
-        if may_be_old:
-            return self._usual if self._for_old_reads is None else self._for_old_reads
-        # The node on trial may hang, so it gets only calls that could then still succeed elsewhere.
-        trial = self._search.trial(now) if retry_time >= 2 * SHORTEST_FIRST_ATTEMPT else None
-        return self._usual if trial is None else trial
+    def choose(self, may_be_old: bool) -> int:
+        """Returns the node at which a call's first round begins."""
+        return self._for_old_reads if may_be_old and self._for_old_reads is not None else self._usual
+
+    def trial(self, timeout: float, now: float) -> int | None:
+        """Returns the node that is on trial, if a call with this timeout can afford that the node hangs."""
+        return self._search.trial(now) if timeout >= 2 * FIRST_ATTEMPT_TIMEOUT else None
 
     def after(self, node: int, may_be_old: bool, got: Answer | Lost | None, now: float) -> None:
         """Records the result of an attempt. `None` stands for an attempt that was cancelled."""
