@@ -1,5 +1,6 @@
 //! A keyspace: commands and queries by key, lists, bulk removal and counts.
 
+mod restoring;
 mod at_checkpoint;
 mod histories;
 mod many;

@@ -194,6 +194,11 @@ impl Dispatcher {
         }
     }
 
+    /// See [`Groups::forms`].
+    pub(crate) fn forms(&self) -> u32 {
+        self.groups.forms()
+    }
+
     fn groups_of<V: Value>(&self) -> &dyn Groups {
         self.groups.typed(TypeId::of::<V>(), GroupClient::typed::<V>)
     }

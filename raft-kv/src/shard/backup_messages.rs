@@ -5,6 +5,7 @@
 //!   rows:          16 | hash | key  -->  the stamp, u64 | some rows, as a `RowBatch`
 //!   value:         17 | hash | key  -->  the encoded value
 //!   staged value:  18 | hash | key  -->  the stamp, u64
+//!   command:       19 | hash | key  -->  an encoded `ShardCommand::Run`; only in the log, never in a file
 //!   request:       as in `saved_requests.rs`
 //! ```
 //!
@@ -17,6 +18,7 @@ use crate::rows::layout::{Space, hash_of};
 const ROWS: u8 = 16;
 const VALUE: u8 = 17;
 const STAGED_VALUE: u8 = 18;
+const COMMAND: u8 = 19;
 
 /// The first byte of a saved window of requests. No row of a table begins with it.
 pub(super) const WINDOW_ENTRY: u8 = u8::MAX;
@@ -72,6 +74,8 @@ rafted_value::messages! {
         pub kept: u64,
         /// The keys that cannot be restored, each with the reason.
         pub failed: Vec<String>,
+        /// The encoded reply to each command among the entries; `None` if its precondition did not hold.
+        pub(crate) replies: Vec<Option<Vec<u8>>>,
     }
 }
 
@@ -81,6 +85,7 @@ pub(crate) enum Entry<'a> {
     Rows { stamp: u64, rows: &'a [u8] },
     Value(&'a [u8]),
     StagedValue { stamp: u64 },
+    Command(&'a [u8]),
     Request,
 }
 
@@ -93,6 +98,7 @@ impl<'a> Entry<'a> {
             ROWS => Self::Rows { stamp: stamp?, rows: bytes.get(size_of::<u64>()..)? },
             VALUE => Self::Value(bytes),
             STAGED_VALUE => Self::StagedValue { stamp: stamp? },
+            COMMAND => Self::Command(bytes),
             kind => return [WINDOW_ENTRY, Space::Receipts as u8].contains(&kind).then_some(("", Self::Request)),
         };
         let key = str::from_utf8(name.get(1 + size_of::<u32>()..)?).ok()?;
@@ -100,11 +106,12 @@ impl<'a> Entry<'a> {
     }
 
     /// Appends the entry to a page. Requests have their own writer.
-    pub(super) fn write(self, key: &str, page: &mut RowBatch) {
+    pub(crate) fn write(self, key: &str, page: &mut RowBatch) {
         let (kind, bytes) = match self {
             Self::Rows { stamp, rows } => (ROWS, [&stamp.to_le_bytes()[..], rows].concat()),
             Self::Value(bytes) => (VALUE, bytes.to_vec()),
             Self::StagedValue { stamp } => (STAGED_VALUE, stamp.to_le_bytes().to_vec()),
+            Self::Command(bytes) => (COMMAND, bytes.to_vec()),
             Self::Request => return,
         };
         page.push(&[&[kind][..], &KeyHash::of(key).0.to_be_bytes(), key.as_bytes()].concat(), Some(&bytes[..]));
@@ -121,10 +128,11 @@ mod tests {
 
     #[test]
     fn entries_have_these_bytes() {
-        let table: [(Entry<'_>, u8, &[u8]); 3] = [
+        let table: [(Entry<'_>, u8, &[u8]); 4] = [
             (Entry::Rows { stamp: 7, rows: b"r" }, 16, b"\x07\0\0\0\0\0\0\0r"),
             (Entry::Value(b"v"), 17, b"v"),
             (Entry::StagedValue { stamp: 7 }, 18, b"\x07\0\0\0\0\0\0\0"),
+            (Entry::Command(b"c"), 19, b"c"),
         ];
         for (entry, kind, bytes) in table {
             let name = [&[kind][..], &KeyHash::of("k").0.to_be_bytes(), b"k"].concat();

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table};
 
 use super::Shard;
+use super::backup_messages::{Entry, Import};
 use super::keys::Record;
 use super::message::{DueKey, Run, ShardCommand};
 use super::parking::Found;
@@ -34,6 +35,7 @@ use super::plan::{Inputs, Plan, Planned};
 use super::version::{SCHEMA_MASK, format_of};
 use crate::forms::DECISIONS_SINCE;
 use crate::keyed_value::{Decided, Deciding, KeyedValue};
+use crate::rows::batch::RowBatch;
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
 /// have reached this total size.
@@ -95,6 +97,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                     Turn { remembered_for, ..turn }.decide_command(run, applied)
                 }
                 ShardCommand::Tick { limit } => turn.decide_timeouts(limit),
+                ShardCommand::Import(page) => turn.decide_import(&page),
                 // These commands change no value.
                 ShardCommand::ForgetClient { .. }
                 | ShardCommand::Pause { .. }
@@ -163,6 +166,23 @@ impl<K: KeyedValue> Turn<'_, K> {
             Planned::Busy => Decision::Busy,
             Planned::Elsewhere(reason) => Decision::Elsewhere(reason),
         })
+    }
+
+    /// Treats each imported key as if it had an undecided command, so that a long restore does not delay other keys.
+    /// The page is cut before the first busy key, and its sender repeats the rest.
+    fn decide_import(&self, page: &Import) -> InTime<Decision<Command<K>>> {
+        for (at, (name, bytes)) in page.entries.iter().enumerate() {
+            if let Some((key, Entry::Value(_) | Entry::StagedValue { .. } | Entry::Command(_))) =
+                Entry::read(name, bytes)
+                && !matches!(self.decide_key(key, None, |_| Decided::Unchanged)?, Planned::Unchanged)
+            {
+                let mut entries = RowBatch::default();
+                page.entries.iter().take(at).for_each(|(name, bytes)| entries.push(name, bytes));
+                let first = ShardCommand::Import(Box::new(Import { entries, ..*page }));
+                return Ok(if at == 0 { Decision::Busy } else { Decision::Decided(first) });
+            }
+        }
+        Ok(Decision::Unchanged)
     }
 
     /// Decides the timeouts that are due, and combines them into one command.

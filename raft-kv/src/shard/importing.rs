@@ -1,15 +1,19 @@
 //! Writes the pages of a backup (`backup_messages.rs`). Rows are staged, so a key appears with all its rows, or not at
 //! all. Pages must arrive in order, but each may be repeated.
+//!
+//! A built-in type restores a value with a command of its own. Such an entry has the same effect as that command alone.
 
-use rafted_value::Context;
+use rafted_value::{Context, encode_to_vec};
 
 use super::Shard;
 use super::backup_messages::{Entry, Import, Imported};
 use super::commit::Change;
-use super::message::{Reply, ShardReply, StagedRows};
+use super::message::{Reply, ShardCommand, ShardReply, StagedRows};
 use super::moves::Moved;
 use super::saved_types::read_value;
-use super::version::reads_schema;
+use super::schema_upgrade::upgrade;
+use super::version::{join, reads_schema, schema_in};
+use crate::forms::FORMAT;
 use crate::hash::{KeyHash, fingerprint};
 use crate::keyed_value::{KeyedValue, Outcome};
 use crate::rows::batch::RowBatch;
@@ -56,6 +60,7 @@ impl<K: KeyedValue> Shard<K> {
                 request.push(name, bytes);
                 return self.restore_requests(context, &request).map(drop);
             }
+            Entry::Command(bytes) => return self.import_command(context, key, (page.schema, bytes), done),
             _ if !page.replaces && self.keys().version_and_deadline(key).is_some() => {
                 done.kept += u64::from(entry.is_value());
                 return Ok(());
@@ -75,7 +80,40 @@ impl<K: KeyedValue> Shard<K> {
             Ok(()) => done.restored += 1,
             Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
         }
+        self.park_imported(context, key);
         Ok(())
+    }
+
+    fn import_command(
+        &mut self,
+        context: &Context<'_>,
+        key: &str,
+        (schema, bytes): (u32, &[u8]),
+        done: &mut Imported,
+    ) -> Result<(), Moved> {
+        let reply = match upgrade::<K>(join(FORMAT, schema), bytes) {
+            Ok(ShardCommand::Run(run)) if run.key == key => match self.run(context, run)? {
+                ShardReply::Moved { wait, to } => return Err(Moved { wait, to }),
+                ShardReply::Ran(ran) => encode_to_vec(&ran.reply).map(Some).map_err(|error| error.to_string()),
+                _ => Ok(None),
+            },
+            _ => Err("its command cannot be parsed".to_owned()),
+        };
+        match reply {
+            Ok(reply) => done.replies.push(reply),
+            Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
+        }
+        self.park_imported(context, key);
+        Ok(())
+    }
+
+    /// Parks a key at once if this replica has run short of memory. Imported keys then reach the table in sorted order,
+    /// and do not displace the keys that are in use.
+    fn park_imported(&mut self, context: &Context<'_>, key: &str) {
+        // A conversion to an older version runs the user's code, which could fail the command on this replica alone.
+        if self.cells.parked.has_rows && schema_in::<K>(context) == K::VERSION {
+            self.parker().park_restored(key);
+        }
     }
 
     fn import_value(&mut self, context: &Context<'_>, key: &str, mut value: K) -> Result<(), String> {

@@ -128,6 +128,11 @@ impl<K: KeyedValue> Parker<'_, K> {
         }
     }
 
+    /// Parks one key in the current version of its type, unless it must stay in its cell.
+    pub(super) fn park_restored(&mut self, key: &str) {
+        self.park_key(&Key::new(key), K::VERSION);
+    }
+
     /// Moves the clients of a key back to its cell, if they are parked.
     pub(super) fn wake_clients(&mut self, hash: KeyHash, key: &str) {
         if self.cells.parked.has_clients

@@ -153,7 +153,10 @@ fn policy_of(bytes: &[u8]) -> Option<Policy> {
 }
 
 fn count_keys(entries: &RowBatch) -> Result<u64, FileError> {
-    let counts = entries.iter().map(|(name, bytes)| Some(u64::from(Entry::read(name, bytes)?.1.is_value())));
+    let counts = entries.iter().map(|(name, bytes)| match Entry::read(name, bytes)?.1 {
+        Entry::Command(_) => None,
+        entry => Some(u64::from(entry.is_value())),
+    });
     counts.sum::<Option<u64>>().ok_or(FileError::Unknown)
 }
 

@@ -307,6 +307,37 @@ fn many_parked_keys_are_scanned_in_pages_and_split_in_halves() {
 }
 
 #[test]
+fn an_imported_block_is_parked_only_where_memory_is_short_and_ends_at_a_split() {
+    use crate::shard::{Entry, Import};
+
+    let (mut world, halves) = (World::new(0), HashRange::divide(2));
+    world.move_range(0, Transfer { workflow: 1, range: halves[1] }, false);
+    world.send(0, ShardCommand::RemovePrefix { prefix: String::new(), limit: 1_000 });
+    let mut keys = Vec::from_iter((100..140).map(|number| format!("a{number}")));
+    keys.sort_by_key(|key| KeyHash::of(key));
+    let own = keys.iter().filter(|key| halves[0].contains(KeyHash::of(key))).count();
+    assert!((3..keys.len()).contains(&own));
+    world.put(0, keys[0].clone(), None, Some(Item::default()));
+    let context = world.context();
+    let mut page = Import { schema: <Item as KeyedValue>::VERSION, entries: Default::default(), replaces: true };
+    for key in &keys {
+        let command = Some(Item { bytes: vec![7], until: Some(world.now + 9), is_working: *key == keys[1] });
+        let run = ShardCommand::Run(Run { key: key.clone(), precondition: Precondition::Absent, once: None, command });
+        Entry::Command(&encode_to_vec(&run).unwrap()).write(key, &mut page.entries);
+    }
+    world.shards[0][1].tidy_table(&context, u64::MAX);
+    for written in [own - 1, 0] {
+        for (shard, in_memory) in world.shards[0].iter_mut().zip([own, 1]) {
+            let reply = shard.command_in(&context, ShardCommand::Import(Box::new(page.clone())));
+            let ShardReply::Imported(done) = reply else { panic!() };
+            assert_eq!((done.replies.len(), done.replies.iter().flatten().count()), (own, written));
+            assert_eq!(shard.iter().count(), in_memory);
+        }
+        world.compare("a");
+    }
+}
+
+#[test]
 fn the_least_recently_written_keys_are_parked_and_only_after_the_upgrade() {
     let mut world = World::new(0);
     (0..100).for_each(|number| world.put(0, format!("a{number:02}"), None, Some(Item::default())));
