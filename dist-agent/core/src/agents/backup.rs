@@ -1,10 +1,14 @@
 //! Restores agents from a backup. A backup contains each agent's whole encoded cell (`AgentCell`), which
 //! includes its state, timer and effects.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::stream::{self, StreamExt as _};
+use raft_kv::Precondition;
+
 use super::saved_versions::{check_conversions, modules_in};
-use super::{Agents, malformed};
+use super::{Agents, malformed, unexpected_answer};
 use crate::error::AgentError;
 use crate::forms::{
     KEEPS_DELIVERY_IDS_SINCE, KEPT_DELIVERY_IDS_FORMS, LARGE_AGENTS_FORMS, LOSSLESS_FORMS, LOSSLESS_SINCE,
@@ -25,6 +29,12 @@ pub const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
 /// restore command is then limited to 2 MiB, of which 2 KiB are reserved for the agent's key and the command's other
 /// fields.
 const MAX_SMALL_AGENT_BYTES: usize = (2 << 20) - (2 << 10);
+
+/// How many agents of a block may wait for their quotas or modules concurrently.
+const CHECKED_AT_ONCE: usize = 256;
+
+/// An agent that can be restored, and the modules of which it has data.
+type Checked = (AgentId, BTreeSet<String>);
 
 /// Explains why an agent of this size cannot be restored. The size is 0 if the agent was too large to be saved.
 pub fn too_large(bytes: usize) -> String {
@@ -143,7 +153,7 @@ impl Agents {
         replace: bool,
         timeout: Duration,
     ) -> Result<bool, AgentError> {
-        Ok(self.restore_by(AgentCommand::Restore, (key, cell), replace, timeout).await?.is_written)
+        Ok(self.restore_one((key, cell), (replace, false), timeout).await?.is_written)
     }
 
     /// Like [`Agents::restore`], but *holds* the agent: its timeout and effects are paused until [`Agents::release`] is
@@ -156,7 +166,7 @@ impl Agents {
         replace: bool,
         timeout: Duration,
     ) -> Result<Restored, AgentError> {
-        self.restore_by(AgentCommand::RestoreHeld, (key, cell), replace, timeout).await
+        self.restore_one((key, cell), (replace, true), timeout).await
     }
 
     /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held.
@@ -166,22 +176,65 @@ impl Agents {
         Ok(())
     }
 
-    async fn restore_by(
+    /// Like [`Agents::restore`] or [`Agents::restore_held`], for a block of a backup. Returns one result for each
+    /// agent, in the same order.
+    #[doc(hidden)]
+    pub async fn restore_block(
         &self,
-        command: fn(Restore) -> AgentCommand,
+        agents: Vec<(String, Vec<u8>)>,
+        (replace, hold): (bool, bool),
+        timeout: Duration,
+    ) -> Vec<Result<Restored, AgentError>> {
+        let checks = Vec::from_iter(agents.into_iter().map(|agent| self.before_restore(agent, replace, timeout)));
+        let checks: Vec<_> = stream::iter(checks).buffered(CHECKED_AT_ONCE).collect().await;
+        let (mut commands, mut checked) = (Vec::new(), Vec::new());
+        for check in checks {
+            checked.push(check.map(|(agent, key, saved)| {
+                commands
+                    .push((key, if hold { AgentCommand::RestoreHeld(saved) } else { AgentCommand::Restore(saved) }));
+                agent
+            }));
+        }
+        let mut replies =
+            self.inner.keyspace.restore_by_commands(commands, Precondition::None, timeout).await.into_iter();
+        let mut ends = Vec::new();
+        for agent in checked {
+            let sent = agent.and_then(|agent| {
+                let reply = replies.next().transpose()?.flatten().ok_or_else(unexpected_answer)?;
+                Ok((agent, reply))
+            });
+            ends.push(self.after_restore(sent));
+        }
+        stream::iter(ends).buffered(CHECKED_AT_ONCE).collect().await
+    }
+
+    async fn restore_one(
+        &self,
         (key, cell): (&str, Vec<u8>),
-        replace: bool,
+        how: (bool, bool),
         timeout: Duration,
     ) -> Result<Restored, AgentError> {
-        let id = AgentId::from_stored(key)?;
-        self.check_restorable(key, &cell)?;
+        self.restore_block(vec![(key.to_owned(), cell)], how, timeout).await.pop().ok_or_else(unexpected_answer)?
+    }
+
+    async fn before_restore(
+        &self,
+        (key, cell): (String, Vec<u8>),
+        replace: bool,
+        timeout: Duration,
+    ) -> Result<(Checked, String, Restore), AgentError> {
+        let id = AgentId::from_stored(&key)?;
+        self.check_restorable(&key, &cell)?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
         let modules = modules_in(&id, &cell);
         for module in &modules {
             self.expect_old_data(module).await?;
         }
-        let command = command(Restore { incarnation, cell, replace });
-        let reply = self.inner.keyspace.command(key, command).timeout(timeout).await?;
+        Ok(((id, modules), key, Restore { incarnation, cell, replace }))
+    }
+
+    async fn after_restore(&self, sent: Result<(Checked, AgentReply), AgentError>) -> Result<Restored, AgentError> {
+        let ((id, modules), reply) = sent?;
         for module in &modules {
             self.expect_old_data(module).await?;
         }
@@ -246,6 +299,11 @@ mod tests {
             assert!(error.contains(expected), "{key}: {error}");
         }
         assert_eq!(agents.restore("default/note/c", saved[0].1.clone(), false, timeout).await, Ok(true));
+        let keys = ["default/note/d", "none/note/e", "default/note/c", "default/other/f", "default/note/g"];
+        let block = Vec::from(keys.map(|key| (key.to_owned(), saved[0].1.clone())));
+        let results = agents.restore_block(block, (false, false), timeout).await;
+        let written = Vec::from_iter(results.into_iter().map(|result| result.ok().map(|done| done.is_written)));
+        assert_eq!(written, [Some(true), None, Some(false), None, Some(true)]);
         let note = agents.agent::<Note>("default", "c").unwrap();
         assert_eq!(note.query(()).timeout(timeout).await, Ok("hi".to_owned()));
         agents.shutdown().await;

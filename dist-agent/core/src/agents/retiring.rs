@@ -202,7 +202,8 @@ impl Agents {
         // Skip rounds, so that this change wins against the concurrent last two steps of a conversion.
         let (round, floor, oldest) = (entry.round + 3, entry.floor.min(read), entry.oldest.min(read));
         let entry = Retirement { round, floor, converted_at: 0, oldest, replies_until: 0, ..entry };
-        self.set_retirement(module, entry).await
+        // Box this rarely needed future, because a restore calls this method for each agent.
+        Box::pin(self.set_retirement(module, entry)).await
     }
 
     /// Like [`Self::expect_old_data`], for a rewind to the time `to`.

@@ -22,6 +22,7 @@ use dist_agent_core::quotas::state::{DEFAULT_QUOTA, RestoreStep};
 #[cfg(feature = "workers")]
 use dist_agent_core::state_store::restoring;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell, Restored};
+#[cfg(feature = "workers")]
 use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{IMPORT_FORMS, KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
@@ -32,8 +33,9 @@ use super::{Shared, expiry};
 use crate::node::http::answer::Answer;
 use crate::node::http::state::Serving;
 
-/// The maximum number of keys that a restore writes concurrently.
-const KEYS_AT_ONCE: usize = 256;
+/// The maximum number of workers' states that a restore writes concurrently.
+#[cfg(feature = "workers")]
+const STATES_AT_ONCE: usize = 256;
 
 const MAX_NAME_BYTES: usize = 200;
 
@@ -325,21 +327,18 @@ async fn restore_keys(
 ) -> Result<RestoreCounts, ApiError> {
     let keyspace = serving.kv.keyspace::<Blob>(keyspace);
     let precondition = if replace { Precondition::None } else { Precondition::Absent };
-    let write = |(key, bytes, expires_at): SavedKey| {
+    let (mut names, mut commands) = (Vec::new(), Vec::new());
+    for (key, bytes, expires_at) in keys {
         let command = match expires_at {
             Some(time) => BlobCommand::PutUntil(Box::new((bytes, time))),
             None => BlobCommand::Put(bytes),
         };
-        let request = keyspace.command(&key, command).require(precondition).timeout(options.timeout());
-        async move {
-            match request.versioned().await {
-                Ok(_) => (key, Ok(not_held(true))),
-                Err(KvError::PreconditionFailed { .. }) => (key, Ok(not_held(false))),
-                Err(error) => (key, Err(error.into())),
-            }
-        }
-    };
-    restore_each(keys.into_iter().map(write).collect()).await
+        names.push(key.clone());
+        commands.push((key, command));
+    }
+    let replies = keyspace.restore_by_commands(commands, precondition, options.timeout()).await;
+    let written = replies.into_iter().map(|reply| reply.map(|ran| not_held(ran.is_some())).map_err(ApiError::from));
+    count_writes(names.into_iter().zip(written))
 }
 
 /// Restores agents. Their quotas must exist.
@@ -353,28 +352,32 @@ async fn restore_agents(
     if !CELL_VERSIONS.contains(&version) {
         return Err(ApiError::invalid(other_cell_version(version)));
     }
-    let write = |(key, cell): (String, Vec<u8>)| async move {
-        let written = restore_agent(serving, &key, cell, how, options).await;
-        (key, written.map_err(of_agent))
-    };
-    restore_each(agents.into_iter().map(write).collect()).await
+    #[cfg(feature = "workers")]
+    let (states, agents): (Vec<_>, Vec<_>) = agents.into_iter().partition(|(key, _)| restoring::is_state(key));
+    #[cfg(feature = "workers")]
+    let states = restore_states(serving, states, how.0, options).await;
+    let keys = Vec::from_iter(agents.iter().map(|(key, _)| key.clone()));
+    let written = serving.agents.restore_block(agents, how, options.timeout()).await;
+    let written = keys.into_iter().zip(written);
+    #[cfg(feature = "workers")]
+    let written = written.chain(states);
+    count_writes(written.map(|(key, written)| (key, written.map_err(of_agent))))
 }
 
-async fn restore_agent(
+/// Restores the states of workers. Each needs its own requests, because it depends on the worker's current token.
+#[cfg(feature = "workers")]
+async fn restore_states(
     serving: &Serving,
-    key: &str,
-    cell: Vec<u8>,
-    (replace, hold): (bool, bool),
+    states: Vec<(String, Vec<u8>)>,
+    replace: bool,
     options: &Options,
-) -> Result<Restored, AgentError> {
-    #[cfg(feature = "workers")]
-    if restoring::is_state(key) {
-        return restoring::restore(&serving.agents, key, cell, replace, options.timeout()).await.map(not_held);
-    }
-    match hold {
-        true => serving.agents.restore_held(key, cell, replace, options.timeout()).await,
-        false => serving.agents.restore(key, cell, replace, options.timeout()).await.map(not_held),
-    }
+) -> Vec<(String, Result<Restored, AgentError>)> {
+    let write = |(key, cell): (String, Vec<u8>)| async move {
+        let written = restoring::restore(&serving.agents, &key, cell, replace, options.timeout()).await;
+        (key, written.map(not_held))
+    };
+    let writes = Vec::from_iter(states.into_iter().map(write));
+    stream::iter(writes).buffer_unordered(STATES_AT_ONCE).collect().await
 }
 
 /// Returns the result for an item that does not wait for a release, and does not count as `changed`.
@@ -382,13 +385,10 @@ fn not_held(is_written: bool) -> Restored {
     Restored { is_written, was_changed: false, is_held: false }
 }
 
-/// Runs the writes of a block concurrently.
-async fn restore_each(
-    writes: Vec<impl Future<Output = (String, Result<Restored, ApiError>)>>,
-) -> Result<RestoreCounts, ApiError> {
+/// Sums up the results of a block's writes.
+fn count_writes(writes: impl Iterator<Item = (String, Result<Restored, ApiError>)>) -> Result<RestoreCounts, ApiError> {
     let (mut done, mut failure) = (RestoreCounts::default(), None);
-    let mut writes = stream::iter(writes).buffer_unordered(KEYS_AT_ONCE);
-    while let Some((key, written)) = writes.next().await {
+    for (key, written) in writes {
         match written {
             Ok(Restored { is_written, was_changed, is_held }) => {
                 *if is_written { &mut done.restored } else { &mut done.kept } += 1;

@@ -80,8 +80,8 @@ pub async fn stage_rows(agents: Agents, backup: Arc<Backup>) -> Result<(), Agent
 /// Replaces the agents. Their timers and effects wait until [`release`].
 pub async fn restore(agents: Agents, backup: Arc<Backup>) -> Result<(), AgentError> {
     stage_rows(agents.clone(), backup.clone()).await?;
-    for (key, cell) in &backup.cells {
-        agents.restore_held(key, cell.clone(), true, TIMEOUT).await?;
+    for restored in agents.restore_block(backup.cells.clone(), (true, true), TIMEOUT).await {
+        restored?;
     }
     for page in &backup.requests {
         agents.kv().unwrap().keyspace::<AgentCell>(AGENTS_KEYSPACE).restore_requests(page, TIMEOUT).await?;
