@@ -115,7 +115,6 @@ impl Totals {
 #[derive(Debug, Clone, Copy)]
 enum Stage {
     Settings,
-    Rows,
     Values,
     Requests,
 }
@@ -126,20 +125,16 @@ impl Stage {
             Block::Moment { .. } | Block::Quotas(_) | Block::Keyspace { .. } | Block::End => Self::Settings,
             // These pages depend on each other, so they are sent one at a time, like settings.
             Block::TypedKeyspace { .. } | Block::TypedKeys { .. } => Self::Settings,
-            Block::Rows { .. } => Self::Rows,
-            Block::Keys { .. } | Block::ExpiringKeys { .. } | Block::Agents { .. } => Self::Values,
+            Block::Rows { .. } | Block::Keys { .. } | Block::ExpiringKeys { .. } | Block::Agents { .. } => Self::Values,
             Block::Requests { .. } => Self::Requests,
         }
     }
 
     /// Whether the next block may be sent while this one is in flight. Otherwise it waits for all earlier blocks:
-    /// values need their quotas and keyspaces, an agent needs all its rows, and an idempotency key must not confirm a
-    /// command whose result is still missing. Pages of rows may arrive in any order.
+    /// values need their quotas and keyspaces, and an idempotency key must not confirm a command whose result is still
+    /// missing.
     fn may_overlap(self, next: Self) -> bool {
-        matches!(
-            (self, next),
-            (Self::Values, Self::Values | Self::Rows) | (Self::Rows, Self::Rows) | (Self::Requests, Self::Requests)
-        )
+        matches!((self, next), (Self::Values, Self::Values) | (Self::Requests, Self::Requests))
     }
 }
 
@@ -305,7 +300,11 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
                 may_hold = query.hold && !query.check;
                 survey.targets.remove(agents);
             }
-            window.send(block, bytes)
+            // An agent needs all its rows, which directly precede it. Their pages may arrive in any order.
+            match block {
+                Block::Rows { .. } => window.send_part(block, bytes),
+                _ => window.send(block, bytes),
+            }
         })?;
         window.finish()
     });
