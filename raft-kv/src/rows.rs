@@ -187,6 +187,13 @@ impl Rows {
     /// Moves the writes to a table, and returns them.
     #[doc(hidden)]
     pub fn write_to(&mut self, table: &mut Table, key: &str) -> RowBatch {
+        let written = self.take_writes();
+        written.write_to(table, &self.prefix(KeyHash::of(key)).unwrap_or_default());
+        written
+    }
+
+    /// Takes the writes that the table is missing.
+    pub(crate) fn take_writes(&mut self) -> RowBatch {
         let Some(directory) = &mut self.0 else { return RowBatch::default() };
         let mut written = RowBatch::default();
         // Skip the rows that the same command has cleared or trimmed again.
@@ -195,7 +202,6 @@ impl Rows {
                 written.push(row, value);
             }
         }
-        written.write_to(table, &rows_prefix(KeyHash::of(key), directory.generation));
         written
     }
 

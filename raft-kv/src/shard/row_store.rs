@@ -287,17 +287,18 @@ impl RowStore {
 
     fn replace(&mut self, tracker: &mut Tracker<'_>, key: &str, change: (Rows, Rows), mut kept: Option<&mut RowBatch>) {
         let ((before, mut after), hash) = (change, KeyHash::of(key));
-        let written = after.write_to(&mut self.table, key);
-        if let Some(prefix) = after.prefix(hash).filter(|_| tracker.is_copying(hash)) {
+        let (written, prefix) = (after.take_writes(), after.prefix(hash).unwrap_or_default());
+        let full_key = |row: &[u8]| Arc::<[u8]>::from([&prefix[..], row].concat());
+        if self.table.write_all(&mut written.iter().map(|(row, value)| (full_key(row), value))) {
+            self.table.note_freed(before.bytes().saturating_sub(after.bytes()));
+        }
+        if tracker.is_copying(hash) {
             for (row, value) in written.iter() {
                 tracker.mark_row(&[&prefix, row].concat(), Some(value.map_or(0, <[u8]>::len)));
             }
         }
-        if written.iter().any(|(_, value)| value.is_none()) {
-            self.table.note_freed(before.bytes().saturating_sub(after.bytes()));
-            if self.table.has_files() {
-                probes(&after, hash, &written).for_each(|[row, start, end]| self.table.find_gap(&row, &start, &end));
-            }
+        if self.table.has_files() {
+            probes(&after, hash, &written).for_each(|[row, start, end]| self.table.find_gap(&row, &start, &end));
         }
         for (start, end) in after.garbage_since(&before, hash) {
             match &mut kept {
@@ -323,7 +324,15 @@ impl RowStore {
                 let end = self.garbage_rows.get(&next).map_or(end.clone(), |other| other.max(end));
                 self.garbage_rows.write(&next, Some(&end));
             }
-            limit = limit.saturating_sub(self.delete(&doomed).max(1));
+            self.delete_garbage(&doomed.keys, doomed.bytes);
+            limit = limit.saturating_sub(doomed.cost().max(1));
+        }
+    }
+
+    /// Deletes rows of collections. `bytes` is the size of their values.
+    fn delete_garbage(&mut self, keys: &[Arc<[u8]>], bytes: usize) {
+        if self.table.write_all(&mut keys.iter().map(|key| (key.clone(), None))) {
+            self.table.note_freed(bytes as u64);
         }
     }
 

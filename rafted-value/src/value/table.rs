@@ -97,10 +97,42 @@ impl Table {
     pub fn write(&mut self, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(_) => self.gaps.fill(key),
-            // The files must store the key twice until they are compacted.
-            None => self.note_freed(2 * key.len() as u64),
+            None => self.note_deleted(key),
         }
         self.set(key.into(), value.map(Arc::from));
+    }
+
+    /// Like [`Table::write`] for each row, but a deleted row that has never reached the files leaves no trace. To check
+    /// that, this looks up recently written rows in the files. Returns whether the files may have a deleted row.
+    #[doc(hidden)]
+    pub fn write_all(&mut self, writes: &mut dyn Iterator<Item = (Shared, Option<&[u8]>)>) -> bool {
+        let (mut recent, mut frees_files, has_base) = (Vec::new(), false, self.complete_base().is_some());
+        for (key, value) in writes {
+            match value {
+                Some(_) => self.gaps.fill(&key),
+                None if has_base && matches!(self.changes.get(&key), Some(Some(_))) => recent.push(key.clone()),
+                None => {
+                    self.note_deleted(&key);
+                    frees_files = true;
+                }
+            }
+            self.set(key, value.map(Arc::from));
+        }
+        for key in recent {
+            // A later write may have added the row again.
+            if !matches!(self.changes.get(&key), Some(None)) {
+                continue;
+            }
+            if self.complete_base().is_some_and(|base| base.get(&key).is_none()) {
+                // If a running flush has the row, `rebased` deletes it from the new base.
+                self.changes.remove(&key);
+                self.change_bytes -= key.len() as u64 + OVERHEAD_BYTES_PER_CHANGE;
+            } else {
+                self.note_deleted(&key);
+                frees_files = true;
+            }
+        }
+        frees_files
     }
 
     /// Reports the size of deleted values. The files are compacted once much of their content is deleted.
@@ -137,8 +169,7 @@ impl Table {
     /// search stays between `start` and `end`, and may read the disk. If the row exists, nothing happens.
     #[doc(hidden)]
     pub fn find_gap(&self, key: &[u8], start: &[u8], end: &[u8]) {
-        let is_complete = self.base.as_ref().is_some_and(|base| !base.omits_damaged_rows());
-        if !is_complete || key < start || key >= end || self.get(key).is_some() {
+        if self.complete_base().is_none() || key < start || key >= end || self.get(key).is_some() {
             return;
         }
         let rows = |start: &[u8], end: &[u8]| {
@@ -195,6 +226,9 @@ impl Table {
 
     /// Returns the same rows on a new base, which has the rows of the earlier clone `flushed`. Returns `None` if the
     /// value has replaced its table since that clone.
+    ///
+    /// This must run after each flush, before the next snapshot. The changes are valid only on their own base, because
+    /// they may omit the deletion of a row that the flush has written.
     pub(crate) fn rebased(&self, flushed: &Self, base: Arc<dyn Base>) -> Option<Self> {
         let address = |table: &Self| table.base.as_ref().map(|base| Arc::as_ptr(base).cast::<()>());
         if address(self) != address(flushed) {
@@ -207,7 +241,11 @@ impl Table {
                 DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
                     next.set(key.clone(), value.clone());
                 }
-                DiffItem::Remove(key, _) => next.set(key.clone(), None),
+                DiffItem::Remove(key, value) => {
+                    next.set(key.clone(), None);
+                    next.note_deleted(key);
+                    next.note_freed(value.as_ref().map_or(0, |value| value.len() as u64));
+                }
             }
         }
         Some(next)
@@ -224,6 +262,16 @@ impl Table {
             self.changes.insert(key, value)
         };
         self.change_bytes -= old.as_ref().map_or(0, size);
+    }
+
+    /// Returns the base, if a row that it does not return is certainly absent.
+    fn complete_base(&self) -> Option<&Arc<dyn Base>> {
+        self.base.as_ref().filter(|base| !base.omits_damaged_rows())
+    }
+
+    /// The files must store a deleted key twice until they are compacted.
+    fn note_deleted(&mut self, key: &[u8]) {
+        self.note_freed(2 * key.len() as u64);
     }
 
     /// Reads a range without regard to the gaps. `start` must be below `end`.

@@ -36,6 +36,37 @@ fn base_of(table: &Table) -> Arc<Counting> {
     Arc::new(Counting(table.rows().collect(), AtomicU64::new(0)))
 }
 
+/// Adds the rows that are marked with `true`, and deletes the others.
+fn write_all(table: &mut Table, writes: &[(u16, bool)]) -> bool {
+    let row: &[u8] = b"row";
+    table.write_all(&mut writes.iter().map(|(key, is_set)| (Shared::from(key.to_be_bytes()), is_set.then_some(row))))
+}
+
+#[test]
+fn a_row_that_moves_between_flushes_leaves_no_deletions() {
+    let mut table = Table::on(base_of(&Table::default()));
+    write_all(&mut table, &[(0, true), (1, true)]);
+    let bytes = table.memory_bytes();
+    for key in 1..1_000 {
+        assert!(!write_all(&mut table, &[(0, false), (key, false), (0, true), (key + 1, true)]));
+    }
+    assert_eq!((table.changes.len(), table.memory_bytes(), table.freed_bytes()), (2, bytes, 0));
+}
+
+#[test]
+fn rows_that_are_deleted_during_or_after_their_flush_stay_deleted() {
+    let mut table = Table::on(base_of(&Table::default()));
+    write_all(&mut table, &Vec::from_iter((0..=2_000).map(|key| (key, true))));
+    let flushed = table.clone();
+    for step in [500, 7, 1] {
+        write_all(&mut table, &Vec::from_iter((0..2_000).step_by(step).map(|key| (key, false))));
+        assert!(table.rebased(&flushed, base_of(&flushed)).unwrap().rows().eq(table.rows()), "step {step}");
+    }
+    table = table.rebased(&flushed, base_of(&flushed)).unwrap();
+    assert!(write_all(&mut table, &[(2_000, true), (2_000, false)]));
+    assert!(table.is_empty());
+}
+
 #[test]
 fn a_table_that_is_flushed_under_writes_equals_a_map() {
     for seed in 0..12 {
@@ -69,7 +100,7 @@ fn a_table_that_is_flushed_under_writes_equals_a_map() {
                     model.insert(key.into(), value.into());
                 }
                 _ => {
-                    table.write(&key, None);
+                    write_all(&mut table, &[(number, false)]);
                     model.remove(&key[..]);
                     if random.random_bool(0.2) {
                         table.find_gap(&key, &number.saturating_sub(50).to_be_bytes(), &end);
