@@ -307,7 +307,7 @@ impl Rows {
         before.heads().iter().filter_map(garbage).collect()
     }
 
-    fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.heads().iter().map(|head| head.len).sum()
     }
 

@@ -15,6 +15,9 @@ pub const MAX_ROW_KEY_BYTES: usize = 1 << 10;
 /// The maximum size of a row's value in bytes.
 pub const MAX_ROW_BYTES: usize = 1 << 20;
 
+/// Up to this many lookups are assumed to cost less than one scan, which must seek in all files.
+const MAX_LOOKUPS: u64 = 4;
+
 rafted_value::messages! {
     /// The entry of a collection in its directory.
     #[derive(Default)]
@@ -182,8 +185,7 @@ impl Collection {
 
     /// Like [`Collection::trim_before`] with the key that follows the first `count` rows, but in one scan. If there
     /// is no such key, changes nothing, and returns `false`.
-    #[doc(hidden)]
-    pub fn trim_first(&mut self, count: usize) -> bool {
+    fn trim_first(&mut self, count: usize) -> bool {
         let mut rows = self.range(Unbounded, Unbounded);
         let bytes: u64 = rows.by_ref().take(count).map(|(key, value)| (key.len() + value.len()) as u64).sum();
         let Some((floor, _)) = rows.next() else { return false };
@@ -192,6 +194,25 @@ impl Collection {
         self.head.bytes -= bytes;
         self.head.floor = floor;
         true
+    }
+
+    /// Like `trim_first`, if all keys are big-endian `u64` numbers below the counter. If no number is
+    /// missing, a small trim needs no scan.
+    #[doc(hidden)]
+    pub fn trim_first_numbered(&mut self, count: u64) -> bool {
+        let first = self.head.counter.saturating_sub(self.head.len);
+        let size = |number: u64| self.get(&number.to_be_bytes()).map(|value| (size_of::<u64>() + value.len()) as u64);
+        if count <= MAX_LOOKUPS
+            && count < self.head.len
+            && self.head.floor == first.to_be_bytes()
+            && let Some(bytes) = (first..first + count).map(size).sum::<Option<u64>>()
+        {
+            self.head.len -= count;
+            self.head.bytes -= bytes;
+            self.head.floor = (first + count).to_be_bytes().to_vec();
+            return true;
+        }
+        self.trim_first(usize::try_from(count).unwrap_or(usize::MAX))
     }
 
     /// The size of the changes that are not stored yet.
@@ -236,5 +257,21 @@ mod tests {
         assert!(by_count.trim_first(2));
         by_key.trim_before(b"eee");
         assert_eq!(by_count.head, by_key.head);
+    }
+
+    #[test]
+    fn trimming_by_lookups_equals_trimming_by_a_scan() {
+        let mut lists = [Collection::default(), Collection::default()];
+        for list in &mut lists {
+            (0..20_u64).for_each(|number| list.put(&number.to_be_bytes(), &vec![0; number as usize]).unwrap());
+            list.set_counter(20);
+            list.remove(&3_u64.to_be_bytes()).unwrap();
+        }
+        let [mut by_lookups, mut by_scan] = lists;
+        for count in [1, 1, 1, 1, 4, 5, 3, 3, 2, 1] {
+            assert_eq!(by_lookups.trim_first_numbered(count), by_scan.trim_first(count as usize));
+            assert_eq!(by_lookups.head, by_scan.head);
+        }
+        assert_eq!(by_lookups.len(), 1);
     }
 }

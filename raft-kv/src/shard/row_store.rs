@@ -300,7 +300,21 @@ impl RowStore {
         if self.table.has_files() {
             probes(&after, hash, &written).for_each(|[row, start, end]| self.table.find_gap(&row, &start, &end));
         }
-        for (start, end) in after.garbage_since(&before, hash) {
+        let garbage = after.garbage_since(&before, hash);
+        // An append that trims one row needs no scan. The sweep below would give the same result.
+        if let [(start, end)] = &garbage[..]
+            && start < end
+            && kept.is_none()
+            && after.has_place_of(&before)
+            && before.count() + written.iter().count() as u64 == after.count() + 1
+            && self.garbage_rows.memory_bytes() == 0
+            && tracker.ownership().tracked_range().is_none()
+            && let Some(value) = self.table.get(start)
+        {
+            self.delete_garbage(&[Arc::from(&start[..])], value.len());
+            return;
+        }
+        for (start, end) in garbage {
             match &mut kept {
                 Some(kept) => kept.push(&start, Some(&end)),
                 None => self.add_garbage(tracker, &start, &end),
@@ -402,6 +416,23 @@ mod tests {
             names.extend(table.range(&start, &end).map(|(_, name)| name[0]));
         }
         assert_eq!(names, b"aaaabbbb");
+    }
+
+    #[test]
+    fn small_trims_delete_exactly_their_rows() {
+        let (mut rows, mut shard) = (Rows::default(), Shard::<Nothing>::default());
+        shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
+        for (row, floor) in (0_u8..).zip([0_u8, 0, 0, 1, 2, 4, 5, 8]) {
+            let (before, table) = (rows.clone(), shard.table().clone());
+            let context = Context::new(LogTime::default(), 1, None).with_table(&table, u64::from(row));
+            let mut lines = rows.open(&context, "k", "lines");
+            lines.put(&[row], &[row]).unwrap();
+            lines.trim_before(&[floor]);
+            rows.store(&context, "lines", lines).unwrap();
+            let mut tracker = Tracker::new(&mut shard.moves, LogTime::default(), false);
+            shard.rows.replace(&mut tracker, "k", (before, rows.take_unwritten()), None);
+            assert_eq!(Vec::from_iter(shard.rows.all().map(|(_, line)| line[0])), Vec::from_iter(floor..=row));
+        }
     }
 
     #[test]

@@ -100,11 +100,9 @@ impl<T, F> List<T, F> {
 
     /// Removes the oldest items until at most `count` are left. They do not count as read.
     pub fn keep_last(&mut self, count: u64) {
-        if self.len() > count {
-            let excess = usize::try_from(self.len() - count).unwrap_or(usize::MAX);
-            if count == 0 || !self.rows.rows.trim_first(excess) {
-                self.trim_before(u64::MAX);
-            }
+        let excess = self.len().saturating_sub(count);
+        if excess > 0 && (count == 0 || !self.rows.rows.trim_first_numbered(excess)) {
+            self.trim_before(u64::MAX);
         }
     }
 
