@@ -20,6 +20,7 @@ pub(crate) const TIMERS: &str = "#timers";
 /// An agent can have any number of timers. A listing, a tick and the history of an agent's end read at most this many.
 pub(crate) const MAX_READ_TIMERS: usize = 10_000;
 const MAX_NAME_BYTES: usize = 256;
+const ROWS_PER_TIMER: u64 = 2;
 const DECLARED: &[u8] = &[1];
 
 rafted_value::messages! {
@@ -37,9 +38,21 @@ rafted_value::messages! {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct NamedTimers(pub(crate) Collection);
+pub(crate) struct NamedTimers(pub(crate) Collection, OnlyTimer);
+
+/// The due time of an agent's only timer, if a change has revealed it. Moving that timer then needs no scan.
+#[derive(Debug, Default)]
+struct OnlyTimer {
+    /// The due time when the collection was opened.
+    before: Option<LogTime>,
+    now: Option<LogTime>,
+}
 
 impl NamedTimers {
+    pub(crate) fn new(rows: Collection) -> Self {
+        Self(rows, OnlyTimer::default())
+    }
+
     /// Returns the names with their due times, the earliest first, beginning after `last`.
     pub(crate) fn after(&self, last: Option<&(String, LogTime)>) -> impl Iterator<Item = (String, LogTime)> + use<'_> {
         let last = last.map(|(name, due)| by_time(*due, name));
@@ -50,7 +63,15 @@ impl NamedTimers {
     }
 
     pub(crate) fn earliest(&self) -> Option<LogTime> {
-        self.after(None).next().map(|(_, due)| due)
+        if self.0.is_empty() {
+            return None;
+        }
+        self.1.now.or_else(|| self.after(None).next().map(|(_, due)| due))
+    }
+
+    /// Returns the earliest due time before all changes. `reopen` returns the unchanged timers.
+    pub(crate) fn earliest_before(&self, reopen: impl FnOnce() -> Self) -> Option<LogTime> {
+        self.1.before.or_else(|| reopen().earliest())
     }
 
     pub(crate) fn set(&mut self, name: &str, timer: &StoredTimer) -> Result<(), HandlerError> {
@@ -61,9 +82,10 @@ impl NamedTimers {
             )));
         }
         self.cancel(name);
-        let stored = self.0.put(&by_name(name), &encode(timer).map_err(failed)?);
+        let stored = self.0.put_new(&by_name(name), &encode(timer).map_err(failed)?);
         let mark = if timer.is_declared { DECLARED } else { &[] };
-        let stored = stored.and_then(|()| self.0.put(&by_time(timer.due, name), mark));
+        let stored = stored.and_then(|()| self.0.put_new(&by_time(timer.due, name), mark));
+        self.1.now = (stored.is_ok() && self.0.len() == ROWS_PER_TIMER).then_some(timer.due);
         stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))
     }
 
@@ -95,7 +117,9 @@ impl NamedTimers {
     }
 
     pub(crate) fn cancel(&mut self, name: &str) -> Option<StoredTimer> {
+        let was_only = self.0.len() == ROWS_PER_TIMER && self.0.written_bytes() == 0;
         let timer: StoredTimer = decode(&self.0.remove(&by_name(name))?).ok()?;
+        self.1 = OnlyTimer { before: was_only.then_some(timer.due).or(self.1.before), now: None };
         let is_declared = self.0.remove(&by_time(timer.due, name)).is_some_and(|mark| *mark == *DECLARED);
         Some(StoredTimer { is_declared, ..timer })
     }
@@ -163,4 +187,44 @@ fn by_name(name: &str) -> Vec<u8> {
 
 fn by_time(due: LogTime, name: &str) -> Vec<u8> {
     [b"d", &due.as_millis().to_be_bytes()[..], name.as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::Rows;
+    use rafted_value::Context;
+
+    use super::*;
+
+    #[test]
+    fn the_earliest_times_equal_those_of_a_scan_which_an_only_timer_avoids() {
+        let (context, mut rows) = (Context::new(LogTime::default(), 1, None), Rows::default());
+        let scan = |timers: &NamedTimers| timers.after(None).next().map(|(_, due)| due);
+        // The time 0 cancels a timer.
+        let commands: [(&[(&str, u64)], bool); 7] = [
+            (&[("a", 5)], false),
+            (&[("a", 7)], true),
+            (&[("a", 9), ("a", 3)], true),
+            (&[("a", 4), ("b", 2)], false),
+            (&[("b", 0), ("a", 6)], false),
+            (&[("a", 0), ("c", 8), ("a", 0)], true),
+            (&[("c", 9), ("c", 0)], false),
+        ];
+        for (changes, needs_no_scan) in commands {
+            let open = || NamedTimers::new(rows.open(&context, "k", TIMERS));
+            let mut timers = open();
+            for &(name, millis) in changes {
+                if millis == 0 {
+                    timers.cancel(name);
+                } else {
+                    let (due, command) = (LogTime::from_millis(millis), VersionedCommand { version: 1, bytes: vec![] });
+                    let timer = StoredTimer { due, first: due, period: 0, command, is_declared: false };
+                    assert!(timers.set(name, &timer).is_ok());
+                }
+                assert_eq!((timers.earliest_before(open), timers.earliest()), (scan(&open()), scan(&timers)));
+            }
+            assert_eq!(timers.1.before.and(timers.1.now).is_some(), needs_no_scan, "{changes:?}");
+            rows.store(&context, TIMERS, timers.0).unwrap();
+        }
+    }
 }

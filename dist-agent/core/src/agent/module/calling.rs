@@ -84,7 +84,7 @@ impl<'a> Inputs<'a> {
     }
 
     pub(crate) fn timers(&self) -> NamedTimers {
-        NamedTimers(self.open(TIMERS))
+        NamedTimers::new(self.open(TIMERS))
     }
 
     pub(super) fn with_context<A, T>(
@@ -182,9 +182,13 @@ pub(super) fn next_timeout(inputs: Inputs<'_>, timers: &NamedTimers, is_converte
         return OnTick::Keep;
     }
     // A new timeout is at least a tick away. So keep one that is due, or a busy agent would postpone it for ever.
-    let due = |timers: &NamedTimers| Some(timers.earliest()?.max(inputs.moment.log_time()));
-    let next = due(timers);
-    if is_converted || next != due(&inputs.timers()) { inputs.timeout_at(next) } else { OnTick::Keep }
+    let due = |earliest: Option<LogTime>| Some(earliest?.max(inputs.moment.log_time()));
+    let next = due(timers.earliest());
+    if is_converted || next != due(timers.earliest_before(|| inputs.timers())) {
+        inputs.timeout_at(next)
+    } else {
+        OnTick::Keep
+    }
 }
 
 /// Stores the collections and the timers in `rows`. Returns the oldest version of the module that can read the changes.

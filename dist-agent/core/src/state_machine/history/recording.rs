@@ -106,7 +106,7 @@ impl Details {
         }
         let Some(after) = after else {
             // A tick fires only the earliest timers, so the list includes all that have fired.
-            for (name, due) in NamedTimers(old.open(context, key, TIMERS)).after(None).take(MAX_READ_TIMERS) {
+            for (name, due) in NamedTimers::new(old.open(context, key, TIMERS)).after(None).take(MAX_READ_TIMERS) {
                 self.fired.extend((reason.cause == Cause::Timer && due <= now).then(|| name.clone()));
                 self.timers.push(TimerChange { name, before: Some(due), after: None });
             }

@@ -174,8 +174,8 @@ impl Step<'_> {
         if self.refires || !matches!(self.target.schedule, Schedule::Timeout { due } if is_due(due)) {
             return Stage::Complete;
         }
-        let current = NamedTimers(self.cell.rows.open(self.context, self.key, TIMERS));
-        let (mut timers, mut next) = (NamedTimers(draft.open(self.context, self.key, TIMERS)), Stage::Complete);
+        let current = NamedTimers::new(self.cell.rows.open(self.context, self.key, TIMERS));
+        let (mut timers, mut next) = (NamedTimers::new(draft.open(self.context, self.key, TIMERS)), Stage::Complete);
         for (id, entry, stored) in entries.oldest_first(first) {
             for name in entry.details.iter().flat_map(|details| &details.fired) {
                 *has_fired |= timers.skip(name, now, &current) || name.is_empty();
@@ -207,7 +207,7 @@ impl Step<'_> {
             // This restarts the countdown of an agent that ends when it is idle.
             schedule.after_command(OnTick::Keep, moment.tick())
         } else if recording::count(&self.target.rows, TIMERS) > 0 {
-            let due = NamedTimers(next.rows.open(self.context, self.key, TIMERS)).earliest();
+            let due = NamedTimers::new(next.rows.open(self.context, self.key, TIMERS)).earliest();
             due.map_or(Schedule::Idle, |due| Schedule::Timeout { due: moment.tick() + moment.ticks_until(due) })
         } else if cell.state.is_some() {
             // Keep the latest timeout, so that an agent which always sets its next timeout continues to run.
