@@ -16,7 +16,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use self::gaps::{GapCache, Parts};
+use self::gaps::{GapCache, Gaps, Parts};
 use self::overlay::Overlay;
 
 /// All keys are below this one.
@@ -218,6 +218,27 @@ impl Table {
 
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Shared, Option<Shared>)> + use<'_> {
         self.changes.iter().map(|(key, value)| (key.clone(), value.clone()))
+    }
+
+    /// Returns the start and the end of the long gaps, until their keys have `max_bytes`.
+    pub(crate) fn long_gaps(&self, max_bytes: usize) -> Vec<(Shared, Shared)> {
+        let (gaps, mut bytes) = (self.gaps.lock().long.clone(), 0);
+        Vec::from_iter(gaps.iter().take_while(|(start, end)| {
+            bytes += start.len() + end.len();
+            bytes <= max_bytes
+        }))
+    }
+
+    /// Adds one of the [`Table::long_gaps`] of a table with the same rows.
+    pub(crate) fn add_long_gap(&self, start: &[u8], end: &[u8]) {
+        let (max_bytes, mut gaps) = (self.max_gap_bytes(), self.gaps.lock());
+        gaps.all.add(start, end, max_bytes);
+        gaps.long.add(start, end, max_bytes);
+    }
+
+    /// A scrub must call this, because the ends of gaps may be keys of erased rows, and snapshots would keep them.
+    pub(crate) fn forget_long_gaps(&self) {
+        self.gaps.lock().long = Gaps::default();
     }
 
     pub(crate) fn freed_bytes(&self) -> u64 {

@@ -25,6 +25,9 @@ impl Shared {
         if let (Err(reason), Some(table)) = (&tidied, self.table()) {
             table.fail(reason);
         }
+        if let Some(rows) = state.value.table() {
+            rows.forget_long_gaps();
+        }
         self.tidy_locked(&mut state);
         Ok((tidied?, state.meta.last_log_id.map_or(0, |id| id.index)))
     }

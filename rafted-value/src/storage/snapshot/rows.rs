@@ -2,9 +2,11 @@
 //! files, if there is one, and lists the changes that the tree is missing.
 //!
 //! ```text
-//! tree:  name | the tree's number of flushes u64 | the snapshot's id u64 | freed bytes u64
+//! tree:  name | the tree's number of flushes u64 | the snapshot's id u64 | freed bytes u64 | (start | end) ..
 //! rows:  (key | 0, or 1 and the value) .., in the order of their keys
 //! ```
+//!
+//! Each start and end describe a long gap (`value/table/gaps.rs`). Releases with forms 4 ignore and drop the gaps.
 //!
 //! The changes are written to the tree only after the snapshot is durable. They give the same table on top of the old
 //! tree and on top of the new one. So the log's pointer is the only commit point, and a failed flush loses nothing.
@@ -28,6 +30,9 @@ use crate::value::table::Table;
 
 /// Rows are added to a piece until it has this size.
 const PIECE_BYTES: usize = 128 << 10;
+
+/// A snapshot keeps gaps until their keys have this size. After a restart, scans step through the other gaps.
+const MAX_GAP_BYTES: usize = 256 << 10;
 
 pub(super) type Frames = FrameReader<SourceReader>;
 
@@ -61,6 +66,7 @@ pub(super) fn write(mut frames: FrameWriter<Spool>, id: u64, table: &Table) -> i
     if let Some(base) = table.base::<TreeBase>() {
         let (name, mut piece) = (base.tree.name().to_owned(), Writer::default());
         NamedTree { name, flushes: base.flushes(), snapshot: id, freed_bytes: table.freed_bytes() }.write(&mut piece);
+        write_gaps(&mut piece, table);
         frames.piece(Kind::Tree, &piece.into_bytes())?;
     }
     write_changes(frames, table.changes())
@@ -75,6 +81,7 @@ pub(super) fn read(mut frames: Frames, open: impl FnOnce(&str) -> io::Result<Tre
         tree.check(base.flushes())?;
         let is_complete = base.includes(tree.snapshot);
         table = Table::on(Arc::new(base));
+        add_gaps(&piece, &table).map_err(malformed)?;
         if is_complete {
             return Ok(table);
         }
@@ -93,6 +100,24 @@ pub(super) fn read_salvaged(
     let base = open(&tree.name)?;
     base.flushes().map_or(Ok(()), |found| tree.check(found))?;
     add_changes(frames, Table::on(Arc::new(base)))
+}
+
+fn write_gaps(piece: &mut Writer, table: &Table) {
+    for (start, end) in table.long_gaps(MAX_GAP_BYTES) {
+        piece.slice(&start);
+        piece.slice(&end);
+    }
+}
+
+/// Reads the gaps in the piece that names a tree.
+fn add_gaps(piece: &[u8], table: &Table) -> Result<(), Malformed> {
+    let mut reader = Reader::new(Bytes::copy_from_slice(piece), "gaps of a table");
+    NamedTree::read(&mut reader)?;
+    while !reader.is_empty() {
+        let (start, end) = (reader.slice()?, reader.slice()?);
+        table.add_long_gap(&start, &end);
+    }
+    Ok(())
 }
 
 fn add_changes(mut frames: Frames, mut table: Table) -> io::Result<Table> {
@@ -150,4 +175,27 @@ fn next_piece(frames: &mut Frames, kind: Kind) -> io::Result<Option<AlignedVec>>
 
 fn malformed(error: Malformed) -> io::Error {
     damaged(&error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_gaps_follow_the_name_of_the_tree_until_a_scrub() {
+        let (table, restarted, mut piece) = (Table::default(), Table::default(), Writer::default());
+        table.add_long_gap(b"a", b"c");
+        table.add_long_gap(b"e", b"g");
+        NamedTree { name: "tree".into(), flushes: 1, snapshot: 2, freed_bytes: 3 }.write(&mut piece);
+        write_gaps(&mut piece, &table);
+        let piece = piece.into_bytes();
+        assert!(piece.ends_with(b"\x01\0\0\0e\x01\0\0\0g"));
+        assert_eq!(NamedTree::decode(&piece).unwrap().freed_bytes, 3);
+        add_gaps(&piece, &restarted).unwrap();
+        assert_eq!(restarted.long_gaps(4), table.long_gaps(MAX_GAP_BYTES));
+        assert_eq!(restarted.long_gaps(3).len(), 1);
+        assert!(restarted.is_known_empty(b"e", b"g") && !restarted.is_known_empty(b"a", b"g"));
+        restarted.forget_long_gaps();
+        assert!(restarted.long_gaps(MAX_GAP_BYTES).is_empty());
+    }
 }

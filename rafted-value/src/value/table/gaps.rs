@@ -1,7 +1,8 @@
 //! Remembers *gaps*: ranges of a table that have no rows. A deleted row stays in the files until they are compacted,
 //! and each scan must step over it. Without gaps, emptying a range from one end would take quadratic time.
 //!
-//! Gaps are a cache in memory. It is always safe to forget one, but a gap must never contain a row.
+//! Gaps are a cache. It is always safe to forget one, but a gap must never contain a row. A replica's snapshot keeps
+//! the long ones, because only a further deletion would find them again.
 
 use std::mem::replace;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -77,6 +78,10 @@ impl Gaps {
 
     pub(super) fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
         self.first_in(start, end).is_some()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Shared, Shared)> {
+        self.ends_by_start.iter().map(owned)
     }
 
     pub(super) fn parts(&self, start: &[u8], end: &[u8]) -> Parts {
