@@ -116,6 +116,14 @@ impl<K: KeyedValue> Parker<'_, K> {
         true
     }
 
+    /// Stores a record as parked, with the version `schema` of its type. The key must not be parked yet, and the caller
+    /// must remove it from its cell, if it has one. Returns `false`, and changes nothing, if the record must stay in
+    /// memory or cannot be encoded.
+    pub(super) fn put_parked(&mut self, hash: KeyHash, key: &str, record: &Record<K>, schema: u32) -> bool {
+        let summary = (record.movable_bytes() > 0).then(|| layout::store(self.table, (hash, key), record, schema));
+        summary.flatten().inspect(|summary| self.count((hash, key), summary, 1)).is_some()
+    }
+
     /// Moves a key back to its cell, if it is parked.
     pub(super) fn wake(&mut self, hash: KeyHash, key: &str) {
         if self.cells.parked.keys > 0
@@ -218,9 +226,8 @@ impl<K: KeyedValue> Parker<'_, K> {
 
     fn park_key(&mut self, shared: &Key, schema: u32) -> Option<()> {
         let (key, hash) = (shared.as_str(), KeyHash::of(shared.as_str()));
-        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes() > 0) {
-            let summary = layout::store(self.table, (hash, key), record, schema)?;
-            self.count((hash, key), &summary, 1);
+        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes() > 0).cloned() {
+            self.put_parked(hash, key, &record, schema).then_some(())?;
             self.cells.remove(key);
         }
         if let Some(clients) = self.cells.clients_of(key) {
