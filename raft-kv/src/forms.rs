@@ -34,6 +34,8 @@ pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);
 pub(crate) const HISTORY_SINCE: u32 = SHARD.at(4);
 /// Receipts are rows (`receipt_rows.rs`). Requests can be kept for more than a day, and restored from a backup.
 pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);
+/// A move copies parked records without decoding them (`copying.rs`).
+pub(crate) const BLOCKS_SINCE: u32 = SHARD.at(5);
 /// Pages of a backup can be imported (`importing.rs`).
 pub(crate) const IMPORT_SINCE: u32 = SHARD.at(IMPORT_FORMS);
 /// A restore cannot hide or lower the serial that an erasure has kept, and an erasure drops staged rows (`erasing.rs`).

@@ -298,7 +298,7 @@ impl<K: KeyedValue> Value for Shard<K> {
         match command {
             ShardCommand::Run(run) => K::may_be_large(&run.command),
             ShardCommand::Import(_) => true,
-            ShardCommand::Install(chunk) => matches!(chunk.from, Cursor::Rows(_)),
+            ShardCommand::Install(chunk) => chunk.is_block() || matches!(chunk.from, Cursor::Rows(_)),
             _ => false,
         }
     }

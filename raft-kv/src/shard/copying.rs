@@ -6,6 +6,14 @@
 //! Likewise, if a key has no clients, the target removes those that it received earlier. The source always exports a
 //! key's current state. The copy runs in *rounds*: a key that changes during one round is copied again in the next.
 //!
+//! The first round copies parked records (`parking.rs`) without decoding them, and the target stores them as parked. A
+//! chunk with such records is a *block*. It has all keys between its two positions, also those that are in cells. So a
+//! key is copied exactly once, even if it wakes or is parked meanwhile, or if another replica exports the next chunk.
+//!
+//! ```text
+//!   block:  a `RowBatch` of  (no key --> the other keys, as in any chunk) | (key --> summary | record) ..
+//! ```
+//!
 //! A request with a name but no serial number is recorded separately, in a *receipt* (`receipts.rs`). A key may have
 //! millions of receipts in pages, so these are sent after the keys, in separate chunks. Rows follow them, and include
 //! all newer receipts (`receipt_rows.rs`).

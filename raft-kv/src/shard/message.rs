@@ -124,6 +124,7 @@ rafted_value::messages! {
         #[rkyv(with = crate::rows::batch::InOneCopy)]
         pub keys: Vec<u8>,
         /// The position of the fragment, if `keys` is a fragment of a key that is too large for one chunk.
+        /// A `total` of 0 means instead that `keys` includes parked keys in their stored form.
         pub fragment: Option<Fragment>,
         /// The encoded session records, with which the target recognizes retries of commands that ran at the source.
         pub sessions: Vec<u8>,
@@ -621,6 +622,17 @@ rafted_value::messages! {
         pub phase: Phase,
         /// The number of keys and rows that have changed since the current round of a move began.
         pub noted: u64,
+    }
+}
+
+impl Fragment {
+    /// Marks a chunk as a *block* of parked records (`copying.rs`). No real fragment has these numbers.
+    pub(super) const BLOCK: Self = Self { offset: u64::MAX, total: 0, stamp: 0 };
+}
+
+impl Chunk {
+    pub(super) fn is_block(&self) -> bool {
+        self.fragment == Some(Fragment::BLOCK)
     }
 }
 

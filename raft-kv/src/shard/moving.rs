@@ -78,8 +78,8 @@ impl<K: KeyedValue> Shard<K> {
             }
             return Err(StepRefused::Unreadable { reason });
         }
-        let rows =
-            RowBatch(if let Cursor::Rows(_) = chunk.from { std::mem::take(&mut chunk.keys) } else { Vec::new() });
+        let has_rows = chunk.is_block() || matches!(chunk.from, Cursor::Rows(_));
+        let rows = RowBatch(if has_rows { std::mem::take(&mut chunk.keys) } else { Vec::new() });
         self.moves.install(chunk.workflow, (chunk.round, chunk.chunk), (&chunk.from, &chunk.to), || {
             match chunk.from {
                 Cursor::Rows(_) => {
@@ -98,6 +98,9 @@ impl<K: KeyedValue> Shard<K> {
                     Ok(())
                 }
                 Cursor::Receipts(_) => self.incoming.install_receipts(&chunk),
+                _ if chunk.is_block() => {
+                    self.incoming.install_block(&rows, chunk.schema, &mut self.parking, self.rows.table_mut())
+                }
                 _ => self.incoming.install_keys(context, &chunk, &mut self.parking, self.rows.table_mut()),
             }
         })?;

@@ -2,7 +2,7 @@
 //! its key, and a query reads it in place (`reading.rs`). A key's clients (`idempotency.rs`) are parked separately.
 //!
 //! Each replica parks on its own, whenever its node is short of memory. So no command or query may depend on which keys
-//! are parked. A move copies parked keys like all others, and the target parks them again.
+//! are parked. A move copies the rows of parked keys, so they stay parked at its target.
 //!
 //! A key that wakes leaves its row in the table, because most such keys are soon parked again. **A row is current only
 //! while its key is in no cell.** A purge deletes the outdated rows.
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use rafted_value::{LogTime, Table};
 
 use self::layout::{Index, Summary};
-pub(super) use self::layout::{is_index, load, names, with_prefix};
+pub(super) use self::layout::{ParkedRecord, copy_of, is_index, load, names, with_prefix};
 pub(super) use self::reading::{Found, KeyReader};
 use super::archive::Key;
 use super::cells::Cells;
@@ -122,6 +122,18 @@ impl<K: KeyedValue> Parker<'_, K> {
     pub(super) fn put_parked(&mut self, hash: KeyHash, key: &str, record: &Record<K>, schema: u32) -> bool {
         let summary = (record.movable_bytes() > 0).then(|| layout::store(self.table, (hash, key), record, schema));
         summary.flatten().inspect(|summary| self.count((hash, key), summary, 1)).is_some()
+    }
+
+    /// Stores a record that another shard had parked. The key must be in no cell, and have no row.
+    pub(super) fn adopt(&mut self, record: &ParkedRecord<'_>) {
+        let (hash, key) = (KeyHash::of(record.key), record.key);
+        record.insert(self.table, hash);
+        self.count((hash, key), &record.summary, 1);
+        // The source may run a different program, in which the type parks.
+        if !K::PARKS {
+            self.wake(hash, key);
+            self.erase(hash, key);
+        }
     }
 
     /// Moves a key back to its cell, if it is parked.

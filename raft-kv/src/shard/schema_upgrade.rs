@@ -7,7 +7,7 @@ use super::message::{Chunk, DueKey, Run, ShardCommand};
 use super::moves::Cursor;
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
 use crate::forms::{
-    CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, IMPORT_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE,
+    BLOCKS_SINCE, CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, IMPORT_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE,
 };
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
@@ -37,6 +37,7 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
     let oldest_format = match command {
         ShardCommand::Run(Run { once: Some(once), .. }) => once.oldest_format(),
         ShardCommand::Pause { .. } | ShardCommand::Resume { .. } => CHECKPOINTS_SINCE,
+        ShardCommand::Install(chunk) if chunk.is_block() => BLOCKS_SINCE,
         ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }) => ROWS_SINCE,
         ShardCommand::RestoreRequests(_) => RECEIPT_ROWS_SINCE,
         ShardCommand::KeepHistory(_) => HISTORY_SINCE,

@@ -8,6 +8,7 @@ use rafted_value::rkyv::Archive;
 use rafted_value::{Context, Wire, encode};
 
 use super::batch::{Batch, ReceiptBatch};
+use crate::forms::BLOCKS_SINCE;
 use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::history::rules::HistoryRules;
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
@@ -18,10 +19,10 @@ use crate::shard::archive::{Entries, Key};
 use crate::shard::keys::{Record, downgrade_all};
 use crate::shard::message::{Chunk, Fragment};
 use crate::shard::moves::Cursor;
-use crate::shard::parking::KeyReader;
+use crate::shard::parking::{KeyReader, copy_of};
 use crate::shard::requests::{KeyClients, NameHash, PageId, RequestCells as _, SavedKeys as _, take_pages};
 use crate::shard::row_store::RowStore;
-use crate::shard::version::{declared, schema_in};
+use crate::shard::version::{declared, has_format, schema_in};
 
 /// The maximum number of keys in a chunk.
 const MAX_KEYS_PER_CHUNK: usize = 512;
@@ -35,6 +36,10 @@ const MAX_RECEIPT_BYTES_PER_CHUNK: u64 = 128 << 10;
 /// The maximum memory of a chunk's rows, unless it has only one. A move copies one chunk per round trip, which takes
 /// long on busy nodes. So this is close to the limit on commands.
 const MAX_ROW_BYTES_PER_CHUNK: usize = 1_792 << 10;
+/// The maximum number of keys in a block. The target's other commands wait while it inserts them.
+const MAX_KEYS_PER_BLOCK: usize = 2_048;
+/// A block ends once its parked records have this size.
+const PARKED_BYTES_PER_BLOCK: usize = 896 << 10;
 
 /// The parts of a shard that a move copies.
 pub(crate) struct Export<'a, K> {
@@ -65,6 +70,8 @@ struct Round {
     range: HashRange,
     /// The first round copies everything in the range, and later rounds copy only the changes.
     is_first: bool,
+    /// Whether parked records are copied without being decoded.
+    has_blocks: bool,
     /// The version in which values are encoded.
     schema: u32,
 }
@@ -94,7 +101,8 @@ impl<K: KeyedValue> Export<'_, K> {
             return Err(format!("round {round} of workflow {workflow} cannot be exported: this shard {phase}").into());
         };
         let schema = schema_in::<K>(context);
-        let (pass, mut sessions) = (Round { range, is_first: round == 0, schema }, Vec::new());
+        let has_blocks = round == 0 && self.keys.has_parked() && has_format(context, BLOCKS_SINCE);
+        let (pass, mut sessions) = (Round { range, is_first: round == 0, has_blocks, schema }, Vec::new());
         let after_rows = if is_last { Cursor::Sessions(None) } else { Cursor::End };
         let has_rows = self.rows_to_copy(pass, &[]).next().is_some();
         let after_receipts = if has_rows { Cursor::Rows(Vec::new()) } else { after_rows.clone() };
@@ -121,6 +129,11 @@ impl<K: KeyedValue> Export<'_, K> {
 
     /// Encodes the next complete keys after `after`, or the first fragment of a large key.
     fn export_keys(&self, round: Round, after: Option<&str>, after_receipts: Cursor) -> Exported {
+        if round.has_blocks
+            && let Some(block) = self.export_block(round, after)?
+        {
+            return Ok(block);
+        }
         let following = (after.map_or(Unbounded, Excluded), Unbounded);
         let mut keys: Vec<Key> = if round.is_first {
             self.keys.walk(round.range, after, MAX_KEYS_PER_CHUNK)
@@ -152,6 +165,37 @@ impl<K: KeyedValue> Export<'_, K> {
         }
         let to = if is_full || is_cut || was_halved { Cursor::Key(last) } else { after_keys() };
         Ok(ChunkContent { keys: bytes, fragment: None, to })
+    }
+
+    /// Returns the next keys as a block, in one scan of the table. Returns `None` if none of them can be copied as it
+    /// is stored, or if the others are too large.
+    fn export_block(&self, round: Round, after: Option<&str>) -> Result<Option<ChunkContent>, NotExported> {
+        let (mut parked, mut others, mut size, mut last) = (RowBatch::default(), Vec::new(), 0_u64, None);
+        for ((_, key), row) in self.keys.walk_rows(round.range, after, MAX_KEYS_PER_BLOCK) {
+            match row.and_then(|row| copy_of(self.keys.table, key.as_str(), row, round.schema, MAX_SIZE_PER_CHUNK)) {
+                Some(copy) => parked.push(key.as_str().as_bytes(), Some(&copy[..])),
+                None => {
+                    size = size.saturating_add(self.reported_size(key.as_str()));
+                    if size > MAX_SIZE_PER_CHUNK || others.len() == MAX_KEYS_PER_CHUNK {
+                        break;
+                    }
+                    others.push(key.clone());
+                }
+            }
+            last = Some(key);
+            if parked.0.len() >= PARKED_BYTES_PER_BLOCK {
+                break;
+            }
+        }
+        let Some(last) = last.filter(|_| !parked.is_empty()) else { return Ok(None) };
+        let (others, mut block) = (self.encoded(&others, round.schema)?, RowBatch::default());
+        if others.len() > MAX_BYTES_PER_CHUNK {
+            return Ok(None);
+        }
+        block.push(&[], Some(&others[..]));
+        block.0.extend_from_slice(&parked.0);
+        let to = Cursor::Key(last.as_str().to_owned());
+        Ok(Some(ChunkContent { keys: block.0, fragment: Some(Fragment::BLOCK), to }))
     }
 
     /// Encodes the next receipts. The first round copies whole pages of receipts, and later rounds copy single
@@ -241,15 +285,18 @@ impl<K: KeyedValue> Export<'_, K> {
     fn count_fitting(&self, keys: &[Key]) -> usize {
         let mut size = 0_u64;
         for (at, key) in keys.iter().enumerate() {
-            let key = key.as_str();
-            let record = self.keys.record(key).map_or(0, |record| record.bytes());
-            let clients = self.keys.clients(key).map_or(0, |clients| clients.size());
-            size = size.saturating_add(record).saturating_add(clients).saturating_add(key.len() as u64);
+            size = size.saturating_add(self.reported_size(key.as_str()));
             if size >= MAX_SIZE_PER_CHUNK {
                 return at + 1;
             }
         }
         keys.len()
+    }
+
+    fn reported_size(&self, key: &str) -> u64 {
+        let record = self.keys.record(key).map_or(0, |record| record.bytes());
+        let clients = self.keys.clients(key).map_or(0, |clients| clients.size());
+        record.saturating_add(clients).saturating_add(key.len() as u64)
     }
 
     /// Encodes the keys, with their values in version `schema`.

@@ -8,11 +8,12 @@ use rafted_value::{Context, LogTime, Table, decode};
 use super::batch::{Batch, ReceiptBatch};
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+use crate::rows::batch::RowBatch;
 use crate::shard::archive::Key;
 use crate::shard::cells::Cells;
 use crate::shard::keys::upgrade_all;
 use crate::shard::message::{Chunk, Fragment};
-use crate::shard::parking::Parking;
+use crate::shard::parking::{ParkedRecord, Parking};
 use crate::shard::requests::{Receipt, RequestCells as _};
 use crate::shard::version::declared;
 
@@ -78,7 +79,34 @@ impl<K: KeyedValue> Incoming<K> {
         let (batch, partial) = self.decode_batch(chunk)?;
         context.adopt_sessions(&chunk.sessions).map_err(|error| error.to_string())?;
         self.partial = partial;
-        let Some(batch) = batch else { return Ok(()) };
+        if let Some(batch) = batch {
+            self.put_batch(batch, parking, table);
+        }
+        Ok(())
+    }
+
+    /// Installs a block whose values have the version `schema`. On an error, nothing changes.
+    pub(in crate::shard) fn install_block(
+        &mut self,
+        block: &RowBatch,
+        schema: u32,
+        parking: &mut Parking,
+        table: &mut Table,
+    ) -> Result<(), String> {
+        let mut entries = block.iter().map(|(key, bytes)| (key, bytes.unwrap_or_default()));
+        let (_, others) = entries.next().ok_or("the block of parked keys is empty")?;
+        let others = Self::read_batch(schema, others)?;
+        let parked: Option<Vec<_>> = entries.map(|(key, copy)| ParkedRecord::parse(key, copy)).collect();
+        let parked = parked.ok_or("a parked key is malformed")?;
+        self.partial = None;
+        self.put_batch(others, parking, table);
+        // Only the first round has blocks, and a target begins without strays. So these keys are new.
+        let mut parker = parking.on(&mut self.cells, table);
+        parked.iter().for_each(|record| parker.adopt(record));
+        Ok(())
+    }
+
+    fn put_batch(&mut self, batch: Batch<K>, parking: &mut Parking, table: &mut Table) {
         // An earlier round may have copied these keys, and they may be parked by now.
         let mut parker = parking.on(&mut self.cells, table);
         for key in batch.records.iter().map(|(key, _)| key).chain(&batch.without_record).map(Key::as_str) {
@@ -90,7 +118,6 @@ impl<K: KeyedValue> Incoming<K> {
         batch.clients.into_iter().for_each(|(key, clients)| self.cells.put_clients(key, clients));
         batch.without_record.iter().for_each(|key| self.cells.remove(key.as_str()));
         batch.without_clients.iter().for_each(|key| self.cells.remove_clients(key));
-        Ok(())
     }
 
     /// Decodes a chunk. Returns the chunk's complete keys, if any. If a key is still incomplete, also returns that
@@ -118,15 +145,18 @@ impl<K: KeyedValue> Incoming<K> {
                 Cow::Owned(bytes)
             }
         };
-        let batch = if chunk.schema == K::VERSION {
-            decode(&whole).map_err(|error| error.to_string())
-        } else if let Some(part) = declared::<K, Batch<K>>(chunk.schema) {
-            let batch = part.read(chunk.schema, &whole).map_err(|error| error.to_string())?;
+        Ok((Some(Self::read_batch(chunk.schema, &whole)?), None))
+    }
+
+    fn read_batch(schema: u32, whole: &[u8]) -> Result<Batch<K>, String> {
+        if schema == K::VERSION {
+            decode(whole).map_err(|error| error.to_string())
+        } else if let Some(part) = declared::<K, Batch<K>>(schema) {
+            let batch = part.read(schema, whole).map_err(|error| error.to_string())?;
             Ok(Batch { records: upgrade_all(batch.records, |value| value), ..batch })
         } else {
-            K::older(chunk.schema, ReadBatch(&whole))
-        };
-        Ok((Some(batch?), None))
+            K::older(schema, ReadBatch(whole))
+        }
     }
 }
 

@@ -50,6 +50,8 @@ const NAMES_PER_MISS: usize = 2;
 /// deleted entries of all keys that have woken.
 const READ_AHEAD: Duration = Duration::from_secs(30);
 
+pub(super) type KeyWithRow = ((KeyHash, Key), Option<Arc<[u8]>>);
+
 /// A list of keys, sorted by a time.
 #[derive(Clone, Copy)]
 pub(super) enum Index {
@@ -66,6 +68,26 @@ pub(super) struct Summary {
     /// The length of the encoded record.
     size: u32,
     schema: u16,
+}
+
+/// A parked record as a move copies it: `summary | record`, even if the record is large.
+pub(crate) struct ParkedRecord<'a> {
+    pub(super) key: &'a str,
+    pub(super) summary: Summary,
+    bytes: &'a [u8],
+}
+
+impl<'a> ParkedRecord<'a> {
+    /// Reads the result of [`copy_of`].
+    pub(crate) fn parse(key: &'a [u8], copy: &'a [u8]) -> Option<Self> {
+        let (key, summary, bytes) = (std::str::from_utf8(key).ok()?, Summary::parse(copy)?, copy.get(SUMMARY_BYTES..)?);
+        (bytes.len() == summary.size as usize).then_some(Self { key, summary, bytes })
+    }
+
+    /// Writes the rows of a key that has none. This never reads the disk.
+    pub(super) fn insert(&self, table: &mut Table, hash: KeyHash) {
+        write_rows(table, (hash, self.key), &self.summary, self.bytes, None);
+    }
 }
 
 impl Index {
@@ -101,7 +123,11 @@ impl Summary {
     }
 
     fn read(table: &Table, row: &[u8]) -> Option<Self> {
-        let words = valid(table, row.as_chunks().0.first_chunk().ok_or("its summary is cut short"))?;
+        valid(table, Self::parse(row).ok_or("its summary is cut short"))
+    }
+
+    fn parse(row: &[u8]) -> Option<Self> {
+        let words: &[[u8; 8]; 5] = row.as_chunks().0.first_chunk()?;
         let [version, weight, deadline, generation, rest] = words.map(u64::from_be_bytes);
         let (deadline, label) =
             (deadline.checked_sub(1).map(LogTime::from_millis), Label::new(generation, 0, rest >> 16 & 1 == 1));
@@ -140,18 +166,37 @@ pub(super) fn store<K: KeyedValue>(
         Stored::Unknown => Summary::find(table, hash, key).map(|before| before.is_large()),
         known => Some(known == Stored::Large),
     };
+    write_rows(table, (hash, key), &summary, &bytes, before);
+    Some(summary)
+}
+
+/// If the key has a row already, `before` says whether that record is large.
+fn write_rows(table: &mut Table, (hash, key): (KeyHash, &str), summary: &Summary, bytes: &[u8], before: Option<bool>) {
     if before.is_none() {
         table.write(&name_key(key), Some(&[]));
     }
     if summary.is_large() || before == Some(true) {
-        table.write(&by_hash(LARGE, hash, key), summary.is_large().then_some(&bytes));
+        table.write(&by_hash(LARGE, hash, key), summary.is_large().then_some(bytes));
     }
     if summary.weight >= MIN_HEAVY_BYTES {
         table.write(&by_hash(HEAVY, hash, key), Some(&[]));
     }
-    table.write(&record_key(hash, key), Some(&summary.to_row(&bytes)));
+    table.write(&record_key(hash, key), Some(&summary.to_row(bytes)));
     summary.write_deadline(table, key, Some(&[]));
-    Some(summary)
+}
+
+/// Returns a record in the form of [`ParkedRecord`], given its row. Returns `None` if the record has another version
+/// than `schema`, or more than `max_bytes`.
+pub(crate) fn copy_of(table: &Table, key: &str, row: Arc<[u8]>, schema: u32, max_bytes: u64) -> Option<Arc<[u8]>> {
+    let summary = Summary::read(table, &row)?;
+    if u32::from(summary.schema) != schema || u64::from(summary.size) > max_bytes {
+        return None;
+    }
+    if !summary.is_large() {
+        return Some(row);
+    }
+    let large = table.get(&by_hash(LARGE, KeyHash::of(key), key))?;
+    Some([&row[..], &large[..]].concat().into())
 }
 
 /// Reads the record of a key that is in no cell.
@@ -238,18 +283,20 @@ pub(super) fn summaries<'a>(
         .filter_map(|(row, value)| Some((hash_of(&row), text(&row[HASH_END..]), Summary::read(table, &value)?)))
 }
 
-/// Returns the keys after `after` that have a record or clients, sorted by hash and then by name.
+/// Returns the keys after `after` that have a record or clients, sorted by hash and then by name. A key without clients
+/// comes with the row of its record.
 pub(super) fn walk<'a>(
     table: &'a Table,
     range: HashRange,
     after: Option<&str>,
-) -> impl Iterator<Item = (KeyHash, Key)> + use<'a> {
+) -> impl Iterator<Item = KeyWithRow> + use<'a> {
     let [records, clients] = [RECORDS, CLIENTS].map(|space| {
         let (start, end) = bounds(space, range);
         let start = after.map_or(start, |after| [by_hash(space, KeyHash::of(after), after), vec![0]].concat());
-        table.range(&start, &end).map(|(row, _)| place(&row))
+        table.range(&start, &end).map(move |(row, value)| (place(&row), (space == RECORDS).then_some(value)))
     });
-    records.merge(clients).dedup()
+    // `None` sorts first, so it replaces the row.
+    records.merge(clients).dedup_by(|one, other| one.0 == other.0)
 }
 
 /// Returns the keys that have clients, sorted by hash and then by name.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use itertools::Itertools;
 use rafted_value::{Context, LogTime, Table};
 
-use super::layout::{self, Index, Summary};
+use super::layout::{self, Index, KeyWithRow, Summary};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::shard::archive::Key;
@@ -110,12 +110,23 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
 
     /// Like `Cells::walk`.
     pub(crate) fn walk(&self, range: HashRange, after: Option<&str>, limit: usize) -> Vec<Key> {
-        let keys = self.cells.walk(range, after, limit);
         if !self.has_parked() && !self.cells.parked.has_clients {
-            return keys;
+            return self.cells.walk(range, after, limit);
         }
-        let hashed = keys.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
-        hashed.merge(layout::walk(self.table, range, after)).dedup().take(limit).map(|(_, key)| key).collect()
+        self.walk_rows(range, after, limit).map(|((_, key), _)| key).collect()
+    }
+
+    /// Like [`Self::walk`]. A parked key without clients comes with its row.
+    pub(crate) fn walk_rows(
+        &self,
+        range: HashRange,
+        after: Option<&str>,
+        limit: usize,
+    ) -> impl Iterator<Item = KeyWithRow> + use<'t, K> {
+        let in_cells = self.cells.walk(range, after, limit).into_iter();
+        let in_cells = in_cells.map(|key| -> KeyWithRow { ((KeyHash::of(key.as_str()), key), None) });
+        // `None` sorts first, so it replaces the outdated row of a key that has woken.
+        in_cells.merge(layout::walk(self.table, range, after)).dedup_by(|one, other| one.0 == other.0).take(limit)
     }
 
     /// Like `Cells::list`.

@@ -1,5 +1,7 @@
 //! Sends the same commands and queries to two replicas of a shard, of which only one parks. No result may differ.
 
+mod moves;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -116,7 +118,7 @@ fn a_rare_prefix_is_found_without_reading_the_records_of_other_keys() {
     assert_eq!(with_prefix(&table, "a", HashRange::ALL, 3_000), (wanted, KeyHash(u32::MAX)));
 }
 
-/// Two shards. Each has a replica that never parks, and one that does.
+/// Two shards. Each has a replica that parks no keys by itself, and one that does.
 struct World {
     shards: [[Shard<Item>; 2]; 2],
     random: StdRng,

@@ -1,0 +1,76 @@
+//! Checks that parked keys move in their stored form, and leave no rows behind.
+
+use super::*;
+use crate::shard::Chunk;
+
+const TRANSFER: Transfer = Transfer { workflow: 1, range: HashRange::ALL };
+
+fn step(shard: &mut Shard<Item>, step: Step) -> StepTaken {
+    let ShardReply::Taken(taken) = shard.command(ShardCommand::Take(step)) else { panic!("{step}") };
+    taken.unwrap()
+}
+
+fn set(shard: &mut Shard<Item>, number: usize, bytes: usize) {
+    let until = number.is_multiple_of(7).then_some(1_000);
+    let (key, command) = (number.to_string(), Some(Item { bytes: vec![7; bytes], until, is_working: false }));
+    shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
+}
+
+fn in_forms(forms: u32) -> Context<'static> {
+    Context::new(LogTime::default(), 1, None).with_version(Shard::<Item>::version_in(forms))
+}
+
+/// Returns a shard with parked keys of these sizes.
+fn parked(sizes: impl IntoIterator<Item = usize>) -> Shard<Item> {
+    let mut shard = Shard::<Item>::default();
+    step(&mut shard, Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL });
+    sizes.into_iter().enumerate().for_each(|(number, bytes)| set(&mut shard, number, bytes));
+    shard.tidy_table(&in_forms(5), u64::MAX);
+    shard
+}
+
+/// Copies the first round to a new shard.
+fn copy_all(source: &mut Shard<Item>, forms: u32) -> (Shard<Item>, Vec<Chunk>) {
+    let (mut target, mut chunks, mut from) = (Shard::<Item>::default(), Vec::new(), Cursor::Start);
+    step(&mut target, Step::Receive { id: ShardId { keyspace: 0, shard: 1 }, transfer: TRANSFER });
+    step(source, Step::Send { transfer: TRANSFER });
+    while from != Cursor::End {
+        let query = ShardQuery::Export { workflow: 1, round: 0, chunk: chunks.len() as u32, from };
+        let ShardAnswer::Exported(chunk) = source.query_in(&in_forms(forms), query) else { panic!("no chunk") };
+        for _ in 0..2 {
+            assert!(matches!(target.command(ShardCommand::Install(chunk.clone())), ShardReply::Taken(Ok(_))));
+        }
+        from = chunk.to.clone();
+        chunks.push(chunk);
+    }
+    assert_eq!(target.incoming.cells().totals(), source.cells.totals());
+    (target, chunks)
+}
+
+#[test]
+fn parked_keys_arrive_as_the_same_rows_in_few_chunks() {
+    let mut source = parked([2_000; 10].into_iter().chain([5; 2_100]));
+    let (target, chunks) = copy_all(&mut source, 5);
+    assert_eq!(Vec::from_iter(chunks.iter().map(Chunk::is_block)), [true, true, false]);
+    assert!(target.table() == source.table() && target.incoming.cells().count() == 0);
+}
+
+#[test]
+fn woken_keys_and_keys_that_need_fragments_arrive_in_cells() {
+    let mut source = parked([600 << 10].into_iter().chain([5; 20]));
+    set(&mut source, 1, 9);
+    let (target, _) = copy_all(&mut source, 5);
+    let cells = target.incoming.cells();
+    assert_eq!(["0", "1"].map(|key| cells.record_of(key).unwrap().value.bytes.len()), [600 << 10, 9]);
+    assert_eq!(cells.parked.keys, 19);
+}
+
+#[test]
+fn blocks_are_written_only_after_the_upgrade() {
+    for (forms, is_block) in [(4, false), (5, true)] {
+        let chunk = copy_all(&mut parked([5]), forms).1.remove(0);
+        assert_eq!(chunk.is_block(), is_block);
+        let older = Shard::<Item>::downgrade_command(Shard::<Item>::version_in(4), &ShardCommand::Install(chunk));
+        assert_eq!(older.is_none(), is_block);
+    }
+}
