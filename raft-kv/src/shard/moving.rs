@@ -10,11 +10,12 @@ use super::moves::{Cursor, KeyAction, Step, StepRefused};
 use super::requests::is_receipt;
 use super::row_store::{Doomed, SWEPT_PER_TICK};
 use super::version::reads_schema;
+use crate::hash::HashRange;
 use crate::history::layout::is_history;
 use crate::history::time_of_version;
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::HISTORY_RULES;
+use crate::rows::layout::{HISTORY_RULES, Space};
 
 impl<K: KeyedValue> Shard<K> {
     pub(super) fn take(&mut self, context: &Context<'_>, step: Step) -> Result<StepTaken, StepRefused> {
@@ -118,6 +119,12 @@ impl<K: KeyedValue> Shard<K> {
     fn delete_strays(&mut self) -> bool {
         let (doomed, _) = Doomed::take(self.rows.strays(self.moves.ownership()), SWEPT_PER_TICK);
         let (had_rows, table) = (self.rows.delete(&doomed) > 0, self.rows.table_mut());
+        if let Some((own, last)) = self.moves.ownership().own_range().zip(doomed.last_key()) {
+            // The strays are sorted, so none is left before this one.
+            let ((first, end), (lower, upper)) = (Space::Rows.range(HashRange::ALL), Space::Rows.range(own));
+            table.note_empty(&first, last.min(&lower[..]));
+            table.note_empty(&upper, last.min(&end[..]));
+        }
         doomed.history.iter().for_each(|(row, length)| self.histories.delete(table, row, *length));
         doomed.receipts.into_iter().for_each(|slot| self.receipts.write(table, slot, None));
         self.parking.on(&mut self.cells, table).delete_strays(self.moves.ownership(), SWEPT_PER_TICK / 4) || had_rows

@@ -98,8 +98,12 @@ impl Parking {
         table: &Table,
         ownership: &Ownership,
     ) -> impl Iterator<Item = (KeyHash, Key)> {
-        let own = ownership.own_range().filter(|_| K::PARKS && !self.has_no_strays && !ownership.is_target());
-        own.into_iter().flat_map(|own| layout::outside(table, own))
+        self.range_among_strays::<K>(ownership).into_iter().flat_map(|own| layout::outside(table, own))
+    }
+
+    /// Returns the shard's range, if there may be strays outside it.
+    fn range_among_strays<K: KeyedValue>(&self, ownership: &Ownership) -> Option<HashRange> {
+        ownership.own_range().filter(|_| K::PARKS && !self.has_no_strays && !ownership.is_target())
     }
 }
 
@@ -213,13 +217,10 @@ impl<K: KeyedValue> Parker<'_, K> {
 
     /// Deletes up to `limit` strays. Returns whether there were any.
     pub(super) fn delete_strays(&mut self, ownership: &Ownership, limit: usize) -> bool {
-        let strays: Vec<_> = self.state.strays::<K>(self.table, ownership).take(limit).collect();
-        for (hash, key) in &strays {
-            layout::erase(self.table, *hash, key.as_str());
-            layout::take_clients(self.table, *hash, key.as_str());
-        }
-        self.state.has_no_strays = strays.len() < limit;
-        !strays.is_empty()
+        let own = self.state.range_among_strays::<K>(ownership);
+        let count = own.map_or(0, |own| layout::delete_outside(self.table, own, limit));
+        self.state.has_no_strays = count < limit;
+        count > 0
     }
 
     /// Visits a cell, and returns the keys to park.

@@ -84,6 +84,11 @@ impl Doomed {
         (doomed, None)
     }
 
+    /// Returns the last row that belongs neither to a receipt nor to a history.
+    pub(super) fn last_key(&self) -> Option<&[u8]> {
+        self.keys.last().map(|key| &key[..])
+    }
+
     fn cost(&self) -> usize {
         // A receipt or an entry has a second row in an index.
         self.keys.len() + 2 * (self.receipts.len() + self.entries) + self.bytes / SWEPT_BYTES_PER_ROW

@@ -193,6 +193,16 @@ impl Table {
         self.gaps.lock().all.covers(start, end)
     }
 
+    /// Reports that all rows from `start` up to `end` were just deleted, so that [`Table::queue`] need not read them
+    /// from the files again. The range must have no rows.
+    #[doc(hidden)]
+    pub fn note_empty(&mut self, start: &[u8], end: &[u8]) {
+        debug_assert!(self.range(start, end).next().is_none(), "the range has rows");
+        if self.base.as_ref().is_some_and(|base| !base.omits_damaged_rows()) {
+            self.gaps.lock().all.add(start, end, self.max_gap_bytes() + QUEUE_GAP_BYTES);
+        }
+    }
+
     /// Returns all rows.
     pub fn rows(&self) -> impl Iterator<Item = (Shared, Shared)> + use<'_> {
         self.range(&[], END)

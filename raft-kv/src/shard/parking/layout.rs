@@ -229,12 +229,49 @@ pub(super) fn load_with_summary<K: KeyedValue>(
 /// Deletes all rows of a record.
 pub(super) fn erase(table: &mut Table, hash: KeyHash, key: &str) {
     let Some(summary) = Summary::find(table, hash, key) else { return };
-    let large = summary.is_large().then(|| by_hash(LARGE, hash, key));
-    [record_key(hash, key), name_key(key)].into_iter().chain(large).for_each(|row| table.write(&row, None));
     let heavy = by_hash(HEAVY, hash, key);
     if table.get(&heavy).is_some() {
         table.write(&heavy, None);
     }
+    delete_rows(table, (hash, key), &summary);
+}
+
+/// Deletes up to `limit` records, clients and marks of heavy keys outside a range, and returns their number. Records
+/// are only scanned, and never looked up.
+pub(super) fn delete_outside(table: &mut Table, range: HashRange, limit: usize) -> usize {
+    let mut count = 0;
+    // The marks go first, because `outside` does not report them.
+    for space in [HEAVY, RECORDS, CLIENTS] {
+        let (lower, upper) = bounds(space, range);
+        for (start, end) in [(vec![space], lower), (upper, vec![space + 1])] {
+            if count == limit {
+                return count;
+            }
+            let rows = table.queue(&start, &end).take(limit - count);
+            let rows = Vec::from_iter(rows.map(|(row, value)| (row, (space == RECORDS).then_some(value))));
+            for (row, record) in &rows {
+                let (hash, key) = place(row);
+                if space == CLIENTS {
+                    take_clients(table, hash, key.as_str());
+                } else if let Some(summary) = record.as_ref().and_then(|record| Summary::read(table, record)) {
+                    delete_rows(table, (hash, key.as_str()), &summary);
+                } else {
+                    table.write(row, None);
+                }
+            }
+            if let Some((last, _)) = rows.last().filter(|_| space == RECORDS) {
+                table.note_empty(&start, last);
+            }
+            count += rows.len();
+        }
+    }
+    count
+}
+
+/// Deletes the rows of a record, except the mark of a heavy key. This never reads the disk.
+fn delete_rows(table: &mut Table, (hash, key): (KeyHash, &str), summary: &Summary) {
+    let large = summary.is_large().then(|| by_hash(LARGE, hash, key));
+    [record_key(hash, key), name_key(key)].into_iter().chain(large).for_each(|row| table.write(&row, None));
     summary.write_deadline(table, key, None);
     table.note_freed(u64::from(summary.size) + SUMMARY_BYTES as u64);
 }

@@ -68,6 +68,20 @@ fn rows_that_are_deleted_during_or_after_their_flush_stay_deleted() {
 }
 
 #[test]
+fn a_range_that_was_noted_as_empty_is_not_read_again() {
+    let mut table = Table::default();
+    (0..100).for_each(|key| table.write(&[key], Some(&[])));
+    let base = base_of(&table);
+    let mut table = Table::on(base.clone());
+    (0..90).for_each(|key| table.write(&[key], None));
+    table.note_empty(&[0], &[90]);
+    base.1.store(0, Ordering::Relaxed);
+    assert_eq!((table.queue(&[0], END).count(), base.1.load(Ordering::Relaxed)), (10, 10));
+    table.write(&[5], Some(&[]));
+    assert_eq!(table.queue(&[0], END).count(), 11);
+}
+
+#[test]
 fn a_table_that_is_flushed_under_writes_equals_a_map() {
     for seed in 0..12 {
         let mut random = StdRng::seed_from_u64(seed);

@@ -74,3 +74,19 @@ fn blocks_are_written_only_after_the_upgrade() {
         assert_eq!(older.is_none(), is_block);
     }
 }
+
+#[test]
+fn deleting_strays_in_steps_equals_erasing_each_key() {
+    let (own, mut table) = (HashRange::divide(3)[1], parked([5, 2_000].repeat(30)).table().clone());
+    for key in (0..9).map(|number| format!("heavy{number}")) {
+        let record = Record { size: 5 << 20, ..Record::new(&key, Item::default(), 1) };
+        layout::store(&mut table, (KeyHash::of(&key), key.as_str()), &record, <Item as KeyedValue>::VERSION).unwrap();
+    }
+    let mut expected = table.clone();
+    layout::outside(&table, own).for_each(|(hash, key)| layout::erase(&mut expected, hash, key.as_str()));
+    assert_eq!(layout::delete_outside(&mut table, own, 4), 4);
+    while layout::outside(&table, own).next().is_some() {
+        assert!((1..=4).contains(&layout::delete_outside(&mut table, own, 4)));
+    }
+    assert!(table == expected && !table.is_empty());
+}
