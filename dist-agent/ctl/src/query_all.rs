@@ -1,12 +1,13 @@
 //! `ctl query-all`: sends a query to all agents of a module (an agent type). It prints all answers or, with `--top`,
-//! the answers that contain the largest numbers. Memory holds only the current page and, with `--top`, the
+//! the answers that contain the largest numbers. Memory holds only two pages and, with `--top`, the
 //! highest-ranking rows so far.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
+use std::sync::mpsc;
 use std::time::Instant;
 
-use dist_agent_api::bodies::{KeyAnswer, PageQuery};
+use dist_agent_api::bodies::{Answers, KeyAnswer, PageQuery};
 use dist_agent_api::{Code, routes};
 use dist_agent_client::Request;
 use dist_agent_core::node_support::own_name::own_name;
@@ -24,14 +25,42 @@ pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Resul
     let query = input::json(&args.json)?;
     exit_when_pipe_closes();
     client.reach_in_time()?;
+    let mut next = Some(PageQuery::default());
+    let read = |page: PageQuery| -> Result<Answers, CtlError> {
+        let call = routes::QUERY_ALL.at(&[&args.quota, &args.module]).query(&page).bytes(query.clone());
+        Ok(call.answer(&fetch(client, Request::of(&call))?)?)
+    };
+    let pages = std::iter::from_fn(|| {
+        let page = read(next.take()?);
+        let cursor = page.as_ref().ok().and_then(|page| page.next.clone());
+        next = cursor.map(|cursor| PageQuery { cursor: Some(cursor), limit: None });
+        Some(page)
+    });
+    read_ahead(pages, |pages| print_pages(pages, args, output))
+}
+
+/// Passes the items to `consume`. While it handles one item, another thread produces the next one.
+fn read_ahead<T: Send, R>(
+    mut items: impl Iterator<Item = T> + Send,
+    consume: impl FnOnce(mpsc::Receiver<T>) -> R,
+) -> R {
+    let (sender, receiver) = mpsc::sync_channel(0);
+    std::thread::scope(|scope| {
+        scope.spawn(move || items.all(|item| sender.send(item).is_ok()));
+        consume(receiver)
+    })
+}
+
+fn print_pages(
+    pages: mpsc::Receiver<Result<Answers, CtlError>>,
+    args: &QueryAllArgs,
+    output: Output,
+) -> Result<(), CtlError> {
     let mut top = args.top.as_ref().map(Top::new);
     let (mut failures, mut first_failure) = (0, None);
-    let mut next = Some(PageQuery::default());
-    while let Some(page) = next {
-        let call = routes::QUERY_ALL.at(&[&args.quota, &args.module]).query(&page).bytes(query.clone());
-        let page = call.answer(&fetch(client, Request::of(&call))?)?;
+    for page in pages {
         let mut lines = String::new();
-        for row in page.agents {
+        for row in page?.agents {
             if row.error.is_some() {
                 failures += 1;
                 first_failure.get_or_insert_with(|| format!("{:?}: {}", row.key, message(&row)));
@@ -42,7 +71,6 @@ pub(super) fn run(client: &Client, args: &QueryAllArgs, output: Output) -> Resul
             }
         }
         print_text(&lines)?;
-        next = page.next.map(|cursor| PageQuery { cursor: Some(cursor), limit: None });
     }
     if let Some(top) = top {
         print_text(&top.finish()?)?;
@@ -212,6 +240,13 @@ fn follow_member<'a>(members: &Members<'a>, path: &str) -> Option<(Number, &'a s
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn exactly_one_page_is_read_ahead() {
+        let mut pages = 0..10;
+        assert_eq!(read_ahead(&mut pages, |pages| pages.recv()), Ok(0));
+        assert_eq!(pages.next(), Some(2));
+    }
 
     #[test]
     fn a_path_leads_to_a_number() {
