@@ -43,7 +43,7 @@ impl ChangesSince {
         let Some(span) = ends.and_then(|((first, _), (last, _))| HashRange::new(first.lower(), last.upper())) else {
             return;
         };
-        let (found, upper) = with_prefix(stored.table, &self.prefix, span, PAGE_KEYS);
+        let (found, upper) = with_prefix(stored.table, stored.cells.parked.keys, &self.prefix, span, PAGE_KEYS);
         if upper < span.upper() {
             page.next = Some(KeyHash(upper.0 + 1));
         }
@@ -51,7 +51,7 @@ impl ChangesSince {
             let Some(covered) = HashRange::new(range.lower(), range.upper().min(upper)) else { return false };
             *range = covered;
             keys.retain(|(key, _)| covered.contains(KeyHash::of(key)));
-            let here = found.iter().filter(|(hash, _)| covered.contains(*hash)).map(|(_, key)| key.as_str());
+            let here = found.iter().filter(|(hash, ..)| covered.contains(*hash)).map(|(_, key, _)| key.as_str());
             let parked = here.filter(|key| stored.cells.record_of(key).is_none());
             keys.extend(parked.filter_map(|key| Some((key.to_owned(), stored.live_version(key, now)?))));
             keys.sort_unstable();

@@ -13,11 +13,10 @@ use std::time::Duration;
 use itertools::{EitherOrBoth, Itertools};
 use rafted_value::{Context, LogTime, Table, decode, encode_to_vec};
 
-use super::archive::Key;
 use super::cells::Cell;
 use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
 use super::moves::Moved;
-use super::parking::{KeyReader, load, with_prefix};
+use super::parking::{KeyReader, load_found, with_prefix};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -34,47 +33,57 @@ const PAGE_TIME: Duration = Duration::from_millis(20);
 /// The maximum number of cells that one page reads. A page needs many cells only if few keys have the prefix.
 const PAGE_CELLS: usize = 64;
 
+/// The maximum number of cells in which one page looks for the prefix. Commands wait meanwhile.
+const SEARCHED_CELLS: usize = 512;
+
 /// The cells that one page may read.
 pub(super) struct PageCells<K> {
     /// The hashes that the page covers if it reaches no limit. The first and last cell may have other hashes, too.
     range: HashRange,
     cells: Vec<Arc<Cell<K>>>,
     table: Table,
-    has_parked: bool,
+    parked_keys: u64,
     /// The time that all queries of the page see. With a later time, a query could show a state that never existed.
     copied_at: LogTime,
 }
 
 impl<K: KeyedValue> PageCells<K> {
-    /// Returns the first [`PAGE_CELLS`] cells of a scan, as they are now.
+    /// Returns the cells that a page needs, as they are now. Any further cell would make commands copy it in vain.
     pub(super) fn new(context: &Context<'_>, keys: &KeyReader<'_, K>, scan: &PrefixScan) -> Result<Self, Moved> {
         let from = scan.after.as_deref().map_or(scan.lower, KeyHash::of);
         let range = HashRange::new(from, keys.moves.serves(from)?.upper()).ok_or(Moved::WAIT)?;
         let mut all = keys.cells.cells_of(range);
-        let cells = all.by_ref().take(PAGE_CELLS).map(|(_, cell)| cell.clone()).collect();
+        let (mut cells, mut missing) = (Vec::new(), page_limit(scan));
+        for (lower, cell) in all.by_ref().take(SEARCHED_CELLS) {
+            let mut found = cell.keys.records(&scan.prefix, None).peekable();
+            cells.extend(found.peek().map(|_| cell.clone()));
+            // The previous page may have read the keys of the first cell.
+            if lower > from {
+                missing -= found.take(missing).count();
+            }
+            if missing == 0 || cells.len() == PAGE_CELLS {
+                break;
+            }
+        }
         // The subtraction cannot underflow, because only the first cell can begin at hash 0.
         let range = all.next().and_then(|(next, _)| HashRange::new(from, KeyHash(next.0 - 1))).unwrap_or(range);
         let copied_at = (K::EXTENSION.query_time)(context);
-        Ok(Self { range, cells, table: keys.table.clone(), has_parked: keys.has_parked(), copied_at })
+        Ok(Self { range, cells, table: keys.table.clone(), parked_keys: keys.cells.parked.keys, copied_at })
     }
 
     pub(super) fn answer(&self, context: &Context<'_>, scan: &PrefixScan) -> ShardAnswer<K::Answer> {
         ShardAnswer::PrefixPage(Box::new(self.read(&context.with_table(&self.table, 0), scan)))
     }
 
-    fn parked(&self, prefix: &str, limit: usize) -> (Vec<(KeyHash, Key)>, KeyHash) {
-        if self.has_parked {
-            with_prefix(&self.table, prefix, self.range, limit)
-        } else {
-            (Vec::new(), self.range.upper())
-        }
-    }
-
     /// Reads the page. Each page makes progress: it has at least one key, or covers all its cells.
     fn read(&self, context: &Context<'_>, scan: &PrefixScan) -> PrefixPage {
-        let limit = scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize;
+        let limit = page_limit(scan);
         // The range may begin with the last key of the previous page.
-        let (parked, upper) = self.parked(&scan.prefix, limit + 1);
+        let (parked, upper) = if K::PARKS && self.parked_keys > 0 {
+            with_prefix(&self.table, self.parked_keys, &scan.prefix, self.range, limit + 1)
+        } else {
+            (Vec::new(), self.range.upper())
+        };
         let (range, began) =
             (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), (K::EXTENSION.scan_clock)(context));
         let is_late = || (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME;
@@ -87,13 +96,15 @@ impl<K: KeyedValue> PageCells<K> {
             found.sort_unstable_by_key(|(place, _)| *place);
             found
         });
-        let parked = parked.iter().map(|(hash, key)| (*hash, key.as_str())).filter(|place| Some(*place) > start);
-        let all = in_cells.merge_join_by(parked, |(one, _), other| one.cmp(other)).filter_map(|found| match found {
-            EitherOrBoth::Left(((_, key), record)) | EitherOrBoth::Both(((_, key), record), _) => {
-                Some((key, record.clone()))
-            }
-            EitherOrBoth::Right((hash, key)) => Some((key, load(&self.table, hash, key)?)),
-        });
+        let parked =
+            parked.iter().map(|found| ((found.0, found.1.as_str()), found)).filter(|(place, _)| Some(*place) > start);
+        let all =
+            in_cells.merge_join_by(parked, |(one, _), (other, _)| one.cmp(other)).filter_map(|found| match found {
+                EitherOrBoth::Left(((_, key), record)) | EitherOrBoth::Both(((_, key), record), _) => {
+                    Some((key, record.clone()))
+                }
+                EitherOrBoth::Right(((_, key), found)) => Some((key, load_found(&self.table, found)?)),
+            });
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for (key, record) in all.filter(|(_, record)| !record.has_expired(|| self.copied_at)) {
             let answer = answer_of(context, self.copied_at, key, &record.value, &scan.query);
@@ -105,6 +116,10 @@ impl<K: KeyedValue> PageCells<K> {
         }
         PrefixPage { keys, upper: range.upper(), next: None }
     }
+}
+
+fn page_limit(scan: &PrefixScan) -> usize {
+    scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize
 }
 
 /// Runs an encoded query on one value. A failure affects only this key.
@@ -250,6 +265,11 @@ mod tests {
             let (pages, found) = pass(&shard, &context, "a/", 1_000);
             assert_eq!(found.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), keys);
             assert_eq!(pages, keys.len().div_ceil(PAGE_CELLS) as u64);
+            let (pages, found) = pass(&shard, &context, "a/14", 1_000);
+            assert_eq!((pages, found.len()), (1, 11), "cells without the prefix must not end a page");
+            let scan = PrefixScan { prefix: "a/".into(), lower: KeyHash(0), after: None, limit: 3, query: Vec::new() };
+            let held = PageCells::new(&context, &shard.keys(), &scan).map_or(0, |page| page.cells.len());
+            assert!((3..=4).contains(&held), "a page of 3 keys holds {held} cells");
         }
     }
 

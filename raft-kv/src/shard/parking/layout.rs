@@ -42,15 +42,18 @@ const HASH_END: usize = 5;
 /// A larger record has a row of its own.
 const MAX_SMALL_BYTES: usize = 1 << 10;
 
-/// [`with_prefix`] reads about this many records at most, and [`NAMES_PER_MISS`] names for each one without the prefix.
+/// [`with_prefix`] reads about this many records at most, and up to [`NAMES_PER_MISS`] names for each of them.
 pub(super) const MAX_SCANNED_ROWS: usize = 16_384;
-const NAMES_PER_MISS: usize = 2;
+const NAMES_PER_MISS: usize = 4;
 
 /// How far a poll of an index reads ahead. Polls within this time then need no disk. Reading further would cross the
 /// deleted entries of all keys that have woken.
 const READ_AHEAD: Duration = Duration::from_secs(30);
 
 pub(super) type KeyWithRow = ((KeyHash, Key), Option<Arc<[u8]>>);
+
+/// A key that [`with_prefix`] has found, with its row if the search has read that.
+type FoundKey = (KeyHash, Key, Option<Arc<[u8]>>);
 
 /// A list of keys, sorted by a time.
 #[derive(Clone, Copy)]
@@ -209,8 +212,22 @@ pub(super) fn load_with_summary<K: KeyedValue>(
     hash: KeyHash,
     key: &str,
 ) -> Option<(Summary, Arc<Record<K>>)> {
-    let row = table.get(&record_key(hash, key))?;
-    let summary = Summary::read(table, &row)?;
+    read_record(table, hash, key, &table.get(&record_key(hash, key))?)
+}
+
+/// Like [`load`], for a result of [`with_prefix`].
+pub(crate) fn load_found<K: KeyedValue>(table: &Table, (hash, key, row): &FoundKey) -> Option<Arc<Record<K>>> {
+    let Some(row) = row else { return load(table, *hash, key.as_str()) };
+    read_record(table, *hash, key.as_str(), row).map(|(_, record)| record)
+}
+
+fn read_record<K: KeyedValue>(
+    table: &Table,
+    hash: KeyHash,
+    key: &str,
+    row: &[u8],
+) -> Option<(Summary, Arc<Record<K>>)> {
+    let summary = Summary::read(table, row)?;
     let large = summary.is_large().then(|| table.get(&by_hash(LARGE, hash, key)).unwrap_or_default());
     let bytes = large.as_deref().unwrap_or(&row[SUMMARY_BYTES..]);
     let schema = u32::from(summary.schema);
@@ -361,16 +378,18 @@ pub(crate) fn names<'a>(table: &'a Table, prefix: &str, after: Option<&str>) -> 
 /// the range, up to the returned hash.
 ///
 /// A common prefix is found fastest in the records, which have the right order. For a rare prefix, it is faster to read
-/// and sort all its names. Both searches run in step, and the first one that ends gives the result.
+/// and sort all its names. Both searches run in step, and the first one that ends gives the result. The names
+/// wait while the records so far suggest that too many of all `parked_keys` have the prefix.
 pub(crate) fn with_prefix(
     table: &Table,
+    parked_keys: u64,
     prefix: &str,
     range: HashRange,
     limit: usize,
-) -> (Vec<(KeyHash, Key)>, KeyHash) {
+) -> (Vec<FoundKey>, KeyHash) {
     let ((start, end), mut found, mut last) = (records_of(range), Vec::new(), range.lower());
     let (mut unread_names, mut read_names) = (names(table, prefix, None).peekable(), Vec::new());
-    for (count, (row, _)) in table.range(&start, &end).enumerate() {
+    for (count, (row, value)) in table.range(&start, &end).enumerate() {
         if unread_names.peek().is_none() {
             return first_by_hash(read_names, range, limit);
         }
@@ -379,22 +398,27 @@ pub(crate) fn with_prefix(
         }
         last = hash_of(&row);
         if row[HASH_END..].starts_with(prefix.as_bytes()) {
-            found.push(place(&row));
-        } else {
+            found.push((last, text(&row[HASH_END..]), Some(value)));
+        } else if are_names_cheaper(found.len() as f64 / (count + 1) as f64, parked_keys, limit) {
             read_names.extend(unread_names.by_ref().take(NAMES_PER_MISS));
         }
     }
     (found, range.upper())
 }
 
+/// If a `share` of the keys has the prefix, a page needs `share * parked_keys` names, or `limit / share` records.
+fn are_names_cheaper(share: f64, parked_keys: u64, limit: usize) -> bool {
+    share * share * (parked_keys as f64) < limit as f64
+}
+
 /// Computes the result of [`with_prefix`] from all keys that have the prefix.
-fn first_by_hash(keys: Vec<Key>, range: HashRange, limit: usize) -> (Vec<(KeyHash, Key)>, KeyHash) {
+fn first_by_hash(keys: Vec<Key>, range: HashRange, limit: usize) -> (Vec<FoundKey>, KeyHash) {
     let hashed = keys.into_iter().map(|key| (KeyHash::of(key.as_str()), key));
     let mut found: Vec<(KeyHash, Key)> = hashed.filter(|(hash, _)| range.contains(*hash)).collect();
     found.sort_unstable();
     let upper = found.get(limit).map_or(range.upper(), |(hash, _)| *hash);
     found.retain(|(hash, _)| *hash <= upper);
-    (found, upper)
+    (found.into_iter().map(|(hash, key)| (hash, key, None)).collect(), upper)
 }
 
 /// Whether commands find keys through this row, by their names or deadlines.

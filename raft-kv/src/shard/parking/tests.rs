@@ -107,15 +107,19 @@ fn a_rare_prefix_is_found_without_reading_the_records_of_other_keys() {
     for key in (0..2_100).map(|number| format!("a{number}")) {
         let (hash, record) = (KeyHash::of(&key), Record::new(&key, Item::default(), 1));
         assert!(layout::store(&mut table, (hash, key.as_str()), &record, <Item as KeyedValue>::VERSION).is_some());
-        wanted.push((hash, Key::new(&key)));
+        wanted.push((hash, Key::new(&key), None));
     }
     wanted.sort();
     // A search through the records would reach its limit within these.
     for hash in 0..layout::MAX_SCANNED_ROWS as u32 {
         table.write(&layout::record_key(KeyHash(hash), "b"), Some(&[]));
     }
-    assert_eq!(with_prefix(&table, "a", HashRange::ALL, 10), (wanted[..=10].to_vec(), wanted[10].0));
-    assert_eq!(with_prefix(&table, "a", HashRange::ALL, 3_000), (wanted, KeyHash(u32::MAX)));
+    assert_eq!(with_prefix(&table, 18_484, "a", HashRange::ALL, 10), (wanted[..=10].to_vec(), wanted[10].0));
+    assert_eq!(with_prefix(&table, 18_484, "a", HashRange::ALL, 3_000), (wanted, KeyHash(u32::MAX)));
+
+    // In this range, the prefix is common. The search returns the rows, so loading them needs no further reads.
+    let (found, _) = with_prefix(&table, 18_484, "a", HashRange::new(KeyHash(1 << 20), KeyHash(u32::MAX)).unwrap(), 10);
+    assert_eq!(found.iter().filter_map(|found| load_found::<Item>(&Table::default(), found)).count(), 10);
 }
 
 /// Two shards. Each has a replica that parks no keys by itself, and one that does.
