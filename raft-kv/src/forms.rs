@@ -32,6 +32,8 @@ pub(crate) const SEQUENCES_SINCE: u32 = SHARD.at(4);
 pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);
 /// Keys can have histories (`history.rs`).
 pub(crate) const HISTORY_SINCE: u32 = SHARD.at(4);
+/// Histories have an index by account (`shard/histories/by_account.rs`).
+pub(crate) const HISTORY_INDEX_SINCE: u32 = SHARD.at(5);
 /// Receipts are rows (`receipt_rows.rs`). Requests can be kept for more than a day, and restored from a backup.
 pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);
 /// A move copies parked records without decoding them (`copying.rs`).

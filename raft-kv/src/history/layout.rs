@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   history:  6 | hash | group | id of the key | version | part   -->  a part of: weight u32 | length u16 | key | entry
-//!   ages:     7 | group | version | hash | id of the key | part   -->  the length of that part
+//!   ages:     7 | group | version | hash | id of the key | part   -->  the length of that part | its section, if any
+//!   accounts: 20 | section | the row key of a first part               see `shard/histories/by_account.rs`
 //! ```
 //!
-//! The second kind is an index. A move does not copy it, because the target derives it from the rows.
+//! The last two kinds are indexes. A move does not copy them, because the target derives them from the rows.
 
 use super::HistoryEntry;
 use crate::hash::{KeyHash, fingerprint};
@@ -24,7 +25,7 @@ const GROUP_END: usize = HASH_END + 4;
 pub(crate) const PREFIX_BYTES: usize = GROUP_END + KEY_ID_BYTES;
 const VERSION_END: usize = PREFIX_BYTES + 8;
 
-/// The size of a row and its entry in the index, without the row's value.
+/// The size of a row and its entry in the index of ages, without the row's value.
 pub(crate) const FIXED_BYTES: u64 = 2 * (VERSION_END as u64 + 2) + 4;
 
 pub(crate) fn group_id(group: &str) -> u32 {
@@ -84,12 +85,12 @@ pub(crate) fn split_first_part(part: &[u8]) -> (&[u8], &[u8]) {
     split.and_then(|(length, rest)| rest.split_at_checked(length.into())).unwrap_or_default()
 }
 
-/// Returns the place in the index at which a group's rows with this version begin.
+/// Returns the place in the index of ages at which a group's rows with this version begin.
 pub(crate) fn age_start(group: u32, version: u64) -> Vec<u8> {
     [&[AGES], &group.to_be_bytes()[..], &version.to_be_bytes()].concat()
 }
 
-/// Returns a row's key in the index.
+/// Returns a row's key in the index of ages.
 pub(crate) fn age_of(row: &[u8]) -> Vec<u8> {
     let (hash, group, version) = (&row[1..HASH_END], &row[HASH_END..GROUP_END], &row[PREFIX_BYTES..VERSION_END]);
     [&[AGES], group, version, hash, key_id_of(row), &row[VERSION_END..]].concat()

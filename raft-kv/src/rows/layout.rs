@@ -7,7 +7,7 @@
 //!   staged:   2 | hash | stamp                                  -->  generation | count | until
 //!   receipts: 3 | hash | id of the key | id of the request      -->  the receipt without its name
 //!   marks:    4 | hash | id of the key | id of the sender       -->  the mark without its name
-//!   history:  6 and 7: see `history/layout.rs`
+//!   history:  6, 7 and 20: see `history/layout.rs`
 //!   erasures: 8 | the rest of the prefix of a history           -->  the next row to erase
 //! ```
 //!
@@ -23,6 +23,7 @@ use crate::hash::{HashRange, KeyHash};
 
 pub(crate) const EXPIRIES: u8 = 5;
 pub(crate) const AGES: u8 = 7;
+pub(crate) const BY_ACCOUNT: u8 = 20;
 
 /// A move sends the rules for histories as if they were a row with this key.
 pub(crate) const HISTORY_RULES: &[u8] = &[9];

@@ -108,7 +108,7 @@ impl<K: KeyedValue> Shard<K> {
             self.rows.update(&mut tracker, key, rows, recorder.entry.is_some().then_some(&mut kept));
         }
         if let Some(entry) = &recorder.entry {
-            self.histories.record::<K>(&mut self.rows, &mut tracker, (key, next_version), entry, &kept);
+            self.histories.record::<K>(context, &mut self.rows, &mut tracker, (key, next_version), entry, &kept);
         }
         if recorder.erases {
             self.begin_erasure(context, hash, key);

@@ -75,7 +75,9 @@ impl<K: KeyedValue> Shard<K> {
             }
             records.iter().for_each(|row| self.requests(now).drop_reply(row));
             let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
-            history.iter().for_each(|(row, length)| self.histories.expire(&mut self.rows, &mut tracker, row, *length));
+            history
+                .iter()
+                .for_each(|(row, length)| self.histories.expire::<K>(&mut self.rows, &mut tracker, row, *length));
             self.rows.write(&mut tracker, &erasure, next.as_deref());
             limit = limit.saturating_sub(1);
         }

@@ -89,7 +89,7 @@ impl<K: KeyedValue> Shard<K> {
                             let slot = self.receipts.find(self.rows.table(), row.to_vec());
                             self.receipts.write(self.rows.table_mut(), slot, value);
                         } else if is_history(row) {
-                            self.histories.install(self.rows.table_mut(), row, value);
+                            self.histories.install::<K>(context, self.rows.table_mut(), row, value);
                         } else if row == HISTORY_RULES {
                             self.histories.receive_rules(value);
                         } else {
@@ -125,7 +125,7 @@ impl<K: KeyedValue> Shard<K> {
             table.note_empty(&first, last.min(&lower[..]));
             table.note_empty(&upper, last.min(&end[..]));
         }
-        doomed.history.iter().for_each(|(row, length)| self.histories.delete(table, row, *length));
+        doomed.history.iter().for_each(|(row, length)| self.histories.delete::<K>(table, row, *length));
         doomed.receipts.into_iter().for_each(|slot| self.receipts.write(table, slot, None));
         self.parking.on(&mut self.cells, table).delete_strays(self.moves.ownership(), SWEPT_PER_TICK / 4) || had_rows
     }

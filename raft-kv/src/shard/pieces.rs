@@ -32,7 +32,7 @@ use super::archive::{AsList, Entries, Key};
 use super::cells::Cells;
 use super::checkpoints::{Checkpoints, Lease};
 use super::copying::{Discarded, Incoming, Partial};
-use super::histories::Histories;
+use super::histories::StoredHistories;
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::moves::{Destination, Moves, Ownership};
 use super::requests::{KeyClients, NameHash, PageId, ReceiptRows, take_pages};
@@ -95,7 +95,9 @@ pub(super) enum Piece<K: Archive> {
         totals: Box<StoredTotals>,
     },
     ReceiptRows(Box<ReceiptRows>),
-    Histories(Box<Histories>),
+    Histories(Box<StoredHistories>),
+    /// `Histories::indexed_after`.
+    HistoryIndex(Box<u64>),
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -112,7 +114,7 @@ envelope! {
     enum Piece<K> {
         Keys(0, 1 as AsList), Clients(0, 1 as AsList), ChangedKeys(since, keys), Redirects(0), Receipts(0, 1),
         ChangedReceipts(since, receipts), Checkpoints(0), Rows(0), ChangedRows(since, rows), RowCounters(0),
-        Parked(is_received, totals), ReceiptRows(0), Histories(0),
+        Parked(is_received, totals), ReceiptRows(0), Histories(0), HistoryIndex(0),
     }
 }
 
@@ -218,8 +220,11 @@ fn write_rows<K: KeyedValue, V: Wire>(
     if shard.receipts.is_in_use() {
         write(Piece::ReceiptRows(Box::new(shard.receipts.clone())))?;
     }
-    if shard.histories != Histories::default() {
-        write(Piece::Histories(Box::new(shard.histories.clone())))?;
+    if let Some(stored) = shard.histories.to_stored() {
+        write(Piece::Histories(Box::new(stored)))?;
+    }
+    if let Some(version) = shard.histories.indexed_after {
+        write(Piece::HistoryIndex(Box::new(version)))?;
     }
     if shard.moves.counters() != [0; 3] {
         write(Piece::RowCounters(Box::new(shard.moves.counters())))?;
@@ -273,7 +278,8 @@ fn read_as<K: KeyedValue, V: Wire>(
             Piece::Redirects(redirects) => shard.moves.restore_redirects(redirects),
             Piece::Rows(rows) => rows.iter().for_each(|(row, value)| shard.rows.put(row, value)),
             Piece::ReceiptRows(totals) => shard.receipts = *totals,
-            Piece::Histories(histories) => shard.histories = *histories,
+            Piece::Histories(histories) => shard.histories.restore(*histories),
+            Piece::HistoryIndex(version) => shard.histories.indexed_after = Some(*version),
             Piece::Checkpoints(leases) => shard.checkpoints = Checkpoints::without_copies(leases),
         }
     }

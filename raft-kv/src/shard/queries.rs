@@ -127,8 +127,10 @@ impl<K: KeyedValue> Shard<K> {
         let HistoryQuery::Changed { prefix, after, from, limit } = query else { return None };
         let (served, table) = (self.moves.serves(query.hash()).ok()?, self.table().clone());
         let (prefix, after, from, limit) = (prefix.clone(), *after, from.clone(), clamp_limit((*limit).max(1)));
+        let indexed_after = self.histories.indexed_after;
         Some(Box::new(move |_| {
-            let (keys, next) = histories::changed_keys::<K>(&table, served, (prefix.as_str(), after), from, limit);
+            let (keys, next) =
+                histories::changed_keys::<K>(&table, indexed_after, served, (prefix.as_str(), after), from, limit);
             ShardAnswer::History(Box::new(HistoryAnswer::Changed(keys, next)))
         }))
     }
@@ -186,7 +188,14 @@ impl<K: KeyedValue> Shard<K> {
             HistoryQuery::Usage(at) => HistoryAnswer::Usage(Box::new(histories::usage::<K>(self.table(), served, *at))),
             HistoryQuery::Changed { prefix, after, from, limit } => {
                 let limit = clamp_limit(limit.max(1));
-                let (keys, next) = histories::changed_keys::<K>(self.table(), served, (&prefix, after), from, limit);
+                let (keys, next) = histories::changed_keys::<K>(
+                    self.table(),
+                    self.histories.indexed_after,
+                    served,
+                    (&prefix, after),
+                    from,
+                    limit,
+                );
                 HistoryAnswer::Changed(keys, next)
             }
         })

@@ -125,6 +125,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/erasing.rs",
             "shard/heap_size.rs",
             "shard/histories.rs",
+            "shard/histories/by_account.rs",
             "shard/histories/reading.rs",
             "shard/history_messages.rs",
             "shard/importing.rs",

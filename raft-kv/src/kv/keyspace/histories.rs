@@ -59,7 +59,8 @@ impl<K: KeyedValue> Keyspace<K> {
     }
 
     /// Returns up to `limit` keys that have changed after a time, and the position of the next page. The first position
-    /// is empty. All keys with this prefix must be in one group.
+    /// is empty. All keys with this prefix must be in one group. If the prefix has an account, all of them must
+    /// have that account.
     #[doc(hidden)]
     pub async fn changed_keys(
         &self,
