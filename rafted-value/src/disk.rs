@@ -58,6 +58,7 @@ pub(crate) trait Disk: Send + Sync {
     /// Frees the space of a part of a file that is never read again. Does nothing if the file system cannot do that.
     fn discard(&self, _path: &Path, _offset: u64, _length: u64) {}
     /// Returns the space that a file takes, or a directory with all its content. Unreadable parts count as empty.
+    /// So do files with further hard links, because their removal frees nothing.
     fn occupied_bytes(&self, path: &Path) -> u64 {
         self.open_to_read(path).and_then(|file| file.len()).unwrap_or(0)
     }
@@ -150,6 +151,8 @@ impl Disk for RealDisk {
                 let entries = fs::read_dir(path).into_iter().flatten().flatten();
                 entries.map(|entry| self.occupied_bytes(&entry.path())).sum()
             }
+            #[cfg(unix)]
+            Ok(found) if std::os::unix::fs::MetadataExt::nlink(&found) > 1 => 0,
             #[cfg(unix)]
             Ok(found) => found.len().min(std::os::unix::fs::MetadataExt::blocks(&found) * 512),
             #[cfg(not(unix))]

@@ -152,7 +152,7 @@ impl Snapshotter {
                     // applied entries may still be zero.
                     self.shared.applied_count().wait_for(|&count| count > 0).await.map_err(|_| ReplicaEnded)?;
                 }
-                if asked || self.shared.is_snapshot_due() {
+                if asked || self.shared.is_snapshot_due() && !self.shared.avoid_snapshot(&self.snapshots).await {
                     let is_taken = self.build().await?;
                     if asked && !is_taken {
                         self.shared.build_requests().ask();

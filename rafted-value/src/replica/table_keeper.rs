@@ -11,6 +11,8 @@ use crate::storage::tables::ReplicaTable;
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 /// How often the keeper checks whether it can continue, while it waits for a flush.
 const FLUSH_POLL: Duration = Duration::from_millis(100);
+/// How often the keeper checks whether a draft needs its snapshot.
+const DRAFT_POLL: Duration = Duration::from_secs(1);
 
 /// Runs until the table is damaged, and then stops the replica.
 pub(super) async fn run(raft: Raft, shared: Arc<Shared>, table: Arc<ReplicaTable>, threads: Threads) {
@@ -24,7 +26,10 @@ pub(super) async fn run(raft: Raft, shared: Arc<Shared>, table: Arc<ReplicaTable
             shared.build_requests().wake();
         }
         tokio::time::sleep(if waits { FLUSH_POLL } else { STEP_PAUSE }).await;
-        if !has_more {
+        if !has_more && table.has_draft() {
+            // The draft becomes due without any notification.
+            let _ = tokio::time::timeout(DRAFT_POLL, table.wake().notified()).await;
+        } else if !has_more {
             table.wake().notified().await;
         }
     };

@@ -54,6 +54,9 @@ pub(crate) type FileCheck = Box<dyn FnOnce() -> io::Result<u64> + Send>;
 pub(crate) trait Engine: Send + Sync {
     /// Creates an empty table that survives a crash. Returns `AlreadyExists` if `list` contains the name.
     fn create(&self, name: &str) -> io::Result<Box<dyn Files>>;
+    /// Like `create`, but the new table has the rows of the table `from`, which must not change during the call. The
+    /// two tables may share space on the disk, but are otherwise independent.
+    fn fork(&self, from: &str, name: &str) -> io::Result<Box<dyn Files>>;
     /// Opens a table that exists, and is not open.
     fn open(&self, name: &str) -> io::Result<Box<dyn Files>>;
     /// Removes a table that is not open. It may be incomplete or missing. Its views keep working, and `list` may

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Each of the two kinds of memory has one limit for the whole node. Above it, the replica that uses the most frees
-//! some. A *flush* is part of a snapshot (`snapshot/rows.rs`), so the log stays the only journal.
+//! some. A *flush* is part of a snapshot (`snapshot/rows.rs`), or goes to files that a crash discards
+//! (`replica_table/drafts.rs`). So the log stays the only journal.
 
 mod space;
 mod replica_table;
@@ -125,6 +126,11 @@ impl Tables {
     /// Waits for running writes and compactions, and refuses further ones. Returns `false` if they take too long.
     pub(crate) fn close(&self) -> bool {
         self.folder.close()
+    }
+
+    /// While the result exists, the replica begins no draft, which would replace its tree.
+    pub(crate) fn pin(&self, replica: u64) -> Option<Arc<()>> {
+        self.replicas.lock().get(&replica).map(|state| state.pin.clone())
     }
 
     pub(crate) fn limit_usage(&self, bytes: u64) {

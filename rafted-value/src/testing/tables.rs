@@ -3,6 +3,7 @@
 mod scrubbing;
 mod crashes;
 mod damage;
+mod drafts;
 mod fourth_forms;
 mod limits;
 mod transfers;

@@ -6,6 +6,7 @@
 //! So the library's version is pinned. Before you raise it, run the engine's tests, including the long ones.
 
 pub(super) mod remains;
+mod forks;
 mod checks;
 
 use std::collections::BTreeSet;
@@ -167,6 +168,15 @@ impl Engine for LsmEngine {
             .map_err(|error| named(&dir, error))?;
         // Sync the parent, too. An earlier call may have created `self.dir`, and failed before its sync.
         call(&dir, || Ok(RealDisk.sync_dir(&self.dir.join("..")).and_then(|()| RealDisk.sync_dir(&self.dir))?))
+            .and_then(|()| self.load(name))
+            .or_else(|error| remove_dir(&dir).and(Err(error)))
+    }
+
+    fn fork(&self, from: &str, name: &str) -> io::Result<Box<dyn Files>> {
+        let dir = self.dir.join(name);
+        create_private_dir(&dir).map_err(|error| named(&dir, error))?;
+        call(&dir, || Ok(forks::link(&self.dir.join(from), &dir).and_then(|()| RealDisk.sync_dir(&self.dir))?))
+            .and_then(|()| checks::before_opening(&dir))
             .and_then(|()| self.load(name))
             .or_else(|error| remove_dir(&dir).and(Err(error)))
     }

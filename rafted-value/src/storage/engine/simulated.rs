@@ -86,6 +86,13 @@ impl Engine for SimulatedEngine {
         Ok(self.files(name, self.store(name, &Rows::new())?))
     }
 
+    fn fork(&self, from: &str, name: &str) -> io::Result<Box<dyn Files>> {
+        if self.list()?.iter().any(|table| table == name) {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
+        Ok(self.files(name, self.store(name, &self.load(from)?.rows()?)?))
+    }
+
     fn open(&self, name: &str) -> io::Result<Box<dyn Files>> {
         let content = self.load(name)?;
         // The previous process may have ended between its rename and its sync.
@@ -130,7 +137,7 @@ impl Files for SimulatedFiles {
 
     fn write(&self, changes: &mut dyn Iterator<Item = io::Result<Change>>) -> io::Result<()> {
         let old = self.content.lock().clone();
-        let mut rows = (0..old.entries.len()).map(|index| old.read(index)).collect::<io::Result<Rows>>()?;
+        let mut rows = old.rows()?;
         let (mut previous, mut has_deletions) = (Arc::default(), false);
         for change in changes {
             let (key, value) = change?;
@@ -197,6 +204,10 @@ impl Content {
     fn parse(path: PathBuf, file: Arc<dyn DiskFile>, bytes: &[u8]) -> io::Result<Arc<Self>> {
         let entries = entries(bytes).ok_or_else(|| damaged(&path))?;
         Ok(Arc::new(Self { path, file, bytes: bytes.len() as u64, entries }))
+    }
+
+    fn rows(&self) -> io::Result<Rows> {
+        (0..self.entries.len()).map(|index| self.read(index)).collect()
     }
 
     fn read(&self, index: usize) -> io::Result<Row> {

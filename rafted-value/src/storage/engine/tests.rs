@@ -411,3 +411,29 @@ fn foreign_files_are_no_damage_and_outlive_their_table() {
         assert_eq!(contents(dir).into_values().collect::<Vec<_>>(), names.map(str::as_bytes));
     });
 }
+
+#[test]
+fn a_fork_and_its_origin_change_independently() {
+    with_each_engine(|engine, _| {
+        let origin = engine.create(TABLE).unwrap();
+        (0..3).for_each(|round| put(&*origin, rows_of(round, 20)).unwrap());
+        let (changed, unchanged) = (engine.fork(TABLE, "changed").unwrap(), engine.fork(TABLE, "unchanged").unwrap());
+        assert_eq!(engine.fork(TABLE, "changed").err().unwrap().kind(), ErrorKind::AlreadyExists);
+        put(&*changed, rows_of(3, 10)).unwrap();
+        changed.compact_all().unwrap();
+        drop((origin, changed, unchanged));
+
+        let origin = engine.open(TABLE).unwrap();
+        assert!(read_all(&*origin.view()) == rows_of(2, 20));
+        put(&*origin, rows_of(4, 30)).unwrap();
+        origin.compact_all().unwrap();
+        drop(origin);
+        engine.remove(TABLE).unwrap();
+
+        let mixed: Model = rows_of(2, 20).into_iter().chain(rows_of(3, 10)).collect();
+        for (name, rows) in [("changed", mixed), ("unchanged", rows_of(2, 20))] {
+            engine.verify(name).unwrap();
+            assert!(read_all(&*engine.open(name).unwrap().view()) == rows, "{name}");
+        }
+    });
+}

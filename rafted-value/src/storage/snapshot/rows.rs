@@ -10,6 +10,7 @@
 //!
 //! The changes are written to the tree only after the snapshot is durable. They give the same table on top of the old
 //! tree and on top of the new one. So the log's pointer is the only commit point, and a failed flush loses nothing.
+//! Large changes skip the snapshot: they go to a new tree first (`tables/replica_table/drafts.rs`).
 //!
 //! A snapshot that is sent to another node names no tree. The sender *exports* a copy with all rows, and the receiver
 //! writes these rows to a new tree.

@@ -19,6 +19,7 @@ pub struct StoreConfig {
     log: WalConfig,
     pub(super) memory_bytes: Option<u64>,
     max_data_bytes: Option<u64>,
+    min_fork_bytes: Option<u64>,
     #[cfg(any(test, feature = "test-store"))]
     pub(super) has_free_threads: bool,
     #[cfg(any(test, feature = "test-store"))]
@@ -86,7 +87,17 @@ impl StoreConfig {
     }
 
     pub(super) fn shares(&self) -> Shares {
-        Shares::within(self.memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES), self.max_data_bytes.unwrap_or(u64::MAX))
+        let mut shares =
+            Shares::within(self.memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES), self.max_data_bytes.unwrap_or(u64::MAX));
+        shares.min_fork = self.min_fork_bytes.unwrap_or(shares.min_fork);
+        shares
+    }
+
+    /// Makes tables flush even small changes to drafts, so that tests with little data cover them.
+    #[doc(hidden)]
+    #[cfg(any(test, feature = "test-store"))]
+    pub fn with_small_drafts(self) -> Self {
+        Self { min_fork_bytes: Some(1), ..self }
     }
 
     /// Makes blocking work start immediately in tests with virtual time (feature `test-store`). By default, the store

@@ -32,6 +32,8 @@ impl Store {
     /// keeps the average below `bytes_per_second`.
     pub fn verify_replica(&self, replica: ReplicaId, bytes_per_second: Option<u64>) -> BoxFuture<'_, Found> {
         async move {
+            // Otherwise, the verification of a busy table would begin again and again.
+            let _pin = self.tables().and_then(|tables| tables.pin(replica.get()));
             let tree = match self.check_snapshot(replica, bytes_per_second).await? {
                 Ok(tree) => tree,
                 Err(error) => return damage(error),
@@ -39,7 +41,7 @@ impl Store {
             if let Some(name) = tree.clone()
                 && let Err(error) = self.check_tree(name, bytes_per_second).await?
             {
-                // A snapshot from another node replaces the whole tree.
+                // A snapshot from another node, or a draft, replaces the whole tree.
                 let is_replaced = self.check_snapshot(replica, None).await?.is_ok_and(|now| now != tree);
                 return if is_replaced { self.verify_replica(replica, bytes_per_second).await } else { damage(error) };
             }

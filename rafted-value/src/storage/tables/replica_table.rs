@@ -1,5 +1,7 @@
 //! One replica's part of the node's tables: its tree, its memory, and when it must flush or compact.
 
+mod drafts;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,6 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
+use self::drafts::Draft;
 use super::tree::{Alarm, Tree, TreeBase};
 use super::{Tables, Usage};
 use crate::disk::is_transient;
@@ -37,6 +40,10 @@ pub(super) struct TableState {
     /// Why the last flush has failed, and the monotonic time of the next attempt.
     failed_flush: Mutex<Option<(String, Duration)>>,
     failed_compaction: Mutex<Option<String>>,
+    /// Keeps forks and compactions apart. Otherwise a fork could keep the rows that a scrub has just removed.
+    compacting: Mutex<()>,
+    /// See [`Tables::pin`].
+    pub(super) pin: Arc<()>,
 }
 
 /// The table of a running replica.
@@ -53,6 +60,8 @@ pub(crate) struct ReplicaTable {
     /// Otherwise a large backlog, as after an upgrade, would take all room, and commands would wait for each flush.
     backlog_bytes: AtomicU64,
     may_compact: Notify,
+    /// Only the holder of the [`Turn`] changes this.
+    draft: Mutex<Option<Draft>>,
     /// Lends space on a full disk, and keeps the directory locked while files are written.
     wal: Wal,
 }
@@ -81,9 +90,9 @@ impl ReplicaTable {
         let state = tables.replicas.lock().entry(replica).or_default().clone();
         let mut starts = state.starts.clone().lock_owned().await;
         *starts += 1;
-        let (usage, freed_bytes, backlog_bytes, may_compact) = Default::default();
+        let (usage, freed_bytes, backlog_bytes, may_compact, draft) = Default::default();
         let start = *starts;
-        Arc::new(Self { tables, state, replica, start, usage, freed_bytes, backlog_bytes, may_compact, wal })
+        Arc::new(Self { tables, state, replica, start, usage, freed_bytes, backlog_bytes, may_compact, draft, wal })
     }
 
     pub(crate) async fn turn(&self) -> io::Result<Turn> {
@@ -117,6 +126,8 @@ impl ReplicaTable {
     /// Records which tree the replica's snapshot names. Returns the previous tree, if it is a different one.
     pub(crate) fn set_tree(&self, tree: Option<Arc<Tree>>) -> Option<Arc<Tree>> {
         let old = std::mem::replace(&mut *self.state.tree.lock(), tree.clone());
+        // The draft is now either named or outdated.
+        let _draft = self.draft.lock().take();
         self.may_compact.notify_one();
         old.filter(|old| tree.is_none_or(|tree| !Arc::ptr_eq(old, &tree)))
     }
@@ -167,12 +178,12 @@ impl ReplicaTable {
     /// Compacts the tree whenever it has changed. This never returns.
     pub(crate) async fn keep_compacted(self: Arc<Self>, threads: Threads) {
         loop {
-            let Some(tree) = self.tree() else {
+            if self.tree().is_none() {
                 self.may_compact.notified().await;
                 continue;
-            };
+            }
             let (this, permit) = (self.clone(), self.tables.compactions.clone().acquire_owned().await);
-            let compacted = threads.run(move || (this.compact(&tree), drop(permit)).0).await.and_then(|done| done);
+            let compacted = threads.run(move || (this.compact(), drop(permit)).0).await.and_then(|done| done);
             *self.state.failed_compaction.lock() =
                 compacted.as_ref().err().map(|error| format!("its files cannot be compacted: {error}"));
             match compacted {
@@ -183,7 +194,9 @@ impl ReplicaTable {
         }
     }
 
-    fn compact(&self, tree: &Tree) -> io::Result<bool> {
+    fn compact(&self) -> io::Result<bool> {
+        let _compacting = self.state.compacting.lock();
+        let Some(tree) = self.working_tree() else { return Ok(false) };
         let (disk, dir) = &self.tables.disk;
         let is_rewrite_due = tree.bytes_until_rewrite(self.min_flush_bytes()) == 0;
         let (needed, room) = (tree.live_bytes(), disk.available_bytes(dir).unwrap_or(u64::MAX));
@@ -195,9 +208,11 @@ impl ReplicaTable {
         Ok(true)
     }
 
-    /// Rewrites all files without their deleted and replaced rows. This blocks.
+    /// Rewrites all files without their deleted and replaced rows. If there is a draft, the old files stay until the
+    /// next snapshot. This blocks.
     pub(crate) fn rewrite(&self) -> io::Result<()> {
-        let Some(tree) = self.tree() else { return Ok(()) };
+        let _compacting = self.state.compacting.lock();
+        let Some(tree) = self.working_tree() else { return Ok(()) };
         let (needed, room) = (tree.live_bytes(), self.tables.free_disk_bytes()?);
         if needed >= room {
             return Err(self.lacks_room(needed, room));
@@ -255,11 +270,15 @@ impl ReplicaTable {
             && (table.memory_bytes() >= self.min_flush_bytes() || has_failed || self.is_short() || self.frees_disk())
     }
 
-    /// Whether the replica should take a snapshot only in order to flush.
+    /// Whether the replica should flush, or name its draft, even if its log needs no snapshot.
     pub(crate) fn is_flush_due(&self) -> bool {
-        (self.is_short() && self.is_largest(|usage| &usage.changes) || self.frees_disk() || self.has_failed_flush())
-            && self.usage.changes.load(Relaxed) > 0
-            && self.may_flush()
+        let is_wanted =
+            self.is_short() && self.is_largest(|usage| &usage.changes) || self.frees_disk() || self.has_failed_flush();
+        (is_wanted && self.change_bytes() > 0 || self.is_draft_due()) && self.may_flush()
+    }
+
+    pub(crate) fn change_bytes(&self) -> u64 {
+        self.usage.changes.load(Relaxed)
     }
 
     /// Whether the replica must flush before it changes further rows.
@@ -281,7 +300,7 @@ impl ReplicaTable {
         self.tables.usage.changes.load(Relaxed) > self.max_change_bytes() / 2
     }
 
-    /// Each flush writes a snapshot of the data that is still in memory. So a large backlog needs large flushes.
+    /// A flush may need a snapshot of the data that is still in memory. So a large backlog needs large flushes.
     fn max_change_bytes(&self) -> u64 {
         let shares = self.tables.shares();
         shares.changes.max(self.tables.usage.movable.load(Relaxed).saturating_sub(shares.movable) / 2)
@@ -291,7 +310,7 @@ impl ReplicaTable {
     fn frees_disk(&self) -> bool {
         let freed = self.freed_bytes.load(Relaxed);
         let is_enough = |tree: Arc<Tree>| (1..=freed).contains(&tree.bytes_until_rewrite(self.min_flush_bytes()));
-        freed > 0 && self.tree().is_some_and(is_enough)
+        freed > 0 && self.working_tree().is_some_and(is_enough)
     }
 
     fn is_above_average(&self, own: u64, total: u64) -> bool {

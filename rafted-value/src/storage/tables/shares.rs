@@ -13,6 +13,9 @@ const MIN_SHARE_BYTES: u64 = 256 << 10;
 /// Unless memory is short, fewer changes than this stay inside the snapshot. This avoids many small files.
 const MIN_FLUSH_BYTES: u64 = 4 << 20;
 
+/// Writing fewer changes than this twice is cheaper than the syncs of a fork.
+const MIN_FORK_BYTES: u64 = 1 << 20;
+
 /// Limits in bytes, each for the whole node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Shares {
@@ -25,6 +28,8 @@ pub(crate) struct Shares {
     pub(crate) cache: u64,
     /// For recent entries of the log.
     pub(crate) log_cache: u64,
+    /// The size from which one table's changes are worth a draft (`replica_table/drafts.rs`).
+    pub(crate) min_fork: u64,
 }
 
 impl Shares {
@@ -38,7 +43,8 @@ impl Shares {
         let free = total.saturating_sub(RESERVED_BYTES);
         let free = free - THREAD_CACHE_BYTES.min(free / 2);
         let share = |divisor: u64| (free / divisor).max(MIN_SHARE_BYTES);
-        Self { total, movable: free / 7, changes: share(10), cache: share(12), log_cache: share(24) }.below(max_data)
+        let (changes, cache, log_cache) = (share(10), share(12), share(24));
+        Self { total, movable: free / 7, changes, cache, log_cache, min_fork: MIN_FORK_BYTES }.below(max_data)
     }
 
     /// Lowers the shares as [`Self::within`] does.

@@ -72,7 +72,7 @@ struct Generation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Head {
     flushes: u64,
-    /// The id of the snapshot whose changes the last flush has written.
+    /// The id of the snapshot whose changes the last flush has written; 0 if the flush had no snapshot.
     snapshot: u64,
     freed_bytes: u64,
 }
@@ -137,8 +137,7 @@ impl Tree {
         replica: u64,
         rows: impl Iterator<Item = io::Result<Change>>,
     ) -> io::Result<Arc<Self>> {
-        let name = format!("{replica:016x}-{:016x}", crate::runtime::random::<u64>());
-        let place = Place { folder: folder.clone(), name, is_kept: AtomicBool::new(false) };
+        let place = Place::new(folder, replica);
         let files = folder.while_open(|| folder.engine.create(&place.name))?;
         folder.while_open(|| Head { flushes: 0, snapshot: 0, freed_bytes: 0 }.write_with(&*files, rows))?;
         Self::assemble(place, files, alarm)
@@ -175,7 +174,7 @@ impl Tree {
         TreeBase { tree: self.clone(), generation: self.latest.lock().clone() }
     }
 
-    /// Writes the changes of a snapshot that is durable. They free about `freed` bytes.
+    /// Writes the changes of a snapshot that is durable, or any changes to a draft. They free about `freed` bytes.
     pub(super) fn flush(&self, snapshot: u64, changes: impl Iterator<Item = Change>, freed: u64) -> io::Result<()> {
         match self.limit_unmerged() {
             Err(error) if is_full(&error) && self.files.stats().unmerged < MAX_UNMERGED_ON_FULL_DISK => {}
@@ -243,6 +242,13 @@ impl Tree {
     }
 }
 
+impl Place {
+    fn new(folder: &Arc<Folder>, replica: u64) -> Self {
+        let name = format!("{replica:016x}-{:016x}", crate::runtime::random::<u64>());
+        Self { folder: folder.clone(), name, is_kept: AtomicBool::new(false) }
+    }
+}
+
 impl Drop for Place {
     fn drop(&mut self) {
         if self.is_kept.load(Acquire) {
@@ -258,6 +264,20 @@ impl Drop for Place {
 }
 
 impl TreeBase {
+    /// Returns a new tree with the same rows, which is removed again unless a snapshot names it. No flush or compaction
+    /// may run meanwhile.
+    pub(super) fn fork(&self, replica: u64) -> io::Result<Arc<Tree>> {
+        let folder = &self.tree.place.folder;
+        let place = Place::new(folder, replica);
+        let files = folder.while_open(|| folder.engine.fork(self.tree.name(), &place.name))?;
+        let fork = Tree::assemble(place, files, &self.tree.alarm)?;
+        if fork.latest.lock().head != self.generation.head {
+            return Err(io::Error::other("the files of a table are ahead of its value"));
+        }
+        fork.freed_bytes.store(self.tree.freed_bytes.load(Relaxed), Relaxed);
+        Ok(fork)
+    }
+
     /// The number of flushes since the tree was created.
     pub(crate) fn flushes(&self) -> u64 {
         self.generation.head.flushes

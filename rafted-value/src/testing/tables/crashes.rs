@@ -1,6 +1,7 @@
 //! Injects a failure, a kill and a loss of power at each disk operation of a flush, a transfer and a start.
 
-use super::group::{Group, settle};
+use super::drafts::drafting;
+use super::group::{Group, TIMEOUT, settle};
 use crate::disk::faulty::Fault;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -101,6 +102,20 @@ async fn a_fault_in_a_later_flush_loses_nothing() {
 async fn a_fault_in_a_flush_for_which_commands_wait_loses_nothing() {
     let exceed_limit = async |group: &mut Group| _ = group.write(2, 150).await;
     at_each_operation(0, async || with_tree(&[true]).await, exceed_limit).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn a_fault_in_a_draft_or_in_the_snapshot_that_names_it_loses_nothing() {
+    let work = async |group: &mut Group| {
+        // The first flush forks the tree, the second has no snapshot either, and the third is part of a snapshot.
+        if group.flush().await && group.flush().await && group.write(1, 20).await {
+            settle().await;
+            let _ = tokio::time::timeout(TIMEOUT, group.leader().replica().rewrite_snapshot()).await;
+            group.write(1, 3).await;
+        }
+    };
+    at_each_operation(0, async || drafting(&[true], 1_000).await, work).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,6 +68,7 @@ impl Transport for Network {
 pub(super) struct Node {
     pub(super) disk: FaultyDisk,
     pub(super) has_engine: bool,
+    has_small_drafts: bool,
     name: String,
     config: GroupConfig,
     network: Arc<Network>,
@@ -90,6 +91,7 @@ impl Node {
     async fn open(&self) -> Result<(Store, UntypedReplica), Box<dyn Error>> {
         let sizes =
             if self.has_engine { StoreConfig::default().with_memory_bytes(1 << 20) } else { StoreConfig::default() };
+        let sizes = if self.has_small_drafts { sizes.with_small_drafts() } else { sizes };
         let store =
             Store::open_simulated(DIR, &self.name, sizes.with_faulty_disk(self.disk.clone(), 256 << 10)).await?;
         let replica = match store.replicas().first() {
@@ -178,7 +180,17 @@ impl Group {
         for (number, &has_engine) in (0_u64..).zip(engines) {
             let (name, config, network) = (format!("n{number}"), config.clone(), network.clone());
             let (disk, scope) = (FaultyDisk::default(), Scope::new(0));
-            let mut node = Node { disk, has_engine, name, config, network, seed: number << 32, scope, running: None };
+            let mut node = Node {
+                disk,
+                has_engine,
+                has_small_drafts: false,
+                name,
+                config,
+                network,
+                seed: number << 32,
+                scope,
+                running: None,
+            };
             node.start().await.unwrap();
             nodes.push(node);
         }
@@ -214,6 +226,15 @@ impl Group {
         let is_written = self.write(1, 70).await;
         settle().await;
         is_written
+    }
+
+    /// Restarts the first node, which then flushes even small changes to drafts.
+    pub(super) async fn use_small_drafts(&mut self) {
+        self.nodes[0].kill();
+        self.nodes[0].has_small_drafts = true;
+        self.nodes[0].start().await.unwrap();
+        self.until_writable().await;
+        settle().await;
     }
 
     /// Tries to add a learner.

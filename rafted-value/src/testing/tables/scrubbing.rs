@@ -73,6 +73,17 @@ async fn a_scrub_drops_held_entries_and_waits_for_a_missed_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scrub_removes_the_tree_from_which_a_draft_was_forked() {
+    let mut group = with_secret(&[true]).await;
+    group.use_small_drafts().await;
+    let mut group = delete_secret(group).await;
+    assert!(group.flush().await);
+    assert_eq!(group.leader().files("tables").len(), 2);
+    scrub(group.leader()).await.unwrap();
+    group.check().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_scrub_ends_although_the_last_round_has_proposed_nothing() {
     let group = delete_secret(with_secret(&[true]).await).await;
     assert!(group.leader().command(Order::Refuse).await.is_err());

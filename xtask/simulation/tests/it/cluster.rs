@@ -168,6 +168,8 @@ impl Nodes for Cluster<'_> {
         let disk = self.faults.disk(node);
         let store =
             self.plan.memory_bytes[node].into_iter().fold(StoreConfig::default(), StoreConfig::with_memory_bytes);
+        // Cover both kinds of flushes.
+        let store = if node == 1 { store.with_small_drafts() } else { store };
         let builder = self.world.builder(node).store_config(store.with_faulty_disk(disk.clone(), SEGMENT_BYTES));
         let config = AgentsConfig::default().with_tick_interval(Duration::from_millis(100)).unwrap();
         let (registry, config) = (Arc::new((self.modules)()), config.with_shards(1).unwrap());
