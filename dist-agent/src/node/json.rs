@@ -5,6 +5,7 @@ pub(crate) mod codec;
 pub(crate) mod methods;
 pub(crate) mod command_names;
 pub(crate) mod flat;
+mod message_pack;
 mod losses;
 mod spellings;
 #[cfg(test)]
@@ -14,7 +15,7 @@ use std::borrow::Cow;
 
 use dist_agent_core::generated::schemars::{JsonSchema, Schema, SchemaGenerator};
 use rafted_value::rkyv;
-use serde::de::{Deserialize, Deserializer, Error as _};
+use serde::de::{self, Deserialize, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, Serializer};
 
 /// Any JSON value. Values are compared by meaning, not by text: the order of an object's members does not matter, and 1
@@ -110,8 +111,86 @@ impl From<Json> for serde_json::Value {
 
 impl<'de> Deserialize<'de> for Json {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = serde_json::Value::deserialize(deserializer).map_err(D::Error::custom)?;
-        Ok(value.into())
+        if *flat::HAS_DEFAULT_FEATURES {
+            deserializer.deserialize_any(JsonVisitor)
+        } else {
+            through_value(deserializer)
+        }
+    }
+}
+
+fn through_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Json, D::Error> {
+    serde_json::Value::deserialize(deserializer).map(Json::from)
+}
+
+/// Gives the same result as [`through_value`], without building a second, much larger tree.
+struct JsonVisitor;
+
+impl<'de> Visitor<'de> for JsonVisitor {
+    type Value = Json;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("any valid JSON value")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<Json, E> {
+        Ok(Json::Null)
+    }
+
+    fn visit_none<E: de::Error>(self) -> Result<Json, E> {
+        Ok(Json::Null)
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<Json, E> {
+        Ok(Json::Bool(value))
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Result<Json, E> {
+        Ok(Json::Unsigned(value))
+    }
+
+    fn visit_i64<E: de::Error>(self, value: i64) -> Result<Json, E> {
+        Ok(u64::try_from(value).map_or(Json::Negative(value), Json::Unsigned))
+    }
+
+    fn visit_u128<E: de::Error>(self, value: u128) -> Result<Json, E> {
+        through_value(IntoDeserializer::<E>::into_deserializer(value))
+    }
+
+    fn visit_i128<E: de::Error>(self, value: i128) -> Result<Json, E> {
+        through_value(IntoDeserializer::<E>::into_deserializer(value))
+    }
+
+    fn visit_f64<E: de::Error>(self, value: f64) -> Result<Json, E> {
+        Ok(if value.is_finite() { Json::Float(value) } else { Json::Null })
+    }
+
+    fn visit_str<E: de::Error>(self, value: &str) -> Result<Json, E> {
+        Ok(Json::String(value.to_owned()))
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Json, A::Error> {
+        let mut values = Vec::new();
+        while let Some(value) = items.next_element::<Json>()? {
+            values.push(value);
+        }
+        Ok(Json::Array(values))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
+        let mut members: Vec<(String, Json)> = Vec::new();
+        while let Some(member) = entries.next_entry()? {
+            members.push(member);
+        }
+        // If a name is repeated, keep its last value. The sort is stable.
+        members.reverse();
+        members.sort_by(|(one, _), (two, _)| one.cmp(two));
+        members.dedup_by(|(one, _), (two, _)| one == two);
+        Ok(Json::Object(members))
     }
 }
 
@@ -177,6 +256,13 @@ mod tests {
             let bytes = rafted_value::encode(&value).unwrap();
             assert_eq!(rafted_value::decode::<Json>(&bytes).unwrap(), value, "{text}");
         }
+    }
+
+    #[test]
+    fn parsing_gives_the_same_variants_as_converting_a_value() {
+        let text = r#"{"b":1,"é":[0,-0,-1,1.0,1e300,18446744073709551615],"a":{"z":null,"":true},"b":"last"}"#;
+        let converted = Json::from(serde_json::from_str::<serde_json::Value>(text).unwrap());
+        assert_eq!(format!("{:?}", json(text)), format!("{converted:?}"));
     }
 
     #[test]

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::LazyLock;
 
+use dist_agent_core::agent::versions::foreign::{self, Verbatim};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
+use serde::ser::{self, Serialize, SerializeMap, SerializeSeq, Serializer};
 use serde_json::Value;
 
-use super::losses;
+use super::{losses, message_pack};
+
+/// `null` in MessagePack.
+const NULL: u8 = 0xc0;
 
 /// A small object fits into buffers of these sizes, so that they need not grow.
 const INITIAL_TOKENS: usize = 16;
@@ -16,26 +20,23 @@ const INITIAL_TEXT_BYTES: usize = 128;
 
 /// Whether [`Value`] sorts members, and keeps numbers in 64 bits. Any crate of a program can change that, with
 /// serde_json's features `preserve_order` and `arbitrary_precision`.
-static HAS_DEFAULT_FEATURES: LazyLock<bool> = LazyLock::new(|| {
+pub(super) static HAS_DEFAULT_FEATURES: LazyLock<bool> = LazyLock::new(|| {
     let written = serde_json::from_str::<Value>(r#"{"b":1.00,"a":0}"#).and_then(|value| serde_json::to_string(&value));
     written.is_ok_and(|text| text == r#"{"a":0,"b":1.0}"#)
 });
 
-/// Any JSON value, in two buffers. A [`Value`] instead allocates each string, and over 600 bytes for each object.
+/// Any JSON value, in its stored form. Rows, commands and answers pass it on by copying its bytes. A [`Value`] instead
+/// allocates each string, and over 600 bytes for each object.
 ///
 /// Both types must be serialized to the same bytes. Earlier releases read these bytes as a `Value`, and a retried
 /// command must keep its fingerprint.
-#[derive(Debug, Clone)]
-pub struct FlatJson(Content);
+pub type FlatJson = Verbatim<StoredJson>;
 
-#[derive(Debug, Clone)]
-enum Content {
-    Flat(Buffers),
-    /// Parsing gives a tree only without [`HAS_DEFAULT_FEATURES`].
-    Tree(Value),
-}
+/// The MessagePack of a JSON value. It is checked when it is written as text, or as a row of its own.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoredJson(Vec<u8>);
 
-#[derive(Debug, Clone)]
+/// A parsed value. MessagePack cannot be written while parsing, because lengths come first, and members are sorted.
 struct Buffers {
     /// The tokens of one value, in the order of the input.
     tokens: Vec<Token>,
@@ -58,54 +59,54 @@ enum Token {
     Object(usize),
 }
 
-impl FlatJson {
-    /// Estimates the size of the value's JSON text.
-    pub(crate) fn estimated_bytes(&self) -> usize {
-        let Content::Flat(buffers) = &self.0 else { return self.to_string().len() };
-        let sizes = buffers.tokens.iter().map(|token| match token {
-            Token::Text(..) | Token::Array(_) | Token::Object(_) => 2,
-            _ => 2 + size_of::<f64>(),
-        });
-        buffers.text.len() + sizes.sum::<usize>()
+impl StoredJson {
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.0.len()
     }
 }
 
-impl Default for FlatJson {
+impl Default for StoredJson {
     fn default() -> Self {
-        Self(Content::Tree(Value::Null))
+        Self(vec![NULL])
     }
 }
 
-impl fmt::Display for FlatJson {
+impl From<Vec<u8>> for StoredJson {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(bytes)
+    }
+}
+
+impl AsRef<[u8]> for StoredJson {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Display for StoredJson {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&serde_json::to_string(self).map_err(|_| fmt::Error)?)
     }
 }
 
-impl PartialEq for FlatJson {
-    fn eq(&self, other: &Self) -> bool {
-        serde_json::to_vec(self).ok() == serde_json::to_vec(other).ok()
-    }
-}
-
-impl Serialize for FlatJson {
+impl Serialize for StoredJson {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match &self.0 {
-            Content::Flat(buffers) => buffers.part_from(0).serialize(serializer),
-            Content::Tree(value) => value.serialize(serializer),
+        if *HAS_DEFAULT_FEATURES {
+            return message_pack::transcode(&self.0, serializer);
         }
+        foreign::decode::<Value>(&self.0).map_err(<S::Error as ser::Error>::custom)?.serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for FlatJson {
+impl<'de> Deserialize<'de> for StoredJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if !*HAS_DEFAULT_FEATURES {
-            return Value::deserialize(deserializer).map(|value| Self(Content::Tree(value)));
+            return foreign::encode(&Value::deserialize(deserializer)?).map(Self).map_err(de::Error::custom);
         }
         let mut buffers =
             Buffers { tokens: Vec::with_capacity(INITIAL_TOKENS), text: String::with_capacity(INITIAL_TEXT_BYTES) };
         deserializer.deserialize_any(Appender(&mut buffers))?;
-        Ok(Self(Content::Flat(buffers)))
+        foreign::encode_unchecked(&buffers.part_from(0)).map(Self).map_err(de::Error::custom)
     }
 }
 
@@ -155,7 +156,7 @@ impl<'a> Part<'a> {
         array.end()
     }
 
-    /// Writes the members in the order of their names. Stored objects already have that order.
+    /// Writes the members in the order of their names.
     fn serialize_object<S: Serializer>(self, serializer: S) -> Result<S::Ok, S::Error> {
         if !self.members().is_sorted_by(|one, next| one.0 < next.0) {
             let mut sorted: BTreeMap<&str, Part<'_>> = BTreeMap::new();
@@ -278,7 +279,11 @@ mod tests {
     fn a_flat_value_has_the_bytes_and_the_text_of_a_tree() {
         let deep = format!("{}1{}", r#"{"b":0,"a":["#.repeat(62), "]}".repeat(62));
         let wide = format!("{{{}}}", Vec::from_iter((0..300).map(|at| format!(r#""{at}":[{at}]"#))).join(","));
+        let numbers = Vec::from_iter((0..63).flat_map(|bit| [1_i64 << bit, -(1_i64 << bit), -(1_i64 << bit) - 1]));
+        let texts = [31, 32, 255, 256, 65_536].map(|length| "x".repeat(length));
+        let all_widths = serde_json::to_string(&(numbers, texts, vec![true; 65_536])).unwrap();
         for text in [
+            all_widths.as_str(),
             "null",
             r#""a\u0000\"é\ud83d\ude00""#,
             "[true,false,0,-0,1.0,-1,-33,128,65536,0.1,1e300,18446744073709551615,-9223372036854775808]",
@@ -307,15 +312,27 @@ mod tests {
         assert!(serde_json::from_str::<FlatJson>(text).unwrap_err().to_string().contains("is reserved"));
         // In MessagePack: a number as a name, binary data, invalid UTF-8, and a truncated array.
         for bytes in [[0x81_u8, 1, 1], [0xc4, 1, 0], [0xa2, 0xff, 0xff], [0x93, 1, 1]] {
-            assert!(decode::<Value>(&bytes).is_err() && decode::<FlatJson>(&bytes).is_err(), "{bytes:?}");
+            assert!(decode::<Value>(&bytes).is_err() && !can_become_row(&bytes), "{bytes:?}");
+        }
+        for levels in [159, 160, 100_000] {
+            let bytes = [vec![0x91_u8; levels], vec![NULL]].concat();
+            assert_eq!(can_become_row(&bytes), levels == 159);
         }
     }
 
+    fn can_become_row(bytes: &[u8]) -> bool {
+        encode(&decode::<FlatJson>(bytes).unwrap()).is_ok()
+    }
+
     #[test]
-    fn reading_a_small_object_takes_two_allocations() {
-        let value: FlatJson = serde_json::from_str(r#"{"from":"ann","tags":["a","b"],"to":{"room":7}}"#).unwrap();
-        let stored = encode(&value).unwrap();
-        let counted = allocation_counter::measure(|| drop(decode::<FlatJson>(&stored).unwrap()));
-        assert!(counted.count_total <= 2, "{counted:?}");
+    fn a_row_becomes_text_with_one_allocation() {
+        let text = format!("[{}]", [r#"{"from":"ann","tags":["a","b"],"to":{"room":7}}"#; 100].join(","));
+        let stored = encode(&serde_json::from_str::<FlatJson>(&text).unwrap()).unwrap();
+        let mut written = Vec::<u8>::with_capacity(text.len());
+        let counted = allocation_counter::measure(|| {
+            serde_json::to_writer(&mut written, &decode::<FlatJson>(&stored).unwrap()).unwrap();
+        });
+        assert_eq!(written, text.as_bytes());
+        assert!(counted.count_total <= 1, "{counted:?}");
     }
 }

@@ -12,7 +12,7 @@ mod json_list {
 
     const DEFAULT_PAGE_ITEMS: usize = 100;
     const MAX_PAGE_ITEMS: usize = 1_000;
-    /// A page ends once its values have about this size.
+    /// A page ends once its values have this stored size.
     const PAGE_BYTES: usize = 512 << 10;
 
     #[derive(Default)]
@@ -72,12 +72,13 @@ mod json_list {
     }
 
     fn page(rows: impl Iterator<Item = (u64, FlatJson)>, limit: Option<usize>) -> Page {
-        let (mut items, mut bytes) = (Vec::<Item>::new(), 0);
+        let limit = limit.unwrap_or(DEFAULT_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS);
+        let (mut items, mut bytes) = (Vec::<Item>::with_capacity(limit), 0);
         for (number, value) in rows {
-            if items.len() >= limit.unwrap_or(DEFAULT_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS) || bytes >= PAGE_BYTES {
+            if items.len() >= limit || bytes >= PAGE_BYTES {
                 return Page { next: items.last().map(|last| last.number), items };
             }
-            bytes += value.estimated_bytes();
+            bytes += value.stored_bytes();
             items.push(Item { number, value });
         }
         Page { items, next: None }

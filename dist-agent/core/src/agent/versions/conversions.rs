@@ -279,6 +279,7 @@ pub(crate) fn read_reply<A: Agent>(reply: Vec<u8>) -> Result<Vec<u8>, HandlerErr
         ))),
         // The reply either has the newest version, or is too old for the conversions of `versions!`. Return it
         // unconverted. A reply from a program without `versions!` has no header, so it counts as version 1.
+        _ if version <= A::VERSION && encoded.len() == reply.len() => Ok(reply),
         _ if version <= A::VERSION => Ok(encoded.to_vec()),
         _ => Err(failed(format!(
             "the reply has version {version}, but this program has {}: retry with the same idempotency key on an \
@@ -318,7 +319,7 @@ pub(crate) fn write_answer<A: Agent>(version: u32, answer: &A::Answer) -> Result
         Some(versions) => guarded(|| versions.answer.write_lossy(version, answer)).map_err(|error| {
             failed(format!("its answer does not exist in version {version}, in which the query was sent: {error}"))
         }),
-        None => encode_to_vec(answer).map_err(failed),
+        None => versioned_types::foreign::transient(|| encode_to_vec(answer)).map_err(failed),
     }
 }
 
