@@ -30,9 +30,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use rafted_value::versioned_types::wire::with_encoded;
 use rafted_value::{
     BoxFuture, ClientSession, CommandError, GroupClient, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
-    UnknownOutcome, Value, WireError, decode_answer, encode_query, encode_to_vec, reply_of, send_in_forms, send_query,
+    UnknownOutcome, Value, WireError, decode_answer, encode_query, reply_of, send_in_forms, send_query,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -220,7 +221,7 @@ impl Dispatcher {
         let mut route = self.route_to(target, limit).await?;
         let mut permit = None;
         if let Some(account) = account {
-            let bytes = encode_to_vec(command).map_err(malformed)?.len();
+            let bytes = with_encoded(command, <[u8]>::len).map_err(malformed)?;
             permit = Some(self.admission.admit(group_of(&route, target), (account, target.hash), bytes, limit).await?);
         }
         if permit.as_ref().is_some_and(|permit| permit.has_waited) {

@@ -79,7 +79,8 @@ pub(super) async fn run_command(
         // Users' agents on the trait keep their released code.
         None => ApiError::new(Code::Internal, error.to_string()),
     })??;
-    Ok(Answer::json(&Reply { reply })?.with_hint(hint))
+    let bytes = r#"{"reply":}"#.len() + reply.get().len();
+    Ok(Answer::sized_json(&Reply { reply }, bytes)?.with_hint(hint))
 }
 
 pub(super) async fn query(
@@ -113,7 +114,8 @@ pub(super) async fn run_query(
     let options = QueryOptions { rate: options.rate_limit, max_age, timeout: options.timeout() };
     let found = serving.agents.query_with(id, query, options).await?;
     let found = codec.answer(&found).map_err(|error| ApiError::new(Code::Internal, error.to_string()))??;
-    Ok(Answer::json(&QueryAnswer { answer: found })?.with_hint(hint))
+    let bytes = r#"{"answer":}"#.len() + found.get().len();
+    Ok(Answer::sized_json(&QueryAnswer { answer: found }, bytes)?.with_hint(hint))
 }
 
 /// Ends (deletes) one agent. Its module must accept commands over HTTP.

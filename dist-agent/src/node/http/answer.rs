@@ -18,6 +18,13 @@ impl<A: Serialize> Answer<A> {
         Ok(Self(json_response(serde_json::to_vec(body))?, PhantomData))
     }
 
+    /// Like [`Self::json`], if the length of the text is known. The buffer then never grows.
+    pub(super) fn sized_json(body: &A, bytes: usize) -> Result<Self, ApiError> {
+        let mut json = Vec::<u8>::with_capacity(bytes);
+        let written = serde_json::to_writer(&mut json, body);
+        Ok(Self(json_response(written.map(|()| json))?, PhantomData))
+    }
+
     /// Answers with server-sent events instead of JSON.
     pub(super) fn stream(events: Response) -> Self {
         Self(events, PhantomData)

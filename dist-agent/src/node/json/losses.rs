@@ -24,20 +24,24 @@ pub(crate) enum Integers {
 /// Checks that nothing was lost when the JSON `text` was parsed into `read`. The error is a message for the sender.
 pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> Result<(), String> {
     let mut rounded = Vec::new();
-    // The member names seen so far in each open object or array, outermost first. An array's set stays empty.
-    let mut open: Vec<HashSet<Cow<'_, [u8]>>> = Vec::new();
+    // The member names of all open objects, each with the depth of its object. Inner objects come last.
+    let mut names: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
+    let mut depth = 0_usize;
     let mut tokens = tokens(text).peekable();
     while let Some(token) = tokens.next() {
         match token {
-            [b'{' | b'[', ..] => open.push(HashSet::new()),
-            [b'}' | b']', ..] => drop(open.pop()),
-            [b'"', ..]
-                if tokens.peek().is_some_and(|next| *next == b":")
-                    && open.last_mut().is_some_and(|names| !names.insert(unescaped(token))) =>
-            {
-                let name = String::from_utf8_lossy(token);
-                return Err(format!("an object has two members named {name}: send only one of them"));
+            [b'{', ..] => depth += 1,
+            [b'}', ..] => {
+                let first = names.partition_point(|name| name.0 < depth);
+                names[first..].sort_unstable();
+                if let Some(pair) = names[first..].windows(2).find(|pair| pair[0] == pair[1]) {
+                    let name = String::from_utf8_lossy(&pair[0].1);
+                    return Err(format!("an object has two members named {name}: send only one of them"));
+                }
+                names.truncate(first);
+                depth = depth.saturating_sub(1);
             }
+            [b'"', ..] if tokens.peek().is_some_and(|next| *next == b":") => names.push((depth, unescaped(token))),
             [b'-' | b'0'..=b'9', ..] => {
                 let number = str::from_utf8(token).unwrap_or_default();
                 rounded.extend(rounds_to(number, integers).map(|double| (number, double)));
@@ -69,6 +73,9 @@ pub(super) const RESERVED_NAME: &str = r#""$serde_json::private::RawValue""#;
 
 /// Refuses an object that begins with [`RESERVED_NAME`]. Call this before `text` is parsed.
 pub(super) fn check_reserved(text: &[u8]) -> Result<(), String> {
+    if !text.contains(&b'$') && !text.contains(&b'\\') {
+        return Ok(());
+    }
     let mut is_first = false;
     for token in tokens(text) {
         if is_first && token.len() >= RESERVED_NAME.len() && unescaped(token) == RESERVED_NAME.as_bytes() {
@@ -115,8 +122,8 @@ fn string_length(text: &[u8]) -> usize {
 }
 
 fn unescaped(name: &[u8]) -> Cow<'_, [u8]> {
-    match serde_json::from_slice::<String>(name) {
-        Ok(text) if name.contains(&b'\\') => Cow::Owned(format!("\"{text}\"").into_bytes()),
+    match name.contains(&b'\\').then(|| serde_json::from_slice::<String>(name)) {
+        Some(Ok(text)) => Cow::Owned(format!("\"{text}\"").into_bytes()),
         _ => Cow::Borrowed(name),
     }
 }
@@ -136,6 +143,10 @@ fn unescaped(name: &[u8]) -> Cow<'_, [u8]> {
 /// have more digits than necessary. To check a fraction, convert it to a double, and print that double with as many
 /// significant digits as the fraction has. Nothing was lost if the digits are the same.
 fn rounds_to(number: &str, integers: Integers) -> Option<f64> {
+    // A double keeps this many digits of any number. Without an exponent, the number is also within its range.
+    if number.len() <= f64::DIGITS as usize && !number.contains(['e', 'E']) {
+        return None;
+    }
     let is_whole = !number.contains(['.', 'e', 'E']);
     if is_whole && (number.parse::<i64>().is_ok() || number.parse::<u64>().is_ok()) {
         return None;
@@ -259,6 +270,13 @@ mod tests {
         for once in [r#"[{"a":1},{"a":1}]"#, r#"{"a":{"a":"a"},"b":["a","a"],"A":":"}"#, r#"{"\\":1,"\"":"\\"}"#] {
             assert_eq!(read(&format!("{{\"any\":{once}}}")), Ok(()), "{once}");
         }
+    }
+
+    #[test]
+    fn checking_usual_objects_takes_one_allocation() {
+        let text = format!("[{}]", [r#"{"price":19.99,"to":{"room":7}}"#; 100].join(","));
+        let counted = allocation_counter::measure(|| check(text.as_bytes(), &(), Integers::Exact).unwrap());
+        assert!(counted.count_total <= 1, "{counted:?}");
     }
 
     #[test]
