@@ -44,7 +44,7 @@ pub(crate) const IMPORT_SINCE: u32 = SHARD.at(IMPORT_FORMS);
 pub(crate) const FULL_ERASURE_SINCE: u32 = SHARD.at(5);
 /// A value that returns to earlier rows keeps the counters of its collections (`Rows::keep_counters`).
 pub(crate) const KEEPS_COUNTERS_SINCE: u32 = SHARD.at(5);
-/// The windows of a key without a value can be rows (`window_rows.rs`).
+/// The windows of clients with serials are rows (`window_rows.rs`).
 pub(crate) const WINDOW_ROWS_SINCE: u32 = SHARD.at(5);
 /// A remembered reply names the version of the user's type (`replies.rs`).
 pub(crate) const VERSIONED_REPLIES_SINCE: u32 = SHARD.at(5);

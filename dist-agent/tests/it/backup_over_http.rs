@@ -138,8 +138,8 @@ fn no_request_runs_again_after_a_restore_even_if_its_agent_or_key_was_removed() 
     (0..6).for_each(|target| drop(client.delete(&format!("/v1/kv/demo/{target}")).expect(204)));
     let path = file.to_str().unwrap();
     for backup in [&["backup", path][..], &["backup", path, "--no-pause"]] {
-        // For each deleted key, `web:0` and `web:7` share one record.
-        assert_eq!(ctl(client, backup).1["idempotency_keys"], 6 * 3 + 6 * 2 + 1);
+        // For each agent and key, `web:0` and `web:7` share one record.
+        assert_eq!(ctl(client, backup).1["idempotency_keys"], 6 * 2 + 6 * 2 + 1);
         let other = Cluster::start(1, true, &[]);
         let client = other.client(0);
         put_keyspace(client, "demo", r#"{"min_shards": 4}"#);

@@ -178,7 +178,7 @@ fn a_full_node_shows_the_size_of_its_idempotency_keys_and_when_they_expire() {
         client.send(method, &format!("/v1/kv/k/{key}"), &headers, (method == "PUT").then_some(b"ann"))
     };
     once("PUT", "lock", "taken").expect(204);
-    // Each deletion leaves a record of about 340 bytes, but no key.
+    // Each deletion leaves a record of about 350 bytes, but no key.
     for number in 0..320 {
         once("DELETE", &format!("{number:01000}"), "web:1").expect(204);
     }
@@ -203,7 +203,7 @@ fn idempotency_keys_move_to_the_disk_before_they_fill_a_node() {
     let cluster = Cluster::start(1, false, &["--max-data", "1MiB", "--max-memory", "1GiB"]);
     let (client, patient) = (cluster.client(0), ("X-Timeout-Ms", "30000"));
     client.send("PUT", "/v1/keyspaces/k", &[patient], Some(b"{}")).expect(201);
-    // Each deletion leaves a record of about 340 bytes, but no key.
+    // Each deletion leaves a record of about 350 bytes, but no key.
     let delete = |number: u32| {
         let headers = [patient, ("Idempotency-Key", "web:1")];
         client.send("DELETE", &format!("/v1/kv/k/{number}"), &headers, None).expect(204);

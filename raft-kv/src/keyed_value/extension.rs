@@ -25,8 +25,8 @@ pub struct Extension<K: KeyedValue> {
     /// Returns how the key is counted within its account, for `Shard::tally`. The result must depend on the value
     /// alone, and the function must not panic.
     pub label: fn(&K) -> Label,
-    /// Whether the shard keeps only hashes of a key without a value. The key still recognizes its numbered requests,
-    /// but keeps only replies of up to 87 bytes.
+    /// Whether the shard keeps only hashes of a key without a value, even if the key has numbered requests from before
+    /// forms 5.
     pub hides_deleted_keys: bool,
 
     /// Set this if the value *expires* at its deadline, which means that [`KeyedValue::timeout`] always removes it.

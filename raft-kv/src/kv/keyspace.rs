@@ -483,8 +483,9 @@ impl<K: KeyedValue> CommandRequest<K> {
 
     /// Sets for how long the key remembers a request that has a name or a serial number. The time is measured in log
     /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 90 days. The default is 24 hours. If
-    /// the request is sent again after that time, it runs again. A key remembers any number of request names, but a
-    /// limited number of [clients](crate::limits::MAX_CLIENTS_PER_KEY).
+    /// the request is sent again after that time, it runs again. A key remembers any number of request names. Before
+    /// version 5 of the cluster's data formats, it remembers a limited number of
+    /// [clients](crate::limits::MAX_CLIENTS_PER_KEY).
     ///
     /// Until the upgrade to version 4 of the cluster's data formats is released, a request with more than 24 hours is
     /// refused.

@@ -14,7 +14,7 @@
 //! One index is sorted by time instead. A move does not copy it, because the target derives it from the rows.
 //!
 //! ```text
-//!   expiries: 5 | time | the key of a receipt or mark           -->  the length of that row's value
+//!   expiries: 5 | time | the key of a receipt or mark           -->  the length of that row's value, and a flag
 //! ```
 
 use ring::digest::{SHA256, digest};

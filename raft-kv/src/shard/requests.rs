@@ -2,7 +2,7 @@
 //!
 //! | request (`id.rs`) | record | place |
 //! |---|---|---|
-//! | a client's name and a serial | a *window* of that client (`idempotency.rs`) | the key's cell; for a deleted key, it may be a row (`window_rows.rs`) |
+//! | a client's name and a serial | a *window* of that client (`idempotency.rs`) | rows (`window_rows.rs`); before forms 5, the key's cell |
 //! | a name without a serial | a *receipt* (`receipts.rs`) | a row; before forms 4, a *page* in the key's cell |
 //! | a position in a sequence | a *mark* of that sender (`sequences.rs`) | a row |
 //!
@@ -15,6 +15,7 @@ mod saved_requests;
 mod window_rows;
 mod sequences;
 mod receipt_rows;
+mod window_layout;
 mod named_requests;
 mod receipts;
 mod idempotency;

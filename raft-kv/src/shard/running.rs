@@ -51,7 +51,9 @@ impl<K: KeyedValue> Shard<K> {
         let mut change = self.prepare(context, hash, key);
         let must_wait = self.tracker(now).is_throttled(hash)
             && (change.recorder.earliest.is_some()
-                || named.as_ref().is_some_and(|(named, rules)| rules.gives_receipt(named))
+                || named
+                    .as_ref()
+                    .is_some_and(|(named, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))
                 || self.cells.get(hash, key).is_none_or(|record| record.has_rows()));
         if must_wait || self.is_being_erased(key) {
             return (Moved::WAIT.into(), false);

@@ -158,6 +158,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/requests/retention.rs",
             "shard/requests/saved_requests.rs",
             "shard/requests/sequences.rs",
+            "shard/requests/window_layout.rs",
             "shard/requests/window_rows.rs",
             "shard/requests/writing.rs",
             "shard/row_store.rs",

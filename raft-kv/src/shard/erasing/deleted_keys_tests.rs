@@ -146,6 +146,15 @@ fn a_restore_joins_the_requests_of_a_deleted_key_without_its_text() {
 }
 
 #[test]
+fn deleting_a_key_again_after_the_upgrade_removes_its_text() {
+    let mut world = World::new(4);
+    assert!(world.delete(1) && world.has_text());
+    world.forms = 5;
+    world.send(request(("app", 1, 0), Precondition::None, None));
+    assert!(!world.has_text() && !world.delete(1));
+}
+
+#[test]
 fn older_forms_run_no_restored_request_of_a_deleted_key_again() {
     let (mut saved, mut world) = (World::new(5), World::new(4));
     assert!(saved.delete(1));

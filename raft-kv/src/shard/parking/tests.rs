@@ -177,7 +177,7 @@ impl World {
             let bytes = vec![random.random(); [0, 5, 1_500][random.random_range(0..3)]];
             let until = random.random_bool(0.4).then(|| self.now + random.random_range(0..40_000));
             let item = Some(Item { bytes, until, is_working: random.random_bool(0.1) });
-            let once = Once { client: "client".into(), serial: random.random_range(1..3), fingerprint: 0 };
+            let once = Once { client: client_of(&key), serial: random.random_range(1..3), fingerprint: 0 };
             let once = random.random_bool(0.4).then(|| once.kept_for(Duration::from_secs(60)));
             let (at, choice) = (random.random_range(0..2), random.random_range(0..30));
             match choice {
@@ -195,7 +195,7 @@ impl World {
         let queries = [
             ShardQuery::Get { key: key.clone(), query: () },
             ShardQuery::Versions(vec![key.clone()]),
-            ShardQuery::Room { key: key.clone(), once: Once { client: "client".into(), serial: 1, fingerprint: 0 } },
+            ShardQuery::Room { key: key.clone(), once: Once { client: client_of(&key), serial: 1, fingerprint: 0 } },
             ShardQuery::List { prefix: prefix.into(), after: None, limit: 1_000 },
             ShardQuery::List { prefix: String::new(), after: Some(key), limit: 7 },
             ShardQuery::Accounts,
@@ -246,6 +246,11 @@ impl World {
     }
 }
 
+/// The windows of the first client are in cells, and can be parked. Those of the second are rows.
+fn client_of(key: &str) -> String {
+    String::from(if key.starts_with('a') { "~client" } else { "client" })
+}
+
 /// Reads all keys with a prefix in each of the three ways that have pages.
 fn scans(shard: &Shard<Item>, context: &Context<'_>, prefix: &str) -> BTreeMap<String, Vec<u64>> {
     let (mut found, query) = (BTreeMap::<_, Vec<u64>>::new(), encode_to_vec(&()).unwrap());
@@ -291,9 +296,10 @@ fn parking_changes_no_result_and_leaves_no_rows_behind() {
             owner ^= usize::from(world.move_range(owner, Transfer { workflow, range: parts[1] }, true));
             (0..workflow % 2).for_each(|_| world.work());
         }
-        world.now += 61_000;
+        world.now += 76_000;
         for at in 0..2 {
             world.send(at, ShardCommand::RemovePrefix { prefix: String::new(), limit: 1_000 });
+            world.send(at, ShardCommand::Tick { limit: 1 });
             let (context, shard) = (world.context(), &mut world.shards[at][1]);
             while shard.tidy_table(&context, u64::MAX).has_more {}
             assert!(shard.cells.parked.has_rows && shard.table().is_empty(), "seed {seed}: {:?}", shard.table());

@@ -99,20 +99,30 @@ impl<'a> KeyRequests<'a> {
     fn check(&self, named: &Named, rules: Rules, now: LogTime) -> (Verdict, Option<Slot>) {
         let verdict = self.in_cell.map_or(Verdict::Run, |in_cell| in_cell.check(self.key, named, rules, now));
         let is_new = matches!(verdict, Verdict::Run | Verdict::Refused(Refused::TooManyClients));
-        let may_have_row = rules.has_rows && (named.serial == 0 || self.rows.bytes() > 0);
+        let may_have_row =
+            rules.has_rows && (named.serial == 0 || rules.gives_window_rows(named) || self.rows.bytes() > 0);
         if !is_new || !may_have_row {
             return (verdict, None);
+        }
+        let slot = self.slot(Space::Receipts, &named.client);
+        if let Some(head) = slot.head(now) {
+            let verdict = window_rows::verdict(self.table, &slot.row, head, named, now);
+            return (verdict, Some(slot));
+        }
+        if rules.gives_window_rows(named) {
+            let verdict = match slot.live(now) {
+                _ if Some(named.serial) <= slot.erased_up_to(now) => Verdict::Refused(Refused::SerialTooOld),
+                Some(receipt) if named.serial == 0 => receipt.verdict(named.fingerprint),
+                _ => Verdict::Run,
+            };
+            return (verdict, Some(slot));
         }
         let clients = self.in_cell.map(|in_cell| &in_cell.clients);
         let has_window = clients.is_some_and(|clients| clients.knows(self.key, &named.client, now));
         let lowest = || Some(clients?.get(self.key)?.windows_from(&named.client).first()?.requests().next()?.0);
         // A restore may have brought back a window whose serials are below those of an erased one.
         let needs_row = rules.always_checks_erasure || !has_window || Some(named.serial) < lowest();
-        let slot = needs_row.then(|| self.slot(Space::Receipts, &named.client));
-        if let Some(window) = slot.as_ref().filter(|_| rules.has_window_rows).and_then(|slot| slot.window(now)) {
-            let in_row = window_rows::verdict(window, named);
-            return (if in_row == Verdict::Run { verdict } else { in_row }, slot);
-        }
+        let slot = needs_row.then_some(slot);
         if let Some(highest) = slot.as_ref().and_then(|slot| slot.erased_up_to(now)) {
             return (if named.serial <= highest { Verdict::Refused(Refused::SerialTooOld) } else { verdict }, None);
         }

@@ -30,6 +30,9 @@
 //! size of a key's replies is limited, too. If the replies exceed that size, the older replies are dropped. The key
 //! still remembers that those requests ran.
 //!
+//! From forms 5 on, windows are rows (`window_rows.rs`), which have neither of these limits. A window in a cell moves
+//! there with its client's next request.
+//!
 //! Two requests with the same name count as different requests if they address different keys. So both run, and the
 //! reuse of the name goes unnoticed. Detecting it would require one central place that sees the client's requests to
 //! all keys.
@@ -55,7 +58,7 @@ use crate::shard::message::{Refused, ShardReply, VersionedReply};
 pub const WINDOW: usize = 64;
 
 /// The maximum number of clients with serial numbers that a key remembers. The key remembers up to [`WINDOW`] requests
-/// of each client.
+/// of each client. From version 5 of the cluster's data formats on, the number of clients has no limit.
 pub const MAX_CLIENTS_PER_KEY: usize = 10_000;
 
 /// The maximum number of clients per key in the first published version of this crate (`Retention::FirstRelease`).
@@ -69,7 +72,7 @@ pub const MAX_PROGRAMS_PER_KEY: usize = 2_048;
 pub const MAX_KEPT_REPLY_BYTES: usize = 4_096;
 
 /// The maximum total size of the replies that a key keeps, in bytes. When it is exceeded, the older half of the replies
-/// is dropped.
+/// is dropped. From version 5 of the cluster's data formats on, there is no such limit.
 ///
 /// The replies to requests without a serial number do not count, and are all kept. Before version 4 of the cluster's
 /// data formats, those above 256 bytes share a second budget of this size, or of 128 bytes per request if that is more.
@@ -419,6 +422,11 @@ impl ClientWindow {
     /// Returns the serial, the fingerprint and the reply of each request.
     pub(crate) fn requests(&self) -> impl Iterator<Item = (u64, u64, &KeptReply)> {
         self.records.iter().map(|record| (record.serial, record.fingerprint, &record.reply))
+    }
+
+    /// Returns the timestamps of [`ClientWindow::requests`].
+    pub(super) fn times(&self) -> impl Iterator<Item = LogTime> {
+        self.records.iter().map(|record| record.at)
     }
 
     fn is_idle(&self, now: LogTime) -> bool {

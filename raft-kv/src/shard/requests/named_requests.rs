@@ -39,7 +39,7 @@ pub(crate) struct Rules {
     pub(super) has_rows: bool,
     /// Whether a serial within a client's window is compared with the one that an erasure has kept, too.
     pub(super) always_checks_erasure: bool,
-    /// Whether a row may contain a window (`window_rows.rs`).
+    /// Whether new windows are rows (`window_rows.rs`).
     pub(super) has_window_rows: bool,
 }
 
@@ -48,6 +48,11 @@ impl Rules {
         let has_receipts = has_receipts && retention != Retention::FirstRelease;
         let max_receipts = if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 };
         Self { retention, max_receipts, has_rows: false, always_checks_erasure: true, has_window_rows: true }
+    }
+
+    /// Whether the client's window belongs in rows. As with receipts, the clients of earlier protocols stay in cells.
+    pub(crate) fn gives_window_rows(self, named: &Named) -> bool {
+        self.has_window_rows && self.max_receipts > 0 && !named.client.starts_with(PROGRAM)
     }
 
     pub(crate) fn gives_receipt(self, named: &Named) -> bool {

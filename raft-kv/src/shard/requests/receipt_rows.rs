@@ -13,6 +13,7 @@ use ring::digest::{Context as Hasher, SHA256};
 use super::named_requests::Rules;
 use super::receipts::{NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
+use super::window_layout::{Part, Window, has_blocks, timestamp};
 use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::KeyHash;
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
@@ -32,6 +33,11 @@ const OVERHEAD_BYTES: u64 = 220;
 
 /// The index rounds the expiry of a mark up to a multiple of this time, so that most renewals leave the index alone.
 const MARK_EXPIRY_STEP: Duration = Duration::from_secs(3_600);
+
+/// An entry of the index has this bit beside the length if its row is the head of a window with blocks.
+const HAS_BLOCKS: u16 = 1 << 15;
+/// Deleting such a head counts as deleting this many rows.
+const ROWS_PER_WINDOW: usize = 16;
 
 /// A split estimates from this many rows where the receipts are.
 const SAMPLED_ROWS: usize = 1_024;
@@ -63,18 +69,22 @@ impl Slot {
 
     /// Returns the receipt, unless it has expired.
     pub(super) fn live(&self, now: LogTime) -> Option<Receipt<'_>> {
-        self.stored().filter(|receipt| !has_expired(receipt.time(), now))
+        self.stored().filter(|receipt| !has_expired(timestamp(*receipt), now))
     }
 
-    /// If this row has replaced a client's window (`erasing.rs`), returns the highest serial in that window.
+    /// If this row is the head of a window, or has replaced a window (`erasing.rs`), returns the highest serial.
     pub(super) fn erased_up_to(&self, now: LogTime) -> Option<u64> {
         self.live(now).filter(|receipt| receipt.is_mark()).map(|receipt| receipt.mark().0[0])
     }
 
-    /// If this row contains a client's window (`window_rows.rs`), returns the window's receipts.
-    pub(super) fn window(&self, now: LogTime) -> Option<&[u8]> {
-        let (_, content) = self.live(now).filter(|receipt| receipt.is_mark())?.mark();
-        Receipt::all(content).next().map(|_| content)
+    /// Like [`Slot::live`], but only for the head of a window (`window_rows.rs`).
+    pub(super) fn head(&self, now: LogTime) -> Option<Receipt<'_>> {
+        self.live(now).filter(|row| Part::Head.matches(*row))
+    }
+
+    /// Returns the size of the encoded receipt, with its padding.
+    pub(super) fn bytes(&self) -> usize {
+        self.receipt.as_ref().map_or(0, Vec::len)
     }
 
     fn stored(&self) -> Option<Receipt<'_>> {
@@ -85,7 +95,9 @@ impl Slot {
     fn entry(&self) -> Option<(Vec<u8>, u16)> {
         let step = if self.row[0] == Space::Marks as u8 { MARK_EXPIRY_STEP.as_millis() as u64 } else { 1 };
         let expiry = self.stored()?.time().saturating_add(KEPT_FOR).as_millis().next_multiple_of(step);
-        let length = value_of(self.receipt.as_ref()?).len().try_into().ok()?;
+        let length =
+            u16::try_from(value_of(self.receipt.as_ref()?).len()).ok().filter(|length| *length < HAS_BLOCKS)?;
+        let length = if has_blocks(self.stored()?) { length | HAS_BLOCKS } else { length };
         Some(([&[EXPIRIES], &expiry.to_be_bytes()[..], &self.row].concat(), length))
     }
 }
@@ -143,6 +155,17 @@ impl ReceiptRows {
         Slot::new(row, value.as_deref())
     }
 
+    /// If a row is the head of a window, even an expired one, returns the rows of its blocks.
+    pub(super) fn blocks_of(&self, table: &Table, head: &Slot) -> Vec<Slot> {
+        let window = head.stored().and_then(|row| Window::decode(Part::Head, row)).unwrap_or_default();
+        let slots = window.blocks.into_iter().filter_map(|block| {
+            let slot = self.find(table, block.row(&head.row));
+            let is_current = block.receipts(slot.stored()?).is_some();
+            is_current.then_some(slot)
+        });
+        slots.collect()
+    }
+
     /// Replaces the content of a row. `None`, or a value that is no receipt, deletes the row.
     pub(crate) fn write(&mut self, table: &mut Table, slot: Slot, value: Option<&[u8]>) {
         let (before, next) = (slot.entry(), Slot::new(slot.row, value));
@@ -152,30 +175,45 @@ impl ReceiptRows {
             return;
         }
         if let Some((entry, length)) = before {
-            self.remove_entry(table, &entry, length);
+            if after.as_ref().is_none_or(|(next, _)| *next != entry) {
+                table.write(&entry, None);
+            }
+            self.subtract(table, length);
         }
         if let Some((entry, length)) = after {
             table.write(&entry, Some(&length.to_be_bytes()));
             (self.is_in_use, self.count, self.value_bytes) =
-                (true, self.count + 1, self.value_bytes + u64::from(length));
+                (true, self.count + 1, self.value_bytes + u64::from(length & !HAS_BLOCKS));
             self.first = self.first.take().into_iter().chain([entry]).min();
         }
     }
 
-    /// Deletes up to `limit` rows that are due.
+    /// Deletes about `limit` rows that are due, with their blocks.
     pub(crate) fn delete_expired(&mut self, table: &mut Table, now: LogTime, limit: usize) {
         let Some(first) = self.first.take_if(|first| expiry_of(first) < now) else { return };
-        let mut due = Vec::new();
+        let (mut due, mut cost, mut heads) = (Vec::new(), 0, Vec::new());
         for (entry, length) in table.range(&first, &[EXPIRIES + 1]) {
-            if due.len() == limit || expiry_of(&entry) >= now {
+            if cost >= limit || expiry_of(&entry) >= now {
                 self.first = Some(entry.to_vec());
                 break;
             }
-            due.push((entry, length.first_chunk().copied().map_or(0, u16::from_be_bytes)));
+            let length = length.first_chunk().copied().map_or(0, u16::from_be_bytes);
+            cost += if length & HAS_BLOCKS == 0 { 1 } else { ROWS_PER_WINDOW };
+            due.push((entry, length));
         }
         for (entry, length) in due {
+            if length & HAS_BLOCKS != 0 {
+                heads.push(self.find(table, entry[TIME_END..].to_vec()));
+            }
             table.write(&entry[TIME_END..], None);
-            self.remove_entry(table, &entry, length);
+            table.write(&entry, None);
+            self.subtract(table, length);
+        }
+        // Look for the blocks only now, because some may have been due themselves.
+        for head in heads {
+            for block in self.blocks_of(table, &head) {
+                self.write(table, block, None);
+            }
         }
     }
 
@@ -186,8 +224,9 @@ impl ReceiptRows {
         entries.take(SAMPLED_ROWS).map(move |(entry, _)| (hash_of(&entry[TIME_END..]), share))
     }
 
-    fn remove_entry(&mut self, table: &mut Table, entry: &[u8], length: u16) {
-        table.write(entry, None);
+    /// Removes a row from the totals. `length` is the value of its entry in the index.
+    fn subtract(&mut self, table: &mut Table, length: u16) {
+        let length = length & !HAS_BLOCKS;
         table.note_freed(length.into());
         (self.count, self.value_bytes) = (self.count - 1, self.value_bytes - u64::from(length));
         if self.count == 0 {

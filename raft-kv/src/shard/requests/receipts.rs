@@ -61,6 +61,8 @@ const IS_GONE: u16 = 1 << 14;
 const HAS_FAILED: u16 = 1 << 15;
 /// Both bits together mean that the receipt is the *mark* of a sequence (`sequences.rs`).
 const IS_MARK: u16 = IS_GONE | HAS_FAILED;
+/// A mark with this further bit is a part of a window (`window_layout.rs`).
+const IS_WINDOW: u16 = IS_MARK | HAS_VERSION;
 
 /// The maximum size of a mark's content.
 pub(super) const MAX_MARK_BYTES: usize = LENGTH_MASK as usize;
@@ -136,6 +138,15 @@ impl<'a> Receipt<'a> {
     /// must not exceed [`MAX_MARK_BYTES`].
     pub(super) fn encode_mark(name: NameHash, epoch: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
+    }
+
+    /// Like [`Receipt::encode_mark`], for a part of a window.
+    pub(super) fn encode_window(numbers: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
+        Self::join(0, numbers, time, IS_WINDOW | content.len() as u16, content)
+    }
+
+    pub(super) fn is_window(self) -> bool {
+        self.kind() & IS_WINDOW == IS_WINDOW
     }
 
     pub(super) fn is_mark(self) -> bool {

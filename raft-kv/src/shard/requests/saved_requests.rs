@@ -4,6 +4,7 @@
 //! ```text
 //!   receipt:  as a row of the table (`rows/layout.rs`), even if it comes from a page of receipts
 //!   window:   255 | hash | client | 0 | key   -->  a receipt for each request, with the serial as its name
+//!   window in rows:  the key of its head, once or more  -->  a saved part (`window_layout.rs`)
 //! ```
 //!
 //! Marks and the windows of `PROGRAM` clients are left out, because a restored sender gives its requests new names.
@@ -18,6 +19,7 @@ use super::idempotency::{KeptReply, KeyClients};
 use super::receipt_rows::{Slot, receipts_prefix, row_of, value_of};
 use super::receipts::{NameHash, PageId, Receipt};
 use super::retention::{KEPT_FOR, has_expired};
+use super::window_layout::{Part, Window};
 use crate::hash::{HashRange, KeyHash};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, hash_of, key_id};
@@ -138,7 +140,17 @@ impl PageWriter {
             if self.is_full() {
                 return Some((hash_of(&row), RequestPlace::Rows(row.to_vec())));
             }
-            self.add(&row, &value, Slot::new(Vec::new(), Some(&value)).live(self.now).is_some());
+            let slot = Slot::new(Vec::new(), Some(&value));
+            match slot.live(self.now) {
+                Some(head) if Part::Head.matches(head) => {
+                    for part in Window::of(Part::Head, head, self.now).save(table, &row, self.now) {
+                        self.add(&row, value_of(&part), true);
+                    }
+                }
+                // A restore with forms 4 has kept only this part of the window, as the mark of an erasure.
+                Some(part) if Part::Saved.matches(part) => self.add(&row, value_of(&part.without_reply()), true),
+                live => self.add(&row, &value, live.is_some_and(|receipt| !Part::Block.matches(receipt))),
+            }
         }
         None
     }
@@ -177,11 +189,16 @@ impl<'a> SavedReply<'a> {
         let mut all = Vec::new();
         for (entry, value) in page.iter() {
             let (slot, start) = (Slot::new(Vec::new(), value), LogTime::default());
-            let window = if window_of(entry).is_some() { value } else { slot.window(start) };
+            let part = slot
+                .live(start)
+                .filter(|_| window_of(entry).is_none())
+                .and_then(|row| Window::decode(Part::Saved, row));
+            let window = if window_of(entry).is_some() { value } else { part.as_ref().map(|part| &part.newest[..]) };
             let single = slot.live(start).filter(|_| window.is_none());
             for receipt in Receipt::all(window.unwrap_or_default()).chain(single) {
                 if let KeptReply::Reply { bytes, .. } = receipt.kept() {
-                    all.push(Self { entry, bytes, until: receipt.time().saturating_add(KEPT_FOR) });
+                    let time = part.as_ref().map_or(receipt.time(), |part| part.used);
+                    all.push(Self { entry, bytes, until: time.saturating_add(KEPT_FOR) });
                 }
             }
         }

@@ -1,5 +1,7 @@
 //! Compares the named requests of shards with a model, through an upgrade, moves, expiry, snapshots and backups.
 
+mod windows;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -180,7 +182,8 @@ impl World {
 
     /// Restores a backup twice into a new shard, which must then agree with the model.
     fn check_backup(&mut self) -> usize {
-        let (pages, mut other) = (self.save(), Self { model: self.model.clone(), now: self.now, ..Self::new(0, 4) });
+        let (pages, mut other) =
+            (self.save(), Self { model: self.model.clone(), now: self.now, ..Self::new(0, self.forms.max(4)) });
         let live = self.model.values().filter(|(_, until)| self.now <= *until).count();
         assert_eq!(pages.iter().flat_map(RowBatch::iter).count(), live);
         for page in pages.iter().chain(&pages) {
@@ -200,7 +203,7 @@ fn each_request_is_remembered_exactly_as_long_as_it_asks() {
         let (mut world, halves, quarters) = (World::new(seed, 3), HashRange::divide(2), HashRange::divide(4));
         world.work();
         assert!(world.shards[0][1].table().is_empty() && !world.shards[0][1].receipts.is_in_use());
-        world.forms = 4;
+        world.forms = if seed < 2 { 4 } else { 5 };
         let moves = [(0, halves[1], false), (1, quarters[2], true), (1, quarters[2], false), (1, quarters[3], false)];
         for (workflow, (from, range, is_aborted)) in (1..).zip(moves) {
             world.check_backup();

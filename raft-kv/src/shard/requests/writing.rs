@@ -3,14 +3,15 @@
 use rafted_value::{LogTime, Table};
 
 use super::checking::Admitted;
-use super::idempotency::{KeptReply, KeyClients};
+use super::idempotency::{ClientWindow, KeptReply, KeyClients, Verdict};
 use super::named_requests::{NamedRequests, Rules};
 use super::receipt_rows::{ReceiptRows, Slot, is_receipt, row_of, value_of};
 use super::receipts::{NameHash, PageId, Receipt, hash_name};
 use super::retention::has_expired;
 use super::saved_requests::window_of;
 use super::sequences::Mark;
-use super::window_rows::{self, Records};
+use super::window_layout::{Part, Window, timestamp};
+use super::window_rows::{renewed, serial_of};
 use crate::hash::KeyHash;
 use crate::rows::layout::{Space, hash_of};
 use crate::shard::archive::Key;
@@ -42,11 +43,16 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     pub(crate) fn record(&mut self, hash: KeyHash, key: &str, request: Admitted, reply: KeptReply) {
         let (Admitted { named, rules, slot }, now) = (request, self.tracker.now);
         if let Some(slot) = slot {
-            if let Some(window) = slot.window(now) {
-                for receipt in Receipt::all(window) {
-                    self.add_to_window(hash, key, (&named.client, receipt.name() as u64), receipt);
+            let is_in_cell = self.cells.requests(hash).is_some_and(|cell| cell.clients.knows(key, &named.client, now));
+            if slot.head(now).is_some() || (rules.gives_window_rows(&named) && (named.serial > 0 || is_in_cell)) {
+                let (mut window, time) = (self.open_window(&slot), rules.retention.timestamp(now));
+                if is_in_cell && let Some(earlier) = self.take_window(hash, key, &named.client) {
+                    self.join(&slot, &mut window, &earlier);
                 }
-                self.write(slot, None);
+                window.used = window.used.max(time);
+                let receipt = Receipt::encode(named.serial.into(), named.fingerprint, time.max(now), &reply);
+                self.add_receipt(&slot, &mut window, named.serial, &receipt);
+                return self.write_head(slot, &window);
             } else if rules.gives_receipt(&named) {
                 let receipt = Receipt::encode(0, named.fingerprint, rules.retention.timestamp(now), &reply);
                 return self.write(slot, Some(value_of(&receipt)));
@@ -88,11 +94,17 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         has_window || is_in_page || has_row
     }
 
-    /// Adds an entry of a backup (`saved_requests.rs`). Existing records stay as they are. But with `keeps_highest`, the
-    /// serial that an erasure has kept replaces a lower one, and two windows in rows are joined.
-    pub(crate) fn restore(&mut self, entry: &[u8], value: &[u8], keeps_highest: bool) {
+    /// Adds an entry of a backup (`saved_requests.rs`). Existing records stay as they are. But with `joins`, windows
+    /// are joined in rows, and the serial that an erasure has kept replaces a lower one.
+    pub(crate) fn restore(&mut self, entry: &[u8], value: &[u8], joins: bool) {
         let (hash, now) = (hash_of(entry), self.tracker.now);
-        if let Some((client, key)) = window_of(entry) {
+        if joins && let Some((client, key)) = window_of(entry) {
+            let used = Receipt::all(value).map(Receipt::time).max();
+            let Some(used) = used.filter(|used| !has_expired(*used, now)) else { return };
+            let newest = Receipt::all(value).flat_map(|receipt| renewed(receipt, now)).collect();
+            self.write_joined(self.receipt_slot(key, hash_name(client)), &Window { used, newest, ..Window::default() });
+            self.tracker.mark_key(hash, key);
+        } else if let Some((client, key)) = window_of(entry) {
             for receipt in Receipt::all(value).filter(|receipt| !has_expired(receipt.time(), now)) {
                 self.add_to_window(hash, key, (client, receipt.name() as u64), receipt);
             }
@@ -102,11 +114,11 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
             && let Some(receipt) = saved.live(now)
         {
             let slot = self.rows.find(self.table, entry.to_vec());
-            let is_higher = |serial: &u64| keeps_highest && Some(*serial) > slot.erased_up_to(now);
-            if slot.live(now).is_none() {
+            let is_higher = |serial: &u64| joins && Some(*serial) > slot.erased_up_to(now);
+            if slot.head(now).is_some() || (joins && Part::Saved.matches(receipt)) {
+                self.write_joined(slot, &Window::of(Part::Saved, receipt, now));
+            } else if slot.live(now).is_none() {
                 self.write(slot, Some(value));
-            } else if let Some(window) = saved.window(now).filter(|_| keeps_highest) {
-                self.write_window(slot, window_rows::records(Receipt::all(window)), receipt.time());
             } else if let Some(highest) = saved.erased_up_to(now).filter(is_higher) {
                 self.write_erased(slot, highest, receipt.time());
             }
@@ -124,7 +136,11 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
                     .change_requests(hash, |in_cell| in_cell.receipts.replace(key, name, None, LogTime::default()));
                 if !has_expired(receipt.time(), self.tracker.now) {
                     self.tracker.mark_receipt(hash, key, name);
-                    self.write(self.receipt_slot(key, name), Some(value_of(&receipt.without_reply())));
+                    let (slot, next) = (self.receipt_slot(key, name), receipt.without_reply());
+                    match slot.head(self.tracker.now).map(|head| head.mark().0[0]) {
+                        Some(highest) => self.write_erased(slot, highest, receipt.time()),
+                        None => self.write(slot, Some(value_of(&next))),
+                    }
                 }
             }
         }
@@ -136,7 +152,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         let (clients, now) = (self.take_clients(hash, key), self.tracker.now);
         for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
             let slot = self.receipt_slot(key, hash_name(&window.name));
-            let earlier = slot.erased_up_to(now).filter(|_| keeps_highest);
+            let earlier = slot.erased_up_to(now).filter(|_| keeps_highest || slot.head(now).is_some());
             let highest = window.requests().map(|(serial, ..)| serial).chain(earlier).max().unwrap_or(0);
             self.write_erased(slot, highest, window.used);
         }
@@ -146,8 +162,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     pub(crate) fn move_windows_to_rows(&mut self, hash: KeyHash, key: &str) {
         let (clients, now) = (self.take_clients(hash, key), self.tracker.now);
         for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
-            let records = window.requests().map(|(serial, fingerprint, reply)| (serial, (fingerprint, reply.clone())));
-            self.write_window(self.receipt_slot(key, hash_name(&window.name)), records.collect(), window.used);
+            self.write_joined(self.receipt_slot(key, hash_name(&window.name)), &from_cell(window));
         }
     }
 
@@ -158,36 +173,79 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         self.cells.change_requests(hash, |in_cell| in_cell.clients.take(&Key::new(key)))
     }
 
-    /// Adds records to the row of a client. The row recognizes all requests that it has recognized before.
-    fn write_window(&mut self, slot: Slot, mut records: Records, time: LogTime) {
-        let now = self.tracker.now;
-        let earlier = match (slot.window(now), slot.erased_up_to(now)) {
-            (Some(window), _) => window_rows::records(Receipt::all(window)),
-            (None, Some(highest)) => {
-                return self.write_erased(slot, records.keys().copied().fold(highest, u64::max), time);
+    /// Removes the window of a client that the key's cell knows.
+    fn take_window(&mut self, hash: KeyHash, key: &str, client: &str) -> Option<Window> {
+        let window = from_cell(self.cells.requests(hash)?.clients.get(key)?.windows_from(client).first()?);
+        self.cells.change_requests(hash, |in_cell| in_cell.clients.forget(key, client));
+        self.tracker.mark_key(hash, key);
+        Some(window)
+    }
+
+    /// Returns the window that continues the row of a client's name. The caller must then write its head.
+    fn open_window(&mut self, slot: &Slot) -> Window {
+        if let Some(row) = slot.live(self.tracker.now) {
+            return Window::of(Part::Head, row, self.tracker.now);
+        }
+        self.delete_blocks(slot);
+        Window::default()
+    }
+
+    /// Makes `window` also recognize the requests of `other`, which has no blocks.
+    fn join(&mut self, head: &Slot, window: &mut Window, other: &Window) {
+        (window.used, window.floor) = (window.used.max(other.used), window.floor.max(other.floor));
+        window.highest = window.highest.max(other.highest);
+        for receipt in Receipt::all(&other.newest) {
+            let serial = serial_of(receipt);
+            if window.check(self.table, &head.row, (serial, receipt.fingerprint()), self.tracker.now) == Verdict::Run {
+                let mut bytes = Vec::new();
+                receipt.write(&mut bytes);
+                self.add_receipt(head, window, serial, &bytes);
             }
-            // The row may have the receipt of the serial 0.
-            (None, None) => window_rows::records(slot.live(now)),
-        };
-        records.extend(earlier);
-        let time = slot.live(now).map_or(time, |earlier| earlier.time().max(time));
-        self.write(slot, Some(value_of(&window_rows::encode(&records, time))));
+        }
+    }
+
+    fn write_joined(&mut self, slot: Slot, other: &Window) {
+        let mut window = self.open_window(&slot);
+        self.join(&slot, &mut window, other);
+        self.write_head(slot, &window);
+    }
+
+    fn add_receipt(&mut self, head: &Slot, window: &mut Window, serial: u64, receipt: &[u8]) {
+        for (block, next) in window.add(serial, receipt, self.tracker.now) {
+            let slot = self.rows.find(self.table, block.row(&head.row));
+            self.put(slot, next.as_deref().map(value_of));
+        }
+    }
+
+    fn write_head(&mut self, slot: Slot, window: &Window) {
+        let head = window.encode_head(&slot, self.tracker.now);
+        self.put(slot, Some(value_of(&head)));
+        self.delete_overdue();
+    }
+
+    fn delete_blocks(&mut self, head: &Slot) {
+        for block in self.rows.blocks_of(self.table, head) {
+            self.put(block, None);
+        }
     }
 
     /// Writes the highest serial of an erased window. The row lasts at least as long as before.
     fn write_erased(&mut self, slot: Slot, highest: u64, time: LogTime) {
-        let time = slot.live(self.tracker.now).map_or(time, |earlier| earlier.time().max(time));
+        let time = slot.live(self.tracker.now).map_or(time, |earlier| timestamp(earlier).max(time));
         self.write(slot, Some(value_of(&Receipt::encode_mark(0, [highest, 0], time, &[]))));
     }
 
-    /// For an erasure: removes the reply from the row of a receipt or mark.
+    /// For an erasure: removes the reply from the row of a receipt or mark. A window keeps only its highest serial.
     pub(crate) fn drop_reply(&mut self, row: &[u8]) {
         let slot = self.rows.find(self.table, row.to_vec());
-        let next = slot.live(self.tracker.now).map(Receipt::without_reply);
+        if let Some(highest) = slot.head(self.tracker.now).map(|head| head.mark().0[0]) {
+            return self.write_erased(slot, highest, LogTime::default());
+        }
+        let next = slot.live(self.tracker.now).filter(|row| !Part::Block.matches(*row)).map(Receipt::without_reply);
         self.write(slot, next.as_deref().map(value_of));
     }
 
-    /// Adds a receipt to a client's window, unless the window has this serial.
+    /// Adds a receipt to a client's window in the cell, unless the window has this serial.
     fn add_to_window(&mut self, hash: KeyHash, key: &str, (client, serial): (&str, u64), receipt: Receipt<'_>) {
         let now = self.tracker.now;
         let (named, reply, left) = receipt.in_window(client, serial, now);
@@ -198,15 +256,33 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         self.rows.find(self.table, row_of(Space::Receipts, key, name))
     }
 
-    /// Writes the row of a receipt or mark. This makes all other slots outdated.
+    /// Replaces a row, and deletes its blocks if it was a head. This makes all other slots outdated.
     fn write(&mut self, slot: Slot, value: Option<&[u8]>) {
+        self.delete_blocks(&slot);
+        self.put(slot, value);
+        self.delete_overdue();
+    }
+
+    /// Writes only this row, so other slots stay valid.
+    fn put(&mut self, slot: Slot, value: Option<&[u8]>) {
         // A mark is rewritten often, but counts only once toward the backlog of a move.
         if !self.tracker.is_marked(&slot.row) {
             self.tracker.mark_row(&slot.row, Some(value.map_or(0, <[u8]>::len)));
         }
         self.rows.write(self.table, slot, value);
+    }
+
+    fn delete_overdue(&mut self) {
         if self.rows.is_overdue(DELETED_AFTER, self.tracker.now) {
             self.rows.delete_expired(self.table, self.tracker.now, DELETED_PER_RECEIPT);
         }
     }
+}
+
+/// Returns the receipts of a window in a cell, for [`RequestWriter::join`].
+fn from_cell(window: &ClientWindow) -> Window {
+    let records = window.requests().zip(window.times());
+    let newest = records
+        .flat_map(|((serial, fingerprint, reply), time)| Receipt::encode(serial.into(), fingerprint, time, reply));
+    Window { used: window.used, newest: newest.collect(), ..Window::default() }
 }
