@@ -23,6 +23,8 @@ use super::protocols::{Protocol, Role};
 thread_local! {
     /// The program that replaces the current executable during [`with_program`].
     static OTHER_PROGRAM: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+    /// The program of [`with_node_program`].
+    static NODE_PROGRAM: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
     /// The deadline of [`with_time_limit`].
     static DEADLINE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
@@ -43,8 +45,21 @@ pub fn with_program<T>(program: &Path, start: impl FnOnce() -> Result<T>) -> Res
     started.with_context(|| format!("cannot run {} as a benchmark program", program.display()))
 }
 
+/// Calls `start`. The nodes with HTTP that it starts run `program`, which may be any `dist-agent` program.
+pub fn with_node_program<T>(program: &Path, start: impl FnOnce() -> Result<T>) -> Result<T> {
+    let outer = NODE_PROGRAM.replace(Some(std::path::absolute(program)?));
+    let started = start();
+    NODE_PROGRAM.set(outer);
+    started
+}
+
+/// Returns the program for `ctl`, and for nodes with HTTP.
+pub fn node_program() -> Result<PathBuf> {
+    NODE_PROGRAM.with_borrow(Clone::clone).map_or_else(program, Ok)
+}
+
 /// Returns the program that servers and clients run.
-pub fn program() -> Result<PathBuf> {
+fn program() -> Result<PathBuf> {
     Ok(OTHER_PROGRAM.with_borrow(Clone::clone).map_or_else(std::env::current_exe, Ok)?)
 }
 

@@ -12,7 +12,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
-use super::child::{Peer, Round, foreign_share, free_address, number, program};
+use super::child::{Peer, Round, foreign_share, free_address, node_program, number};
 use super::databases;
 use super::load::{Kind, Work};
 use super::machine::{busy_time, children_of, cpu_time_of, cpu_time_with_children};
@@ -399,7 +399,7 @@ fn http(protocol: Protocol, tls: &Path, data: Option<&Path>, layout: Layout) -> 
         for seed in &advertised {
             arguments.extend(["--seed".into(), seed.to_string().into()]);
         }
-        nodes.push(watch(program()?.as_os_str(), &arguments, http, "KILL")?);
+        nodes.push(watch(node_program()?.as_os_str(), &arguments, http, "KILL")?);
         client.extend(["--member".into(), format!("{name}={http}").into()]);
     }
     Ok((Peer::spawn(protocol, Role::Client, &client)?.0, nodes))

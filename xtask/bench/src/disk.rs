@@ -4,6 +4,7 @@
 //! Loading the data takes minutes, so most *phases* share one cluster. If a phase fails, the nodes that have ended are
 //! started again, and the next phase runs.
 
+mod aged;
 mod upgrade;
 mod operations;
 mod idle;
@@ -16,14 +17,14 @@ mod api;
 
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use dist_agent_dev::signals;
 
 use self::data::TENTHS;
 use self::run::Run;
 use self::servers::{MIB, Memory, Servers};
 use crate::options::{Options, Phase};
-use crate::row::{Row, Target};
+use crate::row::{Rounds, Row, Target};
 
 type Work = fn(&mut Run<'_>, &mut Servers) -> Result<()>;
 
@@ -46,12 +47,24 @@ const STEPS: &[(&str, &[Phase], Work)] = &[
     ("delete", &[Phase::Delete], idle::delete),
 ];
 
+/// The phases that do not need the shared cluster.
+const SEPARATE: [Phase; 3] = [Phase::Upgrade, Phase::Aged, Phase::Compare];
+/// The rows whose times the phase `compare` takes, each with the name of its result.
+const COMPARED: [(&str, &str); 3] =
+    [("split", "compare-split"), ("backup", "compare-backup"), ("restore", "compare-restore")];
+/// The times of a run count only if these rows are 0.
+const FAULTS: [&str; 3] = ["failed-phases", "ended-nodes", "restore-faults"];
+
 /// Measures all rows.
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     signals::install().context("cannot install signal handlers")?;
+    run_phases(options)
+}
+
+fn run_phases(options: &Options) -> Result<Vec<Row>> {
     let (mut run, phases) = (Run::new(options)?, &options.disk.phases);
     let selects = |any: &[Phase]| any.is_empty() || phases.is_empty() || any.iter().any(|one| phases.contains(one));
-    if phases[..] != [Phase::Upgrade] {
+    if phases.is_empty() || phases.iter().any(|phase| !SEPARATE.contains(phase)) {
         let mut servers = run.start(&run.program, Memory::Limited)?;
         for (name, _, work) in STEPS.iter().filter(|(_, phases, _)| selects(phases)) {
             step(&mut run, &mut servers, name, *work);
@@ -70,9 +83,44 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
         (true, None) => println!("skipped: the upgrade (pass --old-program FILE)"),
         (false, _) => {}
     }
+    if selects(&[Phase::Aged]) {
+        let servers = run.start(&run.program, Memory::Limited);
+        step_alone(&mut run, servers, "aged", aged::measure);
+    }
+    if phases.contains(&Phase::Compare)
+        && let Err(error) = compare(&mut run)
+    {
+        run.fail("compare", &error);
+    }
     run.figure("ended-nodes", "nodes", run.ended_nodes as f64, Some(Target::AtMost(0.0)));
     run.figure("failed-phases", "phases", run.failures as f64, Some(Target::AtMost(0.0)));
     Ok(run.rows)
+}
+
+/// Runs a split, a backup and a restore with both programs in turns, each time on new clusters.
+fn compare(run: &mut Run<'_>) -> Result<()> {
+    let mut options = run.options.clone();
+    options.disk.phases = vec![Phase::Split, Phase::Restore];
+    let programs = [run.program.clone(), options.disk.old_program.take().context("pass --old-program")?];
+    let mut times: [[Rounds; 2]; COMPARED.len()] = Default::default();
+    for _ in 0..run.options.rounds {
+        for (side, program) in programs.iter().enumerate() {
+            println!("{}:", program.display());
+            options.disk.program = Some(program.clone());
+            let rows = run_phases(&options)?;
+            let value = |name: &str| rows.iter().find(|row| row.name == name).map_or(f64::NAN, |row| row.value);
+            for name in FAULTS {
+                ensure!(value(name) == 0.0, "{name} is {} with {}", value(name), program.display());
+            }
+            for ((name, _), times) in COMPARED.into_iter().zip(&mut times) {
+                times[side].add(value(name), None);
+            }
+        }
+    }
+    for ((_, name), [ours, old]) in COMPARED.into_iter().zip(&times) {
+        run.add(Row::against(name, "s", ours, ("the old program", old), None));
+    }
+    Ok(())
 }
 
 fn load(run: &mut Run<'_>, servers: &mut Servers, name: &str, tenths: u64) -> Result<()> {

@@ -4,7 +4,9 @@
 //! timeouts, and the nodes run the due timeouts at a fixed interval. Each such run is a *tick*. A *round* is one timed
 //! run of a workload. The submodules measure budgets, chats, idempotency keys, and the delay that readers cause.
 
+mod http_commands;
 mod chats;
+mod comparisons;
 mod budgets;
 mod orders;
 mod readers;
@@ -15,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 
+use self::comparisons::names_of;
 use super::Options;
 use super::agent_nodes::{AgentNodes, Done, TargetAgents};
 use super::child::number;
@@ -58,8 +61,6 @@ const ACTIVATE: [&str; 2] = ["activate-durable", "activate-durable-p99"];
 const AGENT: [&str; 2] = ["agent-256", "agent-256-cpu"];
 const DURABLE: [&str; 3] = ["durable-256", "durable-256-p99", "durable-256-cpu"];
 const HTTP: [&str; 4] = ["http-256", "http-256-p99", "http-256-cpu", "http-256-client-cpu"];
-const HTTP_DURABLE: [&str; 4] =
-    ["http-durable-256", "http-durable-256-p99", "http-durable-256-cpu", "http-durable-256-client-cpu"];
 const HTTP_PUT: [&str; 4] = ["http-put-256", "http-put-256-p99", "http-put-256-cpu", "http-put-256-client-cpu"];
 const HTTP_GET: [&str; 4] = ["http-get-256", "http-get-256-p99", "http-get-256-cpu", "http-get-256-client-cpu"];
 /// The row for HTTP requests that do no work. It is measured together with the `HTTP_GET` rows.
@@ -73,19 +74,20 @@ type Group = fn(&Options, &Path) -> Result<Vec<Row>>;
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     let tls = tempfile::tempdir().context("cannot create a folder for certificates")?;
     protocols::make_certificates(tls.path(), &NODES)?;
-    let groups: [(&[&str], Group); 17] = [
+    let groups: [(&[&str], Group); 18] = [
         (&COMMAND, command),
         (&ACTIVATE, activate),
         (&AGENT, agent),
         (&DURABLE, durable),
         (&HTTP, http),
-        (&HTTP_DURABLE, http_durable),
+        (&names_of(&http_commands::AGAINST_ETCD), http_commands::against_etcd),
+        (&http_commands::AGAINST_OLD, http_commands::against_old),
         (&HTTP_PUT, http_put),
         (&[&HTTP_GET[..], &[HTTP_ALONE]].concat(), http_get),
         (budgets::HOT.as_flattened(), budgets::hot),
         (budgets::MANY.as_flattened(), budgets::many),
         (budgets::LARGE.as_flattened(), budgets::large),
-        (chats::NAMES.as_flattened(), chats::measure),
+        (&[names_of(&chats::PAGES), names_of(&chats::APPENDS)].concat(), chats::measure),
         (&orders::NAMES, orders::measure),
         (&readers::QUERY_ALL, readers::query_all),
         (&readers::WATCHES, readers::watches),
@@ -156,12 +158,17 @@ fn interleave(options: &Options, nodes: &mut AgentNodes, mut other: Option<&mut 
 }
 
 /// Returns `None` if etcd is not installed.
-fn start_etcd(tls: &Path) -> Result<Option<Cluster>> {
-    if has_etcd()? {
-        return Cluster::start(Side::Etcd, tls).map(Some);
+fn start_etcd(side: Side, tls: &Path) -> Result<Option<Cluster>> {
+    finds_etcd()?.then(|| Cluster::start(side, tls)).transpose()
+}
+
+/// Returns whether etcd is installed, and prints a note if it is missing.
+fn finds_etcd() -> Result<bool> {
+    let is_installed = has_etcd()?;
+    if !is_installed {
+        println!("etcd is not on the PATH (Debian: etcd-server), so the rows have no comparison with etcd");
     }
-    println!("etcd is not on the PATH (Debian: etcd-server), so the rows have no comparison with etcd");
-    Ok(None)
+    Ok(is_installed)
 }
 
 fn command(options: &Options, tls: &Path) -> Result<Vec<Row>> {
@@ -201,7 +208,7 @@ fn agent(options: &Options, tls: &Path) -> Result<Vec<Row>> {
 /// the clients of the agents run inside the nodes.
 fn durable(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     let mut nodes = AgentNodes::start(Protocol::Agents, tls)?;
-    let mut etcd = start_etcd(tls)?;
+    let mut etcd = start_etcd(Side::Etcd, tls)?;
     let (ours, theirs) = interleave(options, &mut nodes, etcd.as_mut())?;
     let theirs = etcd.map(|_| theirs.all);
     let of = |pick: fn(&Measured) -> &Rounds| theirs.as_ref().map(pick);
@@ -227,20 +234,15 @@ fn http(options: &Options, tls: &Path) -> Result<Vec<Row>> {
     ])
 }
 
-/// Compares a command to an agent with etcd's put.
-fn http_durable(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    compare_http_with_etcd(options, tls, Side::HttpDurable, Kind::Write, HTTP_DURABLE, at_least(3.0))
-}
-
 /// Compares dist-agent's put of a key with etcd's put.
 fn http_put(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    compare_http_with_etcd(options, tls, Side::HttpKeys, Kind::Write, HTTP_PUT, at_least(3.0))
+    compare_http_with_etcd(options, tls, Kind::Write, HTTP_PUT, at_least(3.0))
 }
 
 /// Compares dist-agent's get of a key with etcd's get; both are linearizable. As an upper bound, also measures the
 /// throughput of HTTP requests that do no work.
 fn http_get(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    compare_http_with_etcd(options, tls, Side::HttpKeys, Kind::Read, HTTP_GET, at_least(4.0))
+    compare_http_with_etcd(options, tls, Kind::Read, HTTP_GET, at_least(4.0))
 }
 
 /// Compares regular dist-agent nodes with etcd. The nodes keep their logs on disk. Each system has a separate client
@@ -249,13 +251,13 @@ fn http_get(options: &Options, tls: &Path) -> Result<Vec<Row>> {
 fn compare_http_with_etcd(
     options: &Options,
     tls: &Path,
-    side: Side,
     kind: Kind,
     names: [&'static str; 4],
     target: Option<Target>,
 ) -> Result<Vec<Row>> {
-    let mut http = Cluster::start(side, tls).context("the nodes with HTTP do not start")?;
-    let mut etcd = start_etcd(tls)?;
+    let mut http = Cluster::start(Side::HttpKeys, tls).context("the nodes with HTTP do not start")?;
+    // The keyspace may get several leaders, so the clients of both sides are spread over the nodes.
+    let mut etcd = start_etcd(Side::EtcdZones, tls)?;
     let work = Work { kind, bytes: HTTP_BYTES, ..work(options, CLIENTS) };
     let (mut ours, mut theirs, mut alone) = (Split::default(), Split::default(), Split::default());
     for _ in 0..options.rounds {

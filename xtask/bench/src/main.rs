@@ -49,6 +49,7 @@ mod cgroups;
 mod databases;
 mod child;
 mod protocols;
+mod numbered_keys;
 mod load;
 mod profile;
 mod machine;
@@ -161,7 +162,10 @@ fn measure(options: &Options) -> Result<ExitCode> {
         rows.extend(quota::measure(options)?);
     }
     if options.measures(Layer::DistAgent) {
-        rows.extend(dist_agent::measure(options)?);
+        rows.extend(match &options.disk.program {
+            Some(program) => child::with_node_program(program, || dist_agent::measure(options))?,
+            None => dist_agent::measure(options)?,
+        });
     }
     if options.measures(Layer::Commands) {
         rows.extend(commands::measure(options)?);
@@ -246,6 +250,22 @@ mod tests {
         assert!(parse(&["quota", "--delay", "2ms"]).unwrap().refusal().is_some());
         for wrong in ["--delay=2", "--delay=-1ms", "--delay=NaNms", "--slow-link=201ms", "--loss=0.01", "--loss=21%"] {
             assert!(parse(&[wrong]).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn node_programs_are_only_for_the_layers_that_use_them() {
+        let file = std::env::current_exe().unwrap();
+        let file = file.to_str().unwrap();
+        let table: [(&[&str], bool); 4] = [
+            (&["dist-agent", "--program", file, "--old-program", file], true),
+            (&["disk", "--phases", "compare", "--old-program", file], true),
+            (&["disk", "--phases", "compare"], false),
+            (&["quota", "--program", file], false),
+        ];
+        for (arguments, is_accepted) in table {
+            let options = Cli::try_parse_from(["bench"].iter().chain(arguments)).unwrap().options;
+            assert_eq!(options.refusal().is_none(), is_accepted, "{arguments:?}");
         }
     }
 

@@ -119,13 +119,15 @@ pub struct Tenfold {
 #[derive(clap::Args, Clone)]
 #[command(next_help_heading = "The layer `disk`")]
 pub struct Disk {
-    /// Runs only these phases, after loading the data that they need [default: all]
+    /// Runs only these phases, after loading the data that they need [default: all except `compare`]
     #[arg(long, value_name = "PHASE,…", value_delimiter = ',')]
     pub phases: Vec<Phase>,
-    /// The `dist-agent` program to measure [default: the node that is built into the benchmarks]
+    /// The `dist-agent` program to measure, also in the rows over HTTP of the layer `dist-agent` [default: the node
+    /// that is built into the benchmarks]
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
-    /// The `dist-agent` program of an earlier release: the baseline of the counters, and the start of the upgrade
+    /// The `dist-agent` program of an earlier release: the start of the upgrade, and the baseline of the phases
+    /// `counters` and `compare`. In the layer `dist-agent`, it is the baseline of `http-old-cpu` and `query-all`
     #[arg(long, value_name = "FILE")]
     pub old_program: Option<PathBuf>,
     /// The nodes' --max-memory. With 1MiB, even the data of a quick trial leaves memory [default: the nodes' own]
@@ -152,6 +154,8 @@ pub enum Phase {
     Delete,
     Restore,
     Upgrade,
+    Aged,
+    Compare,
 }
 
 impl Network {
@@ -217,10 +221,15 @@ impl Options {
             return Some("the layer `disk` has neither --profile nor --only; select its rows with --phases".to_owned());
         }
         let Disk { phases, program, old_program, max_memory, .. } = &self.disk;
-        let is_for_disk = !phases.is_empty() || program.is_some() || old_program.is_some() || max_memory.is_some();
-        if is_for_disk && self.layer != Some(Layer::Disk) {
-            let flags = "--phases, --program, --old-program and --max-memory";
-            return Some(format!("only the layer `disk` uses {flags}; name that layer"));
+        if (!phases.is_empty() || max_memory.is_some()) && self.layer != Some(Layer::Disk) {
+            return Some("only the layer `disk` uses --phases and --max-memory; name that layer".to_owned());
+        }
+        if (program.is_some() || old_program.is_some()) && !matches!(self.layer, Some(Layer::Disk | Layer::DistAgent)) {
+            let flags = "--program and --old-program";
+            return Some(format!("only the layers `disk` and `dist-agent` use {flags}; name one of them"));
+        }
+        if phases.contains(&Phase::Compare) && old_program.is_none() {
+            return Some("the phase `compare` needs a second program; pass --old-program FILE".to_owned());
         }
         if let Some(missing) = program.iter().chain(old_program).find(|file| !file.is_file()) {
             return Some(format!("{}: no such file; pass the path of a `dist-agent` program", missing.display()));

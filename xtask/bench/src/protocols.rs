@@ -34,7 +34,7 @@ mod streams;
 mod tcp;
 mod tls;
 
-pub use self::http::requests;
+pub use self::http::{BATCH_COMMANDS, requests};
 pub use agents::methods::{FILL_ROWS, ROW_BYTES};
 pub use agents::{AGENTS, QUOTA, TICK, key};
 pub use shard::{KEYS as SHARD_KEYS, VALUE_BYTES as SHARD_VALUE_BYTES};
@@ -313,6 +313,11 @@ fn input() -> mpsc::UnboundedReceiver<String> {
     let (sender, input) = mpsc::unbounded_channel();
     thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     input
+}
+
+/// Divides a command's words into those before `work`, and the rest.
+fn split_at_work<'a>(words: &'a [&'a str]) -> (&'a [&'a str], &'a [&'a str]) {
+    words.split_at(words.iter().position(|word| *word == "work").unwrap_or(words.len()))
 }
 
 fn parse(line: &str) -> Result<Work> {

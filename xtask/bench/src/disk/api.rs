@@ -10,6 +10,8 @@ use dist_agent_dev::client::{Client, Request};
 use dist_agent_dev::signals;
 use serde_json::Value;
 
+use crate::numbered_keys::batch_item;
+
 /// The number of threads that send requests.
 pub const THREADS: u64 = 8;
 /// How long a request is retried.
@@ -94,7 +96,7 @@ impl Api {
 
 /// Returns an element of a batch. `body` is JSON.
 pub fn command(module: &str, key: &str, body: &str) -> String {
-    format!(r#"{{"module":"{module}","key":"{key}","command":{body}}}"#)
+    batch_item(module, key, body, None)
 }
 
 pub fn array<'a>(answer: &'a Value, field: &str) -> Result<&'a Vec<Value>> {

@@ -6,61 +6,47 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::budgets::{Names, POOLED_CONNECTIONS, add_round, names, rows};
-use super::{CLIENTS, work};
-use crate::cluster::{Cluster, Side, data_folder};
+use super::CLIENTS;
+use super::budgets::{POOLED_CONNECTIONS, names};
+use super::comparisons::{Comparison, Load, Systems};
+use crate::cluster::{Side, data_folder};
 use crate::databases::has_postgres;
 use crate::options::Options;
 use crate::row::Row;
-use crate::side::Measured;
 
-/// For each operation, the rows against each number of connections.
-pub static NAMES: [Names; 4] = names!["chat-page", "chat-page-16", "chat-append", "chat-append-16"];
-/// Pages come first, so that all sides have the same data then.
-const OPERATIONS: [&str; 2] = ["page", "append"];
-const CONNECTIONS: [usize; 2] = [CLIENTS, POOLED_CONNECTIONS];
+const OURS: Load = Load { system: "HTTP", side: Side::HttpChats, words: "page leader", batch: 1 };
+const SPREAD: Load = Load { words: "page all", ..OURS };
+const POSTGRES: Load =
+    Load { system: "PostgreSQL, 256 connections", side: Side::PostgresChats { connections: CLIENTS }, ..OURS };
+const POOLED: Load = Load {
+    system: "PostgreSQL, 16 connections",
+    side: Side::PostgresChats { connections: POOLED_CONNECTIONS },
+    ..OURS
+};
 
-struct Running {
-    label: String,
-    cluster: Cluster,
-    /// The rounds of each operation.
-    measured: [Measured; 2],
+pub const PAGES: [Comparison; 5] = [
+    (names!["chat-page"][0], OURS, POSTGRES, None),
+    (names!["chat-page-16"][0], OURS, POOLED, Some(0.8)),
+    (names!["chat-page-spread"][0], SPREAD, POOLED, None),
+    (names!["chat-page-max-age"][0], Load { words: "page leader max-age", ..OURS }, OURS, Some(1.0)),
+    (names!["chat-page-max-age-spread"][0], Load { words: "page all max-age", ..OURS }, SPREAD, Some(1.0)),
+];
+pub const APPENDS: [Comparison; 2] = [
+    (names!["chat-append"][0], appends(OURS), appends(POSTGRES), None),
+    (names!["chat-append-16"][0], appends(OURS), appends(POOLED), None),
+];
+
+const fn appends(pages: Load) -> Load {
+    Load { words: "append leader", ..pages }
 }
 
 pub fn measure(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    let mut sides = vec![start("HTTP".to_owned(), Side::HttpChats, tls)?];
-    if has_postgres(data_folder()?.path())? {
-        for connections in CONNECTIONS {
-            let label = format!("PostgreSQL with a standby, {connections} connections");
-            sides.push(start(label, Side::PostgresChats { connections }, tls)?);
-        }
+    let missing = if has_postgres(data_folder()?.path())? { Vec::new() } else { vec![POSTGRES.side, POOLED.side] };
+    let mut systems = Systems { tls, missing: &missing, setup: Some("fill"), running: Vec::new() };
+    // Pages come first, so that all sides have the same data then.
+    let rows = [systems.compare(options, &PAGES)?, systems.compare(options, &APPENDS)?].concat();
+    for (system, cluster) in &mut systems.running {
+        cluster.command_client("check").with_context(|| format!("{system} has failed its check"))?;
     }
-    let mut all = Vec::new();
-    for (at, (operation, names)) in OPERATIONS.into_iter().zip(NAMES.chunks(CONNECTIONS.len())).enumerate() {
-        options.name_profile(names[0][0]);
-        let (prefix, work) = (format!("{operation} "), work(options, CLIENTS));
-        for _ in 0..options.rounds {
-            for Running { label, cluster, measured } in &mut sides {
-                let round = || Ok(cluster.round_with(&prefix, work)?.0);
-                add_round(options, &format!("{operation}, {label}"), &mut measured[at], round)?;
-            }
-        }
-        let (ours, databases) = (&sides[0].measured[at], &sides[1..]);
-        if databases.is_empty() {
-            all.push(Row::alone(names[0][0], "1/s", &ours.per_second, None));
-        }
-        for (names, database) in names.iter().zip(databases) {
-            all.extend(rows(*names, ours, &database.label, &database.measured[at]));
-        }
-    }
-    for side in &mut sides {
-        side.cluster.command_client("check").with_context(|| format!("{} has failed its check", side.label))?;
-    }
-    Ok(all)
-}
-
-fn start(label: String, side: Side, tls: &Path) -> Result<Running> {
-    let mut cluster = Cluster::start(side, tls).with_context(|| format!("the side {side:?} does not start"))?;
-    cluster.command_client("fill")?;
-    Ok(Running { label, cluster, measured: Default::default() })
+    Ok(rows)
 }

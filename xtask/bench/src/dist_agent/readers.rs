@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::child::{number, program};
+use crate::child::{node_program, number, with_node_program};
 use crate::cluster::{Cluster, Side};
 use crate::options::Options;
 use crate::protocols::QUOTA;
@@ -44,28 +44,40 @@ struct Latencies {
     p99_ms: Rounds,
 }
 
-/// Runs `ctl query-all --top` over all budgets, once in each round.
+/// Runs `ctl query-all --top` over all budgets, once in each round. With `--old-program`, two clusters take turns.
 pub fn query_all(options: &Options, tls: &Path) -> Result<Vec<Row>> {
-    let (mut writes, mut seconds) = (Writes::prepare("budgets", options.agents, tls)?, Rounds::default());
-    let mut ctl = Command::new(program()?);
-    ctl.args(["ctl", "--http", &format!("http://{}", writes.cluster.client_address()?)]);
-    ctl.args(["query-all", QUOTA, "budget", r#""usage""#, "--top", &format!("credits.used:{TOP}")]);
+    let prepare = || anyhow::Ok((Writes::prepare("budgets", options.agents, tls)?, node_program()?));
+    let (mut writes, program) = prepare()?;
+    let mut old = options.disk.old_program.as_ref().map(|old| with_node_program(old, prepare)).transpose()?;
+    let (mut seconds, mut old_seconds) = (Rounds::default(), Rounds::default());
     for _ in 0..options.rounds {
-        let took = writes.round_with_readers(|| {
-            let output = ctl.stderr(Stdio::inherit()).output()?;
-            let rows = String::from_utf8_lossy(&output.stdout).lines().count();
-            ensure!(
-                output.status.success() && rows == TOP,
-                "ctl printed {rows} rows, and ended with {}",
-                output.status
-            );
-            Ok(())
-        })?;
+        let took = query_once(&mut writes, &program)?;
         seconds.add(took.as_secs_f64(), None);
         writes.round_alone(took)?;
+        if let Some((writes, program)) = &mut old {
+            println!("  the old program:");
+            old_seconds.add(query_once(writes, program)?.as_secs_f64(), None);
+        }
     }
+    let time = match old {
+        Some(_) => Row::against(QUERY_ALL[0], "s", &seconds, ("the old program", &old_seconds), None),
+        None => Row::alone(QUERY_ALL[0], "s", &seconds, at_most(60.0)),
+    };
     let [p50, p99] = writes.rows([QUERY_ALL[1], QUERY_ALL[2]]);
-    Ok(vec![Row::alone(QUERY_ALL[0], "s", &seconds, at_most(60.0)), p50, p99])
+    Ok(vec![time, p50, p99])
+}
+
+/// Runs the query with the `ctl` of `program`, and returns how long it took.
+fn query_once(writes: &mut Writes, program: &Path) -> Result<Duration> {
+    let mut ctl = Command::new(program);
+    ctl.args(["ctl", "--http", &format!("http://{}", writes.cluster.client_address()?)]);
+    ctl.args(["query-all", QUOTA, "budget", r#""usage""#, "--top", &format!("credits.used:{TOP}")]);
+    writes.round_with_readers(|| {
+        let output = ctl.stderr(Stdio::inherit()).output()?;
+        let rows = String::from_utf8_lossy(&output.stdout).lines().count();
+        ensure!(output.status.success() && rows == TOP, "ctl printed {rows} rows, and ended with {}", output.status);
+        Ok(())
+    })
 }
 
 /// Watches [`STREAMS`] prefixes in the shard that gets the writes.

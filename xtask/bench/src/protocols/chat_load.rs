@@ -3,29 +3,36 @@
 //!
 //! ```text
 //!   "fill"                  --> {}: gives each chat its first messages
-//!   "append work KIND ..."  --> "begin", {"operations", ...}: each operation appends a message to a random chat
-//!   "page work KIND ..."    --> "begin", {"operations", ...}: each operation reads a random page of the first messages
+//!   "append PLACE work ..." --> "begin", {"operations", ...}: each operation appends a message to a random chat
+//!   "page PLACE work ..."   --> "begin", {"operations", ...}: each operation reads a random page of the first messages
 //!   "check"                 --> {}: fails unless the system has stored exactly the acknowledged messages
 //! ```
+//!
+//! `PLACE` is `leader` or `all`: the nodes that get the requests. With `max-age` after it, a page may be a second old.
 
 use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 
 use super::budget_load::Tally;
-use super::{Client, input};
+use super::{Client, input, split_at_work};
 
 const CHATS: u64 = 1_000;
 /// The number of messages in each chat before the first round.
 pub const FIRST_MESSAGES: u64 = 200;
 pub const PAGE_MESSAGES: u64 = 20;
-/// The size of a message, which consists of random hex digits.
+/// The size of a message, which is a JSON object.
 pub const MESSAGE_BYTES: usize = 256;
 /// The number of requests in flight for the commands `fill` and `check`.
 const CONCURRENCY: usize = 256;
 
 /// A client of a system that stores chat histories.
 pub trait Chats: Clone + Send + Sync + 'static {
+    /// Returns a client that sends its requests to `place`. A system in which only one server answers ignores this.
+    fn at(&self, _place: &str, _may_be_old: bool) -> impl Future<Output = Result<Self>> + Send {
+        std::future::ready(Ok(self.clone()))
+    }
+
     /// Appends a message. The first messages have a `number`, for a system that does not count them per chat.
     fn append(
         &self,
@@ -50,11 +57,14 @@ pub trait Chats: Clone + Send + Sync + 'static {
 /// Runs the command loop of a client process.
 pub async fn run<C: Chats>(system: C) -> Result<()> {
     println!("ready");
-    let (appends, pages) = (Appends(system.clone(), Tally::default()), Pages(system.clone(), Tally::default()));
+    let (appended, read) = (Tally::default(), Tally::default());
     let mut input = input();
     while let Some(line) = input.recv().await {
-        let answer = match Vec::from_iter(line.split_whitespace())[..] {
+        let words = Vec::from_iter(line.split_whitespace());
+        let (before, work) = split_at_work(&words);
+        let answer = match *before {
             ["fill"] => {
+                let appends = Appends(system.at("leader", false).await?, appended.clone());
                 // The chats take turns, so that their messages are interleaved as in a real service.
                 let all =
                     stream::iter(0..CHATS * FIRST_MESSAGES).map(|at| appends.send(at, at % CHATS, Some(at / CHATS)));
@@ -62,12 +72,17 @@ pub async fn run<C: Chats>(system: C) -> Result<()> {
                 system.filled().await?;
                 json!({})
             }
-            ["append", ref work @ ..] => appends.1.measure(&appends, work).await?,
-            ["page", ref work @ ..] => pages.1.measure(&pages, work).await?,
+            ["append", place] => {
+                appended.measure(&Appends(system.at(place, false).await?, appended.clone()), work).await?
+            }
+            ["page", place] | ["page", place, "max-age"] => {
+                let placed = system.at(place, before.contains(&"max-age")).await?;
+                read.measure(&Pages(placed, read.clone()), work).await?
+            }
             ["check"] => {
                 let counts = stream::iter(0..CHATS).map(|chat| system.count(chat)).buffer_unordered(CONCURRENCY);
                 let stored: u64 = counts.try_collect::<Vec<_>>().await?.iter().sum();
-                let acknowledged = appends.1.operations();
+                let acknowledged = appended.operations();
                 ensure!(stored == acknowledged, "{stored} messages are stored, but {acknowledged} were acknowledged");
                 json!({})
             }
@@ -78,13 +93,25 @@ pub async fn run<C: Chats>(system: C) -> Result<()> {
     Ok(())
 }
 
+/// Returns a message with six fields. Its id and its text are random hex digits.
+fn message(tally: &Tally) -> String {
+    const FIELDS: &str = r#""role":"user","at_ms":1798761600000,"read":false,"usage":{"input":120,"output":48}"#;
+    const END: &str = r#""}"#;
+    let mut message = format!(r#"{{"id":"{:016x}",{FIELDS},"text":""#, tally.random());
+    while message.len() < MESSAGE_BYTES {
+        message.push_str(&format!("{:016x}", tally.random()));
+    }
+    message.truncate(MESSAGE_BYTES - END.len());
+    message + END
+}
+
 #[derive(Clone)]
 struct Appends<C>(C, Tally);
 
 impl<C: Chats> Appends<C> {
     async fn send(&self, caller: u64, chat: u64, number: Option<u64>) -> Result<()> {
         let Self(system, tally) = self;
-        let text: String = (0..MESSAGE_BYTES / 16).map(|_| format!("{:016x}", tally.random())).collect();
+        let text = message(tally);
         system.append(caller, chat, number, &text).await.map(|()| tally.acknowledge(0))
     }
 }
@@ -104,5 +131,18 @@ impl<C: Chats> Client for Pages<C> {
         let Self(system, tally) = self;
         let before = PAGE_MESSAGES + tally.random() % (FIRST_MESSAGES - PAGE_MESSAGES + 1);
         system.page(task, tally.random() % CHATS, before).await.map(|()| tally.acknowledge(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_an_object_that_keeps_its_size_in_an_answer() {
+        let text = message(&Tally::default());
+        let value: serde_json::Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(value.as_object().unwrap().len(), 6);
+        assert_eq!([text.len(), value.to_string().len()], [MESSAGE_BYTES; 2]);
     }
 }

@@ -25,7 +25,10 @@ use super::budget_load::{Budgets, UNITS};
 use super::shard::scattered;
 use super::zones::NodeClient;
 use super::{Client, PeerOptions};
+use crate::numbered_keys::{NumberedKeys, batch_item};
 
+/// The number of commands in a batch. A client library sends the commands of 256 callers in four concurrent requests.
+pub const BATCH_COMMANDS: usize = 64;
 /// The name of the keyspace (a named set of keys) that holds all keys of the benchmark.
 const KEYSPACE: &str = "bench";
 /// How long the nodes may take to start and become ready for requests.
@@ -37,6 +40,8 @@ const CONCURRENCY: usize = 64;
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
 const JSON: &str = "content-type: application/json\r\n";
+const TIMEOUT: &str = "x-timeout-ms: 30000\r\n";
+const ADD_ONE: &str = r#"{"add":1}"#;
 const BYTES: &str = "content-type: application/octet-stream\r\n";
 
 /// The nodes' addresses and a pool of connections to them. Clones share the pool.
@@ -77,6 +82,11 @@ impl Nodes {
     fn new(addresses: Vec<SocketAddr>) -> Nodes {
         let (free, connected) = (Mutex::default(), AtomicU64::new(0));
         Nodes { inner: Arc::new(Inner { addresses, free, connected }) }
+    }
+
+    /// Returns an empty pool for the same nodes. Use it after a pause, because a node closes idle connections.
+    fn reconnected(&self) -> Nodes {
+        Nodes::new(self.inner.addresses.clone())
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<Connection>> {
@@ -144,6 +154,19 @@ impl Nodes {
         }
     }
 
+    /// Sends commands in one request, and expects a reply to each.
+    async fn batch(&self, items: &[String]) -> Result<()> {
+        let body = format!(r#"{{"ordered":false,"commands":[{}]}}"#, items.join(","));
+        let post = request("POST", &format!("/v1/agents/{QUOTA}"), &[JSON, TIMEOUT].concat(), body.as_bytes());
+        let mut connection = self.take().await?;
+        let (status, answer) = connection.exchange(&post).await?;
+        let answer = std::str::from_utf8(answer)?;
+        let replies = answer.matches(r#""reply":"#).count();
+        ensure!(status == 200 && replies == items.len(), "a batch was answered with {status}: {answer}");
+        self.give_back(connection);
+        Ok(())
+    }
+
     /// Sends a `PUT`, and expects an answer with this status.
     async fn put(&self, request: &[u8], expected: u16) -> Result<()> {
         let mut connection = self.take().await?;
@@ -172,17 +195,22 @@ pub struct Commands {
 pub async fn connect_to_agents(options: &PeerOptions) -> Result<Commands> {
     let nodes = Nodes::ready(options).await?;
     nodes.create_quota().await?;
-    let command = |agent| {
-        let path = format!("/v1/agents/{QUOTA}/counter/{}/command", key(agent));
-        request("POST", &path, JSON, br#"{"add":1}"#)
-    };
+    let command = |agent| add_one(agent, JSON);
     let commands = Commands { nodes, requests: (0..AGENTS).map(command).collect(), next: Arc::default() };
     let activations = futures_util::stream::iter(commands.requests.iter()).map(|request| commands.send(request));
     activations.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
     Ok(commands)
 }
 
+fn add_one(agent: u64, headers: &str) -> Vec<u8> {
+    request("POST", &format!("/v1/agents/{QUOTA}/counter/{}/command", key(agent)), headers, ADD_ONE.as_bytes())
+}
+
 impl Commands {
+    fn random_agent(&self) -> u64 {
+        scattered(self.next.fetch_add(1, Ordering::Relaxed)) % AGENTS
+    }
+
     async fn send(&self, command: &[u8]) -> Result<()> {
         let mut connection = self.nodes.take().await?;
         let (status, body) = connection.exchange(command).await?;
@@ -195,8 +223,7 @@ impl Commands {
 
 impl Client for Commands {
     async fn write(&self, _task: u64, _body: &[u8]) -> Result<()> {
-        let agent = scattered(self.next.fetch_add(1, Ordering::Relaxed)) % AGENTS;
-        self.send(&self.requests[agent as usize]).await
+        self.send(&self.requests[self.random_agent() as usize]).await
     }
 }
 
@@ -205,28 +232,61 @@ impl Client for Commands {
 pub struct OneNode {
     name: String,
     commands: Commands,
+    keys: NumberedKeys,
+    sends_keys: bool,
+    sends_batches: bool,
 }
 
 /// Creates the agents, and puts them into one shard that every node replicates. Returns a client for each node.
 pub async fn connect_to_each(options: &PeerOptions) -> Result<Vec<OneNode>> {
     let all = connect_to_agents(options).await?;
     all.nodes.use_one_shard().await?;
+    let keys = NumberedKeys::default();
     let clients = options.members.iter().map(|member| OneNode {
         name: member.name.clone(),
         commands: Commands { nodes: Nodes::new(vec![member.address]), ..all.clone() },
+        keys: keys.clone(),
+        sends_keys: false,
+        sends_batches: false,
     });
     Ok(clients.collect())
 }
 
 impl Client for OneNode {
     async fn write(&self, task: u64, body: &[u8]) -> Result<()> {
-        self.commands.write(task, body).await
+        let commands = &self.commands;
+        if self.sends_batches {
+            let (mut open, mut items) = (Vec::new(), Vec::new());
+            for _ in 0..BATCH_COMMANDS {
+                if self.sends_keys {
+                    open.push(self.keys.take());
+                }
+                items.push(batch_item("counter", &key(commands.random_agent()), ADD_ONE, open.last()));
+            }
+            commands.nodes.batch(&items).await
+        } else if self.sends_keys {
+            let open = self.keys.take();
+            let headers = format!("{JSON}{TIMEOUT}{}", open.headers());
+            commands.send(&add_one(commands.random_agent(), &headers)).await
+        } else {
+            commands.write(task, body).await
+        }
     }
 }
 
 impl NodeClient for OneNode {
     async fn leads(&self) -> Result<bool> {
-        Ok(self.commands.nodes.first_agent().await?["leader"] == self.name.as_str())
+        Ok(self.commands.nodes.reconnected().first_agent().await?["leader"] == self.name.as_str())
+    }
+
+    /// With the word `keys`, each command has an idempotency key. With `batches`, each write is a batch of commands.
+    fn for_round(&self, words: &[&str]) -> Self {
+        OneNode {
+            commands: Commands { nodes: self.commands.nodes.reconnected(), ..self.commands.clone() },
+            sends_keys: words.contains(&"keys"),
+            sends_batches: words.contains(&"batches"),
+            ..self.clone()
+        }
     }
 }
 
@@ -243,7 +303,19 @@ pub async fn connect_to_budgets(options: &PeerOptions) -> Result<HttpBudgets> {
     Ok(HttpBudgets { nodes })
 }
 
+/// Returns the command that creates a budget.
+fn set_budget() -> String {
+    json!({ "set": { "credits": { "units": UNITS } } }).to_string()
+}
+
 impl HttpBudgets {
+    /// Creates budgets in one request.
+    async fn create_all(&self, budgets: Range<u64>) -> Result<()> {
+        let set = set_budget();
+        let items = Vec::from_iter(budgets.map(|budget| batch_item("budget", &key(budget), &set, None)));
+        self.nodes.batch(&items).await
+    }
+
     /// Posts `body` to a budget's route `command` or `query`. Returns the answer, which must begin with `expected`.
     async fn post(&self, budget: u64, route: &str, body: &str, expected: &str) -> Result<String> {
         let path = format!("/v1/agents/{QUOTA}/budget/{}/{route}", key(budget));
@@ -259,8 +331,7 @@ impl HttpBudgets {
 
 impl Budgets for HttpBudgets {
     async fn create(&self, budget: u64) -> Result<()> {
-        let set = json!({ "set": { "credits": { "units": UNITS } } }).to_string();
-        self.post(budget, "command", &set, r#"{"reply":"#).await.map(drop)
+        self.post(budget, "command", &set_budget(), r#"{"reply":"#).await.map(drop)
     }
 
     async fn take_one(&self, _caller: u64, budget: u64) -> Result<()> {

@@ -24,8 +24,11 @@ use crate::protocols::{PeerOptions, input};
 
 /// The time between two writes, which gives 500 writes per second. A write does not wait for the previous one.
 const INTERVAL: Duration = Duration::from_millis(2);
-/// The number of requests in flight while budgets or keys are created.
+/// The number of requests in flight while keys are created.
 const CONCURRENCY: usize = 256;
+/// The number of budgets that one request creates, and the number of such requests in flight.
+const BATCH: u64 = 256;
+const CONCURRENT_BATCHES: usize = 4;
 const VALUE: [u8; 64] = [7; 64];
 /// The first watch has the prefix `key-100`, the next one `key-101`, and so on. Among a million keys, each such prefix
 /// matches 1,111.
@@ -75,14 +78,18 @@ impl Store {
     }
 
     async fn create(&self, count: u64) -> Result<()> {
-        if let Store::Keys(keys) = self {
-            keys.nodes.create_keyspace(r#"{"min_shards":1,"max_shards":1}"#).await?;
+        match self {
+            Store::Budgets(budgets) => {
+                let firsts = futures_util::stream::iter((0..count).step_by(BATCH as usize));
+                let created = firsts.map(|first| budgets.create_all(first..count.min(first + BATCH)));
+                created.buffer_unordered(CONCURRENT_BATCHES).try_collect().await
+            }
+            Store::Keys(keys) => {
+                keys.nodes.create_keyspace(r#"{"min_shards":1,"max_shards":1}"#).await?;
+                let created = futures_util::stream::iter(0..count).map(|number| keys.write(number, &VALUE));
+                created.buffer_unordered(CONCURRENCY).try_collect().await
+            }
         }
-        let created = futures_util::stream::iter(0..count).map(async |number| match self {
-            Store::Budgets(budgets) => budgets.create(number).await,
-            Store::Keys(keys) => keys.write(number, &VALUE).await,
-        });
-        created.buffer_unordered(CONCURRENCY).try_collect().await
     }
 
     /// Starts one write per [`INTERVAL`], until `end` completes. Returns how long each write took.
