@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -136,7 +136,7 @@ impl Scrubber {
             }
             delay.map_or(Ok(()), Err)?;
             let unused = self.unused_files().await?;
-            self.old_files.retain(|file| unused.contains(file));
+            self.old_files.retain(|file| is_among(file, &unused));
             let Some(file) = self.old_files.first() else { return Ok(()) };
             Err(ScrubDelay::wait(format!(
                 "a backup or a transfer still uses the old file {}; if none is running, restart the node",
@@ -317,6 +317,24 @@ impl UntypedReplica {
     }
 }
 
+/// Whether `unused` has this file, or a folder that contains it. Once a draft has replaced a tree, only the folder of
+/// that tree is listed.
+fn is_among(file: &Path, unused: &BTreeSet<PathBuf>) -> bool {
+    file.ancestors().any(|path| unused.contains(path))
+}
+
 fn stopped(error: impl Display) -> ScrubDelay {
     ScrubDelay::fault(format!("has stopped ({error}); see the node's log"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_file_still_counts_after_its_tree_was_replaced() {
+        let counts = |unused: &str| is_among(Path::new("tables/a/tables/5"), &BTreeSet::from([PathBuf::from(unused)]));
+        assert!(counts("tables/a/tables/5") && counts("tables/a"));
+        assert!(!counts("tables/a/tables/6") && !counts("tables/b"));
+    }
 }
