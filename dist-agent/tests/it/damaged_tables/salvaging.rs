@@ -79,6 +79,13 @@ fn damage(dir: &Path, marker: &[u8], mask: u8) -> Vec<(PathBuf, Vec<u8>, usize)>
     changed
 }
 
+/// Whether a replica has two trees. The name of a tree begins with the id of its replica.
+fn has_draft(dir: &Path) -> bool {
+    let mut replicas = BTreeSet::new();
+    let mut trees = fs::read_dir(dir.join("tables")).into_iter().flatten().flatten();
+    trees.any(|tree| !replicas.insert(tree.file_name().to_string_lossy().split('-').next().map(str::to_owned)))
+}
+
 fn text_of(register: usize) -> String {
     format!("the value of r{register}.")
 }
@@ -170,7 +177,9 @@ fn replicas_with_different_damage_and_ages_give_one_complete_backup() {
         // A snapshot has a second copy of the rows of the latest flush.
         until(START, "only the table has the row", || {
             command(client, "default/list/filler", &json!({"append": {"value": row(fillers.next().unwrap())}}));
-            has("tables") && !has("snapshots")
+            let is_flushed = has("tables");
+            until(START, "a snapshot names each tree", || !has_draft(&dir));
+            is_flushed && !has("snapshots")
         });
     }
     cluster.nodes[2].kill();
