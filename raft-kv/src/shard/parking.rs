@@ -120,14 +120,6 @@ impl<K: KeyedValue> Parker<'_, K> {
         true
     }
 
-    /// Stores a record as parked, with the version `schema` of its type. The key must not be parked yet, and the caller
-    /// must remove it from its cell, if it has one. Returns `false`, and changes nothing, if the record must stay in
-    /// memory or cannot be encoded.
-    pub(super) fn put_parked(&mut self, hash: KeyHash, key: &str, record: &Record<K>, schema: u32) -> bool {
-        let summary = (record.movable_bytes() > 0).then(|| layout::store(self.table, (hash, key), record, schema));
-        summary.flatten().inspect(|summary| self.count((hash, key), summary, 1)).is_some()
-    }
-
     /// Stores a record that another shard had parked. The key must be in no cell, and have no row.
     pub(super) fn adopt(&mut self, record: &ParkedRecord<'_>) {
         let (hash, key) = (KeyHash::of(record.key), record.key);
@@ -239,8 +231,9 @@ impl<K: KeyedValue> Parker<'_, K> {
 
     fn park_key(&mut self, shared: &Key, schema: u32) -> Option<()> {
         let (key, hash) = (shared.as_str(), KeyHash::of(shared.as_str()));
-        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes() > 0).cloned() {
-            self.put_parked(hash, key, &record, schema).then_some(())?;
+        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes() > 0) {
+            let summary = layout::store(self.table, (hash, key), record, schema)?;
+            self.count((hash, key), &summary, 1);
             self.cells.remove(key);
         }
         if let Some(clients) = self.cells.clients_of(key) {

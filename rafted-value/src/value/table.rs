@@ -198,7 +198,7 @@ impl Table {
     #[doc(hidden)]
     pub fn note_empty(&mut self, start: &[u8], end: &[u8]) {
         debug_assert!(self.range(start, end).next().is_none(), "the range has rows");
-        if self.base.as_ref().is_some_and(|base| !base.omits_damaged_rows()) {
+        if self.complete_base().is_some() {
             self.gaps.lock().all.add(start, end, self.max_gap_bytes() + QUEUE_GAP_BYTES);
         }
     }
