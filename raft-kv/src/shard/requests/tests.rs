@@ -42,6 +42,11 @@ impl KeyedValue for Echo {
 /// A key, a client and a serial.
 type Name = (String, String, u64);
 
+/// Omits the rows of parked keys. A move gives those even to a replica that never parks.
+fn request_rows(shard: &Shard<Echo>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    shard.table().range(&[], &[EXPIRIES + 1]).map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+}
+
 fn request((key, client, serial): Name, keep: u64, command: String) -> ShardCommand<String> {
     let once = Some(Once { client, serial, fingerprint: 1 }.kept_for(Duration::from_millis(keep)));
     ShardCommand::Run(Run { key, precondition: Precondition::None, once, command })
@@ -118,13 +123,10 @@ impl World {
             }
         }
         for [plain, parked] in &self.shards {
-            assert!(
-                plain.receipts == parked.receipts
-                    && plain.table().rows().eq(parked.table().range(&[], &[EXPIRIES + 1]))
-            );
+            assert!(plain.receipts == parked.receipts && request_rows(plain) == request_rows(parked));
             assert_eq!(
                 plain.receipts.bytes(),
-                plain.table().rows().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
+                request_rows(plain).iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
             );
         }
     }
@@ -217,7 +219,7 @@ fn each_request_is_remembered_exactly_as_long_as_it_asks() {
             |world: &World| world.shards[0][0].needs_cleaning(&world.context(), LogTime::from_millis(world.now));
         assert!(needs_cleaning(&world));
         world.send(0, ShardCommand::Tick { limit: 1 });
-        assert!(!needs_cleaning(&world) && world.shards.iter().all(|[shard, _]| shard.table().is_empty()));
+        assert!(!needs_cleaning(&world) && world.shards.iter().all(|[shard, _]| request_rows(shard).is_empty()));
     }
 }
 
