@@ -138,7 +138,7 @@ impl<K: KeyedValue> Parker<'_, K> {
             && self.cells.get(hash, key).is_none()
             && let Some((summary, record)) = layout::load_with_summary(self.table, hash, key)
         {
-            summary.write_deadline(self.table, key, None);
+            summary.remove_deadline(self.table, key);
             self.count((hash, key), &summary, -1);
             self.cells.put(Key::new(key), record);
         }

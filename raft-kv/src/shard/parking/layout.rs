@@ -118,8 +118,15 @@ impl Summary {
         Self::read(table, &table.get(&record_key(hash, key))?)
     }
 
-    /// Adds the key to the index of deadlines, or removes it if `row` is `None`.
-    pub(super) fn write_deadline(&self, table: &mut Table, key: &str, row: Option<&[u8]>) {
+    /// Removes a key that wakes from the index of deadlines. If it was parked since the last flush, no deletion stays.
+    pub(super) fn remove_deadline(&self, table: &mut Table, key: &str) {
+        if let Some(deadline) = self.deadline {
+            table.write_all(&mut std::iter::once((Arc::<[u8]>::from(Index::Deadlines.row(deadline, key)), None)));
+        }
+    }
+
+    /// Adds the key to the index of deadlines, or removes it if `row` is `None`. This never reads the disk.
+    fn write_deadline(&self, table: &mut Table, key: &str, row: Option<&[u8]>) {
         if let Some(deadline) = self.deadline {
             table.write(&Index::Deadlines.row(deadline, key), row);
         }
@@ -306,9 +313,10 @@ pub(super) fn load_clients(table: &Table, hash: KeyHash, key: &str) -> Option<Ke
 /// Deletes the clients of a key, and returns them.
 pub(super) fn take_clients(table: &mut Table, hash: KeyHash, key: &str) -> Option<KeyClients> {
     let clients = load_clients(table, hash, key)?;
-    table.write(&by_hash(CLIENTS, hash, key), None);
-    table.write(&Index::Expiries.row(clients.expired_at(), key), None);
-    table.note_freed(clients.size());
+    let rows = [by_hash(CLIENTS, hash, key), Index::Expiries.row(clients.expired_at(), key)];
+    if table.write_all(&mut rows.into_iter().map(|row| (Arc::<[u8]>::from(row), None))) {
+        table.note_freed(clients.size());
+    }
     Some(clients)
 }
 
