@@ -325,6 +325,38 @@ fn no_value_is_settled_while_a_command_for_all_keys_is_pending() {
 }
 
 #[test]
+fn an_import_delays_only_its_own_keys_and_is_cut_before_a_busy_one() {
+    let entries = [
+        ("rows", Entry::Rows { stamp: 1, rows: b"" }),
+        ("a", Entry::Value(b"")),
+        ("b", Entry::StagedValue { stamp: 1 }),
+        ("c", Entry::Command(b"")),
+        ("slow", Entry::Command(b"")),
+        ("d", Entry::Command(b"")),
+    ];
+    let page = |part: std::ops::Range<usize>| {
+        let mut page = Import { schema: 1, entries: RowBatch::default(), replaces: true };
+        entries[part].iter().for_each(|(key, entry)| entry.write(key, &mut page.entries));
+        Box::new(page)
+    };
+    let import = |id, part| HarnessCommand { id, rejected_in: None, command: ShardCommand::Import(page(part)) };
+    let (mut leader, slow) = (Leader::new(), || to(1, "slow", CountCommand::AddSlowly));
+    assert_eq!(leader.see(vec![slow()]), ["no decision"]);
+    let cut = leader.decide(vec![import(2, 0..6)]);
+    let [Some(Decision::Decided(ShardCommand::Import(first)))] = &cut[..] else { panic!("{cut:?}") };
+    assert_eq!(*first, page(0..4));
+    assert_eq!(leader.see(vec![import(3, 4..6)]), ["busy"]);
+    assert_eq!(leader.see(vec![add(4, "a"), add(5, "b"), add(6, "c")]), ["later"; 3]);
+    assert_eq!(leader.see(vec![add(7, "rows"), add(8, "d")]), ["nothing, settled"; 2]);
+    leader.decider.finish_slow();
+    leader.end(2);
+    assert_eq!(
+        leader.see(vec![slow(), import(3, 4..6), add(9, "d"), add(4, "a")]),
+        ["nothing, settled", "unchanged", "later", "nothing, settled"]
+    );
+}
+
+#[test]
 fn a_command_that_cannot_be_decided_leaves_the_others_alone() {
     let mut leader = Leader::new();
     let commands = vec![add(1, "a"), to(2, "a", CountCommand::Unknown), to(3, "c", CountCommand::Panic), add(4, "a")];
