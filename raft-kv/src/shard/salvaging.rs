@@ -8,6 +8,7 @@ use rafted_value::salvage::{ReplayObserver, take_incomplete_reads};
 use rafted_value::{Context, LogTime};
 
 use super::Shard;
+use super::backup_messages::{Entry, Import};
 use super::message::{Precondition, RequestCursor, ShardCommand};
 use super::moves::Tenure;
 use super::parking::{is_index, names};
@@ -59,6 +60,7 @@ impl<K: KeyedValue> ReplayObserver<Shard<K>> for Doubts {
                     vec![run.key]
                 }
                 ShardCommand::StageRows(page) => vec![page.key],
+                ShardCommand::Import(page) => imported_keys(&page),
                 ShardCommand::Timeouts { keys, .. } => keys.into_iter().map(|due| due.key).collect(),
                 // An expired key counts as absent, even if no tick has removed it.
                 ShardCommand::Tick { .. } if K::EXTENSION.expires_since.is_some() => continue,
@@ -167,5 +169,24 @@ impl<K: KeyedValue> Shard<K> {
     fn checked<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
         take_incomplete_reads(self.table());
         (read(), take_incomplete_reads(self.table()).is_empty())
+    }
+}
+
+fn imported_keys(page: &Import) -> Vec<String> {
+    let entries = page.entries.iter().filter_map(|(name, bytes)| Entry::read(name, bytes));
+    entries.filter(|(_, entry)| !matches!(entry, Entry::Request)).map(|(key, _)| key.to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_key_of_an_import_can_be_in_doubt() {
+        let mut page = Import { schema: 1, entries: RowBatch::default(), replaces: false };
+        Entry::Command(b"").write("a", &mut page.entries);
+        Entry::Rows { stamp: 1, rows: b"" }.write("b", &mut page.entries);
+        Entry::Value(b"").write("c", &mut page.entries);
+        assert_eq!(imported_keys(&page), ["a", "b", "c"]);
     }
 }
