@@ -230,10 +230,17 @@ impl RowStore {
         let hash = KeyHash::of(&page.key);
         let mut staged = self.staged(hash, page.stamp).unwrap_or(Staged { generation, count: 0, until: 0 });
         let prefix = rows_prefix(hash, staged.generation);
-        for (row, value) in page.rows.iter() {
-            let is_valid = row.len() <= size_of::<u64>() + MAX_ROW_KEY_BYTES;
-            let row = [&prefix, row].concat();
-            if is_valid && value.is_some_and(|value| value.len() <= MAX_ROW_BYTES) && self.table.get(&row).is_none() {
+        let valid = page.rows.iter().filter(|(row, value)| {
+            row.len() <= size_of::<u64>() + MAX_ROW_KEY_BYTES && value.is_some_and(|value| value.len() <= MAX_ROW_BYTES)
+        });
+        let rows = Vec::from_iter(valid.map(|(row, value)| ([&prefix[..], row].concat(), value)));
+        // Each row must count once. Unless the page is repeated, one seek shows that all its rows are new.
+        let are_new = rows.is_sorted_by(|one, next| one.0 < next.0)
+            && rows.first().zip(rows.last()).is_some_and(|((first, _), (last, _))| {
+                self.table.range(first, &[&last[..], &[0]].concat()).next().is_none()
+            });
+        for (row, value) in rows {
+            if are_new || self.table.get(&row).is_none() {
                 self.write(tracker, &row, value);
                 staged.count += 1;
             }
@@ -451,7 +458,9 @@ mod tests {
         let page = |from: &[u8]| saved.page(&context.with_table(&source, 0), "k", from, 1);
         shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 1, shard: 0 }, range: HashRange::ALL }));
         for (from, is_complete) in [(vec![], false), (vec![], false), (page(&[]).1.unwrap(), true)] {
-            let staged = StagedRows { key: "k".into(), stamp: saved.stamp(), rows: page(&from).0 };
+            // The last page has its row twice.
+            let rows = RowBatch(page(&from).0.0.repeat(1 + usize::from(is_complete)));
+            let staged = StagedRows { key: "k".into(), stamp: saved.stamp(), rows };
             shard.command(ShardCommand::StageRows(Box::new(staged)));
             assert_eq!(saved.clone().restored(&context.with_table(shard.table(), 2), "k").is_some(), is_complete);
         }
