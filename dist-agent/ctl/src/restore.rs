@@ -250,16 +250,22 @@ fn send_all(client: &Client, file: &Path, survey: &mut Survey, query: RestoreQue
     let mut totals = Totals { moment: survey.moment, ..Totals::default() };
     let (query, mut may_hold) = (RestoreQuery { hold: query.hold || survey.moment.is_some(), ..query }, false);
     let (mut rows, mut has_skipped_keys) = (RowCheck::default(), false);
-    let may_have_changed = AtomicBool::new(false);
+    let (may_have_changed, has_page_failed) = (AtomicBool::new(false), AtomicBool::new(false));
     let attempt = |block: &Block| {
         let call = routes::RESTORE.at(&[]).query(&query).bytes(block.to_bytes());
-        // A failed attempt may have replaced changed agents, which a retry then finds as saved. `Client::ask` would
-        // hide that failure by trying the next node.
-        if query.replace && matches!(block, Block::Agents { .. }) && !may_have_changed.load(Ordering::Relaxed) {
+        let has_failed = match block {
+            // A failed attempt may have replaced changed agents, which a retry then finds as saved. `Client::ask` would
+            // hide that failure by trying the next node.
+            Block::Agents { .. } if query.replace => Some(&may_have_changed),
+            // `Client::ask` probes the node first, which costs a round trip.
+            Block::Rows { .. } => Some(&has_page_failed),
+            _ => None,
+        };
+        if let Some(has_failed) = has_failed.filter(|has_failed| !has_failed.load(Ordering::Relaxed)) {
             let once = Request::of(&call).waits(Waits::Never).patience(client.node_timeout).within(client.node_timeout);
             match client.http.send(&once, || false) {
                 Ok(answer) => return Ok(call.answer(&answer.body)?),
-                Err(_) => may_have_changed.store(true, Ordering::Relaxed),
+                Err(_) => has_failed.store(true, Ordering::Relaxed),
             }
         }
         client.ask(&call).map(|answer| answer.body)

@@ -12,6 +12,9 @@ use crate::forms::ROWS_FORMS;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery};
 
+/// A restore stages an agent's rows if the agent was absent at most this long ago.
+const MAX_AGE_OF_ABSENCE: Duration = Duration::from_secs(5);
+
 /// Returns the stamp and the number of the rows that must precede this saved cell, if there are any.
 pub fn missing_rows(cell: &[u8]) -> Option<(u64, u64)> {
     let rows = AgentCell::has_saved_rows(cell).then(|| AgentCell::from_saved(cell).ok())??.rows;
@@ -48,14 +51,29 @@ impl Agents {
         let module = self.inner.registered(&id)?;
         self.inner.nodes.require_forms(ROWS_FORMS, "an agent with collections", timeout).await?;
         let current = self.inner.quotas.incarnation(id.quota(), timeout).await?;
-        if !replace {
-            match keyspace.query(key, AgentQuery::Cell).timeout(timeout).await {
-                Ok(AgentAnswer::Cell { incarnation, .. }) if incarnation == current => return Ok(()),
-                Ok(_) | Err(KvError::KeyNotFound { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+        // Only the leader may say that a page is not needed. But a needless page just expires, so any replica may say
+        // that the agent is absent.
+        if !replace
+            && self.has_cell((key, current), MAX_AGE_OF_ABSENCE, timeout).await?
+            && self.has_cell((key, current), Duration::ZERO, timeout).await?
+        {
+            return Ok(());
         }
         check_page(module, &rows).map_err(|reason| malformed(&id, reason))?;
         Ok(keyspace.stage_rows(key, stamp, rows, timeout).await?)
+    }
+
+    /// Whether the agent exists in the incarnation `current` of its quota.
+    async fn has_cell(
+        &self,
+        (key, current): (&str, u64),
+        max_age: Duration,
+        timeout: Duration,
+    ) -> Result<bool, AgentError> {
+        match self.inner.keyspace.query(key, AgentQuery::Cell).max_age(max_age).timeout(timeout).await {
+            Ok(AgentAnswer::Cell { incarnation, .. }) => Ok(incarnation == current),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 }
