@@ -189,7 +189,7 @@ async fn budgets_wait_until_the_upgrade_is_released() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
-async fn a_full_agent_names_the_true_wait_and_still_takes_keys_without_numbers() {
+async fn an_agent_remembers_more_than_10_000_clients() {
     let nodes = cluster::<Budget>(1, 1).await;
     let budget = nodes[0].agents.budget("default", "acme").unwrap();
     budget.set([("orders", Limit::total(1 << 40))]).await.unwrap();
@@ -201,13 +201,9 @@ async fn a_full_agent_names_the_true_wait_and_still_takes_keys_without_numbers()
         let taken = join_all((0..500).map(|number| take(format!("c{batch}-{number}:1")))).await;
         assert!(taken.iter().all(Result::is_ok));
     }
-    let Err(BudgetError::Agent(AgentError::Overloaded { retry_after, .. })) = take("new:1".into()).await else {
-        panic!("one client too many was accepted");
-    };
-    assert!(retry_after > 4 * MINUTE && retry_after <= 5 * MINUTE + Duration::from_millis(1), "{retry_after:?}");
-    assert_eq!(take("order-1".into()).await.unwrap(), take("order-1".into()).await.unwrap());
-    tokio::time::sleep(retry_after).await;
-    take("new:1".into()).await.unwrap();
+    for key in ["new:1", "order-1", "c0-0:1"] {
+        assert_eq!(take(key.into()).await.unwrap(), take(key.into()).await.unwrap());
+    }
     assert_eq!(budget.usage().await.unwrap()["orders"].used, 10_002);
     stop_all(nodes).await;
 }
