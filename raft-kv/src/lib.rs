@@ -86,7 +86,7 @@ pub use crate::{
     rows::{RowChanges, RowWrite, batch::RowBatch},
     shard::{
         Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
-        Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, keeps_counters,
+        Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, keeps_counters, saved_parents,
     },
     types::led_shard::LedShard,
 };

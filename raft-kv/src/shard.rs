@@ -115,7 +115,7 @@ pub use self::moves::{
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
 pub use self::requests::{
     KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
-    MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, SavedReply, TEXT, WINDOW,
+    MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, SavedReply, TEXT, WINDOW, saved_parents,
 };
 pub(crate) use self::salvaging::{Doubts, KeyRemains};
 pub(crate) use self::saved_types::check_saved_types;

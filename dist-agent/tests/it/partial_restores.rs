@@ -116,6 +116,15 @@ fn a_part_brings_its_missing_quota_and_only_its_own_idempotency_keys() {
         source.put_quota(quota, "1000");
     }
     add_twice(source);
+    let ended = ["default/counter/ended", "q/counter/ended"];
+    let add_once = |client: &Client, agent: &str| {
+        command(client, agent, &json!({"add": 1}), &[("Idempotency-Key", "client:1")]);
+        answer(client, agent, "\"get\"")
+    };
+    for agent in ended {
+        add_once(source, agent);
+        source.delete(&format!("/v1/agents/{agent}")).expect(204);
+    }
     expect_ctl(source, &format!("backup {file}"), "5 agents");
     expect_ctl(target, &format!("restore {file} --only q/counter/a --only default/counter"), "2 agents are restored");
     let limits = ["q", "default"].map(|quota| target.get(&format!("/v1/quotas/{quota}")).json()["limit"].take());
@@ -124,6 +133,7 @@ fn a_part_brings_its_missing_quota_and_only_its_own_idempotency_keys() {
     target.put_quota("q2", "null");
     // A missing key would raise a restored counter above 2. A stray key would keep another counter below 2.
     assert_eq!(add_twice(target), [2; 5]);
+    assert_eq!(ended.map(|agent| add_once(target, agent) == 1), [false, true]);
 }
 
 #[test]

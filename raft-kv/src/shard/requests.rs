@@ -36,8 +36,8 @@ pub use self::receipts::MAX_REQUEST_NAMES_PER_KEY;
 pub(super) use self::receipts::{NameHash, PageId, Receipt, take_pages};
 pub use self::retention::{KEPT_FOR, MAX_KEPT_FOR, MIN_KEPT_FOR};
 pub(super) use self::retention::{Retention, has_expired};
-pub use self::saved_requests::SavedReply;
 pub(super) use self::saved_requests::{SavedKeys, save_requests, window_of};
+pub use self::saved_requests::{SavedReply, saved_parents};
 pub(super) use self::sequences::Mark;
 pub(super) use self::writing::{RequestCells, RequestWriter};
 

@@ -10,7 +10,7 @@ use dist_agent_core::agents::{CELL_VERSIONS, cell_version};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
-use raft_kv::{KeyHash, RowBatch};
+use raft_kv::{KeyHash, RowBatch, saved_parents};
 
 use crate::backup::retry_for;
 use crate::{Client, CtlError};
@@ -36,6 +36,8 @@ pub(super) struct Part {
     missing_quotas: BTreeSet<String>,
     /// The hashes of the selected agents.
     hashes: BTreeSet<KeyHash>,
+    /// The hashes of the selected paths.
+    path_hashes: BTreeSet<KeyHash>,
     quotas: Names,
     keyspaces: Names,
     /// For each path above a selected one, the names directly below it.
@@ -80,7 +82,8 @@ impl Only {
 impl Part {
     pub(super) fn new(only: &Only) -> Self {
         let below = only.paths.iter().flat_map(|path| parents(path)).map(|path| (path.to_owned(), Names::default()));
-        Self { only: only.clone(), unmatched: only.clone(), below: below.collect(), ..Self::default() }
+        let path_hashes = only.paths.iter().map(|path| KeyHash::of(path)).collect();
+        Self { only: only.clone(), path_hashes, unmatched: only.clone(), below: below.collect(), ..Self::default() }
     }
 
     pub(super) fn is_whole(&self) -> bool {
@@ -200,7 +203,7 @@ impl Part {
         let (mut selected, mut start) = (Vec::new(), 0);
         for (key, value) in page.iter() {
             let end = start + ENTRY_HEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len);
-            if self.has_request(key) {
+            if self.has_request(key, value.unwrap_or_default()) {
                 selected.extend_from_slice(&page.0[start..end]);
             }
             start = end;
@@ -208,12 +211,14 @@ impl Part {
         RowBatch(selected)
     }
 
-    fn has_request(&self, entry: &[u8]) -> bool {
+    fn has_request(&self, entry: &[u8], value: &[u8]) -> bool {
         match entry {
             // The entry for a client's serials names its agent.
             [u8::MAX, _, _, _, _, names @ ..] => {
                 String::from_utf8_lossy(names).split_once('\0').is_some_and(|(_, agent)| self.has_agent(agent))
             }
+            // From forms 5 on, it has the hashes of the agent's quota and module instead.
+            _ if saved_parents(value).is_some_and(|all| all.iter().any(|hash| self.path_hashes.contains(hash))) => true,
             // A receipt has only its agent's hash. If an agent outside the part shares that hash, its receipts are
             // restored too. They only keep commands that have run from running again.
             [_, a, b, c, d, ..] => self.hashes.contains(&KeyHash(u32::from_be_bytes([*a, *b, *c, *d]))),

@@ -173,6 +173,12 @@ pub(crate) fn window_of(entry: &[u8]) -> Option<(&str, &str)> {
     names.split_once('\0').filter(|(_, key)| KeyHash::of(key) == hash_of(entry))
 }
 
+/// If this is the value of a saved window in rows, returns the hashes of its key's text before the first two slashes.
+pub fn saved_parents(value: &[u8]) -> Option<[KeyHash; 2]> {
+    let slot = Slot::new(Vec::new(), Some(value));
+    Some(Window::decode(Part::Saved, slot.live(LogTime::default())?)?.parents.map(KeyHash))
+}
+
 /// A remembered reply in a page of saved records. Most records have only hashes of their key.
 #[derive(Debug)]
 pub struct SavedReply<'a> {

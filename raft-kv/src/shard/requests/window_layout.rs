@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   part:         highest serial (8) | used (8) | time (6) | kind and length (2) | tag (1) | content | padding
-//!   head, saved:  has a floor (1) | floor (8) | number of blocks (1) | a summary of each block | receipts
+//!   head, saved:  has a floor (1) | floor (8) | number of blocks (1) | parents (8) | summaries | receipts
 //!   block:        receipts
 //!   summary:      id (1) | count (1) | lowest serial (8) | highest serial (8)
 //! ```
@@ -13,10 +13,11 @@
 use rafted_value::LogTime;
 
 use super::receipts::Receipt;
+use crate::hash::KeyHash;
 
 const SUMMARY_BYTES: usize = 18;
 /// The size of a head's tag and content, without the summaries and receipts.
-pub(super) const FIXED_HEAD_BYTES: usize = 11;
+pub(super) const FIXED_HEAD_BYTES: usize = 19;
 
 /// The tag of a part.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +39,8 @@ pub(super) struct Window {
     pub(super) used: LogTime,
     /// Serials up to this one may have run, even if they have no receipt.
     pub(super) floor: Option<u64>,
+    /// The result of [`parents_of`] for the key, by which a restore can select the windows of deleted keys.
+    pub(super) parents: [u32; 2],
     pub(super) blocks: Vec<Block>,
     /// The receipts that are in no block, in the order of their arrival.
     pub(super) newest: Vec<u8>,
@@ -69,6 +72,12 @@ pub(super) fn timestamp(row: Receipt<'_>) -> LogTime {
     if Part::Head.matches(row) { LogTime::from_millis(row.mark().0[1]) } else { row.time() }
 }
 
+/// Returns the hashes of a key's text before its first and its second slash. A missing slash gives 0.
+pub(super) fn parents_of(key: &str) -> [u32; 2] {
+    let mut hashes = key.match_indices('/').map(|(at, _)| KeyHash::of(&key[..at]).0);
+    std::array::from_fn(|_| hashes.next().unwrap_or(0))
+}
+
 /// Whether a row is a head that refers to blocks.
 pub(super) fn has_blocks(row: Receipt<'_>) -> bool {
     Part::Head.content(row).and_then(|content| content.get(1 + size_of::<u64>())).is_some_and(|count| *count > 0)
@@ -79,12 +88,14 @@ impl Window {
         let (has_floor, rest) = part.content(row)?.split_first()?;
         let (floor, rest) = rest.split_first_chunk::<8>()?;
         let (count, rest) = rest.split_first()?;
+        let (parents, rest) = rest.split_first_chunk::<8>()?;
         let (summaries, newest) = rest.split_at_checked(usize::from(*count) * SUMMARY_BYTES)?;
         let [highest, used] = row.mark().0;
         Some(Self {
             highest,
             used: LogTime::from_millis(used),
             floor: (*has_floor != 0).then_some(u64::from_le_bytes(*floor)),
+            parents: std::array::from_fn(|index| u32::from_le_bytes(parents.as_chunks::<4>().0[index])),
             blocks: summaries.as_chunks::<SUMMARY_BYTES>().0.iter().map(Block::decode).collect(),
             newest: newest.to_vec(),
         })
@@ -96,6 +107,7 @@ impl Window {
         content.extend([part as u8, u8::from(self.floor.is_some())]);
         content.extend(self.floor.unwrap_or(0).to_le_bytes());
         content.push(self.blocks.len() as u8);
+        content.extend_from_slice(self.parents.map(u32::to_le_bytes).as_flattened());
         for block in &self.blocks {
             content.extend([block.id, block.count]);
             content.extend(block.lowest.to_le_bytes());
@@ -138,10 +150,11 @@ mod tests {
         let hex = |part: Vec<u8>| String::from_iter(part[16..].iter().map(|byte| format!("{byte:02x}")));
         let (block, time) = (Block { id: 1, count: 2, lowest: 4, highest: 5 }, LogTime::from_millis(8));
         let used = LogTime::from_millis(7);
-        let window = Window { highest: 6, used, floor: Some(3), blocks: vec![block], newest: vec![9] };
+        let window =
+            Window { highest: 6, used, floor: Some(3), parents: [10, 11], blocks: vec![block], newest: vec![9] };
         let (mark, content) = (
-            "060000000000000007000000000000000800000000001ee0",
-            "0103000000000000000101020400000000000000050000000000000009",
+            "0600000000000000070000000000000008000000000026e0",
+            "010300000000000000010a0000000b00000001020400000000000000050000000000000009",
         );
         assert_eq!(hex(window.encode(Part::Head, time)), format!("{mark}00{content}"));
         assert_eq!(hex(window.encode(Part::Saved, time)), format!("{mark}02{content}"));

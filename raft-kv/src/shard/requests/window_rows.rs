@@ -61,7 +61,7 @@ impl Window {
         Self::decode(part, row).unwrap_or_else(|| {
             let floor = row.is_mark().then(|| row.mark().0[0]);
             let newest = if row.is_mark() { Vec::new() } else { renewed(row, now) };
-            Self { highest: floor.unwrap_or(0), used: row.time(), floor, blocks: Vec::new(), newest }
+            Self { highest: floor.unwrap_or(0), used: row.time(), floor, newest, ..Self::default() }
         })
     }
 

@@ -10,7 +10,7 @@ use super::receipts::{NameHash, PageId, Receipt, hash_name};
 use super::retention::has_expired;
 use super::saved_requests::window_of;
 use super::sequences::Mark;
-use super::window_layout::{Part, Window, timestamp};
+use super::window_layout::{Part, Window, parents_of, timestamp};
 use super::window_rows::{renewed, serial_of};
 use crate::hash::KeyHash;
 use crate::rows::layout::{Space, hash_of};
@@ -49,7 +49,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
                 if is_in_cell && let Some(earlier) = self.take_window(hash, key, &named.client) {
                     self.join(&slot, &mut window, &earlier);
                 }
-                window.used = window.used.max(time);
+                (window.used, window.parents) = (window.used.max(time), parents_of(key));
                 let receipt = Receipt::encode(named.serial.into(), named.fingerprint, time.max(now), &reply);
                 self.add_receipt(&slot, &mut window, named.serial, &receipt);
                 return self.write_head(slot, &window);
@@ -102,7 +102,8 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
             let used = Receipt::all(value).map(Receipt::time).max();
             let Some(used) = used.filter(|used| !has_expired(*used, now)) else { return };
             let newest = Receipt::all(value).flat_map(|receipt| renewed(receipt, now)).collect();
-            self.write_joined(self.receipt_slot(key, hash_name(client)), &Window { used, newest, ..Window::default() });
+            let saved = Window { used, parents: parents_of(key), newest, ..Window::default() };
+            self.write_joined(self.receipt_slot(key, hash_name(client)), &saved);
             self.tracker.mark_key(hash, key);
         } else if let Some((client, key)) = window_of(entry) {
             for receipt in Receipt::all(value).filter(|receipt| !has_expired(receipt.time(), now)) {
@@ -162,7 +163,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     pub(crate) fn move_windows_to_rows(&mut self, hash: KeyHash, key: &str) {
         let (clients, now) = (self.take_clients(hash, key), self.tracker.now);
         for window in clients.windows_from("").iter().filter(|window| !has_expired(window.used, now)) {
-            self.write_joined(self.receipt_slot(key, hash_name(&window.name)), &from_cell(window));
+            self.write_joined(self.receipt_slot(key, hash_name(&window.name)), &from_cell(key, window));
         }
     }
 
@@ -175,7 +176,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
 
     /// Removes the window of a client that the key's cell knows.
     fn take_window(&mut self, hash: KeyHash, key: &str, client: &str) -> Option<Window> {
-        let window = from_cell(self.cells.requests(hash)?.clients.get(key)?.windows_from(client).first()?);
+        let window = from_cell(key, self.cells.requests(hash)?.clients.get(key)?.windows_from(client).first()?);
         self.cells.change_requests(hash, |in_cell| in_cell.clients.forget(key, client));
         self.tracker.mark_key(hash, key);
         Some(window)
@@ -193,7 +194,7 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     /// Makes `window` also recognize the requests of `other`, which has no blocks.
     fn join(&mut self, head: &Slot, window: &mut Window, other: &Window) {
         (window.used, window.floor) = (window.used.max(other.used), window.floor.max(other.floor));
-        window.highest = window.highest.max(other.highest);
+        (window.highest, window.parents) = (window.highest.max(other.highest), window.parents.max(other.parents));
         for receipt in Receipt::all(&other.newest) {
             let serial = serial_of(receipt);
             if window.check(self.table, &head.row, (serial, receipt.fingerprint()), self.tracker.now) == Verdict::Run {
@@ -280,9 +281,9 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
 }
 
 /// Returns the receipts of a window in a cell, for [`RequestWriter::join`].
-fn from_cell(window: &ClientWindow) -> Window {
+fn from_cell(key: &str, window: &ClientWindow) -> Window {
     let records = window.requests().zip(window.times());
     let newest = records
         .flat_map(|((serial, fingerprint, reply), time)| Receipt::encode(serial.into(), fingerprint, time, reply));
-    Window { used: window.used, newest: newest.collect(), ..Window::default() }
+    Window { used: window.used, parents: parents_of(key), newest: newest.collect(), ..Window::default() }
 }
