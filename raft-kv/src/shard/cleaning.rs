@@ -35,7 +35,12 @@ impl<K: KeyedValue> Shard<K> {
         self.histories.trim(&mut self.rows, &mut tracker, SWEPT_PER_TICK / 2);
         self.continue_erasures(now, SWEPT_PER_TICK / 2);
         self.rows.clean(self.moves.ownership(), now);
-        self.receipts.delete_expired(self.rows.table_mut(), now, SWEPT_PER_TICK / 2);
+        self.receipts.delete_expired(
+            self.rows.table_mut(),
+            self.moves.ownership().own_range(),
+            now,
+            SWEPT_PER_TICK / 2,
+        );
         if has_format(context, RECEIPTS_SINCE) {
             self.cells.forget_idle(now, FORGOTTEN_PER_TICK);
         }

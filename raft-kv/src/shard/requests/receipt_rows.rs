@@ -15,7 +15,7 @@ use super::receipts::{NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
 use super::window_layout::{Part, Window, has_blocks, timestamp};
 use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
-use crate::hash::KeyHash;
+use crate::hash::{HashRange, KeyHash};
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 use crate::shard::version::{format_of, has_format};
 
@@ -188,8 +188,9 @@ impl ReceiptRows {
         }
     }
 
-    /// Deletes about `limit` rows that are due, with their blocks.
-    pub(crate) fn delete_expired(&mut self, table: &mut Table, now: LogTime, limit: usize) {
+    /// Deletes about `limit` rows that are due, with their blocks. Outside the shard's `own` range, blocks stay until
+    /// they are due themselves, because the source of a move may have renewed their head.
+    pub(crate) fn delete_expired(&mut self, table: &mut Table, own: Option<HashRange>, now: LogTime, limit: usize) {
         let Some(first) = self.first.take_if(|first| expiry_of(first) < now) else { return };
         let (mut due, mut cost, mut heads) = (Vec::new(), 0, Vec::new());
         for (entry, length) in table.range(&first, &[EXPIRIES + 1]) {
@@ -202,7 +203,7 @@ impl ReceiptRows {
             due.push((entry, length));
         }
         for (entry, length) in due {
-            if length & HAS_BLOCKS != 0 {
+            if length & HAS_BLOCKS != 0 && own.is_some_and(|own| own.contains(hash_of(&entry[TIME_END..]))) {
                 heads.push(self.find(table, entry[TIME_END..].to_vec()));
             }
             table.write(&entry[TIME_END..], None);

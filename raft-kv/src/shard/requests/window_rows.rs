@@ -4,8 +4,8 @@
 //! they move to a row of their own, a *block*. That block replaces those that have left the window. So a new highest
 //! serial usually reads and writes only the head. Any other serial also reads the blocks that could contain it.
 //!
-//! Blocks are deleted with their head, or when all their receipts have expired. The head keeps a summary of each block,
-//! so the requests of a missing block are refused as too old.
+//! Blocks are deleted with their head. Their own expiry is never earlier, because an active client renews them once a
+//! day. The head keeps a summary of each block, so the requests of a missing block are refused as too old.
 //!
 //! Only a command of forms 5 creates a head. From then on, all replicas can read it, so commands in any format use it.
 
@@ -20,12 +20,13 @@ use super::receipt_rows::Slot;
 use super::receipts::{MAX_MARK_BYTES, Receipt};
 use super::retention::{KEPT_FOR, has_expired};
 use super::window_layout::{Block, FIXED_HEAD_BYTES, Part, Window};
+use crate::rows::layout::hash_of;
 use crate::shard::message::Refused;
 
 /// The maximum size of the receipts in a head or block, unless it has only one.
 const BLOCK_BYTES: usize = 512;
 
-/// A row is deleted at most this long after it has expired, so that most writes leave the index of expiries alone.
+/// A head is deleted at most this long after it has expired, so that most writes leave the index of expiries alone.
 const MAX_DELAY: Duration = Duration::from_secs(600);
 
 /// The delay of a head is also at most `1 / DELAY_SHARE` of its retention time.
@@ -44,6 +45,16 @@ pub(super) fn verdict(table: &Table, row: &[u8], head: Receipt<'_>, named: &Name
         Verdict::Run if Some(named.serial) <= window.floor => Verdict::Refused(Refused::SerialTooOld),
         verdict => verdict,
     }
+}
+
+/// Returns the timestamp of a head's blocks. It changes once a day, at a time that differs between keys.
+pub(super) fn block_time(head: &[u8], used: LogTime) -> LogTime {
+    let offset = u64::from(hash_of(head).0);
+    LogTime::from_millis((used.as_millis() + offset).next_multiple_of(KEPT_FOR.as_millis() as u64) - offset)
+}
+
+pub(super) fn without_expired_replies(receipts: &[u8], now: LogTime) -> Vec<u8> {
+    Receipt::all(receipts).flat_map(|receipt| without_expired_reply(receipt, now)).collect()
 }
 
 pub(super) fn serial_of(receipt: Receipt<'_>) -> u64 {
@@ -88,12 +99,12 @@ impl Window {
     }
 
     /// Adds the encoded receipt of a serial that [`Window::check`] has allowed.
-    pub(super) fn add(&mut self, serial: u64, receipt: &[u8], now: LogTime) -> BlockChanges {
+    pub(super) fn add(&mut self, row: &[u8], serial: u64, receipt: &[u8], now: LogTime) -> BlockChanges {
         if Receipt::all(&self.newest).any(|receipt| has_expired(receipt.time(), now)) {
-            self.newest = Receipt::all(&self.newest).flat_map(|receipt| without_expired_reply(receipt, now)).collect();
+            self.newest = without_expired_replies(&self.newest, now);
         }
         let is_full = !self.newest.is_empty() && self.newest.len() + receipt.len() > BLOCK_BYTES;
-        let changes = if is_full { self.make_block() } else { Vec::new() };
+        let changes = if is_full { self.make_block(block_time(row, self.used)) } else { Vec::new() };
         self.newest.extend_from_slice(receipt);
         self.highest = self.highest.max(serial);
         changes
@@ -138,12 +149,11 @@ impl Window {
 
     /// Moves the newest receipts to a block, and drops each block that is below [`WINDOW`] other serials. Each higher
     /// block has at least one of those, so at most `WINDOW` earlier blocks remain.
-    fn make_block(&mut self) -> BlockChanges {
-        let (mut new, mut time) = (Block { id: 0, count: 0, lowest: u64::MAX, highest: 0 }, self.used);
+    fn make_block(&mut self, time: LogTime) -> BlockChanges {
+        let mut new = Block { id: 0, count: 0, lowest: u64::MAX, highest: 0 };
         for receipt in Receipt::all(&self.newest) {
             new.count += 1;
             (new.lowest, new.highest) = (new.lowest.min(serial_of(receipt)), new.highest.max(serial_of(receipt)));
-            time = time.max(receipt.time());
         }
         let all = [&self.blocks[..], &[new][..]].concat();
         let above = |serial: u64| all.iter().map(|block| block.certainly_above(serial)).sum::<usize>();
@@ -153,7 +163,6 @@ impl Window {
             Some((replaced, _)) => replaced.id,
             None => (1..u8::MAX).find(|id| self.blocks.iter().all(|block| block.id != *id)).unwrap_or(u8::MAX),
         };
-        let time = LogTime::from_millis(time.as_millis().next_multiple_of(MAX_DELAY.as_millis() as u64));
         changes.push((new, Some(new.encode(&self.newest, time))));
         self.blocks.push(new);
         self.newest.clear();

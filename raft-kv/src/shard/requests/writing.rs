@@ -11,7 +11,7 @@ use super::retention::has_expired;
 use super::saved_requests::window_of;
 use super::sequences::Mark;
 use super::window_layout::{Part, Window, parents_of, timestamp};
-use super::window_rows::{renewed, serial_of};
+use super::window_rows::{block_time, renewed, serial_of, without_expired_replies};
 use crate::hash::KeyHash;
 use crate::rows::layout::{Space, hash_of};
 use crate::shard::archive::Key;
@@ -212,16 +212,32 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     }
 
     fn add_receipt(&mut self, head: &Slot, window: &mut Window, serial: u64, receipt: &[u8]) {
-        for (block, next) in window.add(serial, receipt, self.tracker.now) {
+        for (block, next) in window.add(&head.row, serial, receipt, self.tracker.now) {
             let slot = self.rows.find(self.table, block.row(&head.row));
             self.put(slot, next.as_deref().map(value_of));
         }
     }
 
     fn write_head(&mut self, slot: Slot, window: &Window) {
+        self.renew_blocks(&slot, window);
         let head = window.encode_head(&slot, self.tracker.now);
         self.put(slot, Some(value_of(&head)));
         self.delete_overdue();
+    }
+
+    /// Makes the blocks last at least as long as the window, and drops their expired replies.
+    fn renew_blocks(&mut self, head: &Slot, window: &Window) {
+        let (time, now) = (block_time(&head.row, window.used), self.tracker.now);
+        if head.head(now).is_some_and(|before| block_time(&head.row, timestamp(before)) == time) {
+            return;
+        }
+        for block in &window.blocks {
+            let slot = self.rows.find(self.table, block.row(&head.row));
+            if let Some(receipts) = slot.live(now).filter(|row| row.time() < time).and_then(|row| block.receipts(row)) {
+                let next = block.encode(&without_expired_replies(receipts, now), time);
+                self.put(slot, Some(value_of(&next)));
+            }
+        }
     }
 
     fn delete_blocks(&mut self, head: &Slot) {
@@ -275,7 +291,8 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
 
     fn delete_overdue(&mut self) {
         if self.rows.is_overdue(DELETED_AFTER, self.tracker.now) {
-            self.rows.delete_expired(self.table, self.tracker.now, DELETED_PER_RECEIPT);
+            let own = self.tracker.ownership().own_range();
+            self.rows.delete_expired(self.table, own, self.tracker.now, DELETED_PER_RECEIPT);
         }
     }
 }

@@ -102,3 +102,25 @@ fn blocks_move_with_their_key_and_are_forgotten_with_their_client() {
     world.send(1, ShardCommand::ForgetClient { key: "k7".into(), client: "web".into(), after: 0 });
     assert!(before - world.shards[1][0].receipts.bytes() > 40 * WINDOW as u64);
 }
+
+#[test]
+fn an_unused_serial_runs_even_if_its_neighbors_are_days_old() {
+    for forms in [4, 5] {
+        let mut world = World::new(0, forms);
+        for serial in (1..30).filter(|serial| *serial != 5) {
+            world.now += 500 * MINUTE;
+            assert_eq!(world.numbered(serial, 8), Ok((8, false)));
+        }
+        assert_eq!((world.numbered(4, 0), world.numbered(5, 0)), (Err(Refused::SerialTooOld), Ok((0, false))));
+    }
+}
+
+#[test]
+fn the_outdated_head_of_a_moving_window_expires_without_its_blocks() {
+    let mut world = World::new(0, 5);
+    (1..30).for_each(|serial| assert_eq!(world.numbered(serial, 8), Ok((8, false))));
+    let (before, shard) = (world.rows().len(), &mut world.shards[0][0]);
+    let now = rafted_value::LogTime::from_millis(world.now + 600 * MINUTE + 1);
+    shard.receipts.delete_expired(shard.rows.table_mut(), None, now, 100);
+    assert!(before > 2 && world.rows().len() == before - 2, "only the head and its entry in the index are deleted");
+}
