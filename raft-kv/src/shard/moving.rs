@@ -1,13 +1,13 @@
 //! Carries out a move in all parts of a shard. `moves.rs` decides whether a step or chunk is allowed, and what a step
 //! means for the keys.
 
-use rafted_value::{Context, LogTime};
+use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::cells::Cells;
 use super::message::{Chunk, StepTaken};
 use super::moves::{Cursor, KeyAction, Step, StepRefused};
-use super::requests::is_receipt;
+use super::requests::{Slot, is_receipt};
 use super::row_store::{Doomed, SWEPT_PER_TICK};
 use super::version::reads_schema;
 use crate::hash::HashRange;
@@ -15,7 +15,14 @@ use crate::history::layout::is_history;
 use crate::history::time_of_version;
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::{HISTORY_RULES, Space};
+use crate::rows::layout::{HISTORY_RULES, Space, after_prefix};
+
+/// Whether the receipts of a chunk lie in an empty part of the table, so that none needs a lookup.
+fn has_only_new_receipts(rows: &RowBatch, table: &Table) -> bool {
+    let receipts: Vec<&[u8]> = rows.iter().map(|(row, _)| row).filter(|row| is_receipt(row)).collect();
+    let [first, .., last] = receipts[..] else { return false };
+    receipts.is_sorted_by(|a, b| a < b) && table.range(first, &after_prefix(last)).next().is_none()
+}
 
 impl<K: KeyedValue> Shard<K> {
     pub(super) fn take(&mut self, context: &Context<'_>, step: Step) -> Result<StepTaken, StepRefused> {
@@ -84,8 +91,11 @@ impl<K: KeyedValue> Shard<K> {
         self.moves.install(chunk.workflow, (chunk.round, chunk.chunk), (&chunk.from, &chunk.to), || {
             match chunk.from {
                 Cursor::Rows(_) => {
+                    let are_new = has_only_new_receipts(&rows, self.rows.table());
                     for (row, value) in rows.iter() {
-                        if is_receipt(row) {
+                        if are_new && is_receipt(row) {
+                            self.receipts.write(self.rows.table_mut(), Slot::new(row.to_vec(), None), value);
+                        } else if is_receipt(row) {
                             let slot = self.receipts.find(self.rows.table(), row.to_vec());
                             self.receipts.write(self.rows.table_mut(), slot, value);
                         } else if is_history(row) {
