@@ -24,8 +24,8 @@ pub(crate) enum Integers {
 /// Checks that nothing was lost when the JSON `text` was parsed into `read`. The error is a message for the sender.
 pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> Result<(), String> {
     let mut rounded = Vec::new();
-    // The member names of all open objects, each with the depth of its object. Inner objects come last.
-    let mut names: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
+    // The member names of all open objects, each with its object's depth and its spelling. Inner objects come last.
+    let mut names: Vec<(usize, Cow<'_, [u8]>, &[u8])> = Vec::new();
     let mut depth = 0_usize;
     let mut tokens = tokens(text).peekable();
     while let Some(token) = tokens.next() {
@@ -34,14 +34,16 @@ pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> R
             [b'}', ..] => {
                 let first = names.partition_point(|name| name.0 < depth);
                 names[first..].sort_unstable();
-                if let Some(pair) = names[first..].windows(2).find(|pair| pair[0] == pair[1]) {
-                    let name = String::from_utf8_lossy(&pair[0].1);
+                if let Some(pair) = names[first..].windows(2).find(|pair| pair[0].1 == pair[1].1) {
+                    let name = String::from_utf8_lossy(pair[1].2);
                     return Err(format!("an object has two members named {name}: send only one of them"));
                 }
                 names.truncate(first);
                 depth = depth.saturating_sub(1);
             }
-            [b'"', ..] if tokens.peek().is_some_and(|next| *next == b":") => names.push((depth, unescaped(token))),
+            [b'"', ..] if tokens.peek().is_some_and(|next| *next == b":") => {
+                names.push((depth, unescaped(token), token))
+            }
             [b'-' | b'0'..=b'9', ..] => {
                 let number = str::from_utf8(token).unwrap_or_default();
                 rounded.extend(rounds_to(number, integers).map(|double| (number, double)));
@@ -267,6 +269,7 @@ mod tests {
             let error = read(&format!("{{\"any\":{twice}}}")).unwrap_err();
             assert!(error.contains("two members"), "{twice}: {error}");
         }
+        assert!(read(r#"{"any":{"\n":1,"\n":2}}"#).unwrap_err().contains(r#"named "\n""#));
         for once in [r#"[{"a":1},{"a":1}]"#, r#"{"a":{"a":"a"},"b":["a","a"],"A":":"}"#, r#"{"\\":1,"\"":"\\"}"#] {
             assert_eq!(read(&format!("{{\"any\":{once}}}")), Ok(()), "{once}");
         }
