@@ -14,6 +14,9 @@ mod json_list {
     const MAX_PAGE_ITEMS: usize = 1_000;
     /// A page ends once its values have this stored size.
     const PAGE_BYTES: usize = 512 << 10;
+    /// Only a page with a single value may exceed this size. Other pages must fit into a query of all agents.
+    const MAX_PAGE_BYTES: usize = raft_kv::MAX_SCANNED_ANSWER_BYTES - MAX_PAGE_ITEMS * MAX_ITEM_OVERHEAD_BYTES;
+    const MAX_ITEM_OVERHEAD_BYTES: usize = 32;
 
     #[derive(Default)]
     pub struct JsonList {
@@ -75,7 +78,8 @@ mod json_list {
         let limit = limit.unwrap_or(DEFAULT_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS);
         let (mut items, mut bytes) = (Vec::<Item>::with_capacity(limit), 0);
         for (number, value) in rows {
-            if items.len() >= limit || bytes >= PAGE_BYTES {
+            let overflows = !items.is_empty() && bytes + value.stored_bytes() > MAX_PAGE_BYTES;
+            if items.len() >= limit || bytes >= PAGE_BYTES || overflows {
                 return Page { next: items.last().map(|last| last.number), items };
             }
             bytes += value.stored_bytes();

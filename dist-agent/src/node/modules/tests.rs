@@ -310,6 +310,20 @@ fn descriptions_name_every_request() {
 }
 
 #[test]
+fn a_page_of_a_list_fits_into_a_query_of_all_agents() {
+    let agents = crate::testing::TestAgents::new().with::<JsonList>();
+    let list = agents.get::<JsonList>("q", "l");
+    for length in [500_000, 600_000] {
+        let value: FlatJson = serde_json::from_value(json!("x".repeat(length))).unwrap();
+        list.append(value, None).unwrap();
+    }
+    for (after, expected) in [(None, json!([0, 0])), (Some(0_u64), json!([1, null]))] {
+        let page = json!(list.oldest(after, None).unwrap());
+        assert_eq!(json!([page["items"][0]["number"], page["next"]]), expected);
+    }
+}
+
+#[test]
 fn a_schedule_with_many_timers_lists_the_earliest() {
     let agents = crate::testing::TestAgents::new().with::<super::Schedule>();
     let schedule = agents.get::<super::Schedule>("q", "s");
