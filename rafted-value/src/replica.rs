@@ -39,6 +39,7 @@ pub(crate) mod hook_runner;
 pub(crate) mod bounded_staleness;
 pub(crate) mod peers;
 pub(crate) mod read_index;
+mod query_queue;
 pub(crate) mod hibernation;
 pub(crate) mod snapshot_receiver;
 pub(crate) mod log_compatibility;

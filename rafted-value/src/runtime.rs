@@ -13,7 +13,8 @@
 //! the heartbeats. That would be more complex, because the queue would have to parse and answer openraft's messages.
 
 pub(crate) mod threads;
-mod job_queue;
+pub(crate) mod job_queue;
+pub(crate) mod slow_work;
 pub(crate) mod round_window;
 mod watch_channel;
 

@@ -206,8 +206,8 @@ pub trait Value: Wire + Clone + Default {
         Tidied::default()
     }
 
-    /// Like [`Value::long_query`], for a query that is quick unless it waits for the disk. The function runs immediately
-    /// after the value is unlocked. Returns all other queries unchanged.
+    /// Like [`Value::long_query`], for a query that is quick unless it waits, for instance for the disk. The function
+    /// gets a thread of its own only while such functions are slow. Returns all other queries unchanged.
     #[doc(hidden)]
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
         let _ = context;

@@ -8,7 +8,6 @@
 //! *hibernating*, that is, from stopping its heartbeats. A watched query pauses between its reruns, so one rerun covers
 //! all writes during the pause. The pause grows with the number of watched queries.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use crate::raft::state_machine::{Answer, Shared};
 use crate::replica::bounded_staleness::{self, Freshness};
 use crate::replica::hibernation::Sleeper;
 use crate::replica::peers::Peers;
+use crate::replica::query_queue::{Kind, QueryQueue, Queued};
 use crate::replica::read_index::{self, Read, ReadError};
 use crate::runtime;
 use crate::runtime::threads::Threads;
@@ -42,12 +42,14 @@ pub const MAX_LONG_QUERIES: usize = 4;
 /// are refused.
 pub(crate) const MAX_WAITING_LONG_QUERIES: usize = 256;
 
+/// The maximum number of a replica's [table queries](crate::Value::table_query) that have threads of their own.
+pub(crate) const MAX_SLOW_QUERIES: usize = 32;
+/// The maximum number of table queries that wait for such a thread. Further ones are refused.
+const MAX_WAITING_SLOW_QUERIES: usize = MAX_QUEUED;
+
 /// The maximum number of watches at one replica. Further watches are refused.
 const MAX_WATCHES: usize = 4_096;
 
-/// The maximum number of threads for a replica's watches and stale reads. While a slow command locks the value, each of
-/// these queries blocks a thread. Without a limit, they would take the threads of all other groups.
-const MAX_QUERY_THREADS: usize = 8;
 /// How often a watch checks whether its replica still leads. The watch must poll, because there is no notification when
 /// a leader loses contact with the majority.
 const LEADERSHIP_CHECK: Duration = Duration::from_secs(1);
@@ -62,13 +64,30 @@ pub(super) struct Queries {
     bytes: Arc<Semaphore>,
     /// Limits the number of watches. Each watch holds one permit.
     watches: Arc<Semaphore>,
-    /// Limits the number of long queries. Each running query holds one permit.
-    long: Arc<Semaphore>,
-    /// Limits the number of long queries that wait for a permit of `long`.
-    waiting: Semaphore,
-    /// Enforces [`MAX_QUERY_THREADS`].
-    threads: Arc<Semaphore>,
+    long: Slots,
+    slow: Slots,
+    ready: Arc<QueryQueue>,
     pub(super) freshness: Arc<Freshness>,
+}
+
+/// Limits the queries of one kind that have unlocked the value, and need a thread of their own.
+struct Slots {
+    running: Arc<Semaphore>,
+    waiting: Semaphore,
+    max_waiting: usize,
+}
+
+impl Slots {
+    fn new(max_running: usize, max_waiting: usize) -> Self {
+        Self { running: Arc::new(Semaphore::new(max_running)), waiting: Semaphore::new(max_waiting), max_waiting }
+    }
+
+    async fn take(&self, group: &str) -> Result<OwnedSemaphorePermit, NotHappened> {
+        let overloaded = |_| NotHappened::Overloaded { group: group.to_owned(), queued: self.max_waiting };
+        let _waiting = self.waiting.try_acquire().map_err(overloaded)?;
+        // The semaphore is never closed, so this does not fail.
+        self.running.clone().acquire_owned().await.map_err(|error| NotHappened::stopped(group, error))
+    }
 }
 
 impl Queries {
@@ -84,11 +103,12 @@ impl Queries {
         let (raft, freshness) = (peers.raft.clone(), Arc::new(Freshness::default()));
         let proving = bounded_staleness::run(peers, reads.clone(), shared.clone(), freshness.clone());
         runtime::spawn_on(tasks, proving);
-        runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, threads, queue));
+        let ready = QueryQueue::start(tasks, shared.clone(), threads);
+        runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, ready.clone(), queue));
         let (bytes, watches) = (Semaphore::new(MAX_BYTES_IN_FLIGHT), Semaphore::new(MAX_WATCHES));
-        let threads = Arc::new(Semaphore::new(MAX_QUERY_THREADS));
-        let (long, waiting) = (Arc::new(Semaphore::new(MAX_LONG_QUERIES)), Semaphore::new(MAX_WAITING_LONG_QUERIES));
-        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, waiting, threads, freshness }
+        let long = Slots::new(MAX_LONG_QUERIES, MAX_WAITING_LONG_QUERIES);
+        let slow = Slots::new(MAX_SLOW_QUERIES, MAX_WAITING_SLOW_QUERIES);
+        Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, slow, ready, freshness }
     }
 }
 
@@ -148,10 +168,8 @@ impl UntypedReplica {
         while self.status().role == Role::Leader && !self.is_unanswered() {
             // Subscribe before the query runs, so that every entry that is applied later counts as a change.
             let (mut applied, began) = (self.inner.shared.applied_count(), tokio::time::Instant::now());
-            let (shared, watched) = (self.inner.shared.clone(), query.clone());
-            let started = self.run_query(move || shared.query_for_change_check(&watched)).await;
-            let Ok(Ok(answer)) = started else { return };
-            if !self.finish(answer).await.is_ok_and(|answer| answer_fingerprint(&answer) == known) {
+            let answer = self.run_query(query.clone(), Kind::ChangeCheck).await;
+            if !answer.is_ok_and(|answer| answer_fingerprint(&answer) == known) {
                 return;
             }
             loop {
@@ -172,44 +190,39 @@ impl UntypedReplica {
     pub fn read_any(&self, query: Bytes) -> impl Future<Output = Result<Bytes, QueryError>> + Send {
         async move {
             let _room = self.reserve_query_bytes(&query).await?;
-            self.answer_any(query, Duration::MAX).await
+            self.run_query(query, Kind::Aged(Duration::MAX)).await
         }
         .boxed()
     }
 
-    /// Answers a query from the local value. The caller must hold a permit from [`Self::reserve_query_bytes`].
-    async fn answer_any(&self, query: Bytes, age: Duration) -> Result<Bytes, QueryError> {
-        let shared = self.inner.shared.clone();
-        let answer = self.run_query(move || shared.query_aged(&query, age)).await;
-        self.finish(answer.map_err(|error| NotHappened::stopped(&self.inner.spec.group, error))??).await
-    }
-
     /// Runs a query that belongs to no round of linearizable reads.
-    async fn run_query<T: Send + 'static>(&self, query: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-        let permit = self.inner.queries.threads.clone().acquire_owned().await;
-        // The thread holds the permit, because the thread continues even if the caller stops waiting.
-        self.inner.store.threads().run_short(self.inner.shared.replica, move || (query(), drop(permit)).0).await
+    async fn run_query(&self, query: Bytes, kind: Kind) -> Result<Bytes, QueryError> {
+        let (answer, answered) = oneshot::channel();
+        self.inner.queries.ready.extend([Queued { query, kind, answer }]);
+        let answer = match answered.await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(ReadError::Query(error))) => return Err(error),
+            _ => return Err(NotHappened::stopped(&self.inner.spec.group, "the replica was stopped").into()),
+        };
+        self.finish(answer).await
     }
 
-    /// Returns the bytes of an answer. If the query is long, first runs the rest of it in the background.
+    /// Returns the bytes of an answer. If the query is long or slow, first runs the rest of it on a thread of its own.
     async fn finish(&self, answer: Answer) -> Result<Bytes, QueryError> {
-        let rest = match answer {
+        let (group, queries, store) = (&self.inner.spec.group, &self.inner.queries, &self.inner.store);
+        // The thread holds the permits, because the thread continues even if the caller stops waiting.
+        let answer = match answer {
             Answer::Ready(answer) => return Ok(answer),
-            Answer::Later(rest) => rest,
+            Answer::Later(rest) => {
+                let permit = queries.long.take(group).await?;
+                store.threads().run_long(move || (rest(), drop(permit)).0).await
+            }
+            Answer::MaybeSlow(rest) => {
+                let of_replica = queries.slow.take(group).await?;
+                let of_node = store.slow_query_threads().0.clone().acquire_owned().await;
+                store.threads().run(move || (rest(), drop((of_node, of_replica))).0).await
+            }
         };
-        let group = &self.inner.spec.group;
-        let overloaded = |_| NotHappened::Overloaded { group: group.clone(), queued: MAX_WAITING_LONG_QUERIES };
-        let waiting = self.inner.queries.waiting.try_acquire().map_err(overloaded)?;
-        // The semaphore is never closed, so this does not fail.
-        let permit = self.inner.queries.long.clone().acquire_owned().await;
-        let permit = permit.map_err(|error| NotHappened::stopped(group, error))?;
-        drop(waiting);
-        // The thread holds the permit, because the thread continues even if the caller stops waiting.
-        let run = move || {
-            let _permit = permit;
-            rest()
-        };
-        let answer = self.inner.store.threads().run_long(run).await;
         answer.map_err(|error| NotHappened::stopped(group, error))?
     }
 
@@ -246,7 +259,7 @@ impl UntypedReplica {
             let stale = |_| NotHappened::Stale { group: group(), max, waited: timeout };
             let _room = tokio::time::timeout(timeout, proven).await.map_err(stale)??;
             freshness.renew_unless_covered(now.saturating_sub(max / 2));
-            self.answer_any(query, freshness.age(&self.inner.shared).min(max)).await
+            self.run_query(query, Kind::Aged(freshness.age(&self.inner.shared).min(max))).await
         }
         .boxed()
     }

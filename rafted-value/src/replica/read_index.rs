@@ -10,15 +10,15 @@ use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::Linearizer;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinHandle;
 
-use crate::error::{NotHappened, QueryError};
+use crate::error::NotHappened;
 use crate::raft::state_machine::{Answer, Raft, Shared};
 use crate::raft_types::Types;
 use crate::replica::hibernation::Sleeper;
-use crate::runtime::threads::Threads;
+pub use crate::replica::query_queue::ReadError;
+use crate::replica::query_queue::{Kind, QueryQueue, Queued};
 use crate::stats;
-use crate::status::{Member, ReplicaId};
+use crate::status::ReplicaId;
 
 /// The maximum number of reads that share one round.
 const MAX_ROUND: usize = 4_096;
@@ -28,29 +28,6 @@ const LEADERSHIP_CHECK: Duration = Duration::from_millis(100);
 /// If a round takes longer than this, a message was probably lost, so a *hibernating* leader is woken. Such a leader
 /// has stopped its timers because its group is idle, and would not resend the message.
 const SLOW_ROUND: Duration = Duration::from_millis(100);
-
-/// Why a query has no answer.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ReadError {
-    /// This replica does not lead.
-    NotLeader {
-        /// The leader that this replica knows.
-        leader: Option<(ReplicaId, Member)>,
-    },
-    /// The replica did not answer in time. It may still be the leader, and only be slow.
-    NoAnswer {
-        /// How long the caller waited.
-        waited: Duration,
-    },
-    /// The query failed, or was refused.
-    Query(QueryError),
-}
-
-impl From<QueryError> for ReadError {
-    fn from(error: QueryError) -> Self {
-        Self::Query(error)
-    }
-}
 
 /// A read that joins a round.
 pub(crate) enum Read {
@@ -79,17 +56,14 @@ impl Read {
 }
 
 /// Answers the reads in `queue`, round by round. Runs until all senders of `queue` are dropped.
-pub(crate) async fn run(
+pub(super) async fn run(
     raft: Raft,
     shared: Arc<Shared>,
     sleeper: Arc<Sleeper>,
-    threads: Threads,
+    queries: Arc<QueryQueue>,
     mut queue: mpsc::Receiver<Read>,
 ) {
     let mut round = Vec::new();
-    // The queries of the previous round run while the heartbeats of the current round are in flight. Only one round's
-    // queries run at a time. Otherwise many threads could block while a slow command holds the lock on the value.
-    let mut answering: Option<JoinHandle<()>> = None;
     while queue.recv_many(&mut round, MAX_ROUND).await > 0 {
         round.retain(|read: &Read| !read.is_cancelled());
         if round.is_empty() {
@@ -111,16 +85,10 @@ pub(crate) async fn run(
             refuse(round.drain(..), ReadError::NotLeader { leader: None });
             continue;
         }
-        if let Some(before) = answering.take() {
-            // The task always ends. It is cancelled only if the runtime shuts down.
-            let _ = before.await;
-        }
-        let (reads, shared, threads) = (std::mem::take(&mut round), shared.clone(), threads.clone());
-        answering = Some(crate::runtime::spawn(async move {
-            let replica = shared.replica;
-            let answer = move || shared.count_processor_time(|| answer_queries(&shared, reads));
-            // After an error, the reads are dropped, which their callers notice.
-            let _ = threads.run_short(replica, answer).await;
+        // From now on, the value is recent enough for these queries, so the next round need not wait for them.
+        queries.extend(round.drain(..).filter_map(|read| match read {
+            Read::Query { query, answer } => Some(Queued { query, kind: Kind::Linearizable, answer }),
+            Read::Index { .. } => None,
         }));
     }
 }
@@ -150,17 +118,6 @@ fn answer_indexes(round: &mut Vec<Read>, index: u64) {
         match read {
             Read::Index { answer } => drop(answer.send(Ok(index.saturating_add(1)))),
             query => round.push(query),
-        }
-    }
-}
-
-fn answer_queries(shared: &Arc<Shared>, reads: Vec<Read>) {
-    for read in reads {
-        if let Read::Query { query, answer } = read
-            && !answer.is_closed()
-        {
-            // Ignore a failed send: the caller may have stopped waiting for the answer.
-            let _ = answer.send(shared.query(&query).map_err(ReadError::Query));
         }
     }
 }
@@ -202,6 +159,7 @@ fn refuse(reads: impl Iterator<Item = Read>, refusal: ReadError) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::QueryError;
 
     #[test]
     fn the_refusal_of_a_stopped_core_names_its_group() {

@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 use crate::sync::Mutex;
 
 /// If a job is still queued after this time, one more thread is woken for it.
-const MAX_WAIT: Duration = Duration::from_millis(2);
+pub(crate) const MAX_WAIT: Duration = Duration::from_millis(2);
 /// How long a thread stays on standby before it returns to the pool.
 pub(super) const STANDBY_TIME: Duration = Duration::from_millis(100);
 /// The maximum number of threads on standby. They cannot run the pool's other work, so this is far below its size.
@@ -40,7 +40,7 @@ pub(crate) struct JobQueue {
     /// The runtime whose blocking threads run the jobs.
     pub(super) runtime: Handle,
     /// The maximum number of threads that are woken together.
-    max_threads: usize,
+    pub(super) max_threads: usize,
     standby_time: Duration,
     state: Arc<Mutex<State>>,
 }

@@ -172,6 +172,24 @@ impl Threads {
         }
     }
 
+    /// The number of threads among which work for the processor should be divided.
+    pub(crate) fn parallelism(&self) -> usize {
+        match self {
+            Self::Pool(pool) => pool.max_threads,
+            #[cfg(any(test, feature = "test-store"))]
+            Self::Simulated { .. } => 1,
+        }
+    }
+
+    /// Whether to treat the next work as slow. Work takes no virtual time, so a simulation chooses at random.
+    pub(crate) fn simulates_slow_work(&self) -> bool {
+        match self {
+            Self::Pool(_) => false,
+            #[cfg(any(test, feature = "test-store"))]
+            &Self::Simulated { are_free } => !are_free && crate::runtime::random_range(0..WORK_PER_WAIT) == 0,
+        }
+    }
+
     /// Whether work may wait for a task. In a simulation, that would stop all tasks.
     pub(crate) fn may_block(&self) -> bool {
         matches!(self, Self::Pool(_))

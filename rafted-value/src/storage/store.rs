@@ -41,6 +41,7 @@ use crate::error::StoreError;
 use crate::membership::boot_history::{Start, Starts};
 use crate::rpc::ClusterTag;
 use crate::runtime::round_window::RoundWindow;
+use crate::runtime::slow_work::SlowQueryThreads;
 use crate::runtime::threads::Threads;
 use crate::stats::TimeCounts;
 use crate::status::ReplicaId;
@@ -89,6 +90,7 @@ struct StoreState {
     time: Arc<SteadyClock>,
     throttle: Arc<SnapshotThrottle>,
     round_window: Arc<RoundWindow>,
+    slow_query_threads: SlowQueryThreads,
     /// The running replicas. A replica must never have two instances at the same time: each instance has its own Raft
     /// core, so the replica could vote twice in a term.
     running: Mutex<BTreeSet<ReplicaId>>,
@@ -327,6 +329,7 @@ impl Store {
                 time,
                 throttle,
                 round_window: Arc::default(),
+                slow_query_threads: SlowQueryThreads::default(),
                 running,
                 created,
                 types: tokio::sync::Mutex::default(),
@@ -597,6 +600,10 @@ impl Store {
     /// Takes over the table of a replica that is starting; `None` if this store keeps tables in memory.
     pub(crate) async fn start_table(&self, replica: ReplicaId) -> Option<Arc<ReplicaTable>> {
         Some(ReplicaTable::start(self.tables()?.clone(), self.wal().clone(), replica.get()).await)
+    }
+
+    pub(crate) fn slow_query_threads(&self) -> &SlowQueryThreads {
+        &self.inner.slow_query_threads
     }
 
     pub(crate) fn round_window(&self) -> &Arc<RoundWindow> {

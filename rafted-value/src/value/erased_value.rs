@@ -40,7 +40,7 @@ pub(crate) enum Started {
     Answered(Bytes),
     /// The query has copied its data, and can finish without the value ([`Value::long_query`]).
     Long(RestOfQuery),
-    /// Like `Long`, but the rest runs immediately ([`Value::table_query`]).
+    /// Like `Long`, but the rest is often quick ([`Value::table_query`]).
     OnTable(RestOfQuery),
 }
 

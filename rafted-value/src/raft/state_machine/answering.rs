@@ -19,16 +19,15 @@ pub(crate) enum Answer {
     Ready(Bytes),
     /// The function that finishes a long query. It runs the user's code, but takes no lock.
     Later(Box<dyn FnOnce() -> Result<Bytes, QueryError> + Send>),
+    /// Like `Later`, for a query that is quick unless it waits ([`Value::table_query`](crate::Value::table_query)).
+    MaybeSlow(Box<dyn FnOnce() -> Result<Bytes, QueryError> + Send>),
 }
 
 impl Shared {
     /// Starts an encoded query on the value. Call this on an apply thread.
-    pub(crate) fn query(self: &Arc<Self>, query: &[u8]) -> Result<Answer, QueryError> {
-        self.query_aged(query, Duration::ZERO)
-    }
-
-    /// Like `query`, for a value that may be missing the commands of the last `age`. The query's time is that much
-    /// earlier, so that a lease does not seem expired because its renewal has not arrived.
+    ///
+    /// The value may be missing the commands of the last `age`. The query's time is that much earlier, so that a lease
+    /// does not seem expired because its renewal has not arrived.
     pub(crate) fn query_aged(self: &Arc<Self>, query: &[u8], age: Duration) -> Result<Answer, QueryError> {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let state = self.state.read();
@@ -54,7 +53,7 @@ impl Shared {
             shared.check_answer(answer, &requests)
         };
         if is_quick {
-            return rest(self).map(Answer::Ready);
+            return Ok(Answer::MaybeSlow(Box::new(move || rest(&shared))));
         }
         Ok(Answer::Later(Box::new(move || shared.count_processor_time(|| rest(&shared)))))
     }
@@ -94,18 +93,16 @@ impl Shared {
         let clock = || self.query_time();
         let context =
             Context::new(log_time, index, self.factory.environment()).with_host(&ChangeCheck).with_clock(&clock);
-        let long = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
+        let (long, is_quick) = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return Ok(Answer::Ready(answer)),
-            Started::Long(long) => long,
-            Started::OnTable(rest) => {
-                drop(state);
-                return rest.run(&context).map(Answer::Ready).map_err(QueryError::Failed);
-            }
+            Started::Long(long) => (long, false),
+            Started::OnTable(rest) => (rest, true),
         };
         let shared = self.clone();
-        Ok(Answer::Later(Box::new(move || {
+        let rest = Box::new(move || {
             let context = Context::new(log_time, index, shared.factory.environment()).with_host(&ChangeCheck);
             long.run(&context).map_err(QueryError::Failed)
-        })))
+        });
+        Ok(if is_quick { Answer::MaybeSlow(rest) } else { Answer::Later(rest) })
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::error::{NotHappened, QueryError};
 use crate::limits::MAX_LONG_QUERIES;
-use crate::replica::queries::{MAX_WAITING_LONG_QUERIES, answer_fingerprint};
+use crate::replica::queries::{MAX_SLOW_QUERIES, MAX_WAITING_LONG_QUERIES, answer_fingerprint};
 use crate::replica::read_index::ReadError;
 use crate::value::erased_value::Started;
 use crate::value::wire::{decode, encode_to_vec};
@@ -20,11 +20,14 @@ use crate::value::{Context, LogTime, LongQuery};
 /// Each `Asked::Blocking` query increments `RUNNING`, and then waits until it can lock `GATE`.
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 static GATE: RwLock<()> = RwLock::const_new(());
+/// Like `RUNNING` and `GATE`, for `Asked::OnDisk`.
+static READING: AtomicUsize = AtomicUsize::new(0);
+static DISK: RwLock<()> = RwLock::const_new(());
 
 crate::messages! {
     #[derive(Default)]
     struct Counter { count: u64 }
-    enum Asked { Short, Long, Blocking, Panicking, PanickingOnDrop, RefusedAtOnce, RefusedLater }
+    enum Asked { Short, Long, Blocking, Panicking, PanickingOnDrop, RefusedAtOnce, RefusedLater, OnDisk }
 }
 
 impl Value for Counter {
@@ -41,10 +44,20 @@ impl Value for Counter {
         self.count
     }
 
+    fn table_query(&self, _: &Context<'_>, asked: Asked) -> Result<LongQuery<u64>, Asked> {
+        let Asked::OnDisk = asked else { return Err(asked) };
+        let count = self.count;
+        Ok(Box::new(move |_| {
+            READING.fetch_add(1, Ordering::SeqCst);
+            drop(DISK.blocking_read());
+            count
+        }))
+    }
+
     fn long_query(&self, context: &Context<'_>, asked: &Asked) -> Option<LongQuery<u64>> {
         let count = self.count;
         match asked {
-            Asked::Short => None,
+            Asked::Short | Asked::OnDisk => None,
             Asked::Long => Some(Box::new(move |_| count)),
             Asked::RefusedAtOnce => {
                 context.cannot_run("planned");
@@ -141,6 +154,24 @@ async fn a_watch_of_a_long_query_waits_for_a_change() {
     assert!(timeout(Duration::from_millis(50), &mut watch).await.is_err(), "the answer has not changed yet");
     increment(&replica).await;
     assert_eq!(decode::<u64>(&timeout(TIMEOUT, watch).await.unwrap().unwrap()).unwrap(), 2);
+    replica.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn table_queries_wait_for_the_disk_together_and_block_nothing_else() {
+    let replica = start_counter(&Store::memory("n1")).await;
+    let (disk, count) = (DISK.write().await, 2 * MAX_SLOW_QUERIES);
+    let slow: FuturesUnordered<_> = (0..count).map(|_| ask(&replica, Asked::OnDisk)).collect();
+    let meanwhile = async {
+        eventually("the queries wait together", || READING.load(Ordering::SeqCst) >= MAX_SLOW_QUERIES).await;
+        assert_eq!(ask(&replica, Asked::Short).await, Ok(1));
+        increment(&replica).await;
+        assert_eq!(ask(&replica, Asked::Short).await, Ok(2));
+        assert!(READING.load(Ordering::SeqCst) < count, "the number of threads is limited");
+        drop(disk);
+    };
+    let (answers, ()) = tokio::join!(slow.map(Result::unwrap).collect::<Vec<u64>>(), meanwhile);
+    assert!(answers.iter().filter(|answer| **answer == 1).count() >= MAX_SLOW_QUERIES, "{answers:?}");
     replica.shutdown().await;
 }
 
