@@ -28,6 +28,7 @@ mod activity;
 mod counting;
 mod salvaging;
 mod queries;
+mod prefetching;
 mod pieces;
 mod splitting;
 mod decisions;
@@ -294,6 +295,10 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn tidy_table(&mut self, context: &Context<'_>, bytes: u64) -> Tidied {
         self.tidy(context, bytes)
+    }
+
+    fn prefetch(&self, context: &Context<'_>, command: Self::Command) -> Vec<Box<dyn FnOnce() + Send>> {
+        self.fetches(context.query_time(), command)
     }
 
     fn decider() -> Option<Box<dyn Decider<Self>>> {

@@ -436,6 +436,11 @@ impl UntypedReplica {
         self.inner.shared.forget_sessions();
     }
 
+    #[cfg(test)]
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.inner.shared
+    }
+
     /// The entries in this replica's log.
     #[cfg(test)]
     pub(crate) fn log_entries(&self) -> Vec<crate::storage::wal::LogEntry> {

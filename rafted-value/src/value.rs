@@ -13,6 +13,7 @@ pub(crate) mod version_parts;
 pub(crate) mod kept_outcome;
 pub(crate) mod table;
 pub(crate) mod wire;
+mod log_time;
 
 use std::any::{Any, TypeId};
 use std::fmt;
@@ -21,6 +22,7 @@ use std::ops::RangeInclusive;
 pub(crate) use self::conversions::read_command;
 use self::conversions::{CallerParts, PartsOf};
 use self::described::DescribedTypes;
+pub use self::log_time::LogTime;
 use self::table::{Table, Tidied};
 pub use self::upgrade_error::UpgradeError;
 use crate::value::decider::Decider;
@@ -214,6 +216,14 @@ pub trait Value: Wire + Clone + Default {
         Err(query)
     }
 
+    /// Returns functions that read the rows which a command will need, from clones of the table. While the disk is slow,
+    /// a replica runs the functions of a whole batch concurrently, so that the commands find their rows in a cache.
+    #[doc(hidden)]
+    fn prefetch(&self, context: &Context<'_>, command: Self::Command) -> Vec<Box<dyn FnOnce() + Send>> {
+        let _ = (context, command);
+        Vec::new()
+    }
+
     /// Whether this reply means that the command ran. Return `false` if the value refused the command. The group
     /// records the id of each command to detect duplicates. It records refused commands, too, so that a delayed
     /// duplicate of a refused command does not run. To retry a refused command, the client must raise the attempt
@@ -340,69 +350,6 @@ pub trait Value: Wire + Clone + Default {
 
 /// A function that computes the answer `A` from a copy of a value's data; see [`Value::long_query`].
 pub type LongQuery<A> = Box<dyn FnOnce(&Context<'_>) -> A + Send>;
-
-/// The time of a group, in milliseconds since the Unix epoch. The leader writes it into the log with each command, so
-/// every replica sees the same time. It never goes back, and stays close to wall-clock time.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
-)]
-#[rkyv(derive(PartialEq, Eq, PartialOrd, Ord, Hash))]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
-pub struct LogTime(u64);
-
-impl LogTime {
-    /// Makes a time from milliseconds since the Unix epoch.
-    pub const fn from_millis(millis: u64) -> Self {
-        Self(millis)
-    }
-
-    /// Milliseconds since the Unix epoch.
-    pub const fn as_millis(self) -> u64 {
-        self.0
-    }
-
-    /// Adds `duration` to this time, saturating at the maximum time.
-    pub fn saturating_add(self, duration: std::time::Duration) -> Self {
-        Self(self.0.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
-    }
-}
-
-impl versioned_types::Versioned for LogTime {
-    fn describe(_: &mut versioned_types::Types) -> String {
-        "LogTime".to_owned()
-    }
-}
-
-/// The same as [`LogTime::saturating_add`].
-impl std::ops::Add<std::time::Duration> for LogTime {
-    type Output = Self;
-
-    fn add(self, duration: std::time::Duration) -> Self {
-        self.saturating_add(duration)
-    }
-}
-
-/// The time between two moments. It is zero if the second moment is the later one.
-///
-/// ```
-/// # use std::time::Duration;
-/// let (now, minute) = (rafted_value::LogTime::from_millis(5), Duration::from_secs(60));
-/// let deadline = now + minute;
-/// assert_eq!((deadline - now, now - deadline), (minute, Duration::ZERO));
-/// ```
-impl std::ops::Sub for LogTime {
-    type Output = std::time::Duration;
-
-    fn sub(self, earlier: Self) -> Self::Output {
-        std::time::Duration::from_millis(self.0.saturating_sub(earlier.0))
-    }
-}
-
-impl fmt::Display for LogTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ms", self.0)
-    }
-}
 
 /// The context in which a command or query runs: its time, its position in the log, and the environment (data that was
 /// registered with the value's type).

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use rafted_value::{LogTime, Table};
 
 use self::layout::{Index, Summary};
-pub(super) use self::layout::{ParkedRecord, copy_of, is_index, load_found, names, with_prefix};
+pub(super) use self::layout::{ParkedRecord, copy_of, is_index, load_found, names, prefetch, with_prefix};
 pub(super) use self::reading::{Found, KeyReader};
 use super::archive::Key;
 use super::cells::Cells;

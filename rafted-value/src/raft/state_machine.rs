@@ -18,6 +18,7 @@
 mod scrubbing;
 mod answering;
 mod applying;
+mod prefetching;
 mod key_limit;
 mod tidying;
 mod effective_config;
@@ -472,6 +473,12 @@ impl RaftStateMachine<Types> for Machine {
             }
             if batch.is_empty() {
                 return Ok(());
+            }
+            let prefetch = self
+                .shared
+                .prefetch(&self.threads, batch.iter().flat_map(|(entry, _)| prefetching::commands_of(entry)));
+            if let Some(prefetch) = prefetch {
+                self.watch(prefetch).await;
             }
             let shared = self.shared.clone();
             let applying = self

@@ -108,6 +108,10 @@ impl Decisions {
         if commands.is_empty() {
             return Undecided::default();
         }
+        let prefetch = self.shared.prefetch(&self.threads, batch.iter().map(|proposal| proposal.command.clone()));
+        if let Some(prefetch) = prefetch {
+            prefetch.await;
+        }
         let places: Vec<usize> = commands.iter().map(|(_, candidate)| candidate.place).collect();
         let progress = Arc::new(Progress::new(self.shared.clone(), batch.len()));
         let (source, number) = (self.shared.clone(), self.round);

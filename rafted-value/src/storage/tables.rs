@@ -14,6 +14,7 @@ mod replica_table;
 mod salvaged_base;
 mod tree;
 mod shares;
+mod read_times;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,6 +42,8 @@ pub(crate) const FOLDER: &str = "tables";
 
 /// The maximum number of tables that a node compacts at the same time.
 const MAX_COMPACTIONS: usize = 2;
+/// The maximum number of a node's threads that prefetch rows for commands.
+const MAX_PREFETCH_THREADS: usize = 32;
 
 /// The tables of a node.
 pub(crate) struct Tables {
@@ -56,6 +59,7 @@ pub(crate) struct Tables {
     /// The trees that were found at startup. Each stays here until its replica has read its snapshot.
     unclaimed: Mutex<Vec<String>>,
     compactions: Arc<Semaphore>,
+    prefetch_threads: Arc<Semaphore>,
 }
 
 /// Memory in use, in bytes.
@@ -110,6 +114,7 @@ impl Tables {
             usage: Usage::default(),
             replicas: Mutex::default(),
             compactions: Arc::new(Semaphore::new(MAX_COMPACTIONS)),
+            prefetch_threads: Arc::new(Semaphore::new(MAX_PREFETCH_THREADS)),
         };
         tables.remove_unclaimed(|replica| !exists(replica), None)?;
         Ok(Arc::new(tables))

@@ -6,6 +6,7 @@ mod damage;
 mod drafts;
 mod fourth_forms;
 mod limits;
+mod prefetching;
 mod transfers;
 mod group;
 mod value;

@@ -63,6 +63,9 @@ impl Drop for RestOfQuery {
     }
 }
 
+/// A read that fills the caches ([`Value::prefetch`]).
+pub(crate) type Fetch = Box<dyn FnOnce() + Send>;
+
 /// A type-erased value.
 pub(crate) trait AnyValue: Send + Sync {
     /// Runs an encoded command. Returns the reply in the form of `kept_outcome.rs`, and whether the command ran
@@ -71,6 +74,8 @@ pub(crate) trait AnyValue: Send + Sync {
     /// See [`conversions::settle`].
     fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError>;
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String>;
+    /// Returns nothing for an unreadable command. The error is reported when the command runs.
+    fn prefetch(&self, context: &Context<'_>, schema: u32, payload: &[u8]) -> Vec<Fetch>;
     /// Returns a copy of the value for a snapshot. Later commands do not change the copy. The snapshot will use the
     /// format of `version`.
     fn freeze(&self, version: u32) -> Box<dyn AnyValue>;
@@ -374,6 +379,14 @@ impl<V: Value> AnyValue for TypedValue<V> {
                 Err(query) => encoded(&self.value.query_in(context, query)).map(Started::Answered),
             }
         })?
+    }
+
+    fn prefetch(&self, context: &Context<'_>, schema: u32, payload: &[u8]) -> Vec<Fetch> {
+        if !V::HAS_TABLE {
+            return Vec::new();
+        }
+        let list = || read_command::<V>(schema, payload).map(|command| self.value.prefetch(context, command));
+        catch_panic(|| list().unwrap_or_default()).unwrap_or_default()
     }
 
     fn freeze(&self, version: u32) -> Box<dyn AnyValue> {

@@ -214,6 +214,14 @@ pub(crate) fn load<K: KeyedValue>(table: &Table, hash: KeyHash, key: &str) -> Op
     load_with_summary(table, hash, key).map(|(_, record)| record)
 }
 
+/// Reads the rows of a key into the caches, without decoding its value.
+pub(crate) fn prefetch(table: &Table, hash: KeyHash, key: &str) {
+    if Summary::find(table, hash, key).is_some_and(|summary| summary.is_large()) {
+        table.get(&by_hash(LARGE, hash, key));
+    }
+    table.get(&by_hash(CLIENTS, hash, key));
+}
+
 pub(super) fn load_with_summary<K: KeyedValue>(
     table: &Table,
     hash: KeyHash,

@@ -83,6 +83,32 @@ fn a_split_sees_a_heavy_key_among_many_parked_ones() {
     assert_eq!(shard.cells.parked.keys, 5_001);
 }
 
+/// Returns a command that sets a key to a value of this size.
+fn set_size(key: &str, bytes: usize) -> ShardCommand<Option<Item>> {
+    let command = Some(Item { bytes: vec![0; bytes], ..Item::default() });
+    ShardCommand::Run(Run { key: key.to_owned(), command, once: None, precondition: Precondition::None })
+}
+
+fn with_parked_and_active_key(context: &Context<'_>) -> Shard<Item> {
+    let mut shard = Shard::<Item>::default();
+    shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL }));
+    shard.command(set_size("parked", 2_000));
+    shard.tidy_table(context, u64::MAX);
+    shard.command(set_size("active", 1));
+    shard
+}
+
+#[test]
+fn only_a_parked_key_is_prefetched_and_it_stays_parked() {
+    let context = Context::new(LogTime::default(), 1, None);
+    let shard = with_parked_and_active_key(&context);
+    assert!(shard.prefetch(&context, set_size("active", 2)).is_empty());
+    let fetches = shard.prefetch(&context, set_size("parked", 2));
+    assert_eq!(fetches.len(), 1);
+    fetches.into_iter().for_each(|fetch| fetch());
+    assert_eq!(shard.cells.parked.keys, 1);
+}
+
 #[test]
 fn a_purge_deletes_the_outdated_rows_of_woken_keys() {
     let (mut shard, context) = (Shard::<Item>::default(), Context::new(LogTime::default(), 1, None));

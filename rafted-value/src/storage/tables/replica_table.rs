@@ -8,9 +8,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
 use self::drafts::Draft;
+use super::read_times::ReadTimes;
 use super::tree::{Alarm, Tree, TreeBase};
 use super::{Tables, Usage};
 use crate::disk::is_transient;
@@ -111,6 +112,15 @@ impl ReplicaTable {
 
     pub(crate) fn fail(&self, reason: &dyn std::fmt::Display) {
         self.state.alarm.fail(reason);
+    }
+
+    pub(crate) fn read_times(&self) -> &ReadTimes {
+        &self.state.alarm.read_times
+    }
+
+    /// Has one permit for each of the node's threads that may prefetch rows.
+    pub(crate) fn prefetch_threads(&self) -> &Arc<Semaphore> {
+        &self.tables.prefetch_threads
     }
 
     /// Is notified if the replica should free memory, or is damaged.

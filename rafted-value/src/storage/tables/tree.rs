@@ -9,6 +9,7 @@ use std::{fmt, io};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use super::read_times::ReadTimes;
 use crate::disk::is_full;
 use crate::runtime::threads::Threads;
 use crate::storage::engine::{Change, Engine, Files, Row, View};
@@ -41,6 +42,7 @@ pub(super) struct Folder {
 pub(super) struct Alarm {
     damage: OnceLock<String>,
     pub(super) wake: Notify,
+    pub(super) read_times: ReadTimes,
 }
 
 pub(crate) struct Tree {
@@ -295,7 +297,10 @@ impl TreeBase {
 
 impl Base for TreeBase {
     fn get(&self, key: &[u8]) -> Option<Arc<[u8]>> {
-        self.view().get(key).inspect_err(|error| self.fail(error)).ok()?
+        let began = tokio::time::Instant::now();
+        let row = self.view().get(key);
+        self.tree.alarm.read_times.add(began.elapsed());
+        row.inspect_err(|error| self.fail(error)).ok()?
     }
 
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = Row> + '_> {

@@ -1,6 +1,7 @@
 //! A value with a table of counters. It changes in numbered *steps*, so that the number of steps determines all rows.
 //! A step reads the row that it changes. So a row shows whether a step was lost, or was applied twice.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
@@ -10,6 +11,11 @@ use crate::value::table::{Table, Tidied};
 use crate::value::{Context, LongQuery, Value};
 
 pub(super) const ROW_BYTES: u64 = 4_000;
+
+thread_local! {
+    /// The commands for which the simulated nodes of this thread have prefetched.
+    pub(super) static PREFETCHED: RefCell<Vec<Order>> = const { RefCell::new(Vec::new()) };
+}
 
 #[derive(Debug, Clone, PartialEq, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(super) struct Counters {
@@ -115,6 +121,10 @@ impl Value for Counters {
     fn long_query(&self, _: &Context<'_>, &(read, is_long): &(Read, bool)) -> Option<LongQuery<u32>> {
         let copy = is_long.then(|| self.clone())?;
         Some(Box::new(move |_| copy.read(read)))
+    }
+
+    fn prefetch(&self, _: &Context<'_>, order: Order) -> Vec<Box<dyn FnOnce() + Send>> {
+        vec![Box::new(move || PREFETCHED.with_borrow_mut(|orders| orders.push(order)))]
     }
 
     fn decider() -> Option<Box<dyn Decider<Self>>> {

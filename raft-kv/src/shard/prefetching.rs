@@ -1,0 +1,44 @@
+//! Lists the reads with which a command will begin, so that a replica can run them early and concurrently.
+//!
+//! These are the reads of parked keys, and of the records of named requests. The rows that a value's own code will read
+//! are unknown.
+
+use rafted_value::LogTime;
+
+use super::Shard;
+use super::message::{Once, Run, ShardCommand};
+use super::parking::{self, Found};
+use super::requests::KeyRequests;
+use crate::hash::KeyHash;
+use crate::keyed_value::KeyedValue;
+
+type Fetch = Box<dyn FnOnce() + Send>;
+
+impl<K: KeyedValue> Shard<K> {
+    pub(super) fn fetches(&self, now: LogTime, command: ShardCommand<K::Command>) -> Vec<Fetch> {
+        match command {
+            ShardCommand::Run(Run { key, once, .. }) => {
+                let request = once.and_then(|once| self.fetch_request(&key, once, now));
+                self.fetch_key(key).into_iter().chain(request).collect()
+            }
+            ShardCommand::Tick { limit } => {
+                self.due_keys(now, limit).0.into_iter().filter_map(|due| self.fetch_key(due.key)).collect()
+            }
+            ShardCommand::Timeouts { keys, .. } => keys.into_iter().filter_map(|due| self.fetch_key(due.key)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn fetch_key(&self, key: String) -> Option<Fetch> {
+        let table = matches!(self.keys().find(&key), Found::MaybeParked).then(|| self.table().clone())?;
+        Some(Box::new(move || parking::prefetch(&table, KeyHash::of(&key), &key)))
+    }
+
+    fn fetch_request(&self, key: &str, once: Once, now: LogTime) -> Option<Fetch> {
+        let table = (self.receipts.bytes() > 0).then(|| self.table().clone())?;
+        let (key, receipts) = (key.to_owned(), self.receipts.clone());
+        Some(Box::new(move || {
+            KeyRequests::of(&key, None, &receipts, &table).remembered::<K::Reply>(once.into(), now);
+        }))
+    }
+}
