@@ -279,6 +279,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardQuery::History(query) => self.find_changed_later(&query).ok_or(ShardQuery::History(query)),
             query => self.get_later(context, query),
         }
+        .or_else(|query| self.answer_later(context, query))
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {

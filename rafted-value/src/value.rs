@@ -216,7 +216,7 @@ pub trait Value: Wire + Clone + Default {
         Err(query)
     }
 
-    /// Returns functions that read the rows which a command will need, from clones of the table. While the disk is slow,
+    /// Returns functions that read the rows which a command will need, from clones of the table. On a slow disk,
     /// a replica runs the functions of a whole batch concurrently, so that the commands find their rows in a cache.
     #[doc(hidden)]
     fn prefetch(&self, context: &Context<'_>, command: Self::Command) -> Vec<Box<dyn FnOnce() + Send>> {

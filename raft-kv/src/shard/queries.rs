@@ -1,6 +1,6 @@
 //! Answers the queries of a shard. A query changes nothing that is replicated.
 
-use rafted_value::{Context, LongQuery, Table};
+use rafted_value::{Context, LogTime, LongQuery, Table};
 
 use super::copying::{Export, NotExported};
 use super::history_messages::{HistoryAnswer, HistoryQuery};
@@ -14,7 +14,7 @@ use super::{Shard, histories};
 use crate::hash::KeyHash;
 use crate::keyed_value::KeyedValue;
 
-/// The approximate size limit of a list or scan answer. Commands wait while the answer is read.
+/// The approximate size limit of a list or scan answer. Commands may wait while the answer is read.
 const ANSWER_BYTES: usize = 256 << 10;
 
 impl<K: KeyedValue> Shard<K> {
@@ -26,27 +26,13 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::List { prefix, after, limit } => {
                 self.list(context, &prefix, after.as_deref(), clamp_limit(limit))?
             }
-            ShardQuery::Scan { range, after, limit, query } => {
-                match self.answer(context, ShardQuery::ScanWithDeadlines { range, after, limit, query })? {
-                    ShardAnswer::ScannedWithDeadlines(page) => ShardAnswer::Scanned(page.0),
-                    other => other,
-                }
-            }
-            ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
-                let now = (K::EXTENSION.query_time)(context);
-                ScanPage { range, after, limit, query, max_bytes: ANSWER_BYTES, now }.answer(context, &keys)?
+            query @ (ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } | ShardQuery::Versions(_)) => {
+                self.answer_at(context, (K::EXTENSION.query_time)(context), query)?
             }
             ShardQuery::ScanPrefix(scan) => PageCells::new(context, &keys, &scan)?.answer(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint_later(context, *query)(context),
             ShardQuery::ChangesSince(asked) => asked.answer(context, &keys)?,
             ShardQuery::Follow(asked) => self.journal.follow(context, moves.serves(asked.hash)?, &asked),
-            ShardQuery::Versions(asked) => {
-                asked.first().map(|first| moves.serves(KeyHash::of(first))).transpose()?;
-                let served = asked.iter().take_while(|key| moves.serves(KeyHash::of(key)).is_ok());
-                ShardAnswer::Versions(
-                    served.map(|key| keys.live_version(key, (K::EXTENSION.query_time)(context))).collect(),
-                )
-            }
             ShardQuery::Weigh(at) => ShardAnswer::Weighed(self.weigh(now, at)),
             ShardQuery::SavedRequests(from) => {
                 ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, now)))
@@ -84,6 +70,49 @@ impl<K: KeyedValue> Shard<K> {
                 }
             }
         })
+    }
+
+    /// Like [`Self::answer`], but scans and versions leave out only the keys that have expired by `now`. A copy must
+    /// use the time at which it was made, because a key may have been renewed since.
+    fn answer_at(&self, context: &Context<'_>, now: LogTime, query: ShardQuery<K::Query>) -> Answer<K> {
+        let (context, keys, moves) = (&context.with_table(self.table(), 0), self.keys(), &self.moves);
+        Ok(match query {
+            ShardQuery::Scan { range, after, limit, query } => {
+                match self.answer_at(context, now, ShardQuery::ScanWithDeadlines { range, after, limit, query })? {
+                    ShardAnswer::ScannedWithDeadlines(page) => ShardAnswer::Scanned(page.0),
+                    other => other,
+                }
+            }
+            ShardQuery::ScanWithDeadlines { range, after, limit, query } => {
+                ScanPage { range, after, limit, query, max_bytes: ANSWER_BYTES, now }.answer(context, &keys)?
+            }
+            ShardQuery::Versions(asked) => {
+                asked.first().map(|first| moves.serves(KeyHash::of(first))).transpose()?;
+                let served = asked.iter().take_while(|key| moves.serves(KeyHash::of(key)).is_ok());
+                ShardAnswer::Versions(served.map(|key| keys.live_version(key, now)).collect())
+            }
+            query => self.answer(context, query)?,
+        })
+    }
+
+    /// If a query may read many rows, returns a function that answers it from a copy, without blocking commands.
+    pub(super) fn answer_later(
+        &self,
+        context: &Context<'_>,
+        query: ShardQuery<K::Query>,
+    ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
+        let may_be_slow = match &query {
+            ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } => self.keys().has_parked(),
+            ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
+            ShardQuery::History(query) => self.table().has_files() && !matches!(**query, HistoryQuery::Rules(_)),
+            ShardQuery::SavedRequests(_) => self.table().has_files(),
+            _ => false,
+        };
+        if !may_be_slow {
+            return Err(query);
+        }
+        let (shard, now) = (self.clone(), (K::EXTENSION.query_time)(context));
+        Ok(Box::new(move |context| shard.answer_at(context, now, query).unwrap_or_else(Moved::into)))
     }
 
     fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> Answer<K> {

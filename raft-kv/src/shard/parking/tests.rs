@@ -110,6 +110,20 @@ fn only_a_parked_key_is_prefetched_and_it_stays_parked() {
 }
 
 #[test]
+fn queries_of_many_parked_keys_read_a_copy_while_commands_continue() {
+    let context = Context::new(LogTime::default(), 1, None);
+    let scan = ShardQuery::<()>::Scan { range: HashRange::ALL, after: None, limit: 10, query: encode_to_vec(&()).ok() };
+    for query in [scan, ShardQuery::Versions(vec!["parked".to_owned()])] {
+        let mut shard = with_parked_and_active_key(&context);
+        let before = shard.query_in(&context, query.clone());
+        let Ok(read) = shard.table_query(&context, query.clone()) else { panic!("the query blocks commands") };
+        shard.command(set_size("parked", 2));
+        assert_eq!(read(&context), before);
+        assert_ne!(shard.query_in(&context, query), before);
+    }
+}
+
+#[test]
 fn a_purge_deletes_the_outdated_rows_of_woken_keys() {
     let (mut shard, context) = (Shard::<Item>::default(), Context::new(LogTime::default(), 1, None));
     shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL }));
