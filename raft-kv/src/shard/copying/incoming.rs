@@ -1,6 +1,7 @@
 //! Installs the keys of a move, at its target.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use rafted_value::rkyv::{Archive, Deserialize, Serialize};
 use rafted_value::{Context, LogTime, Table, decode};
@@ -21,7 +22,8 @@ use crate::shard::version::declared;
 #[derive(Debug, Clone)]
 pub(crate) struct Incoming<K> {
     cells: Cells<K>,
-    partial: Option<Partial>,
+    /// Clones share these bytes, because each waiting query may hold a clone of the shard.
+    partial: Option<Arc<Partial>>,
 }
 
 /// The bytes received so far of a key that is too large for one chunk.
@@ -34,7 +36,7 @@ pub(crate) struct Partial {
 
 impl<K: KeyedValue> Incoming<K> {
     pub(crate) fn new(partial: Option<Partial>) -> Self {
-        Self { cells: Cells::default(), partial }
+        Self { cells: Cells::default(), partial: partial.map(Arc::new) }
     }
 
     pub(crate) fn cells(&self) -> &Cells<K> {
@@ -47,7 +49,7 @@ impl<K: KeyedValue> Incoming<K> {
     }
 
     pub(crate) fn partial(&self) -> Option<&Partial> {
-        self.partial.as_ref()
+        self.partial.as_deref()
     }
 
     /// Returns the cells at the end of a move, and forgets everything.
@@ -78,7 +80,7 @@ impl<K: KeyedValue> Incoming<K> {
     ) -> Result<(), String> {
         let (batch, partial) = self.decode_batch(chunk)?;
         context.adopt_sessions(&chunk.sessions).map_err(|error| error.to_string())?;
-        self.partial = partial;
+        self.partial = partial.map(Arc::new);
         if let Some(batch) = batch {
             self.put_batch(batch, parking, table);
         }
@@ -174,5 +176,18 @@ impl<K: KeyedValue> OlderForms<K> for ReadBatch<'_> {
 
     fn unknown(self) -> Self::Found {
         Err("this program does not know the version of the chunk's values".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clone_shares_the_bytes_of_an_incomplete_key() {
+        let partial = Some(Partial { stamp: 1, bytes: vec![0; 100] }.into());
+        let incoming = Incoming::<()> { cells: Cells::default(), partial };
+        let address = |of: &Incoming<()>| of.partial.as_ref().unwrap().bytes.as_ptr();
+        assert_eq!(address(&incoming.clone()), address(&incoming));
     }
 }
