@@ -37,6 +37,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "membership/boot_history.rs",
             "membership/unsafe_recovery.rs",
             "value.rs",
+            "value/log_time.rs",
             "value/version_parts.rs",
             "config.rs",
             "error.rs",
