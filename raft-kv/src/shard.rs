@@ -268,7 +268,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
-        match query {
+        let later: Result<LongQuery<Self::Answer>, _> = match query {
             // Session records can be read only while the shard is locked.
             ShardQuery::Export { from: Cursor::Sessions(_), .. } => Err(query),
             ShardQuery::Export { .. } if self.table().has_files() => {
@@ -278,8 +278,8 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardQuery::AtCheckpoint(query) => Ok(self.read_checkpoint_later(context, *query)),
             ShardQuery::History(query) => self.find_changed_later(&query).ok_or(ShardQuery::History(query)),
             query => self.get_later(context, query),
-        }
-        .or_else(|query| self.answer_later(context, query))
+        };
+        later.or_else(|query| self.answer_later(context, query))
     }
 
     fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Self::Command, UpgradeError> {
