@@ -384,12 +384,13 @@ impl AgentCell {
 
     fn read_history(
         context: &Context<'_>,
+        now: LogTime,
         current: Option<&Self>,
         key: &str,
         earliest: Option<LogTime>,
         query: &[u8],
     ) -> Vec<u8> {
-        reading::answer(context, (key, current), earliest, query).unwrap_or_default()
+        reading::answer(context, now, (key, current), earliest, query).unwrap_or_default()
     }
 
     /// An idle agent does not grow, so the report of its size can wait for its next command.

@@ -199,7 +199,14 @@ impl Item {
         Some(HistoryEntry { bytes: b"removed with its prefix,".into(), weight: 10 })
     }
 
-    fn read_history(context: &Context<'_>, _: Option<&Self>, key: &str, since: Option<LogTime>, _: &[u8]) -> Vec<u8> {
+    fn read_history(
+        context: &Context<'_>,
+        _: LogTime,
+        _: Option<&Self>,
+        key: &str,
+        since: Option<LogTime>,
+        _: &[u8],
+    ) -> Vec<u8> {
         let Some(since) = since else { return Vec::new() };
         let history = History::open(context.table().unwrap(), (&key[..1], key), since);
         history.entries(0, u64::MAX).flat_map(|(_, entry)| entry.bytes).collect()

@@ -61,8 +61,9 @@ pub struct Extension<K: KeyedValue> {
     pub recorded_timeout: fn(&Context<'_>, &K, &str, &mut Recorder) -> Outcome<K, ()>,
     /// Returns the entry for the value of a key that is removed with all keys of a prefix.
     pub removal_entry: fn(&K, &Context<'_>, &str) -> Option<HistoryEntry>,
-    /// Answers an encoded query about a key's history, which is complete after the given time.
-    pub read_history: fn(&Context<'_>, Option<&K>, &str, Option<LogTime>, &[u8]) -> Vec<u8>,
+    /// Answers an encoded query about a key's history. The first time is the result of `query_time` at the moment
+    /// when the shard was read or copied. The history is complete after the second time.
+    pub read_history: fn(&Context<'_>, LogTime, Option<&K>, &str, Option<LogTime>, &[u8]) -> Vec<u8>,
 }
 
 impl<K: KeyedValue> Extension<K> {
@@ -86,7 +87,7 @@ impl<K: KeyedValue> Extension<K> {
         recorded_command: |context, current, key, command, _| K::command_in(context, current, key, command),
         recorded_timeout: |context, current, key, _| K::timeout(context, current, key),
         removal_entry: |_, _, _| None,
-        read_history: |_, _, _, _, _| Vec::new(),
+        read_history: |_, _, _, _, _, _| Vec::new(),
     };
 }
 

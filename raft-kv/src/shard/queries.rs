@@ -26,9 +26,10 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::List { prefix, after, limit } => {
                 self.list(context, &prefix, after.as_deref(), clamp_limit(limit))?
             }
-            query @ (ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } | ShardQuery::Versions(_)) => {
-                self.answer_at(context, (K::EXTENSION.query_time)(context), query)?
-            }
+            query @ (ShardQuery::Scan { .. }
+            | ShardQuery::ScanWithDeadlines { .. }
+            | ShardQuery::Versions(_)
+            | ShardQuery::History(_)) => self.answer_at(context, (K::EXTENSION.query_time)(context), query)?,
             ShardQuery::ScanPrefix(scan) => PageCells::new(context, &keys, &scan)?.answer(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint_later(context, *query)(context),
             ShardQuery::ChangesSince(asked) => asked.answer(context, &keys)?,
@@ -37,7 +38,6 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::SavedRequests(from) => {
                 ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, now)))
             }
-            ShardQuery::History(query) => ShardAnswer::History(Box::new(self.answer_history(context, *query)?)),
             ShardQuery::Room { key, once } => {
                 moves.serves(KeyHash::of(&key))?;
                 let (in_cell, rules) =
@@ -72,8 +72,8 @@ impl<K: KeyedValue> Shard<K> {
         })
     }
 
-    /// Like [`Self::answer`], but scans and versions leave out only the keys that have expired by `now`. A copy must
-    /// use the time at which it was made, because a key may have been renewed since.
+    /// Like [`Self::answer`], but queries of many keys and of histories see the time `now`. A copy must use the time
+    /// at which it was made, because a key may have been renewed or changed since.
     fn answer_at(&self, context: &Context<'_>, now: LogTime, query: ShardQuery<K::Query>) -> Answer<K> {
         let (context, keys, moves) = (&context.with_table(self.table(), 0), self.keys(), &self.moves);
         Ok(match query {
@@ -91,6 +91,7 @@ impl<K: KeyedValue> Shard<K> {
                 let served = asked.iter().take_while(|key| moves.serves(KeyHash::of(key)).is_ok());
                 ShardAnswer::Versions(served.map(|key| keys.live_version(key, now)).collect())
             }
+            ShardQuery::History(query) => ShardAnswer::History(Box::new(self.answer_history(context, now, *query)?)),
             query => self.answer(context, query)?,
         })
     }
@@ -104,7 +105,7 @@ impl<K: KeyedValue> Shard<K> {
         let may_be_slow = match &query {
             ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } => self.keys().has_parked(),
             ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
-            ShardQuery::History(query) => self.table().has_files() && !matches!(**query, HistoryQuery::Rules(_)),
+            ShardQuery::History(query) => self.uses_disk() && !matches!(**query, HistoryQuery::Rules(_)),
             ShardQuery::SavedRequests(_) => self.table().has_files(),
             _ => false,
         };
@@ -113,6 +114,11 @@ impl<K: KeyedValue> Shard<K> {
         }
         let (shard, now) = (self.clone(), (K::EXTENSION.query_time)(context));
         Ok(Box::new(move |context| shard.answer_at(context, now, query).unwrap_or_else(Moved::into)))
+    }
+
+    /// Whether the shard has files, or parked keys that are on their way to files.
+    fn uses_disk(&self) -> bool {
+        self.table().has_files() || self.keys().has_parked()
     }
 
     fn get(&self, context: &Context<'_>, key: &str, query: K::Query) -> Answer<K> {
@@ -202,8 +208,8 @@ impl<K: KeyedValue> Shard<K> {
         Ok(ShardAnswer::Keys { range, keys, more })
     }
 
-    fn answer_history(&self, context: &Context<'_>, query: HistoryQuery) -> Result<HistoryAnswer, Moved> {
-        let (served, now) = (self.moves.serves(query.hash())?, (K::EXTENSION.query_time)(context));
+    fn answer_history(&self, context: &Context<'_>, now: LogTime, query: HistoryQuery) -> Result<HistoryAnswer, Moved> {
+        let served = self.moves.serves(query.hash())?;
         Ok(match query {
             HistoryQuery::Rules(_) => HistoryAnswer::Rules(self.histories.rules().0.clone(), now, served.upper()),
             HistoryQuery::Read { key, query } => {
@@ -212,7 +218,7 @@ impl<K: KeyedValue> Shard<K> {
                 let context = if self.is_being_erased(&key) { context.with_table(&no_rows, 0) } else { *context };
                 let (record, earliest) = (self.keys().record(&key), self.histories.earliest::<K>(&key, now));
                 let current = record.as_ref().map(|record| &record.value);
-                HistoryAnswer::Read((K::EXTENSION.read_history)(&context, current, &key, earliest, &query))
+                HistoryAnswer::Read((K::EXTENSION.read_history)(&context, now, current, &key, earliest, &query))
             }
             HistoryQuery::Usage(at) => HistoryAnswer::Usage(Box::new(histories::usage::<K>(self.table(), served, *at))),
             HistoryQuery::Changed { prefix, after, from, limit } => {

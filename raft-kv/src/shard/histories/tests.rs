@@ -1,4 +1,4 @@
-//! Tests the search for changed keys.
+//! Tests the search for changed keys, and reads from a copy of the shard.
 
 use rafted_value::{Context, LogTime, Value as _, decode, encode};
 
@@ -27,6 +27,7 @@ impl KeyedValue for Flag {
             recorder.entry = Some(HistoryEntry { bytes: Vec::new(), weight: 1 });
             <Self as KeyedValue>::command(current, key, ())
         },
+        read_history: |_, now, _, _, _, _| now.as_millis().to_be_bytes().to_vec(),
         ..Extension::NONE
     };
 
@@ -133,4 +134,17 @@ fn a_search_for_changed_keys_reads_a_copy_while_commands_continue() {
     let ShardAnswer::History(answer) = find(&at(4)) else { panic!("no history") };
     let HistoryAnswer::Changed(keys, None) = *answer else { panic!("no last page") };
     assert_eq!(keys, ["a/changed"]);
+}
+
+#[test]
+fn a_history_that_is_read_later_has_the_time_of_its_copy() {
+    let mut shard = Shard::<Flag>::default();
+    begin(&mut shard);
+    write(&mut shard, 1, "a/parked");
+    shard.tidy_table(&at(2), u64::MAX);
+    let query = ShardQuery::<()>::History(Box::new(HistoryQuery::Read { key: "a/parked".into(), query: Vec::new() }));
+    let Ok(read) = shard.table_query(&at(3), query) else { panic!("the read blocks commands") };
+    let ShardAnswer::History(answer) = read(&at(4)) else { panic!("no history") };
+    let HistoryAnswer::Read(now) = *answer else { panic!("another answer") };
+    assert_eq!(now, at(3).log_time().as_millis().to_be_bytes());
 }

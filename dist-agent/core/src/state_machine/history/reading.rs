@@ -10,7 +10,7 @@ use crate::stored::message::AgentCell;
 /// A page shows only the size of a larger state.
 const MAX_STATE_BYTES: usize = 256 << 10;
 
-/// An answer ends once entries and states of this size were read. Commands wait meanwhile.
+/// An answer ends once entries and states of this size were read. Commands may wait meanwhile.
 const READ_BYTES: usize = 1 << 20;
 
 rafted_value::messages! {
@@ -51,12 +51,13 @@ rafted_value::messages! {
 /// Returns the encoded [`Answer`] to an encoded [`Query`].
 pub(crate) fn answer(
     context: &Context<'_>,
+    now: LogTime,
     (key, current): (&str, Option<&AgentCell>),
     earliest: Option<LogTime>,
     query: &[u8],
 ) -> Option<Vec<u8>> {
     let query: Query = decode(query).ok()?;
-    let mut answer = Answer { earliest, now: AgentCell::query_time(context), ..Answer::default() };
+    let mut answer = Answer { earliest, now, ..Answer::default() };
     if let Some(entries) = earliest.and_then(|earliest| Entries::open(context, key, query.incarnation, earliest)) {
         answer.read(&entries, current.filter(|cell| cell.activation.incarnation == query.incarnation), &query);
     }
