@@ -269,12 +269,6 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn table_query(&self, context: &Context<'_>, query: Self::Query) -> Result<LongQuery<Self::Answer>, Self::Query> {
         let later: Result<LongQuery<Self::Answer>, _> = match query {
-            // Session records can be read only while the shard is locked.
-            ShardQuery::Export { from: Cursor::Sessions(_), .. } => Err(query),
-            ShardQuery::Export { .. } if self.table().has_files() => {
-                let shard = self.clone();
-                Ok(Box::new(move |context| shard.query_in(context, query)))
-            }
             ShardQuery::AtCheckpoint(query) => Ok(self.read_checkpoint_later(context, *query)),
             ShardQuery::History(query) => self.find_changed_later(&query).ok_or(ShardQuery::History(query)),
             query => self.get_later(context, query),

@@ -107,6 +107,9 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
             ShardQuery::History(query) => self.uses_disk() && !matches!(**query, HistoryQuery::Rules(_)),
             ShardQuery::SavedRequests(_) => self.table().has_files(),
+            // No shard serves a frozen range, so its chunks must not wait behind slow queries. They also include the
+            // session records, which can be read only while the shard is locked.
+            ShardQuery::Export { .. } => self.uses_disk() && self.moves.ownership().tracked_range().is_some(),
             _ => false,
         };
         if !may_be_slow {

@@ -66,6 +66,18 @@ fn woken_keys_and_keys_that_need_fragments_arrive_in_cells() {
 }
 
 #[test]
+fn the_chunks_of_a_frozen_range_do_not_wait_behind_slow_queries() {
+    let (mut source, context) = (parked([5, 5]), in_forms(5));
+    let export = |round: u32| ShardQuery::<()>::Export { workflow: 1, round, chunk: round, from: Cursor::Start };
+    step(&mut source, Step::Send { transfer: TRANSFER });
+    let Ok(read) = source.table_query(&context, export(0)) else { panic!("the first round blocks commands") };
+    assert!(matches!(read(&context), ShardAnswer::Exported(_)));
+    let round = step(&mut source, Step::Freeze { workflow: 1, finished: 0 }).round;
+    assert!(source.table_query(&context, export(round)).is_err());
+    assert!(matches!(source.query_in(&context, export(round)), ShardAnswer::Exported(_)));
+}
+
+#[test]
 fn blocks_are_written_only_after_the_upgrade() {
     for (forms, is_block) in [(4, false), (5, true)] {
         let chunk = copy_all(&mut parked([5]), forms).1.remove(0);
