@@ -23,10 +23,8 @@ impl<K: KeyedValue> Shard<K> {
         let now = context.log_time();
         Ok(match query {
             ShardQuery::Get { key, query } => self.get(context, &key, query)?,
-            ShardQuery::List { prefix, after, limit } => {
-                self.list(context, &prefix, after.as_deref(), clamp_limit(limit))?
-            }
-            query @ (ShardQuery::Scan { .. }
+            query @ (ShardQuery::List { .. }
+            | ShardQuery::Scan { .. }
             | ShardQuery::ScanWithDeadlines { .. }
             | ShardQuery::Versions(_)
             | ShardQuery::History(_)) => self.answer_at(context, (K::EXTENSION.query_time)(context), query)?,
@@ -77,6 +75,9 @@ impl<K: KeyedValue> Shard<K> {
     fn answer_at(&self, context: &Context<'_>, now: LogTime, query: ShardQuery<K::Query>) -> Answer<K> {
         let (context, keys, moves) = (&context.with_table(self.table(), 0), self.keys(), &self.moves);
         Ok(match query {
+            ShardQuery::List { prefix, after, limit } => {
+                self.list(now, &prefix, after.as_deref(), clamp_limit(limit))?
+            }
             ShardQuery::Scan { range, after, limit, query } => {
                 match self.answer_at(context, now, ShardQuery::ScanWithDeadlines { range, after, limit, query })? {
                     ShardAnswer::ScannedWithDeadlines(page) => ShardAnswer::Scanned(page.0),
@@ -103,7 +104,9 @@ impl<K: KeyedValue> Shard<K> {
         query: ShardQuery<K::Query>,
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
         let may_be_slow = match &query {
-            ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } => self.keys().has_parked(),
+            ShardQuery::List { .. } | ShardQuery::Scan { .. } | ShardQuery::ScanWithDeadlines { .. } => {
+                self.keys().has_parked()
+            }
             ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
             ShardQuery::History(query) => self.uses_disk() && !matches!(**query, HistoryQuery::Rules(_)),
             ShardQuery::SavedRequests(_) => self.table().has_files(),
@@ -198,9 +201,9 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 
-    fn list(&self, context: &Context<'_>, prefix: &str, after: Option<&str>, limit: usize) -> Answer<K> {
+    fn list(&self, now: LogTime, prefix: &str, after: Option<&str>, limit: usize) -> Answer<K> {
         let (range, mut keys, mut bytes, mut more) = (self.moves.served()?, Vec::new(), 0, false);
-        for key in self.keys().sorted_keys(range, prefix, after, Some((K::EXTENSION.query_time)(context))) {
+        for key in self.keys().sorted_keys(range, prefix, after, Some(now)) {
             more = keys.len() == limit || bytes >= ANSWER_BYTES;
             if more {
                 break;

@@ -124,6 +124,19 @@ fn queries_of_many_parked_keys_read_a_copy_while_commands_continue() {
 }
 
 #[test]
+fn a_list_of_parked_keys_has_the_keys_and_the_time_of_its_copy() {
+    let [context, later] = [0, 2_000].map(|millis| Context::new(LogTime::from_millis(millis), 1, None));
+    let mut shard = with_parked_and_active_key(&context);
+    let (key, command) = ("lease".to_owned(), Some(Item { until: Some(1_000), ..Item::default() }));
+    shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
+    let list = ShardQuery::<()>::List { prefix: String::new(), after: None, limit: 10 };
+    let Ok(read) = shard.table_query(&context, list) else { panic!("the list blocks commands") };
+    shard.command(set_size("new", 1));
+    let ShardAnswer::Keys { keys, .. } = read(&later) else { panic!("no keys") };
+    assert_eq!(keys, ["active", "lease", "parked"]);
+}
+
+#[test]
 fn a_purge_deletes_the_outdated_rows_of_woken_keys() {
     let (mut shard, context) = (Shard::<Item>::default(), Context::new(LogTime::default(), 1, None));
     shard.command(ShardCommand::Take(Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL }));
