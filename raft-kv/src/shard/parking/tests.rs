@@ -349,7 +349,8 @@ fn parking_changes_no_result_and_leaves_no_rows_behind() {
             owner ^= usize::from(world.move_range(owner, Transfer { workflow, range: parts[1] }, true));
             (0..workflow % 2).for_each(|_| world.work());
         }
-        world.now += 76_000;
+        // If a head expires during a move, its blocks stay until their own expiry, which is up to a day later.
+        world.now += 76_000 + 86_400_000;
         for at in 0..2 {
             world.send(at, ShardCommand::RemovePrefix { prefix: String::new(), limit: 1_000 });
             world.send(at, ShardCommand::Tick { limit: 1 });
