@@ -5,13 +5,14 @@
 //!
 //! A move need not copy the deletion of an expired row, because the target deletes its own copy.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rafted_value::{Context, LogTime, Table};
 use ring::digest::{Context as Hasher, SHA256};
 
 use super::named_requests::Rules;
-use super::receipts::{NameHash, Receipt};
+use super::receipts::{NAME_BYTES, NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
 use super::window_layout::{Part, Window, has_blocks, timestamp};
 use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
@@ -19,7 +20,6 @@ use crate::hash::{HashRange, KeyHash};
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 use crate::shard::version::{format_of, has_format};
 
-const NAME_BYTES: usize = size_of::<NameHash>();
 /// This many bytes of a row's id depend only on the user's key, so that an erasure finds the key's rows.
 const OWNER_BYTES: usize = 4;
 /// The length of a row's key: its space, hash and id.
@@ -59,12 +59,12 @@ rafted_value::messages! {
 /// The key of a row with its current content. Writing the row then needs no second read.
 pub(crate) struct Slot {
     pub(super) row: Vec<u8>,
-    receipt: Option<Vec<u8>>,
+    value: Option<Arc<[u8]>>,
 }
 
 impl Slot {
     pub(crate) fn new(row: Vec<u8>, value: Option<&[u8]>) -> Self {
-        Self { row, receipt: value.map(|value| [&[0; NAME_BYTES], value].concat()) }
+        Self { row, value: value.map(Arc::from) }
     }
 
     /// Returns the receipt, unless it has expired.
@@ -84,21 +84,25 @@ impl Slot {
 
     /// Returns the size of the encoded receipt, with its padding.
     pub(super) fn bytes(&self) -> usize {
-        self.receipt.as_ref().map_or(0, Vec::len)
+        self.value.as_ref().map_or(0, |value| NAME_BYTES + value.len())
     }
 
     fn stored(&self) -> Option<Receipt<'_>> {
-        Receipt::all(self.receipt.as_ref()?).next()
+        Receipt::in_row(self.value.as_deref()?)
     }
 
-    /// Returns the key and the value of the row's entry in the index.
-    fn entry(&self) -> Option<(Vec<u8>, u16)> {
+    /// Returns the expiry and the value of the row's entry in the index, if the row had this `value`.
+    fn entry(&self, value: Option<&[u8]>) -> Option<(u64, u16)> {
+        let value = value?;
+        let receipt = Receipt::in_row(value)?;
         let step = if self.row[0] == Space::Marks as u8 { MARK_EXPIRY_STEP.as_millis() as u64 } else { 1 };
-        let expiry = self.stored()?.time().saturating_add(KEPT_FOR).as_millis().next_multiple_of(step);
-        let length =
-            u16::try_from(value_of(self.receipt.as_ref()?).len()).ok().filter(|length| *length < HAS_BLOCKS)?;
-        let length = if has_blocks(self.stored()?) { length | HAS_BLOCKS } else { length };
-        Some(([&[EXPIRIES], &expiry.to_be_bytes()[..], &self.row].concat(), length))
+        let expiry = receipt.time().saturating_add(KEPT_FOR).as_millis().next_multiple_of(step);
+        let length = u16::try_from(value.len()).ok().filter(|length| *length < HAS_BLOCKS)?;
+        Some((expiry, if has_blocks(receipt) { length | HAS_BLOCKS } else { length }))
+    }
+
+    fn entry_key(&self, expiry: u64) -> Vec<u8> {
+        [&[EXPIRIES][..], &expiry.to_be_bytes()[..], &self.row[..]].concat()
     }
 }
 
@@ -152,7 +156,7 @@ impl ReceiptRows {
 
     pub(crate) fn find(&self, table: &Table, row: Vec<u8>) -> Slot {
         let value = if self.count > 0 { table.get(&row) } else { None };
-        Slot::new(row, value.as_deref())
+        Slot { row, value }
     }
 
     /// If a row is the head of a window, even an expired one, returns the rows of its blocks.
@@ -168,19 +172,19 @@ impl ReceiptRows {
 
     /// Replaces the content of a row. `None`, or a value that is no receipt, deletes the row.
     pub(crate) fn write(&mut self, table: &mut Table, slot: Slot, value: Option<&[u8]>) {
-        let (before, next) = (slot.entry(), Slot::new(slot.row, value));
-        let after = next.entry();
-        table.write(&next.row, value.filter(|_| after.is_some()));
+        let (before, after) = (slot.entry(slot.value.as_deref()), slot.entry(value));
+        table.write(&slot.row, value.filter(|_| after.is_some()));
         if before == after {
             return;
         }
-        if let Some((entry, length)) = before {
-            if after.as_ref().is_none_or(|(next, _)| *next != entry) {
-                table.write(&entry, None);
+        if let Some((expiry, length)) = before {
+            if after.is_none_or(|(next, _)| next != expiry) {
+                table.write(&slot.entry_key(expiry), None);
             }
             self.subtract(table, length);
         }
-        if let Some((entry, length)) = after {
+        if let Some((expiry, length)) = after {
+            let entry = slot.entry_key(expiry);
             table.write(&entry, Some(&length.to_be_bytes()));
             (self.is_in_use, self.count, self.value_bytes) =
                 (true, self.count + 1, self.value_bytes + u64::from(length & !HAS_BLOCKS));
@@ -241,8 +245,10 @@ pub(super) fn row_of(space: Space, key: &str, name: NameHash) -> Vec<u8> {
     let mut hasher = Hasher::new(&SHA256);
     hasher.update(&name.to_le_bytes());
     hasher.update(key.as_bytes());
-    [&receipts_prefix(space, KeyHash::of(key), &key_id(key)), &hasher.finish().as_ref()[OWNER_BYTES..NAME_BYTES]]
-        .concat()
+    let mut id = [0_u8; NAME_BYTES];
+    id[..OWNER_BYTES].copy_from_slice(&key_id(key)[..OWNER_BYTES]);
+    id[OWNER_BYTES..].copy_from_slice(&hasher.finish().as_ref()[OWNER_BYTES..NAME_BYTES]);
+    space.key(KeyHash::of(key), &id)
 }
 
 /// Returns the prefix of all receipts or marks of one key.

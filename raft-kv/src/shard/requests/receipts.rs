@@ -18,6 +18,7 @@
 //! only one page, so its cost does not depend on the number of receipts. Receipts are also written to snapshots, and
 //! moved to other shards, page by page.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -50,6 +51,9 @@ const MIN_PAGE_REPLY_BYTES: u64 = 2 * MAX_KEPT_REPLY_BYTES as u64;
 const PAGE_OVERHEAD_BYTES: u64 = 250;
 
 const HEAD_BYTES: usize = 40;
+pub(super) const NAME_BYTES: usize = size_of::<NameHash>();
+/// The size of the fields between the name and the reply.
+const FIELD_BYTES: usize = HEAD_BYTES - NAME_BYTES;
 
 /// The content of a mark up to its reply: the serial, and whether the request has failed (`sequences.rs`).
 const MARK_HEAD_BYTES: usize = size_of::<u64>() + 1;
@@ -71,7 +75,23 @@ pub(super) const MAX_MARK_BYTES: usize = LENGTH_MASK as usize;
 /// which they cannot find collisions.
 pub(crate) type NameHash = u128;
 
+thread_local! {
+    /// The last name that was hashed, and its hash. The commands of a batch mostly have the same client.
+    static LAST_NAME: RefCell<(String, Option<NameHash>)> = const { RefCell::new((String::new(), None)) };
+}
+
 pub(super) fn hash_name(name: &str) -> NameHash {
+    LAST_NAME.with_borrow_mut(|(last, hash)| {
+        if last.as_str() != name {
+            *hash = None;
+            last.clear();
+            last.push_str(name);
+        }
+        *hash.get_or_insert_with(|| compute_hash(name))
+    })
+}
+
+fn compute_hash(name: &str) -> NameHash {
     digest(&SHA256, name.as_bytes()).as_ref().first_chunk().map_or(0, |bytes| u128::from_le_bytes(*bytes))
 }
 
@@ -105,7 +125,8 @@ struct Page {
 /// One encoded receipt.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Receipt<'a> {
-    head: &'a [u8; HEAD_BYTES],
+    name: &'a [u8; NAME_BYTES],
+    fields: &'a [u8; FIELD_BYTES],
     reply: &'a [u8],
 }
 
@@ -140,9 +161,9 @@ impl<'a> Receipt<'a> {
         Self::join(name, epoch, time, IS_MARK | content.len() as u16, content)
     }
 
-    /// Like [`Receipt::encode_mark`], for a part of a window.
-    pub(super) fn encode_window(numbers: [u64; 2], time: LogTime, content: &[u8]) -> Vec<u8> {
-        Self::join(0, numbers, time, IS_WINDOW | content.len() as u16, content)
+    /// Begins to encode a part of a window. The caller must append `length` bytes of content.
+    pub(super) fn begin_window(numbers: [u64; 2], time: LogTime, length: usize) -> Vec<u8> {
+        Self::begin(0, numbers, time, IS_WINDOW | length as u16, length)
     }
 
     pub(super) fn is_window(self) -> bool {
@@ -155,40 +176,59 @@ impl<'a> Receipt<'a> {
 
     /// Returns the epoch and the content of a mark.
     pub(crate) fn mark(self) -> ([u64; 2], &'a [u8]) {
-        ([self.word(2), self.word(3)], self.reply)
+        ([self.word(0), self.word(1)], self.reply)
     }
 
-    fn join(name: NameHash, [fingerprint, version]: [u64; 2], time: LogTime, kind: u16, reply: &[u8]) -> Vec<u8> {
-        let (version, time) = (version.to_le_bytes(), time.as_millis().to_le_bytes());
-        [&name.to_le_bytes()[..], &fingerprint.to_le_bytes(), &version, &time[..6], &kind.to_le_bytes(), reply].concat()
+    fn join(name: NameHash, numbers: [u64; 2], time: LogTime, kind: u16, reply: &[u8]) -> Vec<u8> {
+        let mut bytes = Self::begin(name, numbers, time, kind, reply.len());
+        bytes.extend_from_slice(reply);
+        bytes
+    }
+
+    /// Encodes everything before the reply, and leaves room for `length` more bytes.
+    fn begin(name: NameHash, [fingerprint, version]: [u64; 2], time: LogTime, kind: u16, length: usize) -> Vec<u8> {
+        let mut bytes: Vec<u8> = Vec::with_capacity(HEAD_BYTES + length);
+        bytes.extend_from_slice(&name.to_le_bytes());
+        bytes.extend_from_slice(&fingerprint.to_le_bytes());
+        bytes.extend_from_slice(&version.to_le_bytes());
+        bytes.extend_from_slice(&time.as_millis().to_le_bytes()[..6]);
+        bytes.extend_from_slice(&kind.to_le_bytes());
+        bytes
     }
 
     /// Splits an array of encoded receipts.
     pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
-            let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
-            let reply;
-            (reply, bytes) = rest.split_at_checked((Self { head, reply: &[] }.kind() & LENGTH_MASK).into())?;
-            Some(Self { head, reply })
+            let (name, rest) = bytes.split_first_chunk::<NAME_BYTES>()?;
+            let receipt = Self { name, ..Self::in_row(rest)? };
+            bytes = &rest[FIELD_BYTES + receipt.reply.len()..];
+            Some(receipt)
         })
     }
 
+    /// Reads the value of a row, which omits the name. The receipt gets the name 0.
+    pub(super) fn in_row(value: &'a [u8]) -> Option<Self> {
+        let (fields, rest) = value.split_first_chunk::<FIELD_BYTES>()?;
+        let empty = Self { name: &[0; NAME_BYTES], fields, reply: &[] };
+        Some(Self { reply: rest.get(..usize::from(empty.kind() & LENGTH_MASK))?, ..empty })
+    }
+
     pub(crate) fn name(self) -> NameHash {
-        u128::from(self.word(0)) | u128::from(self.word(1)) << 64
+        u128::from_le_bytes(*self.name)
     }
 
     pub(crate) fn fingerprint(self) -> u64 {
-        self.word(2)
+        self.word(0)
     }
 
     /// Returns the timestamp. The receipt expires a day after it. If the request's sender has asked for another
     /// expiry, the timestamp is shifted accordingly.
     pub(crate) fn time(self) -> LogTime {
-        LogTime::from_millis(self.word(4) & ((1 << 48) - 1))
+        LogTime::from_millis(self.word(2) & ((1 << 48) - 1))
     }
 
     pub(crate) fn kept(self) -> KeptReply {
-        let version = (self.kind() & HAS_VERSION != 0).then(|| self.word(3));
+        let version = (self.kind() & HAS_VERSION != 0).then(|| self.word(1));
         match self.kind() {
             kind if kind & IS_GONE != 0 => KeptReply::Gone,
             kind if kind & HAS_FAILED != 0 => KeptReply::PreconditionFailed { version },
@@ -212,7 +252,8 @@ impl<'a> Receipt<'a> {
     }
 
     pub(crate) fn write(self, bytes: &mut Vec<u8>) {
-        bytes.extend_from_slice(self.head);
+        bytes.extend_from_slice(self.name);
+        bytes.extend_from_slice(self.fields);
         bytes.extend_from_slice(self.reply);
     }
 
@@ -230,11 +271,11 @@ impl<'a> Receipt<'a> {
     }
 
     fn kind(self) -> u16 {
-        (self.word(4) >> 48) as u16
+        (self.word(2) >> 48) as u16
     }
 
     fn word(self, index: usize) -> u64 {
-        u64::from_le_bytes(self.head.as_chunks().0[index])
+        u64::from_le_bytes(self.fields.as_chunks().0[index])
     }
 }
 

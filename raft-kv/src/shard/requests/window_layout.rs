@@ -18,6 +18,8 @@ use crate::hash::KeyHash;
 const SUMMARY_BYTES: usize = 18;
 /// The size of a head's tag and content, without the summaries and receipts.
 pub(super) const FIXED_HEAD_BYTES: usize = 19;
+/// A decoded window has room for a further receipt of this size.
+const SPARE_BYTES: usize = 128;
 
 /// The tag of a part.
 #[derive(Debug, Clone, Copy)]
@@ -89,7 +91,9 @@ impl Window {
         let (floor, rest) = rest.split_first_chunk::<8>()?;
         let (count, rest) = rest.split_first()?;
         let (parents, rest) = rest.split_first_chunk::<8>()?;
-        let (summaries, newest) = rest.split_at_checked(usize::from(*count) * SUMMARY_BYTES)?;
+        let (summaries, receipts) = rest.split_at_checked(usize::from(*count) * SUMMARY_BYTES)?;
+        let mut newest: Vec<u8> = Vec::with_capacity(receipts.len() + SPARE_BYTES);
+        newest.extend_from_slice(receipts);
         let [highest, used] = row.mark().0;
         Some(Self {
             highest,
@@ -97,13 +101,13 @@ impl Window {
             floor: (*has_floor != 0).then_some(u64::from_le_bytes(*floor)),
             parents: std::array::from_fn(|index| u32::from_le_bytes(parents.as_chunks::<4>().0[index])),
             blocks: summaries.as_chunks::<SUMMARY_BYTES>().0.iter().map(Block::decode).collect(),
-            newest: newest.to_vec(),
+            newest,
         })
     }
 
     pub(super) fn encode(&self, part: Part, time: LogTime) -> Vec<u8> {
-        let mut content: Vec<u8> =
-            Vec::with_capacity(FIXED_HEAD_BYTES + self.blocks.len() * SUMMARY_BYTES + self.newest.len());
+        let length = FIXED_HEAD_BYTES + self.blocks.len() * SUMMARY_BYTES + self.newest.len();
+        let mut content = Receipt::begin_window([self.highest, self.used.as_millis()], time, length);
         content.extend([part as u8, u8::from(self.floor.is_some())]);
         content.extend(self.floor.unwrap_or(0).to_le_bytes());
         content.push(self.blocks.len() as u8);
@@ -114,7 +118,7 @@ impl Window {
             content.extend(block.highest.to_le_bytes());
         }
         content.extend_from_slice(&self.newest);
-        Receipt::encode_window([self.highest, self.used.as_millis()], time, &content)
+        content
     }
 }
 
@@ -127,7 +131,10 @@ impl Block {
     }
 
     pub(super) fn encode(self, receipts: &[u8], time: LogTime) -> Vec<u8> {
-        Receipt::encode_window([self.highest, 0], time, &[&[Part::Block as u8][..], receipts].concat())
+        let mut content = Receipt::begin_window([self.highest, 0], time, 1 + receipts.len());
+        content.push(Part::Block as u8);
+        content.extend_from_slice(receipts);
+        content
     }
 
     /// Returns the receipts in a row, unless another block has taken this id.
