@@ -25,7 +25,8 @@ pub(crate) enum Integers {
 pub(super) fn check(text: &[u8], read: &impl Serialize, integers: Integers) -> Result<(), String> {
     let mut rounded = Vec::new();
     // The member names of all open objects, each with its object's depth and its spelling. Inner objects come last.
-    let mut names: Vec<(usize, Cow<'_, [u8]>, &[u8])> = Vec::new();
+    type Name<'a> = (usize, Cow<'a, [u8]>, &'a [u8]);
+    let mut names: Vec<Name<'_>> = Vec::new();
     let mut depth = 0_usize;
     let mut tokens = tokens(text).peekable();
     while let Some(token) = tokens.next() {
