@@ -14,13 +14,18 @@ pub(crate) fn now() -> Instant {
 /// same instants. So a thread wakes up only once for the periodic checks of many peers.
 pub(crate) fn ticks(period: Duration) -> Interval {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let now = tokio::time::Instant::now();
-    // A paused clock may show a time before `ORIGIN`. In this case, the interval is not aligned with other intervals,
-    // which is acceptable.
-    let since = now.into_std().saturating_duration_since(*ORIGIN).as_nanos();
-    let step = period.as_nanos().max(1);
-    let until_next = u64::try_from(step - since % step).unwrap_or(u64::MAX);
-    let mut ticks = interval_at(now + Duration::from_nanos(until_next), period);
+    ticks_aligned_with(*ORIGIN, period)
+}
+
+fn ticks_aligned_with(origin: Instant, period: Duration) -> Interval {
+    let (now, step) = (now(), period.as_nanos().max(1));
+    let until_next = match now.checked_duration_since(origin) {
+        Some(since) => step - since.as_nanos() % step,
+        // A paused clock may show a time before the origin.
+        None => (origin - now).as_nanos() % step,
+    };
+    let first = now + Duration::from_nanos(u64::try_from(until_next).unwrap_or(u64::MAX));
+    let mut ticks = interval_at(first.into(), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
@@ -43,6 +48,16 @@ mod tests {
             let b = second.tick().await;
             let apart = a.max(b) - a.min(b);
             assert!(apart < Duration::from_millis(1), "{apart:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn intervals_are_aligned_before_and_after_their_origin() {
+        let (begun, ms) = (now(), Duration::from_millis);
+        for expected in [4, 54, 104, 154] {
+            let tick = ticks_aligned_with(begun + ms(54), ms(50)).tick().await;
+            assert_eq!(tick.into_std() - begun, ms(expected));
+            tokio::time::advance(ms(17)).await;
         }
     }
 }
