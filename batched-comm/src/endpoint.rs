@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::runtime;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::bulk::{BulkListener, BulkSender};
 use crate::compression::Compressions;
@@ -52,6 +52,9 @@ const ALL_UNACCEPTED_BYTES: u64 = 1024 * 1024;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a closing endpoint waits for QUIC to notify the peers that their connections are closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long `bind` waits for an address that is in use. A dropped endpoint closes its socket within this time.
+const BIND_TIMEOUT: Duration = RELEASE_TIMEOUT.saturating_mul(2);
+const BIND_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A node's access to the network, with one socket, its peers and its mailboxes.
 ///
@@ -76,7 +79,8 @@ impl Drop for Handle {
 }
 
 impl Endpoint {
-    /// Listens on `address` with the default settings. Port 0 chooses a free port.
+    /// Listens on `address` with the default settings. Port 0 chooses a free port. If the address is in use, waits up
+    /// to one second, because the socket of an earlier endpoint may still be closing.
     ///
     /// # Errors
     /// If the address is in use or does not belong to this machine, or if the identity cannot be used.
@@ -96,7 +100,7 @@ impl Endpoint {
         async move {
             let handle = runtime::Handle::try_current().map_err(|_| BindError::NoRuntime)?;
             let failed = |source| bind_error(address, source);
-            let socket = bind_socket(address, config.is_client()).map_err(failed)?;
+            let socket = bind_when_free(address, config.is_client()).await.map_err(failed)?;
             let (network, quic_handle) = match config.network_thread() {
                 true => Network::on_own_thread().map_err(failed)?,
                 false => (Network::on(&handle), handle.clone()),
@@ -478,6 +482,19 @@ fn bind_error(address: SocketAddr, source: io::Error) -> BindError {
     match source.kind() {
         io::ErrorKind::AddrInUse => BindError::AddressInUse { address },
         _ => BindError::Socket { address, source },
+    }
+}
+
+/// Even a closed socket can occupy its address: a child process that any thread is starting has a copy of each
+/// descriptor, until it executes its program.
+async fn bind_when_free(address: SocketAddr, is_client: bool) -> io::Result<std::net::UdpSocket> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    loop {
+        let is_last = Instant::now() >= deadline;
+        match bind_socket(address, is_client) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && !is_last => sleep(BIND_RETRY_PAUSE).await,
+            bound => return bound,
+        }
     }
 }
 

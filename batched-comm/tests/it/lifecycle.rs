@@ -6,6 +6,7 @@ use batched_comm::{
     Address, BindError, CallError, ConnectError, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent, PeerState,
     SendError,
 };
+use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 
 use crate::support::*;
@@ -231,6 +232,16 @@ async fn dropping_the_last_clone_frees_the_port_and_ends_pending_calls_of_peers(
     let error = pending.await.unwrap().unwrap_err();
     assert!(matches!(error, CallError::Lost { .. }), "{error}");
     bind_again(address, &ca().issue("c").unwrap()).await;
+}
+
+#[tokio::test]
+async fn binding_waits_while_a_starting_child_process_has_the_descriptor_of_an_earlier_socket() {
+    let inherited = std::net::UdpSocket::bind(testkit::free_udp()).unwrap();
+    let address = inherited.local_addr().unwrap();
+    let mut binding = Box::pin(Endpoint::bind(address, ca().issue("a").unwrap()));
+    assert!(binding.as_mut().now_or_never().is_none());
+    drop(inherited);
+    assert_eq!(binding.await.unwrap().local_address(), address);
 }
 
 #[tokio::test]

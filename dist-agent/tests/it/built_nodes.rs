@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dist_agent::{Agent, AgentId, Agents, Identity, Outcome, StartError, messages};
 
-use crate::support::free_udp;
+use crate::support::{free_udp, until};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -52,7 +52,8 @@ async fn commands_run_exactly_once_while_one_of_three_nodes_shuts_down() {
         assert_eq!(tally.command(()).timeout(TIMEOUT).await, Ok(count));
     }
     closing.await.unwrap();
-    UdpSocket::bind(addresses[2]).expect("the node must release its port when it shuts down");
+    // A child process that another test is starting may still have a copy of the socket.
+    until(TIMEOUT, "the node has released its port", || UdpSocket::bind(addresses[2]).ok());
     assert_eq!(two.agent::<Tally>("q", "t").unwrap().query(()).await, Ok(count));
     tokio::join!(one.shutdown(), two.shutdown());
 }

@@ -7,7 +7,7 @@ use raft_fleet::{Fleet, FleetError, NodeFailure};
 use crate::harness::{copy_directory, real, refused, shutdown_all, start, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_in_use_a_foreign_certificate_and_missing_settings_fail_immediately() {
+async fn a_port_in_use_a_foreign_certificate_and_missing_settings_fail_the_start() {
     let world = real(1, 1);
     let fleets = world.start_all(0..1).await;
     let error = refused(world.builder(0)).await;
