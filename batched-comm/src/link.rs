@@ -163,11 +163,14 @@ impl Connector {
     pub(crate) async fn release(&self, max_wait: Duration) {
         self.networks.lock().take();
         let quic = self.quic.write().take();
-        let Some(quic) = quic else { return };
-        // Limit the wait, because an unanswered handshake takes seconds to time out. It is harmless to close the socket
-        // during such a handshake, because the handshake still times out as usual.
-        let _ = timeout(max_wait, quic.wait_idle()).await;
-        drop(quic);
+        match quic {
+            // Limit the wait, because an unanswered handshake takes seconds to time out. It is harmless to close the
+            // socket during such a handshake, because the handshake still times out as usual.
+            Some(quic) => drop(timeout(max_wait, quic.wait_idle()).await),
+            // An earlier call is still waiting for QUIC, or was cancelled during that wait.
+            None if self.socket.is_open() => sleep(max_wait).await,
+            None => return,
+        }
         let Some(socket) = self.socket.close() else { return };
         let gone = async {
             while socket.strong_count() > 0 {

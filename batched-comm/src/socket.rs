@@ -59,6 +59,10 @@ impl ClosableSocket {
         open.map(|socket| Arc::downgrade(&socket))
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.read().is_some()
+    }
+
     fn open(&self) -> Option<Arc<dyn AsyncUdpSocket>> {
         self.open.read().clone()
     }

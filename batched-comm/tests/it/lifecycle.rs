@@ -245,6 +245,20 @@ async fn binding_waits_while_a_starting_child_process_has_the_descriptor_of_an_e
 }
 
 #[tokio::test]
+async fn a_shutdown_frees_the_port_after_an_earlier_one_was_cancelled() {
+    let (a, b) = pair().await;
+    let (address, mut mailbox) = (b.local_address(), b.mailbox("in", 1).unwrap());
+    // The mailbox closes just before the shutdown waits for QUIC.
+    tokio::select! {
+        () = b.shutdown() => {}
+        received = mailbox.recv() => assert!(received.is_none()),
+    }
+    b.shutdown().await;
+    Endpoint::bind(address, ca().issue("c").unwrap()).await.unwrap();
+    drop((a, b));
+}
+
+#[tokio::test]
 async fn a_removed_peer_is_forgotten_and_may_dial_again() {
     let (a, b) = pair().await;
     let mut events = b.events();
