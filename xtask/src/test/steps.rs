@@ -103,13 +103,6 @@ pub(super) const STEPS: &[Step] = &[
 
 /// The steps that only compile. They run with a low priority, at the same time as all other steps.
 pub(super) const COMPILER_STEPS: &[Step] = &[
-    Step { name: "lints", tier: Tier::First, needs: CLIPPY, work: Work::Check { arguments: &["--all-targets"] } },
-    Step {
-        name: "lints of the attacks",
-        tier: Tier::Full,
-        needs: CLIPPY,
-        work: Work::Check { arguments: &["--test", "hostile"] },
-    },
     Step {
         name: "docs",
         tier: Tier::Full,
@@ -168,6 +161,15 @@ pub(super) const COMPILER_STEPS: &[Step] = &[
         tier: Tier::Full,
         needs: CLIPPY,
         work: Work::Check { arguments: &["--manifest-path", BENCHMARKS, "--all-targets"] },
+    },
+    // The last steps may run alone, after the tests have ended. This one has enough independent targets for all cores,
+    // while the steps above check one crate after another.
+    Step { name: "lints", tier: Tier::First, needs: CLIPPY, work: Work::Check { arguments: &["--all-targets"] } },
+    Step {
+        name: "lints of the attacks",
+        tier: Tier::Full,
+        needs: CLIPPY,
+        work: Work::Check { arguments: &["--test", "hostile"] },
     },
 ];
 
