@@ -83,6 +83,8 @@ pub(crate) trait Files: Send + Sync {
     fn write(&self, changes: &mut dyn Iterator<Item = io::Result<Change>>) -> io::Result<()>;
     /// Merges a few files, so that reads stay fast. Returns `false` if there was nothing to do.
     fn compact(&self) -> io::Result<bool>;
+    /// Merges the unmerged writes, even if they are too few for [`Files::compact`].
+    fn merge(&self) -> io::Result<()>;
     /// Rewrites all files without their deleted and replaced rows.
     fn compact_all(&self) -> io::Result<()>;
     /// Returns the files that compactions have replaced, but that views still keep on the disk.
@@ -114,6 +116,8 @@ pub(crate) struct FileStats {
     pub(crate) bytes: u64,
     /// The number of writes whose files no compaction has merged yet.
     pub(crate) unmerged: usize,
+    /// The size of the files that [`Files::merge`] would rewrite.
+    pub(crate) merge_bytes: u64,
     /// Whether the files still record a deletion.
     pub(crate) has_deletions: bool,
 }

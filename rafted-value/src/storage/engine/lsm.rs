@@ -21,7 +21,7 @@ use std::{fmt, fs, mem, thread};
 
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::{Leveled, PullDown};
-use lsm_tree::config::{CompressionPolicy, PartitioningPolicy, PinningPolicy};
+use lsm_tree::config::{CompressionPolicy, PartitioningPolicy, PinningPolicy, RestartIntervalPolicy};
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{
     AbstractTree, AnyTree, BoxedIterator, Cache, CompressionType, Config, DescriptorTable, Metrics, SeqNo,
@@ -35,8 +35,13 @@ use crate::disk::{self, Disk, RealDisk, create_private_dir};
 /// The size at which a compaction begins a new file.
 const FILE_BYTES: u64 = 32 << 20;
 /// The number of unmerged files at which a compaction merges them. With a higher number, fewer bytes are rewritten, but
-/// each read checks more Bloom filters.
+/// each lookup checks more Bloom filters, and each scan seeks in more files.
 const MERGE_AT: u8 = 8;
+/// The size to which the library's strategy limits the level that receives the unmerged files.
+const FIRST_LEVEL_BYTES: u64 = MERGE_AT as u64 * FILE_BYTES;
+/// A block stores one whole key per this many rows, and shortens the others. A seek decodes up to this many rows. Each
+/// block records its own number, so a change does not affect existing files.
+const ROWS_PER_WHOLE_KEY: u8 = 4;
 /// The maximum number of unmerged writes. The library stores this number in one byte, and does not check for overflow.
 const MAX_UNMERGED: usize = u8::MAX as usize;
 /// The library's limit on the length of a key.
@@ -135,6 +140,7 @@ impl LsmEngine {
                 .index_block_pinning_policy(PinningPolicy::all(false))
                 .filter_block_pinning_policy(PinningPolicy::all(false))
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::None))
+                .data_block_restart_interval_policy(RestartIntervalPolicy::all(ROWS_PER_WHOLE_KEY))
                 .open()
         })?;
         // The library does not restore this counter. Without it, old rows would replace new ones.
@@ -281,16 +287,16 @@ impl OpenTree {
                 }
             }
         })?;
-        // The metadata block is the last block of a file.
-        let bytes = |file: &DataFile| *file.regions.metadata.offset() + u64::from(file.regions.metadata.size());
+        let sizes = Vec::from_iter(levels.iter_levels().map(|level| bytes_of(level.iter().flat_map(|run| run.iter()))));
         let version = Arc::new(Version {
             runs: levels.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect(),
             scan: Box::new(move |bounds| {
                 Box::new(Tree::create_internal_range::<Arc<[u8]>, _>(scannable.clone(), bounds, NEWEST, None))
             }),
             stats: FileStats {
-                bytes: levels.iter_tables().map(bytes).sum(),
+                bytes: sizes.iter().sum(),
                 unmerged: levels.l0().run_count(),
+                merge_bytes: sizes[0] + sizes[merge_level(&sizes)],
                 has_deletions: levels.iter_tables().any(|file| file.tombstone_count() > 0),
             },
             open: self.clone(),
@@ -454,12 +460,15 @@ impl Files for LsmFiles {
                     return Ok(false);
                 }
                 // The strategy considers only the fullest level, and does nothing if it finds no suitable files there.
-                // Unmerged writes must not pile up then, so merge them into the next level that has files.
-                let next = before.iter().map(|&(level, _)| level as u8).find(|&level| level > 0);
-                tree.compact(Arc::new(PullDown(0, next.unwrap_or(tree.tree_config().level_count - 1))), NEWEST)?;
+                // Unmerged writes must not pile up then.
+                merge_writes(tree)?;
                 Ok(!before.is_subset(&self.open.layout()))
             })
         })
+    }
+
+    fn merge(&self) -> io::Result<()> {
+        self.change(|tree, dir| call(dir, || merge_writes(tree)))
     }
 
     fn compact_all(&self) -> io::Result<()> {
@@ -477,6 +486,28 @@ impl Files for LsmFiles {
     fn stats(&self) -> FileStats {
         self.newest.lock().stats
     }
+}
+
+/// Merges the unmerged writes, which are level 0, into their [`merge_level`].
+fn merge_writes(tree: &AnyTree) -> lsm_tree::Result<()> {
+    let levels = tree.current_version();
+    let sizes = Vec::from_iter(levels.iter_levels().map(|level| bytes_of(level.iter().flat_map(|run| run.iter()))));
+    if sizes[0] > 0 {
+        tree.compact(Arc::new(PullDown(0, merge_level(&sizes) as u8)), NEWEST)?;
+    }
+    Ok(())
+}
+
+/// Returns the first level after 0 that has files, or the empty level before it if it is too large to rewrite. A later
+/// level would put new rows behind old ones.
+fn merge_level(sizes: &[u64]) -> usize {
+    let next = (1..sizes.len()).find(|&level| sizes[level] > 0).unwrap_or(sizes.len() - 1);
+    if next > 1 && sizes[next] > FIRST_LEVEL_BYTES { next - 1 } else { next }
+}
+
+fn bytes_of<'a>(files: impl Iterator<Item = &'a DataFile>) -> u64 {
+    // The metadata block is the last block of a file.
+    files.map(|file| *file.regions.metadata.offset() + u64::from(file.regions.metadata.size())).sum()
 }
 
 type Bounds = (Bound<Arc<[u8]>>, Bound<Arc<[u8]>>);
@@ -622,6 +653,13 @@ fn checksum(mut reader: impl Read) -> io::Result<u128> {
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_merge_passes_no_files_and_spares_a_large_level() {
+        let large = FIRST_LEVEL_BYTES + 1;
+        let layouts = [[1, 0, 0, 0], [1, 0, 0, 1], [1, 0, 0, large], [1, 0, 1, large], [1, large, 0, large]];
+        assert_eq!(layouts.map(|sizes| merge_level(&sizes)), [3, 3, 2, 2, 1]);
+    }
 
     #[test]
     fn too_many_open_files_is_recognized_inside_another_error() {

@@ -169,6 +169,11 @@ impl Files for SimulatedFiles {
         Ok(is_due)
     }
 
+    fn merge(&self) -> io::Result<()> {
+        self.stats.lock().unmerged = 0;
+        Ok(())
+    }
+
     fn compact_all(&self) -> io::Result<()> {
         let mut stats = self.stats.lock();
         *stats = FileStats { bytes: stats.bytes, ..FileStats::default() };

@@ -124,6 +124,10 @@ fn run_model(engine: &dyn Engine, seed: u64, keys: u32, max_value_bytes: usize) 
                 drop(files);
                 files = engine.open(TABLE).unwrap();
             }
+            6 => {
+                files.merge().unwrap();
+                assert_eq!(files.stats().unmerged, 0);
+            }
             _ => while files.compact().unwrap() {},
         }
         compare(&*files.view(), &model, keys, random);
@@ -225,6 +229,24 @@ fn a_view_keeps_only_its_own_files_and_deletions_free_the_disk() {
         files.compact_all().unwrap();
         assert_eq!((files.stats().has_deletions, files.stats().unmerged), (false, 0));
         assert!(size(dir) < one_copy / 5);
+    });
+}
+
+#[test]
+fn after_a_merge_a_scan_seeks_in_one_file() {
+    with_system_engine(|engine, _| {
+        let files = engine.create(TABLE).unwrap();
+        (0..6).for_each(|round| put(&*files, rows_of(round, 5)).unwrap());
+        let blocks_of_first_scan = || {
+            let before = engine.cache().misses;
+            assert!(read_all(&*files.view()) == rows_of(5, 5));
+            engine.cache().misses - before
+        };
+        let unmerged = blocks_of_first_scan();
+        assert_eq!(files.stats().merge_bytes, files.stats().bytes);
+        // The second merge has nothing to do.
+        (0..2).for_each(|_| files.merge().unwrap());
+        assert!((1..=unmerged / 6).contains(&blocks_of_first_scan()));
     });
 }
 

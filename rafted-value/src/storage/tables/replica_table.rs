@@ -185,7 +185,7 @@ impl ReplicaTable {
         self.wake().notify_one();
     }
 
-    /// Compacts the tree whenever it has changed. This never returns.
+    /// Compacts the tree whenever it has changed, or scans have made a merge due. This never returns.
     pub(crate) async fn keep_compacted(self: Arc<Self>, threads: Threads) {
         loop {
             if self.tree().is_none() {
@@ -198,7 +198,11 @@ impl ReplicaTable {
                 compacted.as_ref().err().map(|error| format!("its files cannot be compacted: {error}"));
             match compacted {
                 Ok(true) => self.wake().notify_one(),
-                Ok(false) => self.may_compact.notified().await,
+                Ok(false) => tokio::select! {
+                    biased;
+                    () = self.may_compact.notified() => {}
+                    () = self.state.alarm.merge_due.notified() => {}
+                },
                 Err(_) => tokio::time::sleep(RETRY).await,
             }
         }
@@ -212,6 +216,7 @@ impl ReplicaTable {
         let (needed, room) = (tree.live_bytes(), disk.available_bytes(dir).unwrap_or(u64::MAX));
         let compacted =
             if is_rewrite_due && needed < room { tree.compact_all().map(|()| true) } else { tree.compact() };
+        let compacted = compacted.and_then(|has_run| Ok(has_run || tree.merge_for_scans(room)?));
         if !compacted.inspect_err(|error| self.fail_unless_transient(error))? {
             return if is_rewrite_due { Err(self.lacks_room(needed, room)) } else { Ok(false) };
         }

@@ -24,6 +24,13 @@ const MAX_UNMERGED_ON_FULL_DISK: usize = 200;
 /// All files are rewritten once `1 / DELETED_SHARE` of their content is deleted.
 const DELETED_SHARE: u64 = 3;
 
+/// A seek in one file costs at least as much as merging this many bytes.
+const MERGED_BYTES_PER_SEEK: u64 = 512;
+/// A smaller merge counts as this large, because of its syncs.
+const MIN_MERGE_BYTES: u64 = 4 << 20;
+/// One in this many scans checks whether a merge is due.
+const SCANS_PER_CHECK: u64 = 1_024;
+
 /// How long closing waits for a compaction, which cannot be interrupted.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,6 +49,8 @@ pub(super) struct Folder {
 pub(super) struct Alarm {
     damage: OnceLock<String>,
     pub(super) wake: Notify,
+    /// Is notified if scans have made a merge due ([`Tree::merge_for_scans`]).
+    pub(super) merge_due: Notify,
     pub(super) read_times: ReadTimes,
 }
 
@@ -68,6 +77,8 @@ struct Generation {
     head: Head,
     /// A compaction replaces the latest view with an equal one, so that the old files can be removed.
     view: RwLock<Arc<dyn View>>,
+    /// The number of scans since the flush, or since they last made a merge due.
+    scans: AtomicU64,
 }
 
 /// The content of the head row.
@@ -155,7 +166,7 @@ impl Tree {
         let head = Head::read(&*view)?;
         // A compaction does not update the head row.
         let freed_bytes = AtomicU64::new(if files.stats().has_deletions { head.freed_bytes } else { 0 });
-        let latest = Mutex::new(Arc::new(Generation { head, view: RwLock::new(view) }));
+        let latest = Mutex::new(Arc::new(Generation { head, view: RwLock::new(view), scans: AtomicU64::new(0) }));
         Ok(Arc::new(Self { files, latest, freed_bytes, compacting: Mutex::new(()), alarm: alarm.clone(), place }))
     }
 
@@ -187,7 +198,7 @@ impl Tree {
         self.place.folder.while_open(|| head.write_with(&*self.files, changes.map(Ok)))?;
         self.freed_bytes.fetch_add(freed, Relaxed);
         let mut latest = self.latest.lock();
-        *latest = Arc::new(Generation { head, view: RwLock::new(self.files.view()) });
+        *latest = Arc::new(Generation { head, view: RwLock::new(self.files.view()), scans: AtomicU64::new(0) });
         Ok(())
     }
 
@@ -214,6 +225,28 @@ impl Tree {
     /// Merges a few files. Returns `false` if there was nothing to do.
     pub(super) fn compact(&self) -> io::Result<bool> {
         self.run_compaction(|| self.files.compact())
+    }
+
+    /// Merges the unmerged writes early, if the scans since the last flush have spent more on them than the merge
+    /// costs. Each scan seeks in each of them, and without further writes, [`Tree::compact`] would never merge them.
+    ///
+    /// The merge is optional, so it takes at most half of the disk's `room`. Returns whether it has run.
+    pub(super) fn merge_for_scans(&self, room: u64) -> io::Result<bool> {
+        let latest = self.latest.lock().clone();
+        if !self.is_merge_due(latest.scans.load(Relaxed)) {
+            return Ok(false);
+        }
+        latest.scans.store(0, Relaxed);
+        drop(latest);
+        if self.files.stats().merge_bytes >= room / 2 {
+            return Ok(false);
+        }
+        self.run_compaction(|| self.files.merge()).map(|()| true)
+    }
+
+    fn is_merge_due(&self, scans: u64) -> bool {
+        let stats = self.files.stats();
+        scans.saturating_mul(stats.unmerged as u64 * MERGED_BYTES_PER_SEEK) >= stats.merge_bytes.max(MIN_MERGE_BYTES)
     }
 
     pub(super) fn compact_all(&self) -> io::Result<()> {
@@ -304,6 +337,10 @@ impl Base for TreeBase {
     }
 
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = Row> + '_> {
+        let scans = self.generation.scans.fetch_add(1, Relaxed) + 1;
+        if scans.is_multiple_of(SCANS_PER_CHECK) && self.tree.is_merge_due(scans) {
+            self.tree.alarm.merge_due.notify_one();
+        }
         Box::new(Checked { rows: self.view().range(start, end), base: self })
     }
 
@@ -335,5 +372,35 @@ impl Iterator for Checked<'_> {
 impl DoubleEndedIterator for Checked<'_> {
     fn next_back(&mut self) -> Option<Row> {
         self.rows.next_back()?.inspect_err(|error| self.base.fail(error)).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::disk::faulty::FaultyDisk;
+    use crate::storage::engine;
+
+    #[tokio::test]
+    async fn many_scans_between_two_flushes_cause_one_merge_if_the_disk_has_room() {
+        let engine = engine::simulated(Arc::new(FaultyDisk::default()), "tables".into());
+        let folder = Arc::new(Folder::new(engine, Threads::of(tokio::runtime::Handle::current()), 0));
+        let alarm = Arc::new(Alarm::default());
+        let tree = Tree::create((&folder, &alarm), 1, std::iter::empty()).unwrap();
+        let wakes_after = |scans: u64| {
+            (0..scans).for_each(|_| assert!(tree.latest().range(&[], END).next().is_none()));
+            alarm.merge_due.notified().now_or_never().is_some()
+        };
+        for snapshot in 1..5 {
+            assert!(!wakes_after(SCANS_PER_CHECK) && !tree.merge_for_scans(u64::MAX).unwrap());
+            tree.flush(snapshot, std::iter::empty(), 0).unwrap();
+        }
+        let many = 2 * SCANS_PER_CHECK;
+        assert!(wakes_after(many) && !tree.merge_for_scans(0).unwrap());
+        assert!(wakes_after(many) && tree.merge_for_scans(u64::MAX).unwrap());
+        assert_eq!(tree.files.stats().unmerged, 0);
+        assert!(!wakes_after(many) && !tree.merge_for_scans(u64::MAX).unwrap());
     }
 }
