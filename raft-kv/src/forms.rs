@@ -12,6 +12,8 @@ pub(crate) const LARGE_SHARDS_FORMS: u32 = 4;
 pub(crate) const CHECKPOINT_FORMS: u32 = 3;
 /// From these forms on, values of any type can be imported, and a keyspace can be renamed.
 pub const IMPORT_FORMS: u32 = 5;
+/// From these forms on, keys can have indexes.
+pub const INDEX_FORMS: u32 = 5;
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.
@@ -34,6 +36,8 @@ pub(crate) const ROWS_SINCE: u32 = SHARD.at(4);
 pub(crate) const HISTORY_SINCE: u32 = SHARD.at(4);
 /// Histories have an index by account (`shard/histories/by_account.rs`).
 pub(crate) const HISTORY_INDEX_SINCE: u32 = SHARD.at(5);
+/// Keys can have terms (`index.rs`).
+pub(crate) const INDEXES_SINCE: u32 = SHARD.at(INDEX_FORMS);
 /// Receipts are rows (`receipt_rows.rs`). Requests can be kept for more than a day, and restored from a backup.
 pub(crate) const RECEIPT_ROWS_SINCE: u32 = SHARD.at(4);
 /// A move copies parked records without decoding them (`copying.rs`).

@@ -10,6 +10,7 @@ pub(crate) mod layout;
 use rafted_value::{LogTime, Table};
 
 use self::layout::{GARBAGE_PART, part_of, prefix, row_key, split_first_part, version_of};
+use crate::index::TermChange;
 
 /// A key's version is at least `log time in ms << VERSIONS_PER_MILLISECOND_BITS`. For centuries, the result stays below
 /// 2^53, so a JSON number can represent it exactly.
@@ -34,7 +35,7 @@ pub struct HistoryEntry {
     pub weight: u32,
 }
 
-/// Connects one change of a value with the key's history.
+/// Connects one change of a value with the key's history and indexes.
 #[derive(Debug, Default)]
 pub struct Recorder {
     /// The history has all changes after this time. It is `None` if the key has no history.
@@ -43,6 +44,8 @@ pub struct Recorder {
     pub entry: Option<HistoryEntry>,
     /// An output: whether the key's history and its remembered replies must be deleted (`shard/erasing.rs`).
     pub erases: bool,
+    /// An output: the terms of the next value. It is read only if a value is stored.
+    pub terms: TermChange,
 }
 
 /// Reads the entries of one key. Each entry has the version of its change as its id.

@@ -21,6 +21,7 @@ mod blocking;
 mod policy;
 mod keyed_value;
 mod history;
+mod index;
 mod rows;
 mod hash;
 mod envelope;
@@ -72,10 +73,11 @@ pub use crate::{former_names::*, limits::*, request::*};
 pub use crate::{
     blocking::{BeingRead, run_blocking},
     error::is_request_name,
-    forms::IMPORT_FORMS,
+    forms::{IMPORT_FORMS, INDEX_FORMS},
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
+    index::{IndexGroup, KeyTerms, Term, TermChange, Terms},
     keyed_value::{Extension, KeyedVersions, Label},
     keyspaces::drafts::final_name,
     kv::KnownShards,
@@ -85,8 +87,9 @@ pub use crate::{
     routing::admission::Permit,
     rows::{RowChanges, RowWrite, batch::RowBatch},
     shard::{
-        Accounts, CellStats, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM, Phase,
-        Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, keeps_counters, saved_parents,
+        Accounts, CellStats, IndexReader, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM,
+        Phase, Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, keeps_counters,
+        saved_parents,
     },
     types::led_shard::LedShard,
 };

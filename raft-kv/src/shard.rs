@@ -38,6 +38,7 @@ mod timeouts;
 mod cleaning;
 mod moving;
 mod commit;
+mod indexing;
 mod erasing;
 // These modules do not know `Shard`.
 mod plan;
@@ -51,6 +52,7 @@ mod journal;
 mod schema_upgrade;
 mod copying;
 mod histories;
+mod indexes;
 mod row_store;
 mod parking;
 mod cells;
@@ -84,6 +86,7 @@ use self::copying::{Discarded, Incoming};
 use self::decisions::ShardDecider;
 use self::erasing::ERASED_PER_COMMAND;
 use self::histories::Histories;
+use self::indexes::Indexes;
 use self::journal::Journal;
 use self::load::QueryLoads;
 pub(crate) use self::moves::Moved;
@@ -104,6 +107,7 @@ pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub(crate) use self::commit::KeyTransition;
 pub use self::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
+pub use self::indexes::IndexReader;
 pub use self::message::{
     Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition,
     PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
@@ -136,6 +140,7 @@ pub struct Shard<K: KeyedValue> {
     rows: RowStore,
     receipts: ReceiptRows,
     histories: Histories,
+    indexes: Indexes,
     parking: Parking,
     moves: Moves,
     incoming: Incoming<K>,
@@ -167,6 +172,7 @@ impl<K: KeyedValue> Default for Shard<K> {
             rows: RowStore::default(),
             receipts: ReceiptRows::default(),
             histories: Histories::default(),
+            indexes: Indexes::default(),
             parking: Parking::default(),
             moves: Moves::default(),
             incoming: Incoming::new(None),
@@ -244,6 +250,8 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardCommand::RestoreRequests(page) => self.restore_requests(context, &page),
             ShardCommand::Import(page) => self.import(context, &page),
             ShardCommand::KeepHistory(rule) => self.keep_history(now, &rule),
+            ShardCommand::IndexGroup(asked) => self.index_group(now, &asked),
+            ShardCommand::SetTerms(keys) => Ok(ShardReply::TermsSet(self.set_terms(now, keys))),
             ShardCommand::Take(step) => Ok(ShardReply::Taken(self.take(context, step))),
             ShardCommand::Install(chunk) => Ok(ShardReply::Taken(self.install(context, chunk))),
             ShardCommand::Pause { id } => {
@@ -303,7 +311,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn may_be_large(command: &Self::Command) -> bool {
         match command {
             ShardCommand::Run(run) => K::may_be_large(&run.command),
-            ShardCommand::Import(_) => true,
+            ShardCommand::Import(_) | ShardCommand::SetTerms(_) => true,
             ShardCommand::Install(chunk) => chunk.is_block() || matches!(chunk.from, Cursor::Rows(_)),
             _ => false,
         }
@@ -337,7 +345,7 @@ impl<K: KeyedValue> Shard<K> {
     /// removes them from this shard.
     pub fn stats(&self) -> ShardStats {
         let (keys, bytes) = self.cells.totals();
-        let bytes = bytes.saturating_add(self.receipts.bytes() + self.histories.bytes());
+        let bytes = bytes.saturating_add(self.receipts.bytes() + self.histories.bytes() + self.indexes.bytes());
         let (phase, noted) = (self.moves.ownership().phase().clone(), self.moves.changed().len() as u64);
         ShardStats { keys, bytes, load: self.load, phase, noted }
     }

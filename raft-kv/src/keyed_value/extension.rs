@@ -53,7 +53,7 @@ pub struct Extension<K: KeyedValue> {
     /// Returns the same field as `draft_rows`.
     pub draft_rows_mut: fn(&mut K) -> Option<&mut Rows>,
 
-    /// Returns the name under which the history of a key is switched on.
+    /// Returns the name under which the history and the indexes of a key are switched on.
     pub history_group: fn(&str) -> Option<&str>,
     /// Like [`KeyedValue::command_in`], for a type with histories.
     pub recorded_command: fn(&Context<'_>, Option<&K>, &str, K::Command, &mut Recorder) -> Outcome<K, K::Reply>,
@@ -64,6 +64,10 @@ pub struct Extension<K: KeyedValue> {
     /// Answers an encoded query about a key's history. The first time is the result of `query_time` at the moment
     /// when the shard was read or copied. The history is complete after the second time.
     pub read_history: fn(&Context<'_>, LogTime, Option<&K>, &str, Option<LogTime>, &[u8]) -> Vec<u8>,
+
+    /// Wakes the task that computes missing terms. Each replica calls this during a command that may have left it with
+    /// unindexed keys, so the function must neither block nor panic.
+    pub on_unindexed: fn(&Context<'_>),
 }
 
 impl<K: KeyedValue> Extension<K> {
@@ -88,6 +92,7 @@ impl<K: KeyedValue> Extension<K> {
         recorded_timeout: |context, current, key, _| K::timeout(context, current, key),
         removal_entry: |_, _, _| None,
         read_history: |_, _, _, _, _, _| Vec::new(),
+        on_unindexed: |_| (),
     };
 }
 

@@ -9,6 +9,7 @@
 //!   marks:    4 | hash | id of the key | id of the sender       -->  the mark without its name
 //!   history:  6, 7 and 20: see `history/layout.rs`
 //!   erasures: 8 | the rest of the prefix of a history           -->  the next row to erase
+//!   indexes:  10, 11 and 12: see `index/layout.rs`
 //! ```
 //!
 //! One index is sorted by time instead. A move does not copy it, because the target derives it from the rows.
@@ -23,10 +24,14 @@ use crate::hash::{HashRange, KeyHash};
 
 pub(crate) const EXPIRIES: u8 = 5;
 pub(crate) const AGES: u8 = 7;
+pub(crate) const ENTRIES: u8 = 11;
+pub(crate) const EDITIONS: u8 = 12;
 pub(crate) const BY_ACCOUNT: u8 = 20;
 
 /// A move sends the rules for histories as if they were a row with this key.
 pub(crate) const HISTORY_RULES: &[u8] = &[9];
+/// A move sends the rules for indexes as if they were a row with this key.
+pub(crate) const INDEX_RULES: &[u8] = &[13];
 
 pub(crate) const KEY_ID_BYTES: usize = 12;
 
@@ -39,11 +44,20 @@ pub(crate) enum Space {
     Marks = 4,
     History = 6,
     Erasures = 8,
+    Terms = 10,
 }
 
 impl Space {
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Rows, Self::Garbage, Self::Staged, Self::Receipts, Self::Marks, Self::History, Self::Erasures];
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Rows,
+        Self::Garbage,
+        Self::Staged,
+        Self::Receipts,
+        Self::Marks,
+        Self::History,
+        Self::Erasures,
+        Self::Terms,
+    ];
 
     /// Returns the start and the end of the keys that belong to these hashes.
     pub(crate) fn range(self, hashes: HashRange) -> (Vec<u8>, Vec<u8>) {

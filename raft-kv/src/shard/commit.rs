@@ -69,7 +69,7 @@ impl<K: KeyedValue> Shard<K> {
         let before = is_hooked.then(|| self.cells.get(hash, key).cloned());
 
         // The cell, the load and the journal.
-        let (reply, version, ran, rows) = self.cells.update(hash, key, (next_version, now), |current| {
+        let (reply, old_version, version, ran, rows) = self.cells.update(hash, key, (next_version, now), |current| {
             let (value, old_version) = current.map(|record| (&record.value, record.version)).unzip();
             let with_table = context.with_table(self.rows.table(), next_version);
             let Outcome { mut next, reply, load, ran } = run(&with_table, value, &mut recorder);
@@ -86,7 +86,7 @@ impl<K: KeyedValue> Shard<K> {
             if version != old_version {
                 self.journal.add(key, now);
             }
-            (next, (load, (reply, version, ran, rows)))
+            (next, (load, (reply, old_version, version, ran, rows)))
         });
         self.last_version = next_version;
 
@@ -114,6 +114,11 @@ impl<K: KeyedValue> Shard<K> {
             self.begin_erasure(context, hash, key);
         } else if version.is_none() {
             self.hide_if_deleted(context, hash, key);
+        }
+
+        // The indexes.
+        if version != old_version {
+            self.index_change(context, (hash, key), (old_version.is_some(), version.is_some()), recorder.terms);
         }
 
         // The hook.

@@ -103,6 +103,8 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 | ShardCommand::Pause { .. }
                 | ShardCommand::Resume { .. }
                 | ShardCommand::RestoreRequests(_)
+                | ShardCommand::IndexGroup(_)
+                | ShardCommand::SetTerms(_)
                 | ShardCommand::StageRows(_) => Ok(Decision::Unchanged),
                 _ => {
                     self.0.lock().note_command_for_all(round.number());

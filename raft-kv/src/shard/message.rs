@@ -19,6 +19,7 @@ use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
 use crate::envelope::Uncut;
 use crate::hash::{HashRange, KeyHash};
+use crate::index::{IndexGroup, KeyTerms};
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
 
@@ -86,6 +87,10 @@ rafted_value::messages! {
         KeepHistory(Box<KeepHistory>),
         /// Writes a page of a backup.
         Import(Box<Import>),
+        /// Marks some keys of a group as unindexed, or deletes some of the group's index rows (`indexing.rs`).
+        IndexGroup(Box<IndexGroup>),
+        /// Stores the terms of those keys whose values are unchanged.
+        SetTerms(Vec<KeyTerms>),
     }
 
     /// The arguments of [`ShardCommand::StageRows`].
@@ -228,6 +233,10 @@ rafted_value::messages! {
         KeepsHistory(KeyHash),
         /// The result of `Import`.
         Imported(Box<Imported>),
+        /// The result of `IndexGroup`: whether this was the last step.
+        IndexedGroup(bool),
+        /// The result of `SetTerms`: the number of keys whose terms were stored.
+        TermsSet(u32),
     }
 
     /// The reply to a command, and the version of the value after the command.

@@ -19,14 +19,14 @@ envelope! {
     enum ShardCommand<C> {
         Run(0), Tick(limit), RemovePrefix(prefix, limit), Take(0), Install(0), ForgetClient(key, client, after),
         Timeouts(keys, more), Pause(id), Resume(id, keep_ms), StageRows(0), RestoreRequests(0), KeepHistory(0),
-        Import(0),
+        Import(0), IndexGroup(0), SetTerms(0),
     }
 }
 
 envelope! {
     enum ShardReply<R> {
         Ran(0), Refused(0), Moved(wait, to), Ticked(0), Removed(0), Taken(0), Forgot(0), Paused(0), Resumed(0),
-        Staged(), RestoredRequests(0), KeepsHistory(0), Imported(0),
+        Staged(), RestoredRequests(0), KeepsHistory(0), Imported(0), IndexedGroup(0), TermsSet(0),
     }
 }
 

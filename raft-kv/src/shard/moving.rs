@@ -5,6 +5,7 @@ use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::cells::Cells;
+use super::indexes::Member;
 use super::message::{Chunk, StepTaken};
 use super::moves::{Cursor, KeyAction, Step, StepRefused};
 use super::requests::{Slot, is_receipt};
@@ -13,9 +14,10 @@ use super::version::reads_schema;
 use crate::hash::HashRange;
 use crate::history::layout::is_history;
 use crate::history::time_of_version;
+use crate::index::layout::is_terms;
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::{HISTORY_RULES, Space, after_prefix};
+use crate::rows::layout::{HISTORY_RULES, INDEX_RULES, Space, after_prefix};
 
 /// Whether the receipts of a chunk lie in an empty part of the table, so that none needs a lookup.
 fn has_only_new_receipts(rows: &RowBatch, table: &Table) -> bool {
@@ -34,10 +36,15 @@ impl<K: KeyedValue> Shard<K> {
             self.journal.stop();
         }
         match action {
-            KeyAction::NextRound { .. } if !self.histories.rules().0.is_empty() => {
-                self.moves.changes_mut(false).rows.insert(HISTORY_RULES.into());
+            KeyAction::NextRound { .. } => {
+                if !self.histories.rules().0.is_empty() {
+                    self.moves.changes_mut(false).rows.insert(HISTORY_RULES.into());
+                }
+                if self.indexes.is_in_use() {
+                    self.moves.changes_mut(false).rows.insert(INDEX_RULES.into());
+                }
             }
-            KeyAction::Already | KeyAction::Changed | KeyAction::NextRound { .. } | KeyAction::ForgetNoted => {}
+            KeyAction::Already | KeyAction::Changed | KeyAction::ForgetNoted => {}
             KeyAction::Join(range) => {
                 if let Step::Own { frozen, .. } = step {
                     self.last_version = self.last_version.max(frozen.last_version);
@@ -48,10 +55,15 @@ impl<K: KeyedValue> Shard<K> {
                     context.advance_log_time(LogTime::from_millis(frozen.log_time));
                 }
                 self.histories.adopt_rules(served.is_none(), time_of_version(self.next_version(context.log_time())));
+                self.indexes.adopt_rules(served.is_none());
                 self.cells.add(range, self.incoming.take());
+                if self.indexes.is_in_use() {
+                    (K::EXTENSION.on_unindexed)(context);
+                }
             }
             KeyAction::ForgetReceived => {
                 self.histories.receive_rules(None);
+                self.indexes.receive_rules(None);
                 let received = self.incoming.take();
                 self.discard([received]);
             }
@@ -102,6 +114,13 @@ impl<K: KeyedValue> Shard<K> {
                             self.histories.install::<K>(context, self.rows.table_mut(), row, value);
                         } else if row == HISTORY_RULES {
                             self.histories.receive_rules(value);
+                        } else if is_terms(row)
+                            && let Some(member) = Member::of_row::<K>(row)
+                        {
+                            let old = self.rows.table().get(row);
+                            self.indexes.write(self.rows.table_mut(), member, old.as_deref(), value);
+                        } else if row == INDEX_RULES {
+                            self.indexes.receive_rules(value);
                         } else {
                             self.rows.put(row, value);
                         }
@@ -136,6 +155,12 @@ impl<K: KeyedValue> Shard<K> {
             table.note_empty(&upper, last.min(&end[..]));
         }
         doomed.history.iter().for_each(|(row, length)| self.histories.delete::<K>(table, row, *length));
+        for (row, old) in &doomed.terms {
+            match Member::of_row::<K>(row) {
+                Some(member) => self.indexes.write(table, member, Some(&old[..]), None),
+                None => table.write(row, None),
+            }
+        }
         doomed.receipts.into_iter().for_each(|slot| self.receipts.write(table, slot, None));
         self.parking.on(&mut self.cells, table).delete_strays(self.moves.ownership(), SWEPT_PER_TICK / 4) || had_rows
     }
@@ -152,7 +177,7 @@ impl<K: KeyedValue> Shard<K> {
         removed.into_iter().for_each(|cells| self.discarded.add(cells));
         self.parking.expect_strays();
         if self.moves.ownership().own_range().is_none() {
-            (self.rows, self.histories) = Default::default();
+            (self.rows, self.histories, self.indexes) = Default::default();
             self.receipts.clear();
         }
     }

@@ -33,6 +33,7 @@ use super::cells::Cells;
 use super::checkpoints::{Checkpoints, Lease};
 use super::copying::{Discarded, Incoming, Partial};
 use super::histories::StoredHistories;
+use super::indexes::{Indexes, StoredIndexes};
 use super::keys::{Record, downgrade_all, upgrade_all};
 use super::moves::{Destination, Moves, Ownership};
 use super::requests::{KeyClients, NameHash, PageId, ReceiptRows, take_pages};
@@ -98,6 +99,7 @@ pub(super) enum Piece<K: Archive> {
     Histories(Box<StoredHistories>),
     /// `Histories::indexed_after`.
     HistoryIndex(Box<u64>),
+    Indexes(Box<StoredIndexes>),
 }
 
 /// Identifies the cell to which the entries of a piece belong.
@@ -114,7 +116,7 @@ envelope! {
     enum Piece<K> {
         Keys(0, 1 as AsList), Clients(0, 1 as AsList), ChangedKeys(since, keys), Redirects(0), Receipts(0, 1),
         ChangedReceipts(since, receipts), Checkpoints(0), Rows(0), ChangedRows(since, rows), RowCounters(0),
-        Parked(is_received, totals), ReceiptRows(0), Histories(0), HistoryIndex(0),
+        Parked(is_received, totals), ReceiptRows(0), Histories(0), HistoryIndex(0), Indexes(0),
     }
 }
 
@@ -226,6 +228,9 @@ fn write_rows<K: KeyedValue, V: Wire>(
     if let Some(version) = shard.histories.indexed_after {
         write(Piece::HistoryIndex(Box::new(version)))?;
     }
+    if let Some(stored) = shard.indexes.to_stored() {
+        write(Piece::Indexes(Box::new(stored)))?;
+    }
     if shard.moves.counters() != [0; 3] {
         write(Piece::RowCounters(Box::new(shard.moves.counters())))?;
     }
@@ -280,6 +285,7 @@ fn read_as<K: KeyedValue, V: Wire>(
             Piece::ReceiptRows(totals) => shard.receipts = *totals,
             Piece::Histories(histories) => shard.histories.restore(*histories),
             Piece::HistoryIndex(version) => shard.histories.indexed_after = Some(*version),
+            Piece::Indexes(stored) => shard.indexes = Indexes::from_stored(*stored),
             Piece::Checkpoints(leases) => shard.checkpoints = Checkpoints::without_copies(leases),
         }
     }

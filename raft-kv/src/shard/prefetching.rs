@@ -1,7 +1,7 @@
 //! Lists the reads with which a command will begin, so that a replica can run them early and concurrently.
 //!
-//! These are the reads of parked keys, and of the records of named requests. The rows that a value's own code will read
-//! are unknown.
+//! These are the reads of parked keys and their terms, and of the records of named requests. The rows that a value's
+//! own code will read are unknown.
 
 use rafted_value::LogTime;
 
@@ -10,6 +10,7 @@ use super::message::{Once, Run, ShardCommand};
 use super::parking::{self, Found};
 use super::requests::KeyRequests;
 use crate::hash::KeyHash;
+use crate::index::layout::terms_key;
 use crate::keyed_value::KeyedValue;
 
 type Fetch = Box<dyn FnOnce() + Send>;
@@ -31,7 +32,13 @@ impl<K: KeyedValue> Shard<K> {
 
     fn fetch_key(&self, key: String) -> Option<Fetch> {
         let table = matches!(self.keys().find(&key), Found::MaybeParked).then(|| self.table().clone())?;
-        Some(Box::new(move || parking::prefetch(&table, KeyHash::of(&key), &key)))
+        let (hash, has_terms) = (KeyHash::of(&key), self.indexes.covers::<K>(&key));
+        Some(Box::new(move || {
+            parking::prefetch(&table, hash, &key);
+            if has_terms {
+                table.get(&terms_key(hash, &key));
+            }
+        }))
     }
 
     fn fetch_request(&self, key: &str, once: Once, now: LogTime) -> Option<Fetch> {

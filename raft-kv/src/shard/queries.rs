@@ -60,7 +60,7 @@ impl<K: KeyedValue> Shard<K> {
                 )
             }
             ShardQuery::Export { workflow, round, chunk, from } => {
-                let export = Export { keys, rows: &self.rows, rules: self.histories.rules() };
+                let export = Export { keys, rows: &self.rows, rules: self.histories.rules(), indexes: &self.indexes };
                 match export.chunk(context, workflow, round, chunk, from) {
                     Ok(chunk) => ShardAnswer::Exported(chunk),
                     Err(NotExported::NotNow(reason)) => ShardAnswer::NotExported(reason),

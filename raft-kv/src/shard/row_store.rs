@@ -18,6 +18,7 @@ use super::version::has_format;
 use crate::forms::CHECKED_ROWS_SINCE;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{cost_of, is_history, part_of};
+use crate::index::layout::{derived_rows, is_terms};
 use crate::keyed_value::{KeyedValue, Next};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, Staged, after_prefix, hash_of, rows_prefix};
@@ -52,7 +53,7 @@ pub(super) struct RowStore {
     garbage_rows: Table,
 }
 
-/// Rows that are about to be deleted. The caller deletes those of receipts and histories, which have indexes.
+/// Rows that are about to be deleted. The caller deletes those of receipts, histories and terms.
 #[derive(Default)]
 pub(super) struct Doomed {
     keys: Vec<Arc<[u8]>>,
@@ -60,6 +61,9 @@ pub(super) struct Doomed {
     /// Rows of histories with their lengths, and the cost of their entries.
     pub(super) history: Vec<(Arc<[u8]>, usize)>,
     entries: usize,
+    /// Rows of terms, and the number of rows that are derived from them.
+    pub(super) terms: Vec<Row>,
+    derived: usize,
     bytes: usize,
 }
 
@@ -76,6 +80,9 @@ impl Doomed {
             } else if is_history(&key) {
                 doomed.entries += cost_of(&key, &value);
                 doomed.history.push((key, value.len()));
+            } else if is_terms(&key) {
+                doomed.derived += derived_rows(&value);
+                doomed.terms.push((key, value));
             } else {
                 doomed.keys.push(key);
                 doomed.bytes += value.len();
@@ -84,14 +91,15 @@ impl Doomed {
         (doomed, None)
     }
 
-    /// Returns the last row that belongs neither to a receipt nor to a history.
+    /// Returns the last row that [`RowStore::delete`] deletes.
     pub(super) fn last_key(&self) -> Option<&[u8]> {
         self.keys.last().map(|key| &key[..])
     }
 
     fn cost(&self) -> usize {
+        let rows = self.keys.len() + self.terms.len() + self.derived;
         // A receipt or an entry has a second row in an index.
-        self.keys.len() + 2 * (self.receipts.len() + self.entries) + self.bytes / SWEPT_BYTES_PER_ROW
+        rows + 2 * (self.receipts.len() + self.entries) + self.bytes / SWEPT_BYTES_PER_ROW
     }
 }
 
@@ -146,7 +154,7 @@ impl RowStore {
         &self.table
     }
 
-    /// Receipts, histories and parked keys have their own spaces in the table, which only their owners write.
+    /// Receipts, histories, indexes and parked keys have their own spaces, which only their owners write.
     pub(super) fn table_mut(&mut self) -> &mut Table {
         &mut self.table
     }

@@ -51,6 +51,7 @@ impl<K: KeyedValue> Shard<K> {
         let mut change = self.prepare(context, hash, key);
         let must_wait = self.tracker(now).is_throttled(hash)
             && (change.recorder.earliest.is_some()
+                || self.indexes.covers::<K>(key)
                 || named
                     .as_ref()
                     .is_some_and(|(named, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))

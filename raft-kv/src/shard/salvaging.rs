@@ -15,6 +15,7 @@ use super::parking::{is_index, names};
 use super::requests::save_requests;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::time_of_version;
+use crate::index::layout::belongs_to_indexes;
 use crate::keyed_value::KeyedValue;
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
@@ -47,6 +48,8 @@ impl<K: KeyedValue> ReplayObserver<Shard<K>> for Doubts {
         commands: Vec<ShardCommand<K::Command>>,
         incomplete: &[Vec<u8>],
     ) {
+        // No value depends on terms.
+        let incomplete = Vec::from_iter(incomplete.iter().filter(|row| !belongs_to_indexes(row)));
         let (hashes, mut may_differ) =
             (BTreeSet::from_iter(incomplete.iter().map(|row| hash_of(row))), !incomplete.is_empty());
         for command in commands {

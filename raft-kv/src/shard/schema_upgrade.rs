@@ -7,9 +7,12 @@ use super::message::{Chunk, DueKey, Run, ShardCommand};
 use super::moves::Cursor;
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
 use crate::forms::{
-    BLOCKS_SINCE, CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, IMPORT_SINCE, RECEIPT_ROWS_SINCE, ROWS_SINCE,
+    BLOCKS_SINCE, CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, IMPORT_SINCE, INDEXES_SINCE,
+    RECEIPT_ROWS_SINCE, ROWS_SINCE,
 };
+use crate::index::layout::belongs_to_indexes;
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
+use crate::rows::batch::RowBatch;
 
 /// Implements `Value::upgrade_command`.
 pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
@@ -38,10 +41,12 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
         ShardCommand::Run(Run { once: Some(once), .. }) => once.oldest_format(),
         ShardCommand::Pause { .. } | ShardCommand::Resume { .. } => CHECKPOINTS_SINCE,
         ShardCommand::Install(chunk) if chunk.is_block() => BLOCKS_SINCE,
+        ShardCommand::Install(chunk) if has_index_rows(chunk) => INDEXES_SINCE,
         ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }) => ROWS_SINCE,
         ShardCommand::RestoreRequests(_) => RECEIPT_ROWS_SINCE,
         ShardCommand::KeepHistory(_) => HISTORY_SINCE,
         ShardCommand::Import(_) => IMPORT_SINCE,
+        ShardCommand::IndexGroup(_) | ShardCommand::SetTerms(_) => INDEXES_SINCE,
         _ => FIRST_FORMAT,
     };
     let schema = schema_of(version).filter(|_| format_of(version) >= oldest_format)?;
@@ -80,6 +85,10 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
         Some(part) => part.write(schema, command).ok(),
         None => K::older(schema, WriteCommand { command }),
     }
+}
+
+fn has_index_rows(chunk: &Chunk) -> bool {
+    matches!(chunk.from, Cursor::Rows(_)) && RowBatch(chunk.keys.clone()).iter().any(|(row, _)| belongs_to_indexes(row))
 }
 
 /// Decodes a command in an older format, and upgrades it.
@@ -156,6 +165,8 @@ fn copy_for<C, D>(command: &ShardCommand<C>) -> Option<ShardCommand<D>> {
         ShardCommand::RestoreRequests(page) => ShardCommand::RestoreRequests(page.clone()),
         ShardCommand::KeepHistory(rule) => ShardCommand::KeepHistory(rule.clone()),
         ShardCommand::Import(page) => ShardCommand::Import(page.clone()),
+        ShardCommand::IndexGroup(asked) => ShardCommand::IndexGroup(asked.clone()),
+        ShardCommand::SetTerms(keys) => ShardCommand::SetTerms(keys.clone()),
         ShardCommand::Take(step) => ShardCommand::Take(*step),
         ShardCommand::Pause { id } => ShardCommand::Pause { id: *id },
         ShardCommand::Resume { id, keep_ms } => ShardCommand::Resume { id: *id, keep_ms: *keep_ms },

@@ -5,9 +5,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use raft_fleet::LedReplica;
-use rafted_value::{Context, LogTime};
+use rafted_value::{Context, LogTime, NotHappened};
 
 use crate::error::KvError;
+use crate::index::{IndexGroup, KeyTerms, in_batches};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
 
@@ -71,6 +72,31 @@ impl<K: KeyedValue> LedShard<K> {
     /// derived from the key ([`KeyedValue::account`]).
     pub fn accounts(&self) -> Option<Accounts> {
         self.read(|shard, context| shard.accounts(context)).flatten()
+    }
+
+    /// Takes one step to find the unindexed keys of a group. Without `is_indexed`, the step deletes rows of the group's
+    /// indexes instead. Returns whether this was the last step. It is safe to retry this call.
+    pub async fn index_group(&self, group: &str, is_indexed: bool) -> Result<bool, KvError> {
+        let asked = Box::new(IndexGroup { group: group.to_owned(), is_indexed });
+        match self.replica.propose(ShardCommand::IndexGroup(asked)).await? {
+            ShardReply::IndexedGroup(is_done) => Ok(is_done),
+            _ => {
+                let reason = "indexing waits for a split or merge; retry".to_owned();
+                Err(NotHappened::Stopped { group: self.group().to_owned(), reason }.into())
+            }
+        }
+    }
+
+    /// Stores the terms of any number of keys, and returns for how many it has succeeded. The other keys have changed,
+    /// or are moving. It is safe to retry this call.
+    pub async fn set_terms(&self, keys: Vec<KeyTerms>) -> Result<u32, KvError> {
+        let mut stored = 0;
+        for batch in in_batches(keys) {
+            if let ShardReply::TermsSet(count) = self.replica.propose(ShardCommand::SetTerms(batch)).await? {
+                stored += count;
+            }
+        }
+        Ok(stored)
     }
 
     /// Proposes ticks until no more keys are due.

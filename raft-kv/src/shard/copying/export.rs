@@ -11,11 +11,13 @@ use super::batch::{Batch, ReceiptBatch};
 use crate::forms::BLOCKS_SINCE;
 use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::history::rules::HistoryRules;
+use crate::index::layout::{derived_rows, is_terms};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 use crate::rows::OVERHEAD_BYTES_PER_ROW;
 use crate::rows::batch::RowBatch;
-use crate::rows::layout::{HISTORY_RULES, Space};
+use crate::rows::layout::{HISTORY_RULES, INDEX_RULES, Space};
 use crate::shard::archive::{Entries, Key};
+use crate::shard::indexes::Indexes;
 use crate::shard::keys::{Record, downgrade_all};
 use crate::shard::message::{Chunk, Fragment};
 use crate::shard::moves::Cursor;
@@ -46,6 +48,7 @@ pub(crate) struct Export<'a, K> {
     pub(in crate::shard) keys: KeyReader<'a, K>,
     pub(in crate::shard) rows: &'a RowStore,
     pub(in crate::shard) rules: &'a HistoryRules,
+    pub(in crate::shard) indexes: &'a Indexes,
 }
 
 /// Why a shard does not export a chunk.
@@ -236,7 +239,8 @@ impl<K: KeyedValue> Export<'_, K> {
     fn export_rows(&self, round: Round, from: &[u8]) -> (RowBatch, Option<Vec<u8>>) {
         let (mut batch, mut bytes) = (RowBatch::default(), 0);
         for (key, value) in self.rows_to_copy(round, from) {
-            bytes += key.len() + value.as_deref().map_or(0, <[u8]>::len) + OVERHEAD_BYTES_PER_ROW as usize;
+            let rows = 1 + value.as_deref().filter(|_| is_terms(&key)).map_or(0, derived_rows);
+            bytes += rows * (key.len() + OVERHEAD_BYTES_PER_ROW as usize) + value.as_deref().map_or(0, <[u8]>::len);
             if bytes > MAX_ROW_BYTES_PER_CHUNK && !batch.is_empty() {
                 return (batch, Some(key.to_vec()));
             }
@@ -251,6 +255,7 @@ impl<K: KeyedValue> Export<'_, K> {
             let keys = self.keys.moves.round().rows.range::<_, [u8]>((Included(from), Unbounded));
             return Either::Left(keys.map(|key| match &key[..] {
                 HISTORY_RULES => (key.clone(), encode(self.rules).ok().map(|rules| Arc::from(&rules[..]))),
+                INDEX_RULES => (key.clone(), self.indexes.encoded_rules()),
                 _ => (key.clone(), self.rows.table_of(key).get(key)),
             }));
         }
