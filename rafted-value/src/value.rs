@@ -536,6 +536,12 @@ impl<'a> Context<'a> {
         self.host.is_change_check()
     }
 
+    /// In [`Value::table_query`]: leaves the rest of this query out of the replica's processor time.
+    #[doc(hidden)]
+    pub fn exclude_from_load(&self) {
+        self.host.exclude_from_load();
+    }
+
     /// In a command: declares that the command has added new content to the value, and that an older version of the
     /// program cannot read this content from a snapshot. The older program can still run the command, so after a
     /// downgrade it can rebuild the content from the log. The group therefore keeps its log instead of taking a
@@ -621,6 +627,7 @@ pub(crate) trait Host: Sync {
         false
     }
     fn cannot_run(&self, _reason: String) {}
+    fn exclude_from_load(&self) {}
     fn keep_log(&self) {}
     fn decide_again(&self) {}
     fn is_hooked(&self) -> bool {

@@ -131,7 +131,8 @@ impl QueryQueue {
     fn run_job(self: &Arc<Self>) {
         while let Some(first) = self.take_if(|_| true) {
             if first.kind == Kind::Linearizable {
-                let more = std::iter::from_fn(|| self.take_if(|kind| kind == Kind::Linearizable));
+                let more =
+                    std::iter::from_fn(|| self.take_if(|kind| kind == Kind::Linearizable && Shared::is_counting()));
                 let measured = std::iter::once(first).chain(more).take(QUERIES_PER_MEASUREMENT);
                 self.shared.count_processor_time(|| measured.for_each(|queued| self.answer(queued)));
             } else {

@@ -2,6 +2,7 @@
 //! dropped if the command fails.
 
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::sessions::session_table::{Moved, Sessions, read_moved};
 use crate::sync::Mutex;
@@ -90,11 +91,16 @@ pub(crate) struct QueryRequests<'a> {
     sessions: &'a Sessions,
     /// Why this program cannot answer the query, if it cannot.
     unsupported_reason: Mutex<Option<String>>,
+    is_excluded_from_load: AtomicBool,
 }
 
 impl<'a> QueryRequests<'a> {
     pub(crate) fn new(sessions: &'a Sessions) -> Self {
-        Self { sessions, unsupported_reason: Mutex::default() }
+        Self { sessions, unsupported_reason: Mutex::default(), is_excluded_from_load: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn is_excluded_from_load(&self) -> bool {
+        self.is_excluded_from_load.load(Ordering::Relaxed)
     }
 
     /// Takes the reason why this program cannot answer the query.
@@ -114,6 +120,10 @@ impl Host for QueryRequests<'_> {
 
     fn cannot_run(&self, reason: String) {
         self.unsupported_reason.lock().get_or_insert(reason);
+    }
+
+    fn exclude_from_load(&self) {
+        self.is_excluded_from_load.store(true, Ordering::Relaxed);
     }
 }
 

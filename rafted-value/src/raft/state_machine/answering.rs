@@ -43,8 +43,16 @@ impl Shared {
         let (shared, log_time, index) = (self.clone(), context.log_time(), context.index());
         let (version, keeps_log) =
             (self.factory.snapshot_version(state.sessions.version_in_use()), context.keeps_log());
+        let is_excluded = requests.is_excluded_from_load();
         drop(state);
+        if is_excluded {
+            self.stop_counting();
+        }
         let rest = move |shared: &Self| {
+            // The rest may run on another thread, which has its own measurement.
+            if is_excluded {
+                shared.stop_counting();
+            }
             let no_sessions = Sessions::default();
             let requests = QueryRequests::new(&no_sessions);
             let context = Context::new(log_time, index, shared.factory.environment());

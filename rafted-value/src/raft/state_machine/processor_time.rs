@@ -1,10 +1,16 @@
 //! Measures the CPU time that a group's value uses. A group's commands run one after another. So once they use a whole
 //! core, adding members or threads does not make the group faster.
 
+use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::Shared;
+
+thread_local! {
+    /// The thread's CPU time at which its current measurement has ended early.
+    static STOPPED_AT: Cell<Option<Duration>> = const { Cell::new(None) };
+}
 
 impl Shared {
     /// The CPU time that this replica has spent on applying entries and on answering linearizable queries.
@@ -21,10 +27,21 @@ impl Shared {
 
     /// Runs `work` on this thread, and adds its CPU time to the total.
     pub(crate) fn count_processor_time<T>(&self, work: impl FnOnce() -> T) -> T {
+        STOPPED_AT.set(None);
         let before = self.clock.thread_time();
         let done = work();
-        let took = self.clock.thread_time().saturating_sub(before);
+        let took = STOPPED_AT.take().unwrap_or_else(|| self.clock.thread_time()).saturating_sub(before);
         self.processor_nanos.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Relaxed);
         done
+    }
+
+    /// Leaves the rest of this thread's work out of the current call of [`Shared::count_processor_time`], if any.
+    pub(super) fn stop_counting(&self) {
+        STOPPED_AT.set(STOPPED_AT.get().or_else(|| Some(self.clock.thread_time())));
+    }
+
+    /// Within [`Shared::count_processor_time`]: whether further work would be counted.
+    pub(crate) fn is_counting() -> bool {
+        STOPPED_AT.get().is_none()
     }
 }

@@ -1,18 +1,42 @@
 //! Tests which job runs a query.
 
+use std::cell::Cell;
+
 use super::*;
-use crate::clock::SystemClock;
+use crate::clock::{Clock, SystemClock};
 use crate::config::GroupConfig;
 use crate::value::erased_value::ValueFactory;
 use crate::value::wire::encode_to_vec;
-use crate::value::{Context, LongQuery, Value};
+use crate::value::{Context, LogTime, LongQuery, Value};
 
 crate::messages! {
     #[derive(Default)]
     struct Probe { unused: u8 }
 }
 
-/// Answers with the id of the current task. In a simulation, each job is a task.
+thread_local! {
+    static ANSWERS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// A clock on which each answer takes one second of processor time.
+struct AnswerClock;
+
+impl Clock for AnswerClock {
+    fn wall(&self) -> LogTime {
+        LogTime::default()
+    }
+
+    fn monotonic(&self) -> Duration {
+        Duration::from_secs(ANSWERS.get())
+    }
+}
+
+/// Returns the id of the current task. In a simulation, each job is a task.
+fn answer_with_job() -> String {
+    ANSWERS.set(ANSWERS.get() + 1);
+    tokio::task::id().to_string()
+}
+
 impl Value for Probe {
     type Command = ();
     type Reply = ();
@@ -23,11 +47,15 @@ impl Value for Probe {
     fn command(&mut self, (): ()) {}
 
     fn query(&self, _: bool) -> String {
-        tokio::task::id().to_string()
+        answer_with_job()
     }
 
-    fn table_query(&self, _: &Context<'_>, is_on_table: bool) -> Result<LongQuery<String>, bool> {
-        if is_on_table { Ok(Box::new(|_| tokio::task::id().to_string())) } else { Err(false) }
+    fn table_query(&self, context: &Context<'_>, is_on_table: bool) -> Result<LongQuery<String>, bool> {
+        if !is_on_table {
+            return Err(false);
+        }
+        context.exclude_from_load();
+        Ok(Box::new(|_| answer_with_job()))
     }
 }
 
@@ -87,4 +115,26 @@ async fn cancelled_queries_do_not_pile_up_and_a_stop_leaves_no_caller_waiting() 
     tasks.shutdown().await;
     assert!(waiting.await.is_err());
     assert!(matches!(ask(&queue, false).await, Ok(Ok(Answer::Ready(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_excluded_query_adds_no_processor_time_and_hides_that_of_no_other() {
+    for unlocked_time in [Duration::ZERO, Duration::from_millis(5)] {
+        let (mut tasks, factory) = (JoinSet::new(), ValueFactory::of::<Probe>(None));
+        let shared = Shared::new("g".into(), 1, factory, Arc::new(AnswerClock), GroupConfig::default());
+        let queue = QueryQueue::start(&mut tasks, shared, Threads::Simulated { are_free: true });
+        (0..8).for_each(|_| queue.unlocked_time.add(unlocked_time));
+        let answers = [false, true, true, false, false, true].map(|is_on_table| {
+            let (answer, answered) = oneshot::channel();
+            let query = encode_to_vec(&is_on_table).unwrap().into();
+            queue.extend([Queued { query, kind: Kind::Linearizable, answer }]);
+            answered
+        });
+        for answered in answers {
+            if let Answer::MaybeSlow(rest) = answered.await.unwrap().unwrap() {
+                queue.threads.run(rest).await.unwrap().unwrap();
+            }
+        }
+        assert_eq!(queue.shared.processor_time(), Duration::from_secs(3));
+    }
 }
