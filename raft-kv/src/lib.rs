@@ -94,6 +94,13 @@ pub use crate::{
     types::led_shard::LedShard,
 };
 
+// Crates that are built on this one use these items to read indexes.
+#[doc(hidden)]
+pub use crate::{
+    kv::keyspace::Hits,
+    shard::{GroupProgress, Hit, IndexedKey, IndexedKeys, Search},
+};
+
 // The internal messages between nodes and shards. These types may change in any version.
 #[doc(hidden)]
 pub use crate::{

@@ -28,6 +28,7 @@ mod activity;
 mod counting;
 mod salvaging;
 mod queries;
+mod searching;
 mod prefetching;
 mod pieces;
 mod splitting;
@@ -65,6 +66,7 @@ mod message_versions;
 mod message;
 mod backup_messages;
 mod history_messages;
+mod search_messages;
 mod change_clock;
 mod moves;
 mod time_index;
@@ -109,9 +111,9 @@ pub(crate) use self::commit::KeyTransition;
 pub use self::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 pub use self::indexes::IndexReader;
 pub use self::message::{
-    Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, KeyAnswer, MAX_KEYS_PER_REQUEST, Once, Precondition,
-    PrefixScan, Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply,
-    ShardStats, StepTaken, Ticked, VersionedReply,
+    Accounts, CheckpointQuery, CheckpointRead, Chunk, Fragment, MAX_KEYS_PER_REQUEST, Once, Precondition, PrefixScan,
+    Refused, Remembered, Removed, Run, Scanned, ShardAnswer, ShardCommand, ShardQuery, ShardReply, ShardStats,
+    StepTaken, Ticked, VersionedReply,
 };
 pub use self::message::{ChangesSince, Follow, JournalPage, JournalPlace, RequestCursor, RequestPage, StagedRows};
 pub use self::moves::{
@@ -124,6 +126,8 @@ pub use self::requests::{
 };
 pub(crate) use self::salvaging::{Doubts, KeyRemains};
 pub(crate) use self::saved_types::check_saved_types;
+pub(crate) use self::search_messages::{EntryPage, IndexAnswer, IndexQuery, KeySet};
+pub use self::search_messages::{GroupProgress, Hit, IndexedKey, IndexedKeys, KeyAnswer, Search};
 pub use self::tally::{KeyCount, Tally};
 pub(crate) use self::version::has_format;
 pub(crate) use self::version::reads_schema;

@@ -215,6 +215,12 @@ impl<V: Value> LedReplica<V> {
         self.hosted.replica.read_local(read)
     }
 
+    /// Answers a query from the local replica's value, which may lag behind the committed log.
+    #[doc(hidden)]
+    pub async fn query_local(&self, query: V::Query) -> Result<V::Answer, QueryError> {
+        send_query::<V, _>(&query, |query| self.hosted.replica.read_any(query)).await
+    }
+
     /// Proposes a command without a client session, so duplicates are not detected. If you propose it again, it may run
     /// twice. Use this only for idempotent commands.
     pub async fn propose(&self, command: V::Command) -> Result<V::Reply, CommandError> {

@@ -3,10 +3,12 @@
 mod restoring;
 mod at_checkpoint;
 mod histories;
+mod searching;
 mod many;
 mod watch;
 mod watch_prefix;
 mod subscription;
+mod sorted;
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -17,6 +19,7 @@ use futures_util::stream::{self, StreamExt};
 use rafted_value::{CommandError, LogTime, NotHappened, UnknownOutcome, awaited};
 
 pub use self::many::{PrefixCursor, Scan, ScanCursor};
+use self::sorted::Sorted;
 use crate::error::{KvError, check_client, check_key};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
@@ -29,6 +32,7 @@ use crate::shard::{
     ShardAnswer, ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply,
 };
 
+pub use self::searching::Hits;
 pub use self::subscription::Subscription;
 pub use self::watch::{Watch, WatchedKey};
 pub use self::watch_prefix::{KeyChange, MAX_WATCHED_KEYS, PrefixWatch, PrefixWatchError};
@@ -285,8 +289,17 @@ impl<K: KeyedValue> Keyspace<K> {
         query: impl Fn(HashRange) -> ShardQuery<K::Query>,
         take: impl Fn(ShardAnswer<K::Answer>) -> Option<(HashRange, T)>,
     ) -> Result<Vec<T>, KvError> {
-        // The answers by their hash ranges, which do not overlap.
-        let mut covered = BTreeMap::new();
+        Ok(self.query_other_shards(BTreeMap::new(), limit, query, take).await?.into_values().collect())
+    }
+
+    /// Like [`Self::query_all_shards`], but adds to the answers in `covered`, whose hash ranges must not overlap.
+    async fn query_other_shards<T>(
+        &self,
+        mut covered: BTreeMap<HashRange, T>,
+        limit: TimeLimit,
+        query: impl Fn(HashRange) -> ShardQuery<K::Query>,
+        take: impl Fn(ShardAnswer<K::Answer>) -> Option<(HashRange, T)>,
+    ) -> Result<BTreeMap<HashRange, T>, KvError> {
         loop {
             let route = self.route(limit).await?;
             let ask = |group: Arc<str>, range| {
@@ -305,7 +318,7 @@ impl<K: KeyedValue> Keyspace<K> {
                 }
             }
             if HashRange::are_all(covered.keys().copied()) {
-                return Ok(covered.into_values().collect());
+                return Ok(covered);
             }
             let reason = reason.unwrap_or_else(|| self.not_serving(limit));
             self.pause_and_refresh(reason, limit).await?;
@@ -574,18 +587,18 @@ fn keys_to_request(count: u32, range: HashRange) -> u32 {
     u32::try_from(asked).unwrap_or(u32::MAX).min(count)
 }
 
-/// Merges the pages of several shards into one. If a shard's page has `more` set, the merged page must not go beyond
-/// the last key of that page. Otherwise it could skip the shard's next keys.
+/// Merges the pages of several shards into one.
 fn merge(pages: Vec<Page>, limit: u32) -> Page {
-    let mut more = pages.iter().any(|page| page.more);
-    let end = pages.iter().filter(|page| page.more).filter_map(|page| page.keys.last()).min().cloned();
-    let mut keys: Vec<String> = pages.into_iter().flat_map(|page| page.keys).collect();
-    keys.retain(|key| end.as_ref().is_none_or(|end| key <= end));
-    keys.sort_unstable();
-    keys.dedup();
-    more |= keys.len() > limit as usize;
-    keys.truncate(limit as usize);
-    Page { keys, more }
+    let parts = pages.into_iter().map(|Page { keys, more }| {
+        let reached = more.then(|| keys.last().cloned().unwrap_or_default().into_bytes());
+        Sorted { items: keys, reached }
+    });
+    let merged = Sorted::merge(parts.collect(), limit as usize, false, String::as_bytes);
+    Page { keys: merged.items, more: merged.reached.is_some() }
+}
+
+fn mismatch() -> KvError {
+    NotHappened::Malformed("the shard's answer does not match the query".to_owned()).into()
 }
 
 fn refusal_error(refused: Refused, once: Option<Once>) -> KvError {

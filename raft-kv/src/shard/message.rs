@@ -17,6 +17,7 @@ use super::backup_messages::{Import, Imported, SaveCursor, SavedPage};
 use super::change_clock::ReadAt;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
+use super::search_messages::{IndexAnswer, IndexQuery, KeyAnswer};
 use crate::envelope::Uncut;
 use crate::hash::{HashRange, KeyHash};
 use crate::index::{IndexGroup, KeyTerms};
@@ -377,6 +378,8 @@ rafted_value::messages! {
         Weigh(KeyHash),
         /// A query about histories.
         History(Box<HistoryQuery>),
+        /// A query about indexes. Only programs that can read version 5 of the data formats support it.
+        Index(Box<IndexQuery>),
     }
 
     /// The answer of a shard to a query.
@@ -450,6 +453,8 @@ rafted_value::messages! {
         History(Box<HistoryAnswer>),
         /// A page of a backup.
         Saved(Box<SavedPage>),
+        /// The answer to [`ShardQuery::Index`].
+        Index(Box<IndexAnswer>),
     }
 
     /// The position at which a page of saved requests begins.
@@ -578,19 +583,6 @@ rafted_value::messages! {
         pub(crate) upper: KeyHash,
         /// The key after which the scan continues.
         pub(crate) next: Option<String>,
-    }
-
-    /// The result of a query on one key of a `PrefixPage`.
-    pub enum KeyAnswer {
-        /// The encoded answer.
-        Encoded(Vec<u8>),
-        /// The query has panicked or cannot be decoded, or its answer cannot be encoded.
-        Failed(String),
-        /// The answer is too large for a page.
-        TooLarge {
-            /// The size of the encoded answer.
-            bytes: u64,
-        },
     }
 
     /// Keys of a hash range, in the order of their hashes.

@@ -6,8 +6,9 @@ use rafted_value::encode_to_vec;
 use rafted_value::versioned_types::generated::{Cursor, FieldFormat};
 use rafted_value::versioned_types::{ConversionError, Inline, Layout, Part, Reader, Versioned, Writer};
 
-use super::message::{CheckpointQuery, CheckpointRead, DueKey, KeyAnswer, PrefixPage, PrefixScan, Run, Scanned};
+use super::message::{CheckpointQuery, CheckpointRead, DueKey, PrefixPage, PrefixScan, Run, Scanned};
 use super::message::{ShardAnswer, ShardCommand, ShardQuery, ShardReply, VersionedReply};
+use super::search_messages::{IndexAnswer, IndexQuery, KeyAnswer};
 use crate::envelope::{Usual, envelope};
 
 envelope!(struct Run<C>(key, precondition, once, command));
@@ -35,7 +36,7 @@ envelope! {
         Get(key, query), List(prefix, after, limit), Accounts(), Stats(), Export(workflow, round, chunk, from),
         Scan(range, after, limit, query as Encoded<Q>), ScanWithDeadlines(range, after, limit, query as Encoded<Q>),
         Room(key, once), ScanPrefix(0 as Encoded<Q>), AtCheckpoint(0 as Encoded<Q>), ChangesSince(0), Follow(0),
-        Versions(0), SavedRequests(0), Weigh(0), History(0),
+        Versions(0), SavedRequests(0), Weigh(0), History(0), Index(0 as Encoded<Q>),
     }
 }
 
@@ -44,7 +45,7 @@ envelope! {
         Got(answer, version), NotFound(), Moved(wait, to), Keys(range, keys, more), Accounts(0), Stats(0), Exported(0),
         NotExported(0), Scanned(0), Unreadable(0), ScannedWithDeadlines(0), Room(wait_ms), PrefixPage(0 as Encoded<A>),
         Remembered(0), ChangedCells(0), Unchanged(), Journal(0), Versions(0), SavedRequests(0), Weighed(0), History(0),
-        Saved(0),
+        Saved(0), Index(0 as Encoded<A>),
     }
 }
 
@@ -109,9 +110,38 @@ impl HasEncoded for Box<PrefixPage> {
     const IS_ANSWER: bool = true;
 
     fn encoded(&mut self) -> Vec<&mut Vec<u8>> {
-        let answers = self.keys.iter_mut().map(|(_, answer)| answer);
-        answers.filter_map(|answer| if let KeyAnswer::Encoded(bytes) = answer { Some(bytes) } else { None }).collect()
+        self.keys.iter_mut().filter_map(|(_, answer)| encoded_answer(answer)).collect()
     }
+}
+
+impl HasEncoded for Box<IndexQuery> {
+    fn encoded(&mut self) -> Vec<&mut Vec<u8>> {
+        match &mut **self {
+            IndexQuery::Hits { query, .. } => query.encoded(),
+            IndexQuery::Keys { query, .. } => vec![query],
+            IndexQuery::Count(_) | IndexQuery::Progress { .. } => Vec::new(),
+        }
+    }
+}
+
+impl HasEncoded for Box<IndexAnswer> {
+    const IS_ANSWER: bool = true;
+
+    fn encoded(&mut self) -> Vec<&mut Vec<u8>> {
+        match &mut **self {
+            IndexAnswer::Entries { page: Some(page), .. } => {
+                page.hits.iter_mut().filter_map(|hit| encoded_answer(hit.answer.as_mut()?)).collect()
+            }
+            IndexAnswer::Keys { page, .. } => {
+                page.keys.iter_mut().filter_map(|key| encoded_answer(&mut key.answer)).collect()
+            }
+            IndexAnswer::Entries { page: None, .. } | IndexAnswer::Progress { .. } => Vec::new(),
+        }
+    }
+}
+
+fn encoded_answer(answer: &mut KeyAnswer) -> Option<&mut Vec<u8>> {
+    if let KeyAnswer::Encoded(bytes) = answer { Some(bytes) } else { None }
 }
 
 #[cfg(test)]

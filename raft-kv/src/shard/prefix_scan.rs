@@ -14,9 +14,10 @@ use itertools::{EitherOrBoth, Itertools};
 use rafted_value::{Context, LogTime, Table, decode, encode_to_vec};
 
 use super::cells::Cell;
-use super::message::{KeyAnswer, MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
+use super::message::{MAX_KEYS_PER_REQUEST, PrefixPage, PrefixScan, ShardAnswer};
 use super::moves::Moved;
 use super::parking::{KeyReader, load_found, with_prefix};
+use super::search_messages::KeyAnswer;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -24,11 +25,11 @@ use crate::keyed_value::KeyedValue;
 pub const MAX_SCANNED_ANSWER_BYTES: usize = 1 << 20;
 
 /// A page ends as soon as it reaches or exceeds this size.
-const PAGE_BYTES: usize = 256 << 10;
+pub(super) const PAGE_BYTES: usize = 256 << 10;
 
 /// How long a shard may read one page. The limit keeps slow queries within the caller's timeout. The time is checked
 /// after each key, so one slow query can exceed it.
-const PAGE_TIME: Duration = Duration::from_millis(20);
+pub(super) const PAGE_TIME: Duration = Duration::from_millis(20);
 
 /// The maximum number of cells that one page reads. A page needs many cells only if few keys have the prefix.
 const PAGE_CELLS: usize = 64;
@@ -123,7 +124,13 @@ fn page_limit(scan: &PrefixScan) -> usize {
 }
 
 /// Runs an encoded query on one value. A failure affects only this key.
-fn answer_of<K: KeyedValue>(context: &Context<'_>, at: LogTime, key: &str, value: &K, query: &[u8]) -> KeyAnswer {
+pub(super) fn answer_of<K: KeyedValue>(
+    context: &Context<'_>,
+    at: LogTime,
+    key: &str,
+    value: &K,
+    query: &[u8],
+) -> KeyAnswer {
     let run = || encode_to_vec(&(K::EXTENSION.query_at)(value, context, at, key, decode(query)?));
     let answer = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(answer)) => KeyAnswer::Encoded(answer),
@@ -136,16 +143,6 @@ fn answer_of<K: KeyedValue>(context: &Context<'_>, at: LogTime, key: &str, value
     match answer.bytes() {
         bytes if bytes > MAX_SCANNED_ANSWER_BYTES => KeyAnswer::TooLarge { bytes: bytes as u64 },
         _ => answer,
-    }
-}
-
-impl KeyAnswer {
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Encoded(answer) => answer.len(),
-            Self::Failed(reason) => reason.len(),
-            Self::TooLarge { .. } => 0,
-        }
     }
 }
 

@@ -27,6 +27,7 @@ impl<K: KeyedValue> Shard<K> {
             | ShardQuery::Scan { .. }
             | ShardQuery::ScanWithDeadlines { .. }
             | ShardQuery::Versions(_)
+            | ShardQuery::Index(_)
             | ShardQuery::History(_)) => self.answer_at(context, (K::EXTENSION.query_time)(context), query)?,
             ShardQuery::ScanPrefix(scan) => PageCells::new(context, &keys, &scan)?.answer(context, &scan),
             ShardQuery::AtCheckpoint(query) => self.read_checkpoint_later(context, *query)(context),
@@ -93,6 +94,7 @@ impl<K: KeyedValue> Shard<K> {
                 ShardAnswer::Versions(served.map(|key| keys.live_version(key, now)).collect())
             }
             ShardQuery::History(query) => ShardAnswer::History(Box::new(self.answer_history(context, now, *query)?)),
+            ShardQuery::Index(query) => self.answer_index(context, now, *query)?,
             query => self.answer(context, query)?,
         })
     }
@@ -109,6 +111,11 @@ impl<K: KeyedValue> Shard<K> {
             }
             ShardQuery::Versions(keys) => keys.iter().any(|key| matches!(self.keys().find(key), Found::MaybeParked)),
             ShardQuery::History(query) => self.uses_disk() && !matches!(**query, HistoryQuery::Rules(_)),
+            ShardQuery::Index(_) => {
+                // Both halves of a split would get every search, so searches must not cause splits.
+                context.exclude_from_load();
+                true
+            }
             ShardQuery::SavedRequests(_) => self.table().has_files(),
             // No shard serves a frozen range, so its chunks must not wait behind slow queries. They also include the
             // session records, which can be read only while the shard is locked.

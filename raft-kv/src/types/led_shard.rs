@@ -5,12 +5,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use raft_fleet::LedReplica;
-use rafted_value::{Context, LogTime, NotHappened};
+use rafted_value::{Context, LogTime, NotHappened, encode_to_vec};
 
 use crate::error::KvError;
 use crate::index::{IndexGroup, KeyTerms, in_batches};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{Accounts, MAX_KEYS_PER_REQUEST, Shard, ShardCommand, ShardReply, Ticked};
+use crate::shard::{IndexAnswer, IndexQuery, IndexedKeys, KeySet, ShardAnswer, ShardQuery};
 
 /// The normal number of timeouts in one tick. It limits how long other commands wait behind a tick. `run_timeouts`
 /// raises the number while more keys are due.
@@ -66,6 +67,29 @@ impl<K: KeyedValue> LedShard<K> {
     /// Up to `limit` keys for which the leader has work to do ([`KeyedValue::has_work`](crate::KeyedValue::has_work)).
     pub fn with_work(&self, limit: usize) -> Vec<String> {
         self.read(|shard, _| shard.with_work(limit)).unwrap_or_default()
+    }
+
+    /// Returns a page of the served keys whose terms have this edition, each with its answer to `query`. This reads a
+    /// copy of the local replica, and wakes neither the group nor a key.
+    pub async fn keys_of_edition(
+        &self,
+        group: &str,
+        edition: &[u64],
+        after: Option<&str>,
+        limit: u32,
+        query: K::Query,
+    ) -> Result<IndexedKeys, KvError> {
+        let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+        let of = KeySet::Edition { group: group.to_owned(), edition: edition.to_vec() };
+        let query = IndexQuery::Keys { of, after: after.map(str::to_owned), limit, query };
+        let answer = self.replica.query_local(ShardQuery::Index(Box::new(query))).await?;
+        if let ShardAnswer::Index(answer) = answer
+            && let IndexAnswer::Keys { page, .. } = *answer
+        {
+            return Ok(page);
+        }
+        // The shard serves no keys.
+        Ok(IndexedKeys { keys: Vec::new(), next: None })
     }
 
     /// The number of keys in each account; `None` while the shard serves no range. An *account* is a label that is

@@ -15,6 +15,7 @@ mod moves;
 mod moves_model;
 mod nodes;
 mod rows;
+mod searching;
 mod shard_model;
 mod timeouts;
 mod upgrades;

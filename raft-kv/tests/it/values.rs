@@ -1,10 +1,11 @@
 //! The `KeyedValue` types that the tests use. Each type compiles `Shard` and the Raft group around it again, so give an
 //! existing type a new behaviour before you add one.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_kv::{Decided, Deciding, KeyedValue, Next, OlderForm, OlderForms, Outcome, written_version};
+use raft_kv::{Extension, Recorder, Term, TermChange, Terms};
 use rafted_value::{Context, LogTime};
 
 rafted_value::messages! {
@@ -46,9 +47,46 @@ fn wait_while_held() {
     }
 }
 
+/// The lists with the keys `ACCOUNT/indexed/...` are in this group, and have one index with all their items.
+pub const INDEXED: &str = "indexed";
+pub const BY_ITEM: u64 = 1;
+
+/// The queries of this account's lists are counted. Only one test may use the account.
+pub const COUNTED: &str = "counted";
+pub static COUNTED_QUERIES: AtomicU64 = AtomicU64::new(0);
+
+pub fn terms_of(items: &[u32]) -> Terms {
+    let terms = items.iter().map(|item| Term { index: BY_ITEM, value: item.to_be_bytes().to_vec() });
+    Terms::new(vec![BY_ITEM], terms.collect())
+}
+
+impl List {
+    fn group(key: &str) -> Option<&str> {
+        key.split('/').nth(1).filter(|group| *group == INDEXED)
+    }
+
+    /// `Until` reports no terms, so it leaves its list unindexed.
+    fn indexed_command(
+        _: &Context<'_>,
+        current: Option<&Self>,
+        key: &str,
+        command: ListCommand,
+        recorder: &mut Recorder,
+    ) -> Outcome<Self, u64> {
+        let has_terms = Self::group(key).is_some() && !matches!(command, ListCommand::Until(_));
+        let outcome = Self::command(current, key, command);
+        if has_terms && let Next::Set(list) = &outcome.next {
+            recorder.terms = TermChange::Set(terms_of(&list.items));
+        }
+        outcome
+    }
+}
+
 impl KeyedValue for List {
     const NAME: &'static str = "list";
     const PARKS: bool = true;
+    const EXTENSION: Extension<Self> =
+        Extension { history_group: Self::group, recorded_command: Self::indexed_command, ..Extension::NONE };
     type Command = ListCommand;
     type Reply = u64;
     type Query = ();
@@ -79,7 +117,10 @@ impl KeyedValue for List {
         }
     }
 
-    fn query(&self, _key: &str, (): ()) -> Vec<u32> {
+    fn query(&self, key: &str, (): ()) -> Vec<u32> {
+        if Self::account(key) == Some(COUNTED) {
+            COUNTED_QUERIES.fetch_add(1, Ordering::Relaxed);
+        }
         self.items.clone()
     }
 

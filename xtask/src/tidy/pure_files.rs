@@ -170,6 +170,8 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/saving.rs",
             "shard/scanning.rs",
             "shard/schema_upgrade.rs",
+            "shard/search_messages.rs",
+            "shard/searching.rs",
             "shard/splitting.rs",
             "shard/tally.rs",
             "shard/time_index.rs",

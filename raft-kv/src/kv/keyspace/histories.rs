@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rafted_value::{LogTime, NotHappened};
+use rafted_value::LogTime;
 
-use super::{Keyspace, error_after_changes};
+use super::{Keyspace, error_after_changes, mismatch};
 use crate::error::KvError;
 use crate::hash::KeyHash;
 use crate::history::rules::{HistoryRule, HistoryRules};
@@ -93,8 +93,4 @@ impl<K: KeyedValue> Keyspace<K> {
         let read = unpack!(ShardAnswer::History(answer) => *answer);
         self.dispatcher.query::<Shard<K>, _>(target, &ShardQuery::History(Box::new(query)), limit, read).await
     }
-}
-
-fn mismatch() -> KvError {
-    NotHappened::Malformed("the shard's answer does not match the query".to_owned()).into()
 }

@@ -6,6 +6,7 @@ use rafted_value::{Wire, decode};
 
 use super::*;
 use crate::hash::HashRange;
+use crate::shard::search_messages::{EntryPage, Hit, Search};
 
 rafted_value::messages! {
     struct Old { count: u32 }
@@ -55,6 +56,23 @@ fn scans_convert_their_encoded_queries_and_their_answers() {
     assert_converts(&ShardReply::<Old>::Forgot(true), &ShardReply::<New>::Forgot(true));
     let newer = Part::NEW.write(1, &scan(&New { count: 7, wide: [1; 20] }));
     assert_eq!(newer, Err(ConversionError::TooOld { member: "New::wide", needs: 2 }));
+}
+
+#[test]
+fn searches_convert_their_encoded_queries_and_their_answers() {
+    fn search<Q: Wire>(query: &Q) -> ShardQuery<Q> {
+        let query = encode_to_vec(query).ok();
+        ShardQuery::Index(Box::new(IndexQuery::Hits { search: Search::default(), limit: 5, query }))
+    }
+    fn page<A: Wire>(answer: &A) -> ShardAnswer<A> {
+        let answer = encode_to_vec(answer).ok().map(KeyAnswer::Encoded);
+        let hits = vec![Hit { position: b"1a".to_vec(), key: "a".to_owned(), answer }];
+        let page = Some(EntryPage { count: 1, hits, reached: None });
+        ShardAnswer::Index(Box::new(IndexAnswer::Entries { range: HashRange::ALL, page }))
+    }
+    let (old, new) = (Old { count: 7 }, New { count: 7, wide: [0; 20] });
+    assert_converts(&search(&old), &search(&new));
+    assert_converts(&page(&old), &page(&new));
 }
 
 #[test]
