@@ -4,6 +4,7 @@ pub mod hook;
 pub mod module;
 pub mod methods;
 pub mod listeners;
+pub mod indexes;
 pub mod collections;
 pub mod effects;
 #[doc(hidden)]
@@ -203,6 +204,16 @@ pub trait Agent: Wire {
     /// Passes each collection of the state to `visit`.
     #[doc(hidden)]
     fn visit_collections(&mut self, _visit: &mut dyn FnMut(Field<'_>)) {}
+
+    /// The indexes of this agent type.
+    #[doc(hidden)]
+    fn declared_indexes() -> Vec<indexes::Index> {
+        Vec::new()
+    }
+
+    /// Adds the agent's values in the index at this position of `declared_indexes`.
+    #[doc(hidden)]
+    fn index_values(&self, _position: usize, _values: &mut indexes::IndexValues) {}
 
     /// Whether HTTP clients are forbidden to send this command.
     #[doc(hidden)]

@@ -22,6 +22,7 @@
 
 pub mod usage_reporter;
 pub(crate) mod active_agents;
+pub mod indexing;
 mod converting;
 mod saving;
 pub mod saved_rows;
@@ -41,6 +42,7 @@ pub(crate) mod command_execution;
 mod remembered_keys;
 pub(crate) mod retiring;
 pub mod nodes;
+mod published_indexes;
 pub mod data_limit;
 mod watch;
 pub mod replies;
@@ -231,6 +233,8 @@ impl Agents {
         supervise(&mut tasks, node, "retired versions", &(kv.clone(), registry.clone()), |(kv, registry)| async move {
             retiring::follow(kv.fleet(), &registry).await
         });
+        let filling = (kv.clone(), registry.clone(), nodes.clone());
+        supervise(&mut tasks, node, "index backfill", &filling, indexing::backfill::run);
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);
         let Inner { keyspace, quotas, report_health, .. } = &*agents.inner;

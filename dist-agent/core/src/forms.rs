@@ -30,6 +30,8 @@ pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
 pub(crate) const KEEPS_DELIVERY_IDS_SINCE: u32 = CELL.at(KEPT_DELIVERY_IDS_FORMS);
 /// A timer can be declared, and its deliveries can be withdrawn.
 pub(crate) const DECLARED_TIMERS_SINCE: u32 = CELL.at(DECLARED_TIMERS_FORMS);
+/// A decision can have the terms of indexes.
+pub(crate) const INDEXES_SINCE: u32 = CELL.at(INDEX_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
@@ -83,6 +85,8 @@ pub(crate) const KEPT_DELIVERY_IDS_FORMS: u32 = 5;
 pub(crate) const REFIRING_FORMS: u32 = 5;
 /// Old data can be converted.
 pub(crate) const CONVERSION_FORMS: u32 = 5;
+/// Agents are indexed, and can be searched.
+pub const INDEX_FORMS: u32 = raft_kv::INDEX_FORMS;
 /// Timers can be declared.
 pub const DECLARED_TIMERS_FORMS: u32 = 5;
 

@@ -44,8 +44,9 @@ mod decision;
 pub(crate) mod converting;
 mod due_timeout;
 mod restoring;
-pub(crate) mod results;
 mod firing;
+pub(crate) mod indexing;
+pub(crate) mod results;
 pub(crate) mod history;
 mod settling;
 pub mod registry;
@@ -60,6 +61,7 @@ use raft_kv::{
 use rafted_value::{Context, LogTime};
 
 use self::history::{erasing, reading, recording, rewinding};
+use self::indexing::StateSource;
 use self::local_state::LocalState;
 use self::registry::local;
 use self::results::{
@@ -101,6 +103,7 @@ impl KeyedValue for AgentCell {
         read_history: Self::read_history,
         stays_in_memory: Self::stays_in_memory,
         label: Self::label,
+        on_unindexed: indexing::wake_backfill,
         ..Extension::NONE
     };
     type Command = AgentCommand;
@@ -228,6 +231,7 @@ impl AgentCell {
         let query = match query {
             AgentQuery::User(query) => query,
             AgentQuery::CountOld(batch) => return converting::count(context, key, self, &batch),
+            AgentQuery::Terms => return indexing::answer(context, key, self),
             AgentQuery::Cell => return self.saved(context, key),
             AgentQuery::SavedRows { from } => return self.saved_rows(context, key, &from),
             AgentQuery::Rows { incarnation, .. }
@@ -329,7 +333,8 @@ impl AgentCell {
         command: AgentCommand,
         recorder: &mut Recorder,
     ) -> Outcome<Self, AgentReply> {
-        let command = Call::try_from(command);
+        let mut command = Call::try_from(command);
+        let source = StateSource::of(&mut command);
         let reason = recorder.earliest.and_then(|_| match &command {
             Ok(call) => Some(call.reason()),
             Err(other) => other.cause().map(Reason::from),
@@ -345,6 +350,7 @@ impl AgentCell {
             _ => None,
         };
         finish(context, (key, current), &mut outcome.next, reason.map(|reason| (reason, reply)), recorder);
+        recorder.terms = source.term_change(current, &outcome.next, Some(&outcome.reply));
         outcome
     }
 
@@ -355,9 +361,9 @@ impl AgentCell {
         recorder: &mut Recorder,
     ) -> Outcome<Self, ()> {
         if let Some(running) = current.rewinding() {
-            let next =
-                rewinding::step(context, (key, Some(current)), (running.request, current.refires_timers()), recorder)
-                    .next;
+            let Outcome { next, reply, .. } =
+                rewinding::step(context, (key, Some(current)), (running.request, current.refires_timers()), recorder);
+            recorder.terms = StateSource::Rewind.term_change(Some(current), &next, Some(&reply));
             return Outcome { next, ..Outcome::keep(()) };
         }
         let moment = current.moment(context);
@@ -375,6 +381,8 @@ impl AgentCell {
         let cause = if matches!(current.schedule, Schedule::Timeout { .. }) { Cause::Timer } else { Cause::Expiry };
         let reason = recorder.earliest.filter(|_| current.held_until().is_none()).map(|_| (cause.into(), None));
         finish(context, (key, Some(current)), &mut outcome.next, reason, recorder);
+        let source = if current.held_until().is_some() { StateSource::Kept } else { StateSource::Other };
+        recorder.terms = source.term_change(Some(current), &outcome.next, None);
         outcome
     }
 
@@ -462,6 +470,11 @@ fn run(
         AgentCommand::TimeoutWithRows(mut decided, rows) => {
             decided.decision = decided.decision.with(Some(rows));
             run(context, current, key, AgentCommand::DecidedTimeout(decided), recorder)
+        }
+        AgentCommand::TimeoutWithTerms(parts) => {
+            let (mut decided, rows, _) = *parts;
+            decided.decision = decided.decision.with(rows);
+            run(context, current, key, AgentCommand::DecidedTimeout(Box::new(decided)), recorder)
         }
         AgentCommand::Converted(decided) => converting::apply(context, current, decided.0.with(decided.1)),
         AgentCommand::ReplaceEffects(pairs) => converting::replace_effects(current, &pairs),

@@ -193,6 +193,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "state_machine.rs",
             "state_machine/settling.rs",
             "state_machine/converting.rs",
+            "state_machine/indexing.rs",
             "stored/listeners/feed.rs",
             "stored/listeners/stored_feed.rs",
             "budget/state.rs",

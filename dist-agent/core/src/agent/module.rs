@@ -14,6 +14,7 @@ use rafted_value::{UpgradeError, encode_to_vec};
 
 use super::Agent;
 use super::floors::floor_of;
+use super::indexes::{Index, IndexValues};
 use super::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::caller::Caller;
 use crate::error::AgentError;
@@ -108,6 +109,15 @@ pub trait Module: Send + Sync {
     fn form_from(&self, first: u32, command: &[u8]) -> Option<Vec<u8>>;
     /// Converts a stored reply to the newest version, if attributes can do that.
     fn raised_reply(&self, reply: &[u8]) -> Option<Vec<u8>>;
+    /// The module's indexes.
+    fn indexes(&self) -> Vec<Index>;
+    /// Runs the methods of the first `count` indexes. The state may have any version that the module reads.
+    fn index_values(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        count: usize,
+    ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError>;
     /// Converts a state to the newest version.
     fn convert_state(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Ran;
     /// Handles one batch of rows and timers, of which those before `version` are old. Also returns the rows afterwards.
@@ -415,6 +425,20 @@ impl<A: Agent> Module for TypedModule<A> {
         Some(conversions::with_version(A::VERSION, &self.read_reply(reply.to_vec()).ok()?))
     }
 
+    fn indexes(&self) -> Vec<Index> {
+        A::declared_indexes()
+    }
+
+    fn index_values(
+        &self,
+        inputs: Inputs<'_>,
+        state: StoredState<'_>,
+        count: usize,
+    ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError> {
+        let state = catch_panic(inputs.id, || inputs.read::<A>(state))??;
+        Ok(run_index_methods(inputs.id, count, &|position, values| A::index_values(&state, position, values)))
+    }
+
     fn convert_state(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Ran {
         catch_panic(inputs.id, || calling::writing::<A>(A::VERSION).run(|| converting::state::<A>(inputs, state)))?
     }
@@ -433,6 +457,19 @@ impl<A: Agent> Module for TypedModule<A> {
             calling::writing::<A>(A::VERSION).run(|| batch.run(collections, from))
         })?
     }
+}
+
+/// A panic affects only its own index.
+fn run_index_methods(
+    id: &AgentId,
+    count: usize,
+    method: &dyn Fn(usize, &mut IndexValues),
+) -> Vec<Result<IndexValues, HandlerError>> {
+    let run = |position| {
+        let mut values = IndexValues::default();
+        catch_panic(id, || method(position, &mut values)).map(|()| values)
+    };
+    (0..count).map(run).collect()
 }
 
 /// Returns the reason why `caller` may not send this command, if there is one.

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::agents::Agents;
 use crate::agents::data_limit::Room;
+use crate::agents::published_indexes::{self, PublishedIndexes};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::error::cause::UPGRADE_FIRST;
@@ -100,6 +101,7 @@ pub struct ClusterModules {
     awaits_first_release: bool,
     pub(crate) room: Room,
     retirements: Entries,
+    pub(super) indexes: PublishedIndexes,
 }
 
 /// The range of command versions that all nodes can run, for one module. Each field contains a version and the name of
@@ -116,6 +118,7 @@ pub(crate) fn publish(fleet: FleetBuilder, registry: &Registry, config: &AgentsC
     let tick = config.tick_interval().as_millis().to_string();
     let fleet = fleet.attribute(MODULES_ATTRIBUTE, &registry.versions()).attribute(TICK_ATTRIBUTE, &tick);
     let fleet = fleet.attribute(TYPES_ATTRIBUTE, &registry.type_fingerprints());
+    let fleet = published_indexes::publish(fleet, registry);
     match registry.oldest_states() {
         oldest if oldest.is_empty() => fleet,
         oldest => fleet.attribute(STATES_ATTRIBUTE, &oldest),
@@ -269,7 +272,13 @@ impl ClusterModules {
             awaits_first_release,
             room,
             retirements,
+            indexes: PublishedIndexes::new(&nodes),
         }
+    }
+
+    /// Whether the programs of all nodes declare this index.
+    pub(crate) fn has_index(&self, module: &str, id: u64) -> bool {
+        self.indexes.all_have(module, id)
     }
 
     pub(crate) fn retirement(&self, module: &str) -> Retirement {

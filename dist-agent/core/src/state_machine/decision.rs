@@ -27,6 +27,8 @@
 
 mod full_disks;
 
+use std::time::Duration;
+
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
 use rafted_value::Context;
 
@@ -35,7 +37,7 @@ use super::registry::{Registry, local};
 use super::results::{
     find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format, run_decided,
 };
-use super::{converting, due_timeout, firing};
+use super::{converting, due_timeout, firing, indexing};
 use crate::agent::floors::with_floors;
 use crate::agent::module::{Inputs, Module, catch_panic, too_early_to_declare};
 use crate::agent::versions::FIRST_VERSION;
@@ -51,7 +53,7 @@ use crate::stored::history::MAX_MESSAGE_BYTES;
 use crate::stored::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::patch;
-use crate::stored::state::{HandlerError, StoredState};
+use crate::stored::state::HandlerError;
 use crate::stored::timers::{Moment, Schedule};
 
 /// An upper bound on the bytes that a log entry needs in addition to the state, the reply and the effects.
@@ -169,19 +171,8 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         Err(AgentCommand::Convert(batch)) => {
             return decide_conversion(deciding, key, &batch).unwrap_or_else(Into::into);
         }
-        // These commands change at most the agent's effects. They leave its state unchanged, so decisions that are
-        // based on that state stay valid.
-        Err(
-            AgentCommand::Settle { .. }
-            | AgentCommand::OrElse(_)
-            | AgentCommand::Claim(_)
-            | AgentCommand::DeadLetters { .. }
-            | AgentCommand::Repair { .. }
-            | AgentCommand::ReplaceEffects(_)
-            | AgentCommand::RequireNewestFormat,
-        ) => {
-            return Decided::Neutral;
-        }
+        // The state stays unchanged, so decisions that are based on it stay valid.
+        Err(other) if other.changes_only_effects() => return Decided::Neutral,
         _ => return Decided::Unchanged,
     };
     let context = &deciding.context;
@@ -216,7 +207,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
             drop_needless_withdrawals(&mut outcome.effects, undelivered(known.and_then(|cell| cell.outbox.as_deref())));
             Ok(outcome.answering(&call.caller, then))
         };
-        match run_handler(deciding, (&id, module), (on, state), code) {
+        match run_handler(deciding, (&id, module), (on, known), code) {
             Ok(handled) => {
                 let fitting = |handled: HandlerOutcome| {
                     handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
@@ -266,11 +257,12 @@ fn decide_conversion(
     } else {
         let on = StateName::of(cell, is_settled, context.term()).ok_or(Undecided::Later)?;
         let code = || converting::convert(context, (&id, module), cell, batch);
-        let handled = run_handler(deciding, (&id, module), (on, cell.and_then(AgentCell::stored)), code)?;
+        let handled = run_handler(deciding, (&id, module), (on, cell), code)?;
         Decision::new(on, deciding, (cell, &[]), handled)
     };
     let (next, rows) = (converting::apply(context, cell, decision.clone()).next, decision.take_rows());
-    Ok(Decided::Command { command: AgentCommand::Converted(Box::new((decision, rows))), next })
+    let terms = decision.take_terms();
+    Ok(Decided::Command { command: AgentCommand::Converted(Box::new((decision, rows, terms))), next })
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
@@ -339,7 +331,7 @@ fn decide_handler(
     // deliveries only while an earlier timeout is in flight, and that timeout changes the schedule.
     let recent = deciding.applied.filter(|applied| applied.schedule == cell.schedule).unwrap_or(cell);
     let undelivered = undelivered(recent.outbox.as_deref()).collect();
-    let handled = run_handler(deciding, (&id, module), (on, Some(state)), || {
+    let handled = run_handler(deciding, (&id, module), (on, Some(cell)), || {
         firing::timeout(module, inputs, state, cell.outbox.as_deref(), &undelivered)
     })?;
     if full_disks::delays_timeout(deciding, (key, cell), &handled) {
@@ -348,20 +340,28 @@ fn decide_handler(
     Ok(Decision::new(on, deciding, (Some(cell), &[]), handled))
 }
 
-/// Runs a handler. The parameter `on` is the name of the state that the handler sees. Returns the handler's result if
-/// the leader may write that result to the log. Otherwise, returns an `Undecided` that says what to do with the command
-/// instead.
+/// Runs a handler and the index methods. `on` is the name of the state that the handler sees. Returns the
+/// handler's result if the leader may write that result to the log. Otherwise, returns an `Undecided` that says what to
+/// do with the command instead.
 fn run_handler(
     deciding: &Deciding<'_, AgentCell>,
     (id, module): (&AgentId, &dyn Module),
-    (on, state): (StateName, Option<StoredState<'_>>),
+    (on, cell): (StateName, Option<&AgentCell>),
     code: impl FnOnce() -> Handled,
 ) -> Result<Handled, Undecided> {
-    let context = &deciding.context;
+    let (context, state) = (&deciding.context, cell.and_then(AgentCell::stored));
     // A decision on an unnamed state writes the whole state to the log, even if the handler does not change it.
     if let (StateName::Unnamed { .. }, Some(state)) = (on, state) {
         check_may_log(context, module, state.version)?;
     }
+    let code = || {
+        let mut outcome = code()?;
+        // An index method has no context, so it cannot see the length of a tick.
+        let moment = Moment::new(context.log_time(), Duration::from_millis(1));
+        let inputs = Inputs { id, moment, context, rows: cell.map(|cell| &cell.rows) };
+        indexing::add_terms(inputs, state, matches!(on, StateName::Unnamed { .. }), &mut outcome)?;
+        Ok(outcome)
+    };
     let handled = run_code(deciding, id, module, code)?.and_then(|outcome| outcome.check_format(context));
     match &handled {
         handled if written_version(context) < ROWS_SINCE && needs_rows_format(handled) => {

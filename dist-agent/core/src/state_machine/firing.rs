@@ -7,6 +7,7 @@ use std::time::Duration;
 use raft_kv::{Rows, written_version};
 use rafted_value::Context;
 
+use super::indexing::add_terms;
 use super::local_state::LocalState;
 use super::registry::local;
 use crate::agent::floors::floor_of;
@@ -128,7 +129,9 @@ fn fire(
     }
     let failures = local(inputs.context).map(|local| &local.failed_timeouts);
     let timer = key_of_timer(inputs.id.as_stored(), name);
-    match ran.and_then(|one| {
+    match ran.and_then(|mut one| {
+        // If an index method fails, only this timer must be postponed.
+        add_terms(inputs, Some(state), false, &mut one)?;
         one.check_sizes(inputs.context, state, room).and_then(|()| one.check_hold(inputs)).map(|()| one)
     }) {
         Err(
@@ -163,8 +166,8 @@ fn fire(
 
 impl HandlerOutcome {
     pub(super) fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
-        let (reply, on_tick, effects, told, rows) = Default::default();
-        Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows }
+        let (reply, on_tick, effects, told, rows, terms) = Default::default();
+        Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows, terms }
     }
 
     fn next_state(&self) -> Option<StoredState<'_>> {
@@ -203,6 +206,7 @@ impl HandlerOutcome {
             (self.next, self.version, self.form) = (later.next, later.version, later.form);
             self.is_newer |= later.is_newer;
         }
+        self.terms = later.terms.or(self.terms.take());
         self.effects.extend(later.effects);
         if let Some(told) = later.told {
             self.told = Some(self.told.take().into_iter().flatten().chain(told).collect());

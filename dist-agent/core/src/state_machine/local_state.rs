@@ -7,6 +7,7 @@ pub mod failed_timeouts;
 pub(crate) mod running_handlers;
 pub(crate) mod module_events;
 pub(crate) mod retirements;
+pub mod backfills;
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use rafted_value::{Clock, LogTime};
 
+use self::backfills::Backfills;
 use self::effect_health::EffectHealth;
 use self::evicted_messages::EvictedMessages;
 use self::failed_timeouts::FailedTimeouts;
@@ -44,6 +46,7 @@ pub struct LocalState {
     /// Records for each module when this node last found a state that only a newer program can read.
     pub newer_states: ModuleEvents,
     pub(crate) retirements: Retirements,
+    pub backfills: Backfills,
     in_use: RwLock<Option<VersionInUse>>,
     disk_room: RwLock<Option<RoomOfKey>>,
     pub(crate) handler_limit: OnceLock<Duration>,

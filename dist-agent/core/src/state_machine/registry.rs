@@ -3,7 +3,7 @@
 
 mod builder;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use super::local_state::LocalState;
 use crate::agent::Agent;
 use crate::agent::effects::{AnySink, Sink};
 use crate::agent::hook::{self, AgentHook, AnyHook};
+use crate::agent::indexes::Index;
 use crate::agent::module::{Module, module_of};
 use crate::agent::versions::conversions::ModuleType;
 use crate::agent::versions::known_types::KnownTypes;
@@ -26,6 +27,8 @@ pub struct Registry {
     modules: BTreeMap<&'static str, &'static dyn Module>,
     /// For each module, the oldest version whose states it can read.
     oldest_states: BTreeMap<&'static str, u32>,
+    /// The indexes of the modules that have any.
+    indexes: BTreeMap<String, Vec<Index>>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
     /// A *sink* is code that passes data to an external system. In a command to a built-in module, a client may name
@@ -85,6 +88,10 @@ impl Registry {
         }
         self.modules.insert(module, code);
         self.oldest_states.insert(module, code.oldest_state());
+        let indexes = code.indexes();
+        if !indexes.is_empty() {
+            self.indexes.insert(module.to_owned(), indexes);
+        }
         Ok(())
     }
 
@@ -201,6 +208,16 @@ impl Registry {
                 "failed to store the types of the modules; a later change to these types may go undetected"
             );
         }
+    }
+
+    /// The indexes of a module. An unknown module has none.
+    #[doc(hidden)]
+    pub fn indexes(&self, module: &str) -> &[Index] {
+        self.indexes.get(module).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    pub(crate) fn indexed_modules(&self) -> btree_map::Iter<'_, String, Vec<Index>> {
+        self.indexes.iter()
     }
 
     pub(crate) fn hook(&self, module: &str) -> Option<&Arc<dyn AnyHook>> {

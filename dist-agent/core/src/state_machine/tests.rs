@@ -419,6 +419,7 @@ fn a_state_that_no_backup_can_hold_is_refused_when_it_is_written() {
             form: 0,
             told: None,
             rows: None,
+            terms: None,
             is_newer: false,
             reply: vec![],
             on_tick,

@@ -1,5 +1,5 @@
-//! A user's command as one struct, [`Call`]. Seven variants of [`AgentCommand`] carry such a command, because a released
-//! variant can get no further field. Only this file tells them apart.
+//! A user's command as one struct, [`Call`]. Eight variants of [`AgentCommand`] carry such a command, because a
+//! released variant can get no further field. Only this file tells them apart.
 
 use super::effects::VersionedCommand;
 use super::effects::outbox::EffectId;
@@ -75,6 +75,13 @@ impl TryFrom<AgentCommand> for Call {
             Decided { decision, command } => Self::decided(*decision, None, command),
             DecidedWithRows { decision, command } => Self::decided(decision.0.with(Some(decision.1)), None, command),
             Recorded { decision, command } => Self::decided(decision.0.with(decision.1), Some(decision.2), command),
+            CallWithTerms { decision, command } => {
+                let (mut decision, rows, reason, terms) = *decision;
+                if let Ok(outcome) = &mut decision.outcome {
+                    outcome.terms = Some(terms);
+                }
+                Self::decided(decision.with(rows), reason.map(|reason| *reason), command)
+            }
             other => return Err(other),
         })
     }
@@ -85,6 +92,10 @@ impl From<Call> for AgentCommand {
     fn from(Call { command, caller, answers, then, may_grow, decision, recorded }: Call) -> Self {
         if let Some(mut decision) = decision {
             decision.answers = answers.map(Box::new);
+            if let Some(terms) = decision.take_terms() {
+                let (rows, reason) = (decision.take_rows(), recorded.map(Box::new));
+                return Self::CallWithTerms { decision: Box::new((decision, rows, reason, terms)), command };
+            }
             return match (decision.take_rows(), recorded) {
                 (None, None) => Self::Decided { decision: Box::new(decision), command },
                 (Some(rows), None) => Self::DecidedWithRows { decision: Box::new((decision, rows)), command },
@@ -107,7 +118,10 @@ impl AgentCommand {
     pub(crate) fn called(&self) -> Option<&UserCommand> {
         use AgentCommand::*;
         match self {
-            Decided { command, .. } | DecidedWithRows { command, .. } | Recorded { command, .. } => Some(command),
+            Decided { command, .. }
+            | DecidedWithRows { command, .. }
+            | Recorded { command, .. }
+            | CallWithTerms { command, .. } => Some(command),
             _ => self.undecided(),
         }
     }

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, RowBatch, RowChanges, Rows, written_version};
+use raft_kv::{Outcome, RowBatch, RowChanges, Rows, Terms, written_version};
 use rafted_value::Context;
 
 use super::outcome::{HandlerOutcome, StateChange};
@@ -37,6 +37,11 @@ pub(crate) const MAX_SENT_BYTES: usize = 7 << 20;
 
 /// The reservation id of an agent that was created without a quota slot. Real reservation ids start at 1.
 pub(crate) const NO_RESERVATION: u64 = 0;
+
+// Decisions, with the parts that the log has beside them.
+type CallParts = (Decision, Option<Box<RowChanges>>, Option<Box<Reason>>, Box<Terms>);
+type TimeoutParts = (DecidedTimeout, Option<Box<RowChanges>>, Box<Terms>);
+type ConvertedParts = (Decision, Option<Box<RowChanges>>, Option<Box<Terms>>);
 
 rafted_value::messages! {
     /// An agent as it is stored.
@@ -170,9 +175,13 @@ rafted_value::messages! {
         /// Converts a batch of old data. The reply is `Ran`, with the encoded `OldData`.
         Convert(Box<OldBatch>),
         /// A `Convert` that the leader has run.
-        Converted(Box<(Decision, Option<Box<RowChanges>>)>),
+        Converted(Box<ConvertedParts>),
         /// Replaces each effect or dead letter that equals the first of a pair with the second.
         ReplaceEffects(Vec<(EffectKind, EffectKind)>),
+        /// Replaces `Decided`, `DecidedWithRows` and `Recorded` if the outcome has the terms of indexes.
+        CallWithTerms { decision: Box<CallParts>, command: UserCommand },
+        /// Replaces `DecidedTimeout` and `TimeoutWithRows` if the outcome has the terms of indexes.
+        TimeoutWithTerms(Box<TimeoutParts>),
     }
 
     /// An operator's change to an outbox.
@@ -324,6 +333,8 @@ rafted_value::messages! {
         SavedRows { from: Vec<u8> },
         /// Counts a batch of old data. The answer is `Answer`, with the encoded `OldData`.
         CountOld(Box<OldBatch>),
+        /// Runs the index methods. The answer is `Answer`, with the encoded `Computed`.
+        Terms,
     }
 
     /// The arguments of [`AgentQuery::Rows`].
@@ -407,17 +418,32 @@ rafted_value::messages! {
 impl AgentCommand {
     /// Returns the variant for a decided timeout.
     pub(crate) fn timeout(mut decided: Box<DecidedTimeout>) -> Self {
-        match decided.decision.take_rows() {
-            Some(rows) => Self::TimeoutWithRows(decided, rows),
-            None => Self::DecidedTimeout(decided),
+        match (decided.decision.take_rows(), decided.decision.take_terms()) {
+            (rows, Some(terms)) => Self::TimeoutWithTerms(Box::new((*decided, rows, terms))),
+            (Some(rows), None) => Self::TimeoutWithRows(decided, rows),
+            (None, None) => Self::DecidedTimeout(decided),
         }
+    }
+
+    /// Whether this command changes at most the agent's effects.
+    pub(crate) fn changes_only_effects(&self) -> bool {
+        matches!(
+            self,
+            Self::Settle { .. }
+                | Self::OrElse(_)
+                | Self::Claim(_)
+                | Self::DeadLetters { .. }
+                | Self::Repair { .. }
+                | Self::ReplaceEffects(_)
+                | Self::RequireNewestFormat
+        )
     }
 
     /// Returns the cause that a history gets for a command that is no call (`call.rs`). Returns `None` if the command
     /// changes at most the agent's pending effects, or writes the history itself.
     pub(crate) fn cause(&self) -> Option<Cause> {
         match self {
-            Self::DecidedTimeout(_) | Self::TimeoutWithRows(..) => Some(Cause::Timer),
+            Self::DecidedTimeout(_) | Self::TimeoutWithRows(..) | Self::TimeoutWithTerms(_) => Some(Cause::Timer),
             Self::Drop { .. } => Some(Cause::End),
             Self::Restore(_) | Self::RestoreHeld(_) => Some(Cause::Restore),
             Self::Converted(_) => Some(Cause::Conversion),
@@ -438,6 +464,11 @@ impl Decision {
     /// Takes the row changes out of the outcome, because they are encoded beside it.
     pub(crate) fn take_rows(&mut self) -> Option<Box<RowChanges>> {
         self.outcome.as_mut().ok()?.rows.take()
+    }
+
+    /// Like [`Self::take_rows`], for the terms of indexes.
+    pub(crate) fn take_terms(&mut self) -> Option<Box<Terms>> {
+        self.outcome.as_mut().ok()?.terms.take()
     }
 
     /// Reverses [`Self::take_rows`].

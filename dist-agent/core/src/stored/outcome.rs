@@ -1,6 +1,6 @@
 //! The encoded outcome of a handler, as the leader logs it.
 
-use raft_kv::{RowChanges, written_version};
+use raft_kv::{RowChanges, Terms, written_version};
 use rafted_value::Context;
 
 use crate::caller::Caller;
@@ -15,6 +15,9 @@ use crate::stored::timers::OnTick;
 /// The maximum size of a state that a command may set. It is less than `MAX_SENT_BYTES`, to leave room for the
 /// agent's effects and dead letters (effects that failed permanently).
 pub const MAX_STATE_BYTES: usize = 6 << 20;
+
+/// The size of an encoded term, apart from its value.
+const BYTES_PER_TERM: usize = 16;
 
 rafted_value::messages! {
     /// The change that a handler makes to the state.
@@ -55,6 +58,9 @@ rafted_value::messages! {
         /// The layout of this struct is released, so the log has these changes beside it (`Decision::take_rows`).
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) rows: Option<Box<RowChanges>>,
+        /// The index entries of the next state, without the incarnation. The log has them beside this struct, too.
+        #[rkyv(with = rkyv::with::Skip)]
+        pub(crate) terms: Option<Box<Terms>>,
     }
 }
 
@@ -92,11 +98,13 @@ impl HandlerOutcome {
         self
     }
 
-    /// The total size of the state, the reply, the rows, the effects and the messages.
+    /// The total size of the state, the reply, the rows, the terms, the effects and the messages.
     pub(crate) fn bytes(&self) -> usize {
         let state =
             if let StateChange::Set(state) | StateChange::SetAndRefuse(state) = &self.next { state.len() } else { 0 };
-        state + self.reply.len() + self.rows.as_ref().map_or(0, |rows| rows.bytes()) + self.outgoing_bytes()
+        let terms = self.terms.iter().flat_map(|terms| &terms.terms);
+        let terms: usize = terms.map(|term| BYTES_PER_TERM + term.value.len()).sum();
+        state + terms + self.reply.len() + self.rows.as_ref().map_or(0, |rows| rows.bytes()) + self.outgoing_bytes()
     }
 
     pub(crate) fn outgoing_bytes(&self) -> usize {

@@ -171,7 +171,12 @@ impl OlderForm<Self> for AgentCell {
 fn needs_version_6(command: &AgentCommand) -> bool {
     use AgentCommand::*;
     match command {
-        RewindAndRefire(_) | Convert(_) | Converted(_) | ReplaceEffects(_) => true,
+        RewindAndRefire(_)
+        | Convert(_)
+        | Converted(_)
+        | ReplaceEffects(_)
+        | CallWithTerms { .. }
+        | TimeoutWithTerms(_) => true,
         Restore(saved) | RestoreHeld(saved) => is_of_version_6(&saved.cell),
         _ => false,
     }

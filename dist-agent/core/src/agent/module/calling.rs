@@ -275,5 +275,6 @@ pub(super) fn encode_outcome<A: Agent, R>(
         .transpose()
         .map_err(HandlerError::Malformed)?;
     let form = state_format_id::<A>(version);
-    Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick: outcome.on_tick, effects, told, rows: None })
+    let on_tick = outcome.on_tick;
+    Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick, effects, told, rows: None, terms: None })
 }

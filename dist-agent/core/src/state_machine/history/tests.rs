@@ -1,5 +1,6 @@
 //! Tests histories, rewinds and erasures on real shards.
 
+mod indexes;
 mod world;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,92 @@
+//! The indexes that a module declares, and the values that its index methods return.
+
+use crate::agent::collections::key::{Key, encode};
+
+/// The maximum number of indexes of one module.
+pub const MAX_INDEXES: usize = 8;
+/// The maximum number of values that one agent has in all its indexes together.
+pub const MAX_INDEX_ENTRIES: usize = 1_000;
+/// The maximum size of an encoded value.
+pub const MAX_INDEX_VALUE_BYTES: usize = 512;
+
+/// The declaration of an index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Index {
+    /// The name, which is unique in its module.
+    pub name: String,
+    /// The description of the values' type.
+    pub key_type: String,
+    /// The author raises this number when the meaning of the values changes.
+    pub revision: u32,
+    /// A hash of the other fields, with a highest bit of 0. **It is a stored form.**
+    pub id: u64,
+}
+
+impl Index {
+    /// Declares an index whose type is known only at run time.
+    pub fn new(name: &str, key_type: &str, revision: u32) -> Self {
+        let id = raft_kv::fingerprint(format!("{name}\n{key_type}\n{revision}").as_bytes()) >> 1;
+        Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, id }
+    }
+
+    /// Declares an index with values of the type `K`.
+    pub fn of<K: Key>(name: &str, revision: u32) -> Self {
+        Self::new(name, &K::name(), revision)
+    }
+
+    /// Replaces `id` in the edition of an agent for which the index cannot be computed.
+    pub(crate) fn failure_id(&self) -> u64 {
+        !self.id
+    }
+}
+
+/// The encoded values of one agent in one index.
+#[derive(Debug, Default)]
+pub struct IndexValues(pub(crate) Vec<Vec<u8>>);
+
+impl IndexValues {
+    /// Adds a value. A repeated value counts once.
+    pub fn add<K: Key + ?Sized>(&mut self, value: &K) {
+        self.0.push(encode(value));
+    }
+
+    /// Checks the limits, and returns the distinct values in order. `others` counts the agent's other entries.
+    pub(crate) fn checked(self, others: usize) -> Result<Vec<Vec<u8>>, String> {
+        let mut values = self.0;
+        values.sort_unstable();
+        values.dedup();
+        if let Some(bytes) = values.iter().map(Vec::len).find(|bytes| *bytes > MAX_INDEX_VALUE_BYTES) {
+            return Err(format!(
+                "a value has {bytes} bytes, and at most {MAX_INDEX_VALUE_BYTES} are allowed: index its beginning, or \
+                 a hash"
+            ));
+        }
+        let count = others + values.len();
+        if count > MAX_INDEX_ENTRIES {
+            return Err(format!(
+                "the agent has {count} values in its indexes, and at most {MAX_INDEX_ENTRIES} are allowed: return \
+                 fewer, or make each item an agent"
+            ));
+        }
+        Ok(values)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_of_an_index_never_changes() {
+        assert_eq!(Index::of::<(String, u8)>("a", 2).id, raft_kv::fingerprint(b"a\n(String, u8)\n2") >> 1);
+    }
+
+    #[test]
+    fn the_limits_count_distinct_values_of_all_indexes() {
+        let twice = |bytes: usize| IndexValues(vec![vec![0; bytes]; 2]);
+        assert_eq!(twice(MAX_INDEX_VALUE_BYTES).checked(MAX_INDEX_ENTRIES - 1).unwrap().len(), 1);
+        assert!(twice(MAX_INDEX_VALUE_BYTES + 1).checked(0).unwrap_err().contains("513 bytes"));
+        assert!(twice(1).checked(MAX_INDEX_ENTRIES).unwrap_err().contains("1001 values"));
+    }
+}
