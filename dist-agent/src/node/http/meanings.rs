@@ -24,6 +24,8 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
     ("dist_agent_kept_dead_letters", "dead letters that wait for an operator, in the shards that this node leads"),
     ("dist_agent_routine_refusals_total", "refused effects of modules that do not set KEEPS_REFUSED_EFFECTS"),
+    ("dist_agent_unindexed_agents", "agents that are missing from an index, in the shards that this node leads"),
+    ("dist_agent_backfilled_agents_total", "agents that this node has indexed in the background"),
     ("dist_agent_listeners", "HTTP clients that listen to agents on this node"),
     ("dist_agent_streams", "open HTTP streams on this node: listeners, watches and cluster events"),
     ("dist_agent_listened_agents", "agents that have listeners on this node"),

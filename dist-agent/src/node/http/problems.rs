@@ -5,6 +5,7 @@
 mod damage;
 mod effects;
 mod full_disks;
+mod indexes;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -155,6 +156,8 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
         .flatten();
     let purge = overdue_purge(fleet).or_else(|| stuck_purge(fleet));
     let single = single.chain(purge).chain(not_reloaded().into_iter().map(|what| stale_file(node, what)));
+    let backlogs = serving.agents.registry().local.backfills.by_module().into_iter();
+    let single = single.chain(backlogs.flat_map(|(module, backlog)| indexes::of_module(node, &module, backlog, now)));
     single.chain(effects).chain(certificates).chain(upgrades).chain(of_replicas(fleet)).collect()
 }
 
