@@ -50,6 +50,11 @@ pub mod requests {
     pub use raft_kv::request::KeyChange;
 }
 
+/// Searches in indexes, and their results; see [`Agents::find`].
+pub mod search {
+    pub use dist_agent_core::agents::finding::{FoundPage, FoundRow, Search, SearchPages};
+}
+
 /// The recent changes of an agent, which [`Agents::history`] returns.
 pub mod history {
     pub use dist_agent_core::agents::history::{ALL_MODULES, Change, Page, Setting};

@@ -93,4 +93,6 @@ codes! {
     NotRun = 503 "not_run",
     /// The request may or may not have taken effect.
     UnknownOutcome = 504 "unknown_outcome",
+    /// A search would miss agents that are not indexed yet.
+    IndexBuilding = 503 "index_building",
 }

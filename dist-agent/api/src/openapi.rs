@@ -31,7 +31,9 @@ pub fn openapi() -> Value {
     }
     let (mut errors, content) =
         (json!({}), json!({"application/json": {"schema": answers.subschema_for::<ErrorBody>()}}));
-    for codes in Code::ALL.chunk_by(|one, next| one.status() == next.status()) {
+    let mut all_codes = Code::ALL.to_vec();
+    all_codes.sort_by_key(|code| code.status());
+    for codes in all_codes.chunk_by(|one, next| one.status() == next.status()) {
         let names: Vec<_> = codes.iter().map(|code| code.name()).collect();
         errors[format!("e{}", codes[0].status())] = json!({"description": names.join(", "), "content": content});
     }

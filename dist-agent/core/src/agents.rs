@@ -29,6 +29,7 @@ pub mod saved_rows;
 pub mod delivery;
 mod requests;
 pub mod listening;
+pub mod finding;
 mod query_all;
 mod listing;
 mod restores;

@@ -151,6 +151,7 @@ impl AgentError {
         }
         match (self, Cause::of(self)) {
             (_, Some(Cause::Exists)) => Code::AlreadyExists,
+            (_, Some(Cause::IndexBuilding)) => Code::IndexBuilding,
             (_, Some(Cause::NotAllowed)) => Code::Forbidden,
             (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,
             (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,

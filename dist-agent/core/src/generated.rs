@@ -14,10 +14,13 @@ pub use self::once_foreign::OnceForeign;
 pub use crate::agent::collections::Field;
 pub use crate::agent::collections::key::Key;
 pub use crate::agent::collections::row::{Declared, Native, RowForms, Via};
+pub use crate::agent::indexes::{Index, IndexValues, MAX_INDEXES};
+pub use crate::agent::methods::index_value::{IndexValue, add_values};
 pub use crate::agent::methods::{Answers, Continuation, Methods, TakesCommands, TakesQueries};
 pub use crate::agent::module::{Inputs, Successor};
 pub use crate::agent::versions::conversions::{read_command, read_former_state};
 pub use crate::agent::versions::foreign::{Foreign, ForeignType};
+pub use crate::agents::finding::{Finder, Indexed, Search};
 pub use crate::forms::ROWS_FORMS;
 pub use crate::stored::state::{HandlerError, StoredState};
 

@@ -56,6 +56,7 @@
 //! assert_eq!(outcome.after(None), Some(Lamp));
 //! ```
 
+mod finding;
 mod shard;
 
 use std::cell::RefCell;

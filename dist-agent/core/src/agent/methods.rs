@@ -5,6 +5,7 @@
 pub mod context;
 #[cfg(feature = "node")]
 pub mod description;
+pub mod index_value;
 
 use std::marker::PhantomData;
 

@@ -30,7 +30,7 @@ use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
 const MAX_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// While a page is decoded, other tasks can run after this many rows.
-const ROWS_PER_YIELD: usize = 32;
+pub(super) const ROWS_PER_YIELD: usize = 32;
 
 /// A pass over all agents of the type `A` in one quota; see [`Agents::query_all`].
 #[must_use = "nothing is sent until you call `next_page`"]
@@ -283,20 +283,20 @@ fn read_cursor(prefix: &str, text: &str) -> Option<PrefixCursor> {
 }
 
 /// Decodes the shard's result for one agent.
-fn read(answer: KeyAnswer) -> Result<AgentAnswer, AgentError> {
+pub(super) fn read(answer: KeyAnswer) -> Result<AgentAnswer, AgentError> {
     match answer {
         KeyAnswer::Encoded(bytes) => decode(&bytes).map_err(unreadable),
         KeyAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
         KeyAnswer::TooLarge { bytes } => Err(AgentError::TooLarge {
             reason: format!(
-                "the answer has {bytes} bytes, but a query of all agents allows at most {MAX_SCANNED_ANSWER_BYTES} for \
+                "the answer has {bytes} bytes, but a page of answers allows at most {MAX_SCANNED_ANSWER_BYTES} for \
                  each agent: query this agent alone"
             ),
         }),
     }
 }
 
-fn unreadable(error: impl fmt::Display) -> AgentError {
+pub(super) fn unreadable(error: impl fmt::Display) -> AgentError {
     AgentError::AgentFailed { reason: format!("its answer cannot be read: {error}") }
 }
 

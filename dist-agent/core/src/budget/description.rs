@@ -13,6 +13,7 @@ pub(super) const BUDGET: Description = Description {
     commands,
     queries: BudgetQuery::json_schema,
     message: None,
+    indexes: &[],
     methods: &[
         command("set", |generator| variants::<BudgetReply>(generator, &["changed"])),
         command("take", |generator| variants::<BudgetReply>(generator, &["taken", "refused"])),

@@ -12,6 +12,7 @@ pub(crate) const SEND_AGAIN: &str = "then send it again";
 pub(crate) const NOT_ALLOWED: &str = "may not send this command (see Agent::allows)";
 pub(crate) const EXISTS: &str = "exists already: use another key, or end the agent first";
 pub(crate) const QUOTA_FULL: &str = "Delete rows or end agents, or raise the limit with `ctl quota put --max-bytes`";
+pub(crate) const INDEX_BUILDING: &str = "retry later, or set `allow_incomplete`; `ctl indexes` shows the progress";
 pub(crate) const REPLY_GONE: &str =
     "the request ran, and its reply is too large to send or is no longer kept: read the state to see the result";
 pub(crate) const TOO_MANY_EFFECTS: &str =
@@ -27,14 +28,17 @@ pub(crate) enum Cause {
     ReplyGone,
     /// An encoded value exceeds a size limit.
     EncodedSize,
+    /// A search would miss agents that are not indexed yet.
+    IndexBuilding,
 }
 
 impl Cause {
     pub(crate) fn of(error: &AgentError) -> Option<Self> {
-        use AgentError::{AgentFailed, Malformed, TooLarge, Unknown};
+        use AgentError::{AgentFailed, Malformed, NotHappened, TooLarge, Unknown};
         match error {
             Malformed { reason, .. } if reason.ends_with(NOT_ALLOWED) => Some(Self::NotAllowed),
             Malformed { reason, .. } if reason.ends_with(EXISTS) => Some(Self::Exists),
+            NotHappened { reason } if reason.ends_with(INDEX_BUILDING) => Some(Self::IndexBuilding),
             Unknown { reason } if reason == REPLY_GONE => Some(Self::ReplyGone),
             TooLarge { reason } | Malformed { reason, .. } | AgentFailed { reason } => {
                 (reason.contains(" bytes") && reason.contains(", and at most ")).then_some(Self::EncodedSize)

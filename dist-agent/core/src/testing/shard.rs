@@ -11,11 +11,13 @@ use rafted_value::{Context, LogTime, Table};
 use crate::agent::Agent;
 use crate::agent::effects::Effect;
 use crate::agent::module::{Inputs, Module};
+use crate::agents::finding::{EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection};
 use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::state_machine::indexing::values_of;
 use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::{RegisterError, Registry};
 use crate::stored::call::Call;
@@ -39,6 +41,13 @@ const SLOT: SlotGrant = SlotGrant { reservation: 1, use_by: u64::MAX };
 
 /// The term of the only leader, which never changes.
 const TERM: u64 = 1;
+
+/// An entry of an index.
+pub(super) struct Entry {
+    position: Vec<u8>,
+    id: AgentId,
+    value: Vec<u8>,
+}
 
 pub(super) struct TestShard {
     /// Each module (agent type) has its own registry, so that an upgrade can replace a single module.
@@ -118,6 +127,48 @@ impl TestShard {
             None => AgentAnswer::NotFound { newer: false },
         };
         answered(id, module, version, answer)
+    }
+
+    /// Returns all selected entries after the cursor, in the order of the search.
+    #[track_caller]
+    pub(super) fn entries(&self, selection: &Selection) -> Result<Vec<Entry>, AgentError> {
+        let Selection { module, index, .. } = selection;
+        let name = &index.name;
+        assert!(
+            self.modules.get(module.as_str()).is_some_and(|registry| registry.indexes(module).contains(index)),
+            "this test has no module {module:?} with the index {name:?}: add its type with `with` or `upgrade`"
+        );
+        let (search, mut entries) = (selection.positions(INCARNATION)?, Vec::new());
+        for (key, agent) in self.agents.iter().filter(|(key, _)| key.starts_with(&search.key_prefix)) {
+            let values = values_of(&self.context(key), key, agent, index.id);
+            for value in values.unwrap_or_else(|error| panic!("the index {name:?} fails for agent {key}: {error}")) {
+                let position = [INCARNATION.to_be_bytes().as_slice(), value.as_slice(), key.as_bytes()].concat();
+                let follows = |after: &Vec<u8>| if search.is_reverse { position < *after } else { position > *after };
+                if search.start <= position && position < search.end && search.after.as_ref().is_none_or(follows) {
+                    entries.push(Entry { position, id: AgentId::from_stored(key)?, value });
+                }
+            }
+        }
+        entries.sort_by(|one, other| one.position.cmp(&other.position));
+        if search.is_reverse {
+            entries.reverse();
+        }
+        Ok(entries)
+    }
+
+    #[track_caller]
+    pub(super) fn find_page(
+        &self,
+        selection: &Selection,
+        query: Option<EncodedQuery<'_>>,
+    ) -> Result<EncodedPage, AgentError> {
+        let (entries, limit) = (self.entries(selection)?, selection.limit as usize);
+        let next = (entries.len() > limit).then(|| selection.write_cursor(INCARNATION, &entries[limit - 1].position));
+        let rows = entries.into_iter().take(limit).map(|Entry { id, value, .. }| {
+            let answer = query.map(|(module, query)| self.query(&id, module, query.to_vec()));
+            FoundRow { id, value, answer }
+        });
+        Ok(FoundPage { rows: rows.collect(), next })
     }
 
     /// Runs a command. `version` is the version of the module (agent type) with which the command was encoded. `effect`

@@ -1,9 +1,11 @@
-//! Describes the methods and collections of an agent for the HTTP interface.
+//! Describes the methods, collections and indexes of an agent for the HTTP interface.
 
 use schemars::{Schema, SchemaGenerator};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::index_value::IndexValue;
 use crate::agent::collections::key::{self, Key};
 use crate::agent::collections::row::RowFormat;
 use crate::stored::state::HandlerError;
@@ -25,6 +27,8 @@ pub struct Description {
     pub methods: &'static [Method],
     /// The collections.
     pub collections: &'static [Collection],
+    /// The indexes, in the order of the source.
+    pub indexes: &'static [DescribedIndex],
     /// The type of the messages for listeners, if the agent has any.
     pub message: Option<SchemaOf>,
 }
@@ -53,6 +57,56 @@ pub struct Collection {
     pub show: ShowRow,
 }
 
+/// One index.
+#[derive(Debug)]
+pub struct DescribedIndex {
+    /// The name of the method.
+    pub name: &'static str,
+    /// The option `revision`, or 1.
+    pub revision: u32,
+    /// Implemented by [`IndexValue::value_type`].
+    pub value_type: fn() -> String,
+    /// The lines of the method's doc comment.
+    pub docs: &'static [&'static str],
+    /// Whether an agent can have several values.
+    pub is_each: bool,
+    /// The members of a tuple. Any other value is its own only member.
+    pub members: &'static [Member],
+}
+
+/// One member of the values of an index.
+#[derive(Debug)]
+pub struct Member {
+    /// The type, as the source spells it.
+    pub type_name: &'static str,
+    /// The schema of the type.
+    pub schema: SchemaOf,
+    /// Encodes a JSON text.
+    pub parse: fn(&str) -> Result<Vec<u8>, String>,
+    /// Takes the member from the beginning of the bytes, and returns its JSON text.
+    pub show: fn(&mut &[u8]) -> Option<String>,
+}
+
+impl DescribedIndex {
+    /// Returns the doc comment as one text.
+    pub fn description(&self) -> String {
+        Vec::from_iter(self.docs.iter().map(|line| line.trim())).join("\n")
+    }
+}
+
+/// Implements [`Member::parse`].
+pub fn parse_member<M: IndexValue + DeserializeOwned>(json: &str) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    serde_json::from_str::<M>(json).map_err(|error| error.to_string())?.write_value(&mut bytes);
+    Ok(bytes)
+}
+
+/// Implements [`Member::show`]. A text keeps all digits of a `u128`, unlike a `Value`.
+pub fn show_member<M: IndexValue + Serialize>(bytes: &mut &[u8]) -> Option<String> {
+    let member = M::read_value(bytes)?;
+    Some(serde_json::to_string(&member).unwrap_or_else(|error| not_shown(error).to_string()))
+}
+
 /// Implements [`ShowRow`].
 pub fn show_row<K: Key + Serialize, V: Serialize, F: RowFormat<V>>(
     key: &[u8],
@@ -63,5 +117,9 @@ pub fn show_row<K: Key + Serialize, V: Serialize, F: RowFormat<V>>(
 
 /// A value that JSON cannot express, such as a map with tuples as keys, must not hide the other rows.
 fn shown(value: impl Serialize) -> Value {
-    serde_json::to_value(value).unwrap_or_else(|error| format!("(JSON cannot show this: {error})").into())
+    serde_json::to_value(value).unwrap_or_else(not_shown)
+}
+
+fn not_shown(error: serde_json::Error) -> Value {
+    format!("(JSON cannot show this: {error})").into()
 }

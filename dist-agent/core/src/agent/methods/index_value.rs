@@ -1,0 +1,194 @@
+//! The types that an index can hold. They are the keys of a `Map`, with the same encoding, and also enums and `Option`.
+//! An enum is no [`Key`], because its encoding may change: an index is then rebuilt, which a `Map` cannot be.
+//! **The encodings and the names are stored forms.**
+
+use std::time::SystemTime;
+
+use rafted_value::LogTime;
+use uuid::Uuid;
+
+use crate::agent::collections::key::Key;
+use crate::agent::indexes::IndexValues;
+use crate::id::AgentId;
+
+/// A value of an index. Its bytes sort like the value, and are never the beginning of another value's bytes.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be in an index: use an integer, a `String`, an enum without fields, or a tuple",
+    label = "not a value of an index",
+    note = "`bool`, `Vec<u8>`, `Uuid`, `LogTime`, `SystemTime`, `AgentId` and `Option` work, too",
+    note = "a tuple has 2 to 4 members",
+    note = "declare your own type in the agent's module, or with `#[data]`; a struct also needs `#[key]`"
+)]
+pub trait IndexValue: Sized {
+    /// The members of a tuple, as `(A, (B, ()))`. Any other value is its own only member.
+    type Members;
+
+    /// Appends the value.
+    fn write_value(&self, bytes: &mut Vec<u8>);
+
+    /// Takes a value from the beginning of `bytes`.
+    fn read_value(bytes: &mut &[u8]) -> Option<Self>;
+
+    /// Describes the type. If this text changes, the index is rebuilt.
+    fn value_type() -> String;
+}
+
+/// An argument of a search that stands for a member of the type `M`.
+#[diagnostic::on_unimplemented(message = "this member of the index is a `{M}`, but the search has a `{Self}`")]
+pub trait AsMember<M> {
+    /// Appends the member.
+    fn write_member(&self, bytes: &mut Vec<u8>);
+}
+
+/// A tuple with the first of the members `M`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is no prefix of this index: pass a tuple with the first members, such as `(\"ann\",)`"
+)]
+pub trait Prefix<M> {
+    /// The members after the prefix.
+    type Rest;
+
+    /// Appends the members.
+    fn write_prefix(&self, bytes: &mut Vec<u8>);
+}
+
+/// Adds the results of an index's method.
+pub fn add_values<V: IndexValue>(values: &mut IndexValues, all: impl IntoIterator<Item = V>) {
+    all.into_iter().for_each(|value| values.add(&AsKey(value)));
+}
+
+struct AsKey<V>(V);
+
+impl<V: IndexValue> Key for AsKey<V> {
+    fn write(&self, bytes: &mut Vec<u8>) {
+        self.0.write_value(bytes);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        V::read_value(bytes).map(Self)
+    }
+
+    fn name() -> String {
+        V::value_type()
+    }
+}
+
+macro_rules! keys {
+    ($($key:ty),*) => {$(
+        impl IndexValue for $key {
+            type Members = (Self, ());
+
+            fn write_value(&self, bytes: &mut Vec<u8>) {
+                <Self as Key>::write(self, bytes);
+            }
+
+            fn read_value(bytes: &mut &[u8]) -> Option<Self> {
+                <Self as Key>::read(bytes)
+            }
+
+            fn value_type() -> String {
+                <Self as Key>::name()
+            }
+        }
+    )*};
+}
+
+keys!(u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128);
+keys!(bool, String, Vec<u8>, Uuid, LogTime, SystemTime, AgentId);
+
+impl<V: IndexValue> IndexValue for Option<V> {
+    type Members = (Self, ());
+
+    fn write_value(&self, bytes: &mut Vec<u8>) {
+        self.is_some().write_value(bytes);
+        if let Some(value) = self {
+            value.write_value(bytes);
+        }
+    }
+
+    fn read_value(bytes: &mut &[u8]) -> Option<Self> {
+        if bool::read_value(bytes)? { V::read_value(bytes).map(Some) } else { Some(None) }
+    }
+
+    fn value_type() -> String {
+        format!("Option<{}>", V::value_type())
+    }
+}
+
+macro_rules! tuples {
+    ($($($member:ident $index:tt),* => $members:ty;)*) => {$(
+        impl<$($member: IndexValue),*> IndexValue for ($($member,)*) {
+            type Members = $members;
+
+            fn write_value(&self, bytes: &mut Vec<u8>) {
+                $(self.$index.write_value(bytes);)*
+            }
+
+            fn read_value(bytes: &mut &[u8]) -> Option<Self> {
+                Some(($($member::read_value(bytes)?,)*))
+            }
+
+            fn value_type() -> String {
+                format!("({})", [$($member::value_type()),*].join(", "))
+            }
+        }
+    )*};
+}
+
+tuples! {
+    A 0, B 1 => (A, (B, ()));
+    A 0, B 1, C 2 => (A, (B, (C, ())));
+    A 0, B 1, C 2, D 3 => (A, (B, (C, (D, ()))));
+}
+
+impl<M: IndexValue> AsMember<M> for M {
+    fn write_member(&self, bytes: &mut Vec<u8>) {
+        M::write_value(self, bytes);
+    }
+}
+
+impl<M: IndexValue> AsMember<M> for &M {
+    fn write_member(&self, bytes: &mut Vec<u8>) {
+        M::write_value(self, bytes);
+    }
+}
+
+impl AsMember<String> for &str {
+    fn write_member(&self, bytes: &mut Vec<u8>) {
+        <str as Key>::write(self, bytes);
+    }
+}
+
+macro_rules! prefixes {
+    ($($($given:ident $member:ident $index:tt),* => $members:ty;)*) => {$(
+        impl<$($member, $given: AsMember<$member>,)* R> Prefix<$members> for ($($given,)*) {
+            type Rest = R;
+
+            fn write_prefix(&self, bytes: &mut Vec<u8>) {
+                $(<$given as AsMember<$member>>::write_member(&self.$index, bytes);)*
+            }
+        }
+    )*};
+}
+
+prefixes! {
+    W A 0 => (A, R);
+    W A 0, X B 1 => (A, (B, R));
+    W A 0, X B 1, Y C 2 => (A, (B, (C, R)));
+    W A 0, X B 1, Y C 2, Z D 3 => (A, (B, (C, (D, R))));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_never_changes() {
+        type Value = (Option<i8>, Option<bool>, String);
+        let (value, mut bytes): (Value, _) = ((Some(-2), None, "a".to_owned()), Vec::new());
+        value.write_value(&mut bytes);
+        assert_eq!(bytes, [1, 126, 0, 97, 0, 0]);
+        assert_eq!(Value::read_value(&mut &bytes[..]), Some(value));
+        assert_eq!(Value::value_type(), "(Option<i8>, Option<bool>, String)");
+    }
+}

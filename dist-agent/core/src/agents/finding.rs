@@ -1,0 +1,139 @@
+//! Finds agents by their indexes. Each page is read from all shards. A shard refuses a search while it has agents that
+//! are not indexed, and this file retries until the timeout.
+
+mod typed;
+mod selection;
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use raft_kv::Hits;
+use rafted_value::{Backoff, deadline_in};
+use tokio::time::Instant;
+
+use super::query_all::{ROWS_PER_YIELD, read};
+use super::replies::answered;
+use super::{Agents, left, other_version, unexpected_answer};
+use crate::error::AgentError;
+use crate::error::cause::INDEX_BUILDING;
+use crate::forms::INDEX_FORMS;
+use crate::id::AgentId;
+use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
+
+pub use self::selection::{EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection, unknown_value};
+pub use self::typed::{Finder, Indexed, Search, SearchPages};
+
+/// The pauses while an index is incomplete. The first ones are short, because one rewound agent is repaired quickly.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
+
+impl Agents {
+    /// Reads one page of a search.
+    #[doc(hidden)]
+    pub fn find_page<'a>(
+        &'a self,
+        selection: &'a Selection,
+        query: Option<EncodedQuery<'a>>,
+    ) -> impl Future<Output = Result<EncodedPage, AgentError>> + Send {
+        async move {
+            let deadline = deadline_in(selection.timeout);
+            let incarnation = self.searched_incarnation(selection, deadline).await?;
+            let search = selection.positions(incarnation)?;
+            let mut sent = query.map(|(module, query)| (module.query_version(), query.to_vec()));
+            'read: loop {
+                let attempt = || {
+                    let asked = sent.clone().map(|(version, query)| UserQuery { incarnation, version, query });
+                    self.inner.keyspace.search(search.clone(), selection.limit, asked.map(AgentQuery::User))
+                };
+                let Hits { hits, next } = self.when_complete(selection, deadline, attempt).await?;
+                let (mut rows, version) = (Vec::with_capacity(hits.len()), sent.as_ref().map_or(0, |sent| sent.0));
+                for hit in hits {
+                    let id = AgentId::from_stored(hit.key())?;
+                    let value = hit.term().get(size_of::<u64>()..).ok_or_else(unexpected_answer)?.to_vec();
+                    let answer = match query.zip(hit.answer.map(read)) {
+                        None => None,
+                        Some((_, Ok(AgentAnswer::UnknownModule))) => return Err(self.inner.unknown_module(&id)),
+                        Some(((module, query), Ok(AgentAnswer::OtherVersion { known }))) => {
+                            let adapted = module.adapt_query(version, known, query);
+                            sent = Some(adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?);
+                            continue 'read;
+                        }
+                        Some(((module, _), answer)) => Some(answer.and_then(|one| answered(&id, module, version, one))),
+                    };
+                    rows.push(FoundRow { id, value, answer });
+                    if rows.len().is_multiple_of(ROWS_PER_YIELD) {
+                        tokio::task::yield_now().await;
+                    }
+                }
+                return Ok(FoundPage { rows, next: next.map(|next| selection.write_cursor(incarnation, &next)) });
+            }
+        }
+        .boxed()
+    }
+
+    /// Counts one page of entries. Also returns the cursor of the next page.
+    #[doc(hidden)]
+    pub fn count_page<'a>(
+        &'a self,
+        selection: &'a Selection,
+    ) -> impl Future<Output = Result<(u64, Option<String>), AgentError>> + Send {
+        async move {
+            let deadline = deadline_in(selection.timeout);
+            let incarnation = self.searched_incarnation(selection, deadline).await?;
+            let search = selection.positions(incarnation)?;
+            let attempt = || self.inner.keyspace.count_entries(search.clone());
+            let (count, next) = self.when_complete(selection, deadline, attempt).await?;
+            Ok((count, next.map(|next| selection.write_cursor(incarnation, &next))))
+        }
+        .boxed()
+    }
+
+    /// Checks that the cluster can run the search, and returns the incarnation of the quota. The cached incarnation is
+    /// enough, as for a single query, because the deletion of a quota waits until all caches have dropped it.
+    async fn searched_incarnation(&self, selection: &Selection, deadline: Instant) -> Result<u64, AgentError> {
+        let (inner, any) = (&self.inner, AgentId::of(&selection.quota, &selection.module, "any")?);
+        inner.nodes.require_forms(INDEX_FORMS, "a search", left(deadline)).await?;
+        let is_known = || inner.nodes.published().modules().any(|module| module == any.module());
+        if !is_known() {
+            inner.nodes.latest(left(deadline)).await;
+            if !is_known() {
+                return Err(inner.unknown_module(&any));
+            }
+        }
+        inner.quotas.incarnation(&selection.quota, left(deadline)).await
+    }
+
+    /// Repeats a request while it returns `None`, which means that the index is incomplete.
+    async fn when_complete<T: Send + 'static>(
+        &self,
+        selection: &Selection,
+        deadline: Instant,
+        attempt: impl Fn() -> raft_kv::request::Request<Option<T>>,
+    ) -> Result<T, AgentError> {
+        if let Some(found) = attempt().timeout(left(deadline)).await? {
+            return Ok(found);
+        }
+        let retries = async {
+            let mut pauses = PAUSES;
+            loop {
+                tokio::time::sleep(pauses.step()).await;
+                if let Some(found) = attempt().timeout(left(deadline)).await? {
+                    return Ok::<T, AgentError>(found);
+                }
+            }
+        };
+        // Stop early, so that the caller gets the real cause, and not its own timeout or that of the last attempt.
+        let ended = tokio::time::timeout(left(deadline) / 10 * 9, retries).await;
+        ended.unwrap_or_else(|_| Err(self.index_building(selection)))
+    }
+
+    fn index_building(&self, Selection { module, index, .. }: &Selection) -> AgentError {
+        let cause = match self.inner.nodes.published().has_index(module, index.id) {
+            true => "some agents are not indexed yet",
+            false => "it is built only when all nodes run a program with the same index, of the same type and revision",
+        };
+        let name = &index.name;
+        let reason =
+            format!("the index {name:?} of module {module:?} is incomplete, because {cause}: {INDEX_BUILDING}");
+        AgentError::NotHappened { reason }
+    }
+}
