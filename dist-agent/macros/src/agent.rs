@@ -4,10 +4,13 @@
 pub mod data;
 mod dispatch;
 mod handle;
+mod searching;
 mod literals;
 mod state;
 mod method;
+mod index;
 mod declaring;
+mod enum_value;
 mod scope;
 
 use heck::ToSnakeCase as _;
@@ -17,9 +20,10 @@ use syn::parse::{Parse, ParseStream};
 use syn::{DeriveInput, Error, ImplItem, ItemMod, LitInt, LitStr, Token, Type, Visibility};
 
 use self::declaring::Declarations;
+use self::index::Index;
 use self::literals::Literals;
 use self::method::{Kind, Method};
-use self::scope::{Scope, last_name};
+use self::scope::{Scope, has, last_name};
 use self::state::State;
 use crate::attributes::{FIRST, MAX_VERSION};
 
@@ -40,6 +44,7 @@ struct Agent {
     options: Options,
     state: State,
     methods: Vec<Method>,
+    indexes: Vec<Index>,
     /// The content of the user's own `impl Agent`.
     overrides: Vec<ImplItem>,
     /// How that `impl` names the trait.
@@ -94,10 +99,15 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
     let Some(syn::Item::Struct(state)) = found.map(|at| items.remove(at)) else {
         return Err(Error::new(ident.span(), "this module has no agent: add a struct, and an `impl` with `pub fn`s"));
     };
+    if let Some(field) = state.fields.iter().find(|field| has(&field.attrs, "index")) {
+        let message = "`#[index]` belongs on a method: write `#[index] fn by_name(&self) -> String { .. }`";
+        return Err(Error::new_spanned(&field.ty, message));
+    }
     let mut agent = Agent {
         options,
         state: State::new(state, &scope)?,
         methods: Vec::new(),
+        indexes: Vec::new(),
         overrides: Vec::new(),
         agent_trait: syn::parse_quote!(::dist_agent::Agent),
         scope,
@@ -119,6 +129,8 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
     let mut declarations = Declarations::new(&agent.scope, agent.name());
     agent.state.declare(&mut declarations)?;
     types.into_iter().try_for_each(|ty| declarations.add(ty))?;
+    declarations.bounds.extend(agent.index_bounds());
+    let finder = agent.finder();
     let (declarations, handle, dispatch) = (declarations.finish(), agent.handle(), agent.dispatch());
     let (outer, inner): (Vec<_>, Vec<_>) =
         attrs.iter().partition(|attribute| matches!(attribute.style, syn::AttrStyle::Outer));
@@ -129,7 +141,7 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
         #(#outer)*
         #[allow(elided_lifetimes_in_paths)]
         #vis mod #ident {
-            #(#inner)* #declarations #(#rest)* #handle #dispatch
+            #(#inner)* #declarations #(#rest)* #handle #finder #dispatch
             #[doc(hidden)]
             pub mod __exported { #export }
         }
@@ -194,6 +206,7 @@ impl Agent {
             None => {
                 for item in &mut block.items {
                     if let ImplItem::Fn(function) = item {
+                        self.indexes.extend(Index::new(function, &block.attrs, &self.scope)?);
                         self.methods.extend(Method::new(function, &block.attrs, &self.state.written.ident)?);
                     }
                 }

@@ -23,6 +23,13 @@ use crate::attributes::{refuse_removed_variants, serde_options};
 /// | `#[foreign]` | the type is stored with serde |
 /// | `#[since(2)]`, `#[was("name")]` | an addition, and a rename |
 /// | `#[changed(2, from = OLD)]`, `#[removed(2)]` | another type, and a removal |
+/// | `#[index]` on a `fn` with only `&self` | `Agents::find` finds the agent by the result; `None` omits the agent |
+/// | `#[index(each)]` | the method returns a `Vec`, a set or an array, and each item finds the agent |
+/// | `#[index(revision = 2)]` | rebuilds the index; raise the number whenever the results change for existing agents |
+///
+/// An index holds the key types of `Map`, structs with `#[key]`, enums without fields, and `Option`s and tuples of
+/// these. If its type changes, the index is rebuilt automatically. A variant that you append with `#[since]` causes no
+/// rebuild until you delete that attribute.
 ///
 /// The option `tells = TYPE` sets the type of the messages for listeners. The option `oldest = N` replaces the
 /// attributes up to version `N`, after `ctl convert`. The option `version = N` belongs to the trait `Upgrade`. For a

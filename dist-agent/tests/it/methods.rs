@@ -3,6 +3,7 @@
 mod answers;
 mod changes;
 mod in_cluster;
+mod indexes;
 mod mistakes;
 mod retiring;
 mod timers;

@@ -83,7 +83,18 @@ answers! {
         shows_state: bool,
         /// The methods that HTTP clients may call, if the module is built in, or is written with methods.
         methods?: Vec<MethodRow>,
+        /// The indexes in the answering node's program, if the module has any.
+        indexes?: Vec<IndexDescription>,
     }
+    IndexDescription {
+        name: String, description: String,
+        /// Whether an agent can have several values.
+        each: bool,
+        /// If there are several members, a value is an array of them. Otherwise it is the only member.
+        members: Vec<IndexMember>,
+    }
+    /// `type` is the name of the type in Rust, and `schema` is its JSON schema.
+    IndexMember { r#type: String, schema: serde_json::Value }
     MethodRow {
         name: String,
         #[schemars(extend("enum" = ["command", "query"]))]

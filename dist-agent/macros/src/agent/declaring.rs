@@ -6,6 +6,7 @@ use syn::punctuated::Punctuated;
 use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, DeriveInput, Error, Token, Type, parse_quote};
 
+use super::enum_value::index_value_impl;
 use super::scope::{Scope, collection_arguments, has, last_name, probe, walk, without_self};
 use crate::attributes::{Change, has_serde_option, has_word, refuse_removed_variants, serde_options, take};
 
@@ -58,6 +59,7 @@ impl<'a> Declarations<'a> {
             }
             self.output.extend(key_impl(&ty));
         }
+        self.output.extend(index_value_impl(&ty));
         let key_traits = [(["HashMap", "HashSet"], quote!(Hash)), (["BTreeMap", "BTreeSet"], quote!(PartialOrd, Ord))];
         let key_traits = key_traits.iter().filter(|(maps, _)| !is_marked_key && self.scope.is_key_of(&ty.ident, maps));
         if let key_traits @ [_, ..] = &Vec::from_iter(key_traits.map(|(_, traits)| traits))[..] {
@@ -285,7 +287,7 @@ pub fn remove_derives(attributes: &mut Vec<Attribute>, traits: &[&str]) -> syn::
     Ok(removed)
 }
 
-/// Lets a struct be the key of a `Map`. It sorts by its fields, in their order.
+/// Lets a struct be the key of a `Map`, and a value of an index. It sorts by its fields, in their order.
 fn key_impl(ty: &DeriveInput) -> Option<TokenStream> {
     let Data::Struct(data) = &ty.data else { return None };
     let (name, key, members) = (&ty.ident, quote!(::dist_agent::generated::Key), Vec::from_iter(data.fields.members()));
@@ -308,6 +310,14 @@ fn key_impl(ty: &DeriveInput) -> Option<TokenStream> {
             fn name() -> ::std::string::String {
                 ::std::format!("{{ {} }}", [#(::std::format!("{}: {}", #names, <#types as #key>::name())),*].join(", "))
             }
+        }
+
+        #[automatically_derived]
+        impl ::dist_agent::generated::IndexValue for #name #bounds {
+            type Members = (Self, ());
+            fn write_value(&self, bytes: &mut ::std::vec::Vec<u8>) { <Self as #key>::write(self, bytes) }
+            fn read_value(bytes: &mut &[u8]) -> ::core::option::Option<Self> { <Self as #key>::read(bytes) }
+            fn value_type() -> ::std::string::String { <Self as #key>::name() }
         }
     })
 }

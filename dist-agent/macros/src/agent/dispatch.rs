@@ -26,6 +26,7 @@ impl Agent {
         });
         let (tells, agent_trait) = (self.options.tells.iter(), &self.agent_trait);
         let (versions, handlers, properties) = (self.versions(), self.handlers(), self.properties());
+        let indexes = self.index_items();
         let (description, checks) = (IS_JSON.then(|| self.description()), self.alias_checks());
         quote! {
             #[allow(clippy::all, unused, unreachable_patterns)]
@@ -39,7 +40,7 @@ impl Agent {
                     type Reply = #reply;
                     type Query = #query;
                     type Answer = #answer;
-                    #keeps #versions #handlers #properties #description #(#overrides)*
+                    #keeps #versions #handlers #properties #indexes #description #(#overrides)*
                 }
 
                 #(impl ::dist_agent::Tells for #name { type Message = #tells; })*
@@ -233,6 +234,7 @@ impl Agent {
             quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: __generated::show_row::<#key, #value, #format> })
         });
         let (commands, queries) = (self.generated("Command"), self.generated("Query"));
+        let indexes = self.indexes.iter().map(|index| self.describe_index(index));
         let message = optional(&self.options.tells);
         quote! {
             const METHODS_DESCRIBED: Option<&'static __generated::Description> = Some(&__generated::Description {
@@ -241,6 +243,7 @@ impl Agent {
                 message: #message,
                 methods: &[#(#methods),*],
                 collections: &[#(#collections),*],
+                indexes: &[#(#indexes),*],
             });
         }
     }

@@ -12,7 +12,7 @@ use raft_fleet::{NodeInfo, NodeState};
 use super::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::auth::{ApiClient, Role};
-use crate::node::json::methods;
+use crate::node::json::{indexes, methods};
 
 /// Returns the client that sent the request, with its role and the quotas (tenants) that it may use. If the node was
 /// started without a list of clients, there is no authentication, and every client is an admin.
@@ -44,6 +44,7 @@ pub(super) async fn modules(State(shared): State<Shared>) -> Result<Answer<Modul
             newest: *newest,
             lacking: lacking.map(str::to_owned).collect(),
             methods: shared.codecs.get(module).and_then(|codec| Some(methods::rows(codec.description()?))),
+            indexes: shared.codecs.get(module).and_then(|codec| indexes::descriptions(codec.description()?)),
             shows_state: shared.codecs.shows(module),
         }
     };

@@ -267,7 +267,7 @@ const CASES: [(&str, &str); 7] = [
 ];
 
 /// Rewrites a serde error for people who write JSON and may not know Rust.
-fn plain(message: &str) -> String {
+pub(super) fn plain(message: &str) -> String {
     if let Some((before, after)) = message.split_once("expected struct Duration ") {
         return format!(r#"{before}expected a duration, such as {{"secs": 30, "nanos": 0}}, {after}"#);
     }

@@ -10,7 +10,14 @@ use serde_json::{Value, json};
 
 /// Describes a built-in module that implements the trait. `C` and `Q` are the enums of its commands and queries.
 pub(crate) const fn described<C: JsonSchema, Q: JsonSchema>(methods: &'static [Method]) -> Description {
-    Description { commands: C::json_schema, queries: Q::json_schema, message: None, methods, collections: &[] }
+    Description {
+        commands: C::json_schema,
+        queries: Q::json_schema,
+        message: None,
+        methods,
+        collections: &[],
+        indexes: &[],
+    }
 }
 
 /// Describes a command whose reply is an `R`.
@@ -31,8 +38,8 @@ fn bodies(description: &Description, is_query: bool, generator: &mut SchemaGener
     description.methods.iter().filter_map(|method| Some((method, of(method.name)?.clone()))).collect()
 }
 
-/// Adds the module's own routes for commands, queries and listeners. They are copies of the general ones, with precise
-/// types. Each request, result and refusal has its method's name as its title, by which `ctl types` pairs them.
+/// Adds the module's own routes for commands, queries, listeners and indexes. They are copies of the general ones, with
+/// precise types. Each request, result and refusal has its method's name as its title, by which `ctl types` pairs them.
 pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &Description) {
     let settings = SchemaSettings::draft2020_12();
     let (mut inputs, mut outputs) = (settings.clone().into_generator(), settings.for_serialize().into_generator());
@@ -49,7 +56,7 @@ pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &De
             continue;
         }
         let content = |schema| json!({"application/json": {"schema": in_module(schema, module)}});
-        let post = copy_route(openapi, general, "post", module);
+        let post = copy_route(openapi, general, "post", module, None);
         post["requestBody"]["content"] = content(json!({"oneOf": requests}));
         let responses = &mut post["responses"];
         responses["200"]["content"] =
@@ -61,9 +68,15 @@ pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &De
         }
     }
     if let Some(message) = description.message {
-        let get = copy_route(openapi, routes::LISTEN.route.path, "get", module);
+        let get = copy_route(openapi, routes::LISTEN.route.path, "get", module, None);
         get["responses"]["200"]["content"]["text/event-stream"]["schema"] =
             in_module(message(&mut outputs).to_value(), module);
+    }
+    for index in description.indexes {
+        let members = index.members.iter().map(|member| in_module((member.schema)(&mut inputs).to_value(), module));
+        let members = Vec::from_iter(members);
+        let post = copy_route(openapi, routes::FIND.route.path, "post", module, Some(index.name));
+        post["x-index"] = json!({"name": index.name, "description": index.description(), "members": members});
     }
     // A type that is both read and written has one definition, so that a reply can be sent back as an argument.
     let mut definitions = outputs.take_definitions(true);
@@ -93,12 +106,21 @@ fn in_module(mut value: Value, module: &str) -> Value {
     portable_schema(value)
 }
 
-/// Copies a general route for one module, and returns the copy's operation.
-fn copy_route<'a>(openapi: &'a mut Value, general: &str, verb: &str, module: &str) -> &'a mut Value {
-    let (mut path, own) = (openapi["paths"][general].clone(), general.replace("{module}", module));
-    path["parameters"].as_array_mut().into_iter().for_each(|all| all.retain(|one| one["name"] != "module"));
+/// Copies a general route for one module, or for one of its indexes, and returns the copy's operation.
+fn copy_route<'a>(
+    openapi: &'a mut Value,
+    general: &str,
+    verb: &str,
+    module: &str,
+    index: Option<&str>,
+) -> &'a mut Value {
+    let mut path = openapi["paths"][general].clone();
+    let own = general.replace("{module}", module).replace("{index}", index.unwrap_or_default());
+    let is_open = |parameter: &Value| parameter["name"] != "module" && parameter["name"] != "index";
+    path["parameters"].as_array_mut().into_iter().for_each(|all| all.retain(is_open));
     let id = &mut path[verb]["operationId"];
-    *id = format!("{module}_{}", id.as_str().unwrap_or_default()).into();
+    let suffix = index.map(|index| format!("_{index}")).unwrap_or_default();
+    *id = format!("{module}_{}{suffix}", id.as_str().unwrap_or_default()).into();
     path[verb]["tags"] = json!([module]);
     openapi["paths"][&own] = path;
     &mut openapi["paths"][own][verb]

@@ -1,0 +1,154 @@
+//! Converts the values of indexes from and to JSON.
+
+use std::ops::Bound;
+
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{IndexDescription, IndexMember, RawJson};
+use dist_agent_core::agent::indexes::Index;
+use dist_agent_core::agent::methods::description::{DescribedIndex, Description, Member};
+use dist_agent_core::agents::finding::{Selection, unknown_value};
+use dist_agent_core::generated::schemars::generate::SchemaSettings;
+use dist_agent_core::node_support::http_error::ApiError;
+use serde_json::value::RawValue;
+
+use super::codec::{Codec, plain};
+
+/// The length up to which an error repeats a part of the request.
+const MAX_QUOTED_CHARS: usize = 100;
+
+/// One index of a module.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct JsonIndex(&'static DescribedIndex);
+
+impl JsonIndex {
+    pub(crate) fn named(codec: &dyn Codec, module: &str, name: &str) -> Result<Self, ApiError> {
+        let all = codec.description().map(|description| description.indexes).unwrap_or_default();
+        all.iter().find(|index| index.name == name).map(Self).ok_or_else(|| {
+            let advice = match all {
+                [] => "it has no indexes, so add a method with `#[index]`, or use query_all".to_owned(),
+                _ => format!("use one of {}", Vec::from_iter(all.iter().map(|index| index.name)).join(", ")),
+            };
+            ApiError::new(Code::NotFound, format!("the module {module:?} has no index {:?}: {advice}", quoted(name)))
+        })
+    }
+
+    /// Selects values by the JSON texts of their members. The bounds apply to the member after the prefix.
+    pub(crate) fn selection(
+        self,
+        quota: &str,
+        module: &str,
+        prefix: &[&str],
+        lower: Bound<&str>,
+        upper: Bound<&str>,
+    ) -> Result<Selection, ApiError> {
+        let index = Index::new(self.0.name, &(self.0.value_type)(), self.0.revision);
+        let mut selection = Selection::new(quota, module, index);
+        for (position, json) in prefix.iter().enumerate() {
+            selection.prefix.extend(self.member("the prefix", position, json)?);
+        }
+        let encode = |bound: Bound<&str>| match bound {
+            Bound::Included(json) => self.member("the range", prefix.len(), json).map(Bound::Included),
+            Bound::Excluded(json) => self.member("the range", prefix.len(), json).map(Bound::Excluded),
+            Bound::Unbounded => Ok(Bound::Unbounded),
+        };
+        (selection.lower, selection.upper) = (encode(lower)?, encode(upper)?);
+        Ok(selection)
+    }
+
+    /// Converts the value of a row. Only a tuple becomes an array.
+    pub(crate) fn value(self, mut encoded: &[u8]) -> Result<RawJson, ApiError> {
+        let members: Option<Vec<String>> = self.0.members.iter().map(|member| (member.show)(&mut encoded)).collect();
+        let members = members.ok_or_else(|| unknown_value(self.0.name))?.join(",");
+        let json = if self.0.members.len() == 1 { members } else { format!("[{members}]") };
+        RawValue::from_string(json).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+    }
+
+    fn member(self, place: &str, position: usize, json: &str) -> Result<Vec<u8>, ApiError> {
+        let DescribedIndex { name, members, .. } = self.0;
+        let wrong = |reason: &str| {
+            let types = Vec::from_iter(members.iter().map(|member| member.type_name)).join(", ");
+            let (given, number) = (quoted(json), position + 1);
+            ApiError::invalid(format!(
+                "{place} has {given} for member {number}, but the index {name:?} has the members ({types}): {reason}"
+            ))
+        };
+        let member = members.get(position).ok_or_else(|| wrong("shorten the prefix"))?;
+        (member.parse)(json).map_err(|error| {
+            // serde's position would count from this member, and not from the beginning of the body.
+            wrong(&plain(error.rsplit_once(" at line ").map_or(error.as_str(), |(reason, _)| reason)))
+        })
+    }
+}
+
+/// Describes the indexes of a module, if it has any.
+pub(crate) fn descriptions(description: &Description) -> Option<Vec<IndexDescription>> {
+    let member = |member: &Member| {
+        let mut generator = SchemaSettings::draft2020_12().with(|all| all.inline_subschemas = true).into_generator();
+        IndexMember { r#type: member.type_name.to_owned(), schema: (member.schema)(&mut generator).to_value() }
+    };
+    let describe = |index: &DescribedIndex| IndexDescription {
+        name: index.name.to_owned(),
+        description: index.description(),
+        each: index.is_each,
+        members: index.members.iter().map(member).collect(),
+    };
+    (!description.indexes.is_empty()).then(|| description.indexes.iter().map(describe).collect())
+}
+
+fn quoted(text: &str) -> String {
+    text.chars().take(MAX_QUOTED_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Bound::{Included, Unbounded};
+
+    use dist_agent_core::agent::Agent as _;
+
+    use super::*;
+
+    #[dist_agent::agent("parcel")]
+    mod parcel {
+        pub enum Stage {
+            Packed,
+            InTransit,
+        }
+
+        pub struct Parcel {
+            stage: Stage,
+        }
+
+        impl Parcel {
+            pub fn create(stage: Stage) -> Self {
+                Self { stage }
+            }
+
+            /// Sorted by stage.
+            #[index(revision = 2)]
+            fn by_stage(&self) -> (Stage, Option<String>, u128) {
+                (self.stage.clone(), None, 0)
+            }
+        }
+    }
+
+    #[test]
+    fn members_are_described_and_read_exactly_or_refused() {
+        let description = Parcel::METHODS_DESCRIBED.unwrap();
+        let described = descriptions(description).unwrap().remove(0);
+        assert_eq!((described.name.as_str(), described.description.as_str()), ("by_stage", "Sorted by stage."));
+        assert!(described.members[0].schema.to_string().contains("in_transit"), "{described:?}");
+        assert_eq!(description.methods.len(), 1, "an index is not a query");
+
+        let (index, largest) = (JsonIndex(&description.indexes[0]), u128::MAX.to_string());
+        let whole = ["\"in_transit\"", "null", largest.as_str()];
+        let selection = index.selection("q", "parcel", &whole, Unbounded, Unbounded).unwrap();
+        assert_eq!(selection.index, Parcel::declared_indexes()[0]);
+        assert_eq!(index.value(&selection.prefix).unwrap().get(), format!("[{}]", whole.join(",")));
+        assert_eq!(index.value(&[2]).unwrap_err().code, Code::OtherVersion);
+
+        for (prefix, advice) in [(&whole[..0], "`packed` or `in_transit`"), (&whole[..], "shorten the prefix")] {
+            let message = index.selection("q", "parcel", prefix, Included("\"lost\""), Unbounded).unwrap_err().message;
+            assert!(message.contains("(Stage, Option<String>, u128)") && message.ends_with(advice), "{message}");
+        }
+    }
+}
