@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::bodies::{ErrorBody, RATE_PATTERN};
 use crate::code::Code;
-use crate::headers::{HIGHEST_MAX_AGE, Header};
+use crate::headers::{HIGHEST_MAX_AGE, Header, LEADER};
 use crate::route::{BYTES, Route};
 use crate::routes;
 
@@ -97,7 +97,7 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut Schema
     for status in route.statuses {
         responses[status.to_string()] = json!({"description": "success"});
         for name in route.answer_headers {
-            responses[status.to_string()]["headers"][name] = json!({"schema": {"type": "string"}});
+            responses[status.to_string()]["headers"][name] = answer_header(name);
         }
     }
     if let Some(schema) = answer(answers) {
@@ -107,6 +107,14 @@ fn operation(route: &Route, requests: &mut SchemaGenerator, answers: &mut Schema
         responses["200"]["content"][media] = other_content(media);
     }
     operation
+}
+
+fn answer_header(name: &str) -> Value {
+    let mut header = json!({"schema": {"type": "string"}});
+    if name == LEADER {
+        header["description"] = "The node that leads the request's shard, if the request was forwarded to it.".into();
+    }
+    header
 }
 
 fn other_content(media: &str) -> Value {
@@ -152,6 +160,17 @@ fn header(header: Header) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_routes_that_name_the_leader_describe_that_header() {
+        let described = openapi();
+        let names_leader = |route: &Route| {
+            let responses = &described["paths"][route.path][route.method.to_lowercase()]["responses"];
+            responses[route.statuses[0].to_string()]["headers"][LEADER]["description"].is_string()
+        };
+        let names = Vec::from_iter(routes::ALL.iter().filter(|route| names_leader(route)).map(|route| route.name));
+        assert_eq!(names, ["COMMAND", "COMMANDS", "QUERY", "KEY", "PUT_KEY", "DELETE_KEY"]);
+    }
 
     #[test]
     fn the_description_of_the_interface_names_these_routes_and_no_others() {

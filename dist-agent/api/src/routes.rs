@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 use crate::bodies::*;
-use crate::headers::{Header::*, NEXT_CURSOR};
+use crate::headers::{Header::*, LEADER, NEXT_CURSOR};
 use crate::role::Role;
 use crate::route::{BYTES, EVENTS, Endpoint, Route};
 
@@ -50,13 +50,15 @@ macro_rules! routes {
 routes! {
     /// Runs a command once. The command may create the agent.
     COMMAND = POST "/v1/agents/{quota}/{module}/{key}/command", WRITE, agents::command((), Value) -> Reply,
-        headers: &[IdempotencyKey, Keep, Refusals, RateLimit, ExactIntegers], errors: &[500], is_for_users: true;
+        headers: &[IdempotencyKey, Keep, Refusals, RateLimit, ExactIntegers], errors: &[500], is_for_users: true,
+        answer_headers: &[LEADER];
     /// Runs many commands. By default, the commands for one agent run in the given order.
     COMMANDS = POST "/v1/agents/{quota}", WRITE, agents::commands((), Commands) -> Results,
-        headers: &[RateLimit, ExactIntegers], is_for_users: true;
+        headers: &[RateLimit, ExactIntegers], is_for_users: true, answer_headers: &[LEADER];
     /// Runs a query, which is linearizable by default. A query never creates an agent.
     QUERY = POST "/v1/agents/{quota}/{module}/{key}/query", READ, agents::query((), Value) -> QueryAnswer,
-        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[409, 500], is_for_users: true;
+        headers: &[RateLimit, ExactIntegers, MaxAge], errors: &[409, 500], is_for_users: true,
+        answer_headers: &[LEADER];
     /// Sends a query to all agents of one module in a quota. Each page is read at a different moment. A page may be
     /// empty although more pages follow.
     QUERY_ALL = POST "/v1/query_all/{quota}/{module}", READ, agents::query_all(PageQuery, Value) -> Answers,
@@ -151,15 +153,16 @@ routes! {
     KEYS = GET "/v1/kv/{keyspace}", READ, kv::list(KeyListQuery, ()) -> KeyList,
         media: Some(EVENTS), errors: &[409, 413];
     /// Returns the value of a key, with an ETag. If the ETag matches `If-None-Match`, the status is 304.
-    KEY = GET "/v1/kv/{keyspace}/{key}", READ, kv::read((), ()) -> (), answer_headers: &["etag"],
+    KEY = GET "/v1/kv/{keyspace}/{key}", READ, kv::read((), ()) -> (), answer_headers: &["etag", LEADER],
         headers: &[IfMatch, IfNoneMatch, MaxAge], media: Some(BYTES), statuses: &[200, 304], errors: &[412];
     /// Writes the value of a key, and returns its ETag. Send the whole value, unencoded.
     PUT_KEY = PUT "/v1/kv/{keyspace}/{key}", WRITE, kv::put((), ()) -> (), takes_bytes: true,
         headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep, ExpiresIn], statuses: &[204], errors: &[412, 415],
-        answer_headers: &["etag", ExpiresIn.name()];
+        answer_headers: &["etag", ExpiresIn.name(), LEADER];
     /// Removes a key.
     DELETE_KEY = DELETE "/v1/kv/{keyspace}/{key}", WRITE, kv::delete((), ()) -> (),
-        headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep], statuses: &[204], errors: &[412];
+        headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep], statuses: &[204], errors: &[412],
+        answer_headers: &[LEADER];
     /// Lists the keyspaces, sorted by name.
     KEYSPACES = GET "/v1/keyspaces", READ, keyspaces::list(PageQuery, ()) -> KeyspaceList;
     /// Returns a keyspace with its sharding policy.
