@@ -45,6 +45,7 @@ macro_rules! answers {
 }
 
 mod agents;
+mod searches;
 mod history;
 mod keys;
 mod cluster;
@@ -55,7 +56,7 @@ mod error;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use self::{agents::*, cluster::*, error::*, history::*, keys::*, maintenance::*, monitoring::*};
+pub use self::{agents::*, cluster::*, error::*, history::*, keys::*, maintenance::*, monitoring::*, searches::*};
 
 /// JSON whose type depends on an agent's module. It stays text, so that its numbers keep all their digits.
 pub type RawJson = Box<serde_json::value::RawValue>;

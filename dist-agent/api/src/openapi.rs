@@ -135,7 +135,7 @@ fn path_parameter(route: &Route, name: &str) -> Value {
     let schema = match name {
         "key" => json!({"type": "string", "minLength": 1, "maxLength": 1024}),
         "module" if route.path == routes::KEEP_HISTORY.route.path => json!({"type": "string"}),
-        "id" | "file" => json!({"type": "string"}),
+        "id" | "file" | "index" => json!({"type": "string"}),
         _ => json!({"type": "string", "pattern": "^[A-Za-z0-9_.-]{1,128}$"}),
     };
     json!({"name": name, "in": "path", "required": true, "schema": schema})

@@ -88,6 +88,20 @@ routes! {
     /// Ends all of a quota's agents of one module, or of all modules.
     END_AGENTS = DELETE "/v1/agents/{quota}", WRITE, agents::delete(AgentDeleteQuery, ()) -> (), statuses: &[204];
 
+    /// Finds agents by an index. The rows are sorted by value, and then by key. Each page reflects all commands that
+    /// were acknowledged before its request. A page may be empty although more pages follow.
+    FIND = POST "/v1/find/{quota}/{module}/{index}", READ, agents::indexes::find(PageQuery, Find) -> FoundAgents,
+        headers: &[ExactIntegers], errors: &[409];
+    /// Counts entries of an index, without reading the agents. Add up the counts of all pages.
+    COUNT = POST "/v1/find/{quota}/{module}/{index}/count", READ,
+        agents::indexes::count(CursorQuery, Count) -> Counted, errors: &[409];
+    /// Lists the indexes of this node's program, and how far they are built.
+    INDEXES = GET "/v1/indexes", READ, agents::indexes::list((), ()) -> IndexList, errors: &[409];
+    /// Computes the index entries of a page of agents again, and compares them with the stored ones. It changes
+    /// nothing.
+    CHECK_INDEXES = GET "/v1/indexes/{quota}/{module}/check", READ,
+        agents::indexes::check(CursorQuery, ()) -> CheckedIndexes, errors: &[409];
+
     /// Lists an agent's pending effects and dead letters, the oldest first.
     EFFECTS = GET "/v1/agents/{quota}/{module}/{key}/effects", READ, agents::effects::list((), ()) -> Effects;
     /// Turns one pending effect into a dead letter.

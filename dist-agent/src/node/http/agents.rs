@@ -5,6 +5,7 @@ mod batch;
 pub(super) mod effects;
 pub(super) mod erasure;
 pub(super) mod history;
+pub(super) mod indexes;
 mod inspecting;
 mod listening;
 mod query_all;

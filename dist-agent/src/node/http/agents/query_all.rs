@@ -5,6 +5,8 @@ use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Answers, KeyAnswer};
 use dist_agent_core::agents::{AnswerPage, AnswerRow, PageRequest};
+use dist_agent_core::error::AgentError;
+use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::run_blocking;
 
@@ -39,19 +41,21 @@ pub(in crate::node::http) async fn query_all(
 }
 
 fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
+    let rows = rows.into_iter().map(|AnswerRow { id, answer, .. }| row_as_json(codec, &id, answer));
+    Answers { agents: rows.collect(), next: next.as_deref().map(cursor) }
+}
+
+pub(super) fn row_as_json(codec: &dyn Codec, id: &AgentId, answer: Result<Vec<u8>, AgentError>) -> KeyAnswer {
     let as_json =
         |bytes: Vec<u8>| codec.answer(&bytes).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-    let rows = rows.into_iter().map(|AnswerRow { id, answer, .. }| {
-        let row = KeyAnswer { key: id.key().to_owned(), ..KeyAnswer::default() };
-        match answer.map_err(ApiError::from).and_then(as_json) {
-            Ok(answer) => KeyAnswer { answer: Some(answer), ..row },
-            Err(error) => KeyAnswer {
-                refusal: error.body().refusal,
-                error: Some(error.code.name().into()),
-                message: Some(error.message),
-                ..row
-            },
-        }
-    });
-    Answers { agents: rows.collect(), next: next.as_deref().map(cursor) }
+    let row = KeyAnswer { key: id.key().to_owned(), ..KeyAnswer::default() };
+    match answer.map_err(ApiError::from).and_then(as_json) {
+        Ok(answer) => KeyAnswer { answer: Some(answer), ..row },
+        Err(error) => KeyAnswer {
+            refusal: error.body().refusal,
+            error: Some(error.code.name().into()),
+            message: Some(error.message),
+            ..row
+        },
+    }
 }

@@ -1,0 +1,80 @@
+//! The bodies for searches, and for the state of indexes.
+
+use super::{RawJson, even_null};
+
+requests! {
+    /// Selects entries of an index. Send the same body for each page.
+    Find {
+        /// The members with which a value must begin. A value that is not a tuple has one member.
+        prefix?: Vec<RawJson>,
+        /// The first member after the prefix must be at least this value.
+        #[serde(default, deserialize_with = "even_null")] from?: RawJson,
+        /// In place of `from`: the first member after the prefix must be above this value.
+        #[serde(default, deserialize_with = "even_null")] after?: RawJson,
+        /// The first member after the prefix must be at most this value.
+        #[serde(default, deserialize_with = "even_null")] to?: RawJson,
+        /// In place of `to`: the first member after the prefix must be below this value.
+        #[serde(default, deserialize_with = "even_null")] before?: RawJson,
+        /// Begins with the highest value.
+        reverse?: bool,
+        /// A query that each found agent answers.
+        query?: RawJson,
+        /// Searches even while the index is being built. Agents may then be missing from the result.
+        allow_incomplete?: bool,
+    }
+    /// Selects the entries to count. The fields have the same meanings as in a search.
+    Count {
+        prefix?: Vec<RawJson>,
+        #[serde(default, deserialize_with = "even_null")] from?: RawJson,
+        #[serde(default, deserialize_with = "even_null")] after?: RawJson,
+        #[serde(default, deserialize_with = "even_null")] to?: RawJson,
+        #[serde(default, deserialize_with = "even_null")] before?: RawJson,
+        allow_incomplete?: bool,
+    }
+    CursorQuery {
+        /// The value of `next` from the previous page.
+        cursor?: String,
+    }
+}
+
+answers! {
+    FoundAgents { agents: Vec<FoundAgent>, next?: String }
+    /// An entry of an index. If the search has a query, the row has either `answer`, or `error` and `message`.
+    FoundAgent {
+        key: String,
+        /// The agent's value in the index. A tuple is an array.
+        value: RawJson,
+        #[serde(deserialize_with = "even_null")] answer?: RawJson,
+        error?: String, message?: String,
+        /// With the code `refused`, the error that the agent's method has returned.
+        #[serde(deserialize_with = "even_null")] refusal?: RawJson,
+    }
+    /// The number of entries in one page. Add up the pages to get the total.
+    Counted { count: u64, next?: String }
+    IndexList { indexes: Vec<IndexState> }
+    /// The state of an index, summed over all quotas.
+    IndexState {
+        module: String, name: String,
+        /// The type of the index's values, as it is written in Rust.
+        value_type: String,
+        revision: u32,
+        /// Whether all agents are indexed.
+        ready: bool,
+        /// The number of agents whose entries are computed.
+        indexed: u64,
+        /// The number of agents whose entries are known to be missing.
+        missing: u64,
+        /// The number of shards that are still looking for agents. Until it is 0, `missing` may grow.
+        unfinished_shards: u64,
+        /// Whether the programs of all nodes have this revision of the index.
+        on_all_nodes: bool,
+    }
+    /// One page of a check. `checked` counts the page's agents.
+    CheckedIndexes { wrong: Vec<WrongEntries>, checked: u64, next?: String }
+    /// An agent whose entries in an index differ from those that its code computes, or cannot be computed.
+    WrongEntries {
+        /// The agent, as `QUOTA/MODULE/KEY`.
+        agent: String,
+        index: String, reason: String,
+    }
+}
