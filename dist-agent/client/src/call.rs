@@ -348,7 +348,9 @@ fn classify(node: &str, outcome: Outcome, proof: Proof) -> Classified {
     let (kind, retry) = match (status, Code::from_name(&problem.code)) {
         // A 503 proves that the request had no effect only if it carries a node's own error code. A proxy may return
         // 503 although the request ran.
-        (503, Some(Code::NoLeader | Code::NotReady | Code::OtherVersion)) => (Kind::NotHappened, Retry::OnNextNode),
+        (503, Some(Code::NoLeader | Code::NotReady | Code::OtherVersion | Code::IndexBuilding)) => {
+            (Kind::NotHappened, Retry::OnNextNode)
+        }
         (500, Some(Code::AgentFailed)) | (409, Some(Code::Refused)) => (Kind::Refused, Retry::Settled),
         (500.., _) => (Kind::Unknown, Retry::OnNextNode),
         (429, Some(Code::Overloaded)) => (Kind::NotHappened, Retry::OnNextNode),

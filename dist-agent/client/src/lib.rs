@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+mod search;
 mod call;
 mod resolver;
 mod events;
@@ -42,6 +43,7 @@ pub use self::{
     call::{Kind, Problem, Waits},
     events::Event,
     response::Response,
+    search::Search,
 };
 pub use dist_agent_api::{self as api, escaped};
 pub use ureq;

@@ -70,6 +70,8 @@ mod tests {
             (Method::POST, "/v1/agents/q/m/k/command", Proof::Member("reply")),
             (Method::POST, "/v1/agents/q/m/k/query", Proof::Member("answer")),
             (Method::POST, "/v1/query_all/q/m?cursor=61", Proof::Member("agents")),
+            (Method::POST, "/v1/find/q/m/count", Proof::Member("agents")),
+            (Method::POST, "/v1/find/q/m/i/count", Proof::Member("count")),
             (Method::PUT, "/v1/kv/orders/o-17", Proof::NewTag),
             (Method::DELETE, "/v1/kv/orders/o-17", Proof::NoBody(&[204])),
             (Method::GET, "/v1/kv/orders/o-17", Proof::Tag),

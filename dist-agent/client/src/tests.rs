@@ -347,3 +347,31 @@ fn a_path_is_escaped() {
         assert_eq!(escaped(text), expected);
     }
 }
+
+#[test]
+fn a_search_waits_for_its_index_passes_empty_pages_and_ends_after_an_error() {
+    let page = json!({"agents": [{"key": "o1", "value": 7, "answer": null}], "next": "b"});
+    let answers = json!([[503, "index_building"], {"agents": [], "next": "a"}, page, [403, "forbidden"]]);
+    let (client, shared) = serve(&answers, &Value::Null);
+    let search = client.find("q", "order", "i").prefix(["ann"]).range(5..=u128::MAX).reverse().query("summary");
+    let mut rows = search.with("Authorization", "Bearer t").rows();
+    assert_eq!(rows.next().unwrap().unwrap().answer.unwrap().get(), "null");
+    assert_eq!(shared.asked.lock().unwrap().len(), 3, "the next page is not needed yet");
+    assert_eq!(rows.next().unwrap().unwrap_err().code, "forbidden");
+    assert!(rows.next().is_none());
+    let body = format!(r#"{{"prefix":["ann"],"from":5,"to":{},"reverse":true,"query":"summary"}}"#, u128::MAX);
+    for asked in shared.asked.lock().unwrap().iter() {
+        assert_eq!(String::from_utf8_lossy(&asked.body), body);
+        assert_eq!(asked.headers["authorization"], "Bearer t");
+    }
+}
+
+#[test]
+fn a_count_adds_up_its_pages_and_a_wrong_search_is_not_sent() {
+    let answers = json!([{"count": 3, "next": "a"}, {"count": 0, "next": "b"}, {"count": 4}]);
+    let (client, shared) = serve(&answers, &Value::Null);
+    let search = || client.find("q", "order", "i");
+    assert!(search().prefix("ann").count().unwrap_err().message.contains(r#"write ["ann"]"#));
+    assert_eq!(search().range(..9).reverse().query("summary").count(), Ok(7));
+    assert_eq!(shared.asked.lock().unwrap()[2].body, br#"{"before":9}"#);
+}
