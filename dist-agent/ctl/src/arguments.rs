@@ -1,6 +1,7 @@
 //! The command line of `ctl`. clap prints the doc comments as `--help`.
 
 mod history;
+mod indexes;
 mod quota;
 mod requests;
 mod ranking;
@@ -14,6 +15,7 @@ use dist_agent_core::blob::LIFETIMES;
 use dist_agent_core::node_support::duration::duration;
 
 pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
+pub(crate) use self::indexes::{FindArgs, IndexCommand};
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
@@ -101,6 +103,14 @@ pub(crate) enum CtlCommand {
     /// Sends a query to all agents of one module in a quota, and prints one line for each agent. The agents are read in
     /// pages, each at a different moment
     QueryAll(QueryAllArgs),
+    /// Finds agents by an index, and prints their keys and values, sorted by value. The rows are read in pages, each at
+    /// a different moment
+    Find(FindArgs),
+    /// Lists the indexes, and shows how far they are built
+    Indexes {
+        #[command(subcommand)]
+        command: Option<IndexCommand>,
+    },
     /// Prints an agent's answer to a query, and prints it again after each change. Runs until you interrupt it
     Watch(AgentArgs),
     /// Prints each message that an agent sends to its listeners. Continues after a lost connection, and runs until you

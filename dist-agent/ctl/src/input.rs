@@ -79,7 +79,8 @@ fn read_to_limit(name: &Path, input: impl Read) -> Result<(String, Vec<u8>), Ctl
     Ok((name.display().to_string(), bytes))
 }
 
-fn json_of(source: &str, text: &str) -> Result<Vec<u8>, CtlError> {
+/// Checks JSON. `source` names its origin in an error.
+pub(super) fn json_of(source: &str, text: &str) -> Result<Vec<u8>, CtlError> {
     let text = text.trim();
     match serde_json::from_str::<IgnoredAny>(text) {
         Ok(_) => Ok(text.into()),

@@ -14,6 +14,8 @@ mod restore;
 mod backup;
 mod credentials;
 mod effects;
+mod find;
+mod indexes;
 mod watch_keys;
 mod query_all;
 mod events;
@@ -48,7 +50,7 @@ use dist_agent_dev::signals;
 use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};
 
-use crate::arguments::{CTL_HTTP, CredentialArgs, CtlArgs, CtlCommand, HistoryCommand, Output};
+use crate::arguments::{CTL_HTTP, CredentialArgs, CtlArgs, CtlCommand, HistoryCommand, IndexCommand, Output};
 
 /// How long one request to one node may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -153,6 +155,12 @@ enum CtlError {
         /// The key and the error of the first such agent.
         first: String,
     },
+    /// `ctl indexes check` has printed agents whose entries are wrong.
+    #[error(
+        "the listed indexes do not match their agents: make sure that each method depends only on its agent, and \
+         raise N in #[index(revision = N)] to rebuild the index"
+    )]
+    WrongIndexes,
     /// Standard output is closed or full.
     #[error("the command ran, but its answer could not be printed: {0}")]
     Print(std::io::Error),
@@ -228,6 +236,13 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
             return agent_requests::query(client, agent, *age, args.output).map(|()| None);
         }
         CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
+        CtlCommand::Find(search) => {
+            return find::run(client, search, args.output).map(|()| None).map_err(indexes::explain_old_node);
+        }
+        CtlCommand::Indexes { command: None } => indexes::list(client).map_err(indexes::explain_old_node),
+        CtlCommand::Indexes { command: Some(IndexCommand::Check { quota, module }) } => {
+            indexes::check(client, quota.as_deref(), module.as_deref(), args.output).map_err(indexes::explain_old_node)
+        }
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
         CtlCommand::Show(agent) => inspecting::show(client, agent),

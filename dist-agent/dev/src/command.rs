@@ -25,11 +25,13 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 33] = [
+pub const CTL_NAMES: [&str; 35] = [
     "command",
     "load",
     "query",
     "query-all",
+    "find",
+    "indexes",
     "watch",
     "listen",
     "show",
@@ -98,9 +100,9 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, convert, dead-letters, delete, effects, end, erase, events, get, groups, history, keyspace, listen,
-  load, purge, query-all, quota, recover, restore, rewind, rows, show, top, types, upgrade, wait-safe, watch,
-  watch-keys, workers
+  agents, backup, convert, dead-letters, delete, effects, end, erase, events, find, get, groups, history, indexes,
+  keyspace, listen, load, purge, query-all, quota, recover, restore, rewind, rows, show, top, types, upgrade,
+  wait-safe, watch, watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,
@@ -305,8 +307,8 @@ fn strip_comment(line: &str) -> &str {
     if line.starts_with('#') {
         return "";
     }
-    let ends_in_value =
-        ["put", "command", "query", "query-all", "watch", "until"].contains(&line.split(' ').next().unwrap_or(line));
+    let ends_in_value = ["put", "command", "query", "query-all", "find", "watch", "until"]
+        .contains(&line.split(' ').next().unwrap_or(line));
     match line.find(" #") {
         Some(at) if !ends_in_value => line[..at].trim_end(),
         _ => line,

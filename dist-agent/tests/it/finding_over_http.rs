@@ -1,5 +1,7 @@
 //! Tests `query_all` over HTTP and with `ctl`, on a real node.
 
+mod indexes;
+
 use serde_json::{Value, json};
 
 use crate::support::{Cluster, run};

@@ -1,6 +1,8 @@
-//! A node for the tests of HTTP clients. Its shop has a constructor, and commands and queries that refuse.
+//! A node for the tests of HTTP clients. Its shop has a constructor, and commands and queries that refuse. Its orders
+//! have indexes.
 
 mod odd;
+mod order;
 
 #[dist_agent::agent("shop")]
 mod shop {
@@ -48,5 +50,5 @@ mod shop {
 }
 
 pub fn main() -> std::process::ExitCode {
-    dist_agent::Node::builder().agent::<shop::Shop>().agent::<odd::Odd>().main()
+    dist_agent::Node::builder().agent::<shop::Shop>().agent::<odd::Odd>().agent::<order::Order>().main()
 }
