@@ -8,6 +8,8 @@ import { Call, FirstNodes, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
+import { countPage, findPage, MAX_PAGE_ROWS } from "./find.js";
+import type { CountOptions, FindOptions, Found, FoundPage } from "./find.js";
 import { Gate } from "./gate.js";
 import { historyPage, type Change, type HistoryOptions, type HistoryPage } from "./history.js";
 import { KeyChanges, type KeyChange } from "./key-changes.js";
@@ -180,6 +182,56 @@ export class Client {
       yield* page.agents;
       cursor = page.next;
     } while (cursor !== undefined);
+  }
+
+  /**
+   * Yields the entries of an index, sorted by value and then by key. Stops after `limit` rows.
+   *
+   * The rows are fetched in pages, and `timeout` applies to each page. A page reflects every command that was
+   * acknowledged before its request. An entry that changes during the loop may be missed or repeated.
+   *
+   * While the index is being built, the call waits, and then fails with `NotHappened` and the code `index_building`.
+   */
+  async *find<IndexValue = unknown, Answer = unknown>(
+    quota: string,
+    module: string,
+    index: string,
+    options: FindOptions = {},
+  ): AsyncGenerator<Found<IndexValue, Answer>, void, undefined> {
+    let { cursor, limit: left } = options;
+    while (left !== 0) {
+      const limit = left === undefined ? undefined : Math.min(left, MAX_PAGE_ROWS);
+      const page = await this.findPage<IndexValue, Answer>(quota, module, index, { ...options, cursor, limit });
+      yield* page.agents;
+      cursor = page.next;
+      if (cursor === undefined) return;
+      if (left !== undefined) left -= page.agents.length;
+    }
+  }
+
+  /** Returns one page of `find`. To get more rows, repeat the call with the page's `next` as `cursor`. */
+  findPage<IndexValue = unknown, Answer = unknown>(
+    quota: string,
+    module: string,
+    index: string,
+    options: FindOptions = {},
+  ): Promise<FoundPage<IndexValue, Answer>> {
+    return this.run(findPage<IndexValue, Answer>([quota, module, index], options), options);
+  }
+
+  /**
+   * Returns the number of rows that `find` would yield, without loading agents. A large count is the sum of pages that
+   * are read at different moments, and `timeout` applies to each page.
+   */
+  async count(quota: string, module: string, index: string, options: CountOptions = {}): Promise<number> {
+    let total = 0;
+    let cursor: string | undefined;
+    do {
+      const page = await this.run(countPage([quota, module, index], options, cursor), options);
+      total += page.count;
+      cursor = page.next;
+    } while (cursor !== undefined);
+    return total;
   }
 
   /**

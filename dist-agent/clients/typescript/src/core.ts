@@ -163,7 +163,7 @@ export type Step = { readonly send: Send } | { readonly answer: Answer } | { rea
 type Next = "elsewhere" | "here" | "nowhere" | "settled";
 
 /** The error codes of a 503 with which a node reports that it did not run the request. */
-const NOT_RUN_CODES = new Set(["no_leader", "not_ready", "other_version", "not_run"]);
+const NOT_RUN_CODES = new Set(["no_leader", "not_ready", "other_version", "not_run", "index_building"]);
 
 /** Classifies a failed attempt according to the table at the top of this file. */
 function classify(got: Answer | Lost): [Problem, Next] {
@@ -242,6 +242,8 @@ export class Call {
   #shortestPause = Infinity;
   /** The latest error in which a node specified a retry delay, and the time at which this delay ends. */
   #delay: { readonly problem: Problem; readonly end: number } | undefined;
+  /** The error to report at a search's deadline. The last attempt is short, so it often only times out. */
+  #indexBuilding: Problem | undefined;
 
   constructor(options: {
     nodes: number;
@@ -309,11 +311,12 @@ export class Call {
     // Without a minimum pause, streams that end right after their first event would cause a busy loop.
     const pause = Math.max(this.#chooseNode(problem, next), this.#deadline === Infinity ? FIRST_PAUSE : 0);
     if (problem.status !== undefined && problem.retryAfter) this.#delay = { problem, end: now + problem.retryAfter };
+    if (problem.code === "index_building") this.#indexBuilding = problem;
     const isRefused = (next === "here" || (this.#isKeyless && problem.status === 429)) && !this.#mayHaveHappened;
     const needed = isRefused ? Math.min(REFUSAL_MARGIN * (now - this.#attemptBegan), FIRST_ATTEMPT_TIMEOUT) : 0;
     const isOver = now + pause + Math.max(needed, SHORTEST_TRY) >= this.#deadline;
     if (!isOver) return this.#send(now, pause);
-    return this.#end(this.#withDelay(now, problem), this.#mayHaveHappened || isInDoubt);
+    return this.#end(this.#indexBuilding ?? this.#withDelay(now, problem), this.#mayHaveHappened || isInDoubt);
   }
 
   /**

@@ -266,7 +266,8 @@ function readAnswerPage<T>(answer: NodeAnswer): AnswerPage<T> {
   return found;
 }
 
-function json(body: unknown): Pick<Request<unknown>, "body" | "headers"> {
+/** Returns the body and the headers of a request with JSON. */
+export function json(body: unknown): Pick<Request<unknown>, "body" | "headers"> {
   const { text, isExact } = writeExact(body);
   return { body: text, headers: isExact ? { ...JSON_TYPE, ...EXACT } : JSON_TYPE };
 }
@@ -514,7 +515,8 @@ function ownKey(key: string): string {
   throw new TypeError(`the key ${JSON.stringify(key)} must be ${allowed}`);
 }
 
-function textOf(answer: NodeAnswer): string {
+/** Returns the body of a response as text. */
+export function textOf(answer: NodeAnswer): string {
   return new TextDecoder().decode(answer.body);
 }
 
@@ -589,7 +591,8 @@ function given({ ifMatch, ifNoneMatch }: Conditions): Record<string, string> {
   };
 }
 
-function quoted(name: string): string {
+/** Encodes a name as one segment of a URL path. */
+export function quoted(name: string): string {
   if (name === "") throw new TypeError("the name or key is empty, but must have at least 1 byte");
   if (name === "." || name === "..") throw new TypeError(`cannot use "${name}": fetch would remove it from the path`);
   return encodeURIComponent(textOfName(name));

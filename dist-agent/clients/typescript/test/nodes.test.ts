@@ -13,7 +13,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import * as undici from "undici";
 
 import { Client, HoldEnded, LimitReached, NotFound, PreconditionFailed, Refused, START } from "../src/index.js";
-import type { Agent } from "../src/index.js";
+import type { Agent, FindOptions } from "../src/index.js";
 import { LeaderSearch } from "../src/leader.js";
 import { folder, Nodes, program, skip } from "./nodes.js";
 
@@ -356,7 +356,7 @@ void describe("on real nodes", { skip }, () => {
 const sell = (pieces: bigint): unknown => ({ sell: { item: "tea", count: pieces } });
 const refused = (refusal: unknown): object => ({ name: "Refused", code: "refused", status: 409, refusal });
 
-void describe("with methods that refuse", { skip }, () => {
+void describe("with indexes, and methods that refuse", { skip }, () => {
   const open = { open: { item: "tea", count: 3 } };
   let nodes: Nodes;
   let client: Client;
@@ -365,6 +365,30 @@ void describe("with methods that refuse", { skip }, () => {
     client = new Client(nodes.known.nodes, { timeout });
   });
   after(() => nodes.stop());
+
+  test("an index is searched, paged and counted", async () => {
+    const [customer, large] = ["zoë/<b>", 2n ** 63n + 1n];
+    for (const [number, placed] of [1, 2, 3, large].entries()) {
+      await client.agent("acme", "order", `o${number}`).command({ place: { customer, placed, events: ["a", "b"] } });
+    }
+    await client.agent("acme", "order", "o2").command({ pay: {} });
+    const [index, prefix] = [["acme", "order", "by_customer"] as const, [customer]];
+    const keys = async (options: FindOptions): Promise<string> =>
+      (await collect(client.find(...index, { prefix, ...options }))).map(({ key }) => key).join();
+    assert.equal(await keys({ from: 2, before: large }), "o1,o2");
+    assert.equal(await keys({ after: 2, to: large, allowIncomplete: true }), "o2,o3");
+    assert.equal(await keys({ reverse: true, limit: 3 }), "o3,o2,o1");
+    const search = { prefix, reverse: true, query: { receipt: {} }, limit: 2 };
+    const { agents, next } = await client.findPage(...index, search);
+    const rows = agents.map(({ value, answer, refusal }) => [value, answer, refusal]);
+    assert.deepEqual(rows, [[[customer, large], undefined, "unpaid"], [[customer, 3], 3, undefined]]);
+    assert.equal(await keys({ ...search, cursor: next }), "o1,o0");
+    assert.deepEqual([await client.count(...index, search), await client.count("acme", "order", "by_event")], [4, 8]);
+    await assert.rejects(client.count("acme", "order", "paid"), { name: "NotFound", message: /by_customer/ });
+    for (const wrong of [{ prefix: [1] }, { cursor: "?" }, { prefix, befor: 1 }]) {
+      await assert.rejects(keys(wrong), { name: "Refused", status: 400 });
+    }
+  });
 
   test("each command gets its own refusal", async () => {
     const [shop, large] = [client.agent("acme", "shop", "a"), 2n ** 60n];

@@ -21,6 +21,7 @@ from ._errors import (
     ReplyLost,
     UnknownOutcome,
 )
+from ._find import Found, FoundPage
 from ._history import Change, CollectionChange, HistoryPage, RowChange, SentEffect, TimerChange
 from ._key_changes import KeyChange
 from ._listener import AsyncListener, Listener
@@ -47,6 +48,8 @@ __all__ = [
     "DeadLetter",
     "DistAgentError",
     "ExpiryIgnored",
+    "Found",
+    "FoundPage",
     "Grant",
     "HistoryPage",
     "Hold",

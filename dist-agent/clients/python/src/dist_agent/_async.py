@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
 from contextlib import closing
 from types import EllipsisType, TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, Unpack
 
 import anyio
 
@@ -16,6 +16,7 @@ from ._batch import Batch, Command
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError
+from ._find import MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, count_page, find_page
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
@@ -127,6 +128,68 @@ class AsyncClient(AsyncSender):
                 yield row
             if cursor is None:
                 return
+
+    async def find(
+        self,
+        quota: str,
+        module: str,
+        index: str,
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | None = None,
+        **search: Unpack[FindOptions],
+    ) -> AsyncIterator[Found]:
+        """Yields the entries of an index, sorted by value and then by key. Stops after `limit` rows.
+
+        - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
+        - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. `None` means no bound.
+        - With `reverse`, the highest value comes first.
+        - With `query`, each row has the agent's `answer`, or an `error`.
+        - With `cursor`, the search continues after a page of `find_page`.
+
+        The rows are fetched in pages, and `timeout` applies to each page. A page reflects every command that was
+        acknowledged before its request. An entry that changes during the loop may be missed or repeated.
+
+        While the index is being built, the call waits, and then raises `NotHappened` with the code `index_building`.
+        With `allow_incomplete`, it does not wait, and may miss agents.
+        """
+        while limit != 0:
+            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
+            page = await self._run(find_page((quota, module, index), search, cursor, size), timeout)
+            for row in page.agents:
+                yield row
+            if (cursor := page.next) is None:
+                return
+            if limit is not None:
+                limit -= len(page.agents)
+
+    async def find_page(
+        self,
+        quota: str,
+        module: str,
+        index: str,
+        *,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | None = None,
+        **search: Unpack[FindOptions],
+    ) -> FoundPage:
+        """Returns one page of `find`, with at most `limit` rows (1 to 1,000). To get more rows, repeat the call with
+        the page's `next` as `cursor`."""
+        return await self._run(find_page((quota, module, index), search, cursor, limit), timeout)
+
+    async def count(
+        self, quota: str, module: str, index: str, *, timeout: float | None = None, **search: Unpack[CountOptions]
+    ) -> int:
+        """Returns the number of rows that `find` would yield, without loading agents. A large count is the sum of
+        pages that are read at different moments, and `timeout` applies to each page."""
+        total, cursor = 0, None
+        while True:
+            part, cursor = await self._run(count_page((quota, module, index), search, cursor), timeout)
+            total += part
+            if cursor is None:
+                return total
 
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

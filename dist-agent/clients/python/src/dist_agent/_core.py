@@ -179,7 +179,7 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
 
     match got.status, code:
         # Trust a 503 only if it has a node's own error code. A proxy may return 503 although the request ran.
-        case 503, "no_leader" | "not_ready" | "other_version" | "not_run":
+        case 503, "no_leader" | "not_ready" | "other_version" | "not_run" | "index_building":
             return problem(Kind.NOT_HAPPENED), Next.ELSEWHERE
         case 500, "agent_failed":
             return problem(Kind.REFUSED), Next.SETTLED
@@ -245,6 +245,8 @@ class Call:
         self._attempt_began = 0.0
         self._delay: tuple[Problem, float] | None = None
         """The latest error in which a node specified a retry delay, and the time at which this delay ends."""
+        self._index_building: Problem | None = None
+        """The error to report at a search's deadline. The last attempt is short, so it often only times out."""
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
         self._start_round()
 
@@ -292,11 +294,13 @@ class Call:
             pause = max(pause, FIRST_PAUSE)
         if problem.status is not None and problem.retry_after:
             self._delay = problem, now + problem.retry_after
+        if problem.code == "index_building":
+            self._index_building = problem
         is_limited = then is Next.HERE or (self._is_keyless and problem.status == 429)
         is_refused = is_limited and not self._may_have_happened
         needed = min(REFUSAL_MARGIN * (now - self._attempt_began), FIRST_ATTEMPT_TIMEOUT) if is_refused else 0.0
         if now + pause + max(needed, SHORTEST_TRY) >= self._deadline:
-            return self._end(self._with_delay(now, problem), unknown=self._may_have_happened)
+            return self._end(self._index_building or self._with_delay(now, problem), unknown=self._may_have_happened)
         return self._send(now, pause)
 
     def stream_started(self) -> None:

@@ -1,0 +1,99 @@
+"""Builds the requests that search an index, and parses their responses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar
+from urllib.parse import urlencode
+
+from ._core import Answer
+from ._requests import _JSON, Request, T, V, _json, _parsed, _quoted
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    A = typing_extensions.TypeVar("A", default=Any)
+else:
+    A = TypeVar("A")
+
+MAX_PAGE_ROWS = 1000
+"""The largest `limit` that a node accepts."""
+
+
+class CountOptions(TypedDict, total=False):
+    """The arguments that select entries of an index. `Client.find` describes them."""
+
+    prefix: Sequence[Any]
+    from_: Any
+    after: Any
+    before: Any
+    to: Any
+    allow_incomplete: bool
+
+
+class FindOptions(CountOptions, total=False):
+    """The arguments of a search that returns rows."""
+
+    reverse: bool
+    query: Any
+
+
+@dataclass(frozen=True)
+class Found(Generic[V, A]):
+    """One entry of an index. Its value and its answer come from the same state of the agent."""
+
+    key: str
+    """The agent's key."""
+    value: V
+    """The value in the index. A tuple arrives as a list."""
+    answer: A
+    """The agent's answer to the query. `None` if the search has no query, or if the query has failed."""
+    error: str | None = None
+    """The error code if the query has failed for this agent, such as `agent_failed` or `too_large`."""
+    message: str | None = None
+    """The human-readable description of the error."""
+    refusal: Any = None
+    """With the error `refused`, the error that the agent's method has returned."""
+
+
+@dataclass(frozen=True)
+class FoundPage(Generic[V, A]):
+    """A part of a search's result. It may be short or empty although more pages follow."""
+
+    agents: list[Found[V, A]]
+    next: str | None
+    """If more rows may follow, repeat the search with this as `cursor`."""
+
+
+def find_page(names: Sequence[str], search: FindOptions, cursor: str | None, limit: int | None) -> Request[FoundPage]:
+    """Builds the request for one page of rows. `names` has the quota, the module and the index."""
+    return _request(names, search, _page, cursor=cursor, limit=limit)
+
+
+def count_page(names: Sequence[str], search: CountOptions, cursor: str | None) -> Request[tuple[int, str | None]]:
+    """Builds the request for one part of a count. Its result also has the cursor of the next part, if any."""
+    return _request([*names, "count"], search, _count, cursor=cursor)
+
+
+def _request(
+    names: Sequence[str], search: Mapping[str, object], read: Callable[[Answer], T], **paging: object
+) -> Request[T]:
+    asked = urlencode({name: value for name, value in paging.items() if value is not None})
+    # Send unknown arguments too, so that the node refuses a misspelled bound.
+    body = {"from" if name == "from_" else name: value for name, value in search.items()}
+    return Request("POST", f"/v1/find/{'/'.join(map(_quoted, names))}{asked and '?'}{asked}", read, _json(body), _JSON)
+
+
+def _page(answer: Answer) -> FoundPage:
+    found = _parsed(answer.body)
+    rows = [
+        Found(row["key"], row["value"], row.get("answer"), row.get("error"), row.get("message"), row.get("refusal"))
+        for row in found["agents"]
+    ]
+    return FoundPage(rows, found.get("next"))
+
+
+def _count(answer: Answer) -> tuple[int, str | None]:
+    found = _parsed(answer.body)
+    return int(found["count"]), found.get("next")
