@@ -73,6 +73,32 @@ def use_odd(client: Client) -> None:
         shop.sell_refusal(missing.value)
 
 
+def use_indexes(client: Client) -> None:
+    refusing.OrderAgent(client, "acme", "python").place(customer="python", placed=7, events=["pycon"])
+    orders = refusing.OrderIndexes(client, "acme")
+    search = orders.by_customer(prefix=("python",), from_=7, reverse=True).ask_summary()
+    [row] = search.find(limit=20)
+    assert [*assert_type(row.value, tuple[str, int])] == ["python", 7]
+    assert row.answer is not None
+    assert assert_type(row.answer["placed"], int) == 7
+    assert search.count() == 1
+    assert assert_type(orders.by_event(prefix=("pycon",)).find_page().agents[0].value, str) == "pycon"
+
+
+async def use_indexes_async() -> None:
+    async with AsyncClient(os.environ["REFUSING"]) as client:
+        search = refusing.AsyncOrderIndexes(client, "acme").unpaid(to=7).ask_receipt()
+        assert [row.refusal async for row in search.find()] == ["unpaid"]
+        assert len((await search.find_page()).agents) == await search.count() == 1
+
+
+def never_search(orders: refusing.OrderIndexes) -> None:
+    orders.by_custmer()  # type: ignore[attr-defined]
+    orders.by_customer(prefix=("ann",), before="bob")  # type: ignore[arg-type]
+    orders.by_customer(befor="bob")  # type: ignore[call-overload]
+    orders.unpaid().ask_pay()  # type: ignore[attr-defined]
+
+
 async def never_run(room: chat.RoomAgent, bob: chat.AsyncPersonAgent, user: saas.UserAgent) -> None:
     room.sya(from_="ann", text="hi")  # type: ignore[attr-defined]
     room.say(from_="ann", text=7)  # type: ignore[arg-type]
@@ -85,7 +111,8 @@ async def never_run(room: chat.RoomAgent, bob: chat.AsyncPersonAgent, user: saas
     assert_type(user.statement()[0], tuple[int, saas.UserBooking])
 
 
-for variable, use in {"CHAT": use_chat, "BUILT_IN": use_built_in, "REFUSING": use_odd}.items():
+for variable, use in [("CHAT", use_chat), ("BUILT_IN", use_built_in), ("REFUSING", use_odd), ("REFUSING", use_indexes)]:
     with Client(os.environ[variable]) as opened:
         use(opened)
 asyncio.run(use_chat_async())
+asyncio.run(use_indexes_async())

@@ -6,7 +6,7 @@ import { Client, NotFound } from "dist-agent";
 
 import { CounterAgent, TopicAgent } from "./built_in.js";
 import { PersonAgent, RoomAgent, type RoomLine } from "./chat.js";
-import { Module2OddNamesAgent, ShopAgent } from "./refusing.js";
+import { Module2OddNamesAgent, OrderAgent, OrderIndexes, ShopAgent } from "./refusing.js";
 import type { UserAgent } from "./saas.js";
 
 const at = (variable: string) => [new Client(process.env[variable] ?? []), "acme", "typescript"] as const;
@@ -55,6 +55,25 @@ const sell = () => shop.sell({ item: "tea", count: 3 }).catch((error: unknown) =
 await assert.rejects(sell(), NotFound);
 await shop.open({ item: "tea", count: 1 });
 assert.deepEqual(await sell(), { too_few: { missing: 2 } });
+
+const [client] = at("REFUSING");
+await new OrderAgent(client, "acme", "typescript").place({ customer: "typescript", placed: 8, events: ["tsconf"] });
+const orders = new OrderIndexes(client, "acme");
+const search = orders.by_customer({ prefix: ["typescript"], from: 8n, reverse: true }).ask_summary();
+const [row] = (await search.findPage({ limit: 20 })).agents;
+assert.deepEqual([row?.value[0].toUpperCase(), row?.answer?.placed, await search.count()], ["TYPESCRIPT", 8, 1]);
+assert.equal((await orders.by_event({ prefix: ["tsconf"] }).find().next()).value?.value, "tsconf");
+
+export function neverSearch(): void {
+  // @ts-expect-error: after this prefix, a bound is a number
+  orders.by_customer({ prefix: ["ann"], before: "bob" });
+  // @ts-expect-error: a whole value leaves no member for a bound
+  orders.unpaid({ prefix: [1], before: 2 });
+  // @ts-expect-error: a misspelled bound
+  orders.by_customer({ prefix: ["ann"], befor: 1 });
+  // @ts-expect-error: a command is no query
+  orders.unpaid().ask_pay();
+}
 
 export async function neverRun(user: UserAgent): Promise<string | undefined> {
   // @ts-expect-error: a misspelled method

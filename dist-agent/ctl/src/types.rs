@@ -37,7 +37,7 @@ fn source(openapi: &Value, language: Language, wanted: &[String]) -> Result<Stri
     let mut names = Names::without("AsyncGenerator");
     let modules = Vec::from_iter(described.iter().map(|name| Module::read(openapi, name, &mut names)));
     Ok(match language {
-        Language::Typescript => typescript::file(&modules),
+        Language::Typescript => typescript::file(&modules, names),
         Language::Python => python::file(&modules, names),
     })
 }
@@ -45,6 +45,23 @@ fn source(openapi: &Value, language: Language, wanted: &[String]) -> Result<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_modules_with_indexes_get_searches() {
+        let index = json!({"name": "from", "members": [{"type": "string"}, {"type": "boolean"}]});
+        let openapi = json!({"paths": {
+            "/v1/agents/{quota}/a/{key}/query": {},
+            "/v1/agents/{quota}/ab/{key}/query": {},
+            "/v1/find/{quota}/ab/from": {"post": {"x-index": index}},
+        }});
+        let file = |language, module: &str| source(&openapi, language, &[module.to_owned()]).unwrap();
+        let python = file(Language::Python, "ab");
+        assert!(python.contains("from_(self, *, prefix: _b.tuple[_b.str], from_: _t.Optional[_b.bool]"), "{python}");
+        let typescript = file(Language::Typescript, "ab");
+        assert!(typescript.contains("{ prefix: readonly [string] } & _Range<boolean>"), "{typescript}");
+        // Such files must also work with clients that cannot search.
+        assert!(!file(Language::Python, "a").contains("Found") && !file(Language::Typescript, "a").contains("Found"));
+    }
 
     #[test]
     fn similar_module_names_get_different_classes() {

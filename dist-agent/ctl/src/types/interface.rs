@@ -1,4 +1,4 @@
-//! Reads the methods and types of a module from a node's OpenAPI description.
+//! Reads the methods, indexes and types of a module from a node's OpenAPI description.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +12,8 @@ pub(super) const REFUSAL_DOC: &str = "Returns the value with which the method ha
 pub(super) const WATCH_DOC: &str = "Yields the query's current answer, and then the new answer after each change.";
 pub(super) const LISTEN_DOC: &str = "Begins to listen to the agent's messages.";
 pub(super) const AGENT_DOC: &str = "The untyped handle, which also has `end`, `erase` and the agent's history.";
+pub(super) const INDEXES_DOC: &str = "The module's indexes in one quota. A method only prepares a search.";
+pub(super) const SEARCH_DOC: &str = "A search without a query. Each `ask_` method returns a copy with a query.";
 
 pub(super) struct Module {
     pub(super) name: String,
@@ -21,6 +23,23 @@ pub(super) struct Module {
     pub(super) types: Vec<NamedType>,
     pub(super) methods: Vec<Method>,
     pub(super) message: Option<Shape>,
+    pub(super) indexes: Vec<Index>,
+}
+
+pub(super) struct Index {
+    pub(super) name: String,
+    pub(super) doc: String,
+    /// The members of a tuple, or the whole value.
+    pub(super) members: Vec<Shape>,
+}
+
+impl Index {
+    pub(super) fn value(&self) -> Shape {
+        match &self.members[..] {
+            [only] => only.clone(),
+            all => Shape::Tuple(all.to_vec()),
+        }
+    }
 }
 
 pub(super) struct NamedType {
@@ -68,7 +87,8 @@ impl Module {
         methods.extend(read_methods(&route(routes::QUERY.route.path)["post"], true, &definitions));
         let events = &route(routes::LISTEN.route.path)["get"]["responses"]["200"]["content"]["text/event-stream"];
         let message = events.get("schema").map(|schema| definitions.shape(schema));
-        Self { name: name.to_owned(), prefix, class, types, methods, message }
+        let indexes = read_indexes(openapi, name, &definitions);
+        Self { name: name.to_owned(), prefix, class, types, methods, message, indexes }
     }
 
     /// Returns each method with its identifier. Call this first, so that no generated helper takes a method's name.
@@ -112,6 +132,16 @@ fn read_methods(post: &Value, is_query: bool, definitions: &Definitions<'_>) -> 
         Some(Method { name: name.to_owned(), doc: doc_of(request), is_query, argument, result, refusal })
     };
     items(&schema_of(&post["requestBody"])["oneOf"]).filter_map(method).collect()
+}
+
+fn read_indexes(openapi: &Value, module: &str, definitions: &Definitions<'_>) -> Vec<Index> {
+    let start = format!("/v1/find/{{quota}}/{module}/");
+    let own = members(&openapi["paths"]).filter(|(path, _)| path.starts_with(&start));
+    let read = |index: &Value| {
+        let members = items(&index["members"]).map(|schema| definitions.shape(schema)).collect();
+        Some(Index { name: index["name"].as_str()?.to_owned(), doc: doc_of(index), members })
+    };
+    own.filter_map(|(_, route)| read(&route["post"]["x-index"])).collect()
 }
 
 fn schema_of(body: &Value) -> &Value {

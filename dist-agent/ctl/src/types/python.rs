@@ -1,6 +1,8 @@
 //! Writes the Python file. Built-in types are qualified, because a method such as `list` would hide them.
 
-use super::interface::{AGENT_DOC, LISTEN_DOC, Method, Module, NamedType, REFUSAL_DOC, WATCH_DOC};
+use super::interface::{
+    AGENT_DOC, INDEXES_DOC, Index, LISTEN_DOC, Method, Module, NamedType, REFUSAL_DOC, SEARCH_DOC, WATCH_DOC,
+};
 use super::names::{Names, capitalized, is_plain, quoted};
 use super::shape::{Field, Shape};
 
@@ -28,6 +30,30 @@ def _refusal(error: _d.Refused) -> _t.Any:
     return error.refusal
 "#;
 
+/// The shared code of all searches. The words after `$` are only written for the async client.
+const SEARCH: &str = r#"
+
+class _$AsyncSearch(_t.Generic[_V, _A]):
+    """A prepared search. Its methods work like those of the client."""
+
+    def __init__(self, client: _d.$AsyncClient, names: tuple[str, str, str], search: dict[str, _t.Any]) -> None:
+        self._client, self._names, self._search = client, names, search
+
+    def find(
+        self, *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
+    ) -> _t.$AsyncIterator[_d.Found[_V, _A]]:
+        return self._client.find(*self._names, limit=limit, cursor=cursor, timeout=timeout, **self._search)
+
+    $async def find_page(
+        self, *, limit: int | None = None, cursor: str | None = None, timeout: float | None = None
+    ) -> _d.FoundPage[_V, _A]:
+        return $await self._client.find_page(*self._names, limit=limit, cursor=cursor, timeout=timeout, **self._search)
+
+    $async def count(self, *, timeout: float | None = None) -> int:
+        search = {name: value for name, value in self._search.items() if name not in ("reverse", "query")}
+        return $await self._client.count(*self._names, timeout=timeout, **search)
+"#;
+
 const KEYWORDS: &str = "False None True and as assert async await break class continue def del elif else except \
                         finally for from global if import in is lambda nonlocal not or pass raise return self try \
                         while with yield";
@@ -43,6 +69,11 @@ const STREAM_OPTIONS: &[(&str, &str)] = &[("timeout", "float")];
 
 pub(super) fn file(modules: &[Module], names: Names) -> String {
     let mut file = File { text: HEADER.to_owned(), names };
+    if modules.iter().any(|module| !module.indexes.is_empty()) {
+        file.text += "\n\n_V = _t.TypeVar(\"_V\")\n_A = _t.TypeVar(\"_A\")\n";
+        file.text += &SEARCH.replace("$Async", "").replace("$async ", "").replace("$await ", "");
+        file.text += &SEARCH.replace('$', "");
+    }
     for module in modules {
         module.types.iter().for_each(|named| file.define(named));
         file.classes(module);
@@ -74,11 +105,13 @@ impl Arguments {
     }
 }
 
-/// The methods of a module's two classes.
+/// The methods of a module's classes.
 #[derive(Default)]
 struct Members {
     blocking: String,
     asynchronous: String,
+    blocking_search: String,
+    asynchronous_search: String,
 }
 
 impl File {
@@ -163,9 +196,51 @@ impl File {
             self.text += &format!("{BODY}self.agent = client.agent(quota, {}, key)\n", quoted(&module.name));
             self.text += &(docstring(AGENT_DOC, BODY) + &members);
         }
+        if !module.indexes.is_empty() {
+            self.search_classes(module, "", &members.blocking_search);
+            self.search_classes(module, "Async", &members.asynchronous_search);
+        }
     }
 
-    /// Writes a method, and its helpers for watches and refusals.
+    /// `kind` is the start of the client's class name, and `queries` has the methods that add a query to a search.
+    fn search_classes(&mut self, module: &Module, kind: &str, queries: &str) {
+        let search = self.names.add(&format!("{kind}{}Search", module.prefix));
+        let class = self.names.add(&format!("{kind}{}Indexes", module.prefix));
+        let mut text = format!("\n\nclass {search}(_{kind}Search[_V, None]):\n{}", docstring(SEARCH_DOC, "    "));
+        text += &format!("{queries}\n\nclass {class}:\n{}\n", docstring(INDEXES_DOC, "    "));
+        text += &format!("    def __init__(self, client: _d.{kind}Client, quota: _b.str) -> None:\n");
+        text += &format!("{BODY}self._client, self._quota = client, quota\n");
+        let mut names = Names::without(KEYWORDS);
+        for index in &module.indexes {
+            let (name, place) = (names.add(&index.name), format!("{}{}", module.prefix, capitalized(&index.name)));
+            let result = format!("{search}[{}]", self.written(&index.value(), &place));
+            for length in 0..=index.members.len() {
+                let parameters = self.selection(index, length, &place);
+                text += &format!("\n    @_t.overload\n    def {name}(self, *, {parameters}) -> {result}: ...\n");
+            }
+            let path = format!("(self._quota, {}, {})", quoted(&module.name), quoted(&index.name));
+            let head = format!("def {name}(self, **search: _t.Any)");
+            text += &function(&head, &result, &index.doc, &format!("{search}(self._client, {path}, search)"));
+        }
+        self.text += &text;
+    }
+
+    /// Writes the parameters of a search whose prefix has this length. The length decides the type of the bounds.
+    fn selection(&mut self, index: &Index, length: usize, place: &str) -> String {
+        let mut text = match length {
+            0 => "prefix: _b.tuple[()] = ()".to_owned(),
+            _ => format!("prefix: _b.tuple[{}]", self.each(&index.members[..length], place)),
+        };
+        if let Some(member) = index.members.get(length) {
+            let kind = self.written(member, place);
+            for bound in ["from_", "after", "before", "to"] {
+                text += &format!(", {bound}: _t.Optional[{kind}] = None");
+            }
+        }
+        text + ", reverse: _b.bool = False, allow_incomplete: _b.bool = False"
+    }
+
+    /// Writes a method, and its helpers for watches, searches and refusals.
     fn functions(&mut self, prefix: &str, (name, method): (&str, &Method), names: &mut Names, members: &mut Members) {
         let place = format!("{prefix}{}", capitalized(&method.name));
         let arguments = self.arguments(method, &place);
@@ -179,6 +254,16 @@ impl File {
             let seen = format!("_d.Seen[_t.Optional[{result}]]");
             members.blocking += &function(&head, &format!("_t.Iterator[{seen}]"), WATCH_DOC, &call);
             members.asynchronous += &function(&head, &format!("_t.AsyncIterator[{seen}]"), WATCH_DOC, &call);
+            let parameters = format!("self, {}", arguments.parameters);
+            let name = names.add(&format!("ask_{}", method.name));
+            let head = format!("def {name}({})", parameters.trim_end_matches(", *"));
+            let passed = format!("self._client, self._names, {{**self._search, \"query\": {}}}", arguments.request);
+            let ask = |class: &str| {
+                let search = format!("{class}[_V, _t.Optional[{result}]]");
+                function(&head, &search, &method.doc, &format!("{class}({passed})"))
+            };
+            members.blocking_search += &ask("_Search");
+            members.asynchronous_search += &ask("_AsyncSearch");
         }
         if let Some(refusal) = &method.refusal {
             let head = format!("def {}(self, error: _d.Refused)", names.add(&format!("{}_refusal", method.name)));
