@@ -56,7 +56,7 @@ mod tests {
         }});
         let file = |language, module: &str| source(&openapi, language, &[module.to_owned()]).unwrap();
         let python = file(Language::Python, "ab");
-        assert!(python.contains("from_(self, *, prefix: _b.tuple[_b.str], from_: _t.Optional[_b.bool]"), "{python}");
+        assert!(python.contains("from_(self, *, prefix: _b.tuple[_b.str], from_: _b.bool = ..."), "{python}");
         let typescript = file(Language::Typescript, "ab");
         assert!(typescript.contains("{ prefix: readonly [string] } & _Range<boolean>"), "{typescript}");
         // Such files must also work with clients that cannot search.

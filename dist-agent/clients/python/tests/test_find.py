@@ -41,7 +41,7 @@ async def test_an_index_is_searched_paged_and_counted(kind: Any, nodes: Nodes) -
         await done(order.command({"pay": {}}))
         assert await times(from_=2, before=large) == [2, 3]
         assert await times(after=2, to=large, allow_incomplete=True) == [3, large]
-        assert await times(reverse=True, limit=3, before=None) == [large, 3, 2]
+        assert await times(reverse=True, limit=3) == [large, 3, 2]
         page = await done(client.find_page(*INDEX, prefix=(customer,), reverse=True, query={"receipt": {}}, limit=2))
         rows = [(row.key, row.answer, row.error, row.refusal) for row in page.agents]
         assert rows == [(f"{customer}/{large}", None, "refused", "unpaid"), (f"{customer}/3", 3, None, None)]

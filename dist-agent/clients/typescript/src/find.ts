@@ -8,7 +8,7 @@ import { json, quoted, textOf, type AgentAnswer, type Request } from "./requests
 /** The largest `limit` that a node accepts. */
 export const MAX_PAGE_ROWS = 1_000;
 
-/** Selects entries of an index. The bounds apply to the member after the prefix, and `null` means no bound. */
+/** Selects entries of an index. The bounds apply to the member after the prefix. `null` is a value of an `Option`. */
 export interface CountOptions<Bound = unknown> extends CallOptions {
   /** The first members of the value, such as `["ann"]`. A value that is no tuple has one member. */
   readonly prefix?: readonly unknown[] | undefined;

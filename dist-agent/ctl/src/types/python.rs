@@ -234,7 +234,7 @@ impl File {
         if let Some(member) = index.members.get(length) {
             let kind = self.written(member, place);
             for bound in ["from_", "after", "before", "to"] {
-                text += &format!(", {bound}: _t.Optional[{kind}] = None");
+                text += &format!(", {bound}: {kind} = ...");
             }
         }
         text + ", reverse: _b.bool = False, allow_incomplete: _b.bool = False"

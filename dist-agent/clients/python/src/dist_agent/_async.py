@@ -143,7 +143,8 @@ class AsyncClient(AsyncSender):
         """Yields the entries of an index, sorted by value and then by key. Stops after `limit` rows.
 
         - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
-        - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. `None` means no bound.
+        - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
+          because `None` is a value: the lowest one of an `Option`.
         - With `reverse`, the highest value comes first.
         - With `query`, each row has the agent's `answer`, or an `error`.
         - With `cursor`, the search continues after a page of `find_page`.
