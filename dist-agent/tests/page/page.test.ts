@@ -1,6 +1,7 @@
 /** Tests the page in the browser that `CHROMIUM` names, with real nodes (`DIST_AGENT_PROGRAM`) behind a proxy. */
 
 import assert from "node:assert/strict";
+import { join } from "node:path";
 import { after, afterEach, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import axe from "axe-core";
@@ -78,10 +79,10 @@ void describe("the page", () => {
   }
 
   /** Runs commands, each with the key of its agent. */
-  async function run(module: string, all: [string, unknown][], ordered = true): Promise<void> {
+  async function run(module: string, all: [string, unknown][], ordered = true, address = proxy?.page): Promise<void> {
     const body = JSON.stringify({ commands: all.map(([key, command]) => ({ module, key, command })), ordered });
     const headers = { "X-Timeout-Ms": `${PATIENCE}` };
-    const answer = await fetch(`${proxy?.page}v1/agents/acme`, { method: "POST", headers, body });
+    const answer = await fetch(`${address}v1/agents/acme`, { method: "POST", headers, body });
     const { results } = (await answer.json()) as { results: object[] };
     assert.deepEqual(results.find((result) => "error" in result), undefined);
   }
@@ -211,6 +212,66 @@ void describe("the page", () => {
     await page.getByLabel("The query").fill('"wrong"');
     await page.getByRole("button", { name: "Ask" }).click();
     await page.getByText("is not a query").waitFor();
+    await page.context().close();
+  });
+
+  test("an index is searched, paged and counted, and its keys and values are never parsed as HTML", async (context) => {
+    const shop = await Nodes.start(join(program, "../examples/refusing"));
+    context.after(() => shop.stop());
+    const address = `${shop.known.nodes[0]}/`;
+    const order = (placed: number): [string, unknown] =>
+      [`<b>${placed}</b>`, { place: { customer: placed < 60 ? HTML : "bob", placed, events: ["gig", "play"] } }];
+    await run("order", Array.from({ length: 62 }, (_, placed) => order(placed)), true, address);
+    const page = await open("#/agents/acme", address);
+    const indexes = page.getByRole("region", { name: "Indexes" }).locator("tbody tr");
+    await indexes.filter({ hasText: /ready62/ }).nth(2).waitFor();
+    await indexes.getByRole("link", { name: "order" }).first().click();
+    const click = (name: string): Promise<void> => page.getByRole("button", { name, exact: true }).click();
+    const rows = page.getByRole("region", { name: "Found agents" }).locator("tbody tr");
+    await page.getByText("The orders of each customer").waitFor();
+    await page.getByLabel("Prefix").fill(HTML);
+    await page.getByLabel("From (inclusive)").fill("3");
+    await page.getByLabel("Before").fill("18446744073709551615");
+    await page.getByLabel("Query for each agent").fill('{"summary": {}}');
+    await page.getByLabel("Highest first").check();
+    for (const [name, first] of [["Search", 59], ["Next", 34], ["Previous", 59], ["Next", 34], ["Next", 9]] as const) {
+      await click(name);
+      await rows.first().getByRole("link", { name: `<b>${first}</b>` }).waitFor();
+      const isLast = await page.getByRole("button", { name: "Next" }).isDisabled();
+      assert.deepEqual([await rows.count(), isLast], first === 9 ? [7, true] : [25, false]);
+    }
+    const [value = "", answer = ""] = await rows.first().locator("td").allInnerTexts();
+    assert.deepEqual([JSON.parse(value), JSON.parse(answer)], [[HTML, 9], { customer: HTML, placed: 9, is_paid: false }]);
+    assert.equal(await page.locator("main img, main b").count(), 0);
+    const path = process.env["SEARCH_SCREENSHOT"];
+    if (path) await page.screenshot({ path, fullPage: true, clip: { x: 0, y: 0, width: 1280, height: 1400 }, caret: "initial" });
+    await page.evaluate(axe.source);
+    await accessible(page);
+
+    await rows.first().getByRole("link").click();
+    await page.getByRole("heading", { name: "acme/order/<b>9</b>" }).waitFor();
+    await page.goBack();
+    await page.getByText("Page 3").waitFor();
+    await click("Count");
+    await page.getByText("Count: 57").waitFor();
+
+    await page.locator("select").selectOption("by_event");
+    for (const label of ["From (inclusive)", "Before"]) await page.getByLabel(label).fill("");
+    await page.getByLabel("Query for each agent").fill('{"receipt": {}}');
+    const failure = page.locator("[role=status] .critical");
+    for (const [prefix, shown] of [['["gig"]', rows.locator(".critical")], ["7", failure], ["a, b", failure.filter({ hasText: "not JSON" })]] as const) {
+      await page.getByLabel("Prefix").fill(prefix);
+      await click("Search");
+      await shown.first().waitFor();
+    }
+    assert.equal(await rows.count(), 0);
+
+    await page.route("**/v1/indexes", async (route) => {
+      const { indexes: [real] } = (await (await route.fetch()).json()) as { indexes: object[] };
+      await route.fulfill({ json: { indexes: [{ ...real, ready: false, missing: 1234, unfinished_shards: 2 }] } });
+    });
+    await indexes.filter({ hasText: "building, 2 shards" }).getByText("1,234").waitFor();
+    await page.unrouteAll({ behavior: "ignoreErrors" });
     await page.context().close();
   });
 

@@ -3,6 +3,7 @@
 import { effectAction, nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
 import { budget } from "./budget.js";
 import { h } from "./dom.js";
+import { progress, searchCard } from "./indexes.js";
 import { messages } from "./messages.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
@@ -163,6 +164,7 @@ const agents = () => [
 		card("Quotas", quotaAction(), known("v1/quotas?details=true", allQuotas, true)),
 		hot(),
 	]),
+	progress(),
 ];
 
 function ofQuota(quota, type) {
@@ -175,6 +177,8 @@ function ofQuota(quota, type) {
 	const what = `v1/agents/${path(quota)}${type ? `?module=${path(type)}` : ""}`;
 	return [
 		card("Quota", "", known(`v1/quotas/${path(quota)}`, (its) => quotaTable([its]))),
+		progress(quota, type),
+		type && searchCard(quota, type),
 		type && card("Query all agents", "", queryAll(quota, type)),
 		card("Agents", reloadButton(), list("Agents", what, columns, name)),
 	];
