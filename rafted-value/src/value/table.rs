@@ -96,7 +96,7 @@ impl Table {
     /// Sets the value of a row. `None` deletes the row. This never reads the disk.
     pub fn write(&mut self, key: &[u8], value: Option<&[u8]>) {
         match value {
-            Some(_) => self.gaps.fill(key),
+            Some(_) => self.fill_gaps(key),
             None => self.note_deleted(key),
         }
         self.set(key.into(), value.map(Arc::from));
@@ -109,7 +109,7 @@ impl Table {
         let (mut recent, mut frees_files, has_base) = (Vec::new(), false, self.complete_base().is_some());
         for (key, value) in writes {
             match value {
-                Some(_) => self.gaps.fill(&key),
+                Some(_) => self.fill_gaps(&key),
                 None if has_base && matches!(self.changes.get(&key), Some(Some(_))) => recent.push(key.clone()),
                 None => {
                     self.note_deleted(&key);
@@ -185,6 +185,7 @@ impl Table {
         gaps.all.add(start, end, max_bytes);
         if is_long || gaps.long.overlaps(start, end) {
             gaps.long.add(start, end, max_bytes);
+            gaps.note_deletion(start, key);
         }
     }
 
@@ -242,8 +243,8 @@ impl Table {
     /// Adds one of the [`Table::long_gaps`] of a table with the same rows.
     pub(crate) fn add_long_gap(&self, start: &[u8], end: &[u8]) {
         let (max_bytes, mut gaps) = (self.max_gap_bytes(), self.gaps.lock());
-        gaps.all.add(start, end, max_bytes);
-        gaps.long.add(start, end, max_bytes);
+        gaps.add_long(start, end, max_bytes);
+        gaps.note_restored(start, end);
     }
 
     /// A scrub must call this, because the ends of gaps may be keys of erased rows, and snapshots would keep them.
@@ -293,6 +294,13 @@ impl Table {
             self.changes.insert(key, value)
         };
         self.change_bytes -= old.as_ref().map_or(0, size);
+    }
+
+    /// Takes a new row out of the gaps.
+    fn fill_gaps(&mut self, key: &[u8]) {
+        if let Some(end) = self.gaps.fill(key) {
+            self.gaps.lock().add_long(&[key, &[0]].concat(), &end, self.max_gap_bytes());
+        }
     }
 
     /// Returns the base, if a row that it does not return is certainly absent.

@@ -3,6 +3,10 @@
 //!
 //! Gaps are a cache. It is always safe to forget one, but a gap must never contain a row. A replica's snapshot keeps
 //! the long ones, because only a further deletion would find them again.
+//!
+//! A new row ends the gap that contains it. If it lies among the deleted rows of a long gap, it *splits* that gap
+//! instead. Each split costs later scans a seek, so splits need *credit*, which only deletions earn. Otherwise a range
+//! that is filled again would get a gap after each row.
 
 use std::mem::replace;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -15,6 +19,15 @@ use super::Shared;
 /// The memory that a gap needs in addition to its two keys.
 const OVERHEAD_BYTES_PER_GAP: u64 = 110;
 
+/// The credit that one split needs. Each deletion that is reported in a long gap earns 1.
+const CREDIT_PER_SPLIT: u32 = 16;
+const MAX_CREDIT: u32 = 256 * CREDIT_PER_SPLIT;
+/// The credit of a table whose long gaps come from a snapshot.
+const RESTORED_CREDIT: u32 = 16 * CREDIT_PER_SPLIT;
+
+/// The memory for [`KnownGaps::splittable`].
+const SPLITTABLE_BYTES: u64 = 64 << 10;
+
 /// The gaps of one table. A clone is independent, because its rows can change separately.
 #[derive(Default)]
 pub(super) struct GapCache(Mutex<KnownGaps>);
@@ -25,6 +38,9 @@ pub(super) struct KnownGaps {
     pub(super) all: Gaps,
     /// The gaps with many deleted rows. A scan also skips them inside its range, which costs a seek in the files.
     pub(super) long: Gaps,
+    /// The long gaps, each up to its last known deleted row. These ranges are only hints, and may contain rows.
+    splittable: Gaps,
+    credit: u32,
 }
 
 /// Gaps that neither overlap nor touch. Each includes its start, and excludes its end.
@@ -47,11 +63,37 @@ impl GapCache {
         self.0.lock()
     }
 
-    /// Ends the gaps that contain a new row before that row.
-    pub(super) fn fill(&mut self, key: &[u8]) {
+    /// Ends the gaps that contain a new row before that row. For a split, returns the end of the upper part, which the
+    /// caller must add.
+    pub(super) fn fill(&mut self, key: &[u8]) -> Option<Shared> {
         let known = self.0.get_mut();
         known.all.fill(key);
-        known.long.fill(key);
+        let end = known.long.fill(key).filter(|_| known.splittable.around(key).is_some())?;
+        if known.credit < CREDIT_PER_SPLIT {
+            known.splittable.fill(key);
+            return None;
+        }
+        known.credit -= CREDIT_PER_SPLIT;
+        Some(end)
+    }
+}
+
+impl KnownGaps {
+    pub(super) fn add_long(&mut self, start: &[u8], end: &[u8], max_bytes: u64) {
+        self.all.add(start, end, max_bytes);
+        self.long.add(start, end, max_bytes);
+    }
+
+    /// Reports a deleted row in the long gap that begins at `start`.
+    pub(super) fn note_deletion(&mut self, start: &[u8], key: &[u8]) {
+        self.splittable.add(start, key, SPLITTABLE_BYTES);
+        self.credit = MAX_CREDIT.min(self.credit + 1);
+    }
+
+    /// Reports a long gap from a snapshot. Its deleted rows may be anywhere in it.
+    pub(super) fn note_restored(&mut self, start: &[u8], end: &[u8]) {
+        self.splittable.add(start, end, SPLITTABLE_BYTES);
+        self.credit = RESTORED_CREDIT;
     }
 }
 
@@ -110,12 +152,14 @@ impl Gaps {
         self.insert(start, end);
     }
 
-    fn fill(&mut self, key: &[u8]) {
-        let Some((start, _)) = self.around(key).map(owned) else { return };
+    /// Ends the gap that contains `key` there, and returns its former end.
+    fn fill(&mut self, key: &[u8]) -> Option<Shared> {
+        let (start, end) = self.around(key).map(owned)?;
         self.remove(&start);
         if *start < *key {
             self.insert(start, key.into());
         }
+        Some(end)
     }
 
     fn around(&self, key: &[u8]) -> Option<(&Shared, &Shared)> {

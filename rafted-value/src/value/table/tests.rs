@@ -219,6 +219,45 @@ fn pages_read_no_deleted_rows_at_either_end_or_in_the_middle() {
     }
 }
 
+/// Returns a table whose 1,000 rows are all deleted.
+fn emptied() -> (Table, Arc<Counting>) {
+    let mut table = Table::default();
+    (0..1_000).for_each(|number| table.write(&dense_key(number), Some(&[])));
+    let base = base_of(&table);
+    let mut table = Table::on(base.clone());
+    for key in (0..1_000).map(dense_key) {
+        table.write(&key, None);
+        table.find_gap(&key, &[], END);
+    }
+    (table, base)
+}
+
+#[test]
+fn a_row_that_returns_below_deleted_rows_does_not_uncover_them() {
+    let (table, base) = emptied();
+    let mut restarted = Table { gaps: GapCache::default(), ..table.clone() };
+    table.long_gaps(usize::MAX).iter().for_each(|(start, end)| restarted.add_long_gap(start, end));
+    for mut table in [table, restarted] {
+        for number in [10, 11, 500, 5, 300] {
+            table.write(&dense_key(number), Some(&[]));
+        }
+        base.1.store(0, Ordering::Relaxed);
+        assert_eq!((table.rows().count(), base.1.swap(0, Ordering::Relaxed)), (5, 5));
+        table.find_gap(&dense_key(999), &[], END);
+        assert_eq!(base.1.load(Ordering::Relaxed), 1);
+    }
+}
+
+#[test]
+fn appended_rows_split_no_gap_and_a_refill_splits_few() {
+    for (numbers, max_gaps) in [(1_000..2_000, 1), (0..1_000, 64)] {
+        let (mut table, _) = emptied();
+        numbers.for_each(|number| table.write(&dense_key(number), Some(&[])));
+        assert_eq!(table.rows().count(), 1_000);
+        assert!(table.long_gaps(usize::MAX).len() <= max_gaps);
+    }
+}
+
 #[test]
 fn thousands_of_ranges_keep_their_gaps() {
     let key = |owner: u16, row: u8| [0, (owner >> 8) as u8, owner as u8, row];
