@@ -62,6 +62,9 @@ impl<K: KeyedValue> Shard<K> {
                     KeySet::Prefix(prefix) => {
                         Box::new(keys.sorted_keys(range, prefix, after, None).map(|key| key.as_str().to_owned()))
                     }
+                    KeySet::Edition { group, edition } if edition.is_empty() => {
+                        Box::new(indexes.unindexed(group, after.and_then(K::account).unwrap_or_default()))
+                    }
                     KeySet::Edition { group, edition } => {
                         let after = after.map(|key| (K::account(key).unwrap_or_default(), key));
                         Box::new(indexes.keys(group, edition, None, after))

@@ -71,6 +71,9 @@ impl<K: KeyedValue> LedShard<K> {
 
     /// Returns a page of the served keys whose terms have this edition, each with its answer to `query`. This reads a
     /// copy of the local replica, and wakes neither the group nor a key.
+    ///
+    /// The empty edition is a queue, in which the accounts take turns: a page begins with the account that follows that
+    /// of `after`, and wraps around. So store the terms of each page before you read the next one.
     pub async fn keys_of_edition(
         &self,
         group: &str,

@@ -107,19 +107,19 @@ async fn an_unindexed_key_stops_the_searches_of_its_account_until_it_has_terms()
     assert_eq!(Vec::from_iter(progress.editions), [(vec![], 4), (vec![BY_ITEM], 4)]);
 
     for shard in nodes[0].led_shards::<List>("lists") {
-        let (mut repairs, mut after) = (Vec::new(), None::<String>);
+        let mut after = None::<String>;
         loop {
             let page = shard.keys_of_edition(INDEXED, &[], after.as_deref(), 1, ()).await.unwrap();
             for found in page.keys {
                 let terms = terms_of(&decoded(&found.answer));
-                repairs.push(KeyTerms { key: found.key, version: found.version, terms });
+                let repair = KeyTerms { key: found.key, version: found.version, terms };
+                assert_eq!(shard.set_terms(vec![repair]).await.unwrap(), 1);
             }
             after = page.next;
             if after.is_none() {
                 break;
             }
         }
-        shard.set_terms(repairs).await.unwrap();
     }
     assert_eq!(items(&keyspace, all_of("a"), 9, None).await, [0, 1, 2, 3, 4, 5]);
     let stored = keyspace.indexed_keys("a/", Some(&key("a", 0)), 2, ()).await.unwrap();

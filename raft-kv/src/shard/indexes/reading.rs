@@ -9,7 +9,7 @@ use crate::index::Terms;
 use crate::index::layout::{TermsRow, edition_key, edition_prefix, split_edition_key, terms_key};
 use crate::rows::layout::after_prefix;
 
-/// The indexes of one replica. Only `keys`, `is_complete` and `terms` may read the disk.
+/// The indexes of one replica. Only `keys`, `unindexed`, `is_complete` and `terms` may read the disk.
 #[derive(Debug, Clone, Copy)]
 pub struct IndexReader<'a> {
     pub(in crate::shard) indexes: &'a Indexes,
@@ -55,6 +55,17 @@ impl<'a> IndexReader<'a> {
             let last = after.map(|(account, key)| edition_key(found.number, account, KeyHash::of(key), key));
             let (next, end) = (last.map(|last| [last, vec![0]].concat()), after_prefix(&prefix));
             served_keys(self.table, served, found.number, prefix.max(next.unwrap_or_default()), end)
+        });
+        keys.into_iter().flatten()
+    }
+
+    /// Returns all served keys with an empty edition. They begin with the account after `last`, and wrap around.
+    pub(in crate::shard) fn unindexed(self, group: &str, last: &str) -> impl Iterator<Item = String> + use<'a> {
+        let found = self.indexes.0.editions_of(group).iter().find(|one| one.ids.is_empty());
+        let keys = found.map(|found| found.number).zip(self.served).map(|(number, served)| {
+            let (start, middle) = (edition_prefix(number, None), after_prefix(&edition_prefix(number, Some(last))));
+            let ranges = [(middle.clone(), after_prefix(&start)), (start, middle)];
+            ranges.into_iter().flat_map(move |(start, end)| served_keys(self.table, served, number, start, end))
         });
         keys.into_iter().flatten()
     }

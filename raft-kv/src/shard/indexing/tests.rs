@@ -85,6 +85,19 @@ fn index_group(is_indexed: bool) -> ShardCommand<Edit> {
     ShardCommand::IndexGroup(Box::new(IndexGroup { group: "g".into(), is_indexed }))
 }
 
+#[test]
+fn the_accounts_of_unindexed_keys_take_turns() {
+    let mut world = World::new(0);
+    world.finish(true);
+    for key in ["ag1", "bg1", "bg2", "bg3", "cg1"] {
+        world.send(0, run(key, Edit::WithoutTerms(1)));
+    }
+    for (last, accounts) in [("", "abbbc"), ("a", "bbbca"), ("b", "cabbb"), ("c", "abbbc")] {
+        let keys = world.shards[0][1].indexes().unindexed("g", last);
+        assert_eq!(String::from_iter(keys.filter_map(|key| key.chars().next())), accounts);
+    }
+}
+
 struct World {
     shards: [[Shard<Tagged>; 2]; 2],
     random: StdRng,

@@ -2,7 +2,8 @@
 //! shard's leader does this for its own agents. All progress is stored in the shard, so a new leader just continues.
 //!
 //! An agent's *edition* lists the indexes that were computed for it. Each *round* handles one batch of each outdated
-//! edition. So a rewound agent, whose edition is empty, does not wait until a further index is built.
+//! edition. So a rewound agent, whose edition is empty, does not wait until a further index is built. Within the
+//! empty edition, the quotas take turns, so it does not wait for the restore of another quota either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
