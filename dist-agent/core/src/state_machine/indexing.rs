@@ -103,8 +103,12 @@ pub(super) fn add_terms(
         return Ok(());
     }
     let rows = outcome.rows.as_deref().map(|changes| inputs.rows.cloned().unwrap_or_default().with(changes.clone()));
-    let computed = Computed::of_state(module, indexes, Inputs { rows: rows.as_ref().or(inputs.rows), ..inputs }, state);
-    if is_changed {
+    let mut computed =
+        Computed::of_state(module, indexes, Inputs { rows: rows.as_ref().or(inputs.rows), ..inputs }, state);
+    if is_changed && !computed.failures.is_empty() {
+        // A new index may fail for an existing agent. Its commands must still run, because only they can repair it.
+        let earlier = Computed::of_state(module, indexes, inputs, before).failures;
+        computed.failures.retain(|(index, _)| earlier.iter().all(|(other, _)| other != index));
         computed.check()?;
     }
     outcome.terms = Some(Box::new(computed.terms));

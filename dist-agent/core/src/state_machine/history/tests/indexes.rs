@@ -1,11 +1,20 @@
 //! Tests which changes set, keep and remove an agent's terms. No task repairs the terms here.
 
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+
 use self::indexed::{Book, BookCommand};
 use super::world::World;
 use super::{DAY, KEY};
 use crate::agent::collections::key::decode;
 use crate::stored::history::Rewound;
 use crate::stored::message::AgentCommand;
+
+/// Lowering this number stands for a new index, which fails for an existing agent.
+static LAST_PAGE: AtomicU8 = AtomicU8::new(u8::MAX);
+
+fn check_page(page: u8) {
+    assert!((1..=LAST_PAGE.load(Relaxed)).contains(&page), "planned");
+}
 
 #[crate::agent("book")]
 mod indexed {
@@ -38,7 +47,7 @@ mod indexed {
 
         #[index(each)]
         fn by_page(&self) -> Vec<u8> {
-            self.pages.iter().inspect(|page| assert_ne!(*page, 0, "planned")).collect()
+            self.pages.iter().inspect(|page| super::check_page(*page)).collect()
         }
     }
 }
@@ -91,4 +100,18 @@ fn a_rewind_and_a_restore_remove_the_terms_and_any_command_brings_them_back() {
     let restore = world.save(KEY);
     world.send(KEY, restore);
     assert_eq!(pages(world), None);
+}
+
+#[test]
+fn an_index_that_fails_for_an_existing_agent_does_not_stop_its_commands_and_timers() {
+    let world = &mut World::new::<Book>(DAY);
+    call(world, BookCommand::Write { page: 200 });
+    LAST_PAGE.store(100, Relaxed);
+    call(world, BookCommand::Write { page: 1 });
+    call(world, BookCommand::Plan { page: 2 });
+    world.pass(60_000);
+    let failure = <Book as crate::Agent>::declared_indexes()[0].failure_id();
+    assert_eq!(world.shards[0].indexes().terms(KEY).unwrap().edition, [failure]);
+    LAST_PAGE.store(u8::MAX, Relaxed);
+    assert_eq!(call(world, BookCommand::Write { page: 3 }), Some(vec![1, 2, 3, 200]));
 }
