@@ -583,3 +583,31 @@ fn an_agent_with_effects_has_these_bytes() {
     ];
     assert_eq!(hex(&encode(&settle).unwrap()), expected.concat());
 }
+
+/// The samples in `forms/` fix the bytes of the older parts.
+#[test]
+fn commands_with_terms_have_these_bytes() {
+    const ROOT_BYTES: usize = 88;
+    let terms = Box::new(raft_kv::Terms::new(vec![7], vec![raft_kv::Term { index: 7, value: vec![1, 2] }]));
+    let words = [7, 0, 0x0201, 0, 7, 0, -16, 2, -32, 1, -24, 1];
+    assert_eq!(encode(&*terms).unwrap().to_vec(), words.map(i32::to_le_bytes).concat());
+
+    let outcome = Err(HandlerError::NotFound);
+    let decision = Decision { on: StateName::Named(3), name: 4, is_patch: false, outcome, answers: None };
+    let (rows, reason) = (None::<Box<raft_kv::RowChanges>>, None::<Box<Reason>>);
+    let converted = (decision.clone(), rows.clone(), Some(terms.clone()));
+    let call = (decision.clone(), rows.clone(), reason, terms.clone());
+    let timeout = (DecidedTimeout { decision, due: 5 }, rows, terms);
+    let command =
+        UserCommand { incarnation: 1, version: 1, tick_millis: 1, grant: None, origin: None, command: vec![] };
+    for (tag, parts, command) in [
+        (23_u8, encode(&converted), AgentCommand::Converted(Box::new(converted))),
+        (25, encode(&call), AgentCommand::CallWithTerms { decision: Box::new(call), command }),
+        (26, encode(&timeout), AgentCommand::TimeoutWithTerms(Box::new(timeout))),
+    ] {
+        let bytes = encode(&command).unwrap();
+        let (boxed, root) = bytes.split_at(bytes.len() - ROOT_BYTES);
+        assert_eq!((boxed, root[0]), (&parts.unwrap()[..], tag));
+        assert!(<AgentCell as raft_kv::OlderForm<AgentCell>>::downgrade_command(&command).is_none());
+    }
+}
