@@ -44,7 +44,7 @@ impl Agents {
                     let asked = sent.clone().map(|(version, query)| UserQuery { incarnation, version, query });
                     self.inner.keyspace.search(search.clone(), selection.limit, asked.map(AgentQuery::User))
                 };
-                let Hits { hits, next } = self.when_complete(selection, deadline, attempt).await?;
+                let Hits { hits, next } = self.when_complete(selection, incarnation, deadline, attempt).await?;
                 let (mut rows, version) = (Vec::with_capacity(hits.len()), sent.as_ref().map_or(0, |sent| sent.0));
                 for hit in hits {
                     let id = AgentId::from_stored(hit.key())?;
@@ -81,14 +81,14 @@ impl Agents {
             let incarnation = self.searched_incarnation(selection, deadline).await?;
             let search = selection.positions(incarnation)?;
             let attempt = || self.inner.keyspace.count_entries(search.clone());
-            let (count, next) = self.when_complete(selection, deadline, attempt).await?;
+            let (count, next) = self.when_complete(selection, incarnation, deadline, attempt).await?;
             Ok((count, next.map(|next| selection.write_cursor(incarnation, &next))))
         }
         .boxed()
     }
 
     /// Checks that the cluster can run the search, and returns the incarnation of the quota. The cached incarnation is
-    /// enough, as for a single query, because the deletion of a quota waits until all caches have dropped it.
+    /// enough, as for a command, because the deletion of a quota waits until all caches have dropped it.
     async fn searched_incarnation(&self, selection: &Selection, deadline: Instant) -> Result<u64, AgentError> {
         let (inner, any) = (&self.inner, AgentId::of(&selection.quota, &selection.module, "any")?);
         inner.nodes.require_forms(INDEX_FORMS, "a search", left(deadline)).await?;
@@ -106,6 +106,7 @@ impl Agents {
     async fn when_complete<T: Send + 'static>(
         &self,
         selection: &Selection,
+        incarnation: u64,
         deadline: Instant,
         attempt: impl Fn() -> raft_kv::request::Request<Option<T>>,
     ) -> Result<T, AgentError> {
@@ -116,7 +117,12 @@ impl Agents {
             let mut pauses = PAUSES;
             loop {
                 tokio::time::sleep(pauses.step()).await;
-                if let Some(found) = attempt().timeout(left(deadline)).await? {
+                let found = attempt().timeout(left(deadline)).await?;
+                // The index also becomes complete when the unindexed agents are removed with their quota.
+                if self.inner.quotas.incarnation(&selection.quota, left(deadline)).await? != incarnation {
+                    return Err(AgentError::QuotaNotFound { quota: selection.quota.clone() });
+                }
+                if let Some(found) = found {
                     return Ok::<T, AgentError>(found);
                 }
             }

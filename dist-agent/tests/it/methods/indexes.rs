@@ -161,6 +161,15 @@ async fn a_client_gets_complete_results_or_an_error() {
     newer.allows_incomplete = true;
     assert_eq!(client.count_page(&newer).await, Ok((0, None)));
 
+    let at_node = || nodes[0].agents.find::<Ticket>("q").by_owner().timeout(TIMEOUT).count();
+    assert_eq!(at_node().await, Ok(5), "the node now has the quota in its cache");
+    newer.allows_incomplete = false;
+    let (waiting, deleted) = tokio::join!(client.count_page(&newer), client.quotas().delete("q", TIMEOUT));
+    assert_eq!((waiting.unwrap_err().code(), deleted), (ErrorCode::QuotaNotFound, Ok(())));
+    client.quotas().put("q", None, TIMEOUT).await.unwrap();
+    client.get::<Ticket>("q", "f").unwrap().open("bob".to_owned(), 1).timeout(TIMEOUT).await.unwrap();
+    assert_eq!(at_node().await, Ok(1), "the new quota has only its own agent");
+
     let missing = client.find::<Ticket>("none").closed().count().await;
     assert_eq!(missing.unwrap_err().code(), ErrorCode::QuotaNotFound);
     for node in nodes {
