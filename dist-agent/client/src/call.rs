@@ -187,6 +187,8 @@ pub struct Call<'a> {
     shortest_pause: Duration,
     /// The last problem with each node.
     by_node: Vec<Option<Problem>>,
+    /// The error to report at a search's deadline, with its node. The last attempt is short, so it may only time out.
+    index_building: Option<(usize, Problem)>,
 }
 
 /// Returns the timeout to send to the node. It is slightly shorter than `timeout`, the client's own timeout.
@@ -210,6 +212,7 @@ impl<'a> Call<'a> {
             asked: 0,
             shortest_pause,
             by_node,
+            index_building: None,
         }
     }
 
@@ -236,6 +239,9 @@ impl<'a> Call<'a> {
             Classified::Failed(problem, retry) => (problem, retry),
         };
         self.by_node[self.node] = Some(problem.clone());
+        if problem.code == Code::IndexBuilding.name() {
+            self.index_building = Some((self.node, problem.clone()));
+        }
         let retry = if retry == Retry::Never && self.fallback.is_some() { Retry::OnNextNode } else { retry };
         match retry {
             Retry::Settled => return self.end(problem, false),
@@ -262,6 +268,8 @@ impl<'a> Call<'a> {
         self.attempt_began = now.saturating_add(pause);
         let is_late = self.attempt_began.saturating_add(needed) >= self.rules.deadline;
         if is_late || !(is_waited_for || self.may_have_happened) {
+            let building = self.index_building.take();
+            let problem = building.map_or(problem, |(node, building)| self.by_node[node].insert(building).clone());
             return self.end(problem, self.may_have_happened);
         }
         Step::Attempt(self.next_attempt(now, pause))

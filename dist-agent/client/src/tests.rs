@@ -367,6 +367,13 @@ fn a_search_waits_for_its_index_passes_empty_pages_and_ends_after_an_error() {
 }
 
 #[test]
+fn a_later_failure_does_not_hide_that_the_index_is_being_built() {
+    let (client, _) = serve(&json!([[503, "index_building"], [429, "rate_limited", 3_600_000]]), &Value::Null);
+    let problem = client.find("q", "order", "i").within(Duration::from_secs(60)).count().unwrap_err();
+    assert_eq!((problem.kind, problem.code.as_str()), (Kind::NotHappened, "index_building"));
+}
+
+#[test]
 fn a_count_adds_up_its_pages_and_a_wrong_search_is_not_sent() {
     let answers = json!([{"count": 3, "next": "a"}, {"count": 0, "next": "b"}, {"count": 4}]);
     let (client, shared) = serve(&answers, &Value::Null);
