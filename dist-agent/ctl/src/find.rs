@@ -66,13 +66,7 @@ fn member(given: &str) -> Result<RawJson, CtlError> {
     if given.starts_with(['"', '\'', '“', '„', '‘', '[', '{']) {
         return Ok(serde_json::from_slice(&input::json_of(&format!("the value {given}"), given)?)?);
     }
-    // An index contains no fractions, so `1.10` and `12e4` are texts.
-    let is_json =
-        given.parse::<i128>().is_ok() || given.parse::<u128>().is_ok() || matches!(given, "true" | "false" | "null");
-    match serde_json::from_str(given) {
-        Ok(json) if is_json => Ok(json),
-        _ => Ok(to_raw_value(given)?),
-    }
+    Ok(serde_json::from_str::<RawJson>(given).or_else(|_| to_raw_value(given))?)
 }
 
 fn line(row: &FoundAgent, output: Output) -> String {
@@ -95,10 +89,10 @@ mod tests {
 
     #[test]
     fn a_member_is_json_or_a_text_without_quotes() {
-        for json in ["-7", "340282366920938463463374607431768211455", "true", "null", r#""42""#, "[0,255]"] {
+        for json in ["-7", "19.90", "340282366920938463463374607431768211455", "true", "null", r#""42""#, "[0,255]"] {
             assert_eq!(member(json).unwrap().get(), json);
         }
-        for text in ["ann@shop.test", "Ann Lee", "", "1.10", "007", "+4930123", "2026-01-01"] {
+        for text in ["ann@shop.test", "Ann Lee", "", "1.10.2", "007", "+4930123", "2026-01-01"] {
             assert_eq!(member(text).unwrap().get(), format!("\"{text}\""));
         }
         for broken in ["[ann]", "“ann”", "\"ann", "'ann'"] {

@@ -27,9 +27,9 @@ use crate::attributes::{refuse_removed_variants, serde_options};
 /// | `#[index(each)]` | the method returns a `Vec`, a set or an array, and each item finds the agent |
 /// | `#[index(revision = 2)]` | rebuilds the index; raise the number whenever the results change for existing agents |
 ///
-/// An index holds the key types of `Map`, structs with `#[key]`, enums without fields, and `Option`s and tuples of
-/// these. If its type changes, the index is rebuilt automatically. A variant that you append with `#[since]` causes no
-/// rebuild until you delete that attribute.
+/// An index holds the key types of `Map`, floats, structs with `#[key]`, enums without fields, and `Option`s and tuples
+/// of these. If its type changes, the index is rebuilt automatically. A variant that you append with `#[since]` causes
+/// no rebuild until you delete that attribute.
 ///
 /// The option `tells = TYPE` sets the type of the messages for listeners. The option `oldest = N` replaces the
 /// attributes up to version `N`, after `ctl convert`. The option `version = N` belongs to the trait `Upgrade`. For a

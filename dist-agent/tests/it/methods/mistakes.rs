@@ -44,7 +44,7 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ("METHOD", "#[index] pub fn by(&self) -> u8 { 1 }", "remove `pub`"),
     ("METHOD", "#[index] fn by(&self, cx: &Context<Self>) -> u8 { 1 }", "no other argument"),
     ("METHOD", "#[index] fn by(&self) -> Vec<String> { Vec::new() }", "write `#[index(each)]`"),
-    ("METHOD", "#[index] fn by(&self) -> f64 { 1.0 }", "use an integer"),
+    ("METHOD", "#[index] fn by(&self) -> std::path::PathBuf { todo!() }", "use a number"),
     ("FIELD", "#[index] name: String,", "belongs on a method"),
     ("FIELD", "path: Option<std::path::PathBuf>,", "mark it as `#[foreign]`"),
     ("FIELD", "paths: List<std::path::PathBuf>,", "mark it as `#[foreign]`"),
@@ -83,6 +83,11 @@ fn the_first_error_is_at_the_mistake_and_says_what_to_do() {
     let stuck =
         AGENT.replace("ITEM", "pub enum Seat { Free, #[removed(2)] Held }").replace("FIELD", "seats: List<Seat>,");
     assert!(first_error(&stuck).is_some_and(|error| error.contains("becomes = ")));
+    let indexes =
+        |count: u8| Vec::from_iter((0..count).map(|at| format!("#[index] fn by{at}(&self) -> f64 {{ 0.5 }}")));
+    let [eight, nine] = [8, 9].map(|count| first_error(&AGENT.replace("METHOD", &indexes(count).concat())));
+    assert_eq!(eight, None);
+    assert!(nine.as_ref().is_some_and(|error| error.contains("9 indexes, but at most 8")), "{nine:?}");
     let unhelpful = MISTAKES.iter().filter_map(|(place, mistake, advice)| {
         let line = AGENT[..AGENT.find(place).unwrap()].matches('\n').count() + 1;
         let error = first_error(&AGENT.replacen(place, mistake, 1)).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The types that an index can hold. They are the keys of a `Map`, with the same encoding, and also enums and `Option`.
+//! The types that an index can hold: the keys of a `Map`, with the same encoding, and also floats, enums and `Option`.
 //! An enum is no [`Key`], because its encoding may change: an index is then rebuilt, which a `Map` cannot be.
 //! **The encodings and the names are stored forms.**
 
@@ -13,7 +13,7 @@ use crate::id::AgentId;
 
 /// A value of an index. Its bytes sort like the value, and are never the beginning of another value's bytes.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be in an index: use an integer, a `String`, an enum without fields, or a tuple",
+    message = "`{Self}` cannot be in an index: use a number, a `String`, an enum without fields, or a tuple",
     label = "not a value of an index",
     note = "`bool`, `Vec<u8>`, `Uuid`, `LogTime`, `SystemTime`, `AgentId` and `Option` work, too",
     note = "a tuple has 2 to 4 members",
@@ -95,6 +95,33 @@ macro_rules! keys {
 
 keys!(u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128);
 keys!(bool, String, Vec<u8>, Uuid, LogTime, SystemTime, AgentId);
+
+/// Floats sort by their numeric value, so `-0.0` is stored as `0.0`. Every NaN is stored as the highest value, because
+/// the bits of a NaN depend on the processor.
+macro_rules! floats {
+    ($($float:ident $bits:ident),*) => {$(
+        impl IndexValue for $float {
+            type Members = (Self, ());
+
+            fn write_value(&self, bytes: &mut Vec<u8>) {
+                let (bits, sign) = (self.to_bits(), !($bits::MAX >> 1));
+                let sorted = if self.is_nan() { $bits::MAX } else if *self < 0.0 { !bits } else { bits | sign };
+                sorted.write_value(bytes);
+            }
+
+            fn read_value(bytes: &mut &[u8]) -> Option<Self> {
+                let (sorted, sign) = ($bits::read_value(bytes)?, !($bits::MAX >> 1));
+                Some(Self::from_bits(if sorted < sign { !sorted } else { sorted ^ sign }))
+            }
+
+            fn value_type() -> String {
+                stringify!($float).to_owned()
+            }
+        }
+    )*};
+}
+
+floats!(f32 u32, f64 u64);
 
 impl<V: IndexValue> IndexValue for Option<V> {
     type Members = (Self, ());
@@ -181,6 +208,23 @@ prefixes! {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn encoded(value: &impl IndexValue) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        value.write_value(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn floats_sort_by_their_value_with_one_zero_and_one_nan() {
+        let all = [f64::NEG_INFINITY, -2.5, -1e-300, 0.0, 1e-300, 19.99, f64::INFINITY, f64::NAN];
+        assert!(all.is_sorted_by(|low, high| encoded(low) < encoded(high)));
+        for value in all {
+            assert_eq!(f64::read_value(&mut &encoded(&value)[..]).unwrap().to_string(), value.to_string());
+        }
+        assert_eq!(encoded(&(-0.0_f32, -f32::NAN, -1.0_f32)), [128, 0, 0, 0, 255, 255, 255, 255, 64, 127, 255, 255]);
+        assert_eq!(<(f32, f64)>::value_type(), "(f32, f64)");
+    }
 
     #[test]
     fn the_encoding_never_changes() {

@@ -178,7 +178,7 @@ impl<A: Methods, V, M, D> Search<A, V, M, D> {
 
 impl<A, V, M, Rest, D> Search<A, V, (M, Rest), D> {
     /// Selects the values whose member after the prefix is in a range. Strings are sorted by their bytes, enums in the
-    /// order of their variants, and `None` is first. A range that ends before its start is empty.
+    /// order of their variants, `None` is first, and NaN is last. A range that ends before its start is empty.
     pub fn range<B: AsMember<M>>(mut self, range: impl RangeBounds<B>) -> Search<A, V, (), D> {
         let encode = |bound: &B| {
             let mut bytes = Vec::new();
