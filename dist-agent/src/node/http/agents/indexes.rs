@@ -25,6 +25,9 @@ use crate::node::http::request::{ApiPath, ApiQuery, Options, Page, cursor, from_
 use crate::node::json::codec::Codec;
 use crate::node::json::indexes::JsonIndex;
 
+/// A page up to this size is converted to JSON in the request's task, which saves two switches between threads.
+const MAX_INLINE_BYTES: usize = 32 * 1024;
+
 /// An encoded value, with the encoded answer if the search has a query.
 type EncodedRow = FoundRow<Vec<u8>, Option<Result<Vec<u8>, AgentError>>>;
 
@@ -52,11 +55,12 @@ pub(in crate::node::http) async fn find(
         registered.ok_or_else(|| ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known")))?;
     let query = Some(registered).zip(query.as_deref());
     let found = agents.find_page(&selection, query).await?;
-    run_blocking(move || {
+    let is_small = found.rows.iter().map(row_bytes).sum::<usize>() <= MAX_INLINE_BYTES;
+    let convert = move || {
         let rows: Result<_, ApiError> = found.rows.into_iter().map(|row| found_as_json(&*codec, index, row)).collect();
         Answer::json(&FoundAgents { agents: rows?, next: found.next })
-    })
-    .await
+    };
+    if is_small { convert() } else { run_blocking(convert).await }
 }
 
 /// Answers with one page of a count.
@@ -154,6 +158,11 @@ fn bound<'a>(
             "{names} are both set: send the first to include the value, or the second to exclude it"
         ))),
     }
+}
+
+fn row_bytes(row: &EncodedRow) -> usize {
+    let answer: usize = row.answer.iter().flatten().map(Vec::len).sum();
+    size_of::<EncodedRow>() + row.id.key().len() + row.value.len() + answer
 }
 
 fn found_as_json(codec: &dyn Codec, index: JsonIndex, row: EncodedRow) -> Result<FoundAgent, ApiError> {
