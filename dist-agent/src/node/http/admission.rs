@@ -463,7 +463,7 @@ fn authorize(client: &ApiClient, needed: Role, quota: Option<&str>) -> Result<()
     }
 }
 
-const ONLY_QUOTAS: &str = "which is limited to quotas: it may use only /v1/agents/QUOTA and /v1/quotas/QUOTA";
+const ONLY_QUOTAS: &str = "which is limited to quotas: it may use only paths with a quota, such as /v1/agents/QUOTA";
 
 fn require_role(client: &ApiClient, needed: Role) -> Result<(), ApiError> {
     if client.role < needed {
