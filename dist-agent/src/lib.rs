@@ -124,5 +124,6 @@ struct RepositoryPages;
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/build/own-server.md")]
+#[doc = include_str!("../../docs/build/searching.md")]
 #[doc = include_str!("../../docs/start.md")]
 struct NodePages;
