@@ -8,4 +8,5 @@ mod mistakes;
 mod retiring;
 mod timers;
 mod types;
+mod unique_values;
 mod versions;

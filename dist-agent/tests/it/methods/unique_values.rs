@@ -1,0 +1,183 @@
+//! Tests the manual's recipe for unique values. The two agents are copied from `docs/build/searching.md`.
+
+use std::time::Duration;
+
+use dist_agent::errors::ErrorCode;
+use dist_agent::{AGENTS_KEYSPACE, Agents, Registry};
+use futures_util::StreamExt as _;
+use futures_util::future::join;
+use futures_util::stream::FuturesUnordered;
+
+use crate::in_process::{Node, Site, eventually, registry, stop_all};
+
+#[dist_agent::agent("email")]
+mod email {
+    pub struct Email {
+        owner: String,
+    }
+
+    impl Email {
+        #[internal]
+        pub fn claim(owner: String) -> Self {
+            Self { owner }
+        }
+
+        #[internal]
+        pub fn release(&mut self, cx: &mut dist_agent::Context<Self>, owner: String) {
+            if self.owner == owner {
+                cx.erase();
+            }
+        }
+
+        pub fn owner(&self) -> String {
+            self.owner.clone()
+        }
+    }
+}
+
+#[dist_agent::agent("user")]
+mod user {
+    use super::Email;
+    use dist_agent::Context;
+
+    #[derive(Default)]
+    pub struct User {
+        email: Option<String>,
+        wanted: Option<String>,
+    }
+
+    impl User {
+        pub fn change_email(&mut self, cx: &mut Context<Self>, address: String) -> Result<(), String> {
+            let None = self.wanted else { return Err("another change is pending".into()) };
+            let key = self.wanted.insert(address.trim().to_lowercase());
+            cx.to::<Email>(key).claim(cx.id().key().into()).then(|me| me.claimed()).or_else(|me| me.refused());
+            Ok(())
+        }
+
+        #[internal]
+        pub fn claimed(&mut self, cx: &mut Context<Self>) {
+            let Some(new) = self.wanted.take() else { return };
+            if let Some(old) = self.email.replace(new.clone()).filter(|old| *old != new) {
+                cx.to::<Email>(&old).release(cx.id().key().into());
+            }
+        }
+
+        #[internal]
+        pub fn refused(&mut self) {
+            self.wanted = None;
+        }
+
+        pub fn email(&self) -> Option<String> {
+            self.email.clone()
+        }
+        pub fn is_changing(&self) -> bool {
+            self.wanted.is_some()
+        }
+    }
+}
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const USERS: usize = 100;
+
+fn modules() -> Registry {
+    let mut modules = registry::<Email>();
+    modules.register::<User>().unwrap();
+    modules
+}
+
+async fn change(agents: &Agents, user: &str, address: &str) -> Result<(), String> {
+    agents.get::<User>("default", user).unwrap().change_email(address.to_owned()).timeout(TIMEOUT).await.unwrap()
+}
+
+/// Waits until the user's change has ended, and returns the address.
+async fn address_of(agents: &Agents, user: &str) -> Option<String> {
+    let user = agents.get::<User>("default", user).unwrap();
+    eventually("the change ends", Ok(false), async || user.is_changing().await).await;
+    user.email().timeout(TIMEOUT).await.unwrap()
+}
+
+async fn wait_for_owner(agents: &Agents, address: &str, owner: Option<&str>) {
+    let email = agents.get::<Email>("default", address).unwrap();
+    let expected = owner.map(str::to_owned).ok_or(ErrorCode::AgentNotFound);
+    eventually(address, expected, async || email.owner().await.map_err(|error| error.code())).await;
+}
+
+#[test]
+fn the_manual_shows_the_tested_code() {
+    let folder = std::path::PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap());
+    let page = std::fs::read_to_string(folder.join("../docs/build/searching.md")).unwrap();
+    // rustfmt adds line breaks and trailing commas.
+    let recipe = |text: &str, end: &str| {
+        let code = text.split_once("#[dist_agent::agent(\"email\")]").unwrap().1.split_once(end).unwrap().0;
+        Vec::from_iter(code.split_whitespace()).join(" ").replace(", }", " }")
+    };
+    let section = page.split_once("## Unique values").unwrap().1;
+    assert_eq!(recipe(section, "fn main"), recipe(include_str!("unique_values.rs"), "const TIMEOUT"));
+}
+
+#[test]
+fn a_user_makes_one_change_at_a_time() {
+    // Without `Email`, the claim gets no answer.
+    let agents = dist_agent::testing::TestAgents::new().with::<User>();
+    let ann = agents.get::<User>("default", "ann");
+    assert_eq!(ann.change_email("a@x".into()), Ok(Ok(())));
+    assert_eq!(ann.change_email("b@x".into()), Ok(Err("another change is pending".into())));
+    assert_eq!((agents.take_effects().len(), ann.email()), (1, Ok(None)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_can_return_to_an_earlier_address() {
+    let site = Site::new(1, 2);
+    let nodes = site.start_all(|_| modules()).await;
+    let agents = &nodes[0].agents;
+    for address in ["a@x", "b@x", "a@x", "a@x"] {
+        change(agents, "ann", address).await.unwrap();
+        assert_eq!(address_of(agents, "ann").await.as_deref(), Some(address));
+    }
+    wait_for_owner(agents, "b@x", None).await;
+    for address in ["b@x", " A@x"] {
+        change(agents, "bob", address).await.unwrap();
+        assert_eq!(address_of(agents, "bob").await.as_deref(), Some("b@x"));
+    }
+    wait_for_owner(agents, "a@x", Some("ann")).await;
+    wait_for_owner(agents, "b@x", Some("bob")).await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
+async fn one_of_a_hundred_users_wins_an_address_while_nodes_crash() {
+    let site = Site::new(3, 3).on_disk();
+    let mut nodes = site.start_all(|_| modules()).await;
+    let client = site.client("app").await;
+    let users = Vec::from_iter((0..USERS).map(|number| format!("u{number}")));
+    // In each race, the leader of the address's shard crashes when this many changes have been acknowledged.
+    for acknowledged in [1, USERS / 2, USERS] {
+        let address = format!("{acknowledged}@x");
+        wait_for_owner(&nodes[0].agents, &address, None).await;
+        let group = nodes[0].kv.shard_of(AGENTS_KEYSPACE, &format!("default/email/{address}")).unwrap();
+        let leads = |node: &Node| node.kv.fleet().led_groups().iter().any(|led| *led.name == *group);
+
+        let mut changes: FuturesUnordered<_> = users.iter().map(|user| change(&client, user, &address)).collect();
+        for _ in 0..acknowledged {
+            assert_eq!(changes.next().await, Some(Ok(())));
+        }
+        eventually("the shard has a leader", true, async || nodes.iter().any(leads)).await;
+        let leader = nodes.iter().position(leads).unwrap();
+        let ((), replies) = join(nodes.remove(leader).crash(), changes.collect::<Vec<_>>()).await;
+        assert_eq!(replies, vec![Ok(()); USERS - acknowledged]);
+        nodes.insert(leader, site.start(leader, modules()).await.unwrap());
+
+        // Wait for one user at a time, because 100 polling loops would cost much more than the race.
+        let mut winners = Vec::new();
+        for user in &users {
+            if address_of(&client, user).await.as_ref() == Some(&address) {
+                winners.push(user.as_str());
+            }
+        }
+        assert_eq!(winners.len(), 1, "{address} belongs to {winners:?}");
+        wait_for_owner(&client, &address, Some(winners[0])).await;
+    }
+    client.shutdown().await;
+    stop_all(nodes).await;
+}
