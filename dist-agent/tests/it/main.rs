@@ -45,6 +45,7 @@ mod first_steps;
 mod forgotten_versions;
 mod history_over_http;
 mod http_sinks;
+mod indexing;
 mod joining;
 mod keys;
 mod large_bursts;

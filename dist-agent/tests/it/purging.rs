@@ -15,11 +15,11 @@ const MARKER: &str = "secretsecret-";
 /// A short `--erase-within`: three times as long as a purge that must wait for replies.
 const PERIOD: Duration = Duration::from_secs(120);
 
-fn marker(word: &str) -> String {
+pub fn marker(word: &str) -> String {
     format!("{MARKER}{word}.")
 }
 
-fn data_dir(node: &NodeProcess) -> PathBuf {
+pub fn data_dir(node: &NodeProcess) -> PathBuf {
     node.argument_after("--data-dir").into()
 }
 
@@ -77,7 +77,7 @@ fn search(path: &Path) -> BTreeSet<(String, PathBuf)> {
     found
 }
 
-fn until_found(path: &Path, words: &[&str]) {
+pub fn until_found(path: &Path, words: &[&str]) {
     until(START, "the markers are in the files", || {
         let found = search(path);
         let missing = words.iter().find(|word| !found.iter().any(|(other, _)| other == *word));
@@ -85,13 +85,13 @@ fn until_found(path: &Path, words: &[&str]) {
     });
 }
 
-fn is_clean(node: &NodeProcess) -> Result<(), String> {
+pub fn is_clean(node: &NodeProcess) -> Result<(), String> {
     let found = search(&data_dir(node));
     if found.is_empty() { Ok(()) } else { Err(format!("{found:?}")) }
 }
 
 /// Runs `ctl purge`, which takes longer than other commands. Returns its exit code and its output.
-fn purge(client: &Client) -> (i32, String) {
+pub fn purge(client: &Client) -> (i32, String) {
     let arguments = ["ctl", "--http", &client.address.to_string(), "purge"];
     let mut process = Process::spawn(program().args(arguments).stdout(Stdio::piped()));
     (process.wait(PERIOD).code().unwrap(), process.read_to_end())

@@ -5,6 +5,7 @@
 mod chaos;
 mod corrected;
 mod desk;
+mod parcels;
 mod refusing;
 mod trait_bank;
 mod year;
@@ -21,6 +22,7 @@ fn main() -> ExitCode {
         "chaos" => chaos::main(),
         "corrected" => corrected::main(),
         "desk" => desk::main(),
+        "parcels" => parcels::main(),
         "refusing" => refusing::main(),
         "trait_bank" => trait_bank::main(),
         "year" => year::main(),
