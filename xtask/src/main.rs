@@ -24,6 +24,7 @@ struct Cli {
 }
 
 #[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "there is only one value")]
 enum Command {
     /// Build the node, start a cluster on this machine, and open a console
     Cluster(cluster::Options),

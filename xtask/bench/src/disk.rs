@@ -8,12 +8,12 @@ mod aged;
 mod upgrade;
 mod operations;
 mod idle;
-mod rates;
-mod run;
+pub mod rates;
+pub mod run;
 mod writes;
 mod data;
-mod servers;
-mod api;
+pub mod servers;
+pub mod api;
 
 use std::time::Instant;
 

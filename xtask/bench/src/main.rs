@@ -15,6 +15,7 @@
 //!      |---> growth (rows) --> agent_nodes, each limited by cpu_shares
 //!      |---> tenfold (rows) --> cluster, which gets its requests from this process; agent_nodes; zones
 //!      |---> disk (rows) --> nodes of any program, in cgroups, which get their requests from this process
+//!      |---> searches (rows) --> the nodes of `disk`, and PostgreSQL, which get their requests from this process
 //!      |---> quota (rows), in this process
 //!      |---> raft_fleet (rows) --> nodes of fleets, as `peer fleet server`
 //!      |---> workers (rows) --> nodes with live workers, as `peer workers server`
@@ -26,6 +27,7 @@
 //! With `--profile`, the module `profile` samples the processes of each round, and draws flame graphs. The result table
 //! is then not printed.
 
+mod searches;
 mod disk;
 mod tenfold;
 mod zones;
@@ -124,7 +126,7 @@ const DIST_AGENT_COMMANDS: [&str; 2] = ["node", "ctl"];
 
 fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|first| DIST_AGENT_COMMANDS.iter().any(|command| first == *command)) {
-        return ::dist_agent::Node::builder().built_in_modules().main();
+        return searches::program::with_orders(::dist_agent::Node::builder().built_in_modules()).main();
     }
     let cli = Cli::parse();
     let done = match cli.peer {
@@ -185,6 +187,9 @@ fn measure(options: &Options) -> Result<ExitCode> {
     // This layer needs many gigabytes of disk space, so it runs only if it is named.
     if options.layer == Some(Layer::Disk) {
         rows.extend(disk::measure(options)?);
+    }
+    if options.layer == Some(Layer::Searches) {
+        rows.extend(searches::measure(options)?);
     }
     if let (true, Some(only)) = (rows.is_empty(), &options.only) {
         eprintln!("no row is named {only:?}; a trailing `*` matches any suffix, as in \"idle-*\"");

@@ -18,7 +18,7 @@ const MAX_LOSS_PERCENT: f64 = 20.0;
 
 #[derive(clap::Args, Clone)]
 pub struct Options {
-    /// The layers to measure [default: all except `disk`]
+    /// The layers to measure [default: all except `disk` and `searches`]
     pub layer: Option<Layer>,
     /// Writes the rows of the result table to this file, as a JSON array
     #[arg(long, value_name = "FILE")]
@@ -46,7 +46,8 @@ pub struct Options {
     #[arg(long, default_value_t = 1_000_000)]
     pub entries: usize,
     /// The number of agents in the rows `ticks-million`, `idle-agent-bytes` and `query-all`, of keys in `watches-p99`,
-    /// of orders in `orders`, of worker names in `names-memory`, and of items in the large list of the layer `methods`
+    /// of orders in `orders` and in the layer `searches`, of worker names in `names-memory`, and of items in the large
+    /// list of the layer `methods`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..=100_000_000))]
     pub agents: u64,
     /// The maximum percentage of the machine's CPU that processes outside the benchmark may use during a round. If they
@@ -61,6 +62,8 @@ pub struct Options {
     pub tenfold: Tenfold,
     #[command(flatten)]
     pub disk: Disk,
+    #[command(flatten)]
+    pub searches: Searches,
 }
 
 /// The simulated network of the layer `zones`.
@@ -133,7 +136,7 @@ pub struct Disk {
     /// The nodes' --max-memory. With 1MiB, even the data of a quick trial leaves memory [default: the nodes' own]
     #[arg(long, value_name = "SIZE")]
     pub max_memory: Option<String>,
-    /// The time after which a phase fails, in seconds
+    /// The time after which a phase fails, in seconds, also in the layer `searches`
     #[arg(long, value_name = "SECONDS", default_value_t = 1_800)]
     pub phase_limit: u64,
 }
@@ -156,6 +159,36 @@ pub enum Phase {
     Upgrade,
     Aged,
     Compare,
+}
+
+/// The phases and the nodes of the layer `searches`.
+#[derive(clap::Args, Clone)]
+#[command(next_help_heading = "The layer `searches`")]
+pub struct Searches {
+    /// Runs only these phases, after loading the orders that they need
+    #[arg(long, value_name = "PHASE,…", value_delimiter = ',')]
+    #[arg(default_values = ["commands", "backfill", "find", "deletions", "shards"])]
+    pub search_phases: Vec<SearchPhase>,
+    /// The numbers of shards in the phase `shards`
+    #[arg(long, value_name = "COUNT,…", value_delimiter = ',', default_values = ["8", "64"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(2..=1_024))]
+    pub shards: Vec<u32>,
+    /// The nodes' --max-memory while the orders are loaded, and in the phases `backfill` and `deletions`
+    #[arg(long, value_name = "SIZE", default_value = "384MiB")]
+    pub write_memory: String,
+    /// The nodes' --max-memory in the other phases
+    #[arg(long, value_name = "SIZE", default_value = "6GiB")]
+    pub search_memory: String,
+}
+
+/// The phases of the layer `searches`, in the order in which they run.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum SearchPhase {
+    Commands,
+    Backfill,
+    Find,
+    Deletions,
+    Shards,
 }
 
 impl Network {
@@ -195,6 +228,7 @@ pub enum Layer {
     Growth,
     Tenfold,
     Disk,
+    Searches,
 }
 
 impl Options {
@@ -219,6 +253,9 @@ impl Options {
         }
         if self.layer == Some(Layer::Disk) && (self.profile || self.only.is_some()) {
             return Some("the layer `disk` has neither --profile nor --only; select its rows with --phases".to_owned());
+        }
+        if self.layer == Some(Layer::Searches) && (self.profile || self.only.is_some()) {
+            return Some("the layer `searches` has neither --profile nor --only; use --search-phases".to_owned());
         }
         let Disk { phases, program, old_program, max_memory, .. } = &self.disk;
         if (!phases.is_empty() || max_memory.is_some()) && self.layer != Some(Layer::Disk) {

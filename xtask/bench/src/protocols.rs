@@ -37,6 +37,7 @@ mod tls;
 pub use self::http::{BATCH_COMMANDS, requests};
 pub use agents::methods::{FILL_ROWS, ROW_BYTES};
 pub use agents::{AGENTS, QUOTA, TICK, key};
+pub use postgres::selects;
 pub use shard::{KEYS as SHARD_KEYS, VALUE_BYTES as SHARD_VALUE_BYTES};
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;

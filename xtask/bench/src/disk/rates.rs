@@ -69,7 +69,7 @@ pub fn spread(run: &mut Run<'_>, servers: &mut Servers) -> Result<()> {
 }
 
 /// Returns the numbers of the active agents for one batch. They differ, so that the commands run concurrently.
-fn neighbours() -> impl Iterator<Item = u64> {
+pub fn neighbours() -> impl Iterator<Item = u64> {
     let first = below(ACTIVE_AGENTS);
     (first..first + BATCH).map(|number| number % ACTIVE_AGENTS)
 }
@@ -79,7 +79,7 @@ pub fn below(bound: u64) -> u64 {
 }
 
 /// Sends batches for a while. Returns the commands per second, and the nodes' CPU time per command in microseconds.
-fn round(servers: &Servers, time: Duration, send: impl Fn(&Api) -> Result<()> + Sync) -> Result<(f64, f64)> {
+pub fn round(servers: &Servers, time: Duration, send: impl Fn(&Api) -> Result<()> + Sync) -> Result<(f64, f64)> {
     let (api, start, cpu) = (&servers.api, Instant::now(), servers.cpu_seconds());
     let batches = || std::iter::from_fn(|| (start.elapsed() < time).then(|| send(api).map(|()| BATCH)));
     let commands = sum_in_parallel(THREADS, |_| batches().sum())? as f64;

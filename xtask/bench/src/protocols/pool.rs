@@ -26,9 +26,17 @@ impl Pool {
     where
         F: Future<Output = Result<Connection>>,
     {
+        Pool::open_at(options.address, options.connections.get(), open).await
+    }
+
+    /// Like [`Self::open`], but opens `count` connections to `address`.
+    pub async fn open_at<F>(address: SocketAddr, count: usize, open: impl Fn(SocketAddr) -> F) -> Result<Pool>
+    where
+        F: Future<Output = Result<Connection>>,
+    {
         let (start, mut connections) = (Instant::now(), Vec::new());
-        while connections.len() < options.connections.get() {
-            let opened = tokio::time::timeout(WAIT_LIMIT, open(options.address)).await;
+        while connections.len() < count {
+            let opened = tokio::time::timeout(WAIT_LIMIT, open(address)).await;
             match opened.unwrap_or_else(|late| Err(late.into())) {
                 Ok(connection) => connections.push(Mutex::new(connection)),
                 Err(_) if start.elapsed() < WAIT_LIMIT => tokio::time::sleep(POLL_INTERVAL).await,

@@ -2,6 +2,7 @@
 //! message has one byte for its type, four bytes for its length, and a body.
 
 pub mod chats;
+pub mod selects;
 
 use std::net::SocketAddr;
 
