@@ -549,6 +549,8 @@ impl KeyspaceRecord {
         // There are at most `MAX_SHARDS` shards, so the count fits into a `u32`.
         let is_settled = self.reports.is_empty() && self.policy.shards().contains(&(self.shards.len() as u32));
         let is_backing_off = now.as_millis() < self.rests_until;
+        #[cfg(feature = "test-switches")]
+        let is_backing_off = is_backing_off && !crate::test_switches::TestSwitch::NoAbortBackoff.is_enabled();
         if self.state != KeyspaceState::Serving || self.is_fixed || is_backing_off || is_settled {
             return Vec::new();
         }

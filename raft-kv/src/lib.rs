@@ -26,6 +26,8 @@ mod rows;
 mod hash;
 mod envelope;
 mod forms;
+#[cfg(feature = "test-switches")]
+mod test_switches;
 
 pub use crate::error::KvError;
 pub use crate::hash::{KeyHash, fingerprint};
@@ -119,6 +121,10 @@ pub use crate::{
         StepRefused, StepTaken, Transfer, WINDOW,
     },
 };
+
+#[doc(hidden)]
+#[cfg(feature = "test-switches")]
+pub use crate::test_switches::TestSwitch;
 
 #[cfg(test)]
 mod forms_tests;

@@ -119,7 +119,10 @@ impl Reader<'_> {
                 self.table.fail(&"an entry of an index is malformed");
                 break;
             };
-            if self.served.contains(KeyHash::of(key)) && (self.is_live)(key) {
+            let is_served = self.served.contains(KeyHash::of(key));
+            #[cfg(feature = "test-switches")]
+            let is_served = is_served || crate::test_switches::TestSwitch::ReturnStrays.is_enabled();
+            if is_served && (self.is_live)(key) {
                 let hit = |answer| Hit { position: position.to_vec(), key: key.to_owned(), answer };
                 let hit = match wanted {
                     Wanted::Count => None,
@@ -132,6 +135,8 @@ impl Reader<'_> {
             }
             examined += 1;
             let is_full = page.count as usize >= limit || bytes >= PAGE_BYTES || examined >= limit + SKIPPED_PER_PAGE;
+            #[cfg(feature = "test-switches")]
+            let is_full = is_full || crate::test_switches::ends_page(page.count as usize, examined);
             if is_full || (matches!(wanted, Wanted::Answers(_)) && (self.is_late)()) {
                 page.reached = next_row().map(|_| position.to_vec());
                 break;

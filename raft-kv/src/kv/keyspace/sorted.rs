@@ -14,6 +14,11 @@ impl<T> Sorted<T> {
     /// The result ends where the first unfinished part ends, even if that part is empty. Otherwise the result could
     /// skip the next items of that part.
     pub(super) fn merge(parts: Vec<Self>, limit: usize, is_reverse: bool, position: fn(&T) -> &[u8]) -> Self {
+        #[cfg(feature = "test-switches")]
+        let parts = match crate::test_switches::TestSwitch::IgnoreEmptyPages.is_enabled() {
+            true => Vec::from_iter(parts.into_iter().filter(|part| !part.items.is_empty())),
+            false => parts,
+        };
         let reached = first(parts.iter().filter_map(|part| part.reached.as_deref()), is_reverse);
         let mut items: Vec<T> = parts.into_iter().flat_map(|part| part.items).collect();
         items.retain(|item| reached.as_ref().is_none_or(|end| compare(position(item), end, is_reverse).is_le()));
