@@ -145,7 +145,8 @@ pub async fn ballast(cluster: &Cluster<'_>, mut random: Random) {
 }
 
 /// Checks that nodes without any free space start, answer queries and remove data, and later take new data again.
-pub async fn on_full_disks(cluster: &Cluster<'_>, mut random: Random) {
+/// `reads` runs while the disks are full.
+pub async fn on_full_disks(cluster: &Cluster<'_>, mut random: Random, reads: impl Future<Output = ()>) {
     const KEY: &str = "on-full-disks";
     let fill = async || send(cluster, KEY, Command::Fill(1)).await.map_err(|error| error.to_string());
     let is_empty = async || PATIENT.until("a query works", async || read(cluster, KEY).await).await.ballast.is_empty();
@@ -153,6 +154,7 @@ pub async fn on_full_disks(cluster: &Cluster<'_>, mut random: Random) {
     let check = async {
         cluster.all_serving().await;
         assert!(!is_empty().await);
+        reads.await;
         let account = cluster.clients[0].agent::<Account>("default", KEY).unwrap();
         // Only nodes with tables measure their disks.
         if cluster.plan.memory_bytes.iter().all(Option::is_some) {

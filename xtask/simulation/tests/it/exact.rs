@@ -3,10 +3,12 @@
 //! Only the moment at which a timer or a call arrives is open, and the model learns that from the agent's journal.
 
 mod plain_keys;
+mod cards;
 mod driver;
 mod unfinished;
 mod backups;
 mod listening;
+mod searching;
 mod requests;
 mod model;
 mod subject;
@@ -23,6 +25,7 @@ use rafted_value::LogTime;
 use testkit::Random;
 use testkit::faults::Nodes as _;
 
+pub use self::cards::{Card, Cards};
 pub use self::subject::{HOUR, SINK, Subject};
 use crate::cluster::{Cluster, PATIENT};
 

@@ -12,6 +12,7 @@ mod prices;
 mod accounts;
 mod ledger;
 mod damage;
+mod moves;
 mod replicas;
 mod cluster;
 mod plan;
@@ -20,6 +21,7 @@ mod pinning;
 use std::process::{Command, exit};
 use std::time::Duration;
 
+use raft_kv::TestSwitch;
 use testkit::faults::Fault;
 use testkit::{Random, number_from};
 use tracing_subscriber::filter::Targets;
@@ -38,11 +40,11 @@ const MAX_REAL_TIME: Duration = Duration::from_secs(900);
 
 #[test]
 fn one_seed() {
-    let (seed, has_plant) = (number_from("SIMULATION_SEED", 2), std::env::var_os(PLANT).is_some());
+    let (seed, plant) = (number_from("SIMULATION_SEED", 2), Plant::from_variable());
     if std::env::var_os(IS_CHILD).is_some() {
-        run_here(seed as u64, has_plant);
+        run_here(seed as u64, plant);
     }
-    let run = Run::of(seed, has_plant);
+    let run = Run::of(seed, plant);
     println!("{}", run.trace);
     run.assert_passed();
 }
@@ -52,7 +54,7 @@ fn one_seed() {
 fn many_seeds() {
     let runs = seeds(&[30, 47, 86, 138, 140, 179])
         .into_iter()
-        .map(|seed| Run::of(seed, false))
+        .map(|seed| Run::of(seed, Plant::from_variable()))
         .inspect(|run| println!("seed {}: {}", run.seed, run.verdict()));
     let failed: Vec<_> = runs.filter_map(|run| run.finding.is_some().then_some(run.seed)).collect();
     assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
@@ -63,7 +65,7 @@ fn many_seeds() {
 fn the_same_seed_gives_the_same_trace() {
     let mut traces = Vec::new();
     for seed in seeds(&[8, 16, 68]) {
-        let [first, second] = [(); 2].map(|()| Run::of(seed, false));
+        let [first, second] = [(); 2].map(|()| Run::of(seed, None));
         first.assert_passed();
         let difference = first.trace.lines().zip(second.trace.lines()).find(|(one, other)| one != other);
         assert!(first.trace == second.trace, "two runs of the seed {seed} differ: {difference:#?}");
@@ -75,20 +77,31 @@ fn the_same_seed_gives_the_same_trace() {
 #[test]
 #[ignore = "long"]
 fn a_flush_before_its_snapshot_is_found() {
-    const MAX_SEEDS: usize = 30;
-    /// If the search takes long, set this to the seed that it has printed.
     const FIRST_SEED: usize = 208;
     // The bug shows only if a node with tables loses power during a flush. Skip the seeds that can hardly do that.
-    let may_find = |seed: &usize| {
-        let plan = Plan::new(&mut Random(*seed as u64));
+    let may_find = |plan: &Plan| {
         let tears_often = plan.faults.len() <= 4 && plan.faults.contains(&Fault::TornWrite);
         let flushes_often = plan.has(Feature::Rows) && plan.scale.max_row_bytes > 1_000 && plan.max_pause_ms <= 200;
         tears_often && flushes_often && plan.memory_bytes.iter().all(Option::is_some)
     };
-    let mut runs = (FIRST_SEED..).filter(may_find).take(MAX_SEEDS).map(|seed| Run::of(seed, true));
-    let found = runs.find(|run| run.finding.is_some()).expect("a seed finds the planted bug");
-    println!("{}", found.verdict());
-    Run::of(found.seed, false).assert_passed();
+    Plant::EarlyFlush.find(FIRST_SEED, may_find);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_search_that_returns_strays_is_found() {
+    const FIRST_SEED: usize = 0;
+    assert!(Plant::Strays.find(FIRST_SEED, is_short_with_moving_index).contains("a search is wrong"));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_search_that_ignores_empty_pages_is_found() {
+    const FIRST_SEED: usize = 0;
+    // With these features, the run without the bug adds to the coverage of `many_seeds`.
+    let may_find =
+        |plan: &Plan| is_short_with_moving_index(plan) && plan.has(Feature::Aborts) && plan.has(Feature::Upgrade);
+    assert!(Plant::EmptyPages.find(FIRST_SEED, may_find).contains("a search is wrong"));
 }
 
 #[test]
@@ -101,8 +114,13 @@ fn damaged_tables_are_replaced() {
         let is_short = plan.memory_bytes.len() == 3 && plan.rounds == 2 && plan.max_pause_ms == 200;
         has_files && is_short && plan.has(Feature::Rows) && plan.scale.max_row_bytes == 8_000
     };
-    let runs = (0..).filter(may_flip).take(MAX_SEEDS).map(|seed| Run::of(seed, false));
+    let runs = (0..).filter(may_flip).take(MAX_SEEDS).map(|seed| Run::of(seed, None));
     assert!(runs.inspect(Run::assert_passed).any(|run| run.trace.contains("a bit flips")), "no table was damaged");
+}
+
+fn is_short_with_moving_index(plan: &Plan) -> bool {
+    let is_short = plan.memory_bytes.len() == 3 && plan.rounds == 2 && plan.max_pause_ms == 1_500;
+    is_short && plan.scale.max_row_bytes == 300 && plan.has(Feature::Moves) && plan.has(Feature::ShortPages)
 }
 
 /// Returns the seeds that the variables ask for. The usual ones have short runs with many features, because a debug
@@ -114,32 +132,63 @@ fn seeds(usual: &[usize]) -> Vec<usize> {
     (number_from("SIMULATION_SEED", 0)..).take(number_from("SIMULATION_SEEDS", usual.len())).collect()
 }
 
+/// A planted bug.
+#[derive(Debug, Clone, Copy)]
+enum Plant {
+    EarlyFlush,
+    Strays,
+    EmptyPages,
+}
+
+impl Plant {
+    fn from_variable() -> Option<Self> {
+        let (name, all) = (std::env::var(PLANT).ok()?, [Self::EarlyFlush, Self::Strays, Self::EmptyPages]);
+        let plant = all.into_iter().find(|plant| format!("{plant:?}") == name);
+        assert!(plant.is_some(), "{PLANT} is {name:?}: set it to one of {all:?}");
+        plant
+    }
+
+    /// Returns the finding of a seed that fails only with this bug. If the search takes long, set `first_seed` to the
+    /// seed that it has printed.
+    fn find(self, first_seed: usize, may_find: fn(&Plan) -> bool) -> String {
+        const MAX_SEEDS: usize = 30;
+        let seeds = number_from("SIMULATION_SEED", first_seed)..;
+        let seeds = seeds.filter(|seed| may_find(&Plan::new(&mut Random(*seed as u64))));
+        let runs = seeds.take(MAX_SEEDS).map(|seed| Run::of(seed, Some(self)));
+        let mut runs = runs.inspect(|run| println!("{self:?}, seed {}: {}", run.seed, run.verdict()));
+        let (seed, finding) =
+            runs.find_map(|run| Some((run.seed, run.finding?))).expect("a seed finds the planted bug");
+        Run::of(seed, None).assert_passed();
+        finding
+    }
+}
+
 /// The result of a child process.
 struct Run {
     seed: usize,
-    has_plant: bool,
+    plant: Option<Plant>,
     trace: String,
     finding: Option<String>,
 }
 
 impl Run {
-    fn of(seed: usize, has_plant: bool) -> Self {
+    fn of(seed: usize, plant: Option<Plant>) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap());
         child.args(["--exact", "one_seed", "--nocapture"]).env(IS_CHILD, "1").env("SIMULATION_SEED", seed.to_string());
         // The child ends without running destructors, so it cannot remove its own temporary files.
         let directory = tempfile::tempdir().unwrap();
         child.env("TMPDIR", directory.path());
-        let output = child.env_remove(PLANT).envs(has_plant.then_some((PLANT, "1"))).output().unwrap();
+        let output = child.env_remove(PLANT).envs(plant.map(|plant| (PLANT, format!("{plant:?}")))).output().unwrap();
         let finding = format!("{}\n{}", output.status, String::from_utf8_lossy(&output.stderr).trim_end());
         // The test harness prints this line on a slow machine.
         let notice = "test one_seed has been running for over 60 seconds\n";
         let (trace, finding) = (String::from_utf8_lossy(&output.stdout).replace(notice, ""), Some(finding));
-        Self { seed, has_plant, trace, finding: finding.filter(|_| !output.status.success()) }
+        Self { seed, plant, trace, finding: finding.filter(|_| !output.status.success()) }
     }
 
     fn verdict(&self) -> String {
         let Some(finding) = &self.finding else { return "no finding".into() };
-        let plant = if self.has_plant { "SIMULATION_PLANT=1 " } else { "" };
+        let plant = self.plant.map(|plant| format!("{PLANT}={plant:?} ")).unwrap_or_default();
         let profile = if cfg!(debug_assertions) { "" } else { " --release" };
         let command = format!("{plant}SIMULATION_SEED={} cargo test{profile} -p simulation one_seed", self.seed);
         format!("{finding}\nTo repeat this run, with its trace:\n    {command}")
@@ -152,7 +201,7 @@ impl Run {
 }
 
 /// Runs a seed, and ends the process. Any panic is a finding, even if a node would restart its task.
-fn run_here(seed: u64, has_plant: bool) -> ! {
+fn run_here(seed: u64, plant: Option<Plant>) -> ! {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
@@ -164,8 +213,11 @@ fn run_here(seed: u64, has_plant: bool) -> ! {
     }
     let run = move || {
         pinning::pin(seed);
-        if has_plant {
-            rafted_value::plant_early_flush();
+        match plant {
+            Some(Plant::EarlyFlush) => rafted_value::plant_early_flush(),
+            Some(Plant::Strays) => TestSwitch::ReturnStrays.enable(),
+            Some(Plant::EmptyPages) => TestSwitch::IgnoreEmptyPages.enable(),
+            None => {}
         }
         let mut random = Random(seed);
         run::run(&Plan::new(&mut random), random);

@@ -27,12 +27,32 @@ pub enum Feature {
     Moves,
     /// The workloads in `accounts.rs`, `ledger.rs` and `prices.rs`.
     Bystanders,
+    /// Some splits and merges are aborted.
+    Aborts,
+    /// The pairs and the workload in `exact/cards.rs` search their indexes.
+    Searches,
+    /// Shards end their pages early, as they do in a large index.
+    ShortPages,
+    /// A timer fails, because its effect has no room.
+    FullOutbox,
+    /// The cluster begins in the oldest data formats, with an upgrade on hold.
+    Upgrade,
 }
 
 const FEATURES: [Feature; 12] = {
     use Feature::*;
     [Rows, Timers, Effects, Listeners, Repeats, Rewind, End, Erase, Purge, Restore, Moves, Bystanders]
 };
+
+/// Further features, each with the feature that it needs, and its probability in percent. They are drawn last, so a new
+/// row at the end keeps the rest of each seed's plan.
+const WEIGHTED_FEATURES: [(Feature, Option<Feature>, usize); 5] = [
+    (Feature::Searches, None, 80),
+    (Feature::ShortPages, Some(Feature::Searches), 85),
+    (Feature::FullOutbox, Some(Feature::Searches), 20),
+    (Feature::Upgrade, Some(Feature::Searches), 25),
+    (Feature::Aborts, Some(Feature::Moves), 40),
+];
 
 /// The memory of a node. Without a limit, a node has no tables in files. With the first limit, it parks every agent
 /// immediately. With the second, it keeps a few kilobytes of agents in memory, and with the third all of them.
@@ -83,7 +103,7 @@ impl Plan {
         let nodes = [3, 3, 3, 4, 5][random.below(5)];
         let mut faults = random.subset(&Fault::ALL, 50);
         faults.extend(random.pick(&Fault::ALL));
-        Self {
+        let mut plan = Self {
             memory_bytes: (0..nodes).map(|_| MEMORY_BYTES[random.below(MEMORY_BYTES.len())]).collect(),
             features: random.subset(&FEATURES, 70),
             faults,
@@ -94,7 +114,13 @@ impl Plan {
             snapshot_after_entries: [16, 32, 200][random.below(3)],
             sleep_after: [None, Some(Duration::from_millis(300))][random.below(2)],
             bad_disk: random.percent(50).then(|| random.below(nodes)),
+        };
+        for (feature, needed, percent) in WEIGHTED_FEATURES {
+            if random.percent(percent) && needed.is_none_or(|needed| plan.has(needed)) {
+                plan.features.push(feature);
+            }
         }
+        plan
     }
 
     pub fn has(&self, feature: Feature) -> bool {

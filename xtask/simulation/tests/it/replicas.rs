@@ -1,7 +1,9 @@
 //! Checks the replicas themselves, because a client sees only the leaders.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use dist_agent::AgentId;
 use dist_agent::stored::message::{AgentCell, AgentQuery};
 use raft_kv::{Shard, ShardAnswer, ShardQuery, Tenure, fingerprint};
 use rafted_value::{Context, LogTime, Value as _, encode_to_vec};
@@ -11,6 +13,12 @@ use crate::cluster::{Cluster, PATIENT};
 
 /// The rows of a table from this key on are parked agents, which differ between replicas.
 const PARKED_ROWS: u8 = 128;
+
+/// The first bytes of the rows of indexes. The key of each such row ends with its agent's key.
+const INDEX_ROWS: std::ops::Range<u8> = 10..13;
+
+/// Most replicas have caught up this long after the faults.
+const CAUGHT_UP_AFTER: Duration = Duration::from_millis(500);
 
 /// Panics if a replica is damaged without a flipped bit, or if a log is. A replaced replica would hide that from clients.
 pub fn check_undamaged(cluster: &Cluster<'_>) {
@@ -67,6 +75,34 @@ pub async fn compare(cluster: &Cluster<'_>) {
     assert!(groups.values().any(|replicas| replicas[0].1.contains_key("the range")), "no shard was compared");
     for (group, replicas) in groups {
         cluster.note(format!("the replicas of {group} have {} equal entries", replicas[0].1.len()));
+    }
+}
+
+/// Waits until the replicas of each shard have the same index rows for some agents, which must not change meanwhile.
+/// Does nothing during faults, because the wait would stop the workload.
+pub async fn compare_index_rows(cluster: &Cluster<'_>, ids: &[AgentId]) {
+    let rows_of = |shard: &Shard<AgentCell>| {
+        let rows = shard.table().range(&[INDEX_ROWS.start], &[INDEX_ROWS.end]);
+        let own = rows.filter(|(key, _)| ids.iter().any(|id| key.ends_with(id.as_stored().as_bytes())));
+        Vec::from_iter(own.map(|(key, row)| (key.to_vec(), fingerprint(&row))))
+    };
+    let is_sound = |node: usize| cluster.plan.bad_disk != Some(node) && !cluster.faults.disk(node).crashed();
+    let check = async || {
+        let mut groups = BTreeMap::<String, _>::new();
+        for (node, agents) in cluster.serving().into_iter().filter(|(node, _)| is_sound(*node)) {
+            for replica in agents.fleet().unwrap().local_replicas() {
+                let Some(rows) = replica.read(rows_of) else { continue };
+                let (group, name) = (replica.group(), cluster.world.name(node));
+                let first = groups.entry(group.into()).or_insert_with(|| rows.clone());
+                if *first != rows {
+                    return Err(format!("{group}: {name} has {rows:x?}, another node {first:x?}"));
+                }
+            }
+        }
+        Ok(())
+    };
+    if cluster.calm_since.get().is_some_and(|since| since.elapsed() >= CAUGHT_UP_AFTER) {
+        PATIENT.until("the replicas have equal index rows", check).await;
     }
 }
 

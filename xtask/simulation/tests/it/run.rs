@@ -7,16 +7,16 @@ use dist_agent::stored::message::AGENTS_KEYSPACE;
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
 use raft_fleet::FleetConfig;
-use raft_kv::{Policy, fingerprint};
+use raft_kv::{Policy, TestSwitch, fingerprint};
 use testkit::Random;
 use testkit::faults::{Fault, Nodes as _};
 use testkit::fleet::World;
 use testkit::machines::Machines;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, PATIENT};
+use crate::cluster::{Cluster, PATIENT, explained};
 use crate::plan::{Feature, Plan};
-use crate::{accounts, damage, exact, ledger, prices, replicas};
+use crate::{accounts, damage, exact, ledger, moves, prices, replicas};
 
 /// With this interval, verifications overlap with all other work.
 const VERIFY_EVERY: Duration = Duration::from_secs(5);
@@ -24,12 +24,19 @@ const VERIFY_EVERY: Duration = Duration::from_secs(5);
 /// Runs a plan on the calling thread. A finding is a panic.
 pub fn run(plan: &Plan, mut random: Random) {
     println!("{plan:?}");
+    if plan.has(Feature::ShortPages) {
+        TestSwitch::ShortPages.enable();
+    }
+    if plan.has(Feature::Aborts) {
+        TestSwitch::NoAbortBackoff.enable();
+    }
     let machines = Machines::new(plan.memory_bytes.len());
     machines.run(async {
         let group = FleetConfig::default().group().clone().with_snapshot_after_entries(plan.snapshot_after_entries);
         let world = World::seeded(plan.memory_bytes.len(), random.number()).numbered_from_one().on_disk();
         let world = world.with_config(|_| FleetConfig::builder().verify_every(VERIFY_EVERY).build());
         let world = world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after));
+        let world = if plan.has(Feature::Upgrade) { world.upgraded() } else { world };
         let deliveries = exact::Deliveries::default();
         let sink = deliveries.clone();
         let cluster = Cluster::new(plan, (&world, &machines), move || modules(&sink)).await;
@@ -48,6 +55,7 @@ pub fn run(plan: &Plan, mut random: Random) {
 fn modules(deliveries: &exact::Deliveries) -> Registry {
     let mut registry = Registry::new();
     registry.register::<exact::Subject>().unwrap();
+    registry.register::<exact::Card>().unwrap();
     registry.register::<accounts::Account>().unwrap();
     registry.register::<ledger::Ledger>().unwrap();
     registry.register::<prices::Prices>().unwrap();
@@ -57,9 +65,19 @@ fn modules(deliveries: &exact::Deliveries) -> Registry {
 
 async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, mut random: Random) {
     let mut seed = || Random(random.number());
+    let cards = match cluster.plan.has(Feature::Searches) {
+        true => Some(exact::Cards::create(cluster, seed()).boxed_local().await),
+        false => None,
+    };
+    let check_cards = async |random: Random| {
+        if let Some(cards) = &cards {
+            cards.check(random).await;
+        }
+    };
     if cluster.plan.has(Feature::Rewind) {
         let keep = async |agents: dist_agent::Agents| agents.keep_history("*", exact::HOUR, PATIENT.timeout).await;
-        cluster.on_node(&mut seed(), keep).await.unwrap();
+        let attempt = async || cluster.on_node(&mut seed(), keep).await.map_err(explained);
+        PATIENT.until("histories are kept", attempt).await;
     }
     let mut workloads: Vec<LocalBoxFuture<'_, ()>> = vec![inject_faults(cluster, seed()).boxed_local()];
     if cluster.plan.has(Feature::Bystanders) {
@@ -70,13 +88,18 @@ async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, mut random:
         workloads.push(ledger::answered_transfers(cluster, seed()).boxed_local());
         workloads.push(prices::converted(cluster, seed()).boxed_local());
     }
+    if cluster.plan.has(Feature::Aborts) {
+        workloads.push(moves::abort_some(cluster, seed()).boxed_local());
+    }
+    workloads.extend(cards.as_ref().map(|cards| cards.run(seed()).boxed_local()));
     workloads.extend(cluster.plan.bad_disk.map(|node| damage::flip_bits(cluster, node, seed()).boxed_local()));
     let (erased, _) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads));
+    check_cards(seed()).await;
     if cluster.plan.has(Feature::Purge) {
         exact::check_purge(cluster, &erased, seed()).await;
     }
     if cluster.plan.faults.contains(&Fault::FullDisk) {
-        accounts::on_full_disks(cluster, seed()).await;
+        accounts::on_full_disks(cluster, seed(), check_cards(seed())).await;
     }
     replicas::compare(cluster).await;
 }

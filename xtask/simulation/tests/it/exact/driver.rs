@@ -7,6 +7,7 @@ use std::sync::Arc;
 use dist_agent::agents::history::Change;
 use dist_agent::stored::history::{Cause, Rewound};
 use dist_agent::{AgentError, AgentId, Agents, IdempotencyKey, LogTime};
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use testkit::Random;
 use testkit::faults::Nodes as _;
@@ -16,7 +17,10 @@ use super::backups::{self, Backup};
 use super::listening::Messages;
 use super::model::{Command, Kind, Model, Saved};
 use super::requests::{Outcome, Requests, TIMEOUT, handle};
-use super::subject::{ANSWER, ARRIVAL, Action, BEAT, IDS_PER_COMMAND, REFUSAL, Reply, Subject, is_refused};
+use super::searching::{Entry, Section, entries};
+use super::subject::{
+    ANSWER, ARRIVAL, Action, BEAT, IDS_PER_COMMAND, NUMBERS_PER_AGENT, REFUSAL, Reply, Subject, is_refused,
+};
 use super::unfinished::Unfinished;
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::Feature;
@@ -25,8 +29,6 @@ use crate::plan::Feature;
 const WINDOW: u64 = 64;
 /// A query may read 10,000 items of a list.
 const MAX_ITEMS: u64 = 9_000;
-/// Keeps the ids and secrets of different pairs and agents apart.
-const NUMBERS_PER_AGENT: u64 = 1_000_000;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -87,6 +89,7 @@ type InBackup = (Saved, Range<u64>);
 struct Driver<'a> {
     requests: Requests<'a>,
     agents: [Agent<'a>; 2],
+    section: Section,
     next_id: u64,
     deliveries: &'a Deliveries,
     awaited_deliveries: BTreeSet<u64>,
@@ -119,6 +122,7 @@ pub async fn drive(cluster: &Cluster<'_>, deliveries: &Deliveries, pair: usize, 
     let mut driver = Driver {
         requests: Requests { cluster, random },
         agents,
+        section: Section::of::<Subject>(pair as u64, |agents| read_labels(agents).boxed(), None),
         next_id: pair as u64 * NUMBERS_PER_AGENT,
         deliveries,
         awaited_deliveries: BTreeSet::new(),
@@ -138,6 +142,17 @@ pub async fn drive(cluster: &Cluster<'_>, deliveries: &Deliveries, pair: usize, 
     driver.agents.into_iter().flat_map(|agent| agent.erased_secrets).collect()
 }
 
+async fn read_labels(agents: Agents) -> Result<Vec<Entry>, AgentError> {
+    let mut pages = agents.all::<Subject>("default").labels()?;
+    let mut all = Vec::new();
+    while let Some(page) = pages.next_page().await? {
+        for row in page.rows {
+            all.extend(entries(&row.id, row.answer?));
+        }
+    }
+    Ok(all)
+}
+
 impl Driver<'_> {
     async fn take_steps(&mut self) {
         let (cluster, plan) = (self.requests.cluster, self.requests.cluster.plan);
@@ -149,9 +164,15 @@ impl Driver<'_> {
             if self.requests.random.percent(40) {
                 self.read(at).await;
             }
+            // Omit some searches, so that the next step may meet an agent that is still unindexed.
+            let replaces_state = matches!(step, Step::Rewind | Step::End | Step::Erase | Step::Restore);
+            if self.requests.random.percent(if replaces_state { 70 } else { 3 }) {
+                self.search().await;
+            }
         }
         self.act(0, Action::Note { bytes: 0 }).await;
         self.settle().await;
+        self.search().await;
         if plan.has(Feature::Rewind) {
             self.check_history(0).await;
             self.check_history(1).await;
@@ -255,6 +276,14 @@ impl Driver<'_> {
         let Agent { id, model, .. } = &mut self.agents[at];
         let found = self.requests.read(id).await;
         model.observe(found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
+    }
+
+    /// Checks the pair's entries in the index, unless a timer or a call may still change them.
+    async fn search(&mut self) {
+        let (ids, is_at_rest) = (self.ids(), self.agents.iter().all(|agent| agent.model.awaited.is_empty()));
+        if is_at_rest && self.requests.cluster.plan.has(Feature::Searches) {
+            self.section.check_at_rest(&mut self.requests, &ids).await;
+        }
     }
 
     /// Waits until nothing is under way. This cancels [`BEAT`], which must also remove its waiting run.

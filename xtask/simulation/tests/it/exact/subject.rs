@@ -20,6 +20,9 @@ pub const ANSWER: u64 = 2;
 pub const REFUSAL: u64 = 3;
 pub const IDS_PER_COMMAND: u64 = 4;
 
+/// Keeps the ids and secrets of different pairs and agents apart.
+pub const NUMBERS_PER_AGENT: u64 = 1_000_000;
+
 const SECRET_BEGINS: &str = "<secret ";
 
 /// Returns a text of about this size that contains the secret. Commands carry only the secret's number, so that an old
@@ -60,12 +63,13 @@ mod agent {
 
     use dist_agent::{Context, List, Map};
 
-    use super::{ANSWER, ARRIVAL, BEAT, HOUR, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
+    use super::{ANSWER, ARRIVAL, BEAT, HOUR, NUMBERS_PER_AGENT, REFUSAL, SINK, digest, hash, is_refused, mixed, text};
 
     #[derive(Default)]
     pub struct Subject {
         /// A hash of the journal.
         pub stamp: u64,
+        pair: u64,
         note: String,
         journal: List<u64>,
         items: List<String>,
@@ -172,6 +176,7 @@ mod agent {
         }
 
         pub fn arrive(&mut self, event: u64) {
+            self.pair = event / NUMBERS_PER_AGENT;
             self.journal.push(event);
             self.stamp = mixed(self.stamp, event);
         }
@@ -183,6 +188,18 @@ mod agent {
         pub fn receive(&mut self, call: u64) -> Result<(), ()> {
             self.arrive(call);
             if is_refused(call) { Err(()) } else { Ok(()) }
+        }
+
+        /// One label changes often, one has the secret, and one depends on a row.
+        pub fn labels(&self) -> Vec<(u64, String)> {
+            let mut texts = vec![(self.stamp % 3).to_string(), self.note.chars().take(20).collect()];
+            texts.extend(self.entries.contains_key(&0_u64).then(|| "has entry 0".to_owned()));
+            texts.into_iter().map(|label| (self.pair, label)).collect()
+        }
+
+        #[index(each)]
+        fn by_label(&self) -> Vec<(u64, String)> {
+            self.labels()
         }
 
         pub fn view(&self, cx: &Context<Self>) -> (Vec<u64>, View) {
