@@ -235,7 +235,7 @@ fn emptied() -> (Table, Arc<Counting>) {
 #[test]
 fn a_row_that_returns_below_deleted_rows_does_not_uncover_them() {
     let (table, base) = emptied();
-    let mut restarted = Table { gaps: GapCache::default(), ..table.clone() };
+    let restarted = Table { gaps: GapCache::default(), ..table.clone() };
     table.long_gaps(usize::MAX).iter().for_each(|(start, end)| restarted.add_long_gap(start, end));
     for mut table in [table, restarted] {
         for number in [10, 11, 500, 5, 300] {
