@@ -77,7 +77,7 @@ fn the_same_seed_gives_the_same_trace() {
 #[test]
 #[ignore = "long"]
 fn a_flush_before_its_snapshot_is_found() {
-    const FIRST_SEED: usize = 208;
+    const FIRST_SEED: usize = 333;
     // The bug shows only if a node with tables loses power during a flush. Skip the seeds that can hardly do that.
     let may_find = |plan: &Plan| {
         let tears_often = plan.faults.len() <= 4 && plan.faults.contains(&Fault::TornWrite);
