@@ -42,6 +42,8 @@ async fn with_a_late_member() -> (Cluster, String, String, Vec<i64>) {
     for name in THREE.iter().filter(|name| **name != late) {
         let built = || cluster.nodes[*name].replica.status().snapshot.is_some_and(|at| at.index > 60);
         eventually("a snapshot", built).await;
+        // A follower may learn of the last commit later, and `purged` takes only one snapshot.
+        eventually("all commands are applied", || cluster.local(name).len() == 120).await;
         purged(&cluster.nodes[*name].replica, most[*name], || live(&cluster, name)).await;
     }
     let leader = cluster.wait_leader().await;
