@@ -24,6 +24,7 @@ use serde_json::json;
 pub(super) use self::progress::{Counts, Progress};
 use super::load::with_suffix;
 use super::requests::Answered;
+use super::syncing::{SyncingWriter, sync};
 use super::{Answer, Client, CtlError};
 
 /// How long a backup retries one block after errors, for instance while a node restarts.
@@ -32,10 +33,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of attempts at a backup to a file. A new attempt is needed if a shard loses its *checkpoint*, the
 /// copy of its data that the backup reads.
 const MAX_BEGINNINGS: u32 = 3;
-
-/// The file is synced after this many bytes. One large sync at the end would delay the log writes of any node that uses
-/// the same disk.
-const MAX_UNSYNCED_BYTES: usize = 2 << 20;
 
 /// The pause before each retry.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -198,7 +195,7 @@ fn create_private(file: &Path) -> io::Result<File> {
 /// Writes all blocks.
 fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<Saved, CtlError> {
     let failed = |error: io::Error| file_error(path, &error);
-    let mut out = BufWriter::new(out);
+    let mut out = BufWriter::new(SyncingWriter::new(out));
     out.write_all(&backup::head()).map_err(failed)?;
     let (mut saved, mut progress) = (Saved::default(), Progress::new("saved"));
     let get = |cursor: Option<&str>, (moment, idempotency): (bool, bool)| {
@@ -219,7 +216,6 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
         }
     }
     let mut answered = first?;
-    let mut unsynced_bytes = 0;
     loop {
         let Answered { headers, mut body, .. } = answered;
         let block = Block::from_bytes(&body).map_err(|error| file_error(Path::new("a node's answer"), &error))?;
@@ -240,11 +236,6 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
         saved.counts.add(&block, None);
         progress.add(&block, body.len());
         out.write_all(&body).map_err(failed)?;
-        unsynced_bytes += body.len();
-        if unsynced_bytes >= MAX_UNSYNCED_BYTES {
-            sync(out.get_ref()).map_err(failed)?;
-            unsynced_bytes = 0;
-        }
         if block == Block::End {
             break;
         }
@@ -253,17 +244,9 @@ fn write(client: &Client, path: &Path, out: File, wanted: Wanted<'_>) -> Result<
             next.ok_or_else(|| file_error(Path::new("a node's answer"), &"the next block's cursor is missing"))?;
         answered = get(Some(next), (false, false))?;
     }
-    let file = out.into_inner().map_err(|error| failed(error.into_error()))?;
+    let file = out.into_inner().map_err(|error| failed(error.into_error()))?.file;
     sync(&file).map_err(failed)?;
     Ok(saved)
-}
-
-fn sync(file: &File) -> io::Result<()> {
-    match file.sync_all() {
-        // A pipe has nothing to sync.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-        synced => synced,
-    }
 }
 
 /// Retries a request after temporary errors, for up to `timeout` from the first error. It is safe to fetch or send a

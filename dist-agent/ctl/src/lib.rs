@@ -24,6 +24,7 @@ mod repository;
 mod points;
 mod backup;
 mod store;
+mod syncing;
 mod credentials;
 mod effects;
 mod find;

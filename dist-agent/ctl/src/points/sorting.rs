@@ -9,6 +9,7 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, SeekFro
 use std::ops::Range;
 
 use super::error::PointError;
+use crate::syncing::SyncingWriter;
 
 const MAX_BUFFER_BYTES: usize = if cfg!(test) { 2 << 10 } else { 32 << 20 };
 /// The memory that an entry needs in addition to its key and value.
@@ -64,15 +65,15 @@ impl Sorter {
         std::mem::take(&mut self.buffer)
     }
 
-    fn write_run(&mut self, file: &File) -> io::Result<()> {
-        let mut out = BufWriter::new(file);
-        let start = out.stream_position()?;
+    fn write_run(&mut self, mut file: &File) -> io::Result<()> {
+        let mut out = BufWriter::new(SyncingWriter::new(file));
+        let start = file.stream_position()?;
         for field in self.take_sorted().into_iter().flat_map(|(key, value)| [key, value]) {
             out.write_all(&(field.len() as u32).to_le_bytes())?;
             out.write_all(&field)?;
         }
         out.flush()?;
-        self.runs.push(start..out.stream_position()?);
+        self.runs.push(start..file.stream_position()?);
         Ok(())
     }
 }

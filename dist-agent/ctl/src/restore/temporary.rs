@@ -9,6 +9,7 @@ use dist_agent_core::agents::data_limit::Size;
 
 use crate::CtlError;
 use crate::backup::file_error;
+use crate::syncing::SyncingWriter;
 
 /// The fastest regular level of zstd.
 const LEVEL: i32 = 1;
@@ -20,7 +21,7 @@ const REMEDY: &str = "set TMPDIR to a writable folder on a disk with room for th
 
 pub(super) struct Temporary {
     folder: PathBuf,
-    output: zstd::Encoder<'static, File>,
+    output: zstd::Encoder<'static, SyncingWriter<File>>,
     /// The size so far, before compression.
     bytes: u64,
     must_warn: bool,
@@ -28,7 +29,7 @@ pub(super) struct Temporary {
 
 impl Temporary {
     pub(super) fn new(folder: &Path) -> Result<Self, CtlError> {
-        let output = tempfile::tempfile_in(folder).and_then(|file| zstd::Encoder::new(file, LEVEL));
+        let output = tempfile::tempfile_in(folder).and_then(|file| zstd::Encoder::new(SyncingWriter::new(file), LEVEL));
         let output = output.map_err(|error| failed(folder, 0, &error))?;
         Ok(Self { folder: folder.to_owned(), output, bytes: 0, must_warn: is_in_memory(folder) })
     }
@@ -44,7 +45,7 @@ impl Temporary {
     /// Returns the file, and the size of its content before compression.
     pub(super) fn finish(self) -> Result<(File, u64), CtlError> {
         let Self { folder, output, bytes, .. } = self;
-        output.finish().map(|file| (file, bytes)).map_err(|error| failed(&folder, bytes, &error))
+        output.finish().map(|writer| (writer.file, bytes)).map_err(|error| failed(&folder, bytes, &error))
     }
 
     /// A lack of memory causes no error that could be reported: the kernel kills a process, perhaps a node.
@@ -104,7 +105,8 @@ mod tests {
         copy.bytes = MAX_QUIET_BYTES + 1;
         assert!(copy.take_warning().unwrap().contains("/dev/shm is in memory"));
         assert_eq!(copy.take_warning(), None);
-        copy.output = zstd::Encoder::new(File::options().write(true).open("/dev/full").unwrap(), LEVEL).unwrap();
+        let full = File::options().write(true).open("/dev/full").unwrap();
+        copy.output = zstd::Encoder::new(SyncingWriter::new(full), LEVEL).unwrap();
         copy.write(b"data").unwrap();
         let error = copy.finish().unwrap_err().to_string();
         assert!(error.contains("in memory, and full after 16") && error.contains("TMPDIR"), "{error}");

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
 use super::{Object, Store, check_folder, check_name, check_size, failed};
+use crate::syncing::SyncingWriter;
 
 /// How often a write creates its folder, if concurrent deletions keep removing the empty folder.
 const MAX_CREATIONS: usize = 100;
@@ -34,8 +35,8 @@ impl Folder {
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         check_size(bytes.len() as u64)?;
         let path = self.path(name)?;
-        let mut partial = create_partial(&path)?;
-        partial.write_all(bytes)?;
+        let partial = create_partial(&path)?;
+        SyncingWriter::new(partial.as_file()).write_all(bytes)?;
         partial.as_file().sync_all()?;
         partial.persist(&path)?;
         self.sync_folders_of(&path)
