@@ -29,6 +29,7 @@ use self::classes::{Class, Classes, Request};
 use crate::manifest::{IndexManifest, ModuleManifest};
 use crate::pool::Pool;
 use crate::stored::{self, Invocation};
+use crate::task_call::TaskCall;
 
 pub use self::classes::RustModules;
 
@@ -344,6 +345,11 @@ impl Module for AppModule {
 
     fn counted_bytes(&self, state: &[u8]) -> usize {
         stored::counted_bytes(state)
+    }
+
+    fn owner_suffix(&self, sink: &str, payload: &[u8]) -> Option<Vec<u8>> {
+        let is_task = self.pool.manifest().tasks.iter().any(|task| task.name == sink);
+        if is_task { TaskCall::parse(payload).ok().map(|call| call.owner_suffix()) } else { None }
     }
 
     fn runs_in_node(&self, command: &[u8]) -> bool {

@@ -72,8 +72,9 @@ impl TaskCall {
         stored::instance(StoredState { version: 1, form: JSON_FORM, bytes: state }) == Some(self.instance)
     }
 
-    pub(crate) fn has_or_else(&self) -> bool {
-        self.or_else.is_some()
+    /// Returns the last bytes of each state that the task [belongs to](Self::belongs_to).
+    pub(crate) fn owner_suffix(&self) -> Vec<u8> {
+        stored::write_state(b"", &[], Some(self.instance)).into_owned()
     }
 
     /// Encodes a command or query of the running task.
@@ -143,6 +144,7 @@ mod tests {
         {
             let state = StoredState { version: 1, form: stored::JSON_FORM, bytes: text.as_bytes() };
             assert_eq!(stored::state(state).unwrap(), "{}");
+            assert_eq!(state.bytes.ends_with(&TaskCall::parse(STORED.as_bytes()).unwrap().owner_suffix()), is_reached);
             assert_eq!(Invocation::parse(&command).unwrap().take_instance(Some(state)), is_reached, "{text}");
         }
     }

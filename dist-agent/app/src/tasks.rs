@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_core::state_machine::registry::Registry;
-use dist_agent_core::{AgentError, Agents, AgentsConfig, Caller, Delivery, Failure, NotDelivered, SinkAnswer};
+use dist_agent_core::{Agents, AgentsConfig, Caller, Delivery, Failure, NotDelivered, SinkAnswer};
 
 use self::isolation::{MAX_DEATHS, Runners};
 use self::messages::{End, Event, ToRunner};
@@ -31,9 +31,6 @@ use crate::task_call::TaskCall;
 const PATIENCE: Duration = Duration::from_secs(600);
 /// A task times out this long before its sink does, because the sink's timeout would start the task again.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
-/// Without `or_else`, a task times out earlier by this time, or by a tenth of its patience if that is less. The node
-/// must then still read the agent.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pauses after the first and the second exception. The third exception is final.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
 
@@ -72,8 +69,7 @@ async fn run(
     let patience = agents.sink_patience(&name).unwrap_or(PATIENCE);
     let task = Task { runners: &runners, agents: &agents, name: &name, delivery: &delivery, call: &call };
     task.check_then()?;
-    let reserve = if call.has_or_else() { Duration::ZERO } else { READ_TIMEOUT.min(patience / 10) };
-    let result = match tokio::time::timeout(patience.saturating_sub(TIMEOUT_MARGIN + reserve), task.attempts()).await {
+    let result = match tokio::time::timeout(patience.saturating_sub(TIMEOUT_MARGIN), task.attempts()).await {
         Ok(result) => result.map_err(NotDelivered::Later)?,
         Err(_) => {
             task.count("timeout");
@@ -82,11 +78,6 @@ async fn run(
             Err(Failure::Other(reason))
         }
     };
-    // A dead letter would keep the arguments of an erased agent.
-    if result.is_err() && !call.has_or_else() && task.has_agent_ended().await? {
-        tracing::warn!(agent = delivery.sender.as_stored(), "the failed task `{name}` is dropped: its agent has ended");
-        return Ok(SinkAnswer::done());
-    }
     Ok(match call.answer(result.as_deref().map_err(Failure::clone)).map_err(NotDelivered::Never)? {
         Some((version, command)) => SinkAnswer::encoded(delivery.sender.module(), version, command),
         None => SinkAnswer::done(),
@@ -117,14 +108,6 @@ impl Task<'_> {
                 &registry.public_sinks,
             )
             .map_err(|error| NotDelivered::Later(error.to_string()))
-    }
-
-    async fn has_agent_ended(&self) -> Result<bool, NotDelivered> {
-        match self.agents.stored(&self.delivery.sender, READ_TIMEOUT).await {
-            Ok(agent) => Ok(agent.state.is_none_or(|(_, state)| !self.call.belongs_to(&state))),
-            Err(AgentError::TooLarge { .. }) => Ok(false),
-            Err(error) => Err(NotDelivered::Later(error.to_string())),
-        }
     }
 
     /// Returns the task's final result. The outer error means that this node cannot run the task at present.

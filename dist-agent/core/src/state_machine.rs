@@ -223,6 +223,7 @@ impl AgentCell {
         matches!(
             command,
             AgentCommand::Settle { .. }
+                | AgentCommand::SettleOwned(_)
                 | AgentCommand::OrElse(_)
                 | AgentCommand::OrElseWith(_)
                 | AgentCommand::Claim(_)
@@ -540,6 +541,7 @@ fn run(
             _ => Outcome::keep(AgentReply::Dropped),
         },
         AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
+        AgentCommand::SettleOwned(settlement) => settling::settle_owned(context, current, *settlement),
         AgentCommand::Claim(request) => settling::claim(context, current, *request),
         AgentCommand::DeadLetters { incarnation, send } => {
             let repair = if send { Repair::Send } else { Repair::Drop };

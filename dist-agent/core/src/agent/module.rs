@@ -175,6 +175,12 @@ pub trait Module: Send + Sync {
         state.len()
     }
 
+    /// If this delivery's failure matters only while its agent exists, returns the last bytes of that agent's states.
+    /// Only a module that needs forms 5 may return them.
+    fn owner_suffix(&self, _sink: &str, _payload: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Whether a module with a gate runs this command without a runner. This must be cheap.
     fn runs_in_node(&self, _command: &[u8]) -> bool {
         false

@@ -10,7 +10,9 @@ use rafted_value::Context;
 use super::registry::local;
 use crate::stored::effects::outbox::{EffectId, Outbox, OutboxEpoch};
 use crate::stored::effects::{VersionedCommand, dead_letter};
-use crate::stored::message::{AgentCell, AgentReply, Claim, ClaimRequest, Extras, Outgoing, Refusal, Repair, refuse};
+use crate::stored::message::{
+    AgentCell, AgentReply, Claim, ClaimRequest, Extras, Outgoing, Refusal, Repair, Settlement, refuse,
+};
 
 /// Removes the effects in `done`, and turns the effects in `dead` into dead letters.
 pub(crate) fn settle(
@@ -29,6 +31,27 @@ pub(crate) fn settle(
     let all = outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty());
     let reply = if buries { AgentReply::Buried { all, buried: Box::new(buried) } } else { AgentReply::Settled { all } };
     store(context, with_outbox(cell, outbox), reply)
+}
+
+/// Like [`settle`], but drops the failed effects whose owner has ended. The check is part of the command, because an
+/// erasure could otherwise come between the two, and the letter would keep the erased data.
+pub(crate) fn settle_owned(
+    context: &Context<'_>,
+    current: Option<&AgentCell>,
+    Settlement { epoch, mut done, mut dead, owner_suffixes }: Settlement,
+) -> Outcome<AgentCell, AgentReply> {
+    for (serial, suffix) in owner_suffixes {
+        if current.and_then(AgentCell::stored).is_none_or(|state| !state.bytes.ends_with(&suffix)) {
+            dead.retain(|(failed, _)| *failed != serial);
+            done.push(serial);
+        }
+    }
+    let mut outcome = settle(context, current, epoch, &done, dead);
+    // After `Settled`, the sender would count each failed effect as a new letter.
+    if let AgentReply::Settled { all } = outcome.reply {
+        outcome.reply = AgentReply::Buried { all, buried: Box::default() };
+    }
+    outcome
 }
 
 /// Replaces a rejected effect with its `or_else`. Does nothing if the effect no longer waits.

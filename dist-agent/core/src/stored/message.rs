@@ -185,6 +185,17 @@ rafted_value::messages! {
         TimeoutWithTerms(Box<TimeoutParts>),
         /// Like `OrElse`, with a copy of the `or_else` that contains the reason.
         OrElseWith(Box<(EffectId, VersionedCommand)>),
+        /// Like `Settle`, but drops the failed effects whose owner has ended.
+        SettleOwned(Box<Settlement>),
+    }
+
+    /// The fields of `Settle`, and the owners of failed effects.
+    pub struct Settlement {
+        pub(crate) epoch: OutboxEpoch,
+        pub(crate) done: Vec<u64>,
+        pub(crate) dead: Vec<(u64, String)>,
+        /// Each of these effects becomes a dead letter only if the agent has a state that ends with the given bytes.
+        pub(crate) owner_suffixes: Vec<(u64, Vec<u8>)>,
     }
 
     /// An operator's change to an outbox.
@@ -435,6 +446,7 @@ impl AgentCommand {
         matches!(
             self,
             Self::Settle { .. }
+                | Self::SettleOwned(_)
                 | Self::OrElse(_)
                 | Self::OrElseWith(_)
                 | Self::Claim(_)

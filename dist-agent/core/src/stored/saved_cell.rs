@@ -181,6 +181,7 @@ fn needs_version_6(command: &AgentCommand) -> bool {
     match command {
         RewindAndRefire(_)
         | OrElseWith(_)
+        | SettleOwned(_)
         | Convert(_)
         | Converted(_)
         | ReplaceEffects(_)

@@ -42,7 +42,7 @@ use crate::stored::effects::EffectKind;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
 use crate::stored::effects::outbox::{Buried, EffectId, OutboxEpoch, PendingEffect, check_hops};
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, Origin, Process,
+    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, Origin, Process, Settlement,
 };
 use crate::stored::state::HandlerError;
 
@@ -107,6 +107,8 @@ struct Unsettled {
     /// The effect that has failed permanently, with the reason. A failure ends the turn, because it must be stored
     /// before the next effect is sent: a target reports all but the last effect of a sender as successful.
     dead: Option<(u64, String)>,
+    /// If this is set, `dead` is dropped unless the agent has a state that ends with these bytes.
+    owner_suffix: Option<Vec<u8>>,
     permit: Option<SinkPermit>,
 }
 
@@ -196,7 +198,7 @@ impl<'a> Sender<'a> {
     /// Carries out the effects of one lane, in order.
     async fn run_turn(&self, lane: LaneId, mut effects: Vec<PendingEffect>) -> Unsettled {
         let report = TurnReport { over_before: self.epoch, ..TurnReport::new(lane, TurnEnd::Finished) };
-        let mut turn = Unsettled { report, done: Vec::new(), dead: None, permit: None };
+        let mut turn = Unsettled { report, done: Vec::new(), dead: None, owner_suffix: None, permit: None };
         let backlog = effects.iter().position(|effect| effect.kind.is_backlog());
         effects.truncate(backlog.unwrap_or(usize::MAX));
         let Some(first) = effects.first().map(|effect| self.effect_id(effect.serial)) else { return turn };
@@ -233,6 +235,7 @@ impl<'a> Sender<'a> {
             let result = match delivered {
                 Ok(0) => {
                     let Some(effect) = effects.next() else { break };
+                    turn.owner_suffix = self.owner_suffix(&effect.kind);
                     self.carry_out(effect).await
                 }
                 Ok(count) => {
@@ -484,7 +487,12 @@ impl<'a> Sender<'a> {
             return;
         }
         let letters = dead.len() as u64;
-        let settle = AgentCommand::Settle { epoch: self.epoch, done, dead };
+        let owner_suffixes: Vec<(u64, Vec<u8>)> =
+            turns.iter().filter_map(|turn| Some((turn.dead.as_ref()?.0, turn.owner_suffix.clone()?))).collect();
+        let settle = match owner_suffixes.is_empty() {
+            true => AgentCommand::Settle { epoch: self.epoch, done, dead },
+            false => AgentCommand::SettleOwned(Box::new(Settlement { epoch: self.epoch, done, dead, owner_suffixes })),
+        };
         let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
         let (all, buried) = match settled {
             Ok(AgentReply::Buried { all, buried }) => (all, *buried),
@@ -494,16 +502,18 @@ impl<'a> Sender<'a> {
             }
         };
         self.agents.count_letters(&self.id, &buried);
-        for Unsettled { report, dead, .. } in turns {
+        for Unsettled { report, dead, owner_suffix, .. } in turns {
             if all {
                 report.over_before = OutboxEpoch { index: self.epoch.index + 1, ..self.epoch };
             }
             let Some((serial, reason)) = dead.take() else { continue };
+            let (agent, target) = (self.id.as_stored(), &*report.lane.target);
             if buried.without_room.contains(&serial) {
                 report.end = TurnEnd::Failed(format!("{NO_ROOM}. This effect has failed, too: {reason}"));
             } else if buried.letters > buried.routine {
-                let (agent, target) = (self.id.as_stored(), &*report.lane.target);
                 tracing::warn!(agent, target, reason, "an effect has failed, and becomes a dead letter");
+            } else if owner_suffix.is_some() {
+                tracing::warn!(agent, target, "a failed effect is dropped, because its agent has ended");
             }
         }
     }
@@ -512,6 +522,11 @@ impl<'a> Sender<'a> {
     fn patience(&self, name: &str) -> Option<Duration> {
         let sink = self.agents.inner.registry.sink_of(name)?;
         Some(self.config.sink_patience(name).unwrap_or(sink.patience))
+    }
+
+    fn owner_suffix(&self, kind: &EffectKind) -> Option<Vec<u8>> {
+        let sink = kind.sink()?;
+        self.agents.inner.registry.module(self.id.module())?.owner_suffix(sink, kind.payload())
     }
 
     fn effect_id(&self, serial: u64) -> EffectId {

@@ -220,3 +220,21 @@ fn an_or_else_runs_without_a_reason_that_has_no_room_or_an_outdated_version() {
         assert!(next.with_or_else(&context, KEY, effect, None).is_none());
     }
 }
+
+#[test]
+fn an_owned_effect_becomes_a_dead_letter_only_while_its_owner_exists() {
+    for (exists, is_owner, letters) in [(false, true, 0), (true, false, 0), (true, true, 1)] {
+        let mut key = Key::new(AgentCell::VERSION);
+        let EffectId { epoch, serial } = key.check_out();
+        if exists {
+            key.run(CartCommand::Add, None);
+        }
+        let state = key.cell.as_ref().unwrap().stored().map(|state| state.bytes.to_vec());
+        let suffix = if is_owner { state.unwrap_or_default() } else { b"#7".to_vec() };
+        let (dead, owner_suffixes) = (vec![(serial, "no tea".to_owned())], vec![(serial, suffix)]);
+        let settlement = Settlement { epoch, done: Vec::new(), dead, owner_suffixes };
+        let reply = key.apply(AgentCommand::SettleOwned(Box::new(settlement)));
+        assert!(matches!(&reply, AgentReply::Buried { all: true, buried } if buried.letters == letters), "{reply:?}");
+        assert_eq!(key.cell.map(|cell| cell.outbox.is_some()), exists.then_some(is_owner));
+    }
+}
