@@ -18,7 +18,7 @@ use std::any::Any;
 use rafted_value::{Forms, UpgradeError, Wire, encode};
 
 use crate::agent::collections::Field;
-use crate::agent::effects::{Effect, EncodedCommand, SinkAnswer};
+use crate::agent::effects::{Effect, SinkAnswer};
 use crate::agent::methods::context::Context;
 use crate::agent::versions::Versions;
 use crate::caller::Caller;
@@ -368,7 +368,7 @@ impl SinkAnswer {
     /// fails or is not allowed, the delivery becomes a *dead letter*: it is kept with the agent as permanently failed.
     pub fn command<A: Agent>(command: &A::Command) -> Self {
         let bytes = encode(command).map(|bytes| bytes.to_vec()).map_err(|error| error.to_string());
-        Self(Some(bytes.map(|bytes| EncodedCommand { module: A::MODULE.to_owned(), version: A::VERSION, bytes })))
+        bytes.map_or_else(|error| Self(Some(Err(error))), |bytes| Self::encoded(A::MODULE, A::VERSION, bytes))
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) const KEEPS_DELIVERY_IDS_SINCE: u32 = CELL.at(KEPT_DELIVERY_IDS_FORMS
 /// A timer can have a calendar. It can be declared, and its deliveries can be withdrawn.
 pub(crate) const DECLARED_TIMERS_SINCE: u32 = CELL.at(DECLARED_TIMERS_FORMS);
 /// An effect can be limited to an agent that exists.
-pub(crate) const IF_EXISTS_SINCE: u32 = CELL.at(5);
+pub(crate) const IF_EXISTS_SINCE: u32 = CELL.at(IF_EXISTS_FORMS);
 /// Deliveries can wait in rows, and only the leader limits them.
 pub(crate) const BACKLOGS_SINCE: u32 = CELL.at(5);
 /// A decision can have the terms of indexes.
@@ -95,6 +95,8 @@ pub(crate) const REFIRING_FORMS: u32 = 5;
 pub(crate) const QUERY_CALLER_FORMS: u32 = 5;
 /// An `or_else` can get its reason.
 pub(crate) const REASONS_FORMS: u32 = 5;
+/// An effect or a sink's answer can be limited to an agent that exists.
+pub(crate) const IF_EXISTS_FORMS: u32 = 5;
 /// Old data can be converted.
 pub(crate) const CONVERSION_FORMS: u32 = 5;
 /// Agents are indexed, and can be searched.

@@ -418,3 +418,24 @@ async fn agents_that_wait_for_a_sink_leave_memory_and_are_found_after_a_restart(
         node.shutdown().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_with_if_exists_creates_no_agent_and_no_dead_letter() {
+    let registry = |_: usize| {
+        let mut registry = crate::in_process::registry::<Clerk>();
+        let call = |_, delivery: Delivery| async move {
+            let text = String::from_utf8(delivery.payload).unwrap();
+            let answer = SinkAnswer::command::<Clerk>(&ClerkCommand::Note(text.clone()));
+            Ok::<_, NotDelivered>(if text == "creates" { answer } else { answer.if_exists() })
+        };
+        registry.sink_fn("model", MINUTE, call).unwrap();
+        registry
+    };
+    let nodes = Site::new(1, 1).start_all(registry).await;
+    ask(&nodes[0], "ann", &["dropped", "creates", "arrives"], None).await;
+    let expected = ["creates", "arrives"].map(|text| format!("{text} from the sink \"model\""));
+    eventually("two answers arrive", expected.to_vec(), async || notes(&nodes[0], "ann").await).await;
+    let stored = nodes[0].agents.stored(clerk(&nodes[0], "ann").id(), TIMEOUT).await.unwrap();
+    assert_eq!((stored.effects_waiting, stored.dead_letters), (0, 0));
+    stop_all(nodes).await;
+}

@@ -111,6 +111,7 @@ pub(crate) struct EncodedCommand {
     pub(crate) module: String,
     pub(crate) version: u32,
     pub(crate) bytes: Vec<u8>,
+    pub(crate) if_exists: bool,
 }
 
 impl SinkAnswer {
@@ -119,10 +120,22 @@ impl SinkAnswer {
         Self(None)
     }
 
+    /// Limits the answer to an agent that exists, so that it cannot bring back an ended or erased one. If the agent is
+    /// missing, the delivery is done, and leaves no dead letter. A new agent with the same key does get the answer.
+    ///
+    /// Until the upgrade to forms 5 is released, such an answer cannot be stored, and the delivery is retried.
+    #[must_use]
+    pub fn if_exists(mut self) -> Self {
+        if let Some(Ok(command)) = &mut self.0 {
+            command.if_exists = true;
+        }
+        self
+    }
+
     /// Like [`SinkAnswer::command`], for a command that is already encoded.
     #[doc(hidden)]
     pub fn encoded(module: &str, version: u32, bytes: Vec<u8>) -> Self {
-        Self(Some(Ok(EncodedCommand { module: module.to_owned(), version, bytes })))
+        Self(Some(Ok(EncodedCommand { module: module.to_owned(), version, bytes, if_exists: false })))
     }
 }
 

@@ -72,6 +72,7 @@ pub(crate) struct CommandExecution<'a> {
     lacks_disk: bool,
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
+    if_exists: bool,
     began: Instant,
     timeout: Duration,
     deadline: Instant,
@@ -88,7 +89,6 @@ pub(crate) struct CommandExecution<'a> {
 struct SentEffect {
     sequence: String,
     then: Option<VersionedCommand>,
-    if_exists: bool,
     /// The target agent uses this id to detect duplicates.
     id: EffectId,
     origin: Origin,
@@ -155,6 +155,7 @@ impl<'a> CommandExecution<'a> {
             full: None,
             lacks_disk: false,
             answers: None,
+            if_exists: false,
             began,
             timeout,
             deadline,
@@ -179,10 +180,9 @@ impl<'a> CommandExecution<'a> {
         kind: &EffectKind,
     ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
-        self.caller = Caller::Agent(sender.clone());
+        (self.caller, self.if_exists) = (Caller::Agent(sender.clone()), kind.requires_target());
         let (sequence, then) = (kind.sequence(sender.as_stored()), kind.follow_ups().then.clone());
-        let if_exists = kind.requires_target();
-        self.effect = Some(Box::new(SentEffect { sequence, then, if_exists, id, origin, end: EffectEnd::Ran }));
+        self.effect = Some(Box::new(SentEffect { sequence, then, id, origin, end: EffectEnd::Ran }));
         let result = self.run().await;
         match (result, self.effect.map_or(EffectEnd::Ran, |effect| effect.end)) {
             (Err(error), EffectEnd::Ran) => Err(error),
@@ -193,8 +193,8 @@ impl<'a> CommandExecution<'a> {
     /// Marks the command as the answer of a sink (an external system) to one of the agent's effects. The command runs
     /// only if that effect is still waiting in the outbox. Otherwise, the request succeeds, but the command does not
     /// run.
-    pub(crate) fn into_answer(self, sink: &str, version: u32, effect: EffectId) -> Self {
-        Self { version, caller: Caller::Sink(sink.to_owned()), answers: Some(effect), ..self }
+    pub(crate) fn into_answer(self, sink: &str, version: u32, effect: EffectId, if_exists: bool) -> Self {
+        Self { version, caller: Caller::Sink(sink.to_owned()), answers: Some(effect), if_exists, ..self }
     }
 
     /// Whether an effect has caused this command. If so, no caller waits for the reply.
@@ -539,7 +539,7 @@ impl<'a> CommandExecution<'a> {
             origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
             command: self.command.clone(),
         };
-        let (then, if_exists) = self.effect.as_ref().map_or((None, false), |sent| (sent.then.clone(), sent.if_exists));
+        let (then, if_exists) = (self.effect.as_ref().and_then(|sent| sent.then.clone()), self.if_exists);
         let (caller, answers, may_grow) = (self.caller.clone(), self.answers, self.full.is_none());
         let command = AgentCommand::from(Call { answers, then, if_exists, may_grow, ..Call::new(caller, command) });
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());

@@ -17,7 +17,7 @@ pub(crate) struct Call {
     pub(crate) answers: Option<EffectId>,
     /// The command in which the calling agent gets the reply.
     pub(crate) then: Option<VersionedCommand>,
-    /// Whether the calling agent has limited the command to an agent that exists.
+    /// Whether the calling agent or sink has limited the command to an agent that exists.
     pub(crate) if_exists: bool,
     /// If this is `false`, an outcome that adds data is refused.
     pub(crate) may_grow: bool,
@@ -43,12 +43,14 @@ impl Call {
 
     /// `sender` is `None` for Rust code.
     fn sent_by(sender: Option<Sender>, command: UserCommand) -> Self {
-        let if_exists = matches!(sender, Some(Sender::IfExists { .. }));
+        let if_exists = matches!(sender, Some(Sender::IfExists { .. } | Sender::SinkIfExists { .. }));
         let (caller, answers, then) = match sender {
             None => (Caller::Program, None, None),
             Some(Sender::Asking { agent, then }) => (Sender::Agent(agent).into(), None, Some(then)),
             Some(Sender::IfExists { agent, then }) => (Sender::Agent(agent).into(), None, then),
-            Some(Sender::Sink { name, answers }) => (Caller::Sink(name), answers, None),
+            Some(Sender::Sink { name, answers } | Sender::SinkIfExists { name, answers }) => {
+                (Caller::Sink(name), answers, None)
+            }
             Some(other) => (other.into(), None, None),
         };
         Self { answers, then, if_exists, ..Self::new(caller, command) }
@@ -118,6 +120,7 @@ impl From<Call> for AgentCommand {
         let is_known = caller != Caller::Unknown;
         let sender = match caller {
             Caller::Agent(id) if if_exists => Some(Sender::IfExists { agent: id.stored(), then }),
+            Caller::Sink(name) if if_exists => Some(Sender::SinkIfExists { name, answers }),
             caller => Sender::new(caller, answers, then),
         };
         match sender {
@@ -164,7 +167,8 @@ impl AgentCommand {
 
     /// Whether this is a call that cells of version 5 do not know. An effect is never sent as `WithoutGrowth`.
     pub(super) fn is_call_of_version_6(&self) -> bool {
-        matches!(self, Self::From { sender, .. } if matches!(**sender, Sender::IfExists { .. }))
+        let Self::From { sender, .. } = self else { return false };
+        matches!(**sender, Sender::IfExists { .. } | Sender::SinkIfExists { .. })
     }
 
     /// Converts a call to the only variant of the first two releases, which does not name the caller. Returns `None` if

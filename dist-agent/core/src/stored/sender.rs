@@ -22,6 +22,8 @@ rafted_value::messages! {
         User(String),
         /// An agent whose command runs only if its target exists.
         IfExists { agent: String, then: Option<VersionedCommand> },
+        /// A sink whose answer runs only if its agent exists.
+        SinkIfExists { name: String, answers: Option<EffectId> },
     }
 }
 
@@ -47,7 +49,7 @@ impl From<Sender> for Caller {
                 AgentId::from_stored(&agent).map_or(Self::Unknown, Self::Agent)
             }
             Sender::User(subject) => Self::User { subject },
-            Sender::Sink { name, .. } => Self::Sink(name),
+            Sender::Sink { name, .. } | Sender::SinkIfExists { name, .. } => Self::Sink(name),
             Sender::Client { name, role } => {
                 ROLES.get(usize::from(role)).map_or(Self::Unknown, |&role| Self::Client { name, role })
             }

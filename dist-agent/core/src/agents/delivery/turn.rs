@@ -36,7 +36,7 @@ use crate::agents::delivery::schedule::{LaneId, TurnEnd};
 use crate::agents::delivery::sink_gate::SinkPermit;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::forms::{OUTGOING_FORMS, REASONS_FORMS};
+use crate::forms::{IF_EXISTS_FORMS, OUTGOING_FORMS, REASONS_FORMS};
 use crate::id::AgentId;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
@@ -250,7 +250,7 @@ impl<'a> Sender<'a> {
                     continue;
                 }
                 Ok(Some(answer)) => match self.settle_before(&mut turn, serial).await {
-                    Ok(()) => self.answer(&turn.report.lane, serial, answer, began).await,
+                    Ok(()) => self.answer(&mut turn, serial, answer, began).await,
                     Err(error) => Err(error),
                 },
                 Err(error) => Err(error),
@@ -412,12 +412,12 @@ impl<'a> Sender<'a> {
     /// `began` is the start of the turn.
     async fn answer(
         &self,
-        lane: &LaneId,
+        turn: &mut Unsettled,
         serial: u64,
         answer: EncodedCommand,
         began: Instant,
     ) -> Result<(), NotDelivered> {
-        let (inner, EncodedCommand { module, version, bytes }) = (&self.agents.inner, answer);
+        let (inner, EncodedCommand { module, version, bytes, if_exists }) = (&self.agents.inner, answer);
         if module != self.id.module() {
             return Err(NotDelivered::Never(format!(
                 "the sink's answer is a command of the module {module:?}, but must be one of {:?}",
@@ -425,16 +425,24 @@ impl<'a> Sender<'a> {
             )));
         }
         let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
-        inner.nodes.require_forms(OUTGOING_FORMS, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
+        let (lane, forms) = (&turn.report.lane, if if_exists { IF_EXISTS_FORMS } else { OUTGOING_FORMS });
+        inner.nodes.require_forms(forms, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
+        if if_exists {
+            // The agent may be erased after the answer has failed. Every state ends with an empty suffix.
+            turn.owner_suffix = Some(Vec::new());
+        }
         let (mut deadline, mut backoff) = (Instant::now() + SETTLE_TIMEOUT, ANSWER_BACKOFF);
         // Runners may be down for minutes. So their answers also get the rest of the patience, which the claim covers.
         let patience = self.patience(&lane.target).filter(|_| target.1.runner_gate().is_some());
         let last_deadline = began + patience.unwrap_or_default();
         let error = loop {
             let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
-            let Err(error) = sending.into_answer(&lane.target, version, self.effect_id(serial)).run().await else {
+            let mut sending = sending.into_answer(&lane.target, version, self.effect_id(serial), if_exists);
+            let Err(error) = sending.run().await else { return Ok(()) };
+            if if_exists && matches!(error, AgentError::AgentNotFound { .. }) {
+                turn.done.push(serial);
                 return Ok(());
-            };
+            }
             if (deadline..last_deadline).contains(&Instant::now())
                 && error.refusal_reason() != Some(RefusalReason::PendingEffects)
             {
