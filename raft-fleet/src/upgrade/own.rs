@@ -41,9 +41,13 @@ impl OwnUpgradeState {
         self.state.lock().as_ref().map(|state| state.agreed.released)
     }
 
-    /// Sets the initial state. Does nothing if the state is already set.
+    /// Sets the initial state and its formats. Does nothing if the state is already set.
     pub(crate) fn begin(&self, state: UpgradeState) {
-        self.state.lock().get_or_insert(state);
+        self.state.lock().get_or_insert_with(|| {
+            // These formats were released before this process started, so `apply_agreed` must not log their release.
+            self.set_forms(&state.agreed);
+            state
+        });
     }
 
     /// Changes the state. The node reports the change in its next registration.
@@ -60,11 +64,7 @@ impl OwnUpgradeState {
             return;
         }
         let before = self.forms.number();
-        // Set the hold before raising the format number. During a hold, each group keeps its current format, even if
-        // the number rises. If the number were raised first, a group could see it before the hold, and conclude that no
-        // downgrade is possible any more.
-        self.forms.hold(agreed.hold.is_held);
-        self.forms.raise(agreed.released);
+        self.set_forms(agreed);
         if agreed.released > before {
             tracing::info!(
                 forms = agreed.released,
@@ -72,6 +72,14 @@ impl OwnUpgradeState {
             );
         }
         self.change(|state| state.agreed = state.agreed.clone().with(agreed.clone()));
+    }
+
+    fn set_forms(&self, agreed: &Agreed) {
+        // Set the hold before raising the format number. During a hold, each group keeps its current format, even if
+        // the number rises. If the number were raised first, a group could see it before the hold, and conclude that no
+        // downgrade is possible any more.
+        self.forms.hold(agreed.hold.is_held);
+        self.forms.raise(agreed.released);
     }
 }
 
@@ -90,6 +98,7 @@ mod tests {
         let held = Agreed { hold: Hold { turn: 1, is_held: true, ..Hold::default() }, ..released.clone() };
         own.begin(UpgradeState::first(None, held.clone(), false));
         assert_eq!(own.released(), Some(Forms::NEWEST));
+        assert_eq!(own.forms.number(), Forms::NEWEST, "a later rise would be logged as a release");
         own.apply_agreed(&held);
         assert!(own.forms.has_way_back() && own.forms.number() == Forms::NEWEST);
         own.apply_agreed(&released);
