@@ -254,7 +254,8 @@ impl GroupClient {
                 Outcome::TryOtherNode { leader } => search.try_other_node(&node, leader),
                 Outcome::Unable(reason) => {
                     unable = Some(reason);
-                    search.try_other_node(&node, None);
+                    // The node may still lead, so the route keeps it. Otherwise the group would seem leaderless.
+                    search.silent = Some(node);
                 }
                 Outcome::MayHaveRun(UnknownOutcome::ReplyGone) => return Err(UnknownOutcome::ReplyGone.into()),
                 // `Expired` promises the caller that no attempt of this call ran. If an earlier attempt may have run,
@@ -591,7 +592,7 @@ struct Search<'a> {
     candidates: Option<std::vec::IntoIter<String>>,
     redirects: u32,
     attempt_timeout: Duration,
-    /// The node that did not answer in this round. It is asked again only in the next round.
+    /// The node that did not answer in this round, or could not run the command. The rest of the round skips it.
     silent: Option<String>,
 }
 

@@ -95,6 +95,8 @@ async fn a_command_that_sets_a_new_field_is_refused_until_the_hold_ends() {
     // The HTTP layer matches the end of this message to answer with 409 `upgrade_pending`.
     let end = "`ctl upgrade hold --end`, or see `ctl upgrade status`";
     assert!(matches!(&refused, Err(AgentError::NotHappened { reason }) if reason.ends_with(end)), "{refused:?}");
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    assert!(node.kv.fleet().known_leaderless().is_empty());
     assert_eq!(dice.query(()).timeout(TIMEOUT).await, Ok(0));
 
     node.agents.hold_upgrade(false, TIMEOUT).await.unwrap();
