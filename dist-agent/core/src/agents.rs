@@ -252,9 +252,10 @@ impl Agents {
         supervise(&mut tasks, node, "quota reporter", &reporting, |(kv, keyspace, quotas, health)| {
             QuotaReporter::new(kv, keyspace, quotas, health).run()
         });
-        jobs::start(&mut tasks, node, &agents.inner);
         let (local, weak) = (&agents.inner.registry.local, Arc::downgrade(&agents.inner.nodes));
         local.learn_versions_from(Box::new(move |module| Some(weak.upgrade()?.published().in_use(module))));
+        // Due jobs wait for this call. Without the versions in use, an omitted job would run once more.
+        jobs::start(&mut tasks, node, &agents.inner);
         let weak = Arc::downgrade(&agents.inner);
         local.learn_disk_room_from(Box::new(move |key| {
             let inner = weak.upgrade()?;

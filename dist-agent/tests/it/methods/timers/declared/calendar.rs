@@ -103,6 +103,26 @@ async fn pass_next_run(node: &Node) {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long"]
+async fn a_restored_job_that_the_program_omits_does_not_run() {
+    let sites = [Site::new(1, 1), Site::new(1, 1)];
+    let old = sites[0].start(0, program("* * * * *")).await.unwrap();
+    let new = sites[1].start(0, registry::<Jobs>()).await.unwrap();
+    eventually("the job is declared", true, async || due(&old).await.is_some()).await;
+    pass_next_run(&old).await;
+    let before = runs(&old).await;
+    let checkpoint = old.kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
+    let (key, cell) = old.agents.save_at(checkpoint.id, None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    old.stop().await;
+
+    sleep(65 * SECOND).await;
+    assert_eq!(new.agents.restore(&key, cell, false, TIMEOUT).await, Ok(true));
+    eventually("the overdue job is cancelled", None, async || due(&new).await).await;
+    assert_eq!(runs(&new).await, before);
+    new.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_job_does_not_repeat_after_a_rewind_and_stops_when_the_program_omits_it() {
     let (site, id) = (Site::new(1, 1).on_disk(), AgentId::new("default", "jobs", "a").unwrap());
     let node = site.start(0, program("* * * * *")).await.unwrap();
