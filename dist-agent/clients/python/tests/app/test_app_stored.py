@@ -9,7 +9,17 @@ from collections.abc import Callable
 from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, RootModel, SecretStr, computed_field, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    RootModel,
+    SecretStr,
+    computed_field,
+    field_serializer,
+    model_serializer,
+    model_validator,
+)
 from typing_extensions import TypedDict
 
 from dist_agent.app import Changed, Removed, Since, Was
@@ -58,6 +68,14 @@ class Wrapped(BaseModel):
         return handler(data)
 
 
+class Serialized(BaseModel):
+    n: int = 0
+
+    @model_serializer
+    def write(self) -> dict[str, int]:
+        return {"n": self.n}
+
+
 class Tree(BaseModel):
     kind: Literal["tree"] = "tree"
     children: list["Tree | Model"]
@@ -88,7 +106,7 @@ def rewritten(annotation: object, stored: object, edit: Callable[[Any], object] 
         return json.loads(state.dump({"x": edit(values["x"])}))["x"]
 
 
-@pytest.mark.parametrize("cls", [Model, Data, Typed, Open, Closed, Wrapped])
+@pytest.mark.parametrize("cls", [Model, Data, Typed, Open, Closed, Wrapped, Serialized])
 def test_unknown_fields_survive_in_each_container(cls: Any) -> None:
     cases = [
         (cls | None, NEWER),
@@ -261,6 +279,36 @@ def test_an_unmarked_rename_is_refused_at_each_depth() -> None:
             rewritten(annotation, stored)
         with pytest.raises(Unreadable, match=r'Was\("former"\)'):
             Rows("rows", annotation).load([1, stored])
+
+
+def test_a_custom_serializer_loses_no_stored_field() -> None:
+    class Order(BaseModel):
+        items: list[Data]
+
+        @field_serializer("items")
+        def write(self, items: list[Data]) -> list[dict[str, int]]:
+            return [{"n": item.n, "double": 2 * item.n} for item in items]
+
+    derived = {"items": [{"n": 1, "double": 2}]}
+    assert rewritten(Order, derived) == derived
+    for annotation, stored in ((Serialized, {"former": 5}), (Order, {"items": [{"n": 1, "former": 5}]})):
+        with pytest.raises(Unreadable, match="`former` inside a custom serializer"):
+            rewritten(annotation, stored)
+
+
+def test_a_late_mark_drops_neither_value_of_an_undetected_rename() -> None:
+    class MarkedDict(TypedDict, total=False):
+        n: Annotated[int, Was("former")]
+
+    class MarkedModel(BaseModel, extra="allow"):
+        n: Annotated[int, Was("former")] = 0
+
+    both = {"former": 5, "n": 1}
+    for unmarked, marked in ((Typed, MarkedDict), (Open, MarkedModel)):
+        assert rewritten(unmarked, both) == both
+        assert rewritten(marked, {"former": 5}) == {"former": 5}
+        with pytest.raises(Unreadable, match="both its old and its new name"):
+            rewritten(marked, both)
 
 
 def test_a_field_that_the_class_never_had_is_no_rename() -> None:

@@ -16,7 +16,7 @@ from pydantic_core import from_json, to_json
 from typing_extensions import get_type_hints, is_typeddict
 
 from ._marks import Changed, Mark
-from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Secret, Shape, Wrapper
+from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Secret, SerializedModel, Shape, Wrapper
 
 _SERIALIZERS = (pydantic.PlainSerializer, pydantic.WrapSerializer)
 SECRETS = (pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret)
@@ -131,7 +131,7 @@ class ShapeBuilder:
             if not _decorators(cls, "model_serializers"):
                 return record
             self._named.remove(record)
-            return _opaque(annotation, record)
+            return _opaque(annotation, record, SerializedModel)
         if issubclass(cls, tuple) and hasattr(cls, "_fields"):
             items, hints = Items(annotation, "tuple", name), _hints(annotation, cls)
             self._named.append(items)
@@ -169,10 +169,10 @@ def _constant(value: object) -> Shape:
     return Shape(Literal[value], "constant", to_json(value).decode())
 
 
-def _opaque(annotation: object, inner: Shape) -> Shape:
+def _opaque(annotation: object, inner: Shape, cls: type[Opaque] = Opaque) -> Shape:
     if any(member.marks for member in inner.all_members()):
         raise TypeError(f"{inner.name} has marks inside its own serializer: use `Changed` on the field that holds it")
-    return Opaque(annotation, inner.kind, inner.name, [inner])
+    return cls(annotation, inner.kind, inner.name, [inner])
 
 
 def _decorators(cls: object, kind: str) -> list[Any]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
-from pydantic import TypeAdapter
+from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import from_json, to_json
 
@@ -30,6 +30,7 @@ Finish = Callable[[Any], None]
 """Completes a validated value, for example with its unknown fields."""
 
 _JSON_KINDS = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
+_UNDECLARED_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 
 
 class NeedsNewerVersion(Exception):
@@ -46,6 +47,8 @@ class Reading:
     unknown: list[tuple[Record, str]] = field(default_factory=list)
     renames: list[tuple[str, str]] = field(default_factory=list)
     """An unknown and a missing field of each object that has both."""
+    losses: list[str] = field(default_factory=list)
+    """Descriptions of the stored fields that the next write would lose."""
 
 
 class Shape:
@@ -70,11 +73,31 @@ class Shape:
 
     def decode(self, data: object, reading: Reading) -> Any:
         """Turns stored data into a value."""
-        data, finishes = self.read(data, reading)
-        value = self.validate(data, reading)
+        known, finishes = self.read(data, reading)
+        value = self.validate(known, reading)
         for finish in finishes:
             finish(value)
+        if reading.version not in (None, DECLARED) and self._hides_fields and (ignored := self._undeclared(known)):
+            # A serializer may add a field at each write. Such a field is undeclared, but not lost.
+            again = self.encode(value, DECLARED)
+            reading.losses.extend(
+                f"the unknown field `{name}` inside a custom serializer: declare it again, or convert it in a validator"
+                for name in ignored
+                if _count_key(again, name) < _count_key(data, name)
+            )
         return value
+
+    @cached_property
+    def _hides_fields(self) -> bool:
+        return any(isinstance(shape, Opaque) and shape.all_members() for shape in self.reachable())
+
+    def _undeclared(self, data: object) -> list[str]:
+        """Names the fields in pydantic's data, at any depth, that their classes do not declare."""
+        try:
+            self.adapter.validate_json(to_json(data), extra="forbid", by_alias=False, by_name=True)
+        except ValidationError as error:
+            return sorted({str(one["loc"][-1]) for one in error.errors() if one["type"] in _UNDECLARED_ERRORS})
+        return []
 
     def encode(self, value: object, version: int) -> Any:
         """Turns a value into stored data."""
@@ -134,6 +157,27 @@ class Opaque(Shape):
 
     def options(self) -> list[Shape]:
         return self.parts[0].options()
+
+
+class SerializedModel(Opaque):
+    """A class with a `model_serializer`. It keeps unknown fields at the top level of its JSON."""
+
+    def read(self, data: Any, reading: Reading, /) -> tuple[Any, list[Finish]]:
+        if not isinstance(data, dict) or reading.version is None or reading.is_conversion:
+            return data, []
+        names = [name for name in self._undeclared(data) if name in data]
+
+        def keep(value: Any) -> None:
+            again = from_json(self.dump(value))
+            # If a field is also missing, it may have been renamed. `decode` then reports the loss.
+            if isinstance(again, dict) and again.keys() < data.keys():
+                _unknown.follow_copies(value.__class__)
+                _unknown.keep(value, {name: data[name] for name in names if name not in again})
+
+        return data, [keep] if names else []
+
+    def write(self, value: Any, data: Any, _version: int, /) -> Any:
+        return _unknown.fields_of(value) | data if isinstance(data, dict) else data
 
 
 class Wrapper(Shape):
@@ -219,7 +263,7 @@ class Choice(Shape):
             return self._candidates[0].read(data, reading)
         fitting = []
         for candidate in self._candidates:
-            attempt = replace(reading, unknown=[], renames=[])
+            attempt = replace(reading, unknown=[], renames=[], losses=[])
             with contextlib.suppress(ValueError):
                 result = candidate.read(data, attempt)
                 candidate.validate(result[0], attempt)
@@ -229,6 +273,7 @@ class Choice(Shape):
         best, result = min(fitting, key=lambda one: (len(one[0].unknown), len(one[0].renames)))
         reading.unknown.extend(best.unknown)
         reading.renames.extend(best.renames)
+        reading.losses.extend(best.losses)
         return result
 
     def write(self, value: Any, data: Any, version: int, /) -> Any:
@@ -355,6 +400,13 @@ class Record(Shape):
             # A reply has the computed fields. As unknown fields, they would be stored forever.
             for name, computed in getattr(self.cls, "model_computed_fields", {}).items():
                 unknown.pop(computed.alias or name, None)
+        elif self.stores_extras or (issubclass(self.cls, dict) and not self.is_root):
+            # A program without the mark has written the new name, and the value has room for only one of the two.
+            reading.losses.extend(
+                f"`{self.name}.{name}` under both its old and its new name: declare two fields, and merge them"
+                for name in unknown
+                if name in known
+            )
         if self.stores_extras or (self.takes_extras and reading.version is None):
             return unknown | known, finishes
         if unknown:
@@ -418,6 +470,12 @@ def _at(select: Callable[[Any], object], finish: Finish) -> Finish:
 
 def _setter(name: str, item: object) -> Finish:
     return lambda value: object.__setattr__(value, name, item)
+
+
+def _count_key(data: object, key: str) -> int:
+    if not isinstance(data, dict | list):
+        return 0
+    return (isinstance(data, dict) and key in data) + sum(_count_key(item, key) for item in _items(data))
 
 
 def _items(container: Collection[Any]) -> Iterable[Any]:

@@ -103,9 +103,11 @@ class Codec:
             return self.root.decode(from_json(json), self.root.stage_in(version), reading)
         finally:
             # A rename also explains a failed validation.
-            self._check_renames(reading)
+            self._check_losses(reading)
 
-    def _check_renames(self, reading: Reading) -> None:
+    def _check_losses(self, reading: Reading) -> None:
+        if reading.losses:
+            raise Unreadable(f"{self.title} has {reading.losses[0]}") from None
         # A new node, or a new cluster for a restore, has no record of the former types. An older program's object only
         # lacks fields, and a newer one's only has more. An object with both differences would lose a renamed field.
         if reading.renames:
