@@ -1,7 +1,8 @@
 //! Finds the stored data that a new program would lose or misread.
 //!
 //! A *layout* lists the stored types of one version of a module. The types refer to each other by position, and the
-//! last one is the module. Unlike in Rust, a version may gain members and variants, because JSON has names.
+//! last one is the module. Unlike in Rust, a version may gain members, because older programs keep unknown ones. It
+//! may not gain variants: older programs cannot read them, and a hold only stops data that needs a new version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +28,8 @@ pub(super) struct Type {
 pub(super) struct Rules {
     /// Whether members and variants may be missing, because a rollback has already dropped them.
     pub(super) allows_missing: bool,
+    /// Whether a type may gain variants.
+    pub(super) allows_new_variants: bool,
     /// Whether both programs still convert data to this version.
     pub(super) compares_conversions: bool,
     /// The version for a new mark.
@@ -74,6 +77,9 @@ impl Comparison<'_> {
 
     /// Each old variant needs a new one that reads it.
     fn variants(&mut self, old: &[usize], new: &[usize]) -> Found {
+        if new.len() > old.len() && !self.rules.allows_new_variants {
+            return None;
+        }
         let (mut lines, mut kept) = (BTreeSet::new(), 0);
         for &then in old {
             let mut candidates = new.to_vec();
@@ -93,7 +99,8 @@ impl Comparison<'_> {
     fn parts(&mut self, old: &Type, new: &Type) -> Found {
         let mut lines = BTreeSet::new();
         for (part, then) in &old.members {
-            let found = self.compare(*then, *new.members.get(part)?);
+            let now = *new.members.get(part)?;
+            let found = if part == "key" { self.keys(*then, now) } else { self.compare(*then, now) };
             match found {
                 None if part == "key" => lines.extend([format!(
                     "a map of {} had keys of type {}, which cannot change. Add another map, and move the entries",
@@ -106,8 +113,15 @@ impl Comparison<'_> {
         (old.members.len() == new.members.len()).then_some(lines)
     }
 
+    /// The key of a map may gain variants, because it cannot have a mark.
+    fn keys(&self, then: usize, now: usize) -> Found {
+        let rules = Rules { allows_new_variants: true, ..self.rules };
+        let mut comparison = Comparison { then: self.then, now: self.now, rules, seen: BTreeMap::new() };
+        comparison.compare(then, now)
+    }
+
     fn members(&mut self, old: &Type, new: &Type) -> BTreeSet<String> {
-        let Rules { allows_missing, compares_conversions, next } = self.rules;
+        let Rules { allows_missing, compares_conversions, next, .. } = self.rules;
         let (owner, at) = (&new.name, if new.kind == "methods" { "@" } else { "" });
         // Data with both unknown and missing members is unreadable, because a rename cannot be ruled out.
         let may_be_renamed =
@@ -173,9 +187,10 @@ mod tests {
     }
 
     #[test]
-    fn only_additions_pass_without_a_mark() {
+    fn only_new_members_pass_without_a_mark() {
         let cases = [
-            (r#"{"x":0,"next":3}"#, r#"{"x":2,"next":3,"y":1}"#, ""),
+            (r#"{"x":0,"next":3}"#, r#"{"x":0,"next":3,"y":2}"#, ""),
+            (r#"{"x":0}"#, r#"{"x":2}"#, "`Changed(2, old=int)`"),
             (r#"{"x":0}"#, r#"{"y":0}"#, r#"`Was("x")`"#),
             (r#"{"x":0}"#, r#"{"x":1}"#, "`Changed(2, old=int)`"),
             (r#"{"x":2}"#, r#"{"x":1}"#, "`Changed(2, old=int | str)`"),
@@ -183,7 +198,8 @@ mod tests {
             (r#"{"x":0}"#, r#"{"x":0},"changed":["x"]"#, "has already run"),
         ];
         for (then, now, advice) in cases {
-            let rules = Rules { allows_missing: false, compares_conversions: true, next: 2 };
+            let rules =
+                Rules { allows_missing: false, allows_new_variants: false, compares_conversions: true, next: 2 };
             let text = String::from_iter(differences(&layout(then), &layout(now), rules));
             assert!(text.contains(advice) && text.is_empty() == advice.is_empty(), "{then} to {now}: {text}");
         }

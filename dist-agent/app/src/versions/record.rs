@@ -121,7 +121,12 @@ fn conflicts(earlier: &[Program], now: &Program) -> BTreeSet<String> {
         // The newest version has the types that a new mark must name.
         for version in (first..now.next_version()).rev() {
             let Some((old, new)) = then.layout(version).zip(now.layout(version)) else { continue };
-            let rules = Rules { allows_missing: age > 0, compares_conversions: version > first, next };
+            let rules = Rules {
+                allows_missing: age > 0,
+                allows_new_variants: age > 0,
+                compares_conversions: version > first,
+                next,
+            };
             let found = differences(old, new, rules);
             if !found.is_empty() {
                 return found;

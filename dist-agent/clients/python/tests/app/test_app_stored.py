@@ -222,6 +222,18 @@ def test_the_version_rises_only_as_far_as_a_value_needs() -> None:
         assert state.dump(state.defaults()) == b'{"cents":0,"flag":false}', "the state has the version of its rows"
 
 
+def test_only_a_new_variant_needs_the_new_version() -> None:
+    cases: list[tuple[Any, Any, object, object]] = [
+        (int, int | None, 5, None),
+        (Literal["a"], Literal["a", "b"], "a", "b"),
+        (Model, Model | Tree, Model(n=1), Tree(children=[])),
+    ]
+    for old, new, *values in cases:
+        rows = Rows("rows", new, [Changed(2, old=old)])
+        with Writing({}):
+            assert [json.loads(rows.dump(value))[0] for value in values] == [1, 2]
+
+
 def test_arguments_of_all_versions_are_read() -> None:
     code = Annotated[str, Was("zip"), Changed(2, old=int, convert=str, back=int)]
     pay = Arguments("pay", {"cents": (CENTS, ...), "code": (code, ...), "fax": (Annotated[str, Removed(2)], "")})
