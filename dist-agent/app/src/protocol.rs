@@ -273,6 +273,8 @@ pub struct Done {
     pub state: Option<Vec<u8>>,
     /// The version in which the new state is written.
     pub version: Option<u32>,
+    /// The field or collection that needs this version, if the call has asked for an older one.
+    pub newer_item: Option<String>,
     /// The returned value, as JSON.
     pub value: Vec<u8>,
 }
@@ -311,6 +313,7 @@ struct Head {
     number: u64,
     actions: Vec<Action>,
     version: Option<u32>,
+    newer_item: Option<String>,
     cpu_us: u64,
     message: String,
     traceback: String,
@@ -449,8 +452,11 @@ impl Message {
         let state = checked_json(parts.next(), "state")?;
         let value = checked_json(parts.next(), "value")?.unwrap_or_else(|| b"null".to_vec());
         let message = cut(head.message, MAX_FAILURE_CHARS);
+        let newer_item = head.newer_item.map(|item| cut(item, MAX_FAILURE_CHARS));
         let ending = match head.end.as_deref() {
-            Some("done") => Ending::Done(Done { actions: head.actions, state, version: head.version, value }),
+            Some("done") => {
+                Ending::Done(Done { actions: head.actions, state, version: head.version, newer_item, value })
+            }
             Some("refused") => Ending::Refused(value),
             Some("invalid") => Ending::Invalid(message),
             Some("failed") => Ending::Failed(message),

@@ -134,7 +134,10 @@ impl<'a> Calls<'a> {
         };
         let marked = stored::write_state(bytes, &self.class.collections_after(before), host.instance);
         let next = StoredState { version, form: JSON_FORM, bytes: &marked };
-        host.changes.commit(before, next, writing, done.value, self.class.max_collection_bytes())
+        let (mut outcome, rows) =
+            host.changes.commit(before, next, writing, done.value, self.class.max_collection_bytes())?;
+        outcome.newer_item = done.newer_item.map(String::into_boxed_str);
+        Ok((outcome, rows))
     }
 
     /// Runs code that has no caller, and cannot refuse.

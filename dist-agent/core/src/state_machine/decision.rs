@@ -404,7 +404,7 @@ fn run_handler(
     let (context, state) = (&deciding.context, cell.and_then(AgentCell::stored));
     // A decision on an unnamed state writes the whole state to the log, even if the handler does not change it.
     if let (StateName::Unnamed { .. }, Some(state)) = (on, state) {
-        check_may_log(context, module, state.version)?;
+        check_may_log(context, module, state.version, None)?;
     }
     let code = || {
         let mut outcome = code()?;
@@ -422,7 +422,9 @@ fn run_handler(
             )));
         }
         Err(error) if *error == too_early_to_declare() => return Err(Undecided::Elsewhere(error.to_string())),
-        Ok(outcome) if outcome.is_newer => check_may_log(context, module, outcome.version)?,
+        Ok(outcome) if outcome.is_newer => {
+            check_may_log(context, module, outcome.version, outcome.newer_item.as_deref())?
+        }
         Err(error) if *error == too_early_for_if_exists() => return Err(Undecided::Elsewhere(error.to_string())),
         Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),
         Err(HandlerError::Outdated(_)) if is_in_use_everywhere(context, id, module) => {}
@@ -449,7 +451,12 @@ fn run_handler(
 /// each ran the handler could get different results. So the leader logs the state, even though the older program cannot
 /// read it. The exception is a *hold*, which the operator sets to keep a rollback possible. During a hold, the command
 /// is refused.
-fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Result<(), Undecided> {
+fn check_may_log(
+    context: &Context<'_>,
+    module: &dyn Module,
+    version: u32,
+    item: Option<&str>,
+) -> Result<(), Undecided> {
     if version <= FIRST_VERSION {
         return Ok(());
     }
@@ -461,8 +468,9 @@ fn check_may_log(context: &Context<'_>, module: &dyn Module, version: u32) -> Re
         (true, ..) | (false, true, false) => Ok(()),
         (false, false, _) => Err(Undecided::Unchanged),
         (false, true, true) if module.runner_gate().is_some() => Err(Undecided::Elsewhere(format!(
-            "the new data needs version {version} of module {:?}, because it uses an item with `Since`, or a \
+            "the new data{} needs version {version} of module {:?}, because it uses an item with `Since`, or a \
              `Changed` value cannot go back, and upgrades are on hold: {END_HOLD}",
+            item.map(|item| format!(" in `{item}`")).unwrap_or_default(),
             module.name()
         ))),
         (false, true, true) => Err(Undecided::Elsewhere(format!(

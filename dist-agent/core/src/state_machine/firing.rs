@@ -202,7 +202,19 @@ fn is_dropped_job(inputs: Inputs<'_>, name: &str) -> Option<bool> {
 impl HandlerOutcome {
     pub(super) fn unchanged(StoredState { version, form, .. }: StoredState<'_>) -> Self {
         let (reply, on_tick, effects, told, rows, terms) = Default::default();
-        Self { next: StateChange::Keep, version, form, is_newer: false, reply, on_tick, effects, told, rows, terms }
+        Self {
+            next: StateChange::Keep,
+            version,
+            form,
+            is_newer: false,
+            reply,
+            on_tick,
+            effects,
+            told,
+            rows,
+            terms,
+            newer_item: None,
+        }
     }
 
     fn next_state(&self) -> Option<StoredState<'_>> {

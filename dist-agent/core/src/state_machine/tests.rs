@@ -422,6 +422,7 @@ fn a_state_that_no_backup_can_hold_is_refused_when_it_is_written() {
             rows: None,
             terms: None,
             is_newer: false,
+            newer_item: None,
             reply: vec![],
             on_tick,
             effects: vec![],

@@ -61,6 +61,9 @@ rafted_value::messages! {
         /// The index entries of the next state, without the incarnation. The log has them beside this struct, too.
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) terms: Option<Box<Terms>>,
+        /// The field or collection that has caused `is_newer`, if the module reports it. It is not stored.
+        #[rkyv(with = rkyv::with::Skip)]
+        pub newer_item: Option<Box<str>>,
     }
 }
 
@@ -131,7 +134,19 @@ mod tests {
         kind.require_target().unwrap();
         let (next, on_tick, effects) = (StateChange::Keep, OnTick::Keep, vec![kind]);
         let (version, form, is_newer, reply, told, rows, terms) = Default::default();
-        let outcome = HandlerOutcome { next, version, form, is_newer, reply, on_tick, effects, told, rows, terms };
+        let outcome = HandlerOutcome {
+            next,
+            version,
+            form,
+            is_newer,
+            reply,
+            on_tick,
+            effects,
+            told,
+            rows,
+            terms,
+            newer_item: None,
+        };
         for (version, error) in [(IF_EXISTS_SINCE - 1, Some(too_early_for_if_exists())), (IF_EXISTS_SINCE, None)] {
             let context = Context::new(rafted_value::LogTime::default(), 1, None).with_version(version);
             assert_eq!(outcome.clone().check_format(&context).err(), error);

@@ -234,6 +234,17 @@ def test_only_a_new_variant_needs_the_new_version() -> None:
             assert [json.loads(rows.dump(value))[0] for value in values] == [1, 2]
 
 
+def test_the_item_that_needs_a_newer_version_is_named() -> None:
+    class Bill(BaseModel):
+        cents: CENTS
+
+    with Writing({}) as writing:
+        Rows("bills", Bill).dump(Bill(cents=501))
+        Fields("State", {"flag": (Annotated[bool, Since(3)], False)}).dump({"flag": True})
+        Rows("log", int, [Since(4)]).dump(1)
+    assert writing.newer_items == {2: "bills.cents", 3: "State.flag", 4: "log"}
+
+
 def test_arguments_of_all_versions_are_read() -> None:
     code = Annotated[str, Was("zip"), Changed(2, old=int, convert=str, back=int)]
     pay = Arguments("pay", {"cents": (CENTS, ...), "code": (code, ...), "fax": (Annotated[str, Removed(2)], "")})

@@ -118,7 +118,7 @@ def test_marked_changes_are_held_rolled_back_converted_and_retired() -> None:
         ledger.command({"add": {"code": "3"}})
         refused = node.command("ledger", "a", {"add": {"code": "x"}})
         assert (refused.status, "upgrade_pending" in refused.text) == (409, True), refused.text
-        assert "`Changed`" in refused.text
+        assert "in `codes` needs version 2" in refused.text
         assert "is not served here" not in refused.text, "the node has retried until its timeout"
         assert ledger.query("show") == ["f", "1", "2", "3"]
 

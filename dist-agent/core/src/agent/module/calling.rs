@@ -299,5 +299,17 @@ pub(super) fn check_outgoing(
     let effects = effects.into_iter().map(|effect| effect.0).collect::<Result<_, _>>();
     let effects = effects.map_err(|reason| HandlerError::Failed(format!("an effect is invalid: {reason}")))?;
     let told = (!told.is_empty()).then(|| told.into_iter().collect()).transpose().map_err(HandlerError::Malformed)?;
-    Ok(HandlerOutcome { next, version, form, is_newer, reply, on_tick, effects, told, rows: None, terms: None })
+    Ok(HandlerOutcome {
+        next,
+        version,
+        form,
+        is_newer,
+        reply,
+        on_tick,
+        effects,
+        told,
+        rows: None,
+        terms: None,
+        newer_item: None,
+    })
 }

@@ -66,6 +66,8 @@ class App:
                 with Writing(head) as writing:
                     actions, state, value = self._run(transaction, writing, state, arguments)
                 end = b'"done","version":%d,"actions":[%b]' % (writing.needed, actions)
+                if writing.needed in writing.newer_items:
+                    end += b',"newer_item":%b' % to_json(writing.newer_items[writing.needed])
                 return _ending(head, began, end, state, value)
             except Refusal as refusal:
                 return _ending(head, began, b'"refused"', b"", any_json(refusal.value))

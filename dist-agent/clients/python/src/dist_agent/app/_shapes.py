@@ -34,7 +34,7 @@ _UNDECLARED_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 
 
 class NeedsNewerVersion(Exception):
-    """The requested version cannot represent a value."""
+    """The requested version cannot represent a value. The arguments are the names of the fields that lead to it."""
 
 
 @dataclass(frozen=True)
@@ -453,9 +453,12 @@ class Record(Shape):
             else:
                 continue
             if member.exists_in(version):
-                stored[member.keys[member.stage_in(version)]] = member.write(item, dumped, version)
+                try:
+                    stored[member.keys[member.stage_in(version)]] = member.write(item, dumped, version)
+                except NeedsNewerVersion as error:
+                    raise NeedsNewerVersion(member.name, *error.args) from None
             elif version < member.since and item != member.default():
-                raise NeedsNewerVersion
+                raise NeedsNewerVersion(member.name)
         if isinstance(value, dict) and not self.is_root:
             known = {member.name for member in self.members} | rest.keys()
             rest |= from_json(to_json({key: value[key] for key in value if key not in known}, inf_nan_mode="null"))

@@ -45,6 +45,8 @@ class Writing:
         self.floors: Mapping[str, int] = head.get("floors") or {}
         # The oldest version that can read all that the call has written. The state gets this version.
         self.needed = self.version
+        # For each higher version, the first item that has needed it. A refusal during a hold names this item.
+        self.newer_items: dict[int, str] = {}
 
     def __enter__(self) -> Self:
         self._tokens = _WRITING.set(self), KEPT.set({})
@@ -143,13 +145,20 @@ class Codec:
             raise ValueError("a validator would change it again at each read")
 
     def _translate(self, value: object, data: object, version: int) -> tuple[int, bytes]:
+        if version < self.root.since:
+            self._note_newer(self.root.since, ())
         for older in range(max(version, self.root.since), self.newest):
             try:
                 return older, to_json(self.root.write(value, data, older))
-            except NeedsNewerVersion:
-                continue
+            except NeedsNewerVersion as error:
+                self._note_newer(older + 1, error.args)
         version = max(version, self.newest)
         return version, to_json(self.root.write(value, data, version))
+
+    def _note_newer(self, version: int, path: Iterable[str]) -> None:
+        writing = self._writing()
+        if self.module == writing.module:
+            writing.newer_items.setdefault(version, ".".join([self.root.name, *path]))
 
     def _writing(self) -> Writing:
         return _WRITING.get() or Writing({"module": self.module, "version": max(self.newest, self.versions[0])})
