@@ -355,10 +355,13 @@ def test_the_error_for_an_unknown_nested_field_lists_the_valid_names() -> None:
         add.load(b'{"comments":[{"scor":1}]}', internal=False)
 
 
-def test_replies_show_a_removed_field_until_it_is_excluded_or_rewritten() -> None:
+def test_only_internal_replies_show_a_removed_field() -> None:
     rows, reply = Rows("comments", Comment), Output("the reply", Comment)
     old = [1, {"score": 1, "fax": "f", "ip": "i"}]
-    assert reply.dump(rows.load(old)) == b'{"score":1,"fax":"f"}'
+    assert reply.dump(rows.load(old), internal=True) == b'{"score":1,"fax":"f"}'
+    assert reply.dump(rows.load(old)) == b'{"score":1}'
+    nested = Output("the reply", dict[int, list[Comment | Model] | None])
+    assert nested.dump({7: [Model(n=1), rows.load(old)], 8: None}) == b'{"7":[{"n":1},{"score":1}],"8":null}'
     with Writing({"version": 1}):
         assert json.loads(rows.dump(rows.load(old))) == old
     with Writing({"version": 2}):

@@ -101,11 +101,12 @@ class App:
             return b"", b"", to_json([_entries(index, agent) for index in indexes])
 
         method, caller = definition.methods[head["method"]], head["caller"]
+        is_internal = "agent" in caller or "sink" in caller
         try:
-            named = method.arguments.load(arguments, "agent" in caller or "sink" in caller)
+            named = method.arguments.load(arguments, is_internal)
         except ValueError as error:
             raise _Invalid(f"the arguments of `{method.name}` are invalid: {explain(error)}") from None
-        result = method.result.dump(getattr(agent, method.name)(**named))
+        result = method.result.dump(getattr(agent, method.name)(**named), is_internal)
         if kind == "query":
             return b"", b"", result
 

@@ -52,8 +52,8 @@ class Removed(_NumberedMark, _MethodMark):
 
     Its data and timers stay until all nodes have this version, and no hold is set. Delete it after `ctl convert`.
 
-    A field keeps its value until its state or row is written in this version. To omit a model's field from replies,
-    add `Field(exclude=True)`.
+    A field keeps its value until its state or row is written in this version. Replies to clients, and messages, omit it
+    if their declared type contains its model, except within a `set`, an iterator or a custom serializer.
     """
 
 

@@ -10,6 +10,8 @@ from pydantic_core import to_json
 
 from ._keys import KeyType, bare, without_none
 from ._marks import marks_of, stored_name
+from ._shape_builder import ShapeBuilder
+from ._shapes import DECLARED, Shape
 from ._stored import Arguments
 from ._values import DefinitionError, Failure, explain
 
@@ -80,15 +82,26 @@ class Output:
         self._what = what
         self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
         self._plain = annotation if annotation in (NoneType, bool, int, str) else None
+        self._shape = _shape_with_removed_fields(annotation)
 
-    def dump(self, value: object) -> bytes:
+    def dump(self, value: object, internal: bool = False) -> bytes:
+        """Only an agent or a sink gets removed fields, because its program may be older, and still require them."""
         if type(value) is self._plain:
             return to_json(value)
         try:
             value = self.adapter.validator.validate_python(value)
         except ValidationError as error:
             raise TypeError(f"{self._what} does not have its declared type: {explain(error)}") from None
-        return self.adapter.serializer.to_json(value, by_alias=True, warnings="error")
+        removed = None if internal or self._shape is None else self._shape.removed(value)
+        return self.adapter.serializer.to_json(value, exclude=removed, by_alias=True, warnings="error")
+
+
+def _shape_with_removed_fields(annotation: object) -> Shape | None:
+    try:
+        shape = ShapeBuilder().shape(annotation)
+    except (TypeError, NameError):
+        return None  # A result may have a type that cannot be stored.
+    return shape if any(member.until < DECLARED for member in shape.all_members()) else None
 
 
 class Method:
@@ -142,7 +155,7 @@ class Method:
         return self.arguments.load(json)
 
     def dump_result(self, value: object) -> bytes:
-        return self.result.dump(value)
+        return self.result.dump(value, internal=True)
 
     def load_result(self, json: bytes | str) -> Any:
         return self.result.adapter.validate_json(json)

@@ -111,6 +111,10 @@ class Shape:
         """Turns pydantic's data for a value into stored data."""
         return data
 
+    def removed(self, _value: Any, /) -> dict[Any, Any]:
+        """Returns the removed fields within a value, as an `exclude` for pydantic."""
+        return {}
+
     def holds(self, value: object) -> bool:
         """Whether a value has exactly this type."""
         try:
@@ -193,6 +197,9 @@ class Wrapper(Shape):
     def options(self) -> list[Shape]:
         return self.parts[0].options()
 
+    def removed(self, value: Any, /) -> dict[Any, Any]:
+        return self.parts[0].removed(self._inner(value))
+
     def _inner(self, value: object) -> object:
         return getattr(value, "root", value) if self.kind == "root" else value
 
@@ -238,6 +245,12 @@ class Items(Shape):
         each = zip(self._shapes(), zip(_items(value), _items(data), strict=True), strict=False)
         return _like(data, [shape.write(item, dumped, version) for shape, (item, dumped) in each])
 
+    def removed(self, value: Any, /) -> dict[Any, Any]:
+        if not isinstance(value, Collection):
+            return {}
+        each = zip(self._shapes(), value.items() if isinstance(value, Mapping) else enumerate(value), strict=False)
+        return {key: inner for shape, (key, item) in each if (inner := shape.removed(item))}
+
     def _shapes(self) -> Iterator[Shape]:
         return itertools.chain(self.parts if self.kind == "tuple" else (), itertools.repeat(self.parts[-1]))
 
@@ -281,6 +294,10 @@ class Choice(Shape):
             if len(self._candidates) == 1 or candidate.holds(value):
                 return candidate.write(value, data, version)
         return data
+
+    def removed(self, value: Any, /) -> dict[Any, Any]:
+        fitting = (one for one in self._candidates if len(self._candidates) == 1 or one.holds(value))
+        return next((one.removed(value) for one in fitting), {})
 
 
 class Member:
@@ -421,6 +438,12 @@ class Record(Shape):
                     unknown[UNDECLARED] = undeclared
             finishes.append(lambda value: self._keep(value, unknown, reading))
         return known, finishes
+
+    def removed(self, value: Any, /) -> dict[Any, Any]:
+        if value is None:
+            return {}
+        each = ((one.name, one.until < DECLARED or one.shape.removed(one.value_in(value))) for one in self.members)
+        return {name: inner for name, inner in each if inner}
 
     def _missing(self, data: dict[str, Any], version: int) -> list[str]:
         expected = (member for member in self.members if member.exists_in(version))
