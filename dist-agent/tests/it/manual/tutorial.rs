@@ -74,6 +74,7 @@ impl Reader {
     fn run(&mut self, command: &str) {
         let command = self.urls.iter().fold(command.to_owned(), |command, (shown, real)| command.replace(shown, real));
         let mut shell = Command::new("sh");
+        testkit::remove_cargo_run_variables(&mut shell);
         shell.arg("-c").current_dir(&self.folder).env("CARGO_TARGET_DIR", target());
         shell.envs([("CARGO_NET_OFFLINE", "true"), ("no_proxy", "127.0.0.1")]);
         if command.starts_with("cargo run -- dev") {
