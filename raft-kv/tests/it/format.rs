@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use expect_test::expect;
 use raft_kv::{
-    Effect, Ended, HashRange, KeyHash, Keyspaces, KeyspacesCommand, Once, Policy, Precondition, Report, Run, Shard,
-    ShardCommand, ShardId, Step,
+    Effect, Ended, HashRange, IndexGroup, KeyHash, KeyTerms, Keyspaces, KeyspacesCommand, Once, Policy, Precondition,
+    Report, Run, Shard, ShardCommand, ShardId, Step, Term, Terms,
 };
 use rafted_value::{Context, Forms, LogTime, PieceWriter, Value, decode, encode};
 
@@ -88,6 +88,17 @@ fn a_command_with_a_retention_time_has_these_bytes() {
     assert_eq!(decode::<ShardCommand<ListCommand>>(&bytes).unwrap(), command);
     let older = Shard::<List>::downgrade_command(Shard::<List>::version_in(Forms::FIRST), &command);
     assert_eq!(older.unwrap(), encode(&ShardCommand::Run(ran)).unwrap().to_vec());
+}
+
+#[test]
+fn the_commands_for_indexes_have_these_bytes() {
+    let terms = Terms::new(vec![7, 8], vec![Term { index: 7, value: vec![0xAA, 0xBB] }]);
+    let commands: [ShardCommand<ListCommand>; 2] = [
+        ShardCommand::IndexGroup(Box::new(IndexGroup { group: "group".into(), is_indexed: true })),
+        ShardCommand::SetTerms(vec![KeyTerms { key: "key".into(), version: 9, terms }]),
+    ];
+    let text: Vec<String> = commands.iter().map(|command| hex(&encode(command).unwrap())).collect();
+    expect![[r#""#]].assert_eq(&text.join("\n"));
 }
 
 #[test]
