@@ -3,6 +3,8 @@
 //! Only the moment at which a timer or a call arrives is open, and the model learns that from the agent's journal.
 
 mod plain_keys;
+mod diary;
+mod app;
 mod backlogs;
 mod cards;
 mod driver;
@@ -26,8 +28,10 @@ use rafted_value::LogTime;
 use testkit::Random;
 use testkit::faults::Nodes as _;
 
+pub use self::app::App;
 pub use self::backlogs::{Backlogs, Tray};
 pub use self::cards::{Card, Cards};
+pub use self::diary::Diary;
 pub use self::subject::{HOUR, SINK, Subject};
 use crate::cluster::{Cluster, PATIENT};
 

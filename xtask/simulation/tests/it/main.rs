@@ -64,7 +64,7 @@ fn many_seeds() {
 #[ignore = "long"]
 fn the_same_seed_gives_the_same_trace() {
     let mut traces = Vec::new();
-    for seed in seeds(&[8, 16, 68]) {
+    for seed in seeds(&[8, 16, 68, 1_303_034]) {
         let [first, second] = [(); 2].map(|()| Run::of(seed, None));
         first.assert_passed();
         let difference = first.trace.lines().zip(second.trace.lines()).find(|(one, other)| one != other);
@@ -149,6 +149,27 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
     assert_reached(paths, &[253_999, 130_438], has_all);
     assert_reached(vec!["a backlog from pages"], &[], |plan| {
         plan.scale.max_rows > 1_000 && !plan.has(Feature::Rows) && plan.max_pause_ms == 1_500
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn the_data_of_an_app_meets_the_other_features() {
+    let paths = vec![
+        "an app in a held upgrade",
+        "a task at a split",
+        "a parked task",
+        "a task at Rewind",
+        "a task at End",
+        "a task at Erase",
+        "a task at Restore",
+        "a task on full disks",
+    ];
+    assert_reached(paths, &[1_119_241, 1_312_550, 1_344_927], |plan| {
+        use Feature::*;
+        let has_features = [App, Rewind, End, Erase, Purge, Moves, Upgrade].into_iter().all(|it| plan.has(it));
+        let is_mixed = plan.memory_bytes.contains(&Some(1 << 20)) && plan.memory_bytes.contains(&Some(128 << 20));
+        has_features && plan.scale.max_row_bytes == 300 && plan.faults.contains(&Fault::FullDisk) && is_mixed
     });
 }
 

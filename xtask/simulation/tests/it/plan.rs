@@ -38,7 +38,12 @@ pub enum Feature {
     FullOutbox,
     /// The cluster begins in the oldest data formats, with an upgrade on hold.
     Upgrade,
+    /// The workload in `exact/diary.rs`.
+    App,
 }
+
+/// The seeds from this one on have an app. It is not drawn, because a further module changes the whole run of a seed.
+const FIRST_APP_SEED: u64 = 1_000_000;
 
 const FEATURES: [Feature; 12] = {
     use Feature::*;
@@ -101,6 +106,7 @@ pub struct Plan {
 
 impl Plan {
     pub fn new(random: &mut Random) -> Self {
+        let has_app = random.0 >= FIRST_APP_SEED;
         let nodes = [3, 3, 3, 4, 5][random.below(5)];
         let mut faults = random.subset(&Fault::ALL, 50);
         faults.extend(random.pick(&Fault::ALL));
@@ -121,6 +127,7 @@ impl Plan {
                 plan.features.push(feature);
             }
         }
+        plan.features.extend(has_app.then_some(Feature::App));
         plan
     }
 

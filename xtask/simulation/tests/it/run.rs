@@ -38,10 +38,12 @@ pub fn run(plan: &Plan, mut random: Random) {
         let world = world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after));
         let world = if plan.has(Feature::Upgrade) { world.upgraded() } else { world };
         let (deliveries, tray) = (exact::Deliveries::default(), exact::Tray::default());
-        let sinks = (deliveries.clone(), tray.clone());
-        let cluster = Cluster::new(plan, (&world, &machines), move || modules(&sinks.0, &sinks.1)).await;
+        let app = plan.has(Feature::App).then(exact::App::start);
+        let shared = (deliveries.clone(), tray.clone(), app.clone());
+        let registry = move || modules(&shared.0, &shared.1, shared.2.as_ref());
+        let cluster = Cluster::new(plan, (&world, &machines), registry).await;
         tokio::select! {
-            () = test(&cluster, &deliveries, &tray, random) => {}
+            () = test(&cluster, &deliveries, &tray, app.as_ref(), random) => {}
             () = watch_replicas(&cluster) => {}
         }
         for node in 0..world.count() {
@@ -52,7 +54,7 @@ pub fn run(plan: &Plan, mut random: Random) {
     });
 }
 
-fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray) -> Registry {
+fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray, app: Option<&exact::App>) -> Registry {
     let mut registry = Registry::new();
     registry.register::<exact::Subject>().unwrap();
     registry.register::<exact::Card>().unwrap();
@@ -61,17 +63,32 @@ fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray) -> Registry {
     registry.register::<prices::Prices>().unwrap();
     registry.sink(exact::SINK, deliveries.clone()).unwrap();
     tray.register(&mut registry);
+    if let Some(app) = app {
+        app.register(&mut registry);
+    }
     registry
 }
 
-async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, tray: &exact::Tray, mut random: Random) {
+async fn test(
+    cluster: &Cluster<'_>,
+    deliveries: &exact::Deliveries,
+    tray: &exact::Tray,
+    app: Option<&exact::App>,
+    mut random: Random,
+) {
     let has_backlogs = cluster.plan.has(Feature::Effects);
     // This draws no number, so the faults of a seed do not depend on this workload.
     let mut backlogs = exact::Backlogs::new(cluster, tray, Random(!random.0));
+    let mut diary = app.map(|app| exact::Diary::new(cluster, app, Random(random.0.rotate_left(1))));
     let mut seed = || Random(random.number());
     let cards = match cluster.plan.has(Feature::Searches) {
         true => {
-            let while_held = only_if(has_backlogs, backlogs.during_held_upgrade());
+            let while_held = async {
+                only_if(has_backlogs, backlogs.during_held_upgrade()).await;
+                if let Some(diary) = &mut diary {
+                    diary.during_held_upgrade().await;
+                }
+            };
             Some(exact::Cards::create(cluster, seed(), while_held).boxed_local().await)
         }
         false => None,
@@ -85,6 +102,9 @@ async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, tray: &exac
         let keep = async |agents: dist_agent::Agents| agents.keep_history("*", exact::HOUR, PATIENT.timeout).await;
         let attempt = async || cluster.on_node(&mut seed(), keep).await.map_err(explained);
         PATIENT.until("histories are kept", attempt).await;
+    }
+    if let Some(diary) = &mut diary {
+        diary.write().boxed_local().await;
     }
     let mut workloads: Vec<LocalBoxFuture<'_, ()>> = vec![inject_faults(cluster, seed()).boxed_local()];
     if cluster.plan.has(Feature::Bystanders) {
@@ -100,19 +120,29 @@ async fn test(cluster: &Cluster<'_>, deliveries: &exact::Deliveries, tray: &exac
     }
     workloads.extend(cards.as_ref().map(|cards| cards.run(seed()).boxed_local()));
     workloads.extend(cluster.plan.bad_disk.map(|node| damage::flip_bits(cluster, node, seed()).boxed_local()));
+    workloads.extend(diary.as_mut().map(|diary| diary.run().boxed_local()));
     let printer = only_if(has_backlogs, backlogs.run());
     let (mut erased, _, printed) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads), printer);
     erased.extend(printed);
+    erased.extend(diary.iter().flat_map(|diary| diary.erased_secrets()));
     check_cards(seed()).await;
     if cluster.plan.has(Feature::Purge) {
         exact::check_purge(cluster, &erased, seed()).await;
     }
     if cluster.plan.faults.contains(&Fault::FullDisk) {
         let (random, cards) = (seed(), check_cards(seed()));
-        let checks = join(cards, only_if(has_backlogs, backlogs.on_full_disks())).map(drop);
+        let checks = async {
+            join(cards, only_if(has_backlogs, backlogs.on_full_disks())).await;
+            if let Some(diary) = &mut diary {
+                diary.on_full_disks().boxed_local().await;
+            }
+        };
         accounts::on_full_disks(cluster, random, checks).await;
     }
     only_if(has_backlogs, backlogs.check()).await;
+    if let Some(diary) = &mut diary {
+        diary.finish_tasks().boxed_local().await;
+    }
     replicas::compare(cluster).await;
 }
 

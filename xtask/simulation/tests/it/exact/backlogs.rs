@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent::state_machine::registry::Registry;
-use dist_agent::stored::history::Rewound;
 use dist_agent::stored::message::AgentCell;
-use dist_agent::{Agent, AgentError, AgentId, Agents, Delivery, Effect, IdempotencyKey, LogTime};
+use dist_agent::{Agent, AgentId, Agents, Delivery, Effect, IdempotencyKey, LogTime};
 use dist_agent::{NotDelivered, Outcome, messages};
 use parking_lot::Mutex;
 use raft_kv::{KeyHash, Shard};
@@ -165,9 +164,7 @@ pub struct Backlogs<'a> {
 
 impl<'a> Backlogs<'a> {
     pub fn new(cluster: &'a Cluster<'a>, tray: &'a Tray, random: Random) -> Self {
-        // A split moves the upper hashes.
-        let mut ids = (0..u32::MAX).map(|at| AgentId::of("default", Printer::MODULE, &format!("p{at}")).unwrap());
-        let id = ids.find(|id| KeyHash::of(id.as_stored()).0 > u32::MAX / 8 * 7).unwrap();
+        let id = moving_id(Printer::MODULE);
         Self { requests: Requests { cluster, random }, items: &tray.0, id, serial: 0, secret: FIRST_SECRET }
     }
 
@@ -217,7 +214,7 @@ impl<'a> Backlogs<'a> {
         if self.has_backlog() {
             self.requests.cluster.reach(&format!("a backlog at {step:?}"));
         }
-        if has_parked_backlog(self.requests.cluster, &self.id) {
+        if is_parked(self.requests.cluster, &self.id, shows_backlog) {
             self.requests.cluster.reach("a parked backlog");
         }
         match step {
@@ -244,16 +241,7 @@ impl<'a> Backlogs<'a> {
     async fn rewind(&mut self) {
         let last = self.requests.history(&self.id).await.pop().expect("the printer has a history");
         let (to, newest) = (LogTime::from_millis(last.time.as_millis() - 1), last.id);
-        let rewind = |agents: Agents| {
-            let id = self.id.clone();
-            async move {
-                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
-                    Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
-                    outcome => Ok(outcome),
-                }
-            }
-        };
-        assert_eq!(self.requests.operate("a rewind", rewind).await, Rewound::Done);
+        self.requests.rewind(&self.id, to, newest).await;
     }
 
     async fn erase(&mut self) {
@@ -349,6 +337,12 @@ impl<'a> Backlogs<'a> {
     }
 }
 
+/// Returns an id with one of the upper hashes, which a split moves.
+pub fn moving_id(module: &str) -> AgentId {
+    let mut ids = (0..u32::MAX).map(|at| AgentId::of("default", module, &format!("p{at}")).unwrap());
+    ids.find(|id| KeyHash::of(id.as_stored()).0 > u32::MAX / 8 * 7).unwrap()
+}
+
 /// Whether the agent is in the replica's memory, and has a waiting backlog.
 fn shows_backlog(shard: &Shard<AgentCell>, id: &AgentId) -> bool {
     let outbox = shard.value(id.as_stored()).and_then(|cell| cell.outbox.as_ref());
@@ -365,10 +359,10 @@ fn group_with_backlog(cluster: &Cluster<'_>, id: &AgentId) -> Option<String> {
     find_in_replicas(cluster, |shard| shows_backlog(shard, id).then_some(())).pop().map(|(group, ())| group)
 }
 
-/// Whether one replica shows a backlog, and another with the same size and phase lacks the agent in its memory.
-fn has_parked_backlog(cluster: &Cluster<'_>, id: &AgentId) -> bool {
+/// Whether one replica `shows` the agent, and another with the same size and phase lacks the agent in its memory.
+pub fn is_parked(cluster: &Cluster<'_>, id: &AgentId, shows: fn(&Shard<AgentCell>, &AgentId) -> bool) -> bool {
     let summary = |shard: &Shard<AgentCell>| (shard.stats().bytes, shard.stats().phase);
-    let awake = find_in_replicas(cluster, |shard| shows_backlog(shard, id).then(|| summary(shard)));
+    let awake = find_in_replicas(cluster, |shard| shows(shard, id).then(|| summary(shard)));
     let absent = find_in_replicas(cluster, |shard| shard.value(id.as_stored()).is_none().then(|| summary(shard)));
     awake.iter().any(|replica| absent.contains(replica))
 }

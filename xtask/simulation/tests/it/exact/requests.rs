@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use dist_agent::agents::history::Change;
-use dist_agent::{AgentError, AgentHandle, AgentId, Agents, IdempotencyKey};
+use dist_agent::stored::history::Rewound;
+use dist_agent::{AgentError, AgentHandle, AgentId, Agents, IdempotencyKey, LogTime};
 use testkit::Random;
 use testkit::faults::Nodes as _;
 
@@ -101,6 +102,20 @@ impl Requests<'_> {
             async move { agents.stored(&id, TIMEOUT).await.map(|stored| (stored.effects_waiting, stored.dead_letters)) }
         };
         self.retried("a read of the effects", request).await
+    }
+
+    /// Undoes the changes after `to`, despite their effects.
+    pub async fn rewind(&mut self, id: &AgentId, to: LogTime, newest: u64) {
+        let rewind = |agents: Agents| {
+            let id = id.clone();
+            async move {
+                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
+                    Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
+                    outcome => Ok(outcome),
+                }
+            }
+        };
+        assert_eq!(self.operate("a rewind", rewind).await, Rewound::Done);
     }
 
     /// Returns the whole history, the oldest change first.
