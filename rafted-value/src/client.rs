@@ -252,6 +252,7 @@ impl GroupClient {
                     return Err(may_have_run.map_or(CommandError::NotHappened(reason), CommandError::Unknown));
                 }
                 Outcome::TryOtherNode { leader } => search.try_other_node(&node, leader),
+                Outcome::Unable(reason) if reason.is_held() && may_have_run.is_none() => return Err(reason.into()),
                 Outcome::Unable(reason) => {
                     unable = Some(reason);
                     // The node may still lead, so the route keeps it. Otherwise the group would seem leaderless.

@@ -24,6 +24,7 @@ pub mod usage_reporter;
 pub(crate) mod active_agents;
 pub mod indexing;
 mod jobs;
+mod shard_load;
 mod converting;
 mod saving;
 pub(crate) mod saved_parts;

@@ -85,13 +85,9 @@ async fn a_command_that_sets_a_new_field_is_refused_until_the_hold_ends() {
     let node = site.start(0, registry::<second::Dice>()).await.unwrap();
     let dice = node.agents.agent::<second::Dice>(QUOTA, "d").unwrap();
     assert_eq!(dice.query(()).timeout(TIMEOUT).await, Ok(0));
-    // The client retries a refused command until its timeout. If a retry is in flight then, the outcome is unknown.
-    let mut refused = dice.command(second::DiceCommand::Roll).await;
-    for _ in 0..5 {
-        if matches!(refused, Err(AgentError::Unknown { .. })) {
-            refused = dice.command(second::DiceCommand::Roll).await;
-        }
-    }
+    let began = tokio::time::Instant::now();
+    let refused = dice.command(second::DiceCommand::Roll).timeout(TIMEOUT).await;
+    assert!(began.elapsed() < TIMEOUT / 4, "the command was retried: {refused:?}");
     // The HTTP layer matches the end of this message to answer with 409 `upgrade_pending`.
     let end = "`ctl upgrade hold --end`, or see `ctl upgrade status`";
     assert!(matches!(&refused, Err(AgentError::NotHappened { reason }) if reason.ends_with(end)), "{refused:?}");
@@ -99,6 +95,8 @@ async fn a_command_that_sets_a_new_field_is_refused_until_the_hold_ends() {
     assert!(node.kv.fleet().known_leaderless().is_empty());
     assert_eq!(dice.query(()).timeout(TIMEOUT).await, Ok(0));
 
+    // This refusal renews the leader's cache, which then shows the hold for a moment after its end.
+    dice.command(second::DiceCommand::Roll).await.unwrap_err();
     node.agents.hold_upgrade(false, TIMEOUT).await.unwrap();
     let rolled = dice.command(second::DiceCommand::Roll).timeout(TIMEOUT).await.unwrap();
     assert_eq!(dice.query(()).timeout(TIMEOUT).await, Ok(rolled));

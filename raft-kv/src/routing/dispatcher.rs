@@ -295,6 +295,9 @@ impl Dispatcher {
                 Err(CommandError::NotHappened(NotHappened::Overloaded { .. })) if attempts.may_have_run.is_some() => {
                     Box::pin(limit.pause(OVERLOAD_PAUSE)).await;
                 }
+                Err(CommandError::NotHappened(reason)) if reason.is_held() && attempts.may_have_run.is_none() => {
+                    return Err(reason.into());
+                }
                 Err(CommandError::NotHappened(reason)) if is_transient(&reason) => {
                     attempts.record_refusal(reason, started.elapsed());
                 }

@@ -115,6 +115,8 @@ enum Attempt {
     EffectEnded(EffectEnd),
     /// The quota was deleted and created again.
     QuotaChanged,
+    /// The leader has refused the command with this reason, because upgrades are on hold.
+    Held(String),
     /// The command would create the agent, and needs a slot. `log_time` is the time on the shard's own clock in ms, or
     /// 0 if it is unknown.
     NeedsSlot {
@@ -274,6 +276,7 @@ impl<'a> CommandExecution<'a> {
             let slot = self.slot(incarnation, range, given.take());
             let attempt = match self.send(incarnation, slot, permit).await {
                 Err(AgentError::IdempotencyConflict { .. }) if self.try_next_hash(&mut hashed_from) => continue,
+                Err(AgentError::NotHappened { reason }) if reason.ends_with(END_HOLD) => Attempt::Held(reason),
                 attempt => attempt?,
             };
             match attempt {
@@ -287,6 +290,7 @@ impl<'a> CommandExecution<'a> {
                     return result;
                 }
                 Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
+                Attempt::Held(reason) => why = Some(Box::pin(self.check_hold(reason)).await?),
                 Attempt::NeedsSlot { log_time } => {
                     given = Box::pin(self.request_slot(self.pool(incarnation, range), log_time, &mut why)).await?;
                 }
@@ -423,6 +427,15 @@ impl<'a> CommandExecution<'a> {
         {
             (self.module, self.version, self.command) = (module, module.version(), command);
         }
+    }
+
+    /// Fails with the leader's refusal during a hold. If the hold has just ended, pauses until the next attempt.
+    async fn check_hold(&mut self, reason: String) -> Result<Box<AgentError>, AgentError> {
+        if self.agents.nodes.latest(self.left()).await.in_use(self.id.module()).is_held {
+            return Err(AgentError::NotHappened { reason });
+        }
+        self.pause().await;
+        Ok(Box::new(AgentError::NotHappened { reason }))
     }
 
     /// Repeats a failed conversion with the nodes' latest versions, because an upgrade or its hold may just have ended.
@@ -641,20 +654,6 @@ impl<'a> CommandExecution<'a> {
 
     fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
-    }
-}
-
-impl super::Agents {
-    /// Identifies the shard of an agent by the start of its hash range, according to the cached routing data.
-    #[doc(hidden)]
-    pub fn shard_of(&self, id: &AgentId) -> Option<raft_kv::KeyHash> {
-        self.inner.keyspace.range_of(id.as_stored()).map(|range| range.lower())
-    }
-
-    /// Fails if every shard is so overloaded that it would immediately refuse a command of this quota.
-    #[doc(hidden)]
-    pub fn check_load(&self, quota: &str, timeout: Duration) -> Result<(), AgentError> {
-        Ok(self.inner.keyspace.check_load(quota, timeout)?)
     }
 }
 

@@ -251,6 +251,9 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
             {
                 Decision::new(on, deciding, (known, called), Err(HandlerError::Malformed(reason)))
             }
+            Err(Undecided::Elsewhere(reason)) if reason.ends_with(END_HOLD) && !is_from_effect => {
+                return Decided::Elsewhere(format!("{}{reason}", rafted_value::NotHappened::HELD));
+            }
             Err(undecided) => return undecided.into(),
         }
     };
