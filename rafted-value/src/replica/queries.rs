@@ -26,6 +26,7 @@ use crate::replica::peers::Peers;
 use crate::replica::query_queue::{Kind, QueryQueue, Queued};
 use crate::replica::read_index::{self, Read, ReadError};
 use crate::runtime;
+use crate::runtime::slow_work::SlowWork;
 use crate::runtime::threads::Threads;
 use crate::status::Role;
 
@@ -224,7 +225,8 @@ impl UntypedReplica {
             Answer::MaybeSlow(rest) => {
                 let of_replica = queries.slow.take(group).await?;
                 let of_node = store.slow_query_threads().0.clone().acquire_owned().await;
-                store.threads().run(move || (rest(), drop((of_node, of_replica))).0).await
+                let finish = move || (rest(), drop((of_node, of_replica))).0;
+                store.threads().spawn_slow(SlowWork::Query, finish).await.map_err(std::io::Error::other)
             }
             Answer::WithPermit(permit, rest) => {
                 let overloaded = |_| NotHappened::Overloaded { group: group.clone(), queued: MAX_QUERIES_WITH_PERMITS };

@@ -11,13 +11,35 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The maximum number of a node's threads that finish slow queries. The rest of the pool stays free for commands.
+/// The maximum number of a node's threads that finish slow queries.
 const MAX_SLOW_QUERIES_PER_NODE: usize = 48;
+/// The maximum number of a node's threads that prefetch rows for commands.
+const MAX_PREFETCH_THREADS: usize = 32;
 
 /// Each sample has the weight `1 / SAMPLES` in a [`MeanTime`].
 const SAMPLES: u32 = 32;
 /// A longer sample counts as this long, so that one preemption of a thread changes the mean only a little.
 const MAX_SAMPLE: Duration = Duration::from_millis(2);
+
+/// Work that needs many threads. Each kind has a pool of its own, to save memory: a pool uses its idle threads in turn,
+/// and the allocator keeps a cache for each thread. In a shared pool, flushes and splits would leave megabytes in the
+/// cache of every thread that small reads keep alive.
+#[derive(Clone, Copy)]
+pub(crate) enum SlowWork {
+    Prefetch,
+    Query,
+}
+
+impl SlowWork {
+    pub(crate) const ALL: [Self; 2] = [Self::Prefetch, Self::Query];
+
+    pub(crate) fn max_threads(self) -> usize {
+        match self {
+            Self::Prefetch => MAX_PREFETCH_THREADS,
+            Self::Query => MAX_SLOW_QUERIES_PER_NODE,
+        }
+    }
+}
 
 /// Has one permit for each thread that may finish a slow query. Clones share the permits.
 #[derive(Clone)]

@@ -3,19 +3,21 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::job_queue::{JobQueue, STANDBY_TIME};
+use super::slow_work::SlowWork;
 
 /// Threads for blocking work. Clones share the threads.
 #[derive(Debug, Clone)]
 pub(crate) enum Threads {
-    /// The blocking threads of a runtime.
-    Pool(JobQueue),
+    /// The blocking threads of runtimes.
+    Pool(Arc<Pools>),
     /// No threads: work runs as tasks of the simulated node.
     #[cfg(any(test, feature = "test-store"))]
     Simulated {
@@ -23,6 +25,13 @@ pub(crate) enum Threads {
         /// thread.
         are_free: bool,
     },
+}
+
+#[derive(Debug)]
+pub(crate) struct Pools {
+    main: JobQueue,
+    /// In the order of [`SlowWork::ALL`].
+    slow: [Handle; SlowWork::ALL.len()],
 }
 
 #[cfg(any(test, feature = "test-store"))]
@@ -52,13 +61,15 @@ impl Threads {
     /// The threads of a test's own runtime. No thread stays on standby, because that would stop the
     /// runtime's virtual time.
     #[cfg(test)]
-    pub(crate) fn of(runtime: tokio::runtime::Handle) -> Self {
-        Self::Pool(JobQueue::new(runtime, Duration::ZERO))
+    pub(crate) fn of(runtime: Handle) -> Self {
+        let slow = SlowWork::ALL.map(|_| runtime.clone());
+        Self::Pool(Arc::new(Pools { main: JobQueue::new(runtime, Duration::ZERO), slow }))
     }
 
     /// The blocking threads of `runtime`. Some of them stay on standby between short jobs (`job_queue.rs`).
-    pub(crate) fn dedicated(runtime: tokio::runtime::Handle) -> Self {
-        Self::Pool(JobQueue::new(runtime, STANDBY_TIME))
+    /// `runtime_for` provides the threads for slow work.
+    pub(crate) fn dedicated(runtime: Handle, runtime_for: impl FnMut(SlowWork) -> Handle) -> Self {
+        Self::Pool(Arc::new(Pools { main: JobQueue::new(runtime, STANDBY_TIME), slow: SlowWork::ALL.map(runtime_for) }))
     }
 
     /// Starts work. The work runs to completion, even if no task waits for it any more.
@@ -66,11 +77,33 @@ impl Threads {
         self.spawn_boxed(Box::new(work))
     }
 
+    /// Like [`Threads::spawn`], for work that waits for the disk on many threads at once. The caller must keep within
+    /// [`SlowWork::max_threads`].
+    pub(crate) fn spawn_slow<T: Send + 'static>(
+        &self,
+        kind: SlowWork,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        match self {
+            Self::Pool(pool) => {
+                let runtime = pool.main.runtime.clone();
+                let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || {
+                    // Only the main runtime can run tasks that the user's code spawns.
+                    let _entered = runtime.enter();
+                    work()
+                });
+                pool.slow[kind as usize].spawn_blocking(work)
+            }
+            #[cfg(any(test, feature = "test-store"))]
+            Self::Simulated { .. } => self.spawn(work),
+        }
+    }
+
     /// Starts boxed work. Boxing saves compiled code: tokio's task code is instantiated once per result type instead of
     /// once per closure type.
     fn spawn_boxed<T: Send + 'static>(&self, work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
         match self {
-            Self::Pool(pool) => pool.runtime.spawn_blocking(work),
+            Self::Pool(pool) => pool.main.runtime.spawn_blocking(work),
             #[cfg(any(test, feature = "test-store"))]
             &Self::Simulated { are_free } => crate::runtime::spawn(async move {
                 if !are_free && crate::runtime::random_range(0..WORK_PER_WAIT) == 0 {
@@ -94,7 +127,7 @@ impl Threads {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            Self::Pool(pool) => pool.run(replica, work).await,
+            Self::Pool(pool) => pool.main.run(replica, work).await,
             #[cfg(any(test, feature = "test-store"))]
             Self::Simulated { .. } => self.run(work).await,
         }
@@ -122,7 +155,7 @@ impl Threads {
     ) -> io::Result<T> {
         match self {
             Self::Pool(pool) => {
-                let (runtime, (done, result)) = (pool.runtime.clone(), oneshot::channel());
+                let (runtime, (done, result)) = (pool.main.runtime.clone(), oneshot::channel());
                 self.start_thread(
                     prepare,
                     Box::new(move || {
@@ -162,7 +195,7 @@ impl Threads {
     pub(crate) fn spawn_async(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         match self {
             Self::Pool(_) => {
-                let runtime = tokio::runtime::Handle::current();
+                let runtime = Handle::current();
                 tokio::task::spawn_blocking(move || runtime.block_on(work))
             }
             // Use a task instead of a thread. Virtual time stands still while a thread blocks, so on a thread, a timer
@@ -175,7 +208,7 @@ impl Threads {
     /// The number of threads among which work for the processor should be divided.
     pub(crate) fn parallelism(&self) -> usize {
         match self {
-            Self::Pool(pool) => pool.max_threads,
+            Self::Pool(pool) => pool.main.max_threads,
             #[cfg(any(test, feature = "test-store"))]
             Self::Simulated { .. } => 1,
         }
@@ -229,11 +262,11 @@ mod tests {
 
     #[tokio::test]
     async fn work_in_the_background_gives_its_result_and_its_panic_is_an_error() {
-        let pool = Threads::of(tokio::runtime::Handle::current());
+        let pool = Threads::of(Handle::current());
         for threads in [&pool, &Threads::Simulated { are_free: false }] {
             assert_eq!(threads.run_in_background(|| 7).await.unwrap(), 7);
             assert!(threads.run_in_background(|| -> u64 { panic!("deliberate panic in a test") }).await.is_err());
-            threads.run_in_background(tokio::runtime::Handle::current).await.unwrap();
+            threads.run_in_background(Handle::current).await.unwrap();
         }
     }
 
@@ -241,7 +274,7 @@ mod tests {
     #[tokio::test]
     async fn only_work_in_the_background_has_a_low_priority() {
         const LOWEST: i32 = 19;
-        let threads = Threads::of(tokio::runtime::Handle::current());
+        let threads = Threads::of(Handle::current());
         let nice = || rustix::process::getpriority_process(None).unwrap();
         let usual = nice();
         assert_eq!(threads.run_in_background(nice).await.unwrap(), LOWEST.min(usual + NICE));

@@ -129,8 +129,7 @@ impl StoreEnvironment {
     /// files as far as the system allows.
     fn system() -> Self {
         disk::allow_open_files();
-        let apply_threads = ApplyThreads::start();
-        let threads = Threads::dedicated(apply_threads.handle.clone());
+        let (apply_threads, threads) = ApplyThreads::start();
         Self { clock: Arc::new(SystemClock::default()), threads, apply_threads: Some(apply_threads), engine: None }
     }
 }

@@ -32,6 +32,7 @@ use self::tree::Folder;
 pub(crate) use self::tree::{Tree, TreeBase};
 use crate::clock::Clock;
 use crate::disk::Disk;
+use crate::runtime::slow_work::SlowWork;
 use crate::runtime::threads::Threads;
 use crate::status::ReplicaId;
 use crate::storage::engine::Engine;
@@ -42,8 +43,6 @@ pub(crate) const FOLDER: &str = "tables";
 
 /// The maximum number of tables that a node compacts at the same time.
 const MAX_COMPACTIONS: usize = 2;
-/// The maximum number of a node's threads that prefetch rows for commands.
-const MAX_PREFETCH_THREADS: usize = 32;
 
 /// The tables of a node.
 pub(crate) struct Tables {
@@ -114,7 +113,7 @@ impl Tables {
             usage: Usage::default(),
             replicas: Mutex::default(),
             compactions: Arc::new(Semaphore::new(MAX_COMPACTIONS)),
-            prefetch_threads: Arc::new(Semaphore::new(MAX_PREFETCH_THREADS)),
+            prefetch_threads: Arc::new(Semaphore::new(SlowWork::Prefetch.max_threads())),
         };
         tables.remove_unclaimed(|replica| !exists(replica), None)?;
         Ok(Arc::new(tables))

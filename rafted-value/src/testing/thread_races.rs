@@ -100,7 +100,7 @@ async fn follow(
 fn every_short_job_runs_once_even_if_its_task_is_cancelled() {
     run_seeds(SEEDS, Timers::Stopped, |_| {
         Box::pin(async {
-            let threads = Threads::dedicated(Handle::current());
+            let threads = Threads::dedicated(Handle::current(), |_| Handle::current());
             for _ in 0..2 * ROUNDS {
                 let (report, mut reports) = mpsc::unbounded_channel();
                 join_all((0..THREADS).map(|number| on_thread(run_job(threads.clone(), number, report.clone())))).await;

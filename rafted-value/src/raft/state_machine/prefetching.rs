@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::Shared;
 use crate::raft_types::Entry;
+use crate::runtime::slow_work::SlowWork;
 use crate::runtime::threads::Threads;
 use crate::sessions::command_envelope::{Command, Recipient};
 use crate::sessions::shared_entry;
@@ -64,17 +65,19 @@ async fn run_together(threads: &Threads, permits: &Arc<Semaphore>, fetches: Vec<
     let mut running = Vec::new();
     while running.len() < count {
         let (permit, fetches) = (permits.clone().try_acquire_owned(), fetches.clone());
-        if permit.is_err() && !running.is_empty() {
+        let has_permit = permit.is_ok();
+        if !has_permit && !running.is_empty() {
             break;
         }
-        running.push(threads.spawn(move || {
+        let read = move || {
             // The rows of the first commands are read last, so they are the last that a small cache drops.
             let next = || fetches.lock().pop();
             while let Some(fetch) = next() {
                 fetch();
             }
             drop(permit);
-        }));
+        };
+        running.push(if has_permit { threads.spawn_slow(SlowWork::Prefetch, read) } else { threads.spawn(read) });
     }
     for thread in running {
         // If a read has failed, its command repeats it.
