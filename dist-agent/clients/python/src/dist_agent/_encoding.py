@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import deque
+from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -54,6 +55,9 @@ def _plain(value: Any) -> Any:
                 f"{type(value).__name__} has a secret, which would be sent as asterisks: "
                 "pass a dict with the result of `get_secret_value()`"
             )
+        # pydantic cannot keep a set of models as a set, because their dicts are not hashable.
+        with suppress(TypeError):
+            _sort_sets(data, value.model_dump(by_alias=True, round_trip=True))
         return data
     if dataclasses.is_dataclass(type(value)):
         return _plain(_fields(value))
@@ -61,6 +65,20 @@ def _plain(value: Any) -> Any:
         f"a value of type {type(value).__name__} cannot be sent as JSON: pass JSON values, pydantic models, "
         "dataclasses, enums, sets, dates, times, UUIDs or Decimals"
     )
+
+
+def _sort_sets(data: Any, original: Any) -> None:
+    """Sorts the lists in the JSON value `data` that are sets in `original`."""
+    if isinstance(data, dict) and isinstance(original, dict):
+        originals = {str(key): item for key, item in original.items()}
+        data, original = list(data.values()), [originals.get(key) for key in data]
+    if not isinstance(data, list):
+        return
+    if isinstance(original, set | frozenset):
+        data.sort(key=_encode)
+    elif isinstance(original, list | tuple | deque) and len(data) == len(original):
+        for pair in zip(data, original, strict=True):
+            _sort_sets(*pair)
 
 
 def _fields(value: Any) -> dict[str, Any]:

@@ -70,3 +70,12 @@ def test_a_value_that_would_be_lost_is_refused(value: Any, message: str) -> None
 def test_the_error_for_an_invalid_key_names_the_idempotency_key() -> None:
     with pytest.raises(ValueError, match=r"the idempotency key 'é' must be .* SHA-256"):
         requests.command("/a", "sell", "é", None)
+
+
+def test_equal_sets_in_a_model_give_the_same_request() -> None:
+    class Groups(BaseModel):
+        groups: dict[int, list[set[int]]] = Field(serialization_alias="all")
+
+    for numbers in ([0, 8], [8, 0]):
+        body = requests.command("/a", Groups(groups={1: [{9}, set(numbers)]}), None, None).body
+        assert body == b'{"all":{"1":[[9],[0,8]]}}'
