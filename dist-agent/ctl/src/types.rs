@@ -25,7 +25,7 @@ pub(super) fn run(client: &Client, language: Language, modules: &[String]) -> Re
 }
 
 fn source(openapi: &Value, language: Language, wanted: &[String]) -> Result<String, String> {
-    const HINT: &str = "Only built-in modules and those written with `#[agent]` describe their methods";
+    const HINT: &str = "Only built-in modules and those written with `#[agent]` or in Python describe their methods";
     let mut described = Vec::from_iter(interface::described(openapi));
     if described.is_empty() {
         return Err(format!("the node describes no module. {HINT}. If the node has such modules, upgrade it"));

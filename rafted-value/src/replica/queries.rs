@@ -69,7 +69,7 @@ pub(super) struct Queries {
     watches: Arc<Semaphore>,
     long: Slots,
     slow: Slots,
-    with_permits: Semaphore,
+    with_permits: Arc<Semaphore>,
     ready: Arc<QueryQueue>,
     pub(super) freshness: Arc<Freshness>,
 }
@@ -108,11 +108,13 @@ impl Queries {
         let proving = bounded_staleness::run(peers, reads.clone(), shared.clone(), freshness.clone());
         runtime::spawn_on(tasks, proving);
         let ready = QueryQueue::start(tasks, shared.clone(), threads);
-        runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, ready.clone(), queue));
+        let with_permits = Arc::new(Semaphore::new(MAX_QUERIES_WITH_PERMITS));
+        let room = with_permits.clone();
+        let backlog = move || MAX_QUERIES_WITH_PERMITS - room.available_permits();
+        runtime::spawn_on(tasks, read_index::run(raft, shared.clone(), sleeper, ready.clone(), queue, backlog));
         let (bytes, watches) = (Semaphore::new(MAX_BYTES_IN_FLIGHT), Semaphore::new(MAX_WATCHES));
         let long = Slots::new(MAX_LONG_QUERIES, MAX_WAITING_LONG_QUERIES);
         let slow = Slots::new(MAX_SLOW_QUERIES, MAX_WAITING_SLOW_QUERIES);
-        let with_permits = Semaphore::new(MAX_QUERIES_WITH_PERMITS);
         Self { reads, bytes: Arc::new(bytes), watches: Arc::new(watches), long, slow, with_permits, ready, freshness }
     }
 }

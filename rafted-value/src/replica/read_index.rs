@@ -29,6 +29,12 @@ const LEADERSHIP_CHECK: Duration = Duration::from_millis(100);
 /// has stopped its timers because its group is idle, and would not resend the message.
 const SLOW_ROUND: Duration = Duration::from_millis(100);
 
+/// The pause between rounds while many confirmed queries still wait for permits. Their callers return one by one, so
+/// without a pause, nearly each query would cost a round of its own.
+pub(crate) const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+/// Rounds pause if at least this many queries need a permit.
+const MIN_BACKLOG: usize = 32;
+
 /// A read that joins a round.
 pub(crate) enum Read {
     /// An encoded query, answered from the value.
@@ -55,13 +61,15 @@ impl Read {
     }
 }
 
-/// Answers the reads in `queue`, round by round. Runs until all senders of `queue` are dropped.
+/// Answers the reads in `queue`, round by round. Runs until all senders of `queue` are dropped. `backlog` counts the
+/// queries that need a permit.
 pub(super) async fn run(
     raft: Raft,
     shared: Arc<Shared>,
     sleeper: Arc<Sleeper>,
     queries: Arc<QueryQueue>,
     mut queue: mpsc::Receiver<Read>,
+    backlog: impl Fn() -> usize,
 ) {
     let mut round = Vec::new();
     while queue.recv_many(&mut round, MAX_ROUND).await > 0 {
@@ -85,11 +93,15 @@ pub(super) async fn run(
             refuse(round.drain(..), ReadError::NotLeader { leader: None });
             continue;
         }
+        let has_backlog = backlog() >= MIN_BACKLOG;
         // From now on, the value is recent enough for these queries, so the next round need not wait for them.
         queries.extend(round.drain(..).filter_map(|read| match read {
             Read::Query { query, answer } => Some(Queued { query, kind: Kind::Linearizable, answer }),
             Read::Index { .. } => None,
         }));
+        if has_backlog {
+            tokio::time::sleep(BACKLOG_PAUSE).await;
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use super::*;
 use crate::add_processor_time;
 use crate::replica::queries::MAX_SLOW_QUERIES;
+use crate::replica::read_index::BACKLOG_PAUSE;
 use crate::sessions::encoding::encode_query;
 use crate::value::wire::decode;
 use crate::value::{Context, LongQuery};
@@ -70,7 +71,11 @@ async fn queries_that_wait_for_a_permit_block_nothing_and_count_as_load() {
         _ = eventually("all queries wait", || WAITING.load(Ordering::SeqCst) == count) => {}
     }
     increment().await.unwrap();
-    assert_eq!(ask(&replica, false).await, 2);
+    let (began, pauses) = (tokio::time::Instant::now(), 10);
+    for _ in 0..=pauses {
+        assert_eq!(ask(&replica, false).await, 2);
+    }
+    assert!(began.elapsed() >= pauses * BACKLOG_PAUSE, "during a backlog, rounds pause so that reads can share them");
     PERMITS.add_permits(1);
     assert_eq!(ask(&replica, true).await, 2, "paused callers keep no permit");
     assert_eq!(paused.await, vec![1; count]);
