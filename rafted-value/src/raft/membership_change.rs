@@ -16,7 +16,7 @@ use openraft::raft::Precondition;
 use crate::error::{InitializeError, MembersError};
 use crate::membership::plan::is_close;
 use crate::raft::state_machine::Raft;
-use crate::raft_types::{LogId, Types, log_id, position};
+use crate::raft_types::{LogId, Metrics, Types, log_id, position};
 use crate::status::{LogPosition, Member, Members, ReplicaId, Status};
 
 /// Makes one change on the leader. `expected` is the log position of the membership that the caller saw. If the change
@@ -43,7 +43,7 @@ pub(crate) async fn change(
     let last_membership_log_id = expected.map(|position| log_id(position.term, position.index));
     let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
     let changed = raft.change_membership_if(change, false, [unchanged]).await;
-    changed.map(drop).map_err(|error| {
+    let changed = changed.map_err(|error| {
         let metrics = raft.metrics();
         let now = *WatchReceiver::borrow_watched(&metrics).membership_config.log_id();
         match members_error(error, expected) {
@@ -54,7 +54,12 @@ pub(crate) async fn change(
             }
             error => error,
         }
-    })
+    })?;
+    // openraft may reply before it publishes its metrics, from which the status is read. The caller's next change
+    // needs the new position. The wait fails only if the replica stops, and the change has happened in any case.
+    let is_shown = |now: &Metrics| *now.committed_membership_config.log_id() >= Some(changed.log_id);
+    let _ = raft.wait(None).metrics(is_shown, "the new membership").await;
+    Ok(())
 }
 
 /// Extends the change, so that it also stores `decided_at` in the record of a member that stays in the group. In this

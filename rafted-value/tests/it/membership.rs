@@ -131,6 +131,21 @@ async fn a_half_done_change_is_finished_by_the_next_leader() {
     cluster.shutdown().await;
 }
 
+/// A single voter commits without the network, so its reply is most likely to overtake its status.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_status_shows_a_change_as_soon_as_the_call_returns() {
+    let cluster = Cluster::memory(&["n1"]).await;
+    cluster.add("n1", 1).await.unwrap();
+    let leader = cluster.nodes["n1"].replica.clone();
+    let mut members = leader.status().members;
+    for decided_at in 1..=500 {
+        leader.change_voters(members.voter_ids(), members.position, decided_at).await.unwrap();
+        members = leader.status().members;
+        assert_eq!((members.decided_at(), members.committed), (decided_at, true));
+    }
+    cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_step_decided_before_one_that_was_taken_is_refused_by_every_later_leader() {
     let mut cluster = Cluster::memory(&THREE).await;
