@@ -135,6 +135,10 @@ fn row(manifest: &Manifest) -> Value {
 
 fn list(store: &dyn Store) -> Result<Answer, CtlError> {
     let (catalogue, mut rows) = (Catalogue::read(store)?, Vec::new());
+    // In a bucket, a mistyped prefix looks like an empty repository.
+    if catalogue.points.is_empty() && catalogue.unfinished.is_empty() {
+        return Err(repository::no_points(store));
+    }
     for &name in &catalogue.points {
         let mut point = match Manifest::read(store, name)? {
             Ok(manifest) => row(&manifest),

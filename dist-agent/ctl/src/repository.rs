@@ -92,7 +92,7 @@ fn no_such_point(store: &dyn Store, name: Name) -> CtlError {
     failed(format!("{store} has no point {name}: see `ctl backups list`"))
 }
 
-fn no_points(store: &dyn Store) -> CtlError {
+pub(crate) fn no_points(store: &dyn Store) -> CtlError {
     failed(format!("{store} has no points: give the same location as for `ctl backups run`"))
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::unfinished::kill_restore;
 use super::{answer, command, expect_ctl, start};
-use crate::support::{Client, ctl, program};
+use crate::support::{Client, ctl, program, run_command};
 
 const COUNTER: &str = "q/counter/c";
 
@@ -98,4 +98,11 @@ fn a_piped_backup_switches_histories_on_and_no_restore_shortens_one() {
     assert_eq!(settings(), json!(["1d", "9d", "off"]));
     expect_ctl(client, &format!("restore {file} --replace"), "would delete recorded changes");
     assert_eq!(settings(), json!(["2d", "9d", "off"]));
+}
+
+#[test]
+fn the_list_of_a_mistyped_repository_fails() {
+    let folder = tempfile::tempdir().unwrap();
+    let (code, text) = run_command(program().args(["ctl", "backups", "list"]).arg(folder.path().join("typo")));
+    assert!(code == 1 && text.contains("typo has no points: give the same location"), "{text}");
 }
