@@ -1,5 +1,6 @@
 //! `ctl backups`: adds points to a repository, and lists and verifies them.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -139,9 +140,22 @@ fn list(store: &dyn Store) -> Result<Answer, CtlError> {
     if catalogue.points.is_empty() && catalogue.unfinished.is_empty() {
         return Err(repository::no_points(store));
     }
+    let stored = store.list(repository::DATA).map_err(failed)?;
+    let is_missing = |name: &String| stored.binary_search_by(|object| object.name.cmp(name)).is_err();
+    let mut complete = BTreeSet::<Name>::new();
     for &name in &catalogue.points {
         let mut point = match Manifest::read(store, name)? {
-            Ok(manifest) => row(&manifest),
+            Ok(manifest) => {
+                let mut point = row(&manifest);
+                if let Some(object) = manifest.layer.objects().find(is_missing) {
+                    point["problem"] = json!(format!("{object} is missing"));
+                } else if let Some(base) = manifest.summary.base.filter(|base| !complete.contains(base)) {
+                    point["problem"] = json!(format!("it builds on the incomplete point {base}"));
+                } else {
+                    complete.insert(name);
+                }
+                point
+            }
             Err(damage) => json!({"point": name, "problem": damage}),
         };
         if catalogue.is_damaged(name) && point["problem"].is_null() {
@@ -154,6 +168,7 @@ fn list(store: &dyn Store) -> Result<Answer, CtlError> {
         format!("{store} has no points\n")
     } else {
         table::of_json(&json["points"], &["point", "moment", "kind", "bytes", "cluster", "problem"])
+            + "the data was not read: `ctl backups verify` checks it for damage\n"
     };
     for name in &catalogue.unfinished {
         text += &format!("running or interrupted: {}\n", name.folder());

@@ -32,7 +32,7 @@ pub(crate) use self::adding::{Added, Origin, TakeOver, Wanted, add};
 pub(crate) use self::catalogue::Catalogue;
 pub(crate) use self::checking::verify;
 pub(crate) use self::manifest::{Manifest, Summary, layers};
-pub(crate) use self::name::Name;
+pub(crate) use self::name::{DATA, Name};
 pub(crate) use self::removal::{Remover, Retention};
 use crate::CtlError;
 use crate::backup::time_text;

@@ -36,7 +36,7 @@ pub(crate) enum BackupsCommand {
         #[arg(long, requires = "take_over")]
         force: bool,
     },
-    /// Lists the points, the oldest first. Contacts no node
+    /// Lists the points, the oldest first. Notices missing objects, but only `verify` reads the data. Contacts no node
     List(Location),
     /// Reads all objects, and names those that are missing or damaged. Contacts no node
     Verify {

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use serde::{Deserialize, Serialize};
 
 pub(super) const CATALOGUE: &str = "points/";
-pub(super) const DATA: &str = "data/";
+pub(crate) const DATA: &str = "data/";
 
 /// The name of a point. Points are ordered by name, never by a clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

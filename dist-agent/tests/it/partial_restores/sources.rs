@@ -65,8 +65,12 @@ fn a_missing_or_damaged_object_is_named_before_a_restore_writes() {
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&object, bytes).unwrap();
     expect_refusal();
+    let list = format!("--output json backups list {repository}");
+    assert!(!ctl(client, &list).1.contains("problem"));
     std::fs::remove_file(&object).unwrap();
     expect_refusal();
+    expect_ctl(client, &list, &format!("{} is missing", object.file_name().unwrap().to_str().unwrap()));
+    expect_ctl(client, &list, "it builds on the incomplete point");
 }
 
 #[test]
