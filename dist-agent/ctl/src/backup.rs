@@ -63,6 +63,13 @@ struct Saved {
 
 /// Writes a backup. If the backup goes to standard output, prints the summary on standard error, and returns `None`.
 pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Option<Answer>, CtlError> {
+    let location = file.to_string_lossy();
+    if crate::store::is_url(&location) {
+        return Err(CtlError::Input(format!(
+            "`ctl backup` writes a local file, but {location} is a URL: for a bucket, use `ctl backups add \
+             s3://BUCKET/PREFIX`"
+        )));
+    }
     let failed = |error: io::Error| file_error(file, &error);
     let output = own_output(file).map_err(failed)?;
     let is_output = output.is_some();

@@ -110,3 +110,9 @@ fn the_list_of_a_mistyped_repository_fails() {
     let (code, text) = run_command(program().args(["ctl", "backups", "list"]).arg(folder.path().join("typo")));
     assert!(code == 1 && text.contains("typo has no points: give the same location"), "{text}");
 }
+
+#[test]
+fn a_backup_file_in_a_bucket_is_refused_with_the_right_command() {
+    let (code, text) = run_command(program().args(["ctl", "backup", "s3://bucket/shop"]));
+    assert!(code == 2 && text.contains("s3://bucket/shop is a URL") && text.contains("ctl backups add"), "{text}");
+}
