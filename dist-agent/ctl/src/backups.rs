@@ -45,8 +45,9 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
         }
         BackupsCommand::List(location) => list(&*open(location)?),
         BackupsCommand::Verify { location, point } => {
-            let point = point.clone().map(Name::try_from).transpose().map_err(CtlError::Input)?;
-            verify(&*open(location)?, point)
+            let store = open(location)?;
+            let point = point.as_deref().map(|given| repository::resolve(&*store, given)).transpose()?;
+            verify(&*store, point)
         }
         BackupsCommand::EndSchedule(location) => report::end_schedule(client, &location.repository),
     }

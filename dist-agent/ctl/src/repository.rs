@@ -62,7 +62,7 @@ pub(crate) fn chain(store: &dyn Store, choice: Choice<'_>) -> Result<Vec<Manifes
         Choice::Newest => u64::MAX,
         Choice::Before(time) => time,
         Choice::Named(name) => {
-            let name = Name::try_from(name.to_owned()).map_err(CtlError::Input)?;
+            let name = resolve(store, name)?;
             if !points.contains(&name) {
                 return Err(no_such_point(store, name));
             }
@@ -88,7 +88,22 @@ pub(crate) fn chain(store: &dyn Store, choice: Choice<'_>) -> Result<Vec<Manifes
     })
 }
 
-fn no_such_point(store: &dyn Store, name: Name) -> CtlError {
+/// Parses the name of a point, or looks up its number. The points of concurrent runs can have the same number.
+pub(crate) fn resolve(store: &dyn Store, given: &str) -> Result<Name, CtlError> {
+    let Ok(number) = given.parse::<u64>() else {
+        return Name::try_from(given.to_owned()).map_err(CtlError::Input);
+    };
+    let mut found = Catalogue::read(store)?.points.into_iter().filter(|name| name.number == number);
+    match (found.next(), found.next()) {
+        (None, _) => Err(no_such_point(store, number)),
+        (Some(name), None) => Ok(name),
+        (Some(first), Some(second)) => {
+            Err(failed(format!("both {first} and {second} have the number {number}: give the whole name")))
+        }
+    }
+}
+
+fn no_such_point(store: &dyn Store, name: impl std::fmt::Display) -> CtlError {
     failed(format!("{store} has no point {name}: see `ctl backups list`"))
 }
 

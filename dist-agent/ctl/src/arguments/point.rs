@@ -10,7 +10,7 @@ pub(crate) struct PointArgs {
     /// '2026-12-29 14:01 +01:00'. The default is the point of an unfinished restore, and otherwise the newest point
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "end")]
     pub(crate) before: Option<String>,
-    /// Use the point with this name from `backups list`
+    /// Use the point with this name from `backups list`. The number before the dash is enough, such as 6
     #[arg(long, value_name = "NAME", conflicts_with_all = ["before", "end"])]
     pub(crate) point: Option<String>,
 }

@@ -394,3 +394,17 @@ fn the_catalogue_format_is_stable_and_a_newer_one_is_left_alone() {
     assert!(round(&store, 1, FULL).unwrap_err().to_string().contains("version 2"));
     assert_eq!(names(&store, "").len(), 1);
 }
+
+#[test]
+fn a_number_selects_a_point_unless_two_points_have_it() {
+    let store = two_chains();
+    let name = Catalogue::read(&store).unwrap().points.into_iter().nth(1).unwrap();
+    let choose = |number: u64| chain(&store, Choice::Named(&number.to_string()));
+    assert_eq!(choose(name.number).unwrap().last().unwrap().summary.name, name);
+    assert!(choose(99).unwrap_err().to_string().contains("has no point 99"));
+    let concurrent = Name::new(name.number, None);
+    for entry in [Entry::Begun, Entry::Done] {
+        store.put(&concurrent.entry(entry), &[]).unwrap();
+    }
+    assert!(choose(name.number).unwrap_err().to_string().contains("give the whole name"));
+}
