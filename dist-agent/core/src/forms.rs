@@ -109,4 +109,7 @@ pub const DECLARED_TIMERS_FORMS: u32 = 5;
 mod tests;
 #[cfg(test)]
 #[cfg(feature = "node")]
+mod fifth_tests;
+#[cfg(test)]
+#[cfg(feature = "node")]
 mod fourth_tests;
