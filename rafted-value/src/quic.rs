@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use batched_comm::{
-    Address, BulkError, BulkReceiver, CallError, Endpoint, Incoming, Mailbox, MailboxError, MailboxName, NameError,
-    NodeName,
+    Address, BulkReceiver, CallError, Endpoint, Incoming, Mailbox, MailboxError, MailboxName, NameError, NodeName,
 };
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -46,6 +45,8 @@ const MAX_CLIENT_WAIT: Duration = Duration::from_millis(750);
 const MAX_REPLICA_WAIT: Duration = Duration::from_secs(2);
 /// The maximum number of bodies that are received concurrently. The same number of bodies may also wait in a queue.
 const BULK_BACKLOG: usize = 4;
+/// The received packets of a body are joined until a chunk has this size.
+const JOINED_CHUNK_BYTES: usize = 256 << 10;
 
 /// Sends requests to other nodes. They arrive in a mailbox that has the same name on every node.
 #[derive(Debug, Clone)]
@@ -251,10 +252,18 @@ struct Received(Arc<Mutex<Option<BulkReceiver>>>);
 impl Body for Received {
     fn next(&mut self) -> Pin<Box<dyn Future<Output = io::Result<Option<Bytes>>> + Send + '_>> {
         Box::pin(async move {
-            match &mut *self.0.lock().await {
-                Some(receiver) => receiver.read_chunk().await.map_err(|error: BulkError| io::Error::other(error)),
-                None => Ok(None),
+            let mut receiver = self.0.lock().await;
+            let Some(receiver) = receiver.as_mut() else { return Ok(None) };
+            let Some(first) = receiver.read_chunk().await.map_err(io::Error::other)? else { return Ok(None) };
+            // QUIC returns one packet at a time, and the reader passes each chunk to another thread. So join the
+            // packets that have already arrived. If the body ends or fails here, the next call sees that again.
+            let mut joined = first.to_vec();
+            while joined.len() < JOINED_CHUNK_BYTES
+                && let Some(Ok(Some(next))) = receiver.read_chunk().now_or_never()
+            {
+                joined.extend_from_slice(&next);
             }
+            Ok(Some(joined.into()))
         })
     }
 }

@@ -7,11 +7,14 @@ use raft_fleet::rafted_value::Forms;
 use raft_fleet::rafted_value::error::FileError;
 use raft_fleet::{Fleet, GroupError, ImportError};
 use tokio::io::AsyncReadExt;
+use tokio::time::Instant;
 
 use crate::harness::{DEADLINE, Int, World, crash, eventually, info, leader, shutdown_all, simulated};
 use crate::initial_values::{Notes, write};
 
 const NOTE_BYTES: usize = 400_000;
+/// In virtual time.
+const MIN_IMPORT_BYTES_PER_SECOND: u64 = 10_000_000;
 
 fn world(nodes: usize) -> World {
     simulated(nodes as u32, nodes).with(|_, builder| builder.register::<Notes>("notes").unwrap())
@@ -59,7 +62,10 @@ async fn save_and_restore(notes: u64) {
 
     let new = world(3).on_disk();
     let mut fleets = start_released(&new).await;
+    let began = Instant::now();
     import(&fleets[1], "copy", &file).await.unwrap();
+    let allowed = Duration::from_secs(3 + file.len() as u64 / MIN_IMPORT_BYTES_PER_SECOND);
+    assert!(began.elapsed() < allowed, "the import took {:?}", began.elapsed());
     let led = eventually("a leader", || leader(&fleets[1], "copy")).await;
     let led = fleets.iter().position(|fleet| fleet.name().as_str() == led).unwrap();
     crash(fleets.remove(led)).await;
