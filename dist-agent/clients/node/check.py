@@ -7,7 +7,7 @@ The first form tries the packages in a folder, with a time limit. `cargo xtask d
 packs an existing program first. It has no time limit, because CI runs it with a debug program on a busy machine.
 
 The commands and programs come from `docs/start-without-rust.md`. Only their ports are changed. A further check
-writes an agent in Python, and kills its nodes.
+writes an agent in Python, kills its nodes, and changes its code.
 """
 
 # ruff: noqa: S101, S602, S603, T201
@@ -21,6 +21,7 @@ import re
 import shlex
 import shutil
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -34,6 +35,11 @@ MAX_SECONDS = 60
 
 MAX_AGENT_SECONDS = 120
 """The time within which a release must get from an empty folder to an own agent that has survived a killed node."""
+
+MAX_RELOAD_SECONDS = 3
+"""The time within which a release must get from a saved change to its answer, as the median of `RELOADS` changes."""
+
+RELOADS = 5
 
 HANGING_AFTER = 900
 """The seconds after which this script exits with a traceback. The nodes then stop, because their input closes."""
@@ -69,6 +75,24 @@ with TestAgents(Notes) as agents:
     notes.add("tested")
     print(notes.read())
 """
+
+AGENT_EDITOR = """
+import pathlib, sys, time
+from dist_agent import Client
+
+url, number = sys.argv[1:]
+source, mark = pathlib.Path("app.py"), f"change {number}: "
+with Client(url, timeout=60) as client:
+    notes = client.agent("default", "notes", "ann")
+    notes.command({"add": {"text": "kept"}})
+    before, began = notes.query("read"), time.monotonic()
+    source.write_text(source.read_text().replace("return ", f"return {mark!r} + "))
+    while (answer := notes.query("read")) == before:
+        time.sleep(0.02)
+    print(time.monotonic() - began)
+    assert answer == mark + before, answer
+"""
+"""Saves a change of the agent, and prints the seconds until a client gets the changed answer."""
 
 AGENT_SCRIPT = """
 command default notes ann {"add":{"text":"one"}}
@@ -159,6 +183,24 @@ def write_an_agent() -> float:
     return seconds
 
 
+def change_the_agent(changes: int) -> float:
+    """Saves changes of the agent while its console runs. Returns the median seconds from a save to its answer."""
+    start = '. .venv/bin/activate && dist-agent dev --app "python app.py" --base-port 0'
+    Path("edit.py").write_text(AGENT_EDITOR)
+    with subprocess.Popen(start, shell=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as dev:
+        assert dev.stdout is not None
+        url = next(line.split()[-1] for line in dev.stdout if "n1  http://" in line)
+        seconds = []
+        for number in range(changes):
+            seconds.append(float(run(f".venv/bin/python edit.py {url} {number}")))
+            # The node answers earlier: this line also waits until another node could safely be restarted.
+            assert any("reloaded after" in line for line in dev.stdout), "the console has ended"
+        dev.communicate("quit\n")
+    assert dev.returncode == 0
+    print("pip: saved changes answered after", ", ".join(f"{each:.1f} s" for each in seconds), flush=True)
+    return statistics.median(seconds)
+
+
 def check_pip() -> None:
     """Checks that the client's extra selects the wheel, and that other platforms get the message."""
     run(".venv/bin/pip uninstall --yes dist-agent-node")
@@ -216,6 +258,9 @@ def main() -> None:
         seconds = write_an_agent()
         is_in_time = release is None or seconds <= MAX_AGENT_SECONDS
         assert is_in_time, f"the agent in Python took {seconds:.0f} s; {MAX_AGENT_SECONDS} are allowed"
+        seconds = change_the_agent(RELOADS if release else 1)
+        is_in_time = release is None or seconds <= MAX_RELOAD_SECONDS
+        assert is_in_time, f"a saved change took {seconds:.1f} s; {MAX_RELOAD_SECONDS} are allowed"
 
 
 if __name__ == "__main__":

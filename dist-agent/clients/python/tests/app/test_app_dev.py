@@ -1,13 +1,10 @@
 """Tests `dist-agent dev --app`, as a developer uses it: save a file, send a request, and read the console."""
 
 import contextlib
-import os
 import re
 import shlex
-import statistics
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,10 +12,6 @@ import pytest
 from apps import ENVIRONMENT, is_running, node_program, wait_for
 
 from dist_agent import Agent, Client, DistAgentError
-
-RELOAD_SECONDS = 3
-IS_FULL_SIZE = os.environ.get("DIST_AGENT_FULL_SIZE") == "1"
-"""Whether the time of a reload is checked, which needs an idle machine."""
 
 PROGRAM = """\
 import os
@@ -105,16 +98,9 @@ def test_a_traceback_points_to_the_users_line(dev: Dev) -> None:
 
 
 def test_a_saved_change_answers_the_same_client(dev: Dev) -> None:
-    seconds = []
-    for number in range(5 if IS_FULL_SIZE else 1):
-        began = time.monotonic()
-        dev.save(f"change {number}")
-        dev.expect(r"app\.py has changed.*reloaded after")
-        assert dev.door.query("release") == f"change {number}"
-        seconds.append(time.monotonic() - began)
-    print("seconds from a save to its answer:", seconds)
-    if IS_FULL_SIZE:
-        assert statistics.median(seconds) <= RELOAD_SECONDS
+    dev.save("changed")
+    dev.expect(r"app\.py has changed.*reloaded after")
+    assert dev.door.query("release") == "changed"
 
 
 def test_the_console_and_the_data_survive_a_syntax_error(dev: Dev) -> None:
