@@ -198,19 +198,21 @@ fn reserve(disk: &dyn Disk, dir: &Path, node_bytes: u64) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&path)?,
         opened => opened?,
     };
-    let mut length = file.len()?;
+    let length = file.len()?;
     // Grow the file only if it is too short, because growing costs a sync. The headroom of `MAX_GROWTH` makes growing
     // rare.
     if length >= node_bytes + RESERVE_STEP {
         return Ok(());
     }
     let wanted = node_bytes.next_multiple_of(RESERVE_STEP) + MAX_GROWTH;
-    while length < wanted {
-        let step = (wanted - length).min(RESERVE_STEP);
-        file.write_at(&[0; RESERVE_STEP as usize][..step as usize], length)?;
-        length += step;
-    }
-    file.sync()
+    let grown = (length..wanted).step_by(RESERVE_STEP as usize).try_for_each(|offset| {
+        let step = (wanted - offset).min(RESERVE_STEP);
+        file.write_at(&[0; RESERVE_STEP as usize][..step as usize], offset)
+    });
+    // Sync a partial reserve, too. If a loss of power freed its space, another program could take it.
+    file.sync()?;
+    disk.sync_dir(dir)?;
+    grown
 }
 
 fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -233,6 +235,7 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
 mod tests {
     use super::*;
     use crate::disk::RealDisk;
+    use crate::disk::faulty::FaultyDisk;
 
     fn dir() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
@@ -249,6 +252,20 @@ mod tests {
         assert_eq!(first.node_id, second.node_id);
         assert_eq!(second.starts.latest().boot, 2);
         assert!(!second.starts.lack(first.starts.latest()), "the file keeps earlier starts");
+    }
+
+    #[test]
+    fn the_reserve_survives_a_loss_of_power() {
+        // The first start writes the whole reserve. The second one has room for only a part of it.
+        for kept_names in [1.0, 0.0] {
+            let mut disk = FaultyDisk::default();
+            for boot in 1..=3 {
+                let opened = open(&disk, Path::new("/data"), "n1").map_err(|error| error.to_string());
+                assert_eq!(opened.map(|node| node.boot), Ok(boot), "kept names: {kept_names}");
+                disk = disk.restart_keeping(0.0, kept_names, 0);
+                disk.set_capacity(Some(disk.used_bytes()));
+            }
+        }
     }
 
     #[test]
