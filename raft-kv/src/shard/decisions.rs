@@ -149,7 +149,7 @@ fn begin_round<K: KeyedValue>(
         _ => None,
     }));
     let read = |shard: &Shard<K>| {
-        let found = keys.iter().map(|key| key.map_or(Found::Known(None), |key| shard.keys().find(key)));
+        let found = keys.iter().map(|key| key.map_or(Found::Known(None), |key| shard.keys().find_own(key)));
         (Vec::from_iter(found), shard.table().clone())
     };
     let Some((records, table)) = keys.iter().any(Option::is_some).then(|| round.read(read)).flatten() else {

@@ -9,11 +9,11 @@ use std::ops::Bound::Unbounded;
 use rafted_value::{Context, DeciderHarness, HarnessCommand, HarnessRound, LogTime, SlowCode, Value};
 
 use super::*;
-use crate::hash::HashRange;
+use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::{Basis, Next, Outcome};
 use crate::rows::Rows;
 use crate::shard::plan::calls::LATE_RESULT_KEPT_FOR;
-use crate::shard::{Once, Precondition, ShardId, ShardReply, Step};
+use crate::shard::{Cursor, Frozen, Once, Precondition, ShardAnswer, ShardId, ShardQuery, ShardReply, Step, Transfer};
 
 rafted_value::messages! {
     /// A counter with an optional deadline.
@@ -66,6 +66,7 @@ impl Count {
 impl KeyedValue for Count {
     const NAME: &'static str = "count";
     const DECIDES: bool = true;
+    const PARKS: bool = true;
     type Command = CountCommand;
     type Reply = u64;
     type Query = ();
@@ -97,8 +98,8 @@ impl KeyedValue for Count {
             CountCommand::AddAlone if is_settled => (1, None),
             CountCommand::AddAlone => return Decided::Later,
             CountCommand::CountRows => {
-                let rows = value.unwrap().rows.open(&deciding.context, key, "rows");
-                (rows.range(Unbounded, Unbounded).count() as u64, None)
+                let rows = value.map(|count| count.rows.open(&deciding.context, key, "rows"));
+                (rows.unwrap_or_default().range(Unbounded, Unbounded).count() as u64, None)
             }
             CountCommand::Double | CountCommand::AddRow => return Decided::Unchanged,
             CountCommand::Panic => panic!("planned"),
@@ -420,6 +421,49 @@ fn the_commands_after_a_late_result_read_the_current_rows() {
         let commands = vec![to(1, "a", CountCommand::AddSlowly), to(2, "a", CountCommand::CountRows), add(3, "a")];
         assert_eq!(leader.see(commands), expected);
     }
+}
+
+/// Returns a shard with one parked key, which has one row.
+fn with_parked_key(id: ShardId, range: HashRange) -> (Shard<Count>, String) {
+    let key = (0..1_000).map(|n| format!("k{n}")).find(|key| range.contains(KeyHash::of(key))).unwrap();
+    let mut shard = Shard::default();
+    take(&mut shard, Step::Serve { id, range });
+    shard.command(to(0, &key, CountCommand::AddRow).command);
+    assert!(shard.parker().park(0, Count::VERSION, false));
+    (shard, key)
+}
+
+fn take(shard: &mut Shard<Count>, step: Step) {
+    shard.take(&Context::new(LogTime::default(), 1, None), step).unwrap();
+}
+
+#[test]
+fn no_decision_is_based_on_a_parked_key_whose_rows_are_still_moving_in() {
+    let (halves, workflow) = (HashRange::divide(2), 2);
+    let (staying, range) = (halves[0], halves[1]);
+    let (id, transfer) = (ShardId { keyspace: 1, shard: 0 }, Transfer { workflow, range });
+    let (mut source, key) = with_parked_key(ShardId { shard: 1, ..id }, range);
+    let mut target = Leader { shard: with_parked_key(id, staying).0, ..Leader::new() };
+    take(&mut target.shard, Step::Receive { id, transfer });
+    take(&mut source, Step::Send { transfer });
+    // A caller with an outdated route asks the target after each chunk.
+    let (mut early, mut chunk) = (Vec::new(), 0);
+    for round in 0..2 {
+        let mut from = Cursor::Start;
+        while from != Cursor::End {
+            let answer = source.query(ShardQuery::Export { workflow, round, chunk, from });
+            let ShardAnswer::Exported(exported) = answer else { panic!("{answer:?}") };
+            (chunk, from) = (chunk + 1, exported.to.clone());
+            assert!(matches!(target.shard.command(ShardCommand::Install(exported)), ShardReply::Taken(Ok(_))));
+            early.extend(target.see(vec![to(1, &key, CountCommand::CountRows)]));
+            target.end(target.round.number);
+        }
+        take(&mut source, Step::Freeze { workflow, finished: 0 });
+    }
+    // Such a decision may be applied after the move. It is then rejected only if it has not seen the key's value.
+    assert!(early.iter().all(|seen| seen.starts_with("nothing")), "{early:?}");
+    take(&mut target.shard, Step::Own { workflow, frozen: Frozen { round: 1, last_version: 1, log_time: 0 } });
+    assert_eq!(target.see(vec![to(1, &key, CountCommand::CountRows), add(2, &key)]), ["0, settled", "1"]);
 }
 
 #[test]

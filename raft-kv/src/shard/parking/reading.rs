@@ -71,6 +71,16 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
         }
     }
 
+    /// Like [`Self::find`], but ignores parked keys outside the shard's range. A move is still copying or deleting
+    /// their rows, so the rows may not match the value.
+    pub(crate) fn find_own(&self, key: &str) -> Found<K> {
+        let is_own = || self.moves.ownership().own_range().is_some_and(|own| own.contains(KeyHash::of(key)));
+        match self.find(key) {
+            Found::MaybeParked if !is_own() => Found::Known(None),
+            found => found,
+        }
+    }
+
     pub(crate) fn record(&self, key: &str) -> Option<Arc<Record<K>>> {
         self.find(key).load(self.table, key)
     }
