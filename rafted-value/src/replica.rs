@@ -318,10 +318,16 @@ impl UntypedReplica {
     #[doc(hidden)]
     pub fn has_apply_backlog(&self, id: ReplicaId) -> impl Future<Output = bool> + Send {
         async move {
-            let Some(member) = self.status().members.replicas.remove(&id) else { return false };
+            let mut status = self.status();
+            let Some(member) = status.members.replicas.remove(&id) else { return false };
+            // A leader that has applied nothing of its term may have a backlog itself, so compare with its whole log.
+            let entries = match status.applied {
+                Some(applied) if applied.term == status.term => *self.applied().borrow(),
+                _ => status.last_log_index.map_or(0, |last| last + 1),
+            };
             // The member may need a heartbeat to learn which entries are committed.
             self.inner.sleeper.wake_for_event();
-            let request = RequestBody::HasApplied { entries: *self.applied().borrow() };
+            let request = RequestBody::HasApplied { entries };
             self.inner.peers.ask(id, &member, request, BACKLOG_ANSWER_TIMEOUT).await == Some(Answer::NotYet)
         }
         .boxed()

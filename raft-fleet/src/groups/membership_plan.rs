@@ -123,6 +123,16 @@ pub(crate) fn next_step(desired: &[Place], observed: &Observed) -> Step {
     prefer_leader(desired, observed)
 }
 
+/// Like [`next_step`], for a leader that cannot answer until it has applied its log. Any other voter on a desired node
+/// is a better leader.
+pub(crate) fn next_step_with_backlog(desired: &[Place], observed: &Observed) -> Step {
+    let others = desired.iter().filter(|place| replica_at(place, observed) != Some(observed.leader));
+    match first_leader(&Vec::from_iter(others.cloned()), observed) {
+        Some(to) => Step::TransferLeader { to },
+        None => next_step(desired, observed),
+    }
+}
+
 /// Returns the replicas to keep: at most one on each desired node. If a node has both a voter and a learner, the voter
 /// is kept.
 fn wanted_replicas(desired: &[Place], observed: &Observed) -> BTreeSet<ReplicaId> {

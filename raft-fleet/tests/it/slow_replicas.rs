@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use raft_fleet::{Fleet, NodeState};
 use rafted_value::{Context, Value, messages};
 
-use crate::harness::{DEADLINE, World, eventually, leader, members, real, shutdown_all, state_of};
+use crate::harness::{DEADLINE, World, crash, eventually, leader, members, real, shutdown_all, state_of};
 
 /// Without a backlog, the leadership moves well within this time.
 const OBSERVED_FOR: Duration = Duration::from_secs(3);
@@ -105,4 +105,27 @@ async fn a_shutdown_hands_a_group_to_the_replica_that_has_applied_its_log() {
         is_closed[slow].store(false, Ordering::SeqCst);
         shutdown_all(nodes).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_elected_leader_with_a_backlog_hands_over_to_a_replica_that_can_answer() {
+    let (world, is_closed) = gated(3, 3);
+    let mut nodes = world.start_all(0..3).await;
+    eventually("all nodes are active", || nodes.iter().all(|node| node.places("g", 3).len() == 3)).await;
+    nodes[0].add_group::<Gated>("g", 3).await.unwrap();
+    let places = nodes[0].places("g", 3);
+    eventually("the preferred node leads", || leader(&nodes[0], "g").as_ref() == Some(&places[0])).await;
+    // After a failure, the second place is the first to ask for votes.
+    let [leading, slow, quick] = [0, 1, 2].map(|at| (0..3).find(|node| world.name(*node) == places[at]).unwrap());
+    let (group, observer) = (nodes[quick].group::<Gated>("g"), nodes[quick].clone());
+    is_closed[slow].store(true, Ordering::SeqCst);
+    let start = Instant::now();
+    group.command(()).await.unwrap();
+    crash(nodes.remove(leading)).await;
+    eventually("the quick node leads", || leader(&observer, "g") == Some(world.name(quick))).await;
+    group.command(()).await.unwrap();
+    assert!(start.elapsed() < DEADLINE, "the group answers only because the gate has timed out");
+    is_closed[slow].store(false, Ordering::SeqCst);
+    eventually("the second place leads", || leader(&observer, "g") == Some(world.name(slow))).await;
+    shutdown_all(nodes).await;
 }

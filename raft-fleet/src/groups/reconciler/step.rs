@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::cluster::replica_report::LogEnd;
 use crate::cluster::{Cluster, Command, GroupPhase, Reply};
-use crate::groups::membership_plan::{Observed, Place, Replica, Step, next_step};
+use crate::groups::membership_plan::{Observed, Place, Replica, Step, next_step, next_step_with_backlog};
 use crate::messages::{AskHeld, CreateReplica, Created, Released};
 use crate::node_context::Node;
 use crate::node_membership::join::CLUSTER_TYPE;
@@ -99,7 +99,11 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
     let Some(desired) = desired(node, &hosted, &view) else { return StepOutcome::Idle };
     let mut observed = observe(node, &hosted, &status, &view);
     observed.lose(&lost_replicas(node, &status, &observed).await);
-    let (mut step, mut has_backlog) = (next_step(&desired, &observed), false);
+    // Voters compare only their stored logs, so they may elect a replica that needs minutes to apply its log. The pause
+    // before a transfer gives any other new leader the time that it needs.
+    let gives_way = may_transfer && !has_applied_own_term(&status);
+    let plan = if gives_way { next_step_with_backlog } else { next_step };
+    let (mut step, mut has_backlog) = (plan(&desired, &observed), false);
     let must_leave = desired.iter().all(|place| !node.is_here(&place.node));
     if !must_leave {
         *hosted.successor_wait.lock() = None;
@@ -111,9 +115,10 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
     {
         tracing::info!(group = hosted.group(), replica = %to, "replica must apply its log before it leads");
         observed.replicas.entry(to).and_modify(|replica| replica.caught_up = false);
-        (step, has_backlog) = (next_step(&desired, &observed), true);
+        (step, has_backlog) = (plan(&desired, &observed), true);
     }
     match step {
+        _ if gives_way && has_applied_own_term(&hosted.replica.status()) => StepOutcome::Waiting,
         Step::Nothing | Step::Wait if has_backlog => StepOutcome::Failed,
         // Wake the leader, because the group may be about to lose its majority, and a sleeping leader would not notice
         // that.
@@ -123,8 +128,8 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
             }
             StepOutcome::Failed
         }
-        Step::Nothing => StepOutcome::Idle,
-        Step::Wait => StepOutcome::Waiting,
+        Step::Nothing if has_applied_own_term(&status) => StepOutcome::Idle,
+        Step::Nothing | Step::Wait => StepOutcome::Waiting,
         Step::TransferLeader { .. } if !may_transfer => StepOutcome::MayNotTransfer,
         step => match tokio::time::timeout(CHANGE_TIMEOUT, run(node, &hosted, &status, &view, step)).await {
             Ok(Ok(outcome)) => outcome,
@@ -138,6 +143,11 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
             Err(_) => StepOutcome::Failed,
         },
     }
+}
+
+/// Whether the leader has applied an entry of its own term. Until then, it answers no requests.
+fn has_applied_own_term(status: &Status) -> bool {
+    status.applied.is_some_and(|applied| applied.term == status.term)
 }
 
 /// Whether the leader has waited too long for a successor to apply its log. The first call in a term begins the wait.
@@ -177,7 +187,7 @@ async fn report_running(node: &Node, hosted: &Hosted, status: &Status, view: &Cl
     // entry of this leader's term has been applied. A majority has then stored that entry and all data before it.
     // Checking `status.members.committed` would not be enough, because a group with an initial value treats its first
     // membership as committed from the start.
-    if group.has_initial_value && status.applied.is_none_or(|applied| applied.term != status.term) {
+    if group.has_initial_value && !has_applied_own_term(status) {
         return Err(StepOutcome::Waiting);
     }
     let running = Command::SetRunning { group: hosted.group().to_owned(), incarnation: hosted.incarnation() };
