@@ -315,20 +315,21 @@ impl UntypedReplica {
 
     /// Whether the member `id` reports that it is far behind in applying its log, as it may be after a large snapshot
     /// or a restart. As the leader, it could answer nothing until it has caught up. An older program reports nothing.
+    ///
+    /// If this leader has applied no entry of its term, it may have a backlog itself. The member must then confirm that
+    /// it has applied the whole log, so that two slow replicas do not pass the leadership back and forth.
     #[doc(hidden)]
     pub fn has_apply_backlog(&self, id: ReplicaId) -> impl Future<Output = bool> + Send {
         async move {
             let mut status = self.status();
             let Some(member) = status.members.replicas.remove(&id) else { return false };
-            // A leader that has applied nothing of its term may have a backlog itself, so compare with its whole log.
-            let entries = match status.applied {
-                Some(applied) if applied.term == status.term => *self.applied().borrow(),
-                _ => status.last_log_index.map_or(0, |last| last + 1),
-            };
+            let serves = status.applied.is_some_and(|applied| applied.term == status.term);
+            let stored = status.last_log_index.map_or(0, |last| last + 1);
             // The member may need a heartbeat to learn which entries are committed.
             self.inner.sleeper.wake_for_event();
-            let request = RequestBody::HasApplied { entries };
-            self.inner.peers.ask(id, &member, request, BACKLOG_ANSWER_TIMEOUT).await == Some(Answer::NotYet)
+            let request = RequestBody::HasApplied { entries: if serves { *self.applied().borrow() } else { stored } };
+            let answer = self.inner.peers.ask(id, &member, request, BACKLOG_ANSWER_TIMEOUT).await;
+            if serves { answer == Some(Answer::NotYet) } else { answer != Some(Answer::Done) }
         }
         .boxed()
     }

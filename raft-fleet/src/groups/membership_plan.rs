@@ -128,8 +128,8 @@ pub(crate) fn next_step(desired: &[Place], observed: &Observed) -> Step {
 pub(crate) fn next_step_with_backlog(desired: &[Place], observed: &Observed) -> Step {
     let others = desired.iter().filter(|place| replica_at(place, observed) != Some(observed.leader));
     match first_leader(&Vec::from_iter(others.cloned()), observed) {
-        Some(to) => Step::TransferLeader { to },
-        None => next_step(desired, observed),
+        Some(to) if !observed.joint => Step::TransferLeader { to },
+        _ => next_step(desired, observed),
     }
 }
 

@@ -245,6 +245,7 @@ impl ReconcilerState {
                 }
                 self.schedule.may_transfer(replica, Some(now + BETWEEN_TRANSFERS))
             }
+            StepOutcome::GaveWay => self.schedule.may_transfer(replica, Some(now + BETWEEN_TRANSFERS)),
             StepOutcome::MayNotTransfer => self.schedule.may_transfer(replica, None),
             StepOutcome::Waiting => Some(now + SOON),
             StepOutcome::Failed => return self.schedule.failed(replica, now, rand::random_range(0.5..1.5)),

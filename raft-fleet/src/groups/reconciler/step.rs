@@ -25,6 +25,9 @@ pub(super) enum StepOutcome {
     Stepped,
     /// The leadership was transferred.
     Transferred,
+    /// The leadership was transferred because this replica has not applied its log. The backoff does not grow, because
+    /// the replica may be elected again.
+    GaveWay,
     /// The leadership should be transferred, but the backoff that delays the transfer has not expired yet.
     MayNotTransfer,
     /// A step will be possible soon.
@@ -132,6 +135,7 @@ async fn take(node: &Node, id: ReplicaId, may_transfer: bool) -> StepOutcome {
         Step::Nothing | Step::Wait => StepOutcome::Waiting,
         Step::TransferLeader { .. } if !may_transfer => StepOutcome::MayNotTransfer,
         step => match tokio::time::timeout(CHANGE_TIMEOUT, run(node, &hosted, &status, &view, step)).await {
+            Ok(Ok(StepOutcome::Transferred)) if gives_way => StepOutcome::GaveWay,
             Ok(Ok(outcome)) => outcome,
             Ok(Err(error)) => {
                 tracing::warn!(
