@@ -115,9 +115,9 @@ impl Policy {
     ///
     /// The keyspace begins with one shard. A shard is split when it is too large, or when its commands and queries keep
     /// one CPU core of its leader busy. Only the CPU time of these requests matters, not their number. Shards are also
-    /// split so that every node gets a share of the work. With the default of three replicas, a single shard already
-    /// uses three nodes. A larger cluster gets at least one shard per node. The leaders are spread evenly over the
-    /// nodes.
+    /// split to use more nodes. With the default of three replicas, a single shard already uses three nodes. A larger
+    /// cluster gets at least as many shards as nodes. A hash places their replicas, so with this few shards, a node may
+    /// get none. The leaders are spread evenly over the nodes that have replicas.
     ///
     /// The returned policy has a [load limit](Policy::max_load_per_shard) of 700,000 microseconds of CPU time per
     /// second. Leave that limit unchanged, because this exact value is what marks a policy as following the cluster.
