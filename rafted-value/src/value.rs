@@ -1,5 +1,7 @@
 //! The trait that a replicated value implements, and the context in which its commands and queries run.
 
+#[cfg(any(test, feature = "test-store"))]
+pub(crate) mod recording;
 pub(crate) mod erased_value;
 pub(crate) mod encoded_value;
 pub(crate) mod decider;

@@ -231,6 +231,10 @@ impl Shared {
         let context = context.with_version_in_use(state.sessions.version_in_use());
         let result = state.value.command(&context, command.schema, &command.payload);
         self.check_table()?;
+        #[cfg(any(test, feature = "test-store"))]
+        if let (Some(record), Ok((reply, _))) = (crate::value::recording::RECORDER.get(), &result) {
+            record(&self.group, self.factory.type_name(), &context, &command.payload, reply);
+        }
         let asked = group_requests.take();
         if let Some(reason) = asked.unsupported_reason {
             return Err(self.unsupported(at.index, "run a command", &reason));

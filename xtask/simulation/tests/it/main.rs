@@ -6,6 +6,7 @@
 
 extern crate dist_agent_core as dist_agent;
 
+mod replay;
 mod run;
 mod exact;
 mod prices;
@@ -295,7 +296,7 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             None => {}
         }
         let mut random = Random(seed);
-        run::run(&Plan::new(&mut random), random);
+        replay::record(seed, || run::run(&Plan::new(&mut random), random));
         exit(0)
     };
     // Use a new thread, because this one has already drawn the random keys of its hash maps.

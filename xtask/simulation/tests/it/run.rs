@@ -54,7 +54,7 @@ pub fn run(plan: &Plan, mut random: Random) {
     });
 }
 
-fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray, app: Option<&exact::App>) -> Registry {
+pub fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray, app: Option<&exact::App>) -> Registry {
     let mut registry = Registry::new();
     registry.register::<exact::Subject>().unwrap();
     registry.register::<exact::Card>().unwrap();
