@@ -2,7 +2,7 @@
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Security]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md
 //! [Attributes]: https://github.com/dist-agent/dist-agent/blob/main/batched-comm/types/README.md
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;

@@ -9,7 +9,7 @@
 //! [live worker]: https://github.com/dist-agent/dist-agent/blob/main/raft-fleet/workers/README.md
 //! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md
 //! [certificates]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/security.md#certificates-of-nodes
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // `messages!` generates code that refers to this crate as `dist_agent`. This line makes that name valid inside the

@@ -1,7 +1,7 @@
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 //! [Formats]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 mod former_names;
 mod fleet;

@@ -4,7 +4,7 @@
 //! [Limits]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/limits.md#keyspaces
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
 mod former_names;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! [Metrics]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/metrics.md#groups-and-the-log
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [Stored data]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 #![cfg_attr(
     not(feature = "quic"),
     allow(dead_code, reason = "code for standalone groups is unused without their transport")

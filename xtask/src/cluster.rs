@@ -339,7 +339,7 @@ fn program(given: Option<&Path>, target: &[&str], release: bool) -> Result<PathB
     // reuse this build. `limits` is the smallest example.
     let scope: &[&str] = match release {
         true => &["build", "--release", "-p", "dist-agent", "--features", "node"],
-        false => &["build", "--workspace", "--example", "limits"],
+        false => &["build", "--profile", "test", "--workspace", "--example", "limits"],
     };
     let built = workspace::build(workspace::cargo(&[scope, target].concat()))?.artifacts;
     let mut named = built.iter().filter(|artifact| artifact["target"]["name"] == target[1]);

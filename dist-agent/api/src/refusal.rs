@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn each_reason_is_sent_under_its_name_and_is_in_the_manual() {
-        let page = include_str!("../../../docs/reference/refusals.md");
+        let page = testkit::page("docs/reference/refusals.md");
         for &reason in RefusalReason::ALL {
             let (name, code) = (reason.name(), reason.code());
             assert_eq!(serde_json::to_value(Detail::from(reason)).unwrap(), name);

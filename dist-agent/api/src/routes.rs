@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn the_manual_names_these_routes_with_their_roles() {
         let pages =
-            [include_str!("../../../docs/reference/http.md"), include_str!("../../../docs/reference/http-admin.md")]
+            [testkit::page("docs/reference/http.md"), testkit::page("docs/reference/http-admin.md")]
                 .concat();
         for Route { method, path, role, .. } in ALL {
             let role = role.map_or_else(|| "| everybody |".to_owned(), |role| format!("| {role} |"));

@@ -1,4 +1,5 @@
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
+#![cfg_attr(not(any(doc, doctest)), doc = "See README.md.")]
 
 // `messages!` generates code that refers to the crate `dist_agent`.
 extern crate self as dist_agent;

@@ -1,4 +1,5 @@
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
+#![cfg_attr(not(any(doc, doctest)), doc = "See README.md.")]
 
 /// Replaces the standard macro, which panics if the write fails. A log on a full disk must not stop the backups.
 macro_rules! eprintln {

@@ -57,5 +57,5 @@ fn the_page_on_metrics_names_those_that_there_are_and_no_others() {
     let files = files.into_iter().filter(|path| !path.ends_with("node/http/meanings.rs"));
     let recorded: BTreeSet<String> =
         files.flat_map(|path| names(&std::fs::read_to_string(path).unwrap(), '"')).collect();
-    assert_eq!(names(include_str!("../../../docs/reference/metrics.md"), '`'), recorded);
+    assert_eq!(names(testkit::page("docs/reference/metrics.md"), '`'), recorded);
 }

@@ -3,7 +3,7 @@
 //! [Performance]: https://github.com/dist-agent/dist-agent/blob/main/docs/performance.md
 //! [`raft_fleet::Fleet`]: https://docs.rs/raft-fleet/latest/raft_fleet/struct.Fleet.html
 //! [`StateStore`]: https://docs.rs/fleet-workers/latest/fleet_workers/saving/trait.StateStore.html
-#![doc = include_str!("../README.md")]
+#![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 #![cfg_attr(not(feature = "fleet"), allow(dead_code, reason = "some items are used only between nodes"))]
 
 // The modules are in dependency order: a module uses only modules that are declared below it.

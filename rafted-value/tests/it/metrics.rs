@@ -139,7 +139,7 @@ async fn every_metric_of_a_group_moves() {
 
 #[test]
 fn the_page_on_metrics_names_every_one() {
-    let page = include_str!("../../../docs/reference/metrics.md");
+    let page = testkit::page("docs/reference/metrics.md");
     let names = names(include_str!("../../src/stats.rs"), "rafted_value_");
     assert_eq!(names.len(), 18);
     for name in names {

@@ -120,7 +120,7 @@ pub fn check(sources: &[Source], pure: &[(&str, &[&str])]) -> Vec<Violation> {
 
 fn first_line(source: &Source, violations: &mut Vec<Violation>) {
     let starts = |prefix| source.text.starts_with(prefix);
-    if !starts("//!") && !starts("#![doc = include_str!") {
+    if !starts("//!") && !starts("#![cfg_attr(any(doc, doctest), doc = include_str!") {
         violations.push(source.violation(1, "a file must start with a `//!` comment that states its purpose"));
     }
 }
@@ -269,7 +269,7 @@ mod tests {
         // (path, text, the start of the expected violation or "" if the text is valid)
         let rows = [
             ("a/src/x.rs", "//! A.\nfn a() {}\n", ""),
-            ("a/src/lib.rs", "#![doc = include_str!(\"../README.md\")]\n", ""),
+            ("a/src/lib.rs", "#![cfg_attr(any(doc, doctest), doc = include_str!(\"../README.md\"))]\n", ""),
             ("a/src/x.rs", "use b;\n//! A.\n", "a/src/x.rs:1: a file must"),
             ("a/tests/it/main.rs", "fn a() {}\n", "a/tests/it/main.rs:1: a file must"),
             ("a/src/x.rs", &long, "a/src/x.rs:701: 701 lines"),

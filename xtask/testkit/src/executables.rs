@@ -42,7 +42,8 @@ pub fn build_messages(example: &str) -> String {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--example", example, "--target-dir"]).arg(profile.parent().unwrap());
     cargo.arg("--message-format=json-render-diagnostics");
-    cargo.args(profile.ends_with("release").then_some("--release"));
+    let name = if profile.ends_with("debug") { "test".as_ref() } else { profile.file_name().unwrap() };
+    cargo.arg("--profile").arg(name);
     // Without this flag, cargo selects the crate in the working directory, which is the crate under test.
     cargo.args(cfg!(feature = "whole-workspace").then_some("--workspace"));
     remove_cargo_run_variables(&mut cargo);

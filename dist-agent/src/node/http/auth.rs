@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_documented_sample_is_valid_and_its_hash_matches_sha256sum() {
-        let page = include_str!("../../../../docs/operate/security.md");
+        let page = testkit::page("docs/operate/security.md");
         let section = page.split("## Clients and roles").nth(1).unwrap();
         let sample = section.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
         let clients = read(sample).unwrap();

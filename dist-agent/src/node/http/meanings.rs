@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_help_texts() {
-        let page = include_str!("../../../../docs/reference/metrics.md");
+        let page = testkit::page("docs/reference/metrics.md");
         let rows = page.lines().filter_map(|line| {
             let mut cells = line.strip_prefix("| `")?.strip_suffix('|')?.split('|');
             let (name, kind) = (cells.next()?.trim().strip_suffix('`')?, cells.next()?.trim());

@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn the_documented_sample_is_read_also_as_windows_saves_it() {
-        let page = include_str!("../../../../docs/build/sinks.md");
+        let page = testkit::page("docs/build/sinks.md");
         let sample = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
         let windows = format!("\u{feff}{}", sample.replace('\n', "\r\n"));
         let utf_16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();

@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn the_documented_sample_is_valid() {
-        let page = include_str!("../../../../docs/reference/settings.md");
+        let page = testkit::page("docs/reference/settings.md");
         let section = page.split("### The file").nth(1).unwrap();
         let sample = section.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
         let args = read(sample, "").unwrap();
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn the_manual_names_every_flag() {
-        let page = include_str!("../../../../docs/reference/settings.md");
+        let page = testkit::page("docs/reference/settings.md");
         let command = CommandLine::command();
         for name in command.find_subcommand(NODE).unwrap().get_arguments().filter_map(Arg::get_long) {
             let rows = [" ", "`"].map(|end| format!("\n| `--{name}{end}"));
@@ -239,7 +239,7 @@ mod tests {
 
     /// Returns a flag's default from the manual, or otherwise a value of the form that the manual gives.
     fn documented_value(name: &str) -> Option<String> {
-        let page = include_str!("../../../../docs/reference/settings.md");
+        let page = testkit::page("docs/reference/settings.md");
         let row = page.lines().find_map(|line| line.strip_prefix(&format!("| `--{name} ")))?;
         let (form, default) = row.split_once("` | ").unwrap();
         let default = default.split(' ').next().unwrap();

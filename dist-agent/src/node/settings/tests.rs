@@ -101,7 +101,7 @@ fn wrong_flags_are_usage_errors() {
 #[test]
 fn the_manual_names_every_command_of_ctl() {
     use clap::CommandFactory as _;
-    let page = include_str!("../../../../docs/reference/commands.md");
+    let page = testkit::page("docs/reference/commands.md");
     let command = CommandLine::command();
     for command in command.find_subcommand("ctl").unwrap().get_subcommands() {
         let name = format!("`ctl {}", command.get_name());
