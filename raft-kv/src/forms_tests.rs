@@ -4,6 +4,7 @@
 //! The logs begin in forms 3. They have plain and decided commands, timeouts and bulk removals, with rows, histories,
 //! erasures and all kinds of named requests. Meanwhile, a range moves to the second shard and back.
 
+mod fifth_forms;
 mod item;
 
 use std::time::Duration;

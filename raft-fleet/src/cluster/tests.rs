@@ -1,6 +1,8 @@
 //! Tests of the cluster group's state machine: what each command changes, when it is refused, and how the nodes' local
 //! copies of the state stay up to date.
 
+mod fifth_forms;
+
 use super::*;
 use crate::cluster::replica_report::{LogEnd, MemberRecord, Survivor};
 use rafted_value::LogTime;

@@ -4,6 +4,7 @@ mod bounded;
 mod command_context;
 mod crash;
 mod failing;
+mod fifth_forms;
 mod first_attempt;
 mod frozen;
 mod full;

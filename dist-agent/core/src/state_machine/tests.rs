@@ -613,3 +613,19 @@ fn commands_with_terms_have_these_bytes() {
         assert!(<AgentCell as raft_kv::OlderForm<AgentCell>>::downgrade_command(&command).is_none());
     }
 }
+
+/// The release of forms 5 has written this text, so it must never change.
+#[test]
+fn the_file_converted_keeps_its_text() {
+    use super::local_state::retirements::{Retirement, Retirements, text};
+
+    const STORED: &str = "cart:7:4:1700000000001:3:1700000000002:1700000000003,order:1:2:0:1:0:0";
+    let (directory, known) = (tempfile::tempdir().unwrap(), Retirements::default());
+    std::fs::write(directory.path().join("converted"), STORED).unwrap();
+    known.load(directory.path()).unwrap();
+    let (converted_at, oldest_at, replies_until) = (1_700_000_000_001, 1_700_000_000_002, 1_700_000_000_003);
+    let cart = Retirement { round: 7, floor: 4, converted_at, oldest: 3, oldest_at, replies_until };
+    let order = Retirement { round: 1, floor: 2, ..Retirement::NONE };
+    assert_eq!(known.entries(), [("cart".to_owned(), cart), ("order".to_owned(), order)].into());
+    assert_eq!(text(&known.entries()), STORED);
+}

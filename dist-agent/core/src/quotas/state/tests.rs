@@ -6,6 +6,7 @@ mod restores;
 mod byte_limits;
 mod formats;
 mod pages;
+mod version_5;
 
 use std::ops::Range;
 
