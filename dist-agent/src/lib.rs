@@ -18,6 +18,7 @@ extern crate self as dist_agent;
 
 #[cfg(feature = "node")]
 mod node;
+mod released;
 
 pub use dist_agent_core::Failure;
 pub use dist_agent_core::{
@@ -93,12 +94,12 @@ pub mod errors {
 #[doc(hidden)]
 pub use crate::modules::Json;
 #[doc(hidden)]
+#[allow(deprecated, reason = "programs may use it")]
+pub use crate::released::*;
+#[doc(hidden)]
 pub use crate::{errors::*, requests::*, wire::*};
 #[doc(hidden)]
 pub use dist_agent_core::error::MAX_CLIENT_BYTES;
-#[doc(hidden)]
-#[allow(deprecated, reason = "programs may use it")]
-pub use dist_agent_core::former_names::*;
 #[doc(hidden)]
 pub use dist_agent_core::id::{MAX_KEY_BYTES, MAX_NAME_BYTES, check_name};
 #[doc(hidden)]

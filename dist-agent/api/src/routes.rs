@@ -288,9 +288,7 @@ mod tests {
 
     #[test]
     fn the_manual_names_these_routes_with_their_roles() {
-        let pages =
-            [testkit::page("docs/reference/http.md"), testkit::page("docs/reference/http-admin.md")]
-                .concat();
+        let pages = [testkit::page("docs/reference/http.md"), testkit::page("docs/reference/http-admin.md")].concat();
         for Route { method, path, role, .. } in ALL {
             let role = role.map_or_else(|| "| everybody |".to_owned(), |role| format!("| {role} |"));
             let requests = ["`", "?"].map(|end| format!("`{method} {path}{end}"));

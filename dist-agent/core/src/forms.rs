@@ -5,37 +5,8 @@ use rafted_value::VersionByForms;
 
 /// An agent as its shard stores it (`AgentCell`).
 pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6]);
-/// `SavedCell`, which backups use, too.
-pub(crate) const SAVED_VERSION: u32 = CELL.at(1);
-/// Handlers normally run only on the leader.
+/// Handlers normally run only on the leader. `rules.rs` has the other differences between the versions of [`CELL`].
 pub(crate) const LEADER_DECIDES_SINCE: u32 = CELL.at(3);
-/// A failed timeout is retried instead of dropped, and the size of states is limited.
-pub(crate) const RETRIES_TIMEOUTS_SINCE: u32 = CELL.at(3);
-/// A command that its handler refuses does not count as run.
-pub(crate) const REFUSES_SINCE: u32 = CELL.at(3);
-/// An agent keeps the messages for its listeners.
-pub(crate) const TELLS_SINCE: u32 = CELL.at(3);
-/// An agent keeps more dead letters, even after it has ended.
-pub(crate) const KEEPS_LETTERS_SINCE: u32 = CELL.at(3);
-/// The rules in `dead_letter.rs` apply, and the serial numbers of effects contain a time. In earlier versions, each new
-/// letter evicts the oldest one if there is no room.
-pub(crate) const LOSSLESS_SINCE: u32 = CELL.at(LOSSLESS_FORMS);
-/// Messages for listeners may be large.
-pub(crate) const LARGE_MESSAGES_SINCE: u32 = CELL.at(4);
-/// An agent and its feed can have rows, and its effects can have follow-ups.
-pub(crate) const ROWS_SINCE: u32 = CELL.at(ROWS_FORMS);
-/// A decision can name its reason, and can erase the agent.
-pub(crate) const HISTORY_SINCE: u32 = CELL.at(HISTORY_FORMS);
-/// A delivery from a backup keeps its id.
-pub(crate) const KEEPS_DELIVERY_IDS_SINCE: u32 = CELL.at(KEPT_DELIVERY_IDS_FORMS);
-/// A timer can have a calendar. It can be declared, and its deliveries can be withdrawn.
-pub(crate) const DECLARED_TIMERS_SINCE: u32 = CELL.at(DECLARED_TIMERS_FORMS);
-/// An effect can be limited to an agent that exists.
-pub(crate) const IF_EXISTS_SINCE: u32 = CELL.at(IF_EXISTS_FORMS);
-/// Deliveries can wait in rows, and only the leader limits them.
-pub(crate) const BACKLOGS_SINCE: u32 = CELL.at(5);
-/// A decision can have the terms of indexes.
-pub(crate) const INDEXES_SINCE: u32 = CELL.at(INDEX_FORMS);
 
 /// The value of a plain key.
 pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
@@ -103,13 +74,3 @@ pub(crate) const CONVERSION_FORMS: u32 = 5;
 pub const INDEX_FORMS: u32 = raft_kv::INDEX_FORMS;
 /// Timers can be declared, and can have calendars.
 pub const DECLARED_TIMERS_FORMS: u32 = 5;
-
-#[cfg(test)]
-#[cfg(feature = "node")]
-mod tests;
-#[cfg(test)]
-#[cfg(feature = "node")]
-mod fifth_tests;
-#[cfg(test)]
-#[cfg(feature = "node")]
-mod fourth_tests;

@@ -10,7 +10,6 @@ mod macros;
 pub mod node_support;
 pub mod budget;
 pub mod builder;
-pub mod former_names;
 pub mod testing;
 #[cfg(feature = "workers")]
 pub mod state_store;
@@ -21,9 +20,10 @@ pub mod generated;
 pub mod agents;
 pub mod quotas;
 pub mod blob;
-// The other three layers.
+// The other three layers, and the encodings of earlier releases.
 pub mod state_machine;
 pub mod agent;
+pub mod released;
 pub mod stored;
 // All layers use these modules.
 #[doc(hidden)]
@@ -33,6 +33,7 @@ pub mod error;
 pub mod config;
 pub mod memory_limit;
 pub mod id;
+mod rules;
 pub mod forms;
 
 pub use crate::agent::collections::{List, Map};

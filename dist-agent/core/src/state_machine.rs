@@ -73,16 +73,15 @@ use self::results::{
 use crate::agent::module::Inputs;
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
-use crate::forms::{CELL, LEADER_DECIDES_SINCE, SAVED_VERSION};
+use crate::forms::{CELL, LEADER_DECIDES_SINCE};
+use crate::released::command::AgentCommand;
+use crate::released::older_cells;
 use crate::runner_gate::RunnerGate;
-use crate::stored::call::Call;
+use crate::stored::command::{Call, Command};
 use crate::stored::history::{Cause, Reason};
 use crate::stored::listeners::feed::{Feed, Position};
 use crate::stored::listeners::stored_feed::StoredFeed;
-use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Outgoing, Refusal, Repair, TYPE_NAME, refuse,
-};
-use crate::stored::saved_cell::{CellWithoutRows, SavedCell};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, Outgoing, Refusal, TYPE_NAME, refuse};
 use crate::stored::state::HandlerError;
 use crate::stored::timers::{Schedule, tick_begins};
 
@@ -91,7 +90,7 @@ impl KeyedValue for AgentCell {
     const VERSION: u32 = CELL.newest();
     const EXTENSION: Extension<Self> = Extension {
         is_built_in: true,
-        finishes_work: Self::finishes_work,
+        finishes_work: AgentCommand::finishes_work,
         is_failure: Self::is_failure,
         query_time: Self::query_time,
         query_at: Self::query_at,
@@ -124,19 +123,11 @@ impl KeyedValue for AgentCell {
     }
 
     fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
-        match version {
-            SAVED_VERSION => forms.form::<SavedCell>(),
-            4 => forms.form::<CellWithoutRows>(),
-            5 => forms.form::<Self>(),
-            _ => forms.unknown(),
-        }
+        older_cells::select(version, forms)
     }
 
-    /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
-    /// large because JSON grows when it is encoded.
     fn may_be_large(command: &AgentCommand) -> bool {
-        matches!(command, AgentCommand::Restore(_) | AgentCommand::RestoreHeld(_) | AgentCommand::ReplaceEffects(_))
-            || command.undecided().is_some()
+        command.may_be_large()
     }
 
     fn shares_entries(_: u32) -> bool {
@@ -148,7 +139,7 @@ impl KeyedValue for AgentCell {
     const DECIDES_SINCE: u32 = LEADER_DECIDES_SINCE;
 
     fn decide(deciding: &Deciding<'_, Self>, key: &str, command: AgentCommand) -> Decided<Self> {
-        decision::decide(deciding, key, command)
+        decision::decide(deciding, key, command.into())
     }
 
     fn decide_timeout(deciding: &Deciding<'_, Self>, key: &str) -> Decided<Self> {
@@ -219,18 +210,6 @@ impl KeyedValue for AgentCell {
 
 /// The functions of [`KeyedValue::EXTENSION`].
 impl AgentCell {
-    fn finishes_work(command: &AgentCommand) -> bool {
-        matches!(
-            command,
-            AgentCommand::Settle { .. }
-                | AgentCommand::SettleOwned(_)
-                | AgentCommand::OrElse(_)
-                | AgentCommand::OrElseWith(_)
-                | AgentCommand::Claim(_)
-                | AgentCommand::Drop { .. }
-        )
-    }
-
     fn is_failure(reply: &AgentReply) -> bool {
         !matches!(reply, AgentReply::Ran { .. })
     }
@@ -366,17 +345,12 @@ impl AgentCell {
         command: AgentCommand,
         recorder: &mut Recorder,
     ) -> Outcome<Self, AgentReply> {
-        let mut command = Call::try_from(command);
+        let mut command = Command::from(command);
         let source = StateSource::of(&mut command);
-        let reason = recorder.earliest.and_then(|_| match &command {
-            Ok(call) => Some(call.reason()),
-            Err(other) => other.cause().map(Reason::from),
-        });
-        let mut outcome = match (command, current.filter(|cell| cell.rewinding().is_some())) {
-            (Ok(call), None) => run_call(context, current, key, call),
-            (Ok(_), Some(_)) => refuse(Refusal::Rewinding),
-            (Err(other), None) => run(context, current, key, other, recorder),
-            (Err(other), Some(cell)) => run_during_rewind(context, cell, key, other, recorder),
+        let reason = recorder.earliest.and_then(|_| command.reason());
+        let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
+            None => run(context, current, key, command, recorder),
+            Some(cell) => run_during_rewind(context, cell, key, command, recorder),
         };
         let reply = match &outcome.reply {
             AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
@@ -488,14 +462,13 @@ fn run_during_rewind(
     context: &Context<'_>,
     cell: &AgentCell,
     key: &str,
-    command: AgentCommand,
+    command: Command,
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
-    let is_step = matches!(command, AgentCommand::Rewind(_) | AgentCommand::RewindAndRefire(_));
-    if is_step || matches!(command, AgentCommand::Erase { .. } | AgentCommand::Drop { .. }) {
+    if matches!(command, Command::Rewind { .. } | Command::Erase { .. } | Command::Drop { .. }) {
         return run(context, Some(cell), key, command, recorder);
     }
-    if command.cause().is_some() {
+    if command.reason().is_some() {
         return refuse(Refusal::Rewinding);
     }
     let outcome = run(context, Some(cell), key, command, recorder);
@@ -507,56 +480,38 @@ fn run_during_rewind(
     Outcome { next: Next::Set(next.with_task(cell.task().cloned())), ..outcome }
 }
 
-/// Runs a command that is no call.
 fn run(
     context: &Context<'_>,
     current: Option<&AgentCell>,
     key: &str,
-    command: AgentCommand,
+    command: Command,
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
     match command {
-        AgentCommand::Rewind(request) => rewinding::step(context, (key, current), (request, false), recorder),
-        AgentCommand::RewindAndRefire(request) => rewinding::step(context, (key, current), (request, true), recorder),
-        AgentCommand::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
-        AgentCommand::DecidedTimeout(decided) => match current {
-            Some(cell) => due_timeout::run_decided(context, cell, key, *decided),
+        Command::Call(call) => run_call(context, current, key, call),
+        Command::Timeout(decided) => match current {
+            Some(cell) => due_timeout::run_decided(context, cell, key, decided),
             None => refuse(Refusal::TooLate),
         },
-        AgentCommand::TimeoutWithRows(mut decided, rows) => {
-            decided.decision = decided.decision.with(Some(rows));
-            run(context, current, key, AgentCommand::DecidedTimeout(decided), recorder)
-        }
-        AgentCommand::TimeoutWithTerms(parts) => {
-            let (mut decided, rows, _) = *parts;
-            decided.decision = decided.decision.with(rows);
-            run(context, current, key, AgentCommand::DecidedTimeout(Box::new(decided)), recorder)
-        }
-        AgentCommand::Converted(decided) => converting::apply(context, current, decided.0.with(decided.1)),
-        AgentCommand::ReplaceEffects(pairs) => converting::replace_effects(current, &pairs),
-        AgentCommand::OrElse(effect) => settling::or_else(context, (key, current), (effect, None)),
-        AgentCommand::OrElseWith(parts) => settling::or_else(context, (key, current), (parts.0, Some(parts.1))),
-        AgentCommand::Drop { incarnation } => match current {
+        Command::Drop { incarnation } => match current {
             Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
             _ => Outcome::keep(AgentReply::Dropped),
         },
-        AgentCommand::Settle { epoch, done, dead } => settling::settle(context, current, epoch, &done, dead),
-        AgentCommand::SettleOwned(settlement) => settling::settle_owned(context, current, *settlement),
-        AgentCommand::Claim(request) => settling::claim(context, current, *request),
-        AgentCommand::DeadLetters { incarnation, send } => {
-            let repair = if send { Repair::Send } else { Repair::Drop };
-            settling::repair(context, (key, current), incarnation, (repair, None))
+        Command::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
+        Command::Rewind { request, refires } => rewinding::step(context, (key, current), (request, refires), recorder),
+        Command::Restore { saved, is_held } => restoring::restore(context, (key, current), &saved, is_held),
+        Command::Release { sends_effects } => restoring::release(context, current, sends_effects, AgentReply::Released),
+        // The leader leaves a conversion undecided only if the module is retired.
+        Command::Convert(_) => refuse(Refusal::UnknownModule),
+        Command::Converted(decision) => converting::apply(context, current, decision),
+        Command::Settle(settlement) => settling::settle(context, current, settlement),
+        Command::Claim(request) => settling::claim(context, current, *request),
+        Command::OrElse { effect, completed } => settling::or_else(context, (key, current), (effect, completed)),
+        Command::Repair { incarnation, repair, id } => {
+            settling::repair(context, (key, current), incarnation, (repair, id.as_deref()))
         }
-        AgentCommand::Repair { incarnation, repair, id } => {
-            settling::repair(context, (key, current), incarnation, (repair, Some(&id)))
-        }
-        AgentCommand::Restore(saved) => restoring::restore(context, (key, current), &saved, false),
-        AgentCommand::RestoreHeld(saved) => restoring::restore(context, (key, current), &saved, true),
-        AgentCommand::Release { sends_effects } => {
-            restoring::release(context, current, sends_effects, AgentReply::Released)
-        }
-        AgentCommand::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
-        _ => refuse(Refusal::UnknownModule),
+        Command::ReplaceEffects(pairs) => converting::replace_effects(current, &pairs),
+        Command::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
     }
 }
 

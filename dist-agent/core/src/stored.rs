@@ -2,8 +2,7 @@
 //! user's type. **Never reorder the variants or fields of these types**, because their order is their encoding.
 #![allow(missing_docs, reason = "public only for the node")]
 
-pub(crate) mod saved_cell;
-pub(crate) mod call;
+pub mod command;
 pub mod message;
 pub mod conversion;
 pub mod outcome;

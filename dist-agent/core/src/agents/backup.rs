@@ -11,18 +11,16 @@ use rafted_value::{Context, LogTime};
 use super::saved_versions::{check_conversions, modules_in};
 use super::{Agents, malformed, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::{
-    DECLARED_TIMERS_FORMS, KEEPS_DELIVERY_IDS_SINCE, KEPT_DELIVERY_IDS_FORMS, LARGE_AGENTS_FORMS, LOSSLESS_FORMS,
-    LOSSLESS_SINCE, SAVED_VERSION,
-};
+use crate::forms::{CELL, DECLARED_TIMERS_FORMS, LARGE_AGENTS_FORMS};
 use crate::id::AgentId;
+use crate::released::saved_cell::oldest_forms_of_saved;
 use crate::state_machine::registry::Registry;
-use crate::stored::message::{AgentCell, AgentCommand, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
+use crate::stored::command::Command;
+use crate::stored::message::{AgentCell, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
 use crate::stored::named_timers::{NamedTimers, TIMERS};
-use crate::stored::saved_cell::{is_of_version_5, is_of_version_6};
 
 /// The versions of encoded cells that can be restored. See [`cell_version`].
-pub const CELL_VERSIONS: [u64; 3] = [SAVED_VERSION as u64, LOSSLESS_SINCE as u64, KEEPS_DELIVERY_IDS_SINCE as u64];
+pub const CELL_VERSIONS: [u64; 3] = [CELL.at(1) as u64, CELL.at(4) as u64, CELL.at(5) as u64];
 
 /// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
 pub const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
@@ -49,8 +47,7 @@ pub fn too_large(bytes: usize) -> String {
 /// Returns the version of a block of saved agents. If an agent has rows or effects that older programs do not know,
 /// the version is higher, so that those programs refuse the block.
 pub fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
-    let any = |is_of_version: fn(&[u8]) -> bool| agents.iter().any(|(_, cell)| is_of_version(cell));
-    CELL_VERSIONS[if any(is_of_version_6) { 2 } else { usize::from(any(is_of_version_5)) }]
+    CELL.at(agents.iter().map(|(_, cell)| oldest_forms_of_saved(cell)).max().unwrap_or(1)).into()
 }
 
 /// Explains why agents that were saved in this format version cannot be restored.
@@ -121,11 +118,8 @@ impl Agents {
         }
         let saved = cell;
         let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
-        if cell.outbox.as_ref().is_some_and(|outbox| outbox.was_lossless()) {
-            published.check_forms(LOSSLESS_FORMS, "an agent with effects from a newer cluster")?;
-        }
-        if cell.needs_version_6() {
-            published.check_forms(KEPT_DELIVERY_IDS_FORMS, "an agent with effects from a newer cluster")?;
+        if cell.outbox.is_some() {
+            published.check_forms(oldest_forms_of_saved(saved), "an agent with effects from a newer cluster")?;
         }
         // An older leader would fire a cron timer once, and then drop it. `restore_rows` checks the rows in pages.
         let timers = || NamedTimers::new(cell.rows.open(&Context::new(LogTime::default(), 1, None), key, TIMERS));
@@ -192,7 +186,7 @@ impl Agents {
     /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held.
     #[doc(hidden)]
     pub async fn release(&self, id: &AgentId, sends_effects: bool, timeout: Duration) -> Result<(), AgentError> {
-        self.inner.keyspace.command(id.as_stored(), AgentCommand::Release { sends_effects }).timeout(timeout).await?;
+        self.inner.keyspace.command(id.as_stored(), Command::Release { sends_effects }.into()).timeout(timeout).await?;
         Ok(())
     }
 
@@ -210,8 +204,7 @@ impl Agents {
         let (mut commands, mut checked) = (Vec::new(), Vec::new());
         for check in checks {
             checked.push(check.map(|(agent, key, saved)| {
-                commands
-                    .push((key, if hold { AgentCommand::RestoreHeld(saved) } else { AgentCommand::Restore(saved) }));
+                commands.push((key, Command::Restore { saved, is_held: hold }.into()));
                 agent
             }));
         }
@@ -277,6 +270,7 @@ mod tests {
 
     use super::*;
     use crate::agent::{Agent, Outcome};
+    use crate::released::command::AgentCommand;
     use crate::stored::message::{Activation, UserCommand};
     use crate::stored::timers::Schedule;
 

@@ -27,11 +27,11 @@ use crate::quotas::cache::{Room, Terms};
 use crate::quotas::client::SlotAnswer;
 use crate::quotas::reservations::{PoolName, Slot};
 use crate::state_machine::results::unreadable;
-use crate::stored::call::Call;
+use crate::stored::command::{Call, Command};
 use crate::stored::effects::outbox::EffectId;
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
+    AgentAnswer, AgentCell, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
 };
 
 /// The pauses between attempts while a quota has no slot available.
@@ -554,7 +554,7 @@ impl<'a> CommandExecution<'a> {
         };
         let (then, if_exists) = (self.effect.as_ref().and_then(|sent| sent.then.clone()), self.if_exists);
         let (caller, answers, may_grow) = (self.caller.clone(), self.answers, self.full.is_none());
-        let command = AgentCommand::from(Call { answers, then, if_exists, may_grow, ..Call::new(caller, command) });
+        let command = Command::Call(Call { answers, then, if_exists, may_grow, ..Call::new(caller, command) }).into();
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(permit) = permit {
             request = request.admitted(permit);

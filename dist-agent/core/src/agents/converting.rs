@@ -32,9 +32,10 @@ use crate::forms::CONVERSION_FORMS;
 use crate::id::AgentId;
 use crate::state_machine::converting::oldest_in;
 use crate::state_machine::local_state::retirements::Retirement;
+use crate::stored::command::Command;
 use crate::stored::conversion::{OldBatch, OldData, OldKind, RowPlace};
 use crate::stored::effects::EffectKind;
-use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, Refusal};
 
 const COUNTING: &str = "counting";
 const CONVERTING: &str = "converting";
@@ -355,7 +356,7 @@ impl Step<'_> {
         if pending.effects || id.module() != self.module.name() {
             return self.convert_effects(&id).await;
         }
-        Ok(match inner.keyspace.command(key, AgentCommand::Convert(batch)).timeout(self.timeout).await? {
+        Ok(match inner.keyspace.command(key, Command::Convert(batch).into()).timeout(self.timeout).await? {
             AgentReply::Ran { reply, .. } => counted(AgentAnswer::Answer(reply)),
             AgentReply::Refused(Refusal::NotFound) => Ok(OldData::default()),
             other => Err(super::replies::replied(&id, self.module, other)
@@ -401,7 +402,12 @@ impl Step<'_> {
             }
         }
         for pairs in commands {
-            self.agents.inner.keyspace.command(key, AgentCommand::ReplaceEffects(pairs)).timeout(self.timeout).await?;
+            self.agents
+                .inner
+                .keyspace
+                .command(key, Command::ReplaceEffects(pairs).into())
+                .timeout(self.timeout)
+                .await?;
         }
         Ok(Ok(found))
     }

@@ -9,7 +9,6 @@
 //! A lane to an agent is a *sequence* of raft-kv: the target detects duplicates with one record per sender.
 
 mod parked;
-mod former_records;
 mod turn;
 mod sink_functions;
 pub(super) mod sink_gate;
@@ -25,12 +24,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::former_records::TargetRecords;
 use self::parked::{ParkedSearch, Totals};
 use self::schedule::{EffectSchedule, LaneId, TurnEnd};
 use self::turn::{TurnReport, run_turns};
 use crate::agents::{Agents, Inner};
 use crate::config::AgentsConfig;
+use crate::released::effect_records::TargetRecords;
 use crate::state_machine::local_state::LocalState;
 use crate::state_machine::local_state::effect_health::{KeptLetters, SinkBacklog};
 use crate::state_machine::registry::Registry;
@@ -174,7 +173,7 @@ impl EffectSender {
 
     fn ended(&mut self, TurnReport { lane, end, record, over_before }: TurnReport) {
         let (now, agent) = (Instant::now(), lane.agent.clone());
-        self.records.track(&lane, record);
+        self.records.track(&lane.agent, &lane.target, record);
         if let TurnEnd::Failed(reason) = &end
             && lane.is_to_sink()
             && !self.warned.contains_key(&lane.target)

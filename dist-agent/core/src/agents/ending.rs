@@ -16,7 +16,8 @@ use super::request_counts::RequestKind;
 use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
-use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery};
+use crate::stored::command::Command;
+use crate::stored::message::{AgentAnswer, AgentQuery};
 
 /// The input for the request's *fingerprint*: the hash by which a shard distinguishes a retry from a different request
 /// with the same idempotency key. These bytes must never change, because a request may run before an upgrade and be
@@ -51,7 +52,7 @@ impl Agents {
             false if key.is_some() => NEVER,
             false => return Err(not_found(id)),
         };
-        let request = self.inner.keyspace.command(id.as_stored(), AgentCommand::Drop { incarnation });
+        let request = self.inner.keyspace.command(id.as_stored(), Command::Drop { incarnation }.into());
         let mut request = request.require(precondition).timeout(left(deadline));
         if let Some(key) = &key {
             request = key.name(request, fingerprint(FINGERPRINT_INPUT));

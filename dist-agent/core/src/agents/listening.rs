@@ -28,8 +28,9 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
+use crate::stored::command::Command;
 use crate::stored::listeners::feed::Position;
-use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery};
+use crate::stored::message::{AgentAnswer, AgentQuery};
 
 /// The maximum number of ranges in [`SwitchedShards`]. A limit is needed because outdated ranges stay in that set when
 /// shards split or merge.
@@ -379,7 +380,7 @@ impl FeedReader {
         if inner.switched_shards.contains(range) {
             return Ok(());
         }
-        let request = inner.keyspace.command(self.id.as_stored(), AgentCommand::RequireNewestFormat);
+        let request = inner.keyspace.command(self.id.as_stored(), Command::RequireNewestFormat.into());
         request.await.map_err(|error| as_not_happened(error.into()))?;
         // Remember the range only if it is unchanged. If shards have split or merged meanwhile, the command may have
         // reached a different shard.

@@ -22,8 +22,24 @@ use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKey};
-use crate::id::AgentId;
+use crate::id::{AgentId, IdError};
 use crate::stored::listeners::feed::Position;
+
+impl Agents {
+    /// Former name of [`Agents::agent`].
+    #[deprecated(note = "use `agent`")]
+    #[doc(hidden)]
+    pub fn of<A: Agent>(&self, quota: &str, key: &str) -> Result<AgentHandle<A>, IdError> {
+        self.agent(quota, key)
+    }
+
+    /// Former name of [`Agents::from_client`].
+    #[deprecated(note = "use `from_client`")]
+    #[doc(hidden)]
+    pub fn through(client: raft_kv::Client) -> Self {
+        Self::from_client(client)
+    }
+}
 
 /// A handle to one agent of type `A`. The agent does not have to exist. Clones are cheap.
 pub struct AgentHandle<A> {

@@ -43,7 +43,8 @@ use crate::error::AgentError;
 use crate::forms::QUOTA_BYTES_FORMS;
 use crate::quotas::client::{ByteForms, Quotas, Reported};
 use crate::quotas::state::{PendingWork, ShardReport};
-use crate::stored::message::{AGENTS_KEYSPACE, AgentCell, AgentCommand};
+use crate::stored::command::Command;
+use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
 
 /// How often a node checks its shards.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -328,12 +329,9 @@ async fn drop_agents(
     let (found, next) = run_blocking(search).await.unwrap_or_default();
     let end = |(has_history, key, incarnation): (bool, String, u64)| {
         // No request could read or erase the history of an agent without a quota.
-        let command = if has_history {
-            AgentCommand::Erase { incarnation, force: true }
-        } else {
-            AgentCommand::Drop { incarnation }
-        };
-        let dropped = keyspace.command(&key, command).timeout(TIMEOUT).into_future();
+        let command =
+            if has_history { Command::Erase { incarnation, force: true } } else { Command::Drop { incarnation } };
+        let dropped = keyspace.command(&key, command.into()).timeout(TIMEOUT).into_future();
         // Ignore errors. If agents are left after the last search, the searches begin again.
         async move { drop(dropped.await) }
     };

@@ -30,7 +30,7 @@ mod runners;
 
 use std::time::Duration;
 
-use raft_kv::{Basis, Decided, Deciding, Next, Outcome, written_version};
+use raft_kv::{Basis, Decided, Deciding, Next, Outcome};
 use rafted_value::Context;
 
 use self::runners::Purpose;
@@ -45,15 +45,15 @@ use crate::agent::floors::with_floors;
 use crate::agent::module::{Inputs, Module, catch_panic, too_early_to_declare};
 use crate::agent::versions::FIRST_VERSION;
 use crate::error::cause::{END_HOLD, UPGRADE_FIRST};
-use crate::forms::{HISTORY_SINCE, LOSSLESS_SINCE, ROWS_SINCE};
 use crate::id::AgentId;
-use crate::stored::call::Call;
+use crate::rules::Rules;
+use crate::stored::command::{Call, Command};
 use crate::stored::conversion::OldBatch;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::check_size;
 use crate::stored::effects::timer_runs::{drop_needless_withdrawals, undelivered};
 use crate::stored::history::MAX_MESSAGE_BYTES;
-use crate::stored::message::{AgentCell, AgentCommand, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
+use crate::stored::message::{AgentCell, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
 use crate::stored::outcome::{HandlerOutcome, StateChange, too_early_for_if_exists};
 use crate::stored::patch;
 use crate::stored::state::HandlerError;
@@ -138,7 +138,7 @@ fn truncate_reason(reason: &mut String) {
 /// The result of a handler.
 type Handled = Result<HandlerOutcome, HandlerError>;
 
-/// Whether a log entry from before [`ROWS_SINCE`] cannot contain this result.
+/// Whether a log entry from before forms 4 cannot contain this result.
 fn needs_rows_format(handled: &Handled) -> bool {
     match handled {
         Ok(outcome) => {
@@ -168,18 +168,18 @@ impl From<Undecided> for Decided<AgentCell> {
 
 /// Decides a command: runs its handler, and returns the decision together with the cell that the agent will have if the
 /// decision is applied.
-pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: AgentCommand) -> Decided<AgentCell> {
-    let mut call = match Call::try_from(command) {
-        Ok(call) if call.decision.is_none() => call,
-        Err(AgentCommand::Convert(batch)) => {
+pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Command) -> Decided<AgentCell> {
+    let mut call = match command {
+        Command::Call(call) if call.decision.is_none() => call,
+        Command::Convert(batch) => {
             return decide_conversion(deciding, key, &batch).unwrap_or_else(Into::into);
         }
         // The state stays unchanged, so decisions that are based on it stay valid.
-        Err(other) if other.changes_only_effects() => return Decided::Neutral,
+        other if other.changes_only_effects() => return Decided::Neutral,
         _ => return Decided::Unchanged,
     };
     let context = &deciding.context;
-    let reason = (deciding.has_history && written_version(context) >= HISTORY_SINCE).then(|| call.reason());
+    let reason = (deciding.has_history && Rules::of(context).has_histories).then(|| call.reason());
     let (then, command) = (call.then.take(), &call.command);
     let (id, module) = match deciding_module(deciding, key) {
         Ok(found) => found,
@@ -285,7 +285,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Age
         call.recorded = Some(reason);
     }
     let next = predicted(context, known, next);
-    Decided::Command { command: Call { decision: Some(decision), ..call }.into(), next }
+    Decided::Command { command: Command::Call(Call { decision: Some(decision), ..call }).into(), next }
 }
 
 fn predicted(context: &Context<'_>, current: Option<&AgentCell>, mut next: Next<AgentCell>) -> Next<AgentCell> {
@@ -303,7 +303,7 @@ fn decide_conversion(
 ) -> Result<Decided<AgentCell>, Undecided> {
     let (context, (id, module)) = (&deciding.context, deciding_module(deciding, key)?);
     let Basis::Known { value: cell, is_settled, .. } = deciding.basis else { return Err(Undecided::Later) };
-    let mut decision = if deciding.is_overdue {
+    let decision = if deciding.is_overdue {
         decide_timed_out(deciding, &id)
     } else {
         let on = StateName::of(cell, is_settled, context.term()).ok_or(Undecided::Later)?;
@@ -311,15 +311,14 @@ fn decide_conversion(
         let handled = run_handler(deciding, (&id, module), (on, cell), Purpose::Command, code)?;
         Decision::new(on, deciding, (cell, &[]), handled)
     };
-    let (next, rows) = (converting::apply(context, cell, decision.clone()).next, decision.take_rows());
-    let terms = decision.take_terms();
-    Ok(Decided::Command { command: AgentCommand::Converted(Box::new((decision, rows, terms))), next })
+    let next = converting::apply(context, cell, decision.clone()).next;
+    Ok(Decided::Command { command: Command::Converted(decision).into(), next })
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
 fn is_worth_omitting(context: &Context<'_>, decision: &Decision) -> bool {
     let is_large = decision.outcome.as_ref().is_ok_and(|outcome| outcome.bytes() > MAX_REFUSED_BYTES);
-    is_large && written_version(context) >= LOSSLESS_SINCE
+    is_large && Rules::of(context).is_lossless
 }
 
 /// Decides a timeout that is due: runs its handler, and returns the decision together with the cell that the agent will
@@ -359,7 +358,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Ok(Outcome { next, .. }) => predicted(context, Some(cell), next),
         Err(_) => Next::Set(AgentCell { schedule: cell.retried(at), ..cell.clone() }),
     };
-    Decided::Command { command: AgentCommand::timeout(Box::new(DecidedTimeout { decision, due })), next }
+    Decided::Command { command: Command::Timeout(DecidedTimeout { decision, due }).into(), next }
 }
 
 fn decide_handler(
@@ -419,7 +418,7 @@ fn run_handler(
     };
     let handled = run_code(deciding, id, module, purpose, code)?.and_then(|outcome| outcome.check_format(context));
     match &handled {
-        handled if written_version(context) < ROWS_SINCE && needs_rows_format(handled) => {
+        handled if !Rules::of(context).has_rows && needs_rows_format(handled) => {
             return Err(Undecided::Elsewhere(format!(
                 "agent {id} needs newer data formats than the sender has used: {UPGRADE_FIRST}"
             )));

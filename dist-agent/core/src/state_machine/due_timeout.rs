@@ -4,13 +4,13 @@
 //! During some upgrades, each replica runs the handler instead (see `decision.rs`). In both cases, the result goes into
 //! the agent's *cell*, the record that holds its state, its timer and its pending effects.
 
-use raft_kv::{Outcome, written_version};
+use raft_kv::Outcome;
 use rafted_value::Context;
 
 use super::registry::local;
 use super::results::{find_module, is_in_use_everywhere, report_on_replica, take_outgoing, unknown_module, unreadable};
 use crate::agent::module::Inputs;
-use crate::forms::RETRIES_TIMEOUTS_SINCE;
+use crate::rules::Rules;
 use crate::state_machine::history::erasing;
 use crate::stored::effects::outbox::check_size;
 use crate::stored::message::{AgentCell, AgentReply, DecidedTimeout, Outgoing, Refusal, refuse};
@@ -91,9 +91,7 @@ fn finish(
             }
             outcome
         }
-        Err(reason) if written_version(context) >= RETRIES_TIMEOUTS_SINCE => {
-            retry_later(context, cell, key, moment, &reason)
-        }
+        Err(reason) if Rules::of(context).retries_timeouts => retry_later(context, cell, key, moment, &reason),
         // The first two releases of dist-agent drop a failed timeout instead of retrying it. While the cluster can
         // still be rolled back to one of them, drop the timeout here, too. Replicas would diverge if only some of them
         // retried the timeout.

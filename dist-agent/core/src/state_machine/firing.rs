@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_kv::{Rows, written_version};
+use raft_kv::Rows;
 use rafted_value::Context;
 
 use super::indexing::add_terms;
@@ -15,7 +15,7 @@ use super::sink_room;
 use crate::agent::floors::floor_of;
 use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
-use crate::forms::DECLARED_TIMERS_SINCE;
+use crate::rules::Rules;
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
 use crate::stored::effects::outbox::backlog::uses_backlogs;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
@@ -141,7 +141,7 @@ fn fire(
     if let Ok(HandlerOutcome { effects, .. }) = &mut ran {
         let undelivered = undelivered.iter().copied().chain(new.iter().filter_map(EffectKind::timer));
         timer_runs::drop_needless_withdrawals(effects, undelivered);
-        if due.is_declared && written_version(inputs.context) >= DECLARED_TIMERS_SINCE {
+        if due.is_declared && Rules::of(inputs.context).has_declared_timers {
             timer_runs::mark(effects, name);
         }
     }

@@ -8,8 +8,9 @@ use raft_kv::{KeyEvent, KeyedHook};
 
 use crate::agent::hook::RanBytes;
 use crate::id::AgentId;
+use crate::released::command::AgentCommand;
 use crate::state_machine::registry::Registry;
-use crate::stored::message::{AgentCell, AgentCommand, AgentReply};
+use crate::stored::message::{AgentCell, AgentReply};
 
 /// The hook of the keyspace of agents.
 pub(crate) struct HookAdapter {

@@ -4,17 +4,17 @@
 //! Only the leader runs index methods, and logs the terms with its decision. If a state changes without terms, as in a
 //! restore, the agent becomes unindexed until the leader's task has computed them (`agents/indexing/backfill.rs`).
 
-use raft_kv::{Next, Term, TermChange, Terms, written_version};
+use raft_kv::{Next, Term, TermChange, Terms};
 use rafted_value::{Context, encode_to_vec};
 
 use super::registry::{Registry, local};
 use super::results::find_module;
 use crate::agent::indexes::{Index, IndexValues};
 use crate::agent::module::{Inputs, Module};
-use crate::forms::INDEXES_SINCE;
-use crate::stored::call::Call;
+use crate::rules::Rules;
+use crate::stored::command::{Call, Command};
 use crate::stored::history::Rewound;
-use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentReply};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentReply, DecidedTimeout};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed};
 
@@ -86,7 +86,7 @@ pub(super) fn add_terms(
 ) -> Result<(), HandlerError> {
     let Some(registry) = inputs.context.environment::<Registry>() else { return Ok(()) };
     let indexes = registry.indexes(inputs.id.module());
-    if indexes.is_empty() || written_version(inputs.context) < INDEXES_SINCE {
+    if indexes.is_empty() || !Rules::of(inputs.context).has_indexes {
         outcome.terms = None;
         return Ok(());
     }
@@ -166,21 +166,17 @@ pub(super) enum StateSource {
 
 impl StateSource {
     /// Takes the terms out of the command.
-    pub(super) fn of(command: &mut Result<Call, AgentCommand>) -> Self {
+    pub(super) fn of(command: &mut Command) -> Self {
         match command {
-            Ok(Call { decision: Some(decision), .. }) => {
-                Self::Decision { name: decision.name, terms: decision.take_terms() }
+            Command::Call(Call { decision: Some(decision), .. })
+            | Command::Timeout(DecidedTimeout { decision, .. })
+            | Command::Converted(decision) => {
+                let terms = decision.outcome.as_mut().ok().and_then(|outcome| outcome.terms.take());
+                Self::Decision { name: decision.name, terms }
             }
-            Err(AgentCommand::DecidedTimeout(timeout) | AgentCommand::TimeoutWithRows(timeout, _)) => {
-                Self::Decision { name: timeout.decision.name, terms: None }
-            }
-            Err(AgentCommand::TimeoutWithTerms(parts)) => {
-                Self::Decision { name: parts.0.decision.name, terms: Some(std::mem::take(&mut parts.2)) }
-            }
-            Err(AgentCommand::Converted(parts)) => Self::Decision { name: parts.0.name, terms: parts.2.take() },
-            Err(AgentCommand::Rewind(_) | AgentCommand::RewindAndRefire(_)) => Self::Rewind,
-            Err(AgentCommand::Release { .. }) => Self::Kept,
-            Err(other) if other.changes_only_effects() => Self::Kept,
+            Command::Rewind { .. } => Self::Rewind,
+            Command::Release { .. } => Self::Kept,
+            other if other.changes_only_effects() => Self::Kept,
             _ => Self::Other,
         }
     }

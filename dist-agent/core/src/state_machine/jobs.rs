@@ -3,7 +3,7 @@
 //! Jobs change only while all nodes declare the same ones, so a restart of an old node cannot undo a change. The timer
 //! of a job that no node declares is cancelled when it is next due (`firing.rs`).
 
-use raft_kv::{Rows, written_version};
+use raft_kv::Rows;
 use rafted_value::Context;
 
 use super::local_state::LocalState;
@@ -11,7 +11,7 @@ use super::registry::jobs::AgentJobs;
 use super::registry::local;
 use crate::agent::module::{Inputs, Module, next_timeout, too_early_to_declare};
 use crate::agent::versions::conversions::with_version;
-use crate::forms::DECLARED_TIMERS_SINCE;
+use crate::rules::Rules;
 use crate::stored::message::AgentCell;
 use crate::stored::named_timers::{NamedTimers, TIMERS};
 use crate::stored::outcome::HandlerOutcome;
@@ -29,7 +29,7 @@ pub(super) fn declare(
     inputs: Inputs<'_>,
     state: Option<StoredState<'_>>,
 ) -> Result<HandlerOutcome, HandlerError> {
-    if written_version(inputs.context) < DECLARED_TIMERS_SINCE {
+    if !Rules::of(inputs.context).has_declared_timers {
         return Err(too_early_to_declare());
     }
     if local(inputs.context).and_then(LocalState::has_common_jobs) != Some(true) {

@@ -13,10 +13,11 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, keeps_counters, written_version};
+use raft_kv::{Outcome, keeps_counters};
 use rafted_value::{Context, LogTime};
 
-use crate::forms::{KEEPS_DELIVERY_IDS_SINCE, KEEPS_LETTERS_SINCE};
+use crate::forms::CELL;
+use crate::rules::Rules;
 use crate::state_machine::{jobs, settling};
 use crate::stored::effects::outbox::Outbox;
 use crate::stored::message::{Activation, AgentCell, AgentReply, NO_RESERVATION, Refusal, Restore, Restored, refuse};
@@ -39,7 +40,7 @@ impl AgentCell {
     /// If the agent is held, returns the cell to put into a new backup. A held agent is still being restored, so it is
     /// not yet known whether its restored effects may be sent. The returned cell therefore has them as dead letters.
     pub(crate) fn without_hold(&self) -> Option<Self> {
-        let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(KEEPS_LETTERS_SINCE);
+        let context = Context::new(self.outbox.as_ref()?.held_since()?, 0, None).with_version(CELL.at(3));
         Some(Self { outbox: self.outbox.clone()?.released(&context, false), ..self.clone() })
     }
 }
@@ -93,7 +94,7 @@ pub(super) fn restore(
         cell.rows.keep_counters(context, &active.rows);
     }
     cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
-    if written_version(context) >= KEEPS_DELIVERY_IDS_SINCE {
+    if Rules::of(context).keeps_delivery_ids {
         cell.outbox.iter_mut().for_each(|outbox| outbox.keep_delivery_ids(key));
     }
     cell.outbox = match is_held {
@@ -101,7 +102,7 @@ pub(super) fn restore(
         false => cell.outbox.and_then(|outbox| outbox.restored(context)),
     };
     let reply = reply(true, &cell);
-    match written_version(context) >= KEEPS_LETTERS_SINCE {
+    match Rules::of(context).keeps_letters {
         true => settling::store(context, cell, reply),
         false => Outcome::set(cell, reply),
     }
@@ -126,13 +127,12 @@ mod tests {
     use raft_kv::{KeyedValue as _, Next};
 
     use super::*;
-    use crate::forms::CELL;
     use crate::stored::effects::EffectKind;
     use crate::stored::effects::outbox::{EffectId, PendingEffect};
     use crate::stored::message::Repair;
 
     fn at(millis: u64) -> Context<'static> {
-        Context::new(LogTime::from_millis(millis), millis, None).with_version(KEEPS_LETTERS_SINCE)
+        Context::new(LogTime::from_millis(millis), millis, None).with_version(CELL.at(3))
     }
 
     fn to_agent(key: &str) -> EffectKind {
@@ -214,14 +214,14 @@ mod tests {
             for millis in [5, 6] {
                 cell = restore_and_send(&at(millis).with_version(CELL.at(forms)), &cell, holds);
                 assert_eq!(delivery_ids(&cell) == delivery_ids(&first), forms == 5);
-                assert_eq!(cell.needs_version_6(), forms == 5);
+                assert_eq!(cell.oldest_forms() == 5, forms == 5);
             }
         }
     }
 
     #[test]
     fn a_delivery_of_a_held_agent_has_the_same_id_in_a_backup() {
-        let at = |millis| at(millis).with_version(KEEPS_DELIVERY_IDS_SINCE);
+        let at = |millis| at(millis).with_version(CELL.at(5));
         let mut held = stored(restore(&at(5), ("k", None), &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
         held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_sink()], 1).unwrap();
         let sent = delivery_ids(&stored(release(&at(7), Some(&held), true, ())));

@@ -5,14 +5,14 @@
 //! 0 if the state is unnamed. A *quota* is a tenant with a limited number of *slots*, one for each agent. A *module* is
 //! an agent type.
 
-use raft_kv::{Outcome, Rows, written_version};
+use raft_kv::{Outcome, Rows};
 use rafted_value::Context;
 
 use super::registry::{Registry, local};
 use crate::agent::effects::UNVERSIONED;
 use crate::agent::module::Module;
-use crate::forms::{LOSSLESS_SINCE, REFUSES_SINCE, TELLS_SINCE};
 use crate::id::AgentId;
+use crate::rules::Rules;
 use crate::state_machine::history::erasing;
 use crate::stored::effects::outbox::{MAX_EFFECTS, MAX_EFFECTS_FOR_FOLLOW_UPS, Outbox, OutboxFull, check_size};
 use crate::stored::effects::timer_runs::take_withdrawals;
@@ -109,7 +109,7 @@ pub(crate) fn run_handled(
     outcome: Result<HandlerOutcome, HandlerError>,
     name: u64,
 ) -> Outcome<AgentCell, AgentReply> {
-    let is_lossless = written_version(context) >= LOSSLESS_SINCE;
+    let is_lossless = Rules::of(context).is_lossless;
     let is_effect = is_lossless && command.origin.is_some_and(|origin| origin.hops > 0);
     let erases = outcome.as_ref().is_ok_and(|handled| handled.next == StateChange::Erase);
     let outcome = erasing::check_letters(known.filter(|_| erases)).map_err(HandlerError::Malformed).and(outcome);
@@ -145,7 +145,7 @@ pub(crate) fn run_handled(
     // The second case is a log entry in an older format. Another replica may apply that entry with an earlier release
     // of dist-agent, which remembers the key of every command. This replica must do the same.
     if handled.next == StateChange::Refuse {
-        if command.origin.is_none() && written_version(context) >= REFUSES_SINCE {
+        if command.origin.is_none() && Rules::of(context).reruns_refusals {
             return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });
         }
         handled.next = StateChange::Keep;
@@ -230,7 +230,7 @@ pub(crate) fn take_outgoing(
     //
     // But a command that was in flight during the switch can still have an older format, and listeners may exist by
     // now. So if the agent already has a feed, keep the messages.
-    let can_store = |_: &_| written_version(context) >= TELLS_SINCE || cell.and_then(AgentCell::feed).is_some();
+    let can_store = |_: &_| Rules::of(context).keeps_messages || cell.and_then(AgentCell::feed).is_some();
     let Some(told) = handled.told.take().filter(can_store) else {
         let extras = match withdrawn.is_empty() {
             true => cell.and_then(|cell| cell.extras.clone()),

@@ -8,50 +8,39 @@ use raft_kv::{Next, Outcome};
 use rafted_value::Context;
 
 use super::registry::local;
-use crate::stored::effects::outbox::{EffectId, Outbox, OutboxEpoch};
+use crate::stored::effects::outbox::{Buried, EffectId, Outbox};
 use crate::stored::effects::{VersionedCommand, dead_letter};
 use crate::stored::message::{
     AgentCell, AgentReply, Claim, ClaimRequest, Extras, Outgoing, Refusal, Repair, Settlement, refuse,
 };
 
-/// Removes the effects in `done`, and turns the effects in `dead` into dead letters.
+/// Removes the finished effects, and turns the failed ones into dead letters.
 pub(crate) fn settle(
-    context: &Context<'_>,
-    current: Option<&AgentCell>,
-    epoch: OutboxEpoch,
-    done: &[u64],
-    dead: Vec<(u64, String)>,
-) -> Outcome<AgentCell, AgentReply> {
-    let outbox = current.and_then(|cell| Some((cell, cell.outbox.as_deref()?)));
-    let Some((cell, before)) = outbox.filter(|(_, outbox)| outbox.epoch == epoch) else {
-        return Outcome::keep(AgentReply::Settled { all: true });
-    };
-    let buries = !dead.is_empty() && before.is_lossless(context);
-    let (outbox, buried) = before.settled(context, done, dead);
-    let all = outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty());
-    let reply = if buries { AgentReply::Buried { all, buried: Box::new(buried) } } else { AgentReply::Settled { all } };
-    store(context, with_outbox(cell, outbox), reply)
-}
-
-/// Like [`settle`], but drops the failed effects whose owner has ended. The check is part of the command, because an
-/// erasure could otherwise come between the two, and the letter would keep the erased data.
-pub(crate) fn settle_owned(
     context: &Context<'_>,
     current: Option<&AgentCell>,
     Settlement { epoch, mut done, mut dead, owner_suffixes }: Settlement,
 ) -> Outcome<AgentCell, AgentReply> {
-    for (serial, suffix) in owner_suffixes {
-        if current.and_then(AgentCell::stored).is_none_or(|state| !state.bytes.ends_with(&suffix)) {
-            dead.retain(|(failed, _)| *failed != serial);
-            done.push(serial);
+    // Drop the failed effects whose owner has ended. The check is part of the command, because an erasure could
+    // otherwise come between the two, and the letter would keep the erased data.
+    for (serial, suffix) in &owner_suffixes {
+        if current.and_then(AgentCell::stored).is_none_or(|state| !state.bytes.ends_with(suffix)) {
+            dead.retain(|(failed, _)| failed != serial);
+            done.push(*serial);
         }
     }
-    let mut outcome = settle(context, current, epoch, &done, dead);
-    // After `Settled`, the sender would count each failed effect as a new letter.
-    if let AgentReply::Settled { all } = outcome.reply {
-        outcome.reply = AgentReply::Buried { all, buried: Box::default() };
-    }
-    outcome
+    // After `Settled`, the sender counts each failed effect as a new letter, which is wrong for a dropped one.
+    let reply = |all, buried: Option<Buried>| match buried {
+        None if owner_suffixes.is_empty() => AgentReply::Settled { all },
+        buried => AgentReply::Buried { all, buried: Box::new(buried.unwrap_or_default()) },
+    };
+    let outbox = current.and_then(|cell| Some((cell, cell.outbox.as_deref()?)));
+    let Some((cell, before)) = outbox.filter(|(_, outbox)| outbox.epoch == epoch) else {
+        return Outcome::keep(reply(true, None));
+    };
+    let buries = !dead.is_empty() && before.is_lossless(context);
+    let (outbox, buried) = before.settled(context, &done, dead);
+    let all = outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty());
+    store(context, with_outbox(cell, outbox), reply(all, buries.then_some(buried)))
 }
 
 /// Replaces a rejected effect with its `or_else`. Does nothing if the effect no longer waits.

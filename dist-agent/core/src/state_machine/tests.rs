@@ -5,8 +5,9 @@ use rafted_value::{decode, encode};
 
 use super::*;
 use crate::agent::{self, Agent};
-use crate::forms::SAVED_VERSION;
+use crate::forms::CELL;
 use crate::id::AgentId;
+use crate::released::command::AgentCommand;
 use crate::state_machine::registry::Registry;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::{Outbox, OutboxEpoch};
@@ -360,7 +361,7 @@ fn a_timeout_that_fails_is_tried_again_after_a_pause() {
 #[test]
 fn a_timeout_whose_effects_find_no_room_stays_due() {
     let mut key = Key::new();
-    key.version = crate::forms::LOSSLESS_SINCE;
+    key.version = CELL.at(4);
     key.run(ProbeCommand::Sleep { ticks: 1 });
     let waiting = |count: usize| {
         let effects = vec![EffectKind::Deliver { sink: "s".into(), payload: vec![] }; count];
@@ -383,7 +384,7 @@ fn a_timeout_whose_effects_find_no_room_stays_due() {
 #[test]
 fn a_failed_timeout_is_dropped_if_the_log_entry_has_the_old_version() {
     let mut key = Key::new();
-    key.version = SAVED_VERSION;
+    key.version = CELL.at(1);
     key.run(ProbeCommand::Poison);
     key.pass_seconds(1);
     assert_eq!(key.cell.as_ref().unwrap().schedule, Schedule::Idle);
@@ -408,7 +409,7 @@ fn a_state_that_no_backup_can_hold_is_refused_when_it_is_written() {
         (None, limit + 1, version, true),
         (Some(limit), limit + 1, version, true),
         (Some(limit + 2), limit + 1, version, false),
-        (None, limit + 1, SAVED_VERSION, false),
+        (None, limit + 1, CELL.at(1), false),
     ];
     for (before, after, version, is_refused) in rows {
         let before = before.map(|bytes| vec![0; bytes]);
@@ -610,7 +611,7 @@ fn commands_with_terms_have_these_bytes() {
         let bytes = encode(&command).unwrap();
         let (boxed, root) = bytes.split_at(bytes.len() - ROOT_BYTES);
         assert_eq!((boxed, root[0]), (&parts.unwrap()[..], tag));
-        assert!(<AgentCell as raft_kv::OlderForm<AgentCell>>::downgrade_command(&command).is_none());
+        assert_eq!((command.in_forms(4), command.in_forms(5).as_ref()), (None, Some(&command)));
     }
 }
 

@@ -6,6 +6,7 @@ pub mod dead_letter;
 mod follow_ups;
 
 use std::fmt;
+use std::time::Duration;
 
 use self::outbox::EffectId;
 use self::outbox::backlog::Backlog;
@@ -13,6 +14,10 @@ use crate::id::AgentId;
 
 pub use self::follow_ups::VersionedCommand;
 pub(crate) use self::follow_ups::{FollowUps, Linked};
+
+/// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
+/// time*, a shard's own clock, which advances only with the shard's log entries.
+pub(crate) const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
 
 rafted_value::messages! {
     /// The kind of an effect, with its target.
@@ -58,11 +63,6 @@ impl EffectKind {
 
     fn backlog_stamp(&self) -> Option<u64> {
         if let Self::Backlog(backlog) = self { Some(backlog.stamp()) } else { None }
-    }
-
-    /// Whether programs before forms 5 cannot read this effect.
-    pub(crate) fn needs_version_6(&self) -> bool {
-        matches!(self, Self::DeliverAs { .. } | Self::TimerRun { .. } | Self::Backlog(_)) || self.requires_target()
     }
 
     /// If the target is an agent, returns the version and the bytes of the command.

@@ -3,17 +3,16 @@
 pub(crate) mod stored_feed;
 pub mod feed;
 
-use raft_kv::written_version;
 use rafted_value::Context;
 
 use self::feed::{SMALL_MESSAGE_BYTES, Told};
-use crate::forms::LARGE_MESSAGES_SINCE;
+use crate::rules::Rules;
 
 /// Refuses large messages in a log entry of an earlier release's format. That release refuses them, so a replica that
 /// runs or replays the handler must do the same.
 pub(crate) fn check_format(context: &Context<'_>, messages: &[Told]) -> Result<(), String> {
     match messages.iter().map(|told| told.bytes.len()).find(|bytes| *bytes > SMALL_MESSAGE_BYTES) {
-        Some(bytes) if written_version(context) < LARGE_MESSAGES_SINCE => Err(format!(
+        Some(bytes) if !Rules::of(context).has_large_messages => Err(format!(
             "a message for listeners has {bytes} bytes, and at most {SMALL_MESSAGE_BYTES} are allowed until the \
              upgrade of dist-agent is released: send less, or run `ctl upgrade release`"
         )),

@@ -1,4 +1,4 @@
-//! The stored representation of an agent, called its *cell* ([`AgentCell`]), and the commands and queries for a cell.
+//! The stored representation of an agent, called its *cell* ([`AgentCell`]), with its replies, queries and answers.
 //!
 //! A *module* is an agent type. A *quota* is a tenant with a limit on its number of agents. Each agent takes one *slot*
 //! of its quota, and slots are handed out in batches, called *reservations*. The *incarnation* of a quota is a number
@@ -9,19 +9,18 @@
 
 use std::time::Duration;
 
-use raft_kv::{Outcome, RowBatch, RowChanges, Rows, Terms, written_version};
+use raft_kv::{Outcome, RowBatch, Rows};
 use rafted_value::Context;
 
 use super::outcome::{HandlerOutcome, StateChange};
 use super::sender::Sender;
 use super::timers::{Moment, Schedule, TIMEOUT_RETRY_AFTER, ticks_of};
 use crate::caller::Caller;
-use crate::forms::KEEPS_LETTERS_SINCE;
+use crate::rules::Rules;
 use crate::stored::conversion::OldBatch;
 use crate::stored::effects::dead_letter::LETTERS_KEPT_FOR;
 use crate::stored::effects::outbox::{Buried, EffectId, Outbox, OutboxEpoch};
-use crate::stored::effects::{EffectKind, VersionedCommand};
-use crate::stored::history::{Cause, Reason, RewindRequest, Rewinding, Rewound, Task};
+use crate::stored::history::{Rewinding, Rewound, Task};
 use crate::stored::listeners::feed::{Feed, KEPT_AFTER_END};
 use crate::stored::listeners::stored_feed::StoredFeed;
 use crate::stored::state::{HandlerError, StoredState};
@@ -38,11 +37,6 @@ pub(crate) const MAX_SENT_BYTES: usize = 7 << 20;
 
 /// The reservation id of an agent that was created without a quota slot. Real reservation ids start at 1.
 pub(crate) const NO_RESERVATION: u64 = 0;
-
-// Decisions, with the parts that the log has beside them.
-type CallParts = (Decision, Option<Box<RowChanges>>, Option<Box<Reason>>, Box<Terms>);
-type TimeoutParts = (DecidedTimeout, Option<Box<RowChanges>>, Box<Terms>);
-type ConvertedParts = (Decision, Option<Box<RowChanges>>, Option<Box<Terms>>);
 
 rafted_value::messages! {
     /// An agent as it is stored.
@@ -94,7 +88,7 @@ rafted_value::messages! {
         pub(crate) instance: u64,
     }
 
-    /// The arguments of [`AgentCommand::Claim`].
+    /// The arguments of `Command::Claim`.
     pub struct ClaimRequest {
         pub(crate) effect: EffectId,
         pub(crate) process: Process,
@@ -113,86 +107,13 @@ rafted_value::messages! {
         pub reservation: u64,
     }
 
-    /// A command for an agent. Convert the variants with a [`UserCommand`] to a `Call`, instead of matching them.
-    pub enum AgentCommand {
-        /// A command for the module's handler, from an unknown caller.
-        User(UserCommand),
-        /// Deletes the agent if it belongs to the given `incarnation` of its quota, or to an older one.
-        Drop { incarnation: u64 },
-        /// Removes effects from the outbox, the agent's list of waiting effects. Each effect is identified by its
-        /// serial number. `done` lists the effects that were carried out. `dead` lists the effects that failed
-        /// permanently, with the reasons; they become dead letters. The command applies only if `epoch` matches the
-        /// outbox's epoch, which changes whenever the serial numbers restart.
-        Settle { epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)> },
-        /// Restores an agent from a backup. The command needs no slot, because the agent already had one when the
-        /// backup was taken. Each shard regularly reports its number of agents to the Raft group that stores the
-        /// quotas. The restored agent counts against its quota from the next such report.
-        Restore(Restore),
-        /// A command whose handler the leader has already run.
-        Decided {
-            /// The outcome of the handler. Keep this field first: another order would make this variant larger. The
-            /// size matters, because every encoded `AgentCommand` takes as much space as the largest variant.
-            decision: Box<Decision>,
-            /// The command as its caller sent it. Its `command` bytes are kept only if the module has a hook (user code
-            /// that runs after the commit), because only a hook needs them.
-            command: UserCommand,
-        },
-        /// A timeout whose handler the leader has already run.
-        DecidedTimeout(Box<DecidedTimeout>),
-        /// A command for the module's handler, from Rust code.
-        FromProgram(UserCommand),
-        /// A command for the module's handler, from any other caller. As in `Decided`, the box must come first.
-        From { sender: Box<Sender>, command: UserCommand },
-        /// Takes or releases a `Claim`.
-        Claim(Box<ClaimRequest>),
-        /// Turns the dead letters into waiting effects if `send` is `true`. Otherwise, drops them.
-        DeadLetters { incarnation: u64, send: bool },
-        /// Like `Restore`, but the agent's timeout and effects are paused until the command `Release` (`restoring.rs`).
-        RestoreHeld(Restore),
-        /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
-        /// backup become dead letters.
-        Release { sends_effects: bool },
-        /// Changes no agent. A sender uses this command to test whether the shard has switched to version 4 or a
-        /// later one. Older formats cannot encode the command, so it fails until the switch.
-        RequireNewestFormat,
-        /// Changes the one effect or dead letter that has this `id`.
-        Repair { incarnation: u64, repair: Repair, id: String },
-        /// Like `From`, but the command is refused if it would add data. `sender` is `None` for Rust code.
-        WithoutGrowth { sender: Box<Option<Sender>>, command: UserCommand },
-        /// Like `Decided`, for an outcome that changes rows.
-        DecidedWithRows { decision: Box<(Decision, Box<RowChanges>)>, command: UserCommand },
-        /// Like `DecidedTimeout`, for an outcome that changes rows.
-        TimeoutWithRows(Box<DecidedTimeout>, Box<RowChanges>),
-        /// Replaces an effect that its target has rejected with the effect's `or_else`.
-        OrElse(EffectId),
-        /// Replaces `Decided` and `DecidedWithRows` if the agent has a history.
-        Recorded { decision: Box<(Decision, Option<Box<RowChanges>>, Reason)>, command: UserCommand },
-        /// Begins or continues a rewind.
-        Rewind(RewindRequest),
-        /// Erases the agent. Without `force`, it must have no pending effects and no dead letters.
-        Erase { incarnation: u64, force: bool },
-        /// Like `Rewind`, but the timers that have fired come back, too.
-        RewindAndRefire(RewindRequest),
-        /// Converts a batch of old data. The reply is `Ran`, with the encoded `OldData`.
-        Convert(Box<OldBatch>),
-        /// A `Convert` that the leader has run.
-        Converted(Box<ConvertedParts>),
-        /// Replaces each effect or dead letter that equals the first of a pair with the second.
-        ReplaceEffects(Vec<(EffectKind, EffectKind)>),
-        /// Replaces `Decided`, `DecidedWithRows` and `Recorded` if the outcome has the terms of indexes.
-        CallWithTerms { decision: Box<CallParts>, command: UserCommand },
-        /// Replaces `DecidedTimeout` and `TimeoutWithRows` if the outcome has the terms of indexes.
-        TimeoutWithTerms(Box<TimeoutParts>),
-        /// Like `OrElse`, with a copy of the `or_else` that contains the reason.
-        OrElseWith(Box<(EffectId, VersionedCommand)>),
-        /// Like `Settle`, but drops the failed effects whose owner has ended.
-        SettleOwned(Box<Settlement>),
-    }
-
-    /// The fields of `Settle`, and the owners of failed effects.
+    /// Removes effects from the outbox, the agent's list of waiting effects. Serial numbers identify the effects.
     pub struct Settlement {
+        /// The command applies only if this is the outbox's epoch, which changes whenever the serial numbers restart.
         pub(crate) epoch: OutboxEpoch,
+        /// The effects that were carried out.
         pub(crate) done: Vec<u64>,
+        /// The effects that have failed permanently, with the reasons. They become dead letters.
         pub(crate) dead: Vec<(u64, String)>,
         /// Each of these effects becomes a dead letter only if the agent has a state that ends with the given bytes.
         pub(crate) owner_suffixes: Vec<(u64, Vec<u8>)>,
@@ -216,7 +137,7 @@ rafted_value::messages! {
         pub is_written: bool,
         /// Whether the agent already existed, and differed from the backup.
         pub was_changed: bool,
-        /// Whether the agent waits for [`AgentCommand::Release`].
+        /// Whether the agent waits for `Command::Release`.
         pub is_held: bool,
     }
 
@@ -273,30 +194,30 @@ rafted_value::messages! {
         Ran { reply: Vec<u8>, activated: bool },
         /// The handler panicked, or the state cannot be read; nothing changed.
         Failed(String),
-        /// The reply to [`AgentCommand::Drop`].
+        /// The reply to `Command::Drop`.
         Dropped,
-        /// The reply to [`AgentCommand::Settle`]. `all` is `true` if no effects are left waiting.
+        /// The reply to `Command::Settle`. `all` is `true` if no effects are left waiting.
         Settled { all: bool },
-        /// The reply to [`AgentCommand::Restore`]. `is_written` is `false` if the agent already existed and was kept.
+        /// The reply to `Command::Restore`. `is_written` is `false` if the agent already existed and was kept.
         Restored { is_written: bool },
         /// The command did not run, for this reason.
         Refused(Refusal),
-        /// The reply to [`AgentCommand::Claim`]: whether the request succeeded. It fails if the effect is done, or if
+        /// The reply to `Command::Claim`: whether the request succeeded. It fails if the effect is done, or if
         /// another process holds the claim.
         Claimed(bool),
-        /// The reply to [`AgentCommand::DeadLetters`]: how many letters were sent or dropped, and how many are left.
+        /// The reply to `Command::Repair`: how many letters were sent or dropped, and how many are left.
         DeadLetters { removed: u64, left: u64 },
-        /// The reply to [`AgentCommand::RestoreHeld`].
+        /// The reply to a `Command::Restore` that holds the agent.
         RestoredHeld(Restored),
-        /// The reply to [`AgentCommand::Release`].
+        /// The reply to `Command::Release`.
         Released,
-        /// The reply to [`AgentCommand::RequireNewestFormat`].
+        /// The reply to `Command::RequireNewestFormat`.
         HasNewestFormat,
         /// The command is an effect, and the handler has refused it with this reply.
         Declined(Vec<u8>),
         /// Replaces `Settled` if effects have failed under the lossless rules. Also the reply to [`Repair::GiveUp`].
         Buried { all: bool, buried: Box<Buried> },
-        /// The reply to [`AgentCommand::Rewind`].
+        /// The reply to `Command::Rewind`.
         Rewound(Rewound),
     }
 
@@ -316,7 +237,7 @@ rafted_value::messages! {
         /// whether the effect is a duplicate. A sink's answer also gets this refusal if the effect that it answers is
         /// no longer waiting in the outbox.
         TooLate,
-        /// The command was sent as [`AgentCommand::WithoutGrowth`], and would add data.
+        /// The command would add data, which its sender has not allowed (`Call::may_grow`).
         WouldGrow,
         /// The command needs an agent, and there is none.
         NotFound,
@@ -431,45 +352,6 @@ rafted_value::messages! {
     }
 }
 
-impl AgentCommand {
-    /// Returns the variant for a decided timeout.
-    pub(crate) fn timeout(mut decided: Box<DecidedTimeout>) -> Self {
-        match (decided.decision.take_rows(), decided.decision.take_terms()) {
-            (rows, Some(terms)) => Self::TimeoutWithTerms(Box::new((*decided, rows, terms))),
-            (Some(rows), None) => Self::TimeoutWithRows(decided, rows),
-            (None, None) => Self::DecidedTimeout(decided),
-        }
-    }
-
-    /// Whether this command changes at most the agent's effects.
-    pub(crate) fn changes_only_effects(&self) -> bool {
-        matches!(
-            self,
-            Self::Settle { .. }
-                | Self::SettleOwned(_)
-                | Self::OrElse(_)
-                | Self::OrElseWith(_)
-                | Self::Claim(_)
-                | Self::DeadLetters { .. }
-                | Self::Repair { .. }
-                | Self::ReplaceEffects(_)
-                | Self::RequireNewestFormat
-        )
-    }
-
-    /// Returns the cause that a history gets for a command that is no call (`call.rs`). Returns `None` if the command
-    /// changes at most the agent's pending effects, or writes the history itself.
-    pub(crate) fn cause(&self) -> Option<Cause> {
-        match self {
-            Self::DecidedTimeout(_) | Self::TimeoutWithRows(..) | Self::TimeoutWithTerms(_) => Some(Cause::Timer),
-            Self::Drop { .. } => Some(Cause::End),
-            Self::Restore(_) | Self::RestoreHeld(_) => Some(Cause::Restore),
-            Self::Converted(_) => Some(Cause::Conversion),
-            _ => None,
-        }
-    }
-}
-
 impl AgentReply {
     /// Whether this reply to an effect means that the effect has changed nothing, and never will.
     pub(crate) fn is_rejection(&self) -> bool {
@@ -478,20 +360,10 @@ impl AgentReply {
     }
 }
 
-impl Decision {
-    /// Takes the row changes out of the outcome, because they are encoded beside it.
-    pub(crate) fn take_rows(&mut self) -> Option<Box<RowChanges>> {
-        self.outcome.as_mut().ok()?.rows.take()
-    }
-
-    /// Like [`Self::take_rows`], for the terms of indexes.
-    pub(crate) fn take_terms(&mut self) -> Option<Box<Terms>> {
-        self.outcome.as_mut().ok()?.terms.take()
-    }
-
-    /// Reverses [`Self::take_rows`].
-    pub(crate) fn with(self, rows: Option<Box<RowChanges>>) -> Self {
-        Self { outcome: self.outcome.map(|outcome| HandlerOutcome { rows, ..outcome }), ..self }
+impl Settlement {
+    /// Settles effects that have no owner.
+    pub(crate) fn new(epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)>) -> Self {
+        Self { epoch, done, dead, owner_suffixes: Vec::new() }
     }
 }
 
@@ -539,7 +411,7 @@ impl Outgoing {
     pub(crate) fn schedule_after_end(&self, context: &Context<'_>, moment: Moment) -> Option<Schedule> {
         let kept_for = match (self.outbox.as_deref(), self.extras.as_ref().and_then(|extras| extras.feed.as_ref())) {
             (Some(outbox), _) if outbox.must_stay(context) => return Some(Schedule::Idle),
-            (Some(_), _) if written_version(context) >= KEEPS_LETTERS_SINCE => LETTERS_KEPT_FOR,
+            (Some(_), _) if Rules::of(context).keeps_letters => LETTERS_KEPT_FOR,
             (_, Some(feed)) => {
                 let age = Duration::from_millis(moment.log_time.as_millis().saturating_sub(feed.newest.told_at));
                 KEPT_AFTER_END.checked_sub(age)?
@@ -611,6 +483,14 @@ impl AgentCell {
     /// refusals cannot use up the quota.
     pub(crate) fn takes_slot(&self) -> bool {
         self.state.is_some() || !self.outbox.as_deref().is_some_and(Outbox::has_only_refusals)
+    }
+
+    pub(crate) fn backlog_rows(&self) -> Vec<&Rows> {
+        self.outbox.as_deref().map(Outbox::backlog_rows).unwrap_or_default()
+    }
+
+    pub(crate) fn backlog_rows_mut(&mut self) -> Vec<&mut Rows> {
+        self.outbox.as_deref_mut().map(Outbox::backlog_rows_mut).unwrap_or_default()
     }
 
     pub(crate) fn claims(&self) -> &[Claim] {

@@ -1,11 +1,11 @@
 //! The encoded outcome of a handler, as the leader logs it.
 
-use raft_kv::{RowChanges, Terms, written_version};
+use raft_kv::{RowChanges, Terms};
 use rafted_value::Context;
 
 use crate::caller::Caller;
 use crate::error::cause::UPGRADE_FIRST;
-use crate::forms::{HISTORY_SINCE, IF_EXISTS_SINCE, RETRIES_TIMEOUTS_SINCE};
+use crate::rules::Rules;
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::listeners;
 use crate::stored::listeners::feed::Told;
@@ -55,7 +55,7 @@ rafted_value::messages! {
         pub(crate) effects: Vec<EffectKind>,
         /// The messages for listeners. `None` is encoded as zeros, which take less space in the log than an empty list.
         pub(crate) told: Option<Box<[Told]>>,
-        /// The layout of this struct is released, so the log has these changes beside it (`Decision::take_rows`).
+        /// The layout of this struct is released, so the log has these changes beside it (`released/command.rs`).
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) rows: Option<Box<RowChanges>>,
         /// The index entries of the next state, without the incarnation. The log has them beside this struct, too.
@@ -71,10 +71,10 @@ impl HandlerOutcome {
     /// Refuses an outcome that the format of the current log entry does not allow. Call this right after a handler.
     pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
         listeners::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
-        if self.next == StateChange::Erase && written_version(context) < HISTORY_SINCE {
+        if self.next == StateChange::Erase && !Rules::of(context).has_histories {
             return Err(HandlerError::Malformed(format!("erasing an agent needs newer data formats: {UPGRADE_FIRST}")));
         }
-        if self.effects.iter().any(EffectKind::requires_target) && written_version(context) < IF_EXISTS_SINCE {
+        if self.effects.iter().any(EffectKind::requires_target) && !Rules::of(context).has_if_exists {
             return Err(too_early_for_if_exists());
         }
         Ok(self)
@@ -85,7 +85,7 @@ impl HandlerOutcome {
     pub(crate) fn too_large(&self, context: &Context<'_>, before: Option<StoredState<'_>>) -> Option<String> {
         let StateChange::Set(next) = &self.next else { return None };
         let largest = before.map_or(0, |state| state.bytes.len()).max(MAX_STATE_BYTES);
-        let is_refused = written_version(context) >= RETRIES_TIMEOUTS_SINCE && next.len() > largest;
+        let is_refused = Rules::of(context).limits_states && next.len() > largest;
         is_refused.then(|| {
             format!(
                 "the agent's state would have {} bytes, and at most {MAX_STATE_BYTES} are allowed: keep data that \
@@ -147,7 +147,9 @@ mod tests {
             terms,
             newer_item: None,
         };
-        for (version, error) in [(IF_EXISTS_SINCE - 1, Some(too_early_for_if_exists())), (IF_EXISTS_SINCE, None)] {
+        for (version, error) in
+            [(crate::forms::CELL.at(5) - 1, Some(too_early_for_if_exists())), (crate::forms::CELL.at(5), None)]
+        {
             let context = Context::new(rafted_value::LogTime::default(), 1, None).with_version(version);
             assert_eq!(outcome.clone().check_format(&context).err(), error);
         }

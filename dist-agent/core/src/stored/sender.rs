@@ -29,7 +29,7 @@ rafted_value::messages! {
 
 impl Sender {
     /// Returns `None` for Rust code, and for an unknown caller.
-    pub(super) fn new(caller: Caller, answers: Option<EffectId>, then: Option<VersionedCommand>) -> Option<Self> {
+    pub(crate) fn new(caller: Caller, answers: Option<EffectId>, then: Option<VersionedCommand>) -> Option<Self> {
         let index = |role| (0..).zip(ROLES).find(|(_, known)| *known == role).map_or(0, |(at, _)| at);
         Some(match (caller, then) {
             (Caller::Program | Caller::Unknown, _) => return None,

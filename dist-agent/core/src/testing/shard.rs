@@ -22,12 +22,12 @@ use crate::id::AgentId;
 use crate::state_machine::indexing::values_of;
 use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::{RegisterError, Registry};
-use crate::stored::call::Call;
+use crate::stored::command::{Call, Command};
 use crate::stored::effects::FollowUps;
 use crate::stored::effects::outbox::{EffectId, PendingEffect, check_hops};
 use crate::stored::listeners::feed::{Position, Told};
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentReply, Origin, Refusal, SlotGrant, UserCommand, UserQuery,
+    AgentAnswer, AgentCell, AgentReply, Origin, Refusal, Settlement, SlotGrant, UserCommand, UserQuery,
 };
 use crate::stored::state::StoredState;
 
@@ -248,7 +248,8 @@ impl TestShard {
         let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
         let is_kept = sender.is_some_and(Module::keeps_refused_effects);
         let if_exists = effect.is_some_and(|(_, effect)| effect.kind.requires_target());
-        let reply = self.run(id.as_stored(), Call { then, if_exists, ..Call::new(caller.clone(), command) }.into())?;
+        let reply =
+            self.run(id.as_stored(), Command::Call(Call { then, if_exists, ..Call::new(caller.clone(), command) }))?;
         if let (Caller::Agent(agent), Some((effect, _)), Some(or_else), true) =
             (&caller, effect, or_else, reply.is_rejection())
         {
@@ -256,11 +257,8 @@ impl TestShard {
                 AgentReply::Declined(reply) => Failure::Refused(reply),
                 reply => replied(id, module, reply).map_or_else(|error| Failure::of(&error), Failure::Refused),
             };
-            let command = match sender.and_then(|sender| sender.with_reason(&or_else, module, failure)) {
-                Some(completed) => AgentCommand::OrElseWith(Box::new((effect, completed))),
-                None => AgentCommand::OrElse(effect),
-            };
-            return self.run(agent.as_stored(), command).map(|_| Vec::new());
+            let completed = sender.and_then(|sender| sender.with_reason(&or_else, module, failure));
+            return self.run(agent.as_stored(), Command::OrElse { effect, completed }).map(|_| Vec::new());
         }
         match reply {
             AgentReply::Refused(Refusal::NotFound) if if_exists => Ok(Vec::new()),
@@ -310,7 +308,7 @@ impl TestShard {
             if done.is_empty() {
                 return;
             }
-            let _ = self.run(key, AgentCommand::Settle { epoch, done, dead: Vec::new() });
+            let _ = self.run(key, Command::Settle(Settlement::new(epoch, done, Vec::new())));
         }
     }
 
@@ -334,7 +332,7 @@ impl TestShard {
             }
             match self.carry_out(&key, EffectId { epoch: outbox.epoch, serial }, effect) {
                 Ok(()) => {
-                    let settled = AgentCommand::Settle { epoch: outbox.epoch, done: vec![serial], dead: Vec::new() };
+                    let settled = Command::Settle(Settlement::new(outbox.epoch, vec![serial], Vec::new()));
                     let _ = self.run(&key, settled);
                     refused = 0;
                 }
@@ -361,14 +359,14 @@ impl TestShard {
     }
 
     /// Runs a command in the same two steps as a shard: the leader decides the outcome, and then a replica applies it.
-    fn run(&mut self, key: &str, command: AgentCommand) -> Result<AgentReply, AgentError> {
+    fn run(&mut self, key: &str, command: Command) -> Result<AgentReply, AgentError> {
         self.index += 1;
         let (context, agent) = (self.context(key), self.agents.get(key));
-        let decided = self.deciding(key, |deciding| AgentCell::decide(deciding, key, command.clone()));
+        let decided = self.deciding(key, |deciding| AgentCell::decide(deciding, key, command.clone().into()));
         let command = match decided {
             Decided::Command { command, .. } => command,
             Decided::Elsewhere(reason) => return Err(AgentError::NotHappened { reason }),
-            _ => command,
+            _ => command.into(),
         };
         let outcome = AgentCell::command_in(&context, agent, key, command);
         self.put(key, outcome.next);

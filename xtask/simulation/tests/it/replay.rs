@@ -119,7 +119,8 @@ fn replay<V: Value>(log: &Log, registry: &Registry) -> String {
         if count % COMMANDS_PER_STATE == 0 || count == log.commands.len() {
             let (in_use, mut parked) = (applied.in_use.unwrap(), value.clone());
             parked.tidy_table(&context.with_version(in_use), u64::MAX);
-            writeln!(states, "{place} {:x} {:x}", snapshot_hash(&value, in_use), snapshot_hash(&parked, in_use)).unwrap();
+            writeln!(states, "{place} {:x} {:x}", snapshot_hash(&value, in_use), snapshot_hash(&parked, in_use))
+                .unwrap();
         }
     }
     states

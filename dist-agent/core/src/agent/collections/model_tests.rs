@@ -16,8 +16,9 @@ use rafted_value::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::store::{Operation, Store, StoreCommand, StoreReply};
+use crate::released::command::AgentCommand;
 use crate::state_machine::registry::Registry;
-use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, SlotGrant, UserCommand};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, SlotGrant, UserCommand};
 
 #[crate::agent("store", tells = String)]
 mod store {

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::marker::PhantomData;
 
-use raft_kv::{Rows, written_version};
+use raft_kv::Rows;
 use rafted_value::{LogTime, encode_to_vec};
 
 use super::catch_panic;
@@ -17,8 +17,8 @@ use crate::agent::versions::conversions::{
 use crate::agent::{Agent, Outcome};
 use crate::caller::Caller;
 use crate::error::cause::UPGRADE_FIRST;
-use crate::forms::DECLARED_TIMERS_SINCE;
 use crate::id::AgentId;
+use crate::rules::Rules;
 use crate::stored::named_timers::{NamedTimers, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
@@ -178,7 +178,7 @@ pub(crate) fn create_default<A: Agent + Default>(inputs: Inputs<'_>) -> Ran {
 }
 
 pub(super) fn check_declared_timers(inputs: Inputs<'_>, actions: &Actions) -> Result<(), HandlerError> {
-    let is_early = actions.declares_timers && written_version(inputs.context) < DECLARED_TIMERS_SINCE;
+    let is_early = actions.declares_timers && !Rules::of(inputs.context).has_declared_timers;
     if is_early { Err(too_early_to_declare()) } else { Ok(()) }
 }
 

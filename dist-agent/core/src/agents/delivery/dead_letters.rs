@@ -13,9 +13,10 @@ use crate::agents::{Agents, as_not_happened, unexpected_answer};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
+use crate::stored::command::Command;
 use crate::stored::effects::dead_letter::{self, DeadLetter};
 use crate::stored::effects::outbox::{Buried, Outbox};
-use crate::stored::message::{AgentAnswer, AgentCommand, AgentQuery, AgentReply, Refusal};
+use crate::stored::message::{AgentAnswer, AgentQuery, AgentReply, Refusal, Repair};
 
 /// The number of agents that a search for dead letters reads at the same time.
 const READS_AT_ONCE: usize = 128;
@@ -118,7 +119,8 @@ impl Agents {
         // The string literals below must never change. A shard recognizes a retry by the hash of the literal, and the
         // retry may arrive after an upgrade.
         let request = if send { "send the letters\n" } else { "drop the letters\n" };
-        let command = |incarnation| AgentCommand::DeadLetters { incarnation, send };
+        let repair = if send { Repair::Send } else { Repair::Drop };
+        let command = |incarnation| Command::Repair { incarnation, repair, id: None };
         match self.change_outbox(id, command, (key, request), deadline).await? {
             AgentReply::DeadLetters { removed, left } => Ok((removed, left)),
             _ => Err(unexpected_answer()),
@@ -131,7 +133,7 @@ impl Agents {
     pub async fn change_outbox(
         &self,
         id: &AgentId,
-        command: impl Fn(u64) -> AgentCommand,
+        command: impl Fn(u64) -> Command,
         (key, request): (Option<IdempotencyKey>, &str),
         deadline: Instant,
     ) -> Result<AgentReply, AgentError> {
@@ -141,7 +143,7 @@ impl Agents {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let (incarnation, left) = self.incarnation(id.quota(), left).await.map_err(as_not_happened)?;
-            let mut sent = self.inner.keyspace.command(id.as_stored(), command(incarnation)).timeout(left);
+            let mut sent = self.inner.keyspace.command(id.as_stored(), command(incarnation).into()).timeout(left);
             if let Some(key) = &key {
                 sent = key.name(sent, fingerprint(request.as_bytes()));
             }

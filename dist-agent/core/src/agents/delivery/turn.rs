@@ -38,17 +38,15 @@ use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::forms::{IF_EXISTS_FORMS, OUTGOING_FORMS, REASONS_FORMS};
 use crate::id::AgentId;
-use crate::stored::effects::EffectKind;
+use crate::stored::command::Command;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
 use crate::stored::effects::outbox::{Buried, EffectId, OutboxEpoch, PendingEffect, check_hops};
+use crate::stored::effects::{EFFECT_LIFETIME, EffectKind};
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Claim, ClaimRequest, Origin, Process, Settlement,
+    AgentAnswer, AgentCell, AgentQuery, AgentReply, Claim, ClaimRequest, Origin, Process, Settlement,
 };
 use crate::stored::state::HandlerError;
 
-/// How long a target accepts an effect, counted from when the effect was read from the outbox. It is measured in *log
-/// time*, a shard's own clock, which advances only with the shard's log entries.
-pub(super) const EFFECT_LIFETIME: Duration = Duration::from_secs(10);
 /// How far a shard's log time may fall behind the current time. Beyond this lag, the leader proposes a *tick*, a log
 /// entry that advances the log time.
 const MAX_LAG: Duration = Duration::from_secs(2);
@@ -73,7 +71,7 @@ const FAILED_BEFORE: &str = "it was refused or has failed; the reply was too lar
 pub(super) struct TurnReport {
     pub(super) lane: LaneId,
     pub(super) end: TurnEnd,
-    /// Set if the target may now keep a record that must be deleted later (`former_records.rs`). The first value is the
+    /// Set if the target may now keep a record that must be deleted later (`effect_records.rs`). The first value is the
     /// *epoch* of the sender's outbox, which changes whenever the numbering of its effects restarts. The second value
     /// is the last log time at which the target accepts the effects of this turn.
     pub(super) record: Option<(OutboxEpoch, u64)>,
@@ -337,7 +335,7 @@ impl<'a> Sender<'a> {
         self.agents
             .inner
             .keyspace
-            .command(self.id.as_stored(), AgentCommand::Claim(request))
+            .command(self.id.as_stored(), Command::Claim(request).into())
             .timeout(SETTLE_TIMEOUT)
             .await
     }
@@ -379,13 +377,10 @@ impl<'a> Sender<'a> {
         let Some(or_else) = &follow_ups.or_else else { return Err(NotDelivered::Never(rejection)) };
         let completed =
             inner.registry.module(self.id.module()).and_then(|own| own.with_reason(or_else, module, failure));
-        let mut command = AgentCommand::OrElse(effect);
         // During an upgrade, the `or_else` runs without its reason, so that a compensation does not wait.
-        if let Some(completed) = completed
-            && inner.nodes.require_forms(REASONS_FORMS, "a reason", COMMAND_TIMEOUT).await.is_ok()
-        {
-            command = AgentCommand::OrElseWith(Box::new((effect, completed)));
-        }
+        let has_reasons =
+            completed.is_some() && inner.nodes.require_forms(REASONS_FORMS, "a reason", COMMAND_TIMEOUT).await.is_ok();
+        let command = Command::OrElse { effect, completed: completed.filter(|_| has_reasons) }.into();
         // The target remembers only its last rejection, so store this one before the next effect is sent.
         let replaced = inner.keyspace.command(self.id.as_stored(), command).timeout(SETTLE_TIMEOUT).await;
         replaced.map(|_| None).map_err(|error| NotDelivered::Later(error.to_string()))
@@ -497,10 +492,7 @@ impl<'a> Sender<'a> {
         let letters = dead.len() as u64;
         let owner_suffixes: Vec<(u64, Vec<u8>)> =
             turns.iter().filter_map(|turn| Some((turn.dead.as_ref()?.0, turn.owner_suffix.clone()?))).collect();
-        let settle = match owner_suffixes.is_empty() {
-            true => AgentCommand::Settle { epoch: self.epoch, done, dead },
-            false => AgentCommand::SettleOwned(Box::new(Settlement { epoch: self.epoch, done, dead, owner_suffixes })),
-        };
+        let settle = Command::Settle(Settlement { epoch: self.epoch, done, dead, owner_suffixes }).into();
         let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
         let (all, buried) = match settled {
             Ok(AgentReply::Buried { all, buried }) => (all, *buried),

@@ -13,8 +13,9 @@ use crate::error::AgentError;
 use crate::forms::{HISTORY_FORMS, REFIRING_FORMS};
 use crate::id::{AgentId, WORKER_STATES};
 use crate::state_machine::history::reading::{Answer, Query, Shown};
+use crate::stored::command::Command;
 use crate::stored::history::{Details, Entry, Reason, RewindRequest, Rewound};
-use crate::stored::message::{AgentCommand, AgentReply, Refusal};
+use crate::stored::message::{AgentReply, Refusal};
 
 /// A plan shows this many changes.
 const SHOWN_IN_PLAN: u32 = 10;
@@ -151,15 +152,13 @@ impl Agents {
             return Err(full.refusal());
         }
         // If no timer has fired, both commands have the same result, and the older one works during an upgrade.
-        let step = if refires && plan.undoes_timer() != Some(false) {
+        let refires = refires && plan.undoes_timer() != Some(false);
+        if refires {
             self.inner.nodes.require_forms(REFIRING_FORMS, "a rewind that brings timers back", left(deadline)).await?;
-            AgentCommand::RewindAndRefire(request)
-        } else {
-            AgentCommand::Rewind(request)
-        };
+        }
         self.expect_data_of(id.module(), to).await?;
         loop {
-            let command = self.inner.keyspace.command(id.as_stored(), step.clone());
+            let command = self.inner.keyspace.command(id.as_stored(), Command::Rewind { request, refires }.into());
             match command.timeout(left(deadline)).await? {
                 AgentReply::Rewound(Rewound::Running) if left(deadline) > timeout / 2 => {}
                 AgentReply::Rewound(rewound) => return self.expect_data_of(id.module(), to).await.map(|()| rewound),
@@ -184,7 +183,7 @@ impl Agents {
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
         let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         loop {
-            let command = self.inner.keyspace.command(id.as_stored(), AgentCommand::Erase { incarnation, force });
+            let command = self.inner.keyspace.command(id.as_stored(), Command::Erase { incarnation, force }.into());
             match (command.timeout(left(deadline)).await?, backoff.step()) {
                 (AgentReply::Dropped, _) => break,
                 (AgentReply::Refused(Refusal::TooManyEffects), pause) if left(deadline) > pause + timeout / 4 => {

@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::quotas::state::{DEFAULT_QUOTA, GROUP_NAME, QuotaGroup};
+use crate::released::command::AgentCommand;
 use crate::state_machine::registry::Registry;
 use crate::{Agent, AgentId, Agents, AgentsConfig, Outcome};
 

@@ -10,6 +10,7 @@ use rafted_value::{LogTime, UpgradeError, decode, encode};
 use super::*;
 use crate::agent::effects::Effect;
 use crate::agent::{self, Agent};
+use crate::released::command::AgentCommand;
 use crate::stored::message::{AgentReply, Refusal, Restore, SlotGrant, UserCommand};
 use crate::stored::timers::OnTick;
 
@@ -121,7 +122,7 @@ impl Replica {
         let hands_over = Cell::new(false);
         let mut deciding = Deciding::new(basis, self.context(), &hands_over);
         (deciding.random, deciding.max_bytes) = (self.random, self.max_bytes);
-        match decide(&deciding, KEY, AgentCommand::User(command)) {
+        match decide(&deciding, KEY, AgentCommand::User(command).into()) {
             Decided::Command { command, .. } => Some(command),
             Decided::Later => None,
             other => panic!("{other:?}"),
@@ -376,7 +377,7 @@ fn with_forms_4_a_declared_timer_is_refused_and_a_cancellation_logs_nothing_new(
         decide(
             &deciding,
             "acme/beat/k",
-            AgentCommand::User(UserCommand { command: bytes, ..command(&NoiseCommand::Keep) }),
+            AgentCommand::User(UserCommand { command: bytes, ..command(&NoiseCommand::Keep) }).into(),
         )
     });
     assert!(matches!(&declared, Decided::Elsewhere(reason) if reason.ends_with(UPGRADE_FIRST)), "{declared:?}");
@@ -399,7 +400,7 @@ fn cron_timers_and_jobs_need_forms_5_and_only_a_job_marks_its_agent_as_untouched
             let mut deciding = Deciding::new(Basis::Known { value: None, is_settled: true }, context, &hands_over);
             deciding.random = random;
             let sent = UserCommand { command: bytes.clone(), ..command(&NoiseCommand::Keep) };
-            decide(&deciding, "acme/beat/k", AgentCommand::User(sent))
+            decide(&deciding, "acme/beat/k", AgentCommand::User(sent).into())
         });
         assert!(matches!(&early, Decided::Elsewhere(reason) if reason.ends_with(UPGRADE_FIRST)), "{early:?}");
         let Decided::Command { next: Next::Set(cell), .. } = &released else { panic!("{released:?}") };

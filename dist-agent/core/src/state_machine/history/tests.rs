@@ -13,8 +13,9 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use self::first::{Book, BookCommand};
 use self::world::{Content, World};
+use crate::released::command::AgentCommand;
 use crate::stored::history::{Cause, Rewound};
-use crate::stored::message::{AgentCommand, AgentReply, Refusal};
+use crate::stored::message::{AgentReply, Refusal};
 use crate::stored::named_timers::MAX_READ_TIMERS;
 use crate::{List, Map};
 

@@ -11,11 +11,13 @@ use crate::agent::effects::Effect;
 use crate::agent::listeners::Tells;
 use crate::agent::{self, Agent};
 use crate::caller::Caller;
-use crate::forms::SAVED_VERSION;
+use crate::forms::CELL;
 use crate::id::AgentId;
+use crate::released::command::AgentCommand;
 use crate::state_machine::registry::Registry;
-use crate::stored::call::Call;
-use crate::stored::message::{AgentCommand, Process, SlotGrant, UserCommand};
+use crate::stored::command::Command;
+use crate::stored::command::{Call, Command};
+use crate::stored::message::{Process, SlotGrant, UserCommand};
 
 const KEY: &str = "acme/cart/ann";
 const DAY: u64 = 86_400_000;
@@ -80,7 +82,7 @@ impl Key {
     }
 
     fn run(&mut self, command: CartCommand, answers: Option<EffectId>) -> AgentReply {
-        self.apply(Call { answers, ..Call::new(Caller::Sink("stock".into()), user(&command)) }.into())
+        self.apply(Command::Call(Call { answers, ..Call::new(Caller::Sink("stock".into()), user(&command)) }).into())
     }
 
     /// Lets time pass, and returns whether the cell still exists.
@@ -108,7 +110,7 @@ fn user(command: &CartCommand) -> UserCommand {
 
 #[test]
 fn the_dead_letters_of_an_ended_agent_expire_only_in_the_logs_of_earlier_releases() {
-    let [first, mut third, mut upgraded, mut new] = [SAVED_VERSION, 4, 4, AgentCell::VERSION].map(|version| {
+    let [first, mut third, mut upgraded, mut new] = [CELL.at(1), 4, 4, AgentCell::VERSION].map(|version| {
         let mut key = Key::new(version);
         let effect = key.check_out();
         key.fail(effect);
@@ -154,7 +156,7 @@ fn an_answer_runs_only_while_its_effect_waits() {
 fn an_answer_to_an_agent_of_a_deleted_quota_only_removes_its_effect() {
     let mut key = Key::new(AgentCell::VERSION);
     let (answers, command) = (Some(key.check_out()), UserCommand { incarnation: 2, ..user(&CartCommand::Add) });
-    let reply = key.apply(Call { answers, ..Call::new(Caller::Sink("stock".into()), command) }.into());
+    let reply = key.apply(Command::Call(Call { answers, ..Call::new(Caller::Sink("stock".into()), command) }).into());
     assert_eq!((reply, key.cell), (AgentReply::Refused(Refusal::TooLate), None));
 }
 
@@ -187,21 +189,22 @@ fn each_caller_survives_its_encoding() {
         Caller::User { subject: "ann".into() },
     ];
     for caller in clients.into_iter().chain(others).chain([Caller::Program, Caller::Unknown]) {
-        let command = AgentCommand::from(Call { answers: None, ..Call::new(caller.clone(), user(&CartCommand::Add)) });
-        assert_eq!(Call::try_from(command).ok().map(|call| call.caller), Some(caller));
+        let command = AgentCommand::from(Command::Call(Call::new(caller.clone(), user(&CartCommand::Add))));
+        assert!(matches!(command.into(), Command::Call(call) if call.caller == caller));
     }
 }
 
 #[test]
 fn an_answer_may_have_effects_while_thousands_of_effects_wait() {
-    let mut key = Key::new(crate::forms::LOSSLESS_SINCE);
+    let mut key = Key::new(CELL.at(4));
     let effect = key.check_out();
     let cell = key.cell.as_mut().unwrap();
     let more = vec![Effect::deliver("stock", "tea").0.unwrap(); 2_000];
     cell.outbox = Outbox::with(cell.outbox.as_deref(), &Context::new(LogTime::default(), 0, None), more, 1).unwrap();
     assert_eq!(key.run(CartCommand::CheckOut, None), AgentReply::Refused(Refusal::TooManyEffects));
     let command = UserCommand { origin: Some(agent::message::Origin::FINAL), ..user(&CartCommand::CheckOut) };
-    let reply = key.apply(Call { answers: Some(effect), ..Call::new(Caller::Sink("stock".into()), command) }.into());
+    let call = Call { answers: Some(effect), ..Call::new(Caller::Sink("stock".into()), command) };
+    let reply = key.apply(Command::Call(call).into());
     assert!(matches!(reply, AgentReply::Ran { .. }), "{reply:?}");
 }
 
@@ -212,7 +215,7 @@ fn an_or_else_runs_without_a_reason_that_has_no_room_or_an_outdated_version() {
     let mut kind = Effect::command::<Cart>("acme", "bob", &CartCommand::Add).if_exists().0.unwrap();
     kind.follow_ups_mut().unwrap().or_else = Some(command(2, 1));
     let outbox = Outbox::with_up_to(1, None, &context, vec![kind], 1).unwrap().unwrap();
-    assert!(outbox.needs_version_6());
+    assert!(outbox.kinds().any(|kind| kind.requires_target()));
     let effect = EffectId { epoch: outbox.epoch, serial: outbox.waiting[0].serial };
     for (completed, bytes) in [(command(2, 9), 9), (command(1, 9), 1), (command(2, 2 << 20), 1)] {
         let next = outbox.with_or_else(&context, KEY, effect, Some(completed)).unwrap();

@@ -15,11 +15,11 @@ pub mod backlog;
 
 use std::ops::Range;
 
-use raft_kv::{Position, fingerprint, written_version};
+use raft_kv::{Position, fingerprint};
 use rafted_value::{Context, LogTime};
 
 use self::backlog::uses_backlogs;
-use crate::forms::{KEEPS_DELIVERY_IDS_SINCE, KEEPS_LETTERS_SINCE, LOSSLESS_SINCE};
+use crate::rules::Rules;
 use crate::stored::effects::dead_letter::{self, DeadLetter, GIVEN_UP, SAVED_WHILE_WAITING};
 use crate::stored::effects::{EffectKind, VersionedCommand};
 
@@ -31,7 +31,7 @@ pub(crate) const MAX_NEW_EFFECTS: usize = 10_000;
 /// Replaces [`MAX_EFFECTS`] for a command whose refusal is final, such as an effect or a sink's answer. The agent's own
 /// effects may be waiting for such a command, so it must have room even after the largest ordinary command.
 pub(crate) const MAX_EFFECTS_FOR_FOLLOW_UPS: usize = MAX_EFFECTS + MAX_NEW_EFFECTS;
-/// The maximum number of waiting effects, including the new ones, before `LOSSLESS_SINCE`.
+/// The maximum number of waiting effects, including the new ones, before forms 4.
 pub const FORMER_MAX_EFFECTS: usize = 256;
 /// The maximum total size of an agent's waiting effects.
 pub const MAX_EFFECT_BYTES: usize = 1 << 20;
@@ -41,10 +41,10 @@ const MAX_BYTES_FOR_FOLLOW_UPS: usize = 2 * MAX_EFFECT_BYTES;
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
-/// The maximum number of dead letters before [`KEEPS_LETTERS_SINCE`].
+/// The maximum number of dead letters before forms 3.
 const FORMER_MAX_DEAD: usize = 16;
 /// The serial number of an effect also stores when the effect was made: in the n-th hour of an epoch, the numbers are
-/// above `n * SERIALS_PER_HOUR`. An effect with a number below this constant is from before `LOSSLESS_SINCE`.
+/// above `n * SERIALS_PER_HOUR`. An effect with a number below this constant is from before forms 4.
 const SERIALS_PER_HOUR: u64 = 10_000_000_000;
 /// Within an hour, the numbers rise by at least this much per millisecond, which is more effects than an agent can
 /// make. A recovery from a lost majority may roll an outbox back. Its new effects then still get higher numbers than
@@ -129,7 +129,7 @@ impl EffectId {
     }
 
     /// Returns the position by which a target detects duplicates, or `None` for an effect from before
-    /// `LOSSLESS_SINCE`.
+    /// forms 4.
     pub(crate) fn position(self) -> Option<Position> {
         let Self { epoch: OutboxEpoch { log_time, index }, serial } = self;
         let hours = (serial / SERIALS_PER_HOUR).checked_sub(1)?;
@@ -140,7 +140,7 @@ impl EffectId {
 /// Returns an error if the effects of one handler would not even fit into an empty outbox.
 pub(crate) fn check_size(context: &Context<'_>, effects: &[EffectKind]) -> Result<(), String> {
     let (count, bytes) = (effects.len(), effects.iter().map(EffectKind::bytes).sum::<usize>());
-    let (most, until) = match written_version(context) >= LOSSLESS_SINCE {
+    let (most, until) = match Rules::of(context).is_lossless {
         true => (MAX_NEW_EFFECTS, ""),
         false => (FORMER_MAX_EFFECTS, " until the upgrade is released"),
     };
@@ -236,9 +236,9 @@ impl Outbox {
         Some(next)
     }
 
-    /// Whether the rules of `LOSSLESS_SINCE` apply. Once they do, they also apply to commands from older programs.
+    /// Whether the rules of forms 4 apply. Once they do, they also apply to commands from older programs.
     pub(crate) fn is_lossless(&self, context: &Context<'_>) -> bool {
-        written_version(context) >= LOSSLESS_SINCE || self.was_lossless()
+        Rules::of(context).is_lossless || self.was_lossless()
     }
 
     /// Adds waiting effects, without checking the limits.
@@ -256,7 +256,7 @@ impl Outbox {
             self.next_serial = self.next_serial.max(passed + 1);
         }
         // The end of a hold renumbers the effects, but a backup may have saved them before.
-        let keeps_ids = self.held_since().is_some() && written_version(context) >= KEEPS_DELIVERY_IDS_SINCE;
+        let keeps_ids = self.held_since().is_some() && Rules::of(context).keeps_delivery_ids;
         for kind in effects {
             // Under the lossless rules, such an effect waits, and fails in its turn like any other effect.
             if !is_lossless && let Err(reason) = check_hops(hops) {
@@ -384,11 +384,6 @@ impl Outbox {
         }
     }
 
-    /// Whether programs before forms 5 cannot read this outbox.
-    pub(crate) fn needs_version_6(&self) -> bool {
-        self.kinds().any(EffectKind::needs_version_6)
-    }
-
     /// Returns the waiting effects and the dead letters.
     pub(crate) fn kinds(&self) -> impl Iterator<Item = &EffectKind> {
         self.waiting.iter().map(|effect| &effect.kind).chain(self.dead.iter().map(|letter| &letter.kind))
@@ -407,7 +402,7 @@ impl Outbox {
     pub(crate) fn held(saved: Option<Box<Self>>, context: &Context<'_>) -> Box<Self> {
         let (waiting, dead) = saved.map(|saved| (saved.waiting, saved.dead)).unwrap_or_default();
         let epoch = OutboxEpoch { index: HELD_INDEX, ..OutboxEpoch::of(context) };
-        let last = if written_version(context) >= LOSSLESS_SINCE { SERIALS_PER_HOUR } else { LAST_SAVED_SERIAL };
+        let last = if Rules::of(context).is_lossless { SERIALS_PER_HOUR } else { LAST_SAVED_SERIAL };
         let mut held = Self { epoch, next_serial: last + 1, waiting, dead };
         held.give_up(context, |effect| matches!(effect.kind, EffectKind::Deliver { .. }));
         held.waiting.iter_mut().zip(1..).for_each(|(effect, serial)| effect.serial = LAST_SAVED_SERIAL.min(serial));
@@ -455,10 +450,10 @@ impl Outbox {
         self.waiting.iter().map(|waiting| waiting.kind.bytes()).sum()
     }
 
-    /// Adds a letter even if there is no room. Before `LOSSLESS_SINCE`, this evicts the oldest letters.
+    /// Adds a letter even if there is no room. Before forms 4, this evicts the oldest letters.
     fn force_letter(&mut self, context: &Context<'_>, letter: DeadLetter) {
         self.dead.push(letter);
-        let is_over_limit = |outbox: &Self| match written_version(context) >= KEEPS_LETTERS_SINCE {
+        let is_over_limit = |outbox: &Self| match Rules::of(context).keeps_letters {
             true => !dead_letter::fit(&outbox.dead),
             false => outbox.dead.len() == FORMER_MAX_DEAD + 1,
         };

@@ -14,14 +14,14 @@
 
 use std::sync::Arc;
 
-use raft_kv::{Collection, MAX_ROW_BYTES, Rows, written_version};
+use raft_kv::{Collection, MAX_ROW_BYTES, Rows};
 use rafted_value::Context;
 
 use super::feed::{
     Feed, HEAD_BYTES, MAX_KEPT_BYTES, MAX_KEPT_MESSAGES, MAX_MESSAGE_BYTES, Position, SMALL_MESSAGE_BYTES, Told,
     split_record, split_records,
 };
-use crate::forms::ROWS_SINCE;
+use crate::rules::Rules;
 
 /// The maximum size of the messages in the cell, and of a batch with more than one message.
 const BATCH_BYTES: usize = 1 << 10;
@@ -73,7 +73,7 @@ impl StoredFeed {
             self.weight += weight(bytes);
         }
         self.newest.records.shrink_to_fit();
-        let needs_batches = self.newest.bytes() > BATCH_BYTES && written_version(context) >= ROWS_SINCE;
+        let needs_batches = self.newest.bytes() > BATCH_BYTES && Rules::of(context).has_rows;
         if !needs_batches && !self.is_too_large() {
             return None;
         }

@@ -12,10 +12,11 @@ use dist_agent_core::error::AgentError;
 use dist_agent_core::forms::LOSSLESS_FORMS;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::command::Command;
 use dist_agent_core::stored::effects::EffectKind;
 use dist_agent_core::stored::effects::dead_letter::NO_ROOM;
 use dist_agent_core::stored::effects::outbox::{EffectId, Outbox, PendingEffect};
-use dist_agent_core::stored::message::{AgentCommand, AgentReply, Repair};
+use dist_agent_core::stored::message::{AgentReply, Repair};
 use serde::Deserialize;
 
 use crate::node::http::Shared;
@@ -153,7 +154,7 @@ async fn repair(
     }
     let (agents, deadline) = (&serving.agents, rafted_value::deadline_in(options.timeout()));
     agents.nodes().require_forms(LOSSLESS_FORMS, "changing a single effect", options.timeout()).await?;
-    let command = |incarnation| AgentCommand::Repair { incarnation, repair, id: id.clone() };
+    let command = |incarnation| Command::Repair { incarnation, repair, id: Some(id.clone()) };
     match agents.change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline).await? {
         AgentReply::Buried { buried, .. } if buried.letters == 0 => {
             return Err(ApiError::new(Code::WrongState, NO_ROOM));

@@ -11,11 +11,12 @@ use super::world::World;
 use super::{DAY, KEY};
 use crate::agents::saved_parts::{start_of_part, within_part};
 use crate::agents::saved_rows::all_missing_rows;
+use crate::released::command::AgentCommand;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::backlog::{HEAD_ITEMS, REFILLED_ITEMS};
 use crate::stored::effects::outbox::{EffectId, Outbox};
 use crate::stored::history::Rewound;
-use crate::stored::message::{AgentCommand, AgentReply, Refusal, Repair};
+use crate::stored::message::{AgentReply, Refusal, Repair};
 use crate::testing::TestAgents;
 use crate::{AgentsConfig, Effect};
 
@@ -194,7 +195,7 @@ fn backlogs_begin_with_forms_5() {
     for (forms, count, has_backlog) in [(4, 200, false), (5, 1, true), (4, 1, true)] {
         world.forms = forms;
         assert!(print(world, KEY, "a", count));
-        assert_eq!(world.cell(KEY).unwrap().needs_version_6(), has_backlog);
+        assert_eq!(world.cell(KEY).unwrap().oldest_forms() == 5, has_backlog);
     }
     assert_eq!(drain(world, KEY, "a").0, Vec::from_iter(0..202));
 }

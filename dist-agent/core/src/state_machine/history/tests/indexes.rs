@@ -6,8 +6,8 @@ use self::indexed::{Book, BookCommand};
 use super::world::World;
 use super::{DAY, KEY};
 use crate::agent::collections::key::decode;
+use crate::released::command::AgentCommand;
 use crate::stored::history::Rewound;
-use crate::stored::message::AgentCommand;
 
 /// Lowering this number stands for a new index, which fails for an existing agent.
 static LAST_PAGE: AtomicU8 = AtomicU8::new(u8::MAX);

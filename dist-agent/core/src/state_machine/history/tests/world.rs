@@ -13,13 +13,12 @@ use rafted_value::{
 };
 
 use crate::Agent;
+use crate::released::command::AgentCommand;
 use crate::state_machine::history::reading::{Answer, Query};
 use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::Registry;
 use crate::stored::history::{RewindRequest, Rewound};
-use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Restore, SlotGrant, UserCommand,
-};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, Restore, SlotGrant, UserCommand};
 
 type Shard = raft_kv::Shard<AgentCell>;
 type Command = ShardCommand<AgentCommand>;

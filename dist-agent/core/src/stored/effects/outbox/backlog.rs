@@ -19,11 +19,11 @@ use std::mem::take;
 use std::ops::Bound::Unbounded;
 use std::ops::Range;
 
-use raft_kv::{Rows, fingerprint, written_version};
+use raft_kv::{Rows, fingerprint};
 use rafted_value::{Context, LogTime};
 
 use super::{EffectId, HOUR_MILLIS, Outbox, OutboxEpoch, PendingEffect, SERIALS_PER_HOUR, SERIALS_PER_MILLI};
-use crate::forms::BACKLOGS_SINCE;
+use crate::rules::Rules;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::dead_letter::{DeadLetter, SAVED_WHILE_WAITING};
 
@@ -70,7 +70,7 @@ struct Tail {
 
 /// Whether deliveries can go to backlogs. Once they have, that also holds for commands in older formats.
 pub(crate) fn uses_backlogs(context: &Context<'_>, outbox: Option<&Outbox>) -> bool {
-    written_version(context) >= BACKLOGS_SINCE || outbox.is_some_and(|it| it.kinds().any(EffectKind::is_backlog))
+    Rules::of(context).has_backlogs || outbox.is_some_and(|it| it.kinds().any(EffectKind::is_backlog))
 }
 
 /// Whether a key in a page of a backup belongs to a backlog. Such a key begins with the id of its collection.

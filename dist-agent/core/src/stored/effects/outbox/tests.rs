@@ -1,7 +1,6 @@
 //! Tests the outbox. `at` gives the rules of earlier releases, and `lossless` gives the current rules.
 
 use super::*;
-use crate::forms::{KEEPS_LETTERS_SINCE, LOSSLESS_SINCE};
 use crate::stored::effects::dead_letter::MAX_DEAD;
 
 impl Outbox {
@@ -16,7 +15,7 @@ impl Outbox {
 }
 
 fn at(index: u64) -> Context<'static> {
-    Context::new(LogTime::from_millis(7), index, None).with_version(KEEPS_LETTERS_SINCE)
+    Context::new(LogTime::from_millis(7), index, None).with_version(crate::forms::CELL.at(3))
 }
 
 fn effects(count: usize) -> Vec<EffectKind> {
@@ -79,13 +78,13 @@ fn dead_letters_are_limited_in_size_and_are_sent_as_far_as_there_is_room() {
 
 #[test]
 fn log_entries_of_the_first_releases_keep_16_dead_letters() {
-    let former = at(1).with_version(KEEPS_LETTERS_SINCE - 1);
+    let former = at(1).with_version(crate::forms::CELL.at(3) - 1);
     let dead = Outbox::with(None, &former, effects(40), MAX_HOPS + 1).unwrap().unwrap();
     assert_eq!(dead.dead.iter().map(|letter| letter.kind.clone()).collect::<Vec<_>>(), effects(40)[24..]);
 }
 
 fn lossless(hour: u64) -> Context<'static> {
-    Context::new(LogTime::from_millis(hour * HOUR_MILLIS), hour, None).with_version(LOSSLESS_SINCE)
+    Context::new(LogTime::from_millis(hour * HOUR_MILLIS), hour, None).with_version(crate::forms::CELL.at(4))
 }
 
 fn commands(count: usize) -> Vec<EffectKind> {
@@ -116,7 +115,7 @@ fn only_routine_refusals_make_room_for_other_letters() {
 
 #[test]
 fn an_effect_knows_the_hour_in_which_it_was_made() {
-    let mut outbox = Outbox::with(None, &lossless(5).with_version(KEEPS_LETTERS_SINCE), commands(1), 1).unwrap();
+    let mut outbox = Outbox::with(None, &lossless(5).with_version(crate::forms::CELL.at(3)), commands(1), 1).unwrap();
     for hour in [5, 5, 100] {
         outbox = Outbox::with(outbox.as_deref(), &lossless(hour), commands(1), 1).unwrap();
     }
@@ -127,7 +126,7 @@ fn an_effect_knows_the_hour_in_which_it_was_made() {
 
 #[test]
 fn an_outbox_that_was_rolled_back_does_not_reuse_the_numbers_of_lost_effects() {
-    let at = |millis| Context::new(LogTime::from_millis(millis), 1, None).with_version(LOSSLESS_SINCE);
+    let at = |millis| Context::new(LogTime::from_millis(millis), 1, None).with_version(crate::forms::CELL.at(4));
     let surviving = Outbox::with(None, &at(0), commands(1), 1).unwrap();
     let last = |millis, count| {
         let outbox = Outbox::with(surviving.as_deref(), &at(millis), commands(count), 1).unwrap().unwrap();
@@ -153,7 +152,7 @@ fn a_restore_keeps_a_thousand_saved_effects_apart_from_newer_ones() {
 
 #[test]
 fn a_chain_of_predictions_stays_small_and_counts_all_deliveries() {
-    let (context, mut outbox) = (lossless(5).with_version(crate::forms::BACKLOGS_SINCE), None::<Box<Outbox>>);
+    let (context, mut outbox) = (lossless(5).with_version(crate::forms::CELL.at(5)), None::<Box<Outbox>>);
     for step in 1..=30 {
         let mut next = Outbox::with(outbox.as_deref(), &context, effects(50), 1).unwrap().unwrap();
         next.predict_backlogs(&context, outbox.as_deref());

@@ -11,9 +11,11 @@ use super::*;
 use crate::agent::listeners::{Tells, read};
 use crate::agent::{Agent, Outcome};
 use crate::id::AgentId;
+use crate::released::command::AgentCommand;
+use crate::rules::Rules;
 use crate::state_machine::registry::Registry;
 use crate::stored::listeners::feed::KEPT_AFTER_END;
-use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, SlotGrant, UserCommand};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, SlotGrant, UserCommand};
 
 #[test]
 fn a_feed_has_the_newest_messages_that_fit_its_limits() {
@@ -52,7 +54,7 @@ fn a_feed_has_the_newest_messages_that_fit_its_limits() {
                 assert!(part.messages().eq(all[from..].iter().cloned()), "seed {seed}");
             }
             assert!(table.rows().map(|(_, row)| row.len()).sum::<usize>() < whole.bytes() + BATCH_BYTES, "seed {seed}");
-            assert!(written_version(&context) < ROWS_SINCE || feed.bytes() <= BATCH_BYTES, "seed {seed}");
+            assert!(!Rules::of(&context).has_rows || feed.bytes() <= BATCH_BYTES, "seed {seed}");
         }
     }
 }

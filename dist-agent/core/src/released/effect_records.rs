@@ -17,8 +17,7 @@ use rafted_value::LogTime;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::agents::delivery::schedule::LaneId;
-use crate::agents::delivery::turn::EFFECT_LIFETIME;
+use crate::stored::effects::EFFECT_LIFETIME;
 use crate::stored::effects::outbox::OutboxEpoch;
 use crate::stored::message::AgentCell;
 
@@ -34,13 +33,13 @@ const MAX_FORGETTING: usize = 256;
 
 /// Tracks the deduplication records that target agents keep about the sending agents on this node.
 #[derive(Default)]
-pub(super) struct TargetRecords {
+pub(crate) struct TargetRecords {
     /// The records that may still be needed. The value is the time at which the last effect sent to that target
     /// expires. It is in *log time*, the cluster's own clock.
     needed: BTreeMap<RecordId, u64>,
     /// The records of finished epochs, ordered by the time at which their targets may delete them.
     to_forget: VecDeque<Forget>,
-    pub(super) forgetting: JoinSet<()>,
+    pub(crate) forgetting: JoinSet<()>,
 }
 
 /// The sender, the epoch of its outbox, and the target.
@@ -55,14 +54,14 @@ struct Forget {
 
 impl TargetRecords {
     /// Tracks the record that a turn has left at its target (`TurnReport::record`).
-    pub(super) fn track(&mut self, lane: &LaneId, record: Option<(OutboxEpoch, u64)>) {
+    pub(crate) fn track(&mut self, agent: &Arc<str>, target: &Arc<str>, record: Option<(OutboxEpoch, u64)>) {
         if let Some((epoch, use_by)) = record.filter(|_| self.needed.len() < MAX_TO_FORGET) {
-            self.needed.insert((lane.agent.clone(), epoch, lane.target.clone()), use_by);
+            self.needed.insert((agent.clone(), epoch, target.clone()), use_by);
         }
     }
 
     /// Schedules the deletion of an agent's records from the epochs before `over_before`.
-    pub(super) fn finish(&mut self, agent: &Arc<str>, over_before: OutboxEpoch, has_lanes: bool) {
+    pub(crate) fn finish(&mut self, agent: &Arc<str>, over_before: OutboxEpoch, has_lanes: bool) {
         for ((_, epoch, target), use_by) in self.take(agent, over_before) {
             if self.to_forget.len() < MAX_TO_FORGET {
                 let client = format!("{PROGRAM}{}", epoch.name(agent));
@@ -78,7 +77,7 @@ impl TargetRecords {
     }
 
     /// Asks the targets to delete the records that are due.
-    pub(super) fn forget(&mut self, keyspace: &Keyspace<AgentCell>) {
+    pub(crate) fn forget(&mut self, keyspace: &Keyspace<AgentCell>) {
         let now = Instant::now();
         while self.forgetting.len() < MAX_FORGETTING
             && self.to_forget.front().is_some_and(|forget| forget.due <= now)

@@ -19,10 +19,10 @@ use crate::stored::message::{AgentCell, AgentReply};
 
 /// Pairs of a data format version ("forms") and samples that were stored in that version.
 const STORED: [(u32, &str); 4] = [
-    (Forms::FIRST, include_str!("first_forms.txt")),
-    (2, include_str!("second_forms.txt")),
-    (3, include_str!("third_forms.txt")),
-    (4, include_str!("fourth_forms.txt")),
+    (Forms::FIRST, include_str!("samples/first_forms.txt")),
+    (2, include_str!("samples/second_forms.txt")),
+    (3, include_str!("samples/third_forms.txt")),
+    (4, include_str!("samples/fourth_forms.txt")),
 ];
 
 /// One line of a file in [`STORED`].

@@ -3,9 +3,10 @@
 use expect_test::expect_file;
 use rafted_value::encode_to_vec;
 
+use crate::released::command::AgentCommand;
 use crate::stored::effects::VersionedCommand;
 use crate::stored::effects::outbox::{EffectId, OutboxEpoch};
-use crate::stored::message::{AgentCommand, Settlement};
+use crate::stored::message::Settlement;
 use crate::stored::sender::Sender;
 
 #[test]
@@ -29,5 +30,5 @@ fn the_variants_for_effects_have_these_bytes() {
             text.push('\n');
         }
     }
-    expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/src/forms/fifth_variants.txt")].assert_eq(&text);
+    expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/src/released/samples/fifth_variants.txt")].assert_eq(&text);
 }

@@ -11,11 +11,12 @@ use self::shop::{Shop, ShopAnswer, ShopQuery};
 use super::tests::{blocks, samples};
 use crate::blob::Blob;
 use crate::node_support::backup::Block;
+use crate::released::command::AgentCommand;
 use crate::state_machine::history::reading::{Answer, Query};
 use crate::state_machine::local_state::InUse;
 use crate::state_machine::registry::Registry;
 use crate::stored::history::{Cause, Rewound, Stage};
-use crate::stored::message::{AgentAnswer, AgentCell, AgentCommand, AgentQuery, AgentReply, Refusal, UserQuery};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, Refusal, UserQuery};
 use crate::stored::sender::Sender;
 use crate::{Agent, AgentId, Caller, Moment, OnTick, Outcome};
 

@@ -1,0 +1,286 @@
+//! The encoding of a [`Command`]. A released variant can get no further field, so one command may have several
+//! variants. A sender chooses the oldest one that can carry its command. **Add variants only at the end.**
+
+use raft_kv::{RowChanges, Terms};
+
+use super::saved_cell::oldest_forms_of_saved;
+use crate::caller::Caller;
+use crate::stored::command::{Call, Command};
+use crate::stored::conversion::OldBatch;
+use crate::stored::effects::outbox::{EffectId, OutboxEpoch};
+use crate::stored::effects::{EffectKind, VersionedCommand};
+use crate::stored::history::{Reason, RewindRequest};
+use crate::stored::message::{ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, UserCommand};
+use crate::stored::sender::Sender;
+
+// Decisions, with the parts that the log has beside them.
+type CallParts = (Decision, Option<Box<RowChanges>>, Option<Box<Reason>>, Box<Terms>);
+type TimeoutParts = (DecidedTimeout, Option<Box<RowChanges>>, Box<Terms>);
+type ConvertedParts = (Decision, Option<Box<RowChanges>>, Option<Box<Terms>>);
+
+rafted_value::messages! {
+    /// A [`Command`] in logs and messages.
+    pub enum AgentCommand {
+        /// A call from an unknown caller.
+        User(UserCommand),
+        Drop { incarnation: u64 },
+        Settle { epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)> },
+        Restore(Restore),
+        /// A decided call. The box must come first: another order would make this variant larger, and every encoded
+        /// command takes as much space as the largest variant.
+        Decided { decision: Box<Decision>, command: UserCommand },
+        DecidedTimeout(Box<DecidedTimeout>),
+        /// A call from Rust code.
+        FromProgram(UserCommand),
+        /// A call from any other caller.
+        From { sender: Box<Sender>, command: UserCommand },
+        Claim(Box<ClaimRequest>),
+        /// A repair of all dead letters.
+        DeadLetters { incarnation: u64, send: bool },
+        RestoreHeld(Restore),
+        Release { sends_effects: bool },
+        RequireNewestFormat,
+        Repair { incarnation: u64, repair: Repair, id: String },
+        /// A call that must not add data. `sender` is `None` for Rust code.
+        WithoutGrowth { sender: Box<Option<Sender>>, command: UserCommand },
+        DecidedWithRows { decision: Box<(Decision, Box<RowChanges>)>, command: UserCommand },
+        TimeoutWithRows(Box<DecidedTimeout>, Box<RowChanges>),
+        OrElse(EffectId),
+        /// A decided call of an agent with a history.
+        Recorded { decision: Box<(Decision, Option<Box<RowChanges>>, Reason)>, command: UserCommand },
+        Rewind(RewindRequest),
+        Erase { incarnation: u64, force: bool },
+        RewindAndRefire(RewindRequest),
+        Convert(Box<OldBatch>),
+        Converted(Box<ConvertedParts>),
+        ReplaceEffects(Vec<(EffectKind, EffectKind)>),
+        CallWithTerms { decision: Box<CallParts>, command: UserCommand },
+        TimeoutWithTerms(Box<TimeoutParts>),
+        OrElseWith(Box<(EffectId, VersionedCommand)>),
+        /// A settlement with at least one owner.
+        SettleOwned(Box<Settlement>),
+    }
+}
+
+impl AgentCommand {
+    /// Returns the oldest forms whose programs can read and run this command.
+    pub(super) fn oldest_forms(&self) -> u32 {
+        use AgentCommand::*;
+        match self {
+            User(_) | Drop { .. } | Settle { .. } => 1,
+            Restore(saved) => oldest_forms_of_saved(&saved.cell),
+            Decided { .. } | DecidedTimeout(_) | FromProgram(_) | Claim(_) | DeadLetters { .. } => 3,
+            Release { .. } | RequireNewestFormat => 3,
+            From { sender, .. } => sender.oldest_forms(),
+            RestoreHeld(saved) => oldest_forms_of_saved(&saved.cell).max(3),
+            WithoutGrowth { sender, .. } => sender.iter().map(Sender::oldest_forms).fold(4, u32::max),
+            Repair { .. } | DecidedWithRows { .. } | TimeoutWithRows(..) | OrElse(_) | Recorded { .. } => 4,
+            Rewind(_) | Erase { .. } => 4,
+            RewindAndRefire(_) | Convert(_) | Converted(_) | ReplaceEffects(_) | CallWithTerms { .. } => 5,
+            TimeoutWithTerms(_) | OrElseWith(_) | SettleOwned(_) => 5,
+        }
+    }
+
+    /// Returns this command for the programs of `forms`, if they can run it. Before forms 3, a call loses its caller.
+    pub(crate) fn in_forms(&self, forms: u32) -> Option<Self> {
+        match self {
+            _ if self.oldest_forms() <= forms => Some(self.clone()),
+            Self::From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
+            Self::From { command, .. } | Self::FromProgram(command) if self.oldest_forms() == 3 => {
+                Some(Self::User(command.clone()))
+            }
+            _ => None,
+        }
+    }
+
+    /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
+    /// large because JSON grows when it is encoded.
+    pub(crate) fn may_be_large(&self) -> bool {
+        use AgentCommand::*;
+        let is_undecided_call = matches!(self, User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. });
+        is_undecided_call || matches!(self, Restore(_) | RestoreHeld(_) | ReplaceEffects(_))
+    }
+
+    /// Whether this command finishes work that a shard has accepted before.
+    pub(crate) fn finishes_work(&self) -> bool {
+        use AgentCommand::*;
+        matches!(self, Settle { .. } | SettleOwned(_) | OrElse(_) | OrElseWith(_) | Claim(_) | Drop { .. })
+    }
+
+    /// Returns the user's command, if this is a call.
+    pub(crate) fn called(&self) -> Option<&UserCommand> {
+        use AgentCommand::*;
+        match self {
+            User(command) | FromProgram(command) | From { command, .. } | WithoutGrowth { command, .. } => {
+                Some(command)
+            }
+            Decided { command, .. } | DecidedWithRows { command, .. } => Some(command),
+            Recorded { command, .. } | CallWithTerms { command, .. } => Some(command),
+            _ => None,
+        }
+    }
+}
+
+impl Sender {
+    fn oldest_forms(&self) -> u32 {
+        match self {
+            Self::Agent(_) | Self::Sink { .. } | Self::Client { .. } => 3,
+            Self::Asking { .. } | Self::User(_) => 4,
+            Self::IfExists { .. } | Self::SinkIfExists { .. } => 5,
+        }
+    }
+}
+
+impl From<AgentCommand> for Command {
+    fn from(command: AgentCommand) -> Self {
+        use AgentCommand::*;
+        let timeout = |timeout: self::DecidedTimeout, rows, terms| {
+            Self::Timeout(self::DecidedTimeout { decision: join(timeout.decision, rows, terms), ..timeout })
+        };
+        match command {
+            User(command) => Self::Call(Call::new(Caller::Unknown, command)),
+            FromProgram(command) => Self::Call(sent_call(None, command)),
+            From { sender, command } => Self::Call(sent_call(Some(*sender), command)),
+            WithoutGrowth { sender, command } => Self::Call(Call { may_grow: false, ..sent_call(*sender, command) }),
+            Decided { decision, command } => decided_call(*decision, None, command),
+            DecidedWithRows { decision, command } => {
+                decided_call(join(decision.0, Some(decision.1), None), None, command)
+            }
+            Recorded { decision, command } => {
+                decided_call(join(decision.0, decision.1, None), Some(decision.2), command)
+            }
+            CallWithTerms { decision, command } => {
+                let (decision, rows, reason, terms) = *decision;
+                decided_call(join(decision, rows, Some(terms)), reason.map(|reason| *reason), command)
+            }
+            DecidedTimeout(decided) => timeout(*decided, None, None),
+            TimeoutWithRows(decided, rows) => timeout(*decided, Some(rows), None),
+            TimeoutWithTerms(parts) => timeout(parts.0, parts.1, Some(parts.2)),
+            Drop { incarnation } => Self::Drop { incarnation },
+            Erase { incarnation, force } => Self::Erase { incarnation, force },
+            Rewind(request) => Self::Rewind { request, refires: false },
+            RewindAndRefire(request) => Self::Rewind { request, refires: true },
+            Restore(saved) => Self::Restore { saved, is_held: false },
+            RestoreHeld(saved) => Self::Restore { saved, is_held: true },
+            Release { sends_effects } => Self::Release { sends_effects },
+            Convert(batch) => Self::Convert(batch),
+            Converted(parts) => Self::Converted(join(parts.0, parts.1, parts.2)),
+            Settle { epoch, done, dead } => Self::Settle(Settlement::new(epoch, done, dead)),
+            SettleOwned(settlement) => Self::Settle(*settlement),
+            Claim(request) => Self::Claim(request),
+            OrElse(effect) => Self::OrElse { effect, completed: None },
+            OrElseWith(parts) => Self::OrElse { effect: parts.0, completed: Some(parts.1) },
+            DeadLetters { incarnation, send } => Self::Repair {
+                incarnation,
+                repair: if send { self::Repair::Send } else { self::Repair::Drop },
+                id: None,
+            },
+            Repair { incarnation, repair, id } => Self::Repair { incarnation, repair, id: Some(id) },
+            ReplaceEffects(pairs) => Self::ReplaceEffects(pairs),
+            RequireNewestFormat => Self::RequireNewestFormat,
+        }
+    }
+}
+
+impl From<Command> for AgentCommand {
+    fn from(command: Command) -> Self {
+        match command {
+            Command::Call(call) => encode_call(call),
+            Command::Timeout(DecidedTimeout { decision, due }) => match split(decision) {
+                (decision, rows, Some(terms)) => {
+                    Self::TimeoutWithTerms(Box::new((DecidedTimeout { decision, due }, rows, terms)))
+                }
+                (decision, Some(rows), None) => Self::TimeoutWithRows(Box::new(DecidedTimeout { decision, due }), rows),
+                (decision, None, None) => Self::DecidedTimeout(Box::new(DecidedTimeout { decision, due })),
+            },
+            Command::Drop { incarnation } => Self::Drop { incarnation },
+            Command::Erase { incarnation, force } => Self::Erase { incarnation, force },
+            Command::Rewind { request, refires: false } => Self::Rewind(request),
+            Command::Rewind { request, refires: true } => Self::RewindAndRefire(request),
+            Command::Restore { saved, is_held: false } => Self::Restore(saved),
+            Command::Restore { saved, is_held: true } => Self::RestoreHeld(saved),
+            Command::Release { sends_effects } => Self::Release { sends_effects },
+            Command::Convert(batch) => Self::Convert(batch),
+            Command::Converted(decision) => Self::Converted(Box::new(split(decision))),
+            Command::Settle(Settlement { epoch, done, dead, owner_suffixes }) if owner_suffixes.is_empty() => {
+                Self::Settle { epoch, done, dead }
+            }
+            Command::Settle(settlement) => Self::SettleOwned(Box::new(settlement)),
+            Command::Claim(request) => Self::Claim(request),
+            Command::OrElse { effect, completed: None } => Self::OrElse(effect),
+            Command::OrElse { effect, completed: Some(completed) } => Self::OrElseWith(Box::new((effect, completed))),
+            Command::Repair { incarnation, repair, id: None } if repair != Repair::GiveUp => {
+                Self::DeadLetters { incarnation, send: repair == Repair::Send }
+            }
+            // No effect has the empty id, so giving up without an id changes nothing.
+            Command::Repair { incarnation, repair, id } => {
+                Self::Repair { incarnation, repair, id: id.unwrap_or_default() }
+            }
+            Command::ReplaceEffects(pairs) => Self::ReplaceEffects(pairs),
+            Command::RequireNewestFormat => Self::RequireNewestFormat,
+        }
+    }
+}
+
+/// `sender` is `None` for Rust code.
+fn sent_call(sender: Option<Sender>, command: UserCommand) -> Call {
+    let if_exists = matches!(sender, Some(Sender::IfExists { .. } | Sender::SinkIfExists { .. }));
+    let (caller, answers, then) = match sender {
+        None => (Caller::Program, None, None),
+        Some(Sender::Asking { agent, then }) => (Sender::Agent(agent).into(), None, Some(then)),
+        Some(Sender::IfExists { agent, then }) => (Sender::Agent(agent).into(), None, then),
+        Some(Sender::Sink { name, answers } | Sender::SinkIfExists { name, answers }) => {
+            (Caller::Sink(name), answers, None)
+        }
+        Some(other) => (other.into(), None, None),
+    };
+    Call { answers, then, if_exists, ..Call::new(caller, command) }
+}
+
+fn decided_call(mut decision: Decision, recorded: Option<Reason>, command: UserCommand) -> Command {
+    let answers = decision.answers.take().map(|effect| *effect);
+    Command::Call(Call { answers, decision: Some(decision), recorded, ..Call::new(Caller::Unknown, command) })
+}
+
+fn encode_call(Call { command, caller, answers, then, if_exists, may_grow, decision, recorded }: Call) -> AgentCommand {
+    use AgentCommand::*;
+    if let Some(decision) = decision {
+        return match (split(Decision { answers: answers.map(Box::new), ..decision }), recorded) {
+            ((decision, rows, Some(terms)), reason) => {
+                CallWithTerms { decision: Box::new((decision, rows, reason.map(Box::new), terms)), command }
+            }
+            ((decision, rows, None), Some(reason)) => {
+                Recorded { decision: Box::new((decision, rows, reason)), command }
+            }
+            ((decision, Some(rows), None), None) => DecidedWithRows { decision: Box::new((decision, rows)), command },
+            ((decision, None, None), None) => Decided { decision: Box::new(decision), command },
+        };
+    }
+    let is_known = caller != Caller::Unknown;
+    let sender = match caller {
+        Caller::Agent(id) if if_exists => Some(Sender::IfExists { agent: id.stored(), then }),
+        Caller::Sink(name) if if_exists => Some(Sender::SinkIfExists { name, answers }),
+        caller => Sender::new(caller, answers, then),
+    };
+    match sender {
+        sender if !may_grow => WithoutGrowth { sender: Box::new(sender), command },
+        Some(sender) => From { sender: Box::new(sender), command },
+        None if is_known => FromProgram(command),
+        None => User(command),
+    }
+}
+
+/// Takes the rows and the terms out of a decision, because the released layout of an outcome has no room for them.
+fn split(mut decision: Decision) -> ConvertedParts {
+    let taken = decision.outcome.as_mut().map(|outcome| (outcome.rows.take(), outcome.terms.take()));
+    let (rows, terms) = taken.unwrap_or_default();
+    (decision, rows, terms)
+}
+
+/// Reverses [`split`].
+fn join(mut decision: Decision, rows: Option<Box<RowChanges>>, terms: Option<Box<Terms>>) -> Decision {
+    if let Ok(outcome) = &mut decision.outcome {
+        (outcome.rows, outcome.terms) = (rows, terms);
+    }
+    decision
+}

@@ -1,0 +1,142 @@
+//! The commands for an agent, as today's code builds and runs them. `released/command.rs` has their encoding.
+
+use super::conversion::OldBatch;
+use super::effects::outbox::EffectId;
+use super::effects::{EffectKind, VersionedCommand};
+use super::history::{Cause, Encoded, MAX_MESSAGE_BYTES, Reason, RewindRequest};
+use super::message::{ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, UserCommand};
+use super::sender::Sender;
+use crate::caller::Caller;
+
+/// A command for an agent. To send it, convert it with `into`.
+#[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "most commands are calls, and a box would cost each an allocation")]
+pub enum Command {
+    Call(Call),
+    /// A timeout whose handler the leader has run.
+    Timeout(DecidedTimeout),
+    /// Deletes the agent if it belongs to the given `incarnation` of its quota, or to an older one.
+    Drop {
+        incarnation: u64,
+    },
+    /// Erases the agent. Without `force`, it must have no pending effects and no dead letters.
+    Erase {
+        incarnation: u64,
+        force: bool,
+    },
+    /// Begins or continues a rewind. With `refires`, the timers that have fired come back, too.
+    Rewind {
+        request: RewindRequest,
+        refires: bool,
+    },
+    /// Restores an agent from a backup. The command needs no slot, because the agent counts against its quota from the
+    /// shard's next report on. If the agent `is_held`, its timeout and effects wait for `Release` (`restoring.rs`).
+    Restore {
+        saved: Restore,
+        is_held: bool,
+    },
+    /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
+    /// backup become dead letters.
+    Release {
+        sends_effects: bool,
+    },
+    /// Converts a batch of old data. The reply is `Ran`, with the encoded `OldData`.
+    Convert(Box<OldBatch>),
+    /// A `Convert` that the leader has run.
+    Converted(Decision),
+    Settle(Settlement),
+    /// Takes or releases a `Claim`.
+    Claim(Box<ClaimRequest>),
+    /// Replaces an effect that its target has rejected with the effect's `or_else`. `completed` is a copy of the
+    /// `or_else` that contains the reason.
+    OrElse {
+        effect: EffectId,
+        completed: Option<VersionedCommand>,
+    },
+    /// Changes the effect or dead letter that has this `id`. Without an id, sends or drops all dead letters.
+    Repair {
+        incarnation: u64,
+        repair: Repair,
+        id: Option<String>,
+    },
+    /// Replaces each effect or dead letter that equals the first of a pair with the second.
+    ReplaceEffects(Vec<(EffectKind, EffectKind)>),
+    /// Changes no agent. Forms 1 and 2 cannot encode this command, so it fails until the shard has left them.
+    RequireNewestFormat,
+}
+
+/// A command for a handler, before or after the leader has run the handler.
+#[derive(Debug, Clone)]
+pub struct Call {
+    pub(crate) command: UserCommand,
+    /// The log omits the caller of a decided command.
+    pub(crate) caller: Caller,
+    /// If the command is a sink's answer, the effect that it answers.
+    pub(crate) answers: Option<EffectId>,
+    /// The command in which the calling agent gets the reply.
+    pub(crate) then: Option<VersionedCommand>,
+    /// Whether the calling agent or sink has limited the command to an agent that exists.
+    pub(crate) if_exists: bool,
+    /// If this is `false`, an outcome that adds data is refused.
+    pub(crate) may_grow: bool,
+    /// The outcome of the handler, once the leader has run it.
+    pub(crate) decision: Option<Decision>,
+    /// If the leader has decided the command for an agent with a history, the reason to record there.
+    pub(crate) recorded: Option<Reason>,
+}
+
+impl Call {
+    pub(crate) fn new(caller: Caller, command: UserCommand) -> Self {
+        Self {
+            command,
+            caller,
+            answers: None,
+            then: None,
+            if_exists: false,
+            may_grow: true,
+            decision: None,
+            recorded: None,
+        }
+    }
+
+    /// Returns the reason that the agent's history gets for this command.
+    pub(crate) fn reason(&self) -> Reason {
+        let Self { command, caller, answers, recorded, .. } = self;
+        let is_known = *caller != Caller::Unknown;
+        let is_answer = is_known && answers.is_some();
+        recorded.clone().unwrap_or_else(|| Reason {
+            cause: Cause::Command,
+            sender: is_known.then(|| Sender::new(caller.clone(), *answers, None).map(Box::new)),
+            command: (is_known || !command.command.is_empty())
+                .then(|| Encoded::new(command.version, &command.command, MAX_MESSAGE_BYTES)),
+            is_effect: is_answer || command.origin.is_some_and(|origin| origin.hops > 0),
+        })
+    }
+}
+
+impl Command {
+    /// Whether this command changes at most the agent's effects.
+    pub(crate) fn changes_only_effects(&self) -> bool {
+        use Command::*;
+        match self {
+            Settle(_) | Claim(_) | OrElse { .. } | Repair { .. } | ReplaceEffects(_) | RequireNewestFormat => true,
+            Call(_) | Timeout(_) | Drop { .. } | Erase { .. } | Rewind { .. } => false,
+            Restore { .. } | Release { .. } | Convert(_) | Converted(_) => false,
+        }
+    }
+
+    /// Returns the reason that a history gets for this command. Returns `None` if the command changes at most the
+    /// agent's pending effects, or writes the history itself.
+    pub(crate) fn reason(&self) -> Option<Reason> {
+        use Command::*;
+        match self {
+            Call(call) => Some(call.reason()),
+            Timeout(_) => Some(Cause::Timer.into()),
+            Drop { .. } => Some(Cause::End.into()),
+            Restore { .. } => Some(Cause::Restore.into()),
+            Converted(_) => Some(Cause::Conversion.into()),
+            Erase { .. } | Rewind { .. } | Release { .. } | Convert(_) | RequireNewestFormat => None,
+            Settle(_) | Claim(_) | OrElse { .. } | Repair { .. } | ReplaceEffects(_) => None,
+        }
+    }
+}
