@@ -8,3 +8,13 @@ pub type SeenAgent = dist_agent_core::agents::AgentUpdate;
 #[cfg(feature = "workers")]
 #[deprecated(note = "use `AgentStateStore`")]
 pub type AgentVault = dist_agent_core::AgentStateStore;
+
+#[cfg(all(feature = "node", feature = "workers"))]
+impl crate::node::NodeHandle {
+    /// Former name of [`Self::state_store`].
+    #[deprecated(note = "use `state_store`")]
+    #[doc(hidden)]
+    pub fn vault(&self, quota: &str) -> Result<std::sync::Arc<crate::AgentStateStore>, dist_agent_core::id::IdError> {
+        self.state_store(quota)
+    }
+}

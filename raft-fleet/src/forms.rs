@@ -4,7 +4,7 @@
 use rafted_value::VersionByForms;
 
 /// The value of the cluster group. All these versions have the same layout.
-pub(crate) const CLUSTER: VersionByForms = VersionByForms([4, 4, 4, 5, 5]);
+pub(crate) const CLUSTER: VersionByForms = VersionByForms([4, 4, 4, 5, 5, 5]);
 pub(crate) const FIRST_RELEASE_VERSION: u32 = CLUSTER.at(1);
 
 /// Nodes publish their minimum number of replicas only from these forms on. Older programs ignore that number, so they

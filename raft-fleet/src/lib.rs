@@ -3,7 +3,7 @@
 //! [Formats]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
-mod former_names;
+mod released;
 mod fleet;
 mod node_rpc;
 mod groups;
@@ -85,7 +85,7 @@ pub mod limits {
 
 // Programs may also import these names from the crate's root. Their docs are in the modules above.
 #[doc(hidden)]
-pub use crate::{disaster_recovery::*, discovery::*, former_names::*, info::*, limits::*};
+pub use crate::{disaster_recovery::*, discovery::*, info::*, limits::*, released::*};
 
 // Public only for the crates that are built on this one.
 #[doc(hidden)]

@@ -4,7 +4,7 @@
 use rafted_value::VersionByForms;
 
 /// The value that lists the keyspaces.
-pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 6, 7]);
+pub(crate) const KEYSPACES: VersionByForms = VersionByForms([4, 5, 5, 6, 7, 7]);
 pub(crate) const FIRST_RELEASE_VERSION: u32 = KEYSPACES.at(1);
 /// From these forms on, a split can move its lower part, and former default policies are replaced.
 pub(crate) const LARGE_SHARDS_FORMS: u32 = 4;
@@ -17,7 +17,7 @@ pub const INDEX_FORMS: u32 = 5;
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.
-pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7, 8]);
+pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7, 8, 8]);
 pub(crate) const FIRST_FORMAT: u32 = SHARD.at(1);
 pub(crate) const FORMAT: u32 = SHARD.newest();
 /// Requests without a serial number have compact records, and `Tick` removes expired records (`receipts.rs`).

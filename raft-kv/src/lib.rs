@@ -6,7 +6,7 @@
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
-mod former_names;
+mod released;
 #[doc(hidden)]
 pub mod salvage;
 mod kv;
@@ -68,7 +68,7 @@ pub mod limits {
 
 // Programs may also import these items from the root of the crate. Their docs are in the modules above.
 #[doc(hidden)]
-pub use crate::{former_names::*, limits::*, request::*};
+pub use crate::{limits::*, released::*, request::*};
 
 // Crates that are built on this one use these items to access the shards that a node leads.
 #[doc(hidden)]
@@ -125,6 +125,3 @@ pub use crate::{
 #[doc(hidden)]
 #[cfg(feature = "test-switches")]
 pub use crate::test_switches::TestSwitch;
-
-#[cfg(test)]
-mod forms_tests;

@@ -206,17 +206,6 @@ impl QueryError {
 }
 
 impl NotHappened {
-    /// If the reason of a `Decision::Elsewhere` begins with this text, clients return the refusal without retries. It
-    /// is a text, and not a variant, so that earlier releases can read the refusal.
-    #[doc(hidden)]
-    pub const HELD: &'static str = "held upgrade: ";
-
-    /// Whether the leader refuses the command until an operator ends the hold of an upgrade.
-    #[doc(hidden)]
-    pub fn is_held(&self) -> bool {
-        matches!(self, Self::Stopped { reason, .. } if reason.starts_with(Self::HELD))
-    }
-
     /// Whether the same request may succeed later.
     pub fn is_retryable(&self) -> bool {
         !matches!(self, Self::TooLarge { .. } | Self::Malformed(_))

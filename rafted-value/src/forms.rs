@@ -104,7 +104,7 @@ impl Forms {
     /// The highest forms number that this program supports. This constant grows by at most one from each published
     /// version of this crate to the next. So when you add a format, increment the constant only if it still has the
     /// value of the last published version.
-    pub const NEWEST: u32 = 5;
+    pub const NEWEST: u32 = 6;
 
     /// Allows the formats of the forms number `number` and of all lower numbers.
     pub fn new(number: u32) -> Self {

@@ -7,6 +7,7 @@
     allow(dead_code, reason = "code for standalone groups is unused without their transport")
 )]
 
+mod released;
 mod testing;
 #[cfg(feature = "quic")]
 mod standalone;
@@ -197,25 +198,8 @@ pub use crate::testing::decider_harness::{DeciderHarness, HarnessCommand, Harnes
 #[doc(hidden)]
 pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
 
-/// The earlier name of [`SurvivorState`](recovery::SurvivorState).
 #[doc(hidden)]
-#[deprecated(note = "renamed to `recovery::SurvivorState`")]
-pub type Found = recovery::SurvivorState;
-/// The earlier name of [`IdleState`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `IdleState`")]
-pub type Rest = IdleState;
-/// The earlier name of [`RequestId`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `RequestId`")]
-pub type OpenCommand = RequestId;
-/// The earlier name of [`ValueHarness`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ValueHarness`")]
-pub type Rehearsal<V> = ValueHarness<V>;
-// This is not a type alias, because the variants of an enum cannot be imported through one.
-#[doc(hidden)]
-pub use crate::testing::value_harness::HarnessOutcome as Rehearsed;
+pub use crate::released::*;
 
 // Used by the code that the macro `messages!` generates.
 #[doc(hidden)]

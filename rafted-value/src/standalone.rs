@@ -1,6 +1,5 @@
 //! A replicated value in one standalone group, which manages its own members. Any member accepts commands and queries.
 
-mod deprecated;
 mod export;
 mod members;
 mod config_change;

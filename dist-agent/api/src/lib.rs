@@ -2,6 +2,7 @@
 #![cfg_attr(not(any(doc, doctest)), doc = "See README.md.")]
 
 #[cfg(feature = "json")]
+mod released;
 mod openapi;
 #[cfg(feature = "json")]
 pub mod routes;

@@ -49,6 +49,8 @@ macro_rules! reasons {
             /// The backup cannot continue, but a new backup may succeed.
             BackUpAgain,
             $($(#[$doc])* $reason,)*
+            /// A user's token has expired. A new token may be accepted.
+            TokenExpired,
             /// A detail that only a newer node knows.
             #[serde(other)]
             Unknown,

@@ -15,6 +15,7 @@ use dist_agent_core::agent::failure::JsonReply;
 use dist_agent_core::agent::indexes::{Index, IndexValues};
 use dist_agent_core::agent::module::{Inputs, Module, Ran, Work, dynamic, refuse_outsider, visit_rows_with};
 use dist_agent_core::agent::versions::conversions::ModuleType;
+use dist_agent_core::error::cause::RequestError;
 use dist_agent_core::runner_gate::RunnerGate;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
 use dist_agent_core::stored::conversion::{OldData, RowPlace};
@@ -136,18 +137,18 @@ impl Module for AppModule {
         (_, command): (u32, &[u8]),
         caller: &Caller,
         _: &BTreeSet<String>,
-    ) -> Result<(), AgentError> {
-        let malformed = |reason: String| AgentError::Malformed { module: self.name().to_owned(), reason };
+    ) -> Result<(), RequestError> {
+        let malformed = |reason| RequestError::from(AgentError::Malformed { module: self.name().to_owned(), reason });
         let call = Invocation::parse(command).map_err(malformed)?;
         if stored::streamed(command).is_some() && matches!(caller, Caller::Sink(_)) {
             return Ok(());
         }
         match self.class.method(Request::Command, &call) {
-            Ok(method) if method.internal => refuse_outsider(caller).map(malformed).map_or(Ok(()), Err),
+            Ok(method) if method.internal => refuse_outsider(self.name(), caller),
             Ok(_) => Ok(()),
             // A newer program has stored this effect. It waits here, so that it causes no leader transfers.
             Err(reason) if matches!(caller, Caller::Agent(_) | Caller::Sink(_)) => {
-                Err(AgentError::NotHappened { reason: dynamic::upgrade_pending(&reason) })
+                Err(dynamic::refuse_missing_method(&reason))
             }
             Err(reason) => Err(malformed(reason)),
         }

@@ -26,7 +26,7 @@ use crate::id::AgentId;
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::listeners::feed::Told;
 use crate::stored::outcome::StateChange;
-use crate::stored::state::{HandlerError, StoredState};
+use crate::stored::state::{HandlerError, StoredState, abort, failed};
 use crate::stored::timers::{Moment, OnTick};
 
 /// Programs of earlier releases use this path.
@@ -112,10 +112,10 @@ pub trait Agent: Wire {
     ///
     /// Every agent type must implement one of three methods: this one, [`Agent::handle_command_at`] if it needs the
     /// time, or [`Agent::handle_command_from`] if it needs the caller. Otherwise, all its commands fail.
-    #[allow(clippy::panic, reason = "the panic becomes the error of the command")]
     fn handle_command(id: &AgentId, state: Option<&Self>, command: Self::Command) -> Outcome<Self, Self::Reply> {
         let _ = (id, state, command);
-        panic!("the module {:?} has no handler for commands: implement Agent::handle_command", Self::MODULE)
+        let advice = "implement Agent::handle_command, handle_command_at or handle_command_from";
+        abort(failed(format!("the module {:?} has no handler for commands: {advice}", Self::MODULE)))
     }
 
     /// Answers a query. It is called only for agents that exist.

@@ -84,7 +84,7 @@ use crate::agents::request_counts::{RequestCounts, RequestKind, TypeTotals};
 use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
-use crate::error::cause::{ASK_ANOTHER_NODE, REPLY_GONE};
+use crate::error::cause::RequestError;
 use crate::error::{AgentError, COMMAND_TOKENS, IdempotencyKey};
 use crate::id::{AgentId, IdError};
 use crate::quotas::client::Quotas;
@@ -403,10 +403,14 @@ impl Agents {
     /// command takes 3 tokens, and a query takes 1. If the bucket has too few tokens, returns
     /// [`AgentError::RateLimited`] with the time to wait.
     pub fn check_rate(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), AgentError> {
+        Ok(self.take_tokens(id, rate, what)?)
+    }
+
+    fn take_tokens(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), RequestError> {
         self.inner.limiter.take_with_rate(id.stored(), what.tokens(), rate).map_err(|refused| match refused {
-            TakeError::Wait { retry_after } => AgentError::RateLimited { id: Box::new(id.clone()), retry_after },
-            TakeError::TooManyBuckets { .. } => AgentError::refusing(RefusalReason::RateBuckets, refused.to_string()),
-            _ => AgentError::Malformed { module: id.module().to_owned(), reason: refused.to_string() },
+            TakeError::Wait { retry_after } => AgentError::RateLimited { id: Box::new(id.clone()), retry_after }.into(),
+            TakeError::TooManyBuckets { .. } => RequestError::refusing(RefusalReason::RateBuckets, refused.to_string()),
+            _ => malformed(id, refused.to_string()).into(),
         })
     }
 
@@ -420,6 +424,18 @@ impl Agents {
         what: Cost,
         timeout: Duration,
     ) -> Result<(), AgentError> {
+        Ok(self.check_admission(id, given, what, timeout).await?)
+    }
+
+    /// Like [`Agents::admit`], with the cause of the error.
+    #[doc(hidden)]
+    pub async fn check_admission(
+        &self,
+        id: &AgentId,
+        given: Option<Rate>,
+        what: Cost,
+        timeout: Duration,
+    ) -> Result<(), RequestError> {
         let rate = match (given, what) {
             (Some(rate), Cost::Query) => Ok(Some(rate)),
             _ => {
@@ -435,11 +451,11 @@ impl Agents {
     fn admit_at(
         &self,
         id: &AgentId,
-        rate: Result<Option<Rate>, AgentError>,
+        rate: Result<Option<Rate>, RequestError>,
         what: Cost,
         timeout: Duration,
-    ) -> Result<(), AgentError> {
-        let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.check_rate(id, rate, what)));
+    ) -> Result<(), RequestError> {
+        let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.take_tokens(id, rate, what)));
         if let Err(error) = &admitted {
             // Requests are normally counted when they are sent. This refused request is never sent, so count it here.
             // If the quota group did not answer in time, record the whole timeout as the request's duration. Otherwise,
@@ -503,7 +519,7 @@ impl Agents {
     ) -> Result<Vec<u8>, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         self.inner.quotas.check_unblocked(timeout).await?;
-        self.command_from(Caller::Program, id, command, key, left(deadline)).await
+        Ok(self.command_from(Caller::Program, id, command, key, left(deadline)).await?)
     }
 
     /// Like [`Agents::command_bytes`], for any caller. For a client, call [`Agents::admit`] first.
@@ -515,13 +531,13 @@ impl Agents {
         command: Vec<u8>,
         key: Option<IdempotencyKey>,
         timeout: Duration,
-    ) -> Result<Vec<u8>, AgentError> {
+    ) -> Result<Vec<u8>, RequestError> {
         let module = self.inner.registered(id)?;
         CommandExecution::new(&self.inner, (id, module), command, key, timeout).sent_by(caller).run().await
     }
 
     /// Reads the incarnation of a quota, which must exist. Also returns how much of `timeout` is left.
-    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<(u64, Duration), AgentError> {
+    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<(u64, Duration), RequestError> {
         let deadline = rafted_value::deadline_in(timeout);
         let incarnation = self.inner.quotas.incarnation(quota, timeout).await?;
         Ok((incarnation, deadline.saturating_duration_since(Instant::now())))
@@ -630,9 +646,12 @@ async fn make_keyspace(kv: &Kv, config: &AgentsConfig) -> Keyspace<AgentCell> {
 
 /// Converts the error of a preparatory step, such as reading the quota. If such a step fails, the request is never
 /// sent. So the request certainly did not happen, even if the outcome of the step is unknown.
-pub(crate) fn as_not_happened(error: AgentError) -> AgentError {
-    match error {
-        AgentError::Unknown { reason } | AgentError::AgentFailed { reason } => AgentError::NotHappened { reason },
+pub(crate) fn as_not_happened(error: impl Into<RequestError>) -> RequestError {
+    match error.into() {
+        RequestError { kind: AgentError::Unknown { reason } | AgentError::AgentFailed { reason }, cause } => {
+            let reason = cause.into_iter().fold(reason, |start, cause| cause.complete(start));
+            AgentError::NotHappened { reason }.into()
+        }
         other => other,
     }
 }
@@ -669,27 +688,9 @@ fn read_answer(module: &dyn Module, version: u32, answer: Vec<u8>) -> Result<Vec
 }
 
 /// The error when the agent's node does not support the version of a query. This can happen during an upgrade.
-fn other_version(id: &AgentId, given: u32, known: u32) -> AgentError {
+fn other_version(id: &AgentId, given: u32, known: u32) -> RequestError {
     let module = id.module();
-    let reason = format!(
-        "queries of module {module:?} have version {given} here, but version {known} on the agent's node: \
-         {ASK_ANOTHER_NODE}"
-    );
-    AgentError::NotHappened { reason }
-}
-
-impl From<KvError> for AgentError {
-    fn from(error: KvError) -> Self {
-        let reason = error.to_string();
-        match error {
-            KvError::NotHappened(why) => why.into(),
-            KvError::Unknown(why) => why.into(),
-            KvError::AlreadyDone { .. } => Self::Unknown { reason: REPLY_GONE.to_owned() },
-            KvError::SerialTooOld { .. } => Self::Unknown { reason },
-            KvError::Failed(reason) => Self::AgentFailed { reason },
-            KvError::InvalidKey { bytes } => Self::Id(IdError::Key { bytes }),
-            KvError::TooManyClients => Self::refusing(RefusalReason::IdempotencyKeys, reason),
-            _ => Self::NotHappened { reason },
-        }
-    }
+    let start =
+        format!("queries of module {module:?} have version {given} here, but version {known} on the agent's node:");
+    RequestError::refusing(RefusalReason::OtherVersion, start)
 }

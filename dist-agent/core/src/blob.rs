@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raft_kv::{Extension, KeyedValue, OlderForm, OlderForms, Outcome};
+use raft_kv::{Extension, KeyedValue, OlderForms, Outcome};
 use rafted_value::{Context, LogTime};
 
 use crate::forms::{BLOB, HIDES_EXPIRED_SINCE};
@@ -19,15 +19,15 @@ pub const LIFETIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The value of `Blob::expires_at` for a key that does not expire. An `Option` would cost 8 more bytes for each key.
-const NEVER: u64 = 0;
+pub(crate) const NEVER: u64 = 0;
 
 rafted_value::messages! {
     /// The bytes of one key.
     #[derive(Eq)]
     pub struct Blob {
-        bytes: Vec<u8>,
+        pub(crate) bytes: Vec<u8>,
         /// The log time in ms at which the key expires, or [`NEVER`].
-        expires_at: u64,
+        pub(crate) expires_at: u64,
     }
 
     /// A write. The reply is whether there was a value before. The larger variants are boxed, because every command in
@@ -42,17 +42,6 @@ rafted_value::messages! {
         PutFor(Box<(Vec<u8>, u64)>),
         /// Stores these bytes. The key expires at this log time in ms. A restore uses this command.
         PutUntil(Box<(Vec<u8>, u64)>),
-    }
-
-    /// Version 1 of [`Blob`], which cannot expire.
-    struct BlobV1 {
-        bytes: Vec<u8>,
-    }
-
-    /// Version 1 of [`BlobCommand`].
-    enum BlobCommandV1 {
-        Put(Vec<u8>),
-        Delete,
     }
 }
 
@@ -82,11 +71,7 @@ impl KeyedValue for Blob {
     }
 
     fn older<F: OlderForms<Self>>(version: u32, forms: F) -> F::Found {
-        match version {
-            1 => forms.form::<BlobV1>(),
-            2 => forms.form::<Self>(),
-            _ => forms.unknown(),
-        }
+        crate::released::blobs::select(version, forms)
     }
 
     /// Runs the command at log time 0. Shards call [`KeyedValue::command_in`] instead.
@@ -119,56 +104,6 @@ impl KeyedValue for Blob {
 
     fn timeout(_: &Context<'_>, _: &Self, _: &str) -> Outcome<Self, ()> {
         Outcome::remove(())
-    }
-}
-
-/// Version 2 has the same layout as the current version.
-impl OlderForm<Self> for Blob {
-    type Command = BlobCommand;
-    const IS_WRITTEN: bool = true;
-
-    fn upgrade(self) -> Self {
-        self
-    }
-
-    fn downgrade(value: &Self) -> Option<Self> {
-        Some(value.clone())
-    }
-
-    fn upgrade_command(command: BlobCommand) -> BlobCommand {
-        command
-    }
-
-    fn downgrade_command(command: &BlobCommand) -> Option<BlobCommand> {
-        Some(command.clone())
-    }
-}
-
-impl OlderForm<Blob> for BlobV1 {
-    type Command = BlobCommandV1;
-    const IS_WRITTEN: bool = true;
-
-    fn upgrade(self) -> Blob {
-        Blob { bytes: self.bytes, expires_at: NEVER }
-    }
-
-    fn downgrade(value: &Blob) -> Option<Self> {
-        (value.expires_at == NEVER).then(|| Self { bytes: value.bytes.clone() })
-    }
-
-    fn upgrade_command(command: BlobCommandV1) -> BlobCommand {
-        match command {
-            BlobCommandV1::Put(bytes) => BlobCommand::Put(bytes),
-            BlobCommandV1::Delete => BlobCommand::Delete,
-        }
-    }
-
-    fn downgrade_command(command: &BlobCommand) -> Option<BlobCommandV1> {
-        match command {
-            BlobCommand::Put(bytes) => Some(BlobCommandV1::Put(bytes.clone())),
-            BlobCommand::Delete => Some(BlobCommandV1::Delete),
-            BlobCommand::PutFor(_) | BlobCommand::PutUntil(_) => None,
-        }
     }
 }
 
@@ -229,13 +164,6 @@ mod tests {
             let held = conditions.map(|condition| put(&mut shard.clone(), millis, condition).is_some());
             assert_eq!(held, [!exists, exists, exists], "forms {forms}, after {millis} ms");
         }
-    }
-
-    #[test]
-    fn an_expiry_is_never_lost_in_the_older_format() {
-        assert_eq!([1, 2, 3, 4].map(Blob::version_in), [1, 1, 2, 3]);
-        assert_eq!(BlobV1::downgrade(&Blob { bytes: Vec::new(), expires_at: 1 }), None);
-        assert_eq!(BlobV1::downgrade_command(&put_for(1_000)), None);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! effect.
 
 pub mod refusal;
-pub(crate) mod cause;
+pub mod cause;
 
 use std::time::Duration;
 
@@ -146,28 +146,7 @@ impl AgentError {
     /// The code with which the HTTP interface reports this error. It is more precise than the variant. For example, it
     /// distinguishes a missing leader from an unfinished upgrade, during which a retry is useless.
     pub fn code(&self) -> Code {
-        if let Some(reason) = self.refusal_reason() {
-            return reason.code();
-        }
-        match (self, Cause::of(self)) {
-            (_, Some(Cause::Exists)) => Code::AlreadyExists,
-            (_, Some(Cause::IndexBuilding)) => Code::IndexBuilding,
-            (_, Some(Cause::NotAllowed)) => Code::Forbidden,
-            (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,
-            (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,
-            (Self::UnknownModule { .. }, _) => Code::UnknownModule,
-            (Self::QuotaNotFound { .. }, _) => Code::QuotaNotFound,
-            (Self::QuotaLimitReached { .. }, _) => Code::QuotaLimitReached,
-            (Self::AgentNotFound { .. }, _) => Code::AgentNotFound,
-            (Self::AgentFailed { .. }, _) => Code::AgentFailed,
-            (Self::TooLarge { .. }, _) => Code::TooLarge,
-            (Self::IdempotencyConflict { .. }, _) => Code::IdempotencyConflict,
-            (Self::SerialTooOld { .. }, _) => Code::SerialTooOld,
-            (Self::RateLimited { .. }, _) => Code::RateLimited,
-            (Self::Overloaded { .. }, _) => Code::Overloaded,
-            (Self::NotHappened { .. }, _) => Code::NoLeader,
-            (Self::Unknown { .. }, _) => Code::UnknownOutcome,
-        }
+        self.code_with(Cause::of_public(self))
     }
 
     /// Whether the request may have happened.

@@ -4,17 +4,17 @@
 use rafted_value::VersionByForms;
 
 /// An agent as its shard stores it (`AgentCell`).
-pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6]);
+pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6, 7]);
 /// Handlers normally run only on the leader. `rules.rs` has the other differences between the versions of [`CELL`].
 pub(crate) const LEADER_DECIDES_SINCE: u32 = CELL.at(3);
 
 /// The value of a plain key.
-pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3]);
+pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3, 3]);
 /// Commands treat an expired key as missing.
 pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
-pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5]);
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5, 5]);
 /// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
 pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
 /// The quota group records unfinished restores.

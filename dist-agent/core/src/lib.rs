@@ -6,6 +6,7 @@ extern crate self as dist_agent;
 
 #[macro_use]
 mod macros;
+pub mod released;
 #[cfg(feature = "node")]
 pub mod node_support;
 pub mod budget;
@@ -20,10 +21,9 @@ pub mod generated;
 pub mod agents;
 pub mod quotas;
 pub mod blob;
-// The other three layers, and the encodings of earlier releases.
+// The other three layers.
 pub mod state_machine;
 pub mod agent;
-pub mod released;
 pub mod stored;
 // All layers use these modules.
 #[doc(hidden)]

@@ -41,6 +41,8 @@ pub(crate) struct Rules {
     pub(crate) has_backlogs: bool,
     /// A decision can have the terms of indexes.
     pub(crate) has_indexes: bool,
+    /// A refusal carries the code of its cause, because the sender can read it.
+    pub(crate) sends_causes: bool,
 }
 
 impl Rules {
@@ -64,6 +66,7 @@ impl Rules {
             has_if_exists: since(IF_EXISTS_FORMS),
             has_backlogs: since(5),
             has_indexes: since(INDEX_FORMS),
+            sends_causes: since(6),
         }
     }
 }

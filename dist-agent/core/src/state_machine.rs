@@ -62,6 +62,7 @@ use raft_kv::{
 };
 use rafted_value::{Context, LogTime, PendingPermit};
 
+use self::decision::Obstacle;
 use self::history::{erasing, reading, recording, rewinding};
 use self::indexing::StateSource;
 use self::local_state::LocalState;
@@ -298,14 +299,15 @@ impl AgentCell {
             Err(error) => {
                 match &error {
                     HandlerError::OtherFormat(_) => report_other_format(context, &id),
-                    // A newer program has written the state, and this program cannot read it. So this replica stops.
-                    HandlerError::Unable(reason) if self.version > module.version() => {
-                        report_newer_state(context, &id);
-                        context.cannot_run(format!("agent {id}: {reason}"));
-                    }
-                    // Another node's program may have the method, even within the same version.
-                    HandlerError::Unable(reason) if module.runner_gate().is_some() => {
-                        context.cannot_run(format!("agent {id}: {reason}"));
+                    // A newer program has written the state, or has the method. So another replica must answer.
+                    HandlerError::Unable(_) | HandlerError::MissingMethod(_) => {
+                        let is_newer = self.version > module.version();
+                        if is_newer {
+                            report_newer_state(context, &id);
+                        }
+                        if is_newer || module.runner_gate().is_some() {
+                            context.cannot_run(Obstacle::of(&id, &error).for_sender(context));
+                        }
                     }
                     _ => {}
                 }

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use dist_agent_api::Code;
 use dist_agent_api::bodies::{FoundAgent, MAX_PAGE, RawJson};
 use dist_agent_client::Search;
 use serde_json::{json, value::to_raw_value};
@@ -17,14 +18,14 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
     exit_when_pipe_closes();
     client.reach_in_time()?;
     if args.count {
-        let count = search.count().map_err(|problem| with_hint(failed(problem, None)))?;
+        let count = search.count().map_err(|problem| with_hint(failed(problem, None), args))?;
         return print_item(output, &json!({"count": count}), || format!("{count}\n"));
     }
     let (mut cursor, mut left) = (None::<String>, args.limit.unwrap_or(u64::MAX));
     let (mut failures, mut first_failure) = (0, None);
     loop {
         search = search.page_size(left.min(u64::from(MAX_PAGE)) as u32);
-        let page = search.page(cursor.as_deref()).map_err(|problem| with_hint(failed(problem, None)))?;
+        let page = search.page(cursor.as_deref()).map_err(|problem| with_hint(failed(problem, None), args))?;
         for row in page.agents.iter().filter(|row| row.error.is_some()) {
             failures += 1;
             first_failure.get_or_insert_with(|| format!("{:?}: {}", row.key, message(row)));
@@ -38,12 +39,15 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
 }
 
 /// Says how to follow a node's advice on the command line.
-fn with_hint(mut error: CtlError) -> CtlError {
+fn with_hint(mut error: CtlError, args: &FindArgs) -> CtlError {
+    let is_invalid = matches!(error, CtlError::Refused { code: Some(Code::InvalidRequest), .. });
     if let CtlError::Refused { message, .. } | CtlError::NoNode { message, .. } = &mut error {
         *message = message.replace("set `allow_incomplete`", "add --allow-incomplete");
-        if message.contains("of the prefix is [") {
+        let mut members =
+            args.prefix.iter().chain([&args.from, &args.after, &args.to, &args.before].into_iter().flatten());
+        if is_invalid && args.prefix.iter().any(|given| given.starts_with('[')) {
             message.push_str(". Give each member of a tuple as its own argument, as in `ann 1`");
-        } else if message.contains("has the members") && message.contains("expected a string") {
+        } else if is_invalid && members.any(|given| member(given).is_ok_and(|json| !json.get().starts_with('"'))) {
             message.push_str(". Put a text that looks like other JSON in both kinds of quotes, as in '\"42\"'");
         }
     }

@@ -9,6 +9,7 @@ macro_rules! eprintln {
     }};
 }
 
+mod released;
 mod agent_requests;
 mod inspecting;
 mod types;
@@ -255,11 +256,11 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
         CtlCommand::Find(search) => {
-            return find::run(client, search, args.output).map(|()| None).map_err(indexes::explain_old_node);
+            return find::run(client, search, args.output).map(|()| None).map_err(released::explain_old_node);
         }
-        CtlCommand::Indexes { command: None } => indexes::list(client).map_err(indexes::explain_old_node),
+        CtlCommand::Indexes { command: None } => indexes::list(client).map_err(released::explain_old_node),
         CtlCommand::Indexes { command: Some(IndexCommand::Check { quota, module }) } => {
-            indexes::check(client, quota.as_deref(), module.as_deref(), args.output).map_err(indexes::explain_old_node)
+            indexes::check(client, quota.as_deref(), module.as_deref(), args.output).map_err(released::explain_old_node)
         }
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},

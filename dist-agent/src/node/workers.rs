@@ -27,13 +27,6 @@ impl NodeHandle {
     pub fn state_store(&self, quota: &str) -> Result<Arc<AgentStateStore>, IdError> {
         AgentStateStore::new(self.agents(), quota).map(Arc::new)
     }
-
-    /// Former name of [`NodeHandle::state_store`].
-    #[deprecated(note = "use `state_store`")]
-    #[doc(hidden)]
-    pub fn vault(&self, quota: &str) -> Result<Arc<AgentStateStore>, IdError> {
-        self.state_store(quota)
-    }
 }
 
 impl NodeBuilder {

@@ -198,6 +198,7 @@ fn a_bad_token_is_refused_with_its_cause_and_no_token_is_logged() {
     for (token, cause) in &table {
         let answer = site.publish(token, &[]).expect_error(401, "unauthenticated").json().to_string();
         assert!(answer.contains(cause) && !answer.contains("eyJ"), "{cause}: {answer}");
+        assert_eq!(answer.contains(r#""detail":"token_expired""#), *cause == "expired", "{answer}");
         assert_eq!(site.open(token, "q/topic/ann/listen?").0, 401, "{cause}");
     }
     assert_eq!(site.open(ADMIN, "q/topic/ann/listen?").0, 401, "a lasting token does not belong in a URL");

@@ -7,7 +7,7 @@
 #![cfg_attr(not(feature = "fleet"), allow(dead_code, reason = "some items are used only between nodes"))]
 
 // The modules are in dependency order: a module uses only modules that are declared below it.
-mod former_names;
+mod released;
 #[cfg(feature = "fleet")]
 mod remote;
 #[cfg(test)]
@@ -77,7 +77,7 @@ pub use crate::polls::observe_polls;
 // These items are documented in the public modules below. The hidden re-exports let programs also import them from the
 // crate root.
 #[doc(hidden)]
-pub use crate::{errors::*, former_names::*, limits::*, monitoring::*, requests::*, rules::*, saving::*};
+pub use crate::{errors::*, limits::*, monitoring::*, released::*, requests::*, rules::*, saving::*};
 
 /// The request and builder types that this crate's methods return. Most of them start their work when they are awaited.
 pub mod requests {
@@ -100,10 +100,10 @@ pub mod rules {
 /// The error types of less frequently used methods.
 pub mod errors {
     pub use crate::error::{GroupError, UnknownOutcome};
-    #[doc(hidden)]
-    pub use crate::former_names::VaultError;
     #[cfg(feature = "fleet")]
     pub use crate::registry::{NameError, RegistryError};
+    #[doc(hidden)]
+    pub use crate::released::VaultError;
     #[cfg(feature = "fleet")]
     pub use crate::remote::builder::FleetWorkersError;
     pub use crate::state_store::StateStoreError;
@@ -123,7 +123,7 @@ pub mod monitoring {
 pub mod saving {
     #[doc(hidden)]
     #[allow(deprecated, reason = "programs may use the former names")]
-    pub use crate::former_names::{MemoryVault, Vault, VaultFuture};
+    pub use crate::released::{MemoryVault, Vault, VaultFuture};
     pub use crate::state_store::{
         MAX_SAVED_BYTES, MAX_SAVED_KEY_BYTES, MemoryStateStore, Saved, StateStore, StateStoreFuture,
     };

@@ -7,9 +7,12 @@
 //!
 //! So each import leads either to an ancestor, or to a later file. Every cycle therefore passes through a file `x.rs`,
 //! and stays within its folder `x/`. Two folders beside each other can never import each other.
+//!
+//! The module `released` is exempt, because it has the old shapes of all other modules.
 
 use std::collections::BTreeMap;
 
+use super::released::FOLDER;
 use super::source::{Source, Violation, find_word, line_of};
 
 /// The maximum number of imports through which a name is followed. Only invalid code needs more.
@@ -101,6 +104,9 @@ impl Tree<'_> {
     /// Checks whether the module `own` may use the module `target`. If not, returns the names of the two sibling
     /// modules at which the paths first differ: first the name from `own`, then the name from `target`.
     fn wrong_order<'p>(&self, own: &'p [String], target: &'p [String]) -> Option<(&'p str, &'p str)> {
+        if [own, target].iter().any(|path| path.first().is_some_and(|name| name == FOLDER)) {
+            return None;
+        }
         let depth = own.iter().zip(target).take_while(|(own, target)| own == target).count();
         let (user, used, siblings) = (own.get(depth)?, target.get(depth)?, self.children.get(&own[..depth])?);
         let place = |name: &String| siblings.iter().position(|sibling| sibling == name);

@@ -23,13 +23,6 @@ impl ErrorBody {
         let body: Self = serde_json::from_slice(body).ok()?;
         Some(Self { detail: body.detail.or_else(|| body.detail_of_older_node()), ..body })
     }
-
-    /// Nodes with data formats up to 3 send no `detail`. Their `ctl` looks for these words, too, so messages keep them.
-    fn detail_of_older_node(&self) -> Option<Detail> {
-        let is_not_paused = self.message.starts_with("the shards could not be paused at the same time");
-        let is_lost = self.message.ends_with("back up again");
-        is_not_paused.then_some(Detail::NotPaused).or(is_lost.then_some(Detail::BackUpAgain))
-    }
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ impl<'a> Calls<'a> {
         let method = self.class.method(Request::Command, &call).map_err(|reason| match caller {
             // A timer that fails is postponed. `Unable` would block the agent's other timers, too.
             Caller::Agent(id) if id == self.inputs.id => HandlerError::Failed(reason),
-            _ => HandlerError::Unable(dynamic::upgrade_pending(&reason)),
+            _ => dynamic::missing_method(&reason),
         })?;
         match (method.kind == MethodKind::Constructor, before) {
             (true, Some(_)) => return Err(HandlerError::Exists),
@@ -90,7 +90,7 @@ impl<'a> Calls<'a> {
             return Ok(agent_ended());
         }
         let method = self.class.method(Request::Query, &call);
-        let method = method.map_err(|reason| HandlerError::Unable(dynamic::upgrade_pending(&reason)))?;
+        let method = method.map_err(|reason| dynamic::missing_method(&reason))?;
         match self.call(CallKind::Query, &method.name, &call.arguments_json(), Some(state), caller, state.version)?.0 {
             Returned::Done(done) => Ok(done.value),
             Returned::Refused(answer) => Ok(answer),

@@ -43,7 +43,7 @@ async fn send(agents: &Agents, id: &AgentId, call: &TaskCall, request: &Request)
         } else {
             agents.command_from(caller, id, bytes, None, timeout).await
         };
-        let retry_at = Instant::now() + backoff.step();
+        let (result, retry_at) = (result.map_err(AgentError::from), Instant::now() + backoff.step());
         if retry_at >= deadline || !result.as_ref().is_err_and(AgentError::is_retryable) {
             return result;
         }

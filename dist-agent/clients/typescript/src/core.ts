@@ -33,6 +33,7 @@
 
 import { parse } from "./json.js";
 import { LeaderSearch } from "./leader.js";
+import { detailOfOlderNode } from "./released.js";
 
 /**
  * The maximum number of serials from a name's oldest open serial to its newest serial, inclusive. Nodes remember only
@@ -142,6 +143,8 @@ export interface Problem {
   readonly code: string;
   readonly message: string;
   readonly status?: number;
+  /** Whether the node has refused a token because it has expired. */
+  readonly hasTokenExpired?: true;
   /** How long to wait before a retry. Set if the node specified a delay, or if the failure is permanent. */
   readonly retryAfter?: number | undefined;
   /** With the code `refused`, the error that the agent's method has returned. */
@@ -191,8 +194,8 @@ function classify(got: Answer | Lost): [Problem, Next] {
 }
 
 /** Whether a node that refuses a request in this way may have run the same request a moment earlier. */
-function mayFollowSuccess({ kind, status, message }: Problem): boolean {
-  return status !== undefined && (kind === "not happened" || (status === 401 && message.includes("expired")));
+function mayFollowSuccess({ kind, status, hasTokenExpired }: Problem): boolean {
+  return status !== undefined && (kind === "not happened" || hasTokenExpired === true);
 }
 
 /**
@@ -202,10 +205,13 @@ function mayFollowSuccess({ kind, status, message }: Problem): boolean {
 export function readError({ status, body }: Answer): Omit<Problem, "kind" | "status"> {
   const text = new TextDecoder().decode(body);
   try {
-    const { error: code, message, retry_after_ms: retryAfter } = JSON.parse(text) as Record<string, unknown>;
+    const { error: code, message, detail, retry_after_ms: retryAfter } = JSON.parse(text) as Record<string, unknown>;
     if (typeof code === "string" && typeof message === "string") {
       // Unlike `JSON.parse`, `parse` keeps all digits of large integers.
       if (code === "refused") return { code, message, refusal: (parse(text) as Problem).refusal };
+      if ((detail ?? detailOfOlderNode(status, message)) === "token_expired") {
+        return { code, message, hasTokenExpired: true };
+      }
       return typeof retryAfter === "number" ? { code, message, retryAfter } : { code, message };
     }
   } catch {

@@ -21,7 +21,7 @@ use super::indexes::{Index, IndexValues};
 use super::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::caller::Caller;
 use crate::error::AgentError;
-use crate::error::cause::{INTERNAL_COMMAND, INTERNAL_QUERY, NOT_ALLOWED};
+use crate::error::cause::{Cause, RequestError};
 use crate::id::{AgentId, MAX_NAME_BYTES};
 use crate::runner_gate::RunnerGate;
 use crate::stored::conversion::{OldData, RowPlace};
@@ -65,7 +65,7 @@ pub trait Module: Send + Sync {
         command: (u32, &[u8]),
         caller: &Caller,
         public_sinks: &BTreeSet<String>,
-    ) -> Result<(), AgentError>;
+    ) -> Result<(), RequestError>;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
@@ -189,16 +189,16 @@ pub trait Module: Send + Sync {
 
 impl dyn Module + '_ {
     /// Like [`Module::check_caller`], for a query in the newest format.
-    pub(crate) fn check_query(&self, query: &[u8], caller: &Caller) -> Result<(), AgentError> {
+    pub(crate) fn check_query(&self, query: &[u8], caller: &Caller) -> Result<(), RequestError> {
         if caller.is_internal() {
             return Ok(());
         }
-        let reason = match self.is_internal_query(query) {
-            Ok(false) => return Ok(()),
-            Ok(true) => format!("the method is internal, so {caller} {INTERNAL_QUERY}"),
-            Err(error) => error.to_string(),
-        };
-        Err(AgentError::Malformed { module: self.name().to_owned(), reason })
+        let malformed = |reason| AgentError::Malformed { module: self.name().to_owned(), reason };
+        match self.is_internal_query(query) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(malformed(format!("the method is internal, so {caller}")).because(Cause::InternalQuery)),
+            Err(error) => Err(malformed(error.to_string()).into()),
+        }
     }
 
     /// Runs a command with the code that can read the command and the state.
@@ -386,14 +386,14 @@ impl<A: Agent> Module for TypedModule<A> {
         (version, command): (u32, &[u8]),
         caller: &Caller,
         public_sinks: &BTreeSet<String>,
-    ) -> Result<(), AgentError> {
+    ) -> Result<(), RequestError> {
         // A command that cannot be decoded passes this check. A later step refuses that command, with a more helpful
         // error.
         let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
         match catch_panic(id, refusal) {
             Ok(None) => Ok(()),
-            Ok(Some(reason)) => Err(AgentError::Malformed { module: A::MODULE.to_owned(), reason }),
-            Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }),
+            Ok(Some(error)) => Err(error),
+            Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }.into()),
         }
     }
 
@@ -589,25 +589,31 @@ fn run_index_methods(
     (0..count).map(run).collect()
 }
 
-/// Returns the reason why `caller` may not send an app's internal command, if there is one.
-pub fn refuse_outsider(caller: &Caller) -> Option<String> {
-    (!caller.is_internal()).then(|| format!("the method is internal, so {caller} {INTERNAL_COMMAND}"))
+/// Refuses an internal command of an app's module, unless `caller` may send it.
+pub fn refuse_outsider(module: &str, caller: &Caller) -> Result<(), RequestError> {
+    if caller.is_internal() {
+        return Ok(());
+    }
+    let reason = format!("the method is internal, so {caller}");
+    Err(AgentError::Malformed { module: module.to_owned(), reason }.because(Cause::InternalCommand))
 }
 
-/// Returns the reason why `caller` may not send this command, if there is one.
-fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<String> {
+/// Returns the error if `caller` may not send this command.
+fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<RequestError> {
+    let malformed = |reason| AgentError::Malformed { module: A::MODULE.to_owned(), reason };
     if A::is_internal_command(command) && !caller.is_internal() {
-        return Some(format!("the method is `#[internal]`, so {caller} {NOT_ALLOWED}"));
+        return Some(malformed(format!("the method is `#[internal]`, so {caller}")).because(Cause::NotAllowed));
     }
     if !A::allows(caller, command) {
-        return Some(format!("{caller} {NOT_ALLOWED}"));
+        return Some(malformed(caller.to_string()).because(Cause::NotAllowed));
     }
     if matches!(caller, Caller::Program | Caller::Agent(_)) {
         return None;
     }
     let sink = (A::BUILT_IN.named_sinks)(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
     let shown: String = sink.chars().take(MAX_NAME_BYTES).collect();
-    Some(format!("this node has no HTTP sink {shown:?}: correct the name, or start the nodes with --sink NAME=URL"))
+    let advice = "correct the name, or start the nodes with --sink NAME=URL";
+    Some(malformed(format!("this node has no HTTP sink {shown:?}: {advice}")).into())
 }
 
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`
@@ -629,12 +635,7 @@ pub(crate) fn catch_panic<T>(id: &AgentId, handler: impl FnOnce() -> T) -> Resul
         if let Some(error) = panic.downcast_ref::<HandlerError>() {
             return error.clone();
         }
-        let reason = panic_message(panic.as_ref());
-        // The default of `Agent::handle_command` has to panic, because it cannot make up a reply.
-        if reason.ends_with("implement Agent::handle_command") {
-            return failed(format!("{reason}, handle_command_at or handle_command_from"));
-        }
-        HandlerError::Failed(format!("the code of agent {id} panicked: {reason}"))
+        HandlerError::Failed(format!("the code of agent {id} panicked: {}", panic_message(panic.as_ref())))
     })
 }
 

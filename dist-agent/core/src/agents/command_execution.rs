@@ -1,12 +1,13 @@
 //! Sends one command to an agent, and retries until the outcome is known or the deadline passes. A command that creates
 //! an agent must carry a *slot*, which is room for one agent in the tenant's *quota*. A *module* is an agent type.
 
+mod versions;
 mod former_hashes;
 
 use std::pin::pin;
 use std::time::Duration;
 
-use dist_agent_api::RefusalReason;
+use dist_agent_api::{Code, RefusalReason};
 use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, Permit, fingerprint};
 use rafted_value::{Backoff, UnknownOutcome};
 use tokio::time::Instant;
@@ -16,23 +17,19 @@ use self::former_hashes::FormerHashes;
 use super::replies::replied;
 use super::{Inner, as_not_happened};
 use crate::agent::module::Module;
-use crate::agents::nodes::{ClusterModules, UPGRADE_HOLD};
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
-use crate::error::cause::{ASK_ANOTHER_NODE, END_HOLD, UPGRADE_FIRST};
+use crate::error::cause::{Cause, RequestError};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
 use crate::id::AgentId;
 use crate::quotas::cache::{Room, Terms};
 use crate::quotas::client::SlotAnswer;
 use crate::quotas::reservations::{PoolName, Slot};
-use crate::state_machine::results::unreadable;
 use crate::stored::command::{Call, Command};
 use crate::stored::effects::outbox::EffectId;
 use crate::stored::effects::{EffectKind, VersionedCommand};
-use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentQuery, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand,
-};
+use crate::stored::message::{AgentCell, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand};
 
 /// The pauses between attempts while a quota has no slot available.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_millis(320));
@@ -67,7 +64,7 @@ pub(crate) struct CommandExecution<'a> {
     caller: Caller,
     effect: Option<Box<SentEffect>>,
     /// While a node or the quota is full, the error for this command in case it would add data.
-    full: Option<Box<AgentError>>,
+    full: Option<Box<RequestError>>,
     /// Whether the cause of `full` is a disk. The leader then decides whether the idempotency key has room.
     lacks_disk: bool,
     /// If the command is a sink's answer, the effect that it answers.
@@ -102,7 +99,7 @@ pub(crate) enum EffectEnd {
     /// The handler has refused the effect with this reply.
     Refused(Vec<u8>),
     /// The target has committed this failure, so no copy of the effect can run later.
-    Failed(Box<AgentError>),
+    Failed(Box<RequestError>),
     /// An earlier attempt was refused or has failed, with a reply that was too large to keep.
     FailedBefore,
     /// The target cannot tell whether an earlier attempt has run.
@@ -115,8 +112,8 @@ enum Attempt {
     EffectEnded(EffectEnd),
     /// The quota was deleted and created again.
     QuotaChanged,
-    /// The leader has refused the command with this reason, because upgrades are on hold.
-    Held(String),
+    /// The leader has refused the command, because upgrades are on hold.
+    Held(Box<RequestError>),
     /// The command would create the agent, and needs a slot. `log_time` is the time on the shard's own clock in ms, or
     /// 0 if it is unknown.
     NeedsSlot {
@@ -180,7 +177,7 @@ impl<'a> CommandExecution<'a> {
         version: u32,
         origin: Origin,
         kind: &EffectKind,
-    ) -> Result<EffectEnd, AgentError> {
+    ) -> Result<EffectEnd, RequestError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
         (self.caller, self.if_exists) = (Caller::Agent(sender.clone()), kind.requires_target());
         let (sequence, then) = (kind.sequence(sender.as_stored()), kind.follow_ups().then.clone());
@@ -204,7 +201,7 @@ impl<'a> CommandExecution<'a> {
         self.effect.is_some() || self.answers.is_some()
     }
 
-    pub(crate) async fn run(&mut self) -> Result<Vec<u8>, AgentError> {
+    pub(crate) async fn run(&mut self) -> Result<Vec<u8>, RequestError> {
         let span = debug_span!("command of an agent", agent = %self.id);
         let (agents, module, began) = (self.agents, self.id.module(), self.began);
         let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
@@ -215,11 +212,11 @@ impl<'a> CommandExecution<'a> {
     }
 
     /// Thousands of these futures exist at once. So the rare steps are boxed, to keep the future small.
-    async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
+    async fn execute(&mut self) -> Result<Vec<u8>, RequestError> {
         let bytes = self.command.len();
         if bytes > MAX_SENT_BYTES {
             let reason = format!("the command has {bytes} bytes, and at most {MAX_SENT_BYTES} are allowed: split it");
-            return Err(AgentError::TooLarge { reason });
+            return Err(AgentError::TooLarge { reason }.into());
         }
         self.module.check_caller(
             self.id,
@@ -249,7 +246,7 @@ impl<'a> CommandExecution<'a> {
         drop(published);
         let (mut given, mut hashed_from) = (None, 0);
         // The error to return if the deadline passes.
-        let mut why: Option<Box<AgentError>> = None;
+        let mut why: Option<Box<RequestError>> = None;
         // The first attempt gets the full timeout, which saves reading the clock.
         let mut left = self.timeout;
         while !left.is_zero() {
@@ -275,8 +272,10 @@ impl<'a> CommandExecution<'a> {
             }
             let slot = self.slot(incarnation, range, given.take());
             let attempt = match self.send(incarnation, slot, permit).await {
-                Err(AgentError::IdempotencyConflict { .. }) if self.try_next_hash(&mut hashed_from) => continue,
-                Err(AgentError::NotHappened { reason }) if reason.ends_with(END_HOLD) => Attempt::Held(reason),
+                Err(error) if error.code() == Code::IdempotencyConflict && self.try_next_hash(&mut hashed_from) => {
+                    continue;
+                }
+                Err(error) if error.cause == Some(Cause::Held) => Attempt::Held(Box::new(error)),
                 attempt => attempt?,
             };
             match attempt {
@@ -290,14 +289,14 @@ impl<'a> CommandExecution<'a> {
                     return result;
                 }
                 Attempt::QuotaChanged => self.agents.quotas.forget(self.id.quota()),
-                Attempt::Held(reason) => why = Some(Box::pin(self.check_hold(reason)).await?),
+                Attempt::Held(error) => why = Some(Box::pin(self.check_hold(error)).await?),
                 Attempt::NeedsSlot { log_time } => {
                     given = Box::pin(self.request_slot(self.pool(incarnation, range), log_time, &mut why)).await?;
                 }
             }
             left = self.left();
         }
-        let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() };
+        let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() }.into();
         Err(why.map_or_else(timed_out, |why| *why))
     }
 
@@ -317,7 +316,7 @@ impl<'a> CommandExecution<'a> {
 
     /// Waits for the command's turn at its shard, and only then ensures that `slot` is fresh. In the opposite order,
     /// each slot would expire in a long queue. If the quota grants no slot, the command is sent without one.
-    async fn admit_with_slot(&self, pool: PoolName, slot: &mut Option<Box<Slot>>) -> Result<Box<Permit>, AgentError> {
+    async fn admit_with_slot(&self, pool: PoolName, slot: &mut Option<Box<Slot>>) -> Result<Box<Permit>, RequestError> {
         let permit = self.agents.keyspace.admit(self.id.as_stored(), self.command.len(), self.left()).await;
         put_back(slot.take_if(|slot| permit.is_err() || !slot.is_fresh(Instant::now())));
         let (permit, timeout) = (permit?, ADVANCE_SLOT_TIMEOUT.min(self.left() / 4));
@@ -334,8 +333,8 @@ impl<'a> CommandExecution<'a> {
         &mut self,
         pool: PoolName,
         log_time: u64,
-        why: &mut Option<Box<AgentError>>,
-    ) -> Result<Option<Box<Slot>>, AgentError> {
+        why: &mut Option<Box<RequestError>>,
+    ) -> Result<Option<Box<Slot>>, RequestError> {
         let quota = self.id.quota();
         let asked = self.agents.quotas.request_slot(&pool, log_time, self.left());
         let refused = match asked.instrument(debug_span!("place of a quota", quota)).await.map_err(as_not_happened)? {
@@ -344,9 +343,9 @@ impl<'a> CommandExecution<'a> {
                 self.agents.quotas.forget(quota);
                 return Ok(None);
             }
-            SlotAnswer::Held => AgentError::all_slots_held(quota),
+            SlotAnswer::Held => RequestError::all_slots_held(quota),
             SlotAnswer::LimitReached { limit, used } => {
-                let refused = AgentError::QuotaLimitReached { quota: quota.to_owned(), limit, used };
+                let refused = AgentError::QuotaLimitReached { quota: quota.to_owned(), limit, used }.into();
                 if self.is_settled() {
                     return Err(refused);
                 }
@@ -360,7 +359,7 @@ impl<'a> CommandExecution<'a> {
 
     /// Refuses the command if its module needs data formats that the cluster does not write yet. If a node is *full*
     /// (at its data limit), prevents the command from adding data.
-    async fn check_cluster(&mut self) -> Result<(), AgentError> {
+    async fn check_cluster(&mut self) -> Result<(), RequestError> {
         let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
         nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
         let published = nodes.published();
@@ -385,12 +384,12 @@ impl<'a> CommandExecution<'a> {
         if let (Room::Full { bytes, max_bytes }, None) = (terms.room, &self.full)
             && !self.runs_when_full()
         {
-            self.full = Some(Box::new(AgentError::quota_full(self.id.quota(), bytes, max_bytes)));
+            self.full = Some(Box::new(RequestError::quota_full(self.id.quota(), bytes, max_bytes)));
         }
     }
 
     /// An idempotency key that lasts longer than a day counts as new data, unless the command is a retry.
-    async fn check_lasting_key(&mut self) -> Result<(), AgentError> {
+    async fn check_lasting_key(&mut self) -> Result<(), RequestError> {
         let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) else { return Ok(()) };
         let is_retry = key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await;
         self.full.take_if(|_| !is_retry).map_or(Ok(()), |full| Err(*full))
@@ -403,123 +402,12 @@ impl<'a> CommandExecution<'a> {
         self.is_from_effect() || self.module.runs_when_full(&self.command)
     }
 
-    /// A built-in module may have a version that earlier releases of dist-agent cannot read. While the cluster can be
-    /// rolled back to such a release, this method converts the command to the module's previous version. If that is
-    /// impossible, the command is refused.
-    async fn convert_for_rollback(&mut self) -> Result<(), AgentError> {
-        let (nodes, forms, version) = (&self.agents.nodes, self.module.newest_version_forms(), self.version);
-        if forms <= self.module.forms() || version < self.module.version() || nodes.published().writes_forms(forms) {
-            return Ok(());
-        }
-        let Some(older) = self.module.downgrade(version, version - 1, &self.command) else {
-            let feature = format!("this command of the module {:?}", self.id.module());
-            return nodes.require_forms(forms, &feature, self.left()).await;
-        };
-        (self.version, self.command) = (version - 1, older);
-        Ok(())
-    }
-
-    /// Once no rollback is possible, converts a command for a built-in module to the module's newest version.
-    fn convert_to_newest(&mut self) {
-        let module = self.module.successor().unwrap_or(self.module);
-        if let Some(command) = module.raised_command(self.version, &self.command)
-            && self.agents.nodes.published().writes_forms(module.newest_version_forms())
-        {
-            (self.module, self.version, self.command) = (module, module.version(), command);
-        }
-    }
-
-    /// Fails with the leader's refusal during a hold. If the hold has just ended, pauses until the next attempt.
-    async fn check_hold(&mut self, reason: String) -> Result<Box<AgentError>, AgentError> {
-        if self.agents.nodes.latest(self.left()).await.in_use(self.id.module()).is_held {
-            return Err(AgentError::NotHappened { reason });
-        }
-        self.pause().await;
-        Ok(Box::new(AgentError::NotHappened { reason }))
-    }
-
-    /// Repeats a failed conversion with the nodes' latest versions, because an upgrade or its hold may just have ended.
-    async fn convert_after_upgrade(&mut self, error: AgentError) -> Result<(), AgentError> {
-        if error.refusal_reason() != Some(RefusalReason::UpgradePending) {
-            return Err(error);
-        }
-        let published = self.agents.nodes.latest(self.left()).await;
-        self.convert_for_all_nodes(&published)
-    }
-
-    /// Converts the command to a version that every node can read.
-    fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
-        let (module, version) = (self.id.module(), self.version);
-        // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
-        let known = published.known(module).ok_or_else(|| self.agents.unknown_module(self.id))?;
-        let tick_interval = published.tick_interval.ok_or_else(|| AgentError::NotHappened {
-            reason: "no node of the cluster has published its tick interval yet".to_owned(),
-        })?;
-        self.tick_millis = u64::try_from(tick_interval.as_millis()).unwrap_or(u64::MAX);
-        let oldest_state = published.oldest_state(module);
-        let oldest_state = oldest_state.filter(|(oldest, _)| published.retirement(module).oldest < *oldest);
-        self.oldest_state = oldest_state.filter(|_| !self.agents.recent.contains(self.hash)).cloned();
-        let refused = |why: String| AgentError::NotHappened {
-            reason: format!("the command uses version {version} of module {module:?}, {why}"),
-        };
-        let is_upgrade = known.newest.0 < version && self.module.code_for(known.newest.0).version() < version;
-        // Builds the error for a command that is too new for some nodes. The error does not advise the caller to try
-        // another node. No other node would help: older nodes do not know this command, and newer nodes would refuse
-        // it, too.
-        let too_new = |node: &str, runs: String| match node {
-            UPGRADE_HOLD if is_upgrade => refused(format!(
-                "which is new, and upgrades are on hold. An `Upgrade` has no way back, unlike `#[changed]` and \
-                 `#[removed]`: use these attributes, end the hold with `ctl upgrade hold --end`, or {UPGRADE_FIRST}"
-            )),
-            UPGRADE_HOLD => refused(format!("which is new, and upgrades are on hold: {END_HOLD}")),
-            _ => refused(format!("and node {node} {runs}: upgrade that node first, or {UPGRADE_FIRST}")),
-        };
-        let ((oldest, oldest_node), (newest, newest_node)) = (&known.oldest, &known.newest);
-        match *newest {
-            0 => return Err(too_new(newest_node, "does not know the module".to_owned())),
-            newest if newest < version => {
-                let older = self.module.downgrade(version, newest, &self.command);
-                let older = older.ok_or_else(|| too_new(newest_node, format!("runs version {newest}")))?;
-                (self.version, self.command) = (newest, older);
-            }
-            _ => {}
-        }
-        if self.version < *oldest {
-            return Err(refused(format!("and node {oldest_node} reads none before {oldest}: {ASK_ANOTHER_NODE}")));
-        }
-        Ok(())
-    }
-
-    /// Refuses the command if some node cannot read the agent's state. Such a command must stay out of the log. The
-    /// replicas would skip it, and the caller would be told that it failed. But a future program might be able to read
-    /// the state, and would then run the command when it replays the log.
-    ///
-    /// The check is skipped in two cases. Either all nodes can read every version of the module's state, or the agent
-    /// recently ran a command from this process, which shows that its state is readable.
-    async fn check_state(&self, incarnation: u64, (oldest, node): (u32, String)) -> Result<(), AgentError> {
-        let asked = self.agents.keyspace.query(self.id.as_stored(), AgentQuery::Cell).timeout(self.left()).await;
-        // If the stored agent cannot be fetched, send the command anyway. The replicas also check the state.
-        let Ok(AgentAnswer::Cell { incarnation: found, cell }) = asked else { return Ok(()) };
-        let version = AgentCell::from_saved(&cell).ok().filter(|cell| cell.state.is_some()).map(|cell| cell.version);
-        match version.filter(|version| found == incarnation && *version < oldest) {
-            None => Ok(()),
-            Some(version) => {
-                let reason = format!("it has version {version}, and node {node} reads no version before {oldest}");
-                let reason = unreadable(self.id, &reason);
-                // Return a retryable error for an effect, so that the effect is retried until the nodes run a program
-                // that can read the state.
-                let waits = self.is_from_effect();
-                Err(if waits { AgentError::NotHappened { reason } } else { AgentError::AgentFailed { reason } })
-            }
-        }
-    }
-
     async fn send(
         &self,
         incarnation: u64,
         slot: Option<Box<Slot>>,
         permit: Option<Box<Permit>>,
-    ) -> Result<Attempt, AgentError> {
+    ) -> Result<Attempt, RequestError> {
         let ran = match self.request(incarnation, slot.as_deref(), permit).versioned().await {
             Ok(ran) => ran,
             Err(error) => {
@@ -576,9 +464,14 @@ impl<'a> CommandExecution<'a> {
         request
     }
 
-    fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, AgentError> {
+    fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, RequestError> {
         if let (AgentReply::Refused(Refusal::WouldGrow), Some(full)) = (&reply, &self.full) {
             return Err((**full).clone());
+        }
+        if let (AgentReply::Refused(Refusal::Malformed(reason)), false) = (&reply, self.is_from_effect())
+            && let Some(held) = RequestError::from_logged_hold(reason)
+        {
+            return Err(held);
         }
         match reply {
             AgentReply::Declined(reply) => Ok(Attempt::EffectEnded(EffectEnd::Refused(reply))),
@@ -589,10 +482,7 @@ impl<'a> CommandExecution<'a> {
             AgentReply::Refused(Refusal::SlotExpired { log_time }) => Ok(Attempt::NeedsSlot { log_time }),
             AgentReply::Refused(Refusal::OldIncarnation) => Ok(Attempt::QuotaChanged),
             AgentReply::Refused(Refusal::TooLate) if self.answers.is_some() => Ok(Attempt::Replied(Vec::new())),
-            AgentReply::Refused(Refusal::Malformed(reason)) if reason.ends_with(END_HOLD) && !self.is_from_effect() => {
-                Err(AgentError::NotHappened { reason })
-            }
-            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id)),
+            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id).into()),
             reply => {
                 if let AgentReply::Ran { activated, .. } = reply {
                     if activated {
@@ -631,11 +521,11 @@ impl<'a> CommandExecution<'a> {
     }
 
     /// Fetches the routing data, and returns the hash range of the shard that owns the agent.
-    async fn find_range(&self) -> Result<HashRange, AgentError> {
+    async fn find_range(&self) -> Result<HashRange, RequestError> {
         let (keyspace, stored) = (&self.agents.keyspace, self.id.as_stored());
-        keyspace.find().timeout(self.left()).await.map_err(|error| as_not_happened(error.into()))?;
+        keyspace.find().timeout(self.left()).await.map_err(as_not_happened)?;
         let reason = || "the keyspace of agents was not found".to_owned();
-        keyspace.range_of(stored).ok_or_else(|| AgentError::NotHappened { reason: reason() })
+        keyspace.range_of(stored).ok_or_else(|| AgentError::NotHappened { reason: reason() }.into())
     }
 
     fn pool(&self, incarnation: u64, range: HashRange) -> PoolName {
@@ -686,14 +576,14 @@ pub(crate) async fn refused(
     key: Option<&IdempotencyKey>,
     (agents, id): (&Inner, &AgentId),
     timeout: Duration,
-) -> AgentError {
+) -> RequestError {
     match (error, key) {
         (KvError::TooManyClients, Some(key)) => key.no_room(&agents.keyspace, id.as_stored(), timeout).await,
-        (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
+        (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() }.into(),
         (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
-            AgentError::AlreadyDone { key: key.clone() }
+            AgentError::AlreadyDone { key: key.clone() }.into()
         }
-        (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() },
+        (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() }.into(),
         (error, _) => error.into(),
     }
 }

@@ -27,7 +27,7 @@ use super::{Agents, as_not_happened, invalid, unexpected_answer};
 use crate::agent::module::{Module, catch_panic};
 use crate::agent::versions::conversions::split_reply;
 use crate::error::AgentError;
-use crate::error::cause::UPGRADE_FIRST;
+use crate::error::cause::Cause;
 use crate::forms::CONVERSION_FORMS;
 use crate::id::AgentId;
 use crate::state_machine::converting::oldest_in;
@@ -112,8 +112,8 @@ impl Agents {
             _ => None,
         };
         if let Some(obstacle) = obstacle {
-            let reason = format!("the module {name:?} cannot be converted, because {obstacle}, or {UPGRADE_FIRST}");
-            return Err(AgentError::NotHappened { reason });
+            let reason = format!("the module {name:?} cannot be converted, because {obstacle}, or");
+            return Err(Cause::UPGRADE_PENDING.not_happened(reason).into());
         }
         let step = Step { agents: self, fleet: self.own_node(&name)?, module, timeout };
         step.take(&mut progress, check, force).await.map_err(as_not_happened)?;
@@ -361,7 +361,7 @@ impl Step<'_> {
             AgentReply::Refused(Refusal::NotFound) => Ok(OldData::default()),
             other => Err(super::replies::replied(&id, self.module, other)
                 .err()
-                .unwrap_or_else(unexpected_answer)
+                .unwrap_or_else(|| unexpected_answer().into())
                 .to_string()),
         })
     }

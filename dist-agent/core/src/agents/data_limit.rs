@@ -27,7 +27,7 @@ use self::disk::FullDisk;
 pub use self::disk::disk_reserve;
 pub(crate) use self::room::Room;
 use crate::config::AgentsConfig;
-use crate::error::AgentError;
+use crate::error::cause::RequestError;
 
 /// The attribute that a node has while it is full. Its value is the size of the node's data and the node's limit, as
 /// `BYTES/MAX_BYTES`.
@@ -216,9 +216,9 @@ impl FullNode {
     }
 
     /// The error for a request that may add data.
-    pub(crate) fn refusal(&self) -> AgentError {
+    pub(crate) fn refusal(&self) -> RequestError {
         let reason = if self.lacks_disk() { RefusalReason::DiskNearlyFull } else { RefusalReason::DataFull };
-        AgentError::refusing(reason, self.to_string())
+        RequestError::refusing(reason, self.to_string())
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
 use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
+use crate::error::cause::RequestError;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 use crate::stored::command::Command;
@@ -36,10 +37,15 @@ impl Agents {
         let began = Instant::now();
         let ended = self.end_until(id, key, rafted_value::deadline_after(began, timeout)).await;
         self.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
-        ended
+        Ok(ended?)
     }
 
-    async fn end_until(&self, id: &AgentId, key: Option<IdempotencyKey>, deadline: Instant) -> Result<(), AgentError> {
+    async fn end_until(
+        &self,
+        id: &AgentId,
+        key: Option<IdempotencyKey>,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
         if let Some(key) = &key {
             key.check_keep(&self.inner.nodes, left(deadline)).await?;
         }
@@ -50,7 +56,7 @@ impl Agents {
             // The agent may be missing because an earlier attempt of this request has ended it. Send a command that
             // changes nothing, so that the shard looks up the idempotency key and repeats that attempt's reply.
             false if key.is_some() => NEVER,
-            false => return Err(not_found(id)),
+            false => return Err(not_found(id).into()),
         };
         let request = self.inner.keyspace.command(id.as_stored(), Command::Drop { incarnation }.into());
         let mut request = request.require(precondition).timeout(left(deadline));
@@ -64,19 +70,19 @@ impl Agents {
             }
             // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
             // deleted and created again during this request.
-            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
+            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id).into()),
             Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
         }
     }
 
     /// Whether anything is stored for the agent in this incarnation of its quota, such as a state or waiting effects.
-    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
+    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, RequestError> {
         let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
         let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
             Ok(AgentAnswer::NotFound { newer: true }) => {
                 self.inner.quotas.forget(id.quota());
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
-                return Err(AgentError::NotHappened { reason });
+                return Err(AgentError::NotHappened { reason }.into());
             }
             // Either the agent belongs to an older incarnation, or it has no state but still has other data, such as
             // waiting effects. To find out which, read its *cell*: everything that is stored for the agent.
@@ -91,7 +97,7 @@ impl Agents {
             // harm.
             Ok(AgentAnswer::Failed(_)) => Ok(true),
             Err(KvError::KeyNotFound { .. }) => Ok(false),
-            Ok(_) => Err(unexpected_answer()),
+            Ok(_) => Err(unexpected_answer().into()),
             Err(error) => Err(error.into()),
         }
     }

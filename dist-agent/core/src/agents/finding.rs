@@ -15,7 +15,7 @@ use super::query_all::{ROWS_PER_YIELD, read};
 use super::replies::answered;
 use super::{Agents, left, other_version, unexpected_answer};
 use crate::error::AgentError;
-use crate::error::cause::INDEX_BUILDING;
+use crate::error::cause::Cause;
 use crate::forms::INDEX_FORMS;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, UserQuery};
@@ -61,7 +61,9 @@ impl Agents {
                             sent = Some(adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?);
                             continue 'read;
                         }
-                        Some(((module, _), answer)) => Some(answer.and_then(|one| answered(&id, module, version, one))),
+                        Some(((module, _), answer)) => {
+                            Some(answer.and_then(|one| Ok(answered(&id, module, version, one)?)))
+                        }
                     };
                     rows.push(FoundRow { id, value, answer });
                     if rows.len().is_multiple_of(ROWS_PER_YIELD) {
@@ -103,7 +105,7 @@ impl Agents {
                 return Err(inner.unknown_module(&any));
             }
         }
-        inner.quotas.incarnation(&selection.quota, left(deadline)).await
+        Ok(inner.quotas.incarnation(&selection.quota, left(deadline)).await?)
     }
 
     /// Repeats a request while it returns `None`, which means that the index is incomplete.
@@ -142,8 +144,7 @@ impl Agents {
             false => "it is built only when all nodes run a program with the same index, of the same type and revision",
         };
         let name = &index.name;
-        let reason =
-            format!("the index {name:?} of module {module:?} is incomplete, because {cause}: {INDEX_BUILDING}");
-        AgentError::NotHappened { reason }
+        let start = format!("the index {name:?} of module {module:?} is incomplete, because {cause}:");
+        Cause::IndexBuilding.not_happened(start).into()
     }
 }

@@ -157,7 +157,7 @@ impl Agents {
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's result.
         match name {
             Some(name) if name.is_remembered(keyspace, key, left()).await => Ok(()),
-            _ => Err(KeysError::Refused(full.refusal())),
+            _ => Err(KeysError::refused(full.refusal())),
         }
     }
 }
@@ -275,13 +275,13 @@ impl KeyPutRequest {
         if bytes.len() > MAX_VALUE_BYTES {
             return Err(KeysError::TooLarge { bytes: bytes.len() });
         }
-        keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::Refused)?;
+        keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::refused)?;
         let millis = lifetime.map(lifetime_millis).transpose()?;
         keys.agents.check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
         let command = match millis {
             Some(millis) => {
                 let released = nodes.require_forms(EXPIRY_FORMS, "a key that expires", keys.timeout).await;
-                released.map_err(KeysError::Refused)?;
+                released.map_err(KeysError::refused)?;
                 BlobCommand::PutFor(Box::new((bytes, millis)))
             }
             None => BlobCommand::Put(bytes),
@@ -318,7 +318,7 @@ impl IntoFuture for KeyDeleteRequest {
         Box::pin(async move {
             check_key(&key)?;
             let deadline = deadline_in(keys.timeout);
-            keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::Refused)?;
+            keys.agents.quotas().check_unblocked(keys.timeout).await.map_err(KeysError::refused)?;
             Ok(keys
                 .keyspace
                 .command(&key, BlobCommand::Delete)
@@ -330,6 +330,10 @@ impl IntoFuture for KeyDeleteRequest {
 }
 
 impl KeysError {
+    fn refused(error: impl Into<AgentError>) -> Self {
+        Self::Refused(error.into())
+    }
+
     /// Whether the outcome is unknown: the request may have taken effect despite this error.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Keyspace(error) if error.is_unknown())

@@ -14,7 +14,7 @@ impl Agents {
         if !self.inner.nodes.published().writes_forms(BACKUPS_FORMS) {
             return Ok(None);
         }
-        self.inner.quotas.backups(timeout).await.map(Some)
+        Ok(Some(self.inner.quotas.backups(timeout).await?))
     }
 
     /// Changes the record. Returns `false` if a new schedule exceeds the limit, or if the schedule to end is unknown.
@@ -22,6 +22,6 @@ impl Agents {
     pub async fn change_backups(&self, step: BackupStep, timeout: Duration) -> Result<bool, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         self.inner.nodes.require_forms(BACKUPS_FORMS, "recording backups", timeout).await?;
-        self.inner.quotas.change_backups(step, left(deadline)).await
+        Ok(self.inner.quotas.change_backups(step, left(deadline)).await?)
     }
 }

@@ -381,7 +381,7 @@ impl FeedReader {
             return Ok(());
         }
         let request = inner.keyspace.command(self.id.as_stored(), Command::RequireNewestFormat.into());
-        request.await.map_err(|error| as_not_happened(error.into()))?;
+        request.await.map_err(as_not_happened)?;
         // Remember the range only if it is unchanged. If shards have split or merged meanwhile, the command may have
         // reached a different shard.
         if range == inner.keyspace.range_of(self.id.as_stored()) {

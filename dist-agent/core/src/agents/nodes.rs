@@ -25,7 +25,7 @@ use crate::agents::data_limit::Room;
 use crate::agents::published_indexes::{self, PublishedIndexes};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::error::cause::UPGRADE_FIRST;
+use crate::error::cause::{Cause, RequestError};
 use crate::state_machine::local_state::retirements::{self, Entries, Retirement};
 use crate::state_machine::local_state::{DiskRoom, InUse};
 use crate::state_machine::registry::Registry;
@@ -173,7 +173,7 @@ impl Nodes {
     /// the feature that needs them, such as "a key that expires". Unlike `ClusterModules::check_forms`, this method
     /// refreshes the cached attributes before it refuses. In a new cluster, it waits up to `timeout` until the formats
     /// are released.
-    pub async fn require_forms(&self, forms: u32, feature: &str, timeout: Duration) -> Result<(), AgentError> {
+    pub async fn require_forms(&self, forms: u32, feature: &str, timeout: Duration) -> Result<(), RequestError> {
         if self.published().writes_forms(forms) {
             return Ok(());
         }
@@ -306,22 +306,22 @@ impl ClusterModules {
     /// Returns an error unless the cluster writes the data formats `forms`. `feature` is the name of the feature that
     /// needs them. This check uses cached attributes, which may be stale. To decide whether to refuse a request, call
     /// [`Nodes::require_forms`] instead.
-    pub(crate) fn check_forms(&self, forms: u32, feature: &str) -> Result<(), AgentError> {
+    pub(crate) fn check_forms(&self, forms: u32, feature: &str) -> Result<(), RequestError> {
         if self.writes_forms(forms) {
             return Ok(());
         }
         let state = format!("{feature} needs the data formats {forms}, and the cluster still writes {}", self.forms);
-        let reason = if self.awaits_first_release {
-            format!("{state}, because it is new: make sure that all its nodes are up, and retry")
-        } else {
-            let hold = if self.is_held { "end the hold with `ctl upgrade hold --end`, " } else { "" };
-            format!("{state}: upgrade all nodes, {hold}and run `ctl upgrade release`; {UPGRADE_FIRST}")
-        };
-        Err(AgentError::NotHappened { reason })
+        if self.awaits_first_release {
+            let reason = format!("{state}, because it is new: make sure that all its nodes are up, and retry");
+            return Err(AgentError::NotHappened { reason }.into());
+        }
+        let hold = if self.is_held { "end the hold with `ctl upgrade hold --end`, " } else { "" };
+        Err(Cause::UPGRADE_PENDING
+            .not_happened(format!("{state}: upgrade all nodes, {hold}and run `ctl upgrade release`;")))
     }
 
     /// Refuses a request that may add data to any shard, if one of them has no room.
-    pub fn check_room(&self) -> Result<(), AgentError> {
+    pub fn check_room(&self) -> Result<(), RequestError> {
         self.room.full_node(|| None).map_or(Ok(()), |full| Err(full.refusal()))
     }
 
@@ -463,7 +463,7 @@ mod tests {
                 NodeInfo { name, node_id: 1, zone, address, attributes, state, since, boot: 1, drain: None }
             };
             let published = ClusterModules::new(upgrades.iter().map(node).collect(), None);
-            let checked = published.check_forms(3, "this").map_err(|error| error.to_string().ends_with(UPGRADE_FIRST));
+            let checked = published.check_forms(3, "this").map_err(|error| error.cause == Some(Cause::UPGRADE_PENDING));
             assert_eq!(published.reads_forms(3), checked != Err(true), "{upgrades:?}");
             checked
         };

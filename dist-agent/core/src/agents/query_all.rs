@@ -183,7 +183,7 @@ impl Agents {
                                 adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?;
                             continue 'read;
                         }
-                        answer => answer.and_then(|answer| answered(&id, module, version, answer)),
+                        answer => answer.and_then(|answer| Ok(answered(&id, module, version, answer)?)),
                     };
                     rows.push(AnswerRow { id, answer });
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Agents;
 use crate::agent::module::Module;
 use crate::caller::Caller;
-use crate::error::AgentError;
+use crate::error::cause::RequestError;
 use crate::forms::QUERY_CALLER_FORMS;
 
 /// How often a watch checks whether its query can name the caller yet.
@@ -19,7 +19,7 @@ impl Agents {
         module: &dyn Module,
         query: &[u8],
         caller: &'a Caller,
-    ) -> Result<&'a Caller, AgentError> {
+    ) -> Result<&'a Caller, RequestError> {
         module.check_query(query, caller)?;
         let is_sent = module.queries_have_caller() && self.inner.nodes.published().reads_forms(QUERY_CALLER_FORMS);
         Ok(if is_sent { caller } else { &Caller::Unknown })

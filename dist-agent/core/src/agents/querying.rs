@@ -13,6 +13,7 @@ use super::{Agents, Cost, as_not_happened, not_found, other_version};
 use crate::agent::module::Module;
 use crate::caller::Caller;
 use crate::error::AgentError;
+use crate::error::cause::RequestError;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, UserQuery};
 
@@ -30,12 +31,17 @@ pub struct QueryOptions {
 impl Agents {
     /// Runs an encoded query as a linearizable read. The agent's module must be registered on this node.
     pub async fn query_bytes(&self, id: &AgentId, query: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, AgentError> {
-        self.query_of(id, self.inner.registered(id)?, query, &Caller::Program, Duration::ZERO, timeout).await
+        Ok(self.query_of(id, self.inner.registered(id)?, query, &Caller::Program, Duration::ZERO, timeout).await?)
     }
 
     /// Like [`Agents::admit_and_query`], for a module that is registered on this node.
     #[doc(hidden)]
-    pub async fn query_with(&self, id: &AgentId, query: Vec<u8>, options: QueryOptions) -> Result<Vec<u8>, AgentError> {
+    pub async fn query_with(
+        &self,
+        id: &AgentId,
+        query: Vec<u8>,
+        options: QueryOptions,
+    ) -> Result<Vec<u8>, RequestError> {
         self.admit_and_query(id, self.inner.registered(id)?, query, options).await
     }
 
@@ -46,7 +52,7 @@ impl Agents {
         module: &dyn Module,
         query: Vec<u8>,
         QueryOptions { caller, rate, max_age, timeout }: QueryOptions,
-    ) -> Result<Vec<u8>, AgentError> {
+    ) -> Result<Vec<u8>, RequestError> {
         let deadline = rafted_value::deadline_in(timeout);
         let rate = match rate {
             Some(rate) => Ok(Some(rate)),
@@ -64,7 +70,7 @@ impl Agents {
         caller: &Caller,
         max_age: Duration,
         timeout: Duration,
-    ) -> Result<Vec<u8>, AgentError> {
+    ) -> Result<Vec<u8>, RequestError> {
         let began = Instant::now();
         let deadline = rafted_value::deadline_after(began, timeout);
         let answer = self.query_until(id, module, query, caller, max_age, (deadline, timeout)).await;
@@ -81,7 +87,7 @@ impl Agents {
         caller: &Caller,
         mut max_age: Duration,
         (deadline, mut left): (Instant, Duration),
-    ) -> Result<Vec<u8>, AgentError> {
+    ) -> Result<Vec<u8>, RequestError> {
         let inner = &self.inner;
         let caller = self.checked_caller(module, &query, caller)?;
         let (mut version, mut adapted) = (module.query_version(), None);
@@ -92,7 +98,7 @@ impl Agents {
             left = deadline.saturating_duration_since(Instant::now());
             let answer = match inner.keyspace.query(id.as_stored(), asked).max_age(max_age).timeout(left).await {
                 Ok(answer) => answer,
-                Err(KvError::KeyNotFound { .. }) => return Err(not_found(id)),
+                Err(KvError::KeyNotFound { .. }) => return Err(not_found(id).into()),
                 Err(error) => return Err(error.into()),
             };
             // With a `max_age`, any replica may answer. During an upgrade, that replica may run a program that does not
@@ -114,7 +120,7 @@ impl Agents {
                     left = deadline.saturating_duration_since(Instant::now());
                     continue;
                 }
-                AgentAnswer::UnknownModule => Err(inner.unknown_module(id)),
+                AgentAnswer::UnknownModule => Err(inner.unknown_module(id).into()),
                 answer => answered(id, module, version, answer),
             };
         }

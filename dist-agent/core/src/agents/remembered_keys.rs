@@ -3,16 +3,18 @@
 
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_kv::{KeyedValue, Keyspace, KvError};
 
 use crate::agents::nodes::Nodes;
+use crate::error::cause::{Cause, RequestError};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::LASTING_KEYS_FORMS;
 
 impl IdempotencyKey {
     /// Fails if the cluster cannot yet remember this idempotency key for as long as the caller has asked.
     #[doc(hidden)]
-    pub async fn check_keep(&self, nodes: &Nodes, timeout: Duration) -> Result<(), AgentError> {
+    pub async fn check_keep(&self, nodes: &Nodes, timeout: Duration) -> Result<(), RequestError> {
         if !self.is_kept_long() {
             return Ok(());
         }
@@ -41,12 +43,13 @@ impl IdempotencyKey {
         keyspace: &Keyspace<K>,
         key: &str,
         timeout: Duration,
-    ) -> impl Future<Output = AgentError> + use<K> {
+    ) -> impl Future<Output = RequestError> + use<K> {
         let wait = self.ask_for_room(keyspace, key).timeout(timeout);
         async move {
             let Ok(wait) = wait.await else { return KvError::TooManyClients.into() };
             let retry_after = wait.unwrap_or_default().max(Duration::from_millis(1));
-            AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after }
+            let error = AgentError::Overloaded { reason: KvError::TooManyClients.to_string(), retry_after };
+            error.because(Cause::Refused(RefusalReason::IdempotencyKeys))
         }
     }
 }

@@ -20,26 +20,11 @@ use crate::agent::module::module_of;
 use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
+use crate::error::cause::RequestError;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKey};
-use crate::id::{AgentId, IdError};
+use crate::id::AgentId;
 use crate::stored::listeners::feed::Position;
-
-impl Agents {
-    /// Former name of [`Agents::agent`].
-    #[deprecated(note = "use `agent`")]
-    #[doc(hidden)]
-    pub fn of<A: Agent>(&self, quota: &str, key: &str) -> Result<AgentHandle<A>, IdError> {
-        self.agent(quota, key)
-    }
-
-    /// Former name of [`Agents::from_client`].
-    #[deprecated(note = "use `from_client`")]
-    #[doc(hidden)]
-    pub fn through(client: raft_kv::Client) -> Self {
-        Self::from_client(client)
-    }
-}
 
 /// A handle to one agent of type `A`. The agent does not have to exist. Clones are cheap.
 pub struct AgentHandle<A> {
@@ -188,7 +173,7 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let deadline = deadline_in(self.timeout);
         let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
-        agents.admit(id, self.rate, Cost::Command, self.timeout).await.inspect_err(count_refusal)?;
+        agents.check_admission(id, self.rate, Cost::Command, self.timeout).await.inspect_err(count_refusal)?;
         let left = deadline.saturating_duration_since(Instant::now());
         let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left)
             .sent_by(self.caller)
@@ -325,6 +310,6 @@ impl<A: Agent> AgentEraseRequest<A> {
 
 awaited!(AgentEraseRequest<A: Agent> => Result<(), AgentError>);
 
-fn count_refusal(error: &AgentError) {
+fn count_refusal(error: &RequestError) {
     Refused::Program.count(error.refusal_reason());
 }

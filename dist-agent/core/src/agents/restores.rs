@@ -15,7 +15,7 @@ impl Agents {
         if !self.inner.nodes.published().writes_forms(RESTORES_FORMS) {
             return Ok(Restores::default());
         }
-        self.inner.quotas.restores(timeout).await
+        Ok(self.inner.quotas.restores(timeout).await?)
     }
 
     /// Records that a restore begins or ends. If clients are or were blocked, this takes one more second, after which

@@ -39,7 +39,7 @@ use tokio::time::Instant;
 
 use self::shard_usage::{QuotaId, ShardUsage};
 use crate::agents::nodes::Nodes;
-use crate::error::AgentError;
+use crate::error::cause::RequestError;
 use crate::forms::QUOTA_BYTES_FORMS;
 use crate::quotas::client::{ByteForms, Quotas, Reported};
 use crate::quotas::state::{PendingWork, ShardReport};
@@ -123,7 +123,7 @@ impl ByteForms for Nodes {
         self.published().writes_forms(QUOTA_BYTES_FORMS)
     }
 
-    fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), AgentError>> {
+    fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(self.require_forms(QUOTA_BYTES_FORMS, "a limit on the bytes of a quota", timeout))
     }
 }
@@ -260,7 +260,7 @@ impl ShardReporter {
     }
 
     /// Sends a report that lists all quotas in one command, as a cluster needs it before its upgrade is released.
-    async fn report_in_old_format(&mut self, quotas: &Quotas) -> Result<Reported, AgentError> {
+    async fn report_in_old_format(&mut self, quotas: &Quotas) -> Result<Reported, RequestError> {
         let (Some(position), Some(pending)) = (self.counted, &self.pending) else { return Ok(Reported::Refused) };
         self.usage.start_over();
         quotas.report_at_once(self.usage.report(self.tenure, position, pending), TIMEOUT).await

@@ -12,6 +12,7 @@ use crate::agent::Agent;
 use crate::agent::module::Module;
 use crate::caller::Caller;
 use crate::error::AgentError;
+use crate::error::cause::RequestError;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, UserQuery};
 
@@ -145,7 +146,7 @@ impl AgentWatch {
                     continue;
                 }
                 Some((answer, changed)) => match answered(&self.id, self.module, version, answer) {
-                    Err(AgentError::AgentNotFound { .. }) => None,
+                    Err(RequestError { kind: AgentError::AgentNotFound { .. }, .. }) => None,
                     answer => Some((answer?, changed)),
                 },
             };

@@ -11,7 +11,7 @@ use raft_kv::{KeyedValue as _, KvError};
 
 use crate::agents::keys::KeysError;
 use crate::blob::Blob;
-use crate::error::cause::Cause;
+use crate::error::cause::RequestError;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKeyError};
 use crate::id::IdError;
@@ -22,6 +22,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The length up to which a message repeats a refusal.
 const MAX_QUOTED_CHARS: usize = 500;
+
+/// The lowest limit on sizes that a single command can exceed.
+const MIN_NOTED_BYTES: usize = 32 << 10;
 
 /// An error of the HTTP interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +66,20 @@ impl ApiError {
             refusal: Some(refusal.to_owned()),
             ..Self::new(Code::Refused, format!("the agent has refused: {quoted}"))
         }
+    }
+
+    /// Converts the error of a command that has `json_bytes` as JSON, and `encoded_bytes` in the node. If the command is
+    /// large, and has grown much, it may have exceeded a limit that its sender did not expect.
+    pub fn of_command(error: RequestError, json_bytes: usize, encoded_bytes: usize) -> Self {
+        let mut error = Self::from(error);
+        let has_grown = encoded_bytes > MIN_NOTED_BYTES.max(2 * json_bytes);
+        if has_grown && matches!(error.code, Code::TooLarge | Code::InvalidRequest | Code::AgentFailed) {
+            error.message += &format!(
+                ". The command's {json_bytes} bytes of JSON take {encoded_bytes} bytes in the node: in free-form JSON, \
+                 each value takes at least 16 bytes. A long string takes only its length"
+            );
+        }
+        error
     }
 
     /// Makes the error for a malformed request.
@@ -107,11 +124,10 @@ impl IntoResponse for ApiError {
     }
 }
 
-impl From<AgentError> for ApiError {
-    fn from(error: AgentError) -> Self {
-        let reason = error.refusal_reason();
-        let code = reason.map_or_else(|| error.code(), RefusalReason::code);
-        let plain = || match reason {
+impl From<RequestError> for ApiError {
+    fn from(error: RequestError) -> Self {
+        let (code, refusal, error) = (error.code(), error.refusal_reason(), AgentError::from(error));
+        let plain = || match refusal {
             Some(reason) => Self::refusing(reason, error.to_string()),
             None => Self::new(code, error.to_string()),
         };
@@ -121,14 +137,16 @@ impl From<AgentError> for ApiError {
             AgentError::RateLimited { retry_after, .. } | AgentError::Overloaded { retry_after, .. } => {
                 Self { retry_after: Some(*retry_after), ..plain() }
             }
-            _ if Cause::of(&error) == Some(Cause::EncodedSize) => Self::new(code, format!("{error}. {ENCODED_SIZE}")),
             _ => plain(),
         }
     }
 }
 
-const ENCODED_SIZE: &str = "This is the encoded size, which can be 8 times the size of the JSON: in free-form JSON, \
-    each value takes at least 16 bytes. A long string takes only its length";
+impl From<AgentError> for ApiError {
+    fn from(error: AgentError) -> Self {
+        RequestError::from_public(error).into()
+    }
+}
 
 /// Returns the message for a missing quota. It includes the command that creates the quota, because this is often the
 /// first error that new users see.
@@ -178,9 +196,9 @@ impl From<KvError> for ApiError {
     fn from(error: KvError) -> Self {
         let message = error.to_string();
         let code = match error {
-            KvError::NotHappened(reason) => return AgentError::from(reason).into(),
+            KvError::NotHappened(reason) => return RequestError::from(reason).into(),
             KvError::Moving { .. } | KvError::NotServing { .. } => Code::NoLeader,
-            KvError::Unknown(reason) => return AgentError::from(reason).into(),
+            KvError::Unknown(reason) => return RequestError::from(reason).into(),
             KvError::Failed(_) => Code::AgentFailed,
             KvError::KeyNotFound { .. } => Code::KeyNotFound,
             KvError::KeyspaceNotFound { name } => {
@@ -225,7 +243,7 @@ impl From<NodeError> for ApiError {
             | NodeError::AlreadyActive { .. }
             | NodeError::Dead { .. }
             | NodeError::Cancelled { .. } => Code::WrongState,
-            NodeError::NotHappened(reason) => return AgentError::from(reason).into(),
+            NodeError::NotHappened(reason) => return RequestError::from(reason).into(),
             NodeError::Unknown(_) => Code::UnknownOutcome,
             NodeError::Failed(_) => Code::Internal,
         };
@@ -247,7 +265,7 @@ impl From<UpgradeRefused> for ApiError {
     fn from(error: UpgradeRefused) -> Self {
         let message = error.to_string();
         let code = match error {
-            UpgradeRefused::NotHappened(reason) => return AgentError::from(reason).into(),
+            UpgradeRefused::NotHappened(reason) => return RequestError::from(reason).into(),
             UpgradeRefused::Unknown(_) | UpgradeRefused::Undecided { .. } => Code::UnknownOutcome,
             UpgradeRefused::Failed(_) => Code::Internal,
             _ => Code::WrongState,
@@ -276,7 +294,7 @@ mod tests {
 
     use super::*;
     use crate::agents::request_counts::failure;
-    use crate::error::cause::{ASK_ANOTHER_NODE, UPGRADE_FIRST};
+    use crate::error::cause::Cause;
 
     #[test]
     fn each_error_has_its_status_and_code() {
@@ -291,8 +309,9 @@ mod tests {
             (AgentError::AgentFailed { reason: reason() }, 500, "agent_failed"),
             (AgentError::TooLarge { reason: reason() }, 413, "too_large"),
         ];
-        let reasons = [("no leader", 503, "no_leader"), (UPGRADE_FIRST, 409, "upgrade_pending")];
-        let reasons = reasons.into_iter().chain([(ASK_ANOTHER_NODE, 503, "other_version")]);
+        let reasons = [("no leader", 503, "no_leader"), ("see `ctl upgrade status`", 409, "upgrade_pending")];
+        let reasons =
+            reasons.into_iter().chain([("ask another node, or upgrade the older program", 503, "other_version")]);
         let reasons =
             reasons.map(|(end, status, text)| (AgentError::NotHappened { reason: format!("x; {end}") }, status, text));
         for (error, status, text) in rows.into_iter().chain(reasons) {
@@ -349,7 +368,11 @@ mod tests {
             UnknownOutcome::ReplyGone.into(),
         ];
         for error in errors {
-            assert_eq!(failure(&error), ApiError::from(error.clone()).code.name(), "{error}");
+            assert_eq!(
+                failure(&RequestError::from_public(error.clone())),
+                ApiError::from(error.clone()).code.name(),
+                "{error}"
+            );
         }
     }
 
@@ -357,22 +380,25 @@ mod tests {
     fn a_refusal_names_its_reason_and_keeps_its_code() {
         let (group, log_time) = (|| "n1 is full".to_owned(), LogTime::default());
         let slow = crate::state_machine::local_state::running_handlers::refusal("m");
+        let slow = Cause::Refused(RefusalReason::SlowHandlers).for_sender(slow, true);
         let buckets = quota::TakeError::TooManyBuckets { max_buckets: 1 }.to_string();
         let ahead = NotHappened::TooFarAhead { group: group(), log_time, not_after: log_time };
-        let table: [(AgentError, _, _); 9] = [
+        let table: [(RequestError, _, _); 9] = [
             (NotHappened::Overloaded { group: group(), queued: 1 }.into(), "overloaded", Some(Detail::QueueFull)),
             (NotHappened::Stopped { group: group(), reason: slow }.into(), "no_leader", Some(Detail::SlowHandlers)),
             (NotHappened::NoLeader { group: group(), waited: Duration::ZERO }.into(), "no_leader", None),
             (NotHappened::DiskFull { group: group() }.into(), "not_ready", Some(Detail::DiskFull)),
             (ahead.into(), "not_ready", Some(Detail::ClockAhead)),
             (KvError::TooManyClients.into(), "overloaded", Some(Detail::IdempotencyKeys)),
-            (AgentError::refusing(RefusalReason::RateBuckets, buckets), "overloaded", Some(Detail::RateBuckets)),
-            (AgentError::all_slots_held("q"), "overloaded", Some(Detail::QuotaReserved)),
-            (AgentError::quota_full("q", 2, 1), "quota_limit_reached", Some(Detail::QuotaBytes)),
+            (RequestError::refusing(RefusalReason::RateBuckets, buckets), "overloaded", Some(Detail::RateBuckets)),
+            (RequestError::all_slots_held("q"), "overloaded", Some(Detail::QuotaReserved)),
+            (RequestError::quota_full("q", 2, 1), "quota_limit_reached", Some(Detail::QuotaBytes)),
         ];
         for (error, code, detail) in table {
             let body = ApiError::from(error.clone()).body();
             assert_eq!((error.code().name(), body.error.as_str(), body.detail), (code, code, detail), "{error}");
+            let public = ApiError::from(AgentError::from(error)).body();
+            assert_eq!(format!("{public:?}"), format!("{body:?}"));
         }
     }
 

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use quota::Rate;
 use raft_fleet::Group;
 use raft_kv::Tenure;
-use rafted_value::{CommandError, NotHappened, QueryError, UnknownOutcome};
+use rafted_value::{CommandError, NotHappened, QueryError};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use self::blocking::ClientBlock;
 pub(crate) use self::byte_limits::ByteForms;
 pub use self::byte_limits::QuotaBytes;
-use crate::error::cause::{ASK_ANOTHER_NODE, REPLY_GONE, SEND_AGAIN, UPGRADE_FIRST};
+use crate::error::cause::RequestError;
 use crate::error::{AgentError, COMMAND_TOKENS};
 use crate::id::check_name;
 use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Terms};
@@ -94,9 +94,9 @@ impl From<Option<u64>> for QuotaLimits {
 
 impl QuotaLimits {
     /// Returns the limits as the quota group stores them.
-    fn checked(self) -> Result<(Option<u64>, Option<RateLimit>), AgentError> {
+    fn checked(self) -> Result<(Option<u64>, Option<RateLimit>), RequestError> {
         match self.rate.map(|rate| rate.max_tokens()).filter(|tokens| *tokens < COMMAND_TOKENS) {
-            Some(max_tokens) => Err(AgentError::RateTooSmall { max_tokens }),
+            Some(max_tokens) => Err(AgentError::RateTooSmall { max_tokens }.into()),
             None => Ok((self.agents, self.rate.map(RateLimit::from))),
         }
     }
@@ -151,10 +151,10 @@ impl Quotas {
     pub async fn put(&self, quota: &str, limits: impl Into<QuotaLimits>, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
         let (limit, rate) = limits.into().checked()?;
-        self.store(QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate }, timeout).await
+        Ok(self.store(QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate }, timeout).await?)
     }
 
-    async fn store(&self, put: QuotaGroupCommand, timeout: Duration) -> Result<(), AgentError> {
+    async fn store(&self, put: QuotaGroupCommand, timeout: Duration) -> Result<(), RequestError> {
         match self.command(put, timeout).await? {
             QuotaGroupReply::Done => Ok(()),
             other => Err(unexpected(&other)),
@@ -175,7 +175,7 @@ impl Quotas {
                 Ok(())
             }
             QuotaGroupReply::NotFound => Err(AgentError::QuotaNotFound { quota: quota.to_owned() }),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected(&other).into()),
         }
     }
 
@@ -189,12 +189,12 @@ impl Quotas {
         let limit = limit.min(MAX_LISTED);
         match self.query(QuotaGroupQuery::List { after: after.map(str::to_owned), limit }, timeout).await? {
             QuotaGroupAnswer::Names(names) => Ok(names),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected(&other).into()),
         }
     }
 
     /// The incarnation of a quota; see [`Quotas::terms`].
-    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<u64, AgentError> {
+    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<u64, RequestError> {
         Ok(self.terms(quota, timeout).await?.incarnation)
     }
 
@@ -203,12 +203,12 @@ impl Quotas {
         &self,
         quotas: BTreeSet<&str>,
         timeout: Duration,
-    ) -> Result<BTreeMap<String, u64>, AgentError> {
+    ) -> Result<BTreeMap<String, u64>, RequestError> {
         let reads: Vec<_> = quotas.iter().map(|quota| self.incarnation(quota, timeout)).collect();
         let (mut reads, mut found) = (stream::iter(reads).buffered(QUOTAS_AT_ONCE), BTreeMap::new());
         for quota in &quotas {
             match reads.next().await {
-                Some(Err(AgentError::QuotaNotFound { .. })) | None => {}
+                Some(Err(RequestError { kind: AgentError::QuotaNotFound { .. }, .. })) | None => {}
                 Some(read) => drop(found.insert((*quota).to_owned(), read?)),
             }
         }
@@ -216,7 +216,7 @@ impl Quotas {
     }
 
     /// Returns the terms of a quota. On a cache miss, fetches them from the quota group.
-    pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
+    pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, RequestError> {
         match self.cached_terms(quota, CACHE_LEASE) {
             Some(terms) => Ok(terms),
             // Box this rarely needed future. Otherwise it would enlarge the future of every command.
@@ -233,7 +233,7 @@ impl Quotas {
         Some(cached.terms)
     }
 
-    async fn fetch_terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
+    async fn fetch_terms(&self, quota: &str, timeout: Duration) -> Result<Terms, RequestError> {
         let (cache, began) = (&self.inner.cache, Instant::now());
         let request_lock = cache.request_lock(quota);
         let _one_at_a_time = in_time(timeout, request_lock.lock()).await?;
@@ -255,7 +255,7 @@ impl Quotas {
         quota: &str,
         max_age: Duration,
         timeout: Duration,
-    ) -> Result<Terms, AgentError> {
+    ) -> Result<Terms, RequestError> {
         if max_age <= CACHE_LEASE {
             return self.terms(quota, timeout).await;
         }
@@ -272,7 +272,7 @@ impl Quotas {
         quota: &str,
         max_age: Duration,
         timeout: Duration,
-    ) -> Result<Terms, AgentError> {
+    ) -> Result<Terms, RequestError> {
         let began = Instant::now();
         let query = self.inner.group.query(self.entry_query(quota));
         let Some(entry) = entry_in(query.max_age(max_age).timeout(timeout).await?)? else {
@@ -330,7 +330,7 @@ impl Quotas {
         pool: &PoolName,
         holder_time: u64,
         timeout: Duration,
-    ) -> Result<SlotAnswer, AgentError> {
+    ) -> Result<SlotAnswer, RequestError> {
         let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         let _waiting = self.inner.grants.wait(pool);
@@ -358,7 +358,7 @@ impl Quotas {
         holder_time: u64,
         timeout: Duration,
         one_at_a_time: OwnedMutexGuard<()>,
-    ) -> Result<QuotaGroupReply, AgentError> {
+    ) -> Result<QuotaGroupReply, RequestError> {
         let (group, grants, pool) = (self.inner.group.clone(), self.inner.grants.clone(), pool.clone());
         let ask = async move {
             let _one_at_a_time = one_at_a_time;
@@ -451,7 +451,7 @@ impl Quotas {
         report: ShardReport,
         bases: &[ReportMark],
         timeout: Duration,
-    ) -> Result<Reported, AgentError> {
+    ) -> Result<Reported, RequestError> {
         let id = RandomState::new().hash_one(report.index);
         for page in report.into_pages(id, bases, QUOTAS_PER_PAGE) {
             match self.inner.group.command(QuotaGroupCommand::ReportPage(Box::new(page))).timeout(timeout).await {
@@ -469,14 +469,18 @@ impl Quotas {
     }
 
     /// Sends a report on all quotas as one command, which every release can read.
-    pub(crate) async fn report_at_once(&self, report: ShardReport, timeout: Duration) -> Result<Reported, AgentError> {
+    pub(crate) async fn report_at_once(
+        &self,
+        report: ShardReport,
+        timeout: Duration,
+    ) -> Result<Reported, RequestError> {
         match self.command(QuotaGroupCommand::Report(report), timeout).await {
             Ok(QuotaGroupReply::Pending(pending)) => Ok(Reported::Accepted(pending)),
             Ok(other) => Err(unexpected(&other)),
-            Err(AgentError::TooLarge { .. }) => {
+            Err(RequestError { kind: AgentError::TooLarge { .. }, .. }) => {
                 let reason = "the shard has too many quotas for the data formats before 4: upgrade all nodes, and run \
                               `ctl upgrade release`";
-                Err(AgentError::TooLarge { reason: reason.to_owned() })
+                Err(AgentError::TooLarge { reason: reason.to_owned() }.into())
             }
             Err(error) => Err(error),
         }
@@ -486,14 +490,14 @@ impl Quotas {
         &self,
         shards: Vec<Tenure>,
         timeout: Duration,
-    ) -> Result<Vec<(Tenure, PendingWork)>, AgentError> {
+    ) -> Result<Vec<(Tenure, PendingWork)>, RequestError> {
         match self.query(QuotaGroupQuery::Pending { shards }, timeout).await? {
             QuotaGroupAnswer::Pending(pending) => Ok(pending),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<Entry>, AgentError> {
+    async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<Entry>, RequestError> {
         let asked = Instant::now();
         let answer = self.query(self.entry_query(quota), timeout).await?;
         self.inner.block.learn(&answer, asked);
@@ -505,11 +509,11 @@ impl Quotas {
         if self.counts_bytes() { QuotaGroupQuery::GetSized { quota } } else { QuotaGroupQuery::Get { quota } }
     }
 
-    async fn command(&self, command: QuotaGroupCommand, timeout: Duration) -> Result<QuotaGroupReply, AgentError> {
+    async fn command(&self, command: QuotaGroupCommand, timeout: Duration) -> Result<QuotaGroupReply, RequestError> {
         Ok(self.inner.group.command(command).timeout(timeout).await?)
     }
 
-    async fn query(&self, query: QuotaGroupQuery, timeout: Duration) -> Result<QuotaGroupAnswer, AgentError> {
+    async fn query(&self, query: QuotaGroupQuery, timeout: Duration) -> Result<QuotaGroupAnswer, RequestError> {
         Ok(self.inner.group.query(query).timeout(timeout).await?)
     }
 }
@@ -527,7 +531,7 @@ pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, (Quota, O
     })
 }
 
-fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, AgentError> {
+fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, RequestError> {
     match answer {
         QuotaGroupAnswer::Quota(entry) => Ok(entry.map(|entry| (entry, None))),
         QuotaGroupAnswer::Sized(sized) | QuotaGroupAnswer::Blocked(sized) => {
@@ -544,10 +548,10 @@ fn terms_of((entry, bytes): &Entry) -> Terms {
 
 impl QuotasInner {
     /// Updates the cache with the quota group's answer to a request that was sent at the time `asked`.
-    fn cache_terms(&self, quota: &str, entry: Option<Entry>, asked: Instant) -> Result<Terms, AgentError> {
+    fn cache_terms(&self, quota: &str, entry: Option<Entry>, asked: Instant) -> Result<Terms, RequestError> {
         let Some(entry) = entry else {
             self.cache.forget(quota);
-            return Err(AgentError::QuotaNotFound { quota: quota.to_owned() });
+            return Err(AgentError::QuotaNotFound { quota: quota.to_owned() }.into());
         };
         let terms = terms_of(&entry);
         self.cache.put(quota, terms, asked);
@@ -582,72 +586,21 @@ impl RateLimit {
     }
 }
 
-impl AgentError {
+impl RequestError {
     pub(crate) fn all_slots_held(quota: &str) -> Self {
-        let reason = format!("the last free slots of the quota {quota:?} are currently reserved for other agents");
+        let reason = format!("the last free slots of the quota {quota:?}");
         Self::refusing(RefusalReason::QuotaReserved, reason)
     }
 }
 
-impl From<CommandError> for AgentError {
-    fn from(error: CommandError) -> Self {
-        match error {
-            CommandError::NotHappened(reason) => reason.into(),
-            CommandError::Unknown(reason) => reason.into(),
-            CommandError::Failed(reason) => Self::AgentFailed { reason },
-        }
-    }
-}
-
-impl From<QueryError> for AgentError {
-    fn from(error: QueryError) -> Self {
-        match error {
-            QueryError::NotHappened(reason) => reason.into(),
-            QueryError::Failed(reason) => Self::AgentFailed { reason },
-        }
-    }
-}
-
-impl From<UnknownOutcome> for AgentError {
-    fn from(error: UnknownOutcome) -> Self {
-        let reason = if error == UnknownOutcome::ReplyGone { REPLY_GONE.to_owned() } else { error.to_string() };
-        Self::Unknown { reason }
-    }
-}
-
-impl From<NotHappened> for AgentError {
-    fn from(error: NotHappened) -> Self {
-        let reason = error.to_string();
-        match error {
-            NotHappened::TooLarge { .. } => Self::TooLarge { reason },
-            NotHappened::Overloaded { .. } => Self::refusing(RefusalReason::QueueFull, reason),
-            // The command has a new version, which an upgrade has introduced. All replicas can read that version, but
-            // the upgrade is not final yet. If such a command ran, the upgrade could no longer be rolled back.
-            NotHappened::VersionNotReadable { lagging, .. } if lagging.is_empty() => {
-                Self::refusing(RefusalReason::UpgradePending, format!("{reason}; {UPGRADE_FIRST}"))
-            }
-            // Some replicas cannot read this version of the command. Suggest another node, because a node with an older
-            // program would send the command in an older version. A retry may also succeed, because those replicas may
-            // just be restarting.
-            NotHappened::VersionNotReadable { .. } => {
-                Self::refusing(RefusalReason::OtherVersion, format!("{reason}; {ASK_ANOTHER_NODE}"))
-            }
-            NotHappened::DiskFull { .. } => Self::refusing(RefusalReason::DiskFull, format!("{reason}; {SEND_AGAIN}")),
-            NotHappened::TooFarAhead { .. } => {
-                Self::refusing(RefusalReason::ClockAhead, format!("{reason}; {SEND_AGAIN}"))
-            }
-            _ => Self::NotHappened { reason },
-        }
-    }
-}
-
-async fn in_time<T>(timeout: Duration, waiting: impl Future<Output = T>) -> Result<T, AgentError> {
+async fn in_time<T>(timeout: Duration, waiting: impl Future<Output = T>) -> Result<T, RequestError> {
     let reason = || format!("the quota group did not answer within {timeout:?}");
-    tokio::time::timeout(timeout, waiting).await.map_err(|_| AgentError::NotHappened { reason: reason() })
+    tokio::time::timeout(timeout, waiting).await.map_err(|_| AgentError::NotHappened { reason: reason() }.into())
 }
 
 /// The error for a reply whose variant does not match the request. Such a reply can only come from a node that runs a
 /// different version of the program.
-fn unexpected(reply: &impl std::fmt::Debug) -> AgentError {
-    AgentError::Unknown { reason: format!("the quota group answered {reply:?}: do all nodes run the same version?") }
+fn unexpected(reply: &impl std::fmt::Debug) -> RequestError {
+    let reason = format!("the quota group answered {reply:?}: do all nodes run the same version?");
+    AgentError::Unknown { reason }.into()
 }

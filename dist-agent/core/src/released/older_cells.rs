@@ -1,5 +1,7 @@
 //! Reads and writes an agent and its commands in the versions of earlier forms.
 
+use std::convert::identity;
+
 use raft_kv::{OlderForm, OlderForms, Rows};
 
 use super::command::AgentCommand;
@@ -40,6 +42,7 @@ pub(crate) fn select<F: OlderForms<AgentCell>>(version: u32, forms: F) -> F::Fou
         _ if version == CELL.at(1) => forms.form::<SavedCell>(),
         _ if version == CELL.at(3) => forms.form::<CellWithoutRows>(),
         _ if version == CELL.at(4) => forms.form::<FourthCell>(),
+        _ if version == CELL.at(5) => forms.form::<AgentCell>(),
         _ => forms.unknown(),
     }
 }
@@ -73,6 +76,7 @@ macro_rules! older_form {
 older_form!(SavedCell, 2, SavedCell::into_cell, SavedCell::from);
 older_form!(CellWithoutRows, 3, CellWithoutRows::into_cell, CellWithoutRows::of);
 older_form!(FourthCell, 4, |cell: Self| cell.0, Self);
+older_form!(AgentCell, 5, identity, identity);
 
 impl CellWithoutRows {
     fn into_cell(self) -> AgentCell {

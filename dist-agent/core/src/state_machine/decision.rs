@@ -25,38 +25,36 @@
 //!
 //! [`Agent::downgrade`]: crate::Agent::downgrade
 
+mod calls;
 mod full_disks;
 mod runners;
 
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome};
-use rafted_value::Context;
+use rafted_value::{Context, NotHappened};
 
 use self::runners::Purpose;
 use super::local_state::{InUse, running_handlers};
 use super::registry::{Registry, local};
-use super::results::{
-    check_app_calls, find_module, find_refusal, is_in_use_everywhere, report_newer_state, report_other_format,
-    run_decided,
-};
-use super::{converting, due_timeout, firing, indexing, jobs, sink_room};
+use super::results::{find_module, is_in_use_everywhere, report_newer_state, report_other_format};
+use super::{converting, due_timeout, firing, indexing, jobs};
 use crate::agent::floors::with_floors;
-use crate::agent::module::{Inputs, Module, catch_panic, too_early_to_declare};
+use crate::agent::module::{Inputs, Module, catch_panic};
 use crate::agent::versions::FIRST_VERSION;
-use crate::error::cause::{END_HOLD, UPGRADE_FIRST};
+use crate::error::cause::Cause;
 use crate::id::AgentId;
 use crate::rules::Rules;
-use crate::stored::command::{Call, Command};
+use crate::stored::command::Command;
 use crate::stored::conversion::OldBatch;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::check_size;
-use crate::stored::effects::timer_runs::{drop_needless_withdrawals, undelivered};
-use crate::stored::history::MAX_MESSAGE_BYTES;
-use crate::stored::message::{AgentCell, AgentReply, DecidedTimeout, Decision, Refusal, StateName};
-use crate::stored::outcome::{HandlerOutcome, StateChange, too_early_for_if_exists};
+use crate::stored::effects::timer_runs::undelivered;
+use crate::stored::message::{AgentCell, DecidedTimeout, Decision, StateName};
+use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::patch;
-use crate::stored::state::HandlerError;
+use crate::stored::state::{HandlerError, too_early};
 use crate::stored::timers::{Moment, Schedule};
 
 /// An upper bound on the bytes that a log entry needs in addition to the state, the reply and the effects.
@@ -153,15 +151,58 @@ enum Undecided {
     /// Each replica runs the handler.
     Unchanged,
     Later,
-    Elsewhere(String),
+    /// The sender tries other replicas until its timeout.
+    Elsewhere(Obstacle),
+    /// Like `Elsewhere`, but the sender stops trying, because only an operator can end the hold.
+    Held(Obstacle),
 }
 
-impl From<Undecided> for Decided<AgentCell> {
-    fn from(undecided: Undecided) -> Self {
-        match undecided {
-            Undecided::Unchanged => Self::Unchanged,
-            Undecided::Later => Self::Later,
-            Undecided::Elsewhere(reason) => Self::Elsewhere(reason),
+/// The reason why this replica does not run a handler.
+pub(super) struct Obstacle {
+    cause: Option<Cause>,
+    /// The message, or its start if there is a cause.
+    text: String,
+}
+
+impl Obstacle {
+    fn new(cause: Cause, text: String) -> Self {
+        Self { cause: Some(cause), text }
+    }
+
+    /// Describes an error that another program may not have.
+    pub(super) fn of(id: &AgentId, error: &HandlerError) -> Self {
+        match error {
+            HandlerError::MissingMethod(start) => Self::new(Cause::UPGRADE_PENDING, format!("agent {id}: {start}")),
+            other => format!("agent {id}: {other}").into(),
+        }
+    }
+
+    fn into_message(self) -> String {
+        let Some(cause) = self.cause else { return self.text };
+        cause.complete(self.text)
+    }
+
+    pub(super) fn for_sender(self, context: &Context<'_>) -> String {
+        let Some(cause) = self.cause else { return self.text };
+        cause.for_sender(self.text, Rules::of(context).sends_causes)
+    }
+}
+
+impl From<String> for Obstacle {
+    fn from(text: String) -> Self {
+        Self { cause: None, text }
+    }
+}
+
+impl Undecided {
+    fn into_decided(self, context: &Context<'_>) -> Decided<AgentCell> {
+        match self {
+            Self::Unchanged => Decided::Unchanged,
+            Self::Later => Decided::Later,
+            Self::Elsewhere(obstacle) => Decided::Elsewhere(obstacle.for_sender(context)),
+            Self::Held(obstacle) => {
+                Decided::Elsewhere(format!("{}{}", NotHappened::HELD, obstacle.for_sender(context)))
+            }
         }
     }
 }
@@ -169,123 +210,14 @@ impl From<Undecided> for Decided<AgentCell> {
 /// Decides a command: runs its handler, and returns the decision together with the cell that the agent will have if the
 /// decision is applied.
 pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Command) -> Decided<AgentCell> {
-    let mut call = match command {
-        Command::Call(call) if call.decision.is_none() => call,
-        Command::Convert(batch) => {
-            return decide_conversion(deciding, key, &batch).unwrap_or_else(Into::into);
-        }
+    let decided = match command {
+        Command::Call(call) if call.decision.is_none() => calls::decide(deciding, key, call),
+        Command::Convert(batch) => decide_conversion(deciding, key, &batch),
         // The state stays unchanged, so decisions that are based on it stay valid.
-        other if other.changes_only_effects() => return Decided::Neutral,
-        _ => return Decided::Unchanged,
+        other if other.changes_only_effects() => Ok(Decided::Neutral),
+        _ => Ok(Decided::Unchanged),
     };
-    let context = &deciding.context;
-    let reason = (deciding.has_history && Rules::of(context).has_histories).then(|| call.reason());
-    let (then, command) = (call.then.take(), &call.command);
-    let (id, module) = match deciding_module(deciding, key) {
-        Ok(found) => found,
-        Err(undecided) => return undecided.into(),
-    };
-    let Basis::Known { value: current, is_settled, .. } = deciding.basis else { return Decided::Later };
-    let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
-    // Once the handler has run, the caller's command is needed only by a hook (user code that runs after the commit).
-    // So omit the command from the log entry if the module has no hook.
-    let has_hook = context.environment::<Registry>().is_some_and(|registry| registry.hook(id.module()).is_some());
-    let called = if has_hook { &command.command[..] } else { &[] };
-    let declared = context
-        .environment::<Registry>()
-        .and_then(|registry| registry.jobs.requested_by(&id, (command.version, &command.command)));
-    let runs_in_node = module.runs_in_node(&command.command);
-    let mut decision = if deciding.is_overdue {
-        decide_timed_out(deciding, &id)
-    } else if find_refusal(context, current, command).is_some() {
-        // Skip the handler, because the replicas will refuse the command. See `find_refusal` for the reasons.
-        //
-        // The log entry still needs a decision, so use a placeholder that is valid only in Raft term 0. No leader has
-        // that term, so the placeholder is never applied. If the replicas unexpectedly do not refuse the command, they
-        // reject the placeholder, and the leader decides the command again.
-        Decision::new(StateName::Unnamed { term: 0 }, deciding, (known, &[]), Err(HandlerError::Failed(String::new())))
-    } else {
-        let Some(on) = StateName::of(known, is_settled, context.term()) else { return Decided::Later };
-        let at = command.moment(context);
-        let state = known.and_then(AgentCell::stored);
-        let inputs = Inputs { id: &id, moment: at, context, rows: known.map(|cell| &cell.rows) };
-        let code = || {
-            if call.if_exists && state.is_none() {
-                return Err(HandlerError::NotFound);
-            }
-            let mut outcome = match declared {
-                Some(declared) => jobs::declare(declared, module, inputs, state)?,
-                None => module.command(inputs, state, (command.version, &command.command), &call.caller)?,
-            };
-            check_app_calls(context, &outcome)?;
-            drop_needless_withdrawals(&mut outcome.effects, undelivered(known.and_then(|cell| cell.outbox.as_deref())));
-            Ok(outcome.answering(&call.caller, then))
-        };
-        // An unnamed state is stored again, so its index methods run.
-        let is_in_node = runs_in_node && !matches!(on, StateName::Unnamed { .. });
-        let purpose = if is_in_node { Purpose::InNode } else { Purpose::Command };
-        let is_from_effect = call.answers.is_some() || command.origin.is_some_and(|origin| origin.hops > 0);
-        match run_handler(deciding, (&id, module), (on, known), purpose, code) {
-            Ok(handled) => {
-                let fitting = |handled: HandlerOutcome| {
-                    handled.too_large(context, state).map(HandlerError::Failed).map_or(Ok(handled), Err)
-                };
-                let handled =
-                    full_disks::check_room(deciding, (key, known), module, call.may_grow, handled).and_then(fitting);
-                // A prediction still counts the deliveries that are done, so it alone must not refuse a command.
-                let applied = deciding.applied.filter(|cell| cell.activation.incarnation == command.incarnation);
-                let outbox = applied.or(known).and_then(|cell| cell.outbox.as_deref());
-                let effects = handled.as_ref().map_or(&[][..], |outcome| &outcome.effects[..]);
-                let is_full = sink_room::is_full(context, outbox, effects, call.answers.is_some());
-                let handled = match is_full && check_size(context, effects).is_ok() {
-                    true if applied.is_none() && !is_settled => return Decided::Later,
-                    true => Err(HandlerError::OutboxFull),
-                    false => handled,
-                };
-                Decision::new(on, deciding, (known, called), handled)
-            }
-            // Otherwise the sender would occupy runners with its retries until its timeout. An effect must wait. A
-            // sender of a Rust module may be an earlier release, which would report this refusal as malformed.
-            Err(Undecided::Elsewhere(reason))
-                if reason.ends_with(END_HOLD) && module.runner_gate().is_some() && !is_from_effect =>
-            {
-                Decision::new(on, deciding, (known, called), Err(HandlerError::Malformed(reason)))
-            }
-            Err(Undecided::Elsewhere(reason)) if reason.ends_with(END_HOLD) && !is_from_effect => {
-                return Decided::Elsewhere(format!("{}{reason}", rafted_value::NotHappened::HELD));
-            }
-            Err(undecided) => return undecided.into(),
-        }
-    };
-    if declared.is_some() && matches!(decision.on, StateName::Absent) {
-        decision.name |= jobs::UNTOUCHED;
-    }
-    let Outcome { next, reply, .. } = run_decided(context, current, key, command, decision.clone());
-    // A sink's answer makes room by removing its effect, which this prediction ignores.
-    if reply == AgentReply::Refused(Refusal::TooManyEffects)
-        && call.answers.is_none()
-        && is_worth_omitting(context, &decision)
-    {
-        // While other commands are in flight, the predicted outbox may contain effects that are already done.
-        if !is_settled {
-            return Decided::Later;
-        }
-        decision.outcome = Err(HandlerError::OutboxFull);
-    }
-    if !has_hook || decision.outcome.is_err() {
-        call.command.command = Vec::new();
-    }
-    if let (Some(mut reason), Ok(outcome)) = (reason, &decision.outcome)
-        && outcome.next != StateChange::Refuse
-    {
-        if outcome.bytes() + call.command.command.len() + MAX_MESSAGE_BYTES + MAX_HEAD_BYTES > deciding.max_bytes {
-            reason.command.iter_mut().for_each(|called| called.bytes = None);
-        }
-        reason.command.take_if(|_| declared.is_some() || runs_in_node);
-        call.recorded = Some(reason);
-    }
-    let next = predicted(context, known, next);
-    Decided::Command { command: Command::Call(Call { decision: Some(decision), ..call }).into(), next }
+    decided.unwrap_or_else(|undecided| undecided.into_decided(&deciding.context))
 }
 
 fn predicted(context: &Context<'_>, current: Option<&AgentCell>, mut next: Next<AgentCell>) -> Next<AgentCell> {
@@ -341,10 +273,10 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Ok(decision) => decision,
         // Record the timeout as failed. It is then retried after a pause, and does not block the timeouts of other
         // agents.
-        Err(Undecided::Elsewhere(reason)) => {
-            Decision::new(StateName::Any, deciding, (None, &[]), Err(HandlerError::Failed(reason)))
+        Err(Undecided::Elsewhere(obstacle)) => {
+            Decision::new(StateName::Any, deciding, (None, &[]), Err(HandlerError::Failed(obstacle.into_message())))
         }
-        Err(undecided) => return undecided.into(),
+        Err(undecided) => return undecided.into_decided(context),
     };
     let stored = match decision.clone().into_outcome(Some(cell)) {
         Ok(Ok(handled)) => due_timeout::store(context, cell, at, handled, decision.name),
@@ -416,25 +348,24 @@ fn run_handler(
         indexing::add_terms(inputs, state, matches!(on, StateName::Unnamed { .. }), &mut outcome)?;
         Ok(outcome)
     };
-    let handled = run_code(deciding, id, module, purpose, code)?.and_then(|outcome| outcome.check_format(context));
+    let mut handled = run_code(deciding, id, module, purpose, code)?.and_then(|outcome| outcome.check_format(context));
+    if !Rules::of(context).has_rows && needs_rows_format(&handled) {
+        handled = Err(too_early(&format!("agent {id}")));
+    }
     match &handled {
-        handled if !Rules::of(context).has_rows && needs_rows_format(handled) => {
-            return Err(Undecided::Elsewhere(format!(
-                "agent {id} needs newer data formats than the sender has used: {UPGRADE_FIRST}"
-            )));
-        }
-        Err(error) if *error == too_early_to_declare() => return Err(Undecided::Elsewhere(error.to_string())),
         Ok(outcome) if outcome.is_newer => {
             check_may_log(context, module, outcome.version, outcome.newer_item.as_deref())?
         }
-        Err(error) if *error == too_early_for_if_exists() => return Err(Undecided::Elsewhere(error.to_string())),
+        Err(HandlerError::TooEarly(start)) => {
+            return Err(Undecided::Elsewhere(Obstacle::new(Cause::UPGRADE_PENDING, start.clone())));
+        }
         Err(HandlerError::OtherFormat(_)) => report_other_format(context, id),
         Err(HandlerError::Outdated(_)) if is_in_use_everywhere(context, id, module) => {}
-        Err(HandlerError::Unable(reason) | HandlerError::Outdated(reason)) => {
+        Err(error @ (HandlerError::Unable(_) | HandlerError::Outdated(_) | HandlerError::MissingMethod(_))) => {
             if state.is_some_and(|state| state.version > module.version()) {
                 report_newer_state(context, id);
             }
-            return Err(leave_to_other_replica(deciding, format!("agent {id}: {reason}")));
+            return Err(leave_to_other_replica(deciding, Obstacle::of(id, error)));
         }
         _ => {}
     }
@@ -466,20 +397,21 @@ fn check_may_log(
     // hold. In that case, postpone the decision.
     let in_use = local(context).and_then(|local| local.in_use(module.name()));
     let InUse { version: in_use, is_held } = in_use.ok_or(Undecided::Later)?;
+    let held = |start| Err(Undecided::Elsewhere(Obstacle::new(Cause::Held, start)));
     match (version <= in_use, module.knows_versions(), is_held) {
         (true, ..) | (false, true, false) => Ok(()),
         (false, false, _) => Err(Undecided::Unchanged),
-        (false, true, true) if module.runner_gate().is_some() => Err(Undecided::Elsewhere(format!(
+        (false, true, true) if module.runner_gate().is_some() => held(format!(
             "the new data{} needs version {version} of module {:?}, because it uses an item with `Since`, or a \
-             `Changed` value cannot go back, and upgrades are on hold: {END_HOLD}",
+             `Changed` value cannot go back, and upgrades are on hold:",
             item.map(|item| format!(" in `{item}`")).unwrap_or_default(),
             module.name()
-        ))),
-        (false, true, true) => Err(Undecided::Elsewhere(format!(
+        )),
+        (false, true, true) => held(format!(
             "the new state needs version {version} of module {:?}, because it has a new field, a `#[changed]` value \
-             cannot go back, or Agent::downgrade is missing, and upgrades are on hold: {END_HOLD}",
+             cannot go back, or Agent::downgrade is missing, and upgrades are on hold:",
             module.name()
-        ))),
+        )),
     }
 }
 
@@ -499,7 +431,10 @@ fn run_code(
     }
     let running = local(&deciding.context).map(|local| &local.running);
     let _running = match running.map(|running| running.begin(module.name(), deciding.now)) {
-        Some(None) => return Err(leave_to_other_replica(deciding, running_handlers::refusal(id.module()))),
+        Some(None) => {
+            let (cause, start) = (Cause::Refused(RefusalReason::SlowHandlers), running_handlers::refusal(id.module()));
+            return Err(leave_to_other_replica(deciding, Obstacle::new(cause, start)));
+        }
         begun => begun.flatten(),
     };
     Ok(run())
@@ -527,9 +462,9 @@ fn deciding_module<'a>(deciding: &Deciding<'a, AgentCell>, key: &str) -> Result<
 
 /// Refuses the command on this node. Also requests a leadership transfer, because another replica may be able to run
 /// the handler.
-fn leave_to_other_replica(deciding: &Deciding<'_, AgentCell>, reason: String) -> Undecided {
+fn leave_to_other_replica(deciding: &Deciding<'_, AgentCell>, obstacle: impl Into<Obstacle>) -> Undecided {
     deciding.hands_over.set(true);
-    Undecided::Elsewhere(reason)
+    Undecided::Elsewhere(obstacle.into())
 }
 
 /// The decision on a command whose handler has not returned within its time limit.

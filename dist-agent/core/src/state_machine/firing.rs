@@ -161,6 +161,7 @@ fn fire(
         Err(
             error @ (HandlerError::Failed(_)
             | HandlerError::Malformed(_)
+            | HandlerError::TooEarly(_)
             | HandlerError::OutboxFull
             | HandlerError::Exists),
         ) => {

@@ -113,6 +113,8 @@ pub(crate) fn run_handled(
     let is_effect = is_lossless && command.origin.is_some_and(|origin| origin.hops > 0);
     let erases = outcome.as_ref().is_ok_and(|handled| handled.next == StateChange::Erase);
     let outcome = erasing::check_letters(known.filter(|_| erases)).map_err(HandlerError::Malformed).and(outcome);
+    // The effect becomes a dead letter, so a delayed copy must not run later.
+    let malformed = |reason| Outcome { ran: is_effect, ..refuse(Refusal::Malformed(reason)) };
     let mut handled = match outcome {
         Ok(handled) => handled,
         Err(HandlerError::OutboxFull) => return refuse(Refusal::TooManyEffects),
@@ -121,11 +123,9 @@ pub(crate) fn run_handled(
             let refusal = if error == HandlerError::Exists { Refusal::Exists } else { Refusal::NotFound };
             return Outcome { ran: command.origin.is_some(), ..refuse(refusal) };
         }
-        // The effect becomes a dead letter, so a delayed copy must not run later.
-        Err(HandlerError::Malformed(reason)) if is_effect => {
-            return Outcome::keep(AgentReply::Refused(Refusal::Malformed(reason)));
-        }
-        Err(HandlerError::Malformed(reason)) => return refuse(Refusal::Malformed(reason)),
+        Err(HandlerError::Malformed(reason)) => return malformed(reason),
+        Err(error @ HandlerError::TooEarly(_)) => return malformed(error.to_string()),
+        Err(error @ HandlerError::MissingMethod(_)) => return Outcome::keep(AgentReply::Failed(error.to_string())),
         Err(HandlerError::Failed(reason) | HandlerError::OtherFormat(reason) | HandlerError::Unable(reason)) => {
             return Outcome::keep(AgentReply::Failed(reason));
         }

@@ -4,12 +4,12 @@ use raft_kv::{RowChanges, Terms};
 use rafted_value::Context;
 
 use crate::caller::Caller;
-use crate::error::cause::UPGRADE_FIRST;
+use crate::error::cause::Cause;
 use crate::rules::Rules;
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::listeners;
 use crate::stored::listeners::feed::Told;
-use crate::stored::state::{HandlerError, StoredState};
+use crate::stored::state::{HandlerError, StoredState, too_early};
 use crate::stored::timers::OnTick;
 
 /// The maximum size of a state that a command may set. It is less than `MAX_SENT_BYTES`, to leave room for the
@@ -72,10 +72,11 @@ impl HandlerOutcome {
     pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
         listeners::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
         if self.next == StateChange::Erase && !Rules::of(context).has_histories {
-            return Err(HandlerError::Malformed(format!("erasing an agent needs newer data formats: {UPGRADE_FIRST}")));
+            let start = "erasing an agent needs newer data formats:".to_owned();
+            return Err(HandlerError::Malformed(Cause::UPGRADE_PENDING.complete(start)));
         }
         if self.effects.iter().any(EffectKind::requires_target) && !Rules::of(context).has_if_exists {
-            return Err(too_early_for_if_exists());
+            return Err(too_early("`if_exists`"));
         }
         Ok(self)
     }
@@ -118,11 +119,6 @@ impl HandlerOutcome {
     }
 }
 
-/// The error of a handler that uses `if_exists` before the cluster's formats allow that.
-pub(crate) fn too_early_for_if_exists() -> HandlerError {
-    HandlerError::Malformed(format!("`if_exists` needs newer data formats than the sender has used: {UPGRADE_FIRST}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,7 +144,7 @@ mod tests {
             newer_item: None,
         };
         for (version, error) in
-            [(crate::forms::CELL.at(5) - 1, Some(too_early_for_if_exists())), (crate::forms::CELL.at(5), None)]
+            [(crate::forms::CELL.at(5) - 1, Some(too_early("`if_exists`"))), (crate::forms::CELL.at(5), None)]
         {
             let context = Context::new(rafted_value::LogTime::default(), 1, None).with_version(version);
             assert_eq!(outcome.clone().check_format(&context).err(), error);

@@ -3,6 +3,8 @@
 
 use rafted_value::UpgradeError;
 
+use crate::error::cause::Cause;
+
 /// An encoded state, and the version of the module that wrote it.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredState<'a> {
@@ -36,6 +38,10 @@ rafted_value::messages! {
         NotFound,
         /// The command creates an agent, which exists already.
         Exists,
+        /// The handler needs newer forms than its command has. The log never contains this error, or the next one.
+        TooEarly(String),
+        /// The app does not have the method, which a newer app may have.
+        MissingMethod(String),
     }
 }
 
@@ -47,6 +53,9 @@ impl std::fmt::Display for HandlerError {
             | Self::OtherFormat(reason)
             | Self::Unable(reason)
             | Self::Outdated(reason) => reason,
+            Self::TooEarly(start) | Self::MissingMethod(start) => {
+                return f.write_str(&Cause::UPGRADE_PENDING.complete(start.clone()));
+            }
             Self::NotFound => "the agent does not exist",
             Self::Exists => "the agent exists already",
             Self::OutboxFull => "the agent has too many effects waiting",
@@ -66,6 +75,11 @@ pub(crate) fn unable(error: UpgradeError) -> HandlerError {
         UpgradeError::Malformed(error) => HandlerError::Malformed(error.to_string()),
         error => HandlerError::Unable(error.to_string()),
     }
+}
+
+/// The error of a handler that uses `feature` before the forms of its command allow that.
+pub(crate) fn too_early(feature: &str) -> HandlerError {
+    HandlerError::TooEarly(format!("{feature} needs newer data formats than the sender has used:"))
 }
 
 pub(crate) fn failed(error: impl std::fmt::Display) -> HandlerError {

@@ -175,7 +175,7 @@ impl TestShard {
             Some(agent) => agent.query_in(&self.context(id.as_stored()), id.as_stored(), query),
             None => AgentAnswer::NotFound { newer: false },
         };
-        answered(id, module, version, answer)
+        Ok(answered(id, module, version, answer)?)
     }
 
     /// Returns all selected entries after the cursor, in the order of the search.
@@ -265,7 +265,7 @@ impl TestShard {
             AgentReply::Declined(_) if is_kept => Err(AgentError::AgentFailed {
                 reason: "its target refused it, and the call has no `or_else`".to_owned(),
             }),
-            reply => replied(id, module, reply),
+            reply => Ok(replied(id, module, reply)?),
         }
     }
 

@@ -63,18 +63,21 @@ pub(super) async fn run_command(
 ) -> Result<Answer<Reply>, ApiError> {
     options.check_user(id, Action::Address)?;
     let codec = codec(shared, id.module())?;
-    let command = {
+    let (command, json_bytes) = {
         let json = options.json(body).await?;
         options.check_user(id, Action::Command(&json))?;
-        codec.command(&json, options.integers).map_err(|error| match codec.query(&json, options.integers) {
-            Ok(_) => malformed("command", id, &format_args!("{error}. If you mean a query, post it to …/query")),
-            Err(_) => malformed("command", id, &error),
-        })?
+        let command =
+            codec.command(&json, options.integers).map_err(|error| match codec.query(&json, options.integers) {
+                Ok(_) => malformed("command", id, &format_args!("{error}. If you mean a query, post it to …/query")),
+                Err(_) => malformed("command", id, &error),
+            })?;
+        (command, json.len())
     };
-    serving.agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+    serving.agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let hint = LeaderHint::of_agent(&serving.kv, id, &options);
-    let timeout = options.timeout();
-    let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await?;
+    let (timeout, bytes) = (options.timeout(), command.len());
+    let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await;
+    let reply = reply.map_err(|error| ApiError::of_command(error, json_bytes, bytes))?;
     let reply = codec.reply(&reply).map_err(|error| match codec.description() {
         Some(_) => reply_without_json(error),
         // Users' agents on the trait keep their released code.

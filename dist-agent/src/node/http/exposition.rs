@@ -285,7 +285,7 @@ mod tests {
     fn requests_are_a_histogram_by_kind_and_a_counter_by_outcome() {
         let counts = RequestCounts::default();
         counts.count("room", RequestKind::Command, Duration::from_millis(2), &Ok(()));
-        let late = Err::<(), _>(AgentError::Unknown { reason: String::new() });
+        let late = Err::<(), _>(AgentError::Unknown { reason: String::new() }.into());
         counts.count("room", RequestKind::Command, Duration::from_secs(9), &late);
         let mut text = String::new();
         requests(&mut text, &counts.totals());

@@ -176,13 +176,6 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         self
     }
 
-    /// Former name of [`RegistryBuilder::state_store`].
-    #[deprecated(note = "use `state_store`")]
-    #[doc(hidden)]
-    pub fn vault(self, store: Arc<dyn StateStore>) -> Self {
-        self.state_store(store)
-    }
-
     async fn open(self) -> Result<Registry<W>, RegistryError> {
         let Self { context, fleet, name, mode, majority_wins, nodes, store, .. } = self;
         if context.is_shut_down() {

@@ -7,9 +7,11 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use dist_agent::blob::Blob;
+use dist_agent::released::command::AgentCommand;
 use dist_agent::state_machine::registry::Registry;
+use dist_agent::stored::command::Command;
 use dist_agent::stored::message::AgentCell;
-use raft_kv::{Keyspaces, Shard, fingerprint};
+use raft_kv::{Keyspaces, KeyspacesCommand, Shard, ShardCommand, fingerprint};
 use rafted_value::{Context, LogTime, PieceReader, PieceWriter, Value, decode, encode_to_vec};
 
 use crate::{exact, run};
@@ -98,29 +100,76 @@ fn replay_all(file: &Path) -> String {
     states
 }
 
-fn replay<V: Value>(log: &Log, registry: &Registry) -> String {
-    let (mut value, mut states) = (V::default(), String::new());
+/// A value whose logs are replayed.
+trait Replayed: Value {
+    /// Whether a replay can repeat the bytes and the reply that the command had in its group. Other commands are only
+    /// compared with the release's own replay.
+    fn repeats(command: &Self::Command, version: u32) -> bool;
+
+    /// Converts a command to the type with which the code works, and back.
+    fn rebuild(_command: &mut Self::Command) {}
+}
+
+impl Replayed for Keyspaces {
+    /// A report gets a marker when it is read in the first version.
+    fn repeats(command: &KeyspacesCommand, version: u32) -> bool {
+        !matches!(command, KeyspacesCommand::Report { .. }) || version > Self::version_in(1)
+    }
+}
+
+/// The reply to a step of a move depends on what the replica's own table contains.
+fn is_no_step<C>(command: &ShardCommand<C>) -> bool {
+    !matches!(command, ShardCommand::Take(_))
+}
+
+impl Replayed for Shard<Blob> {
+    fn repeats(command: &Self::Command, _: u32) -> bool {
+        is_no_step(command)
+    }
+}
+
+impl Replayed for Shard<AgentCell> {
+    fn repeats(command: &Self::Command, _: u32) -> bool {
+        is_no_step(command)
+    }
+
+    fn rebuild(command: &mut Self::Command) {
+        let rebuild = |command: &mut AgentCommand| *command = Command::from(command.clone()).into();
+        match command {
+            ShardCommand::Run(run) => rebuild(&mut run.command),
+            ShardCommand::Timeouts { keys, .. } => keys.iter_mut().flat_map(|key| &mut key.command).for_each(rebuild),
+            _ => {}
+        }
+    }
+}
+
+fn replay<V: Replayed>(log: &Log, registry: &Registry) -> String {
+    let (mut value, mut states, mut messages) = (V::default(), String::new(), Vec::new());
     for (count, (&index, applied)) in (1..).zip(&log.commands) {
         let (place, version) = (format!("{} {index}", log.group), applied.version);
-        let (command, again) = if version == V::VERSION {
-            let command = decode(&applied.command).unwrap();
-            let again = encode_to_vec(&command).ok();
-            (command, again)
-        } else {
-            let command = V::upgrade_command(version, &applied.command).unwrap();
-            let again = V::downgrade_command(version, &command);
-            (command, again)
+        let read = || match version == V::VERSION {
+            true => decode(&applied.command).unwrap(),
+            false => V::upgrade_command(version, &applied.command).unwrap(),
         };
-        assert!(again.as_ref() == Some(&applied.command), "the command {place} is encoded differently");
+        let mut command = read();
+        V::rebuild(&mut command);
+        let bytes = match version == V::VERSION {
+            true => encode_to_vec(&command).unwrap(),
+            false => V::downgrade_command(version, &command).unwrap(),
+        };
         let context = Context::new(applied.time, index, Some(registry)).with_term(applied.term);
         let context = context.with_version(version).with_version_in_use(applied.in_use);
-        let reply = encode_to_vec(&value.command_in(&context, command)).unwrap();
-        assert!(reply == applied.reply, "the command {place} has another reply");
+        let reply = encode_to_vec(&value.command_in(&context, read())).unwrap();
+        if V::repeats(&command, version) {
+            assert!(bytes == applied.command, "the command {place} is encoded differently");
+            assert!(reply == applied.reply, "the command {place} has another reply");
+        }
+        messages.extend([bytes, reply].concat());
         if count % COMMANDS_PER_STATE == 0 || count == log.commands.len() {
             let (in_use, mut parked) = (applied.in_use.unwrap(), value.clone());
             parked.tidy_table(&context.with_version(in_use), u64::MAX);
-            writeln!(states, "{place} {:x} {:x}", snapshot_hash(&value, in_use), snapshot_hash(&parked, in_use))
-                .unwrap();
+            let [state, parked] = [&value, &parked].map(|value| snapshot_hash(value, in_use));
+            writeln!(states, "{place} {:x} {state:x} {parked:x}", fingerprint(&std::mem::take(&mut messages))).unwrap();
         }
     }
     states

@@ -16,12 +16,11 @@ use crate::agent::versions::conversions::{
 };
 use crate::agent::{Agent, Outcome};
 use crate::caller::Caller;
-use crate::error::cause::UPGRADE_FIRST;
 use crate::id::AgentId;
 use crate::rules::Rules;
 use crate::stored::named_timers::{NamedTimers, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
-use crate::stored::state::{HandlerError, StoredState, failed, unable};
+use crate::stored::state::{HandlerError, StoredState, failed, too_early, unable};
 use crate::stored::timers::{Moment, OnTick};
 
 /// The inputs of a handler, apart from the state and the request.
@@ -184,9 +183,7 @@ pub(super) fn check_declared_timers(inputs: Inputs<'_>, actions: &Actions) -> Re
 
 /// The error of a handler that declares a timer before the cluster's formats allow that.
 pub(crate) fn too_early_to_declare() -> HandlerError {
-    HandlerError::Malformed(format!(
-        "a cron timer or a declared timer needs newer data formats than the sender has used: {UPGRADE_FIRST}"
-    ))
+    too_early("a cron timer or a declared timer")
 }
 
 /// Returns how a command changes the agent's timeout.

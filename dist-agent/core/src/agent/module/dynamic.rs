@@ -13,7 +13,7 @@ use crate::agent::listeners::check_size;
 use crate::agent::methods::context::{Actions, Times};
 use crate::agent::versions::FIRST_VERSION;
 use crate::agent::versions::conversions::{split_reply, with_version};
-use crate::error::cause::UPGRADE_FIRST;
+use crate::error::cause::{Cause, RequestError};
 use crate::id::AgentId;
 use crate::stored::effects::{EffectKind, FollowUps, VersionedCommand};
 use crate::stored::listeners::feed::Told;
@@ -163,9 +163,18 @@ pub fn message(told: &Told, form: u32) -> Option<&[u8]> {
     (told.form == form).then(|| without_header(&told.bytes))
 }
 
-/// Completes the reason of a refusal, so that its caller gets `upgrade_pending`.
-pub fn upgrade_pending(reason: &str) -> String {
-    format!("{reason}. If a newer program has it, run that program on all nodes, or {UPGRADE_FIRST}")
+/// The error of a call whose method this app does not have.
+pub fn missing_method(reason: &str) -> HandlerError {
+    HandlerError::MissingMethod(advise_upgrade(reason))
+}
+
+/// Like [`missing_method`], for an effect that has not been sent yet.
+pub fn refuse_missing_method(reason: &str) -> RequestError {
+    Cause::UPGRADE_PENDING.not_happened(advise_upgrade(reason))
+}
+
+fn advise_upgrade(reason: &str) -> String {
+    format!("{reason}. If a newer program has it, run that program on all nodes, or")
 }
 
 fn versioned((version, bytes): Command) -> VersionedCommand {

@@ -150,7 +150,7 @@ impl Agents {
             match sent.await {
                 Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.inner.quotas.forget(id.quota()),
                 Ok(reply) => return Ok(reply),
-                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await),
+                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await.into()),
             }
         }
     }

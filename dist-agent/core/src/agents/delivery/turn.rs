@@ -17,7 +17,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dist_agent_api::RefusalReason;
+use dist_agent_api::{Code, RefusalReason};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use raft_fleet::Fleet;
@@ -36,6 +36,7 @@ use crate::agents::delivery::schedule::{LaneId, TurnEnd};
 use crate::agents::delivery::sink_gate::SinkPermit;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
+use crate::error::cause::RequestError;
 use crate::forms::{IF_EXISTS_FORMS, OUTGOING_FORMS, REASONS_FORMS};
 use crate::id::AgentId;
 use crate::stored::command::Command;
@@ -361,7 +362,7 @@ impl<'a> Sender<'a> {
         let (origin, follow_ups) = (Origin { hops, use_by: self.use_by }, kind.follow_ups());
         let end = sending.run_as_effect((&self.id, effect), version, origin, &kind).await;
         let skips_missing = kind.requires_target() && follow_ups.or_else.is_none();
-        if skips_missing && matches!(end, Err(AgentError::QuotaNotFound { .. })) {
+        if skips_missing && end.as_ref().is_err_and(|error| error.code() == Code::QuotaNotFound) {
             return Ok(None);
         }
         let (rejection, failure) = match end.map_err(not_delivered)? {
@@ -434,7 +435,7 @@ impl<'a> Sender<'a> {
             let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
             let mut sending = sending.into_answer(&lane.target, version, self.effect_id(serial), if_exists);
             let Err(error) = sending.run().await else { return Ok(()) };
-            if if_exists && matches!(error, AgentError::AgentNotFound { .. }) {
+            if if_exists && error.code() == Code::AgentNotFound {
                 turn.done.push(serial);
                 return Ok(());
             }
@@ -556,15 +557,16 @@ fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
 }
 
 /// Whether a command that has failed with this error would always fail again.
-fn is_permanent(error: &AgentError) -> bool {
+fn is_permanent(error: &RequestError) -> bool {
     use AgentError::{AgentFailed, AgentNotFound, Id, Malformed, QuotaNotFound, TooLarge};
     matches!(
-        error,
+        error.kind,
         Id(_) | AgentNotFound { .. } | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. }
     )
 }
 
-fn not_delivered(error: AgentError) -> NotDelivered {
+fn not_delivered(error: impl Into<RequestError>) -> NotDelivered {
+    let error = error.into();
     if is_permanent(&error) { NotDelivered::Never(error.to_string()) } else { NotDelivered::Later(error.to_string()) }
 }
 

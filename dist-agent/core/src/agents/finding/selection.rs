@@ -6,6 +6,7 @@
 use std::ops::Bound;
 use std::time::Duration;
 
+use dist_agent_api::RefusalReason;
 use raft_kv::limits::MAX_KEYS_PER_REQUEST;
 
 use crate::agent::indexes::{Index, MAX_INDEX_VALUE_BYTES};
@@ -14,7 +15,7 @@ use crate::agents::invalid;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
-use crate::error::cause::ASK_ANOTHER_NODE;
+use crate::error::cause::RequestError;
 use crate::id::AgentId;
 
 const WRONG_CURSOR: &str = "the cursor is not valid for this search: pass `next` from the previous page unchanged, \
@@ -72,8 +73,8 @@ pub struct Selection {
 
 /// The error for a value that a newer program has stored, such as a new variant of an enum.
 pub fn unknown_value(index: &str) -> AgentError {
-    let reason = format!("the index {index:?} has a value that this program does not know: {ASK_ANOTHER_NODE}");
-    AgentError::NotHappened { reason }
+    let reason = format!("the index {index:?} has a value that this program does not know:");
+    RequestError::refusing(RefusalReason::OtherVersion, reason).into()
 }
 
 impl Selection {

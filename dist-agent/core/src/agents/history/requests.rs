@@ -10,6 +10,7 @@ use crate::agents::history::{ALL_MODULES, Change, MAX_KEPT_FOR, MAX_PAGE, Page, 
 use crate::agents::{Agents, invalid, left, malformed, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
+use crate::error::cause::Cause::EffectsBeforeErasure;
 use crate::forms::{HISTORY_FORMS, REFIRING_FORMS};
 use crate::id::{AgentId, WORKER_STATES};
 use crate::state_machine::history::reading::{Answer, Query, Shown};
@@ -149,7 +150,7 @@ impl Agents {
         }
         if let Some(full) = self.inner.nodes.published().room.full_node(|| self.inner.keyspace.group_of(id.as_stored()))
         {
-            return Err(full.refusal());
+            return Err(full.refusal().into());
         }
         // If no timer has fired, both commands have the same result, and the older one works during an upgrade.
         let refires = refires && plan.undoes_timer() != Some(false);
@@ -190,11 +191,8 @@ impl Agents {
                     tokio::time::sleep(pause).await;
                 }
                 (AgentReply::Refused(Refusal::TooManyEffects), retry_after) => {
-                    let reason = format!(
-                        "the agent {id} was not erased, because it has pending effects: wait for them, or force the \
-                         erasure"
-                    );
-                    return Err(AgentError::Overloaded { reason, retry_after });
+                    let reason = format!("the agent {id} was not erased, because it has pending effects:");
+                    return Err(AgentError::Overloaded { reason, retry_after }.because(EffectsBeforeErasure).into());
                 }
                 (reply, _) => return Err(self.refusal(id, reply)),
             }
@@ -290,7 +288,7 @@ impl Agents {
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
                 AgentError::NotHappened { reason }
             }
-            AgentReply::Refused(Refusal::Rewinding) => crate::agents::replies::being_rewound(id),
+            AgentReply::Refused(Refusal::Rewinding) => crate::agents::replies::being_rewound(id).into(),
             AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason),
             AgentReply::Failed(reason) => AgentError::AgentFailed { reason },
             _ => unexpected_answer(),

@@ -28,7 +28,7 @@ impl Keys {
                 return Err(KeysError::Invalid(reason));
             }
             let released = self.agents.nodes().require_forms(WATCH_FORMS, "a watch of keys", self.timeout).await;
-            released.map_err(KeysError::Refused)?;
+            released.map_err(KeysError::refused)?;
             self.keyspace.find().timeout(self.timeout).await?;
             Ok(KeysWatch(self.keyspace.watch_prefix(prefix)))
         }

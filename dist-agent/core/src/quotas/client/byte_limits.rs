@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{Quota, QuotaLimits, Quotas};
 use crate::error::AgentError;
-use crate::error::cause::QUOTA_FULL;
+use crate::error::cause::RequestError;
 use crate::id::check_name;
 use crate::quotas::cache::Room;
 use crate::quotas::state::{AllLimits, QuotaGroupCommand, RateLimit};
@@ -30,7 +30,7 @@ pub(crate) trait ByteForms: Send + Sync {
     fn are_written(&self) -> bool;
 
     /// Fails unless the formats are written now.
-    fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), AgentError>>;
+    fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), RequestError>>;
 }
 
 impl QuotaBytes {
@@ -59,9 +59,9 @@ impl Quotas {
             Ok(()) => QuotaGroupCommand::PutAll(Box::new(AllLimits { quota, limit, rate, max_bytes })),
             // No quota has a limit yet, so there is none to remove.
             Err(_) if max_bytes.is_none() => QuotaGroupCommand::Put { quota, limit, rate },
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
-        self.store(put, timeout.saturating_sub(began.elapsed())).await
+        Ok(self.store(put, timeout.saturating_sub(began.elapsed())).await?)
     }
 
     /// Reads one quota with its bytes. In an upgraded cluster, the bytes are `None` until the upgrade is released.
@@ -83,12 +83,12 @@ impl Quotas {
     }
 }
 
-impl AgentError {
+impl RequestError {
     /// The error for a command that would add data to a full quota.
     pub(crate) fn quota_full(quota: &str, bytes: u64, max_bytes: u64) -> Self {
         let reason = format!(
             "the quota {quota:?} is full, so it refuses commands that add data: its agents have {bytes} bytes, and its \
-             limit is {max_bytes} bytes. An idempotency key that lasts longer than a day counts as data. {QUOTA_FULL}"
+             limit is {max_bytes} bytes. An idempotency key that lasts longer than a day counts as data."
         );
         Self::refusing(RefusalReason::QuotaBytes, reason)
     }

@@ -58,7 +58,8 @@ pub(super) fn run<T>(
         // Postpone the round's further calls, too. They keep their order, and the round waits in vain only once.
         spent.set(Duration::MAX);
         if is_late && gate.since_last_entry() > STALLED_AFTER {
-            return Err(Undecided::Elsewhere("all runners are busy with slow methods: move slow work to tasks".into()));
+            let reason = "all runners are busy with slow methods: move slow work to tasks".to_owned();
+            return Err(Undecided::Elsewhere(reason.into()));
         }
         return Err(Undecided::Later);
     }

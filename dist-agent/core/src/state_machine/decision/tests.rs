@@ -380,7 +380,10 @@ fn with_forms_4_a_declared_timer_is_refused_and_a_cancellation_logs_nothing_new(
             AgentCommand::User(UserCommand { command: bytes, ..command(&NoiseCommand::Keep) }).into(),
         )
     });
-    assert!(matches!(&declared, Decided::Elsewhere(reason) if reason.ends_with(UPGRADE_FIRST)), "{declared:?}");
+    assert!(
+        matches!(&declared, Decided::Elsewhere(reason) if reason.ends_with("see `ctl upgrade status`")),
+        "{declared:?}"
+    );
     let Decided::Command { command: AgentCommand::DecidedWithRows { decision, .. }, .. } = ordinary else { panic!() };
     assert_eq!(decision.0.outcome.unwrap().effects, []);
 }
@@ -402,7 +405,10 @@ fn cron_timers_and_jobs_need_forms_5_and_only_a_job_marks_its_agent_as_untouched
             let sent = UserCommand { command: bytes.clone(), ..command(&NoiseCommand::Keep) };
             decide(&deciding, "acme/beat/k", AgentCommand::User(sent).into())
         });
-        assert!(matches!(&early, Decided::Elsewhere(reason) if reason.ends_with(UPGRADE_FIRST)), "{early:?}");
+        assert!(
+            matches!(&early, Decided::Elsewhere(reason) if reason.ends_with("see `ctl upgrade status`")),
+            "{early:?}"
+        );
         let Decided::Command { next: Next::Set(cell), .. } = &released else { panic!("{released:?}") };
         assert_eq!(cell.name >= jobs::UNTOUCHED, is_marked);
     }

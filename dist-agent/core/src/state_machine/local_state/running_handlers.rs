@@ -28,12 +28,11 @@ pub(crate) struct RunningGuard<'a> {
     running: Running,
 }
 
-/// Returns the error message for a handler that cannot start because its module has too many slow handlers.
+/// Returns the start of the message for a handler that cannot start because its module has too many slow handlers.
 pub(crate) fn refusal(module: &str) -> String {
     format!(
         "{MAX_SLOW} handlers of module {module:?} have each run for more than {SLOW:?} on this node, so no \
-         further handler of the module starts until one of them returns. If they never return, correct the module, and \
-         restart the node"
+         further handler of the module starts until one of them returns. If they never return,"
     )
 }
 

@@ -15,7 +15,6 @@ use crate::forms::CELL;
 use crate::id::AgentId;
 use crate::released::command::AgentCommand;
 use crate::state_machine::registry::Registry;
-use crate::stored::command::Command;
 use crate::stored::command::{Call, Command};
 use crate::stored::message::{Process, SlotGrant, UserCommand};
 

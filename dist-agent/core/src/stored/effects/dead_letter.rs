@@ -17,10 +17,6 @@ const MAX_DEAD_BYTES: usize = 1 << 20;
 /// How long an agent that has ended keeps its routine refusals.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// The reason of a routine refusal begins with this tag. **The tag is a stored form.** A field would change the layout
-/// of letters, which backups and older clients share. Users cannot forge the tag, because the reason of a command to an
-/// agent always begins with a text from this crate.
-const ROUTINE_TAG: &str = "refused: ";
 /// The reason of an effect that an operator has given up. This reason and the next two are stored forms.
 pub(crate) const GIVEN_UP: &str = "may have run: an operator gave it up while it was waiting";
 /// The reason of an effect that its target can no longer recognize as a duplicate.
@@ -40,26 +36,6 @@ rafted_value::messages! {
 }
 
 impl DeadLetter {
-    /// Returns the reason for an effect that its target has refused with `reply`.
-    pub(crate) fn refusal(reply: &str, is_kept: bool) -> String {
-        format!("{}the target replied {reply}", if is_kept { "refused, and kept: " } else { ROUTINE_TAG })
-    }
-
-    /// Returns the effect to send again. If it may have run, it loses its `or_else`: a target that recognizes the
-    /// duplicate would refuse it, although the first copy has succeeded.
-    pub(crate) fn into_effect(mut self) -> EffectKind {
-        if self.kind.follow_ups().or_else.is_some()
-            && [GIVEN_UP, FORGOTTEN, SAVED_WHILE_WAITING].contains(&&*self.reason)
-        {
-            self.kind.follow_ups_mut().into_iter().for_each(|follow_ups| follow_ups.or_else = None);
-        }
-        self.kind
-    }
-
-    pub(crate) fn is_routine(&self) -> bool {
-        self.kind.is_plain_command() && self.reason.starts_with(ROUTINE_TAG)
-    }
-
     /// The id by which an operator selects this letter. It is a hash, so equal letters have the same id. Log entries
     /// contain such ids, so the calculation must never change.
     pub fn id(&self) -> String {

@@ -10,9 +10,9 @@ use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderMap, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use dist_agent_api::Route;
 use dist_agent_api::bodies::MAX_BODY_BYTES;
 use dist_agent_api::headers::Header;
-use dist_agent_api::{Code, Route};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::StreamExt as _;
@@ -40,10 +40,10 @@ impl Admission {
 
     /// Verifies a token, and counts the request towards its user's rate. The receiver shows a later revocation.
     pub(super) fn verify_user(&self, token: &str) -> Result<(User, watch::Receiver<Arc<Clients>>), ApiError> {
-        let refused = |reason: &str| ApiError::new(Code::Unauthenticated, format!("the token is refused: {reason}"));
-        let clients = self.clients.clone().ok_or_else(|| refused("start the node with a [[signer]] in --tokens"))?;
+        let no_signer = || User::refused("start the node with a [[signer]] in --tokens".into());
+        let clients = self.clients.clone().ok_or_else(no_signer)?;
         let known = clients.borrow().clone();
-        let user = User::verify(&known, token, SystemTime::now()).map_err(|reason| refused(&reason))?;
+        let user = User::verify(&known, token, SystemTime::now())?;
         Ok((user.counted_in(self.user_rates.clone())?, clients))
     }
 

@@ -181,11 +181,14 @@ impl Batch<'_> {
         let Self { shared, agents, caller, options, .. } = self;
         options.user.iter().try_for_each(|user| user.count_in_batch())?;
         let codec = codec(shared, id.module())?;
-        let command = codec.command(command.get().as_bytes(), options.integers).map_err(|error| {
+        let json = command.get().as_bytes();
+        let command = codec.command(json, options.integers).map_err(|error| {
             ApiError::invalid(format!("\"command\" is not a command of the module {:?}: {error}", id.module()))
         })?;
-        agents.admit(id, options.rate_limit, Cost::Command, options.timeout()).await?;
-        let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await?;
+        agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
+        let bytes = command.len();
+        let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await;
+        let reply = reply.map_err(|error| ApiError::of_command(error, json.len(), bytes))?;
         let reply = codec.reply(&reply).map_err(super::reply_without_json)?;
         let bytes = reply
             .as_ref()

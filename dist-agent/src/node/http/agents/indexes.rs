@@ -1,5 +1,6 @@
 //! The routes that search indexes, show how far they are built, and check them.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use axum::body::Body;
@@ -14,7 +15,7 @@ use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::run_blocking;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
 
 use super::codec;
@@ -127,7 +128,8 @@ fn read<T: DeserializeOwned + Default>(json: &[u8]) -> Result<T, ApiError> {
     match json.trim_ascii().first() {
         None => Ok(T::default()),
         Some(b'{') => from_json(json).map_err(|error| {
-            let is_paging = error.message.contains("field `limit`") || error.message.contains("field `cursor`");
+            let fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
+            let is_paging = fields.contains_key("limit") || fields.contains_key("cursor");
             let advice =
                 if is_paging { "`cursor` and a search's `limit` belong in the URL: ?limit=10" } else { example };
             ApiError::invalid(format!("{}; {advice}", error.message))

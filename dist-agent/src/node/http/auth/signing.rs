@@ -123,7 +123,7 @@ pub(crate) fn sign(
     let message = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), message.as_bytes());
     let token = format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature));
-    User::verify(clients, &token, now).map_err(SignError::internal)?;
+    User::verify(clients, &token, now).map_err(|error| SignError::internal(error.message))?;
     Ok(token)
 }
 

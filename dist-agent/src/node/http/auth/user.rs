@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
+use dist_agent_api::bodies::Detail;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -54,20 +55,33 @@ pub(crate) struct User {
 }
 
 impl User {
+    /// Makes the error for a token that is not accepted.
+    pub(crate) fn refused(reason: String) -> ApiError {
+        ApiError::new(Code::Unauthenticated, format!("the token is refused: {reason}"))
+    }
+
     /// Verifies a token. An error gives the reason, and never contains the token.
-    pub(crate) fn verify(clients: &Clients, token: &str, now: SystemTime) -> Result<Self, String> {
+    pub(crate) fn verify(clients: &Clients, token: &str, now: SystemTime) -> Result<Self, ApiError> {
+        let refused = Self::refused;
         if token.len() > MAX_TOKEN_BYTES {
-            return Err(format!("it has {} bytes, and {MAX_TOKEN_BYTES} are allowed: use a `prefix`", token.len()));
+            let bytes = token.len();
+            return Err(refused(format!("it has {bytes} bytes, and {MAX_TOKEN_BYTES} are allowed: use a `prefix`")));
         }
-        let (signer, Claims { sub, exp, nbf, agents, .. }, key_position) = verify_signature(clients, token)?;
+        let (signer, Claims { sub, exp, nbf, agents, .. }, key_position) =
+            verify_signature(clients, token).map_err(refused)?;
         if !(1..=MAX_SUBJECT_BYTES).contains(&sub.len()) {
-            return Err(format!("its `sub` has {} bytes: give an id of 1 to {MAX_SUBJECT_BYTES} bytes", sub.len()));
+            let bytes = sub.len();
+            return Err(refused(format!("its `sub` has {bytes} bytes: give an id of 1 to {MAX_SUBJECT_BYTES} bytes")));
         }
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        if exp <= now {
+            let error = refused(format!("it expired {:.0} s ago by this node's clock: get a new one", now - exp));
+            return Err(ApiError { detail: Some(Detail::TokenExpired), ..error });
+        }
         Ok(Self {
-            valid_for: time_left(nbf, exp, now)?,
-            token_grants: token_grants(agents, &signer.rules)?,
-            signer_grants: grants_of(&sub, &signer.rules.grants)?,
+            valid_for: time_left(nbf, exp, now).map_err(refused)?,
+            token_grants: token_grants(agents, &signer.rules).map_err(refused)?,
+            signer_grants: grants_of(&sub, &signer.rules.grants).map_err(refused)?,
             subject: sub,
             signer,
             key_position,
@@ -216,12 +230,10 @@ fn token_grants(agents: Option<Value>, rules: &Rules) -> Result<Vec<Grant>, Stri
     Ok(grants)
 }
 
-/// The arguments are seconds since 1970.
+/// The arguments are seconds since 1970, and `end` is after `now`.
 fn time_left(begin: Option<f64>, end: f64, now: f64) -> Result<Duration, String> {
     let (early, left) = (begin.map_or(0.0, |begin| begin - now), end - now);
-    if left <= 0.0 {
-        Err(format!("it expired {:.0} s ago by this node's clock: get a new one", now - end))
-    } else if left > MAX_LIFETIME_SECONDS + MAX_CLOCK_LEAD_SECONDS {
+    if left > MAX_LIFETIME_SECONDS + MAX_CLOCK_LEAD_SECONDS {
         Err(format!("it lasts {left:.0} s, and {MAX_LIFETIME_SECONDS} are allowed: give an earlier `exp`, in seconds"))
     } else if early > MAX_CLOCK_LEAD_SECONDS {
         Err(format!("its `nbf` is {early:.0} s ahead of this node's clock: wait, or correct the clocks"))

@@ -34,3 +34,13 @@ pub type NotTold<M> = TellError<M>;
 /// Former name of [`WorkerContext`].
 #[deprecated(note = "use `WorkerContext`")]
 pub type Me<W> = WorkerContext<W>;
+
+#[cfg(feature = "fleet")]
+impl<W: Travels> crate::registry::RegistryBuilder<W> {
+    /// Former name of [`Self::state_store`].
+    #[deprecated(note = "use `state_store`")]
+    #[doc(hidden)]
+    pub fn vault(self, store: std::sync::Arc<dyn Vault>) -> Self {
+        self.state_store(store)
+    }
+}

@@ -11,7 +11,7 @@ macro_rules! program {
             use rafted_value::Context;
 
             use super::Edit;
-            use crate::forms_tests::item::toggle;
+            use crate::released::tests::item::toggle;
             use crate::{Extension, HistoryEntry, KeyedValue, Outcome, Rows};
 
             rafted_value::messages! {

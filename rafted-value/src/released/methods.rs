@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use super::members::MembershipRequest;
-use super::{CommandRequest, Replica};
 use crate::error::{CommandError, QueryError};
 use crate::sessions::client_session::RequestId;
+use crate::standalone::{CommandRequest, MembershipRequest, Replica};
 use crate::value::Value;
 
 impl<V: Value> Replica<V> {

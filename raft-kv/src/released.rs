@@ -47,3 +47,6 @@ pub fn with_pauses<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item 
         item
     })
 }
+
+#[cfg(test)]
+mod tests;

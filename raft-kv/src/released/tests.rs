@@ -1,5 +1,5 @@
 //! Reads what the release with forms 4 has stored: the logs of two shards, and snapshots along the way. Never record
-//! `forms_tests/fourth_forms.txt` again, because only that release can show what it has written.
+//! `tests/fourth_forms.txt` again, because only that release can show what it has written.
 //!
 //! The logs begin in forms 3. They have plain and decided commands, timeouts and bulk removals, with rows, histories,
 //! erasures and all kinds of named requests. Meanwhile, a range moves to the second shard and back.
@@ -36,7 +36,7 @@ impl Line {
 }
 
 fn lines() -> impl Iterator<Item = Line> {
-    include_str!("forms_tests/fourth_forms.txt").lines().skip(1).map(|line| {
+    include_str!("tests/fourth_forms.txt").lines().skip(1).map(|line| {
         let [kind, shard, time, version, given, result] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
         let (shard, time, version) = (shard.parse().unwrap(), time.parse().unwrap(), version.parse().unwrap());
         Line { kind, shard, time, version, given: bytes(given), result: bytes(result) }

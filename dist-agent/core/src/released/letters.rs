@@ -1,0 +1,31 @@
+//! A dead letter has only a text for its reason, and backups and older clients share that layout. So some reasons are
+//! stored forms, which this file writes and recognizes.
+
+use crate::stored::effects::EffectKind;
+use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, GIVEN_UP, SAVED_WHILE_WAITING};
+
+/// The reason of a routine refusal begins with this tag. Users cannot forge it, because the reason of a command to an
+/// agent always begins with a text from this crate.
+const ROUTINE_TAG: &str = "refused: ";
+
+impl DeadLetter {
+    /// Returns the reason for an effect that its target has refused with `reply`.
+    pub(crate) fn refusal(reply: &str, is_kept: bool) -> String {
+        format!("{}the target replied {reply}", if is_kept { "refused, and kept: " } else { ROUTINE_TAG })
+    }
+
+    /// Returns the effect to send again. If it may have run, it loses its `or_else`: a target that recognizes the
+    /// duplicate would refuse it, although the first copy has succeeded.
+    pub(crate) fn into_effect(mut self) -> EffectKind {
+        if self.kind.follow_ups().or_else.is_some()
+            && [GIVEN_UP, FORGOTTEN, SAVED_WHILE_WAITING].contains(&&*self.reason)
+        {
+            self.kind.follow_ups_mut().into_iter().for_each(|follow_ups| follow_ups.or_else = None);
+        }
+        self.kind
+    }
+
+    pub(crate) fn is_routine(&self) -> bool {
+        self.kind.is_plain_command() && self.reason.starts_with(ROUTINE_TAG)
+    }
+}

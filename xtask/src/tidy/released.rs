@@ -1,0 +1,84 @@
+//! Keeps the code for earlier releases in one folder of each crate.
+
+use super::source::{Source, Violation, find_word, line_of};
+
+/// The module that has the shapes, names and phrases of earlier releases.
+pub const FOLDER: &str = "released";
+
+/// Code that only [`FOLDER`] may contain, each with the advice for its error message.
+const WORDS: [(&str, &str); 3] = [
+    ("AgentCommand::", "use `Command`, and convert it with `into`"),
+    ("#[deprecated", "move the former name there"),
+    ("OlderForm<AgentCell>", "move the conversion there"),
+];
+
+/// The state machine of agents compares no versions. It gets them as `Rules`.
+const STATE_MACHINE: [&str; 2] = ["dist-agent/core/src/state_machine", "dist-agent/core/src/stored"];
+const VERSIONS: [&str; 2] = ["written_version", "version_in_use"];
+
+/// The names that the text of an error usually has.
+const ERROR_TEXTS: [&str; 4] = ["error", "error.to_string()", "message", "reason"];
+const SEARCHES: [&str; 6] = ["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once"];
+
+/// The files that may search the text of an error. No decision there depends on our own wording.
+const MAY_SEARCH: [&str; 5] = [
+    // serde reports its causes only as text.
+    "dist-agent/src/node/json/codec.rs",
+    "dist-agent/src/node/json/indexes.rs",
+    "dist-agent/src/node/json/spellings.rs",
+    // These only keep a message from repeating words.
+    "raft-fleet/src/discovery/seeds.rs",
+    "raft-fleet/workers/src/guard.rs",
+];
+
+pub fn check(source: &Source) -> Vec<Violation> {
+    let is_product = |path: &str| !path.contains("tests") && !path.starts_with(FOLDER);
+    if !source.is_rust() || source.path.starts_with("xtask/") || !source.in_src().is_some_and(is_product) {
+        return Vec::new();
+    }
+    let mut violations = Vec::new();
+    let mut forbid = |word: &str, message: &str| {
+        let lines = find_word(&source.shipped, word).map(|at| line_of(&source.shipped, at));
+        violations.extend(lines.map(|line| source.violation(line, message)));
+    };
+    for (word, advice) in WORDS {
+        forbid(word, &format!("`{word}` is allowed only in the crate's module `{FOLDER}`: {advice}"));
+    }
+    if STATE_MACHINE.iter().any(|prefix| source.path.starts_with(prefix)) {
+        for word in VERSIONS {
+            forbid(word, "the state machine compares no versions: add a field to `Rules` in `rules.rs`");
+        }
+    }
+    if !MAY_SEARCH.contains(&source.path.as_str()) {
+        let message = format!("only `{FOLDER}` may decide by the wording of an error: give the error a typed cause");
+        for (text, search) in ERROR_TEXTS.iter().flat_map(|text| SEARCHES.map(|search| (text, search))) {
+            forbid(&format!("{text}.{search}("), &message);
+        }
+    }
+    violations
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn code_for_earlier_releases_is_allowed_only_in_their_folder_and_in_tests() {
+        for code in [
+            "let command = AgentCommand::User(call);",
+            "#[deprecated(note = \"use `new`\")] fn old() {}",
+            "let is_new = written_version(context) >= 6;",
+            "let is_full = self.reason.ends_with(FULL);",
+            "let is_full = error.to_string().contains(\"full\");",
+        ] {
+            let lines = |path: &str, before: &str, after: &str| {
+                let source = Source::new(&format!("dist-agent/core/src/{path}"), &format!("{before}\n{code}{after}"));
+                Vec::from_iter(check(&source).iter().map(|violation| violation.line))
+            };
+            assert_eq!(lines("state_machine/jobs.rs", "", ""), [2], "{code}");
+            assert_eq!(lines("released/command.rs", "", ""), [0; 0], "{code}");
+            assert_eq!(lines("state_machine/tests.rs", "", ""), [0; 0], "{code}");
+            assert_eq!(lines("state_machine/jobs.rs", "#[cfg(test)] mod tests {", "}"), [0; 0], "{code}");
+        }
+    }
+}
