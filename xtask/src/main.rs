@@ -64,7 +64,8 @@ fn run_bench(options: &bench::Options) -> ExitCode {
         eprintln!("error: {refusal}");
         return ExitCode::from(EXIT_USAGE);
     }
-    let mut cargo = workspace::cargo(&["run", "--release", "--manifest-path", "xtask/bench/Cargo.toml", "--"]);
+    let profile = if options.quick_build { "--profile=measure" } else { "--release" };
+    let mut cargo = workspace::cargo(&["run", profile, "--manifest-path", "xtask/bench/Cargo.toml", "--"]);
     if options.profile {
         workspace::build_for_profiles(&mut cargo);
     }

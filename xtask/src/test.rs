@@ -5,6 +5,7 @@
 //!
 //! The output ends with the last lines of each failed step, and then with `N passed, N failed`, which counts the steps.
 
+mod affected;
 mod steps;
 mod tail;
 
@@ -41,6 +42,10 @@ pub struct Options {
     /// Run only the tests of this crate; you can repeat this flag
     #[arg(short, long = "package", value_name = "CRATE", conflicts_with_all = ["full", "all"])]
     packages: Vec<String>,
+    /// Run only the quick tests of the crates that the changes since this commit can affect
+    #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
+    #[arg(conflicts_with_all = ["full", "all", "skip_quick", "packages"])]
+    changed: Option<String>,
 }
 
 impl Options {
@@ -142,7 +147,12 @@ fn run_step(step: &Step, tier: Tier, options: &Options, xtask: &io::Result<PathB
     let xtask = || xtask.as_ref().map_err(|error| anyhow!("cannot find the path of xtask: {error}"));
     match &step.work {
         Work::QuickTests => {
-            let packages = options.packages.iter().flat_map(|package| ["--package", package]);
+            let affected = options.changed.as_deref().map(affected::since).transpose()?;
+            if affected.as_ref().is_some_and(Vec::is_empty) {
+                println!("no file has changed: to include the last commit, give `--changed HEAD~`");
+                return Ok(true);
+            }
+            let packages = affected.iter().flatten().chain(&options.packages).flat_map(|name| ["--package", name]);
             run_cargo(&["test", "--no-fail-fast"].into_iter().chain(packages).collect::<Vec<_>>(), &[], tail)
         }
         Work::LongTests => {

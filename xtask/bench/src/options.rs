@@ -35,6 +35,10 @@ pub struct Options {
     /// gigabyte of disk space
     #[arg(long, conflicts_with_all = ["json", "rounds"])]
     pub profile: bool,
+    /// Builds with the profile `measure`, which takes only minutes after an edit. Use it to compare two versions of the
+    /// code, but not for published figures
+    #[arg(long)]
+    pub quick_build: bool,
     /// How many times each system is measured; a row shows the median
     #[arg(long, default_value_t = 5, default_value_if("profile", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
