@@ -2,8 +2,9 @@
 //! lead to its state, and be encoded to its bytes. The README has the commands.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
+use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
 
 use dist_agent::blob::Blob;
@@ -24,6 +25,8 @@ const LOGS: &str = "logs";
 const STATES: &str = "states";
 const COMMANDS_PER_STATE: usize = 50;
 const COMPRESSION_LEVEL: i32 = 19;
+/// The number of variants that [`AgentCommand`] has in the last release.
+const RELEASED_VARIANTS: usize = 29;
 
 rafted_value::messages! {
     /// The commands that one group has applied, by their indexes.
@@ -34,6 +37,7 @@ rafted_value::messages! {
 
 thread_local! {
     static RECORDED: RefCell<BTreeMap<String, Log>> = RefCell::default();
+    static REPLAYED: RefCell<HashSet<Discriminant<AgentCommand>>> = RefCell::default();
 }
 
 /// Runs a seed. If [`RECORD`] is set, saves the logs of all its groups.
@@ -66,7 +70,7 @@ fn add(group: &str, type_name: &str, context: &Context<'_>, command: &[u8], outc
 #[ignore = "long"]
 fn the_logs_of_releases_replay_to_the_same_replies_and_states() {
     let given = std::env::var_os(RECORD).or_else(|| std::env::var_os(REPLAY));
-    let folder = given.map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), PathBuf::from);
+    let folder = given.clone().map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), PathBuf::from);
     let files = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
     let files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|extension| extension == LOGS)));
     assert!(!files.is_empty(), "{} has no logs", folder.display());
@@ -79,6 +83,9 @@ fn the_logs_of_releases_replay_to_the_same_replies_and_states() {
         assert_eq!(states.lines().zip(expected.lines()).find(|(new, old)| new != old), None, "{}", path.display());
         assert_eq!(states.lines().count(), expected.lines().count(), "{}", path.display());
     }
+    let variants = REPLAYED.take().len();
+    println!("{variants} variants");
+    assert!(given.is_some() || variants == RELEASED_VARIANTS, "the logs have only {variants} variants of commands");
 }
 
 /// Returns one line for each state that is compared.
@@ -134,7 +141,10 @@ impl Replayed for Shard<AgentCell> {
     }
 
     fn rebuild(command: &mut Self::Command) {
-        let rebuild = |command: &mut AgentCommand| *command = Command::from(command.clone()).into();
+        let rebuild = |command: &mut AgentCommand| {
+            REPLAYED.with_borrow_mut(|variants| variants.insert(discriminant(command)));
+            *command = Command::from(command.clone()).into();
+        };
         match command {
             ShardCommand::Run(run) => rebuild(&mut run.command),
             ShardCommand::Timeouts { keys, .. } => keys.iter_mut().flat_map(|key| &mut key.command).for_each(rebuild),
@@ -166,10 +176,11 @@ fn replay<V: Replayed>(log: &Log, registry: &Registry) -> String {
         }
         messages.extend([bytes, reply].concat());
         if count % COMMANDS_PER_STATE == 0 || count == log.commands.len() {
+            // Each replica parks keys on its own. So park all of them, which gives equal states equal bytes.
             let (in_use, mut parked) = (applied.in_use.unwrap(), value.clone());
             parked.tidy_table(&context.with_version(in_use), u64::MAX);
-            let [state, parked] = [&value, &parked].map(|value| snapshot_hash(value, in_use));
-            writeln!(states, "{place} {:x} {state:x} {parked:x}", fingerprint(&std::mem::take(&mut messages))).unwrap();
+            let messages = fingerprint(&std::mem::take(&mut messages));
+            writeln!(states, "{place} {messages:x} {:x}", snapshot_hash(&parked, in_use)).unwrap();
         }
     }
     states
