@@ -2,7 +2,7 @@
 //! They use the build of the README's first command, so they must not need another feature or crate.
 #![allow(clippy::unwrap_used)]
 
-#[allow(dead_code, reason = "the other tests use the rest")]
+#[allow(dead_code, unused_imports, reason = "the other tests use the rest")]
 #[path = "it/support.rs"]
 mod support;
 

@@ -3,6 +3,7 @@
 
 #[cfg(feature = "json")]
 mod released;
+#[cfg(feature = "json")]
 mod openapi;
 #[cfg(feature = "json")]
 pub mod routes;

@@ -91,7 +91,7 @@ impl KeyedValue for AgentCell {
     const VERSION: u32 = CELL.newest();
     const EXTENSION: Extension<Self> = Extension {
         is_built_in: true,
-        finishes_work: AgentCommand::finishes_work,
+        finishes_work: |command| command.finishes_work(),
         is_failure: Self::is_failure,
         query_time: Self::query_time,
         query_at: Self::query_at,
@@ -306,7 +306,7 @@ impl AgentCell {
                             report_newer_state(context, &id);
                         }
                         if is_newer || module.runner_gate().is_some() {
-                            context.cannot_run(Obstacle::of(&id, &error).for_sender(context));
+                            context.cannot_run(Obstacle::of(&id, &error).into_message());
                         }
                     }
                     _ => {}

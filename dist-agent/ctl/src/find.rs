@@ -48,7 +48,7 @@ fn with_hint(mut error: CtlError, args: &FindArgs) -> CtlError {
         if is_invalid && args.prefix.iter().any(|given| given.starts_with('[')) {
             message.push_str(". Give each member of a tuple as its own argument, as in `ann 1`");
         } else if is_invalid && members.any(|given| member(given).is_ok_and(|json| !json.get().starts_with('"'))) {
-            message.push_str(". Put a text that looks like other JSON in both kinds of quotes, as in '\"42\"'");
+            message.push_str(". If a member is a text that looks like other JSON, use both kinds of quotes: '\"42\"'");
         }
     }
     error

@@ -8,14 +8,17 @@ use serde_json::Value;
 
 use crate::workspace;
 
-/// This crate has the tests of the manual, which read all pages.
-const READER_OF_PAGES: &str = "dist-agent";
+/// The crate that depends on all others.
+const TOP: &str = "dist-agent";
+/// The crates whose tests read pages outside their own folders.
+const READERS_OF_PAGES: [&str; 4] = [TOP, "dist-agent-api", "batched-comm", "rafted-value"];
 
 struct Crate {
     name: String,
     /// The path from the root of the repository.
     folder: PathBuf,
     dependencies: Vec<String>,
+    dev_dependencies: Vec<String>,
 }
 
 /// Returns the crates to test if the files differ from the commit `base`. Untracked files count as changed.
@@ -26,7 +29,7 @@ pub(super) fn since(base: &str) -> Result<Vec<String>> {
     let files = Vec::from_iter(changed.split_terminator('\0').chain(untracked.split_terminator('\0')));
     let mut names = affected(&crates()?, &files);
     // Together, these two select the features of the whole workspace, so cargo reuses the build of `cargo test`.
-    if names.contains(READER_OF_PAGES) {
+    if names.contains(TOP) {
         names.insert("xtask".into());
     }
     Ok(Vec::from_iter(names))
@@ -39,22 +42,27 @@ fn crates() -> Result<Vec<Crate>> {
     let read = |package: &Value| {
         let folder = Path::new(package["manifest_path"].as_str()?).parent()?;
         let folder = folder.strip_prefix(metadata["workspace_root"].as_str()?).ok()?.to_owned();
-        let dependencies = package["dependencies"].as_array()?.iter().filter_map(name).collect();
-        Some(Crate { name: name(package)?, folder, dependencies })
+        let all = package["dependencies"].as_array()?;
+        let names = |is_dev| all.iter().filter(|one| (one["kind"] == "dev") == is_dev).filter_map(name).collect();
+        Some(Crate { name: name(package)?, folder, dependencies: names(false), dev_dependencies: names(true) })
     };
     let crates = metadata["packages"].as_array().and_then(|packages| packages.iter().map(read).collect());
     crates.context("cannot read the output of `cargo metadata`")
+}
+
+fn owner<'a>(crates: &'a [Crate], file: &Path) -> Option<&'a Crate> {
+    crates.iter().filter(|one| file.starts_with(&one.folder)).max_by_key(|one| &one.folder)
 }
 
 fn affected(crates: &[Crate], files: &[&str]) -> BTreeSet<String> {
     // The crates that others depend on, and those whose change stays within their own tests.
     let (mut built, mut tested) = (BTreeSet::new(), BTreeSet::new());
     for file in files.iter().map(Path::new) {
-        let owner = crates.iter().filter(|one| file.starts_with(&one.folder)).max_by_key(|one| &one.folder);
+        let owner = owner(crates, file);
         let is_in = |folder: &str| owner.is_some_and(|owner| file.starts_with(owner.folder.join(folder)));
         let name = owner.map(|owner| owner.name.as_str());
         if file.extension().is_some_and(|extension| extension == "md") || file.starts_with("docs") {
-            tested.extend(name.into_iter().chain([READER_OF_PAGES]));
+            tested.extend(name.into_iter().chain(READERS_OF_PAGES));
         } else if is_in("tests/it") || is_in("examples") {
             tested.extend(name);
         } else if is_in("src") {
@@ -65,14 +73,16 @@ fn affected(crates: &[Crate], files: &[&str]) -> BTreeSet<String> {
             built.extend(below.map(|one| one.name.as_str()));
         }
     }
-    let uses = |one: &Crate, built: &BTreeSet<&str>| one.dependencies.iter().any(|name| built.contains(name.as_str()));
-    while let Some(user) = crates.iter().find(|one| !built.contains(one.name.as_str()) && uses(one, &built)) {
+    let uses = |names: &[String], built: &BTreeSet<&str>| names.iter().any(|name| built.contains(name.as_str()));
+    while let Some(user) = crates.iter().find(|one| !built.contains(&*one.name) && uses(&one.dependencies, &built)) {
         built.insert(&user.name);
     }
+    tested.extend(crates.iter().filter(|one| uses(&one.dev_dependencies, &built)).map(|one| one.name.as_str()));
     built.union(&tested).map(ToString::to_string).collect()
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
@@ -81,9 +91,16 @@ mod tests {
         let crates = crates().unwrap();
         let names = |files: &[&str]| Vec::from_iter(affected(&crates, files)).join(" ");
         assert_eq!(names(&[]), "");
-        assert_eq!(names(&["dist-agent/src/node/http.rs"]), "dist-agent");
+        assert_eq!(
+            names(&["dist-agent/src/node/http.rs"]),
+            "dist-agent dist-agent-core",
+            "the core's tests use the node"
+        );
         assert_eq!(names(&["raft-kv/tests/it/main.rs", "quota/examples/limits.rs"]), "quota raft-kv");
-        assert_eq!(names(&["docs/start.md", "quota/README.md"]), "dist-agent quota");
+        assert_eq!(
+            names(&["docs/start.md", "quota/README.md"]),
+            "batched-comm dist-agent dist-agent-api quota rafted-value"
+        );
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
             "dist-agent dist-agent-app dist-agent-core dist-agent-ctl simulation"
@@ -91,5 +108,25 @@ mod tests {
         assert!(names(&["dist-agent/clients/cases.json"]).contains("dist-agent-client"));
         assert!(names(&["batched-comm/tests/threads/mod.rs"]).contains("fleet-workers"));
         assert_eq!(affected(&crates, &["Cargo.lock"]).len(), crates.len());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn all_crates_that_read_pages_are_listed() {
+        let call = ["testkit", "page("].join("::");
+        let files = workspace::output(&mut crate::test::program(&[
+            "grep",
+            "-rlF",
+            "--include=*.rs",
+            "--exclude-dir=target",
+            &call,
+            ".",
+        ]))
+        .unwrap();
+        let crates = crates().unwrap();
+        for file in files.lines().map(|file| Path::new(file.trim_start_matches("./"))) {
+            let reader = owner(&crates, file).unwrap().name.as_str();
+            assert!(READERS_OF_PAGES.contains(&reader), "add {reader} to READERS_OF_PAGES");
+        }
     }
 }

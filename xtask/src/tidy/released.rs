@@ -33,7 +33,8 @@ const MAY_SEARCH: [&str; 5] = [
 
 pub fn check(source: &Source) -> Vec<Violation> {
     let is_product = |path: &str| !path.contains("tests") && !path.starts_with(FOLDER);
-    if !source.is_rust() || source.path.starts_with("xtask/") || !source.in_src().is_some_and(is_product) {
+    let is_test_code = ["xtask/", "rafted-value/src/testing/"].iter().any(|prefix| source.path.starts_with(prefix));
+    if !source.is_rust() || is_test_code || !source.in_src().is_some_and(is_product) {
         return Vec::new();
     }
     let mut violations = Vec::new();

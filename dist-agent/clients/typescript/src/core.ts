@@ -33,7 +33,7 @@
 
 import { parse } from "./json.js";
 import { LeaderSearch } from "./leader.js";
-import { detailOfOlderNode } from "./released.js";
+import { guessDetail } from "./released.js";
 
 /**
  * The maximum number of serials from a name's oldest open serial to its newest serial, inclusive. Nodes remember only
@@ -209,7 +209,7 @@ export function readError({ status, body }: Answer): Omit<Problem, "kind" | "sta
     if (typeof code === "string" && typeof message === "string") {
       // Unlike `JSON.parse`, `parse` keeps all digits of large integers.
       if (code === "refused") return { code, message, refusal: (parse(text) as Problem).refusal };
-      if ((detail ?? detailOfOlderNode(status, message)) === "token_expired") {
+      if ((detail ?? guessDetail(status, message)) === "token_expired") {
         return { code, message, hasTokenExpired: true };
       }
       return typeof retryAfter === "number" ? { code, message, retryAfter } : { code, message };
@@ -217,7 +217,9 @@ export function readError({ status, body }: Answer): Omit<Problem, "kind" | "sta
   } catch {
     // The body is not a node's error. The return below handles this case.
   }
-  return { code: `http_${status}`, message: `status ${status} is not from a node: ${text.slice(0, 200).trim()}` };
+  const message = `status ${status} is not from a node: ${text.slice(0, 200).trim()}`;
+  const error = { code: `http_${status}`, message };
+  return guessDetail(status, message) === "token_expired" ? { ...error, hasTokenExpired: true } : error;
 }
 
 /** Returns the timeout to send to the node for an attempt with this timeout. */

@@ -40,6 +40,7 @@ test("in a browser, a refusal proves nothing about a write if its cause may be n
   const [renewable, expired] = [{ ...refusal(401), withNewToken: "here" } as const, refusal(401, "expired")];
   const cases: [Kind, ...(Answer | Lost)[]][] = [
     ["unknown", expired],
+    ["unknown", { status: 401, body: Buffer.from("Jwt is expired") }],
     ["unknown", { status: 401, body: Buffer.from('{"error": "other", "message": "", "detail": "token_expired"}') }],
     ["unknown", renewable, refusal(403)],
     ["unknown", refusal(429, "rate_limited")],

@@ -188,7 +188,7 @@ impl From<NotHappened> for RequestError {
             NotHappened::TooFarAhead { .. } => {
                 Self::refusing(RefusalReason::ClockAhead, reason + "; then send it again")
             }
-            NotHappened::Stopped { .. } => Self::from_replica(reason),
+            NotHappened::Stopped { group, reason } => Self::from_replica(group, &reason),
             _ => AgentError::NotHappened { reason }.into(),
         }
     }

@@ -70,6 +70,11 @@ impl Cause {
         format!("{code}{}", self.complete(message))
     }
 
+    /// Splits the text of [`Self::for_sender`] into its cause and its message. Users' keys are never at the start.
+    pub(crate) fn read_code(text: &str) -> Option<(Self, &str)> {
+        CODES.iter().find_map(|(cause, code)| Some((*cause, text.strip_prefix(code)?)))
+    }
+
     /// Finds the cause of a public error by its phrase.
     pub(crate) fn of_public(error: &AgentError) -> Option<Self> {
         use AgentError::{Malformed, NotHappened, Overloaded, Unknown};
@@ -99,18 +104,22 @@ impl RequestError {
         Self { cause: Cause::of_public(&kind), kind }
     }
 
-    /// Reads the refusal of a replica. The lower crates have put their own words before it.
-    pub(crate) fn from_replica(reason: String) -> Self {
-        match CODES.iter().find_map(|(cause, code)| Some((*cause, reason.split_once(code)?))) {
-            Some((Cause::Held, (_, own))) => Cause::Held.not_happened(own.to_owned()),
-            Some((cause, (before, own))) => cause.not_happened(format!("{before}{own}")),
-            None => Self::from_public(AgentError::NotHappened { reason }),
+    /// Reads the refusal of a replica of `group`.
+    pub(crate) fn from_replica(group: String, reason: &str) -> Self {
+        let stopped = |reason: &str| NotHappened::Stopped { group, reason: reason.to_owned() }.to_string();
+        match Cause::read_code(reason.strip_prefix(NotHappened::HELD).unwrap_or(reason)) {
+            Some((Cause::Held, message)) => Cause::Held.not_happened(message.to_owned()),
+            Some((cause, message)) => cause.not_happened(stopped(message)),
+            None => Self::from_public(AgentError::NotHappened { reason: stopped(reason) }),
         }
     }
 
-    /// Before forms 6, a leader logs the refusal of an app's command in a hold as `Malformed`. Recognizes that reason.
+    /// A leader logs the refusal of an app's command in a hold as `Malformed`. Recognizes that reason.
     pub(crate) fn from_logged_hold(reason: &str) -> Option<Self> {
-        let error = Self::from_public(AgentError::NotHappened { reason: reason.to_owned() });
+        let error = match Cause::read_code(reason) {
+            Some((cause, message)) => cause.not_happened(message.to_owned()),
+            None => Self::from_public(AgentError::NotHappened { reason: reason.to_owned() }),
+        };
         (error.cause == Some(Cause::Held)).then_some(error)
     }
 }

@@ -177,12 +177,12 @@ impl Obstacle {
         }
     }
 
-    fn into_message(self) -> String {
+    pub(super) fn into_message(self) -> String {
         let Some(cause) = self.cause else { return self.text };
         cause.complete(self.text)
     }
 
-    pub(super) fn for_sender(self, context: &Context<'_>) -> String {
+    fn for_sender(self, context: &Context<'_>) -> String {
         let Some(cause) = self.cause else { return self.text };
         cause.for_sender(self.text, Rules::of(context).sends_causes)
     }

@@ -18,6 +18,7 @@ use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
+use crate::error::cause::Cause;
 use crate::id::AgentId;
 use crate::state_machine::indexing::values_of;
 use crate::state_machine::local_state::InUse;
@@ -365,7 +366,10 @@ impl TestShard {
         let decided = self.deciding(key, |deciding| AgentCell::decide(deciding, key, command.clone().into()));
         let command = match decided {
             Decided::Command { command, .. } => command,
-            Decided::Elsewhere(reason) => return Err(AgentError::NotHappened { reason }),
+            Decided::Elsewhere(text) => {
+                let reason = Cause::read_code(&text).map_or(text.as_str(), |(_, message)| message).to_owned();
+                return Err(AgentError::NotHappened { reason });
+            }
             _ => command.into(),
         };
         let outcome = AgentCell::command_in(&context, agent, key, command);

@@ -119,6 +119,7 @@ def test_marked_changes_are_held_rolled_back_converted_and_retired() -> None:
         refused = node.command("ledger", "a", {"add": {"code": "x"}})
         assert (refused.status, "upgrade_pending" in refused.text) == (409, True), refused.text
         assert "in `codes` needs version 2" in refused.text
+        assert "[cause" not in refused.text, "the code of a cause is only for nodes"
         assert "is not served here" not in refused.text, "the node has retried until its timeout"
         assert ledger.query("show") == ["f", "1", "2", "3"]
 

@@ -37,6 +37,10 @@ fn a_code_gives_the_cause_whatever_the_wording_and_users_never_see_it() {
         let error = stopped(cause.for_sender("start:".to_owned(), true));
         assert!(error.cause == Some(cause) && !error.to_string().contains(code), "{error}");
     }
+    let held = Cause::Held.for_sender("on hold:".to_owned(), true);
+    let errors = [RequestError::from_logged_hold(&held).unwrap(), stopped(format!("{}{held}", NotHappened::HELD))];
+    assert!(errors.iter().all(|error| error.cause == Some(Cause::Held) && !error.to_string().contains("[cause")));
+    assert_eq!(stopped("agent q/m/[cause 1] x: it cannot run".to_owned()).cause, None, "a key chooses no cause");
     assert_eq!(Vec::from_iter(CODES.iter().map(|(_, code)| *code)), ["[cause 1] ", "[cause 2] ", "[cause 3] "]);
 }
 

@@ -116,10 +116,9 @@ impl Admitted<'_> {
             // An effect must wait for the end of a hold. Any other sender would only repeat the handler in vain.
             Err(Undecided::Elsewhere(obstacle)) if obstacle.cause == Some(Cause::Held) && !is_from_effect => {
                 match module.runner_gate() {
-                    Some(_) if !Rules::of(context).sends_causes => {
-                        Ok(Err(HandlerError::Malformed(obstacle.into_message())))
-                    }
-                    _ => Err(Undecided::Held(obstacle)),
+                    // The refusal is logged, so that a retry of a command that has run still gets its first reply.
+                    Some(_) => Ok(Err(HandlerError::Malformed(obstacle.for_sender(context)))),
+                    None => Err(Undecided::Held(obstacle)),
                 }
             }
             handled => handled,
