@@ -74,3 +74,5 @@ pub(crate) const CONVERSION_FORMS: u32 = 5;
 pub const INDEX_FORMS: u32 = raft_kv::INDEX_FORMS;
 /// Timers can be declared, and can have calendars.
 pub const DECLARED_TIMERS_FORMS: u32 = 5;
+/// A leader's refusal names its cause by a code.
+pub(crate) const CAUSES_FORMS: u32 = 6;

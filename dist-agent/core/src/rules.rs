@@ -5,8 +5,8 @@ use raft_kv::written_version;
 use rafted_value::Context;
 
 use crate::forms::{
-    CELL, DECLARED_TIMERS_FORMS, HISTORY_FORMS, IF_EXISTS_FORMS, INDEX_FORMS, KEPT_DELIVERY_IDS_FORMS, LOSSLESS_FORMS,
-    OUTGOING_FORMS, ROWS_FORMS,
+    CAUSES_FORMS, CELL, DECLARED_TIMERS_FORMS, HISTORY_FORMS, IF_EXISTS_FORMS, INDEX_FORMS, KEPT_DELIVERY_IDS_FORMS,
+    LOSSLESS_FORMS, OUTGOING_FORMS, ROWS_FORMS,
 };
 
 /// The rules under which a command or timeout runs.
@@ -22,8 +22,8 @@ pub(crate) struct Rules {
     pub(crate) keeps_messages: bool,
     /// An agent keeps more dead letters, even after it has ended.
     pub(crate) keeps_letters: bool,
-    /// The rules in `dead_letter.rs` apply, and the serial numbers of effects contain a time. Otherwise, each new letter
-    /// evicts the oldest one if there is no room.
+    /// The rules in `dead_letter.rs` apply, and the serial numbers of effects contain a time. Otherwise, each new
+    /// letter evicts the oldest one if there is no room.
     pub(crate) is_lossless: bool,
     /// Messages for listeners may be large.
     pub(crate) has_large_messages: bool,
@@ -66,7 +66,7 @@ impl Rules {
             has_if_exists: since(IF_EXISTS_FORMS),
             has_backlogs: since(5),
             has_indexes: since(INDEX_FORMS),
-            sends_causes: since(6),
+            sends_causes: since(CAUSES_FORMS),
         }
     }
 }

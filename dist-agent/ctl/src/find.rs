@@ -40,12 +40,14 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
 
 /// Says how to follow a node's advice on the command line.
 fn with_hint(mut error: CtlError, args: &FindArgs) -> CtlError {
-    let is_invalid = matches!(error, CtlError::Refused { code: Some(Code::InvalidRequest), .. });
+    // An invalid query has the same code as an invalid member.
+    let is_invalid =
+        args.query.is_none() && matches!(error, CtlError::Refused { code: Some(Code::InvalidRequest), .. });
     if let CtlError::Refused { message, .. } | CtlError::NoNode { message, .. } = &mut error {
         *message = message.replace("set `allow_incomplete`", "add --allow-incomplete");
         let mut members =
             args.prefix.iter().chain([&args.from, &args.after, &args.to, &args.before].into_iter().flatten());
-        if is_invalid && args.prefix.iter().any(|given| given.starts_with('[')) {
+        if is_invalid && members.clone().any(|given| given.starts_with('[')) {
             message.push_str(". Give each member of a tuple as its own argument, as in `ann 1`");
         } else if is_invalid && members.any(|given| member(given).is_ok_and(|json| !json.get().starts_with('"'))) {
             message.push_str(". If a member is a text that looks like other JSON, use both kinds of quotes: '\"42\"'");

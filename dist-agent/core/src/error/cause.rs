@@ -1,5 +1,5 @@
-//! The error that this crate passes around. [`AgentError`] is released, so it cannot get a field for the cause. It shows
-//! the cause only by a phrase, which `released/phrases.rs` writes when an error leaves the crate.
+//! The error that this crate passes around. [`AgentError`] is released, so it cannot get a field for the cause. It
+//! shows the cause only by a phrase, which `released/phrases.rs` writes when an error leaves the crate.
 
 use dist_agent_api::{Code, RefusalReason};
 use raft_kv::KvError;

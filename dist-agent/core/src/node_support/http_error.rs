@@ -23,8 +23,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The length up to which a message repeats a refusal.
 const MAX_QUOTED_CHARS: usize = 500;
 
-/// The lowest limit on sizes that a single command can exceed.
-const MIN_NOTED_BYTES: usize = 32 << 10;
+/// If encoding adds this much to a command, an error says so.
+const MIN_NOTED_GROWTH_BYTES: usize = 4 << 10;
 
 /// An error of the HTTP interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,11 +68,11 @@ impl ApiError {
         }
     }
 
-    /// Converts the error of a command that has `json_bytes` as JSON, and `encoded_bytes` in the node. If the command is
-    /// large, and has grown much, it may have exceeded a limit that its sender did not expect.
+    /// Converts the error of a command that has `json_bytes` as JSON, and `encoded_bytes` in the node. If the command
+    /// has grown much, it may have exceeded a limit that its sender did not expect.
     pub fn of_command(error: RequestError, json_bytes: usize, encoded_bytes: usize) -> Self {
         let mut error = Self::from(error);
-        let has_grown = encoded_bytes > MIN_NOTED_BYTES.max(2 * json_bytes);
+        let has_grown = encoded_bytes >= json_bytes + MIN_NOTED_GROWTH_BYTES;
         if has_grown && matches!(error.code, Code::TooLarge | Code::InvalidRequest | Code::AgentFailed) {
             error.message += &format!(
                 ". The command's {json_bytes} bytes of JSON take {encoded_bytes} bytes in the node: in free-form JSON, \
