@@ -21,11 +21,14 @@ use std::time::Duration;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::{Agents, AgentsConfig, Caller, Delivery, Failure, NotDelivered, SinkAnswer};
 
-use self::isolation::{MAX_DEATHS, Runners};
+use self::isolation::{MAX_DEATHS, Runners, StartRunner};
+use self::link::TaskRunner;
 use self::messages::{End, Event, ToRunner};
 use crate::manifest::Manifest;
 use crate::pool::Pool;
 use crate::task_call::TaskCall;
+
+pub use self::link::simulated::SimulatedRunner;
 
 /// The default time for all attempts of a task together.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -36,11 +39,21 @@ const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 
 /// Adds a sink for each task of the program, and starts their runner in the background.
 pub fn register(pool: &Arc<Pool>, registry: &mut Registry) -> Result<(), String> {
+    let weak = Arc::downgrade(pool);
+    add_sinks(pool, registry, Box::new(move || TaskRunner::start(weak.clone())))
+}
+
+/// Like [`register`], with runners that are not processes. Call this within the node's runtime.
+pub fn register_simulated(pool: &Pool, registry: &mut Registry, start: SimulatedRunner) -> Result<(), String> {
+    add_sinks(pool, registry, Box::new(move || Ok(TaskRunner::simulated(start.clone()))))
+}
+
+fn add_sinks(pool: &Pool, registry: &mut Registry, start_runner: StartRunner) -> Result<(), String> {
     let tasks = &pool.manifest().tasks;
     if tasks.is_empty() {
         return Ok(());
     }
-    let runners = Arc::new(Runners::start(Arc::downgrade(pool))?);
+    let runners = Arc::new(Runners::start(start_runner)?);
     for task in tasks {
         let (name, runners) = (task.name.as_str(), runners.clone());
         if registry.sink_names().contains(&name) {

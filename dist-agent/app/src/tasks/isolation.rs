@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::link::TaskRunner;
-use crate::pool::Pool;
 
 /// A task fails once it has lost this many runners. It was alone in the last one.
 pub(super) const MAX_DEATHS: u32 = 5;
@@ -22,8 +21,10 @@ const MAX_DEATHS_IN_MAIN: u32 = 2;
 /// The maximum number of temporary runners for the tasks with the same number of deaths.
 const RUNNERS_PER_STEP: usize = 4;
 
+pub(super) type StartRunner = Box<dyn Fn() -> Result<Arc<TaskRunner>, String> + Send + Sync>;
+
 pub(super) struct Runners {
-    pool: Weak<Pool>,
+    start_runner: StartRunner,
     main: Arc<TaskRunner>,
     /// The temporary runners that tasks share, by the number of deaths and their position in that step.
     shared: Mutex<BTreeMap<(u32, usize), Weak<TaskRunner>>>,
@@ -32,9 +33,9 @@ pub(super) struct Runners {
 }
 
 impl Runners {
-    pub(super) fn start(pool: Weak<Pool>) -> Result<Self, String> {
-        let (main, alone) = (TaskRunner::start(pool.clone())?, Semaphore::new(RUNNERS_PER_STEP));
-        Ok(Self { pool, main, shared: Mutex::default(), next_position: AtomicUsize::new(0), alone })
+    pub(super) fn start(start_runner: StartRunner) -> Result<Self, String> {
+        let (main, alone) = (start_runner()?, Semaphore::new(RUNNERS_PER_STEP));
+        Ok(Self { start_runner, main, shared: Mutex::default(), next_position: AtomicUsize::new(0), alone })
     }
 
     /// Returns the runner for a task that has lost `deaths` runners. Keep both values until the attempt has ended.
@@ -45,7 +46,7 @@ impl Runners {
             Ok((self.next_shared(deaths)?, None))
         } else {
             let permit = self.alone.acquire().await.ok();
-            Ok((TaskRunner::start(self.pool.clone())?, permit))
+            Ok(((self.start_runner)()?, permit))
         }
     }
 
@@ -55,7 +56,7 @@ impl Runners {
         if let Some(runner) = shared.get(&key).and_then(Weak::upgrade) {
             return Ok(runner);
         }
-        let runner = TaskRunner::start(self.pool.clone())?;
+        let runner = (self.start_runner)()?;
         shared.insert(key, Arc::downgrade(&runner));
         Ok(runner)
     }

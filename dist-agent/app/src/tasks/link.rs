@@ -6,6 +6,8 @@
 //!      '--> Down --a later start succeeds--> Up
 //! ```
 
+pub(super) mod simulated;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -79,6 +81,12 @@ impl TaskRunner {
     }
 }
 
+impl Link {
+    fn new(lines: mpsc::UnboundedSender<String>) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self { lines, attempts: BTreeMap::new(), last_number: 0 }))
+    }
+}
+
 impl Attempt {
     fn new(link: &Arc<Mutex<Link>>) -> Self {
         let (sender, events) = mpsc::channel(MAX_UNREAD_EVENTS);
@@ -145,7 +153,7 @@ fn serve(Runner { sender, mut receiver, process }: Runner, state: &watch::Sender
     if let Err(error) = writer {
         return Some(format!("cannot start a thread: {error}"));
     }
-    let link = Arc::new(Mutex::new(Link { lines, attempts: BTreeMap::new(), last_number: 0 }));
+    let link = Link::new(lines);
     state.send_replace(State::Up(link.clone()));
     let cause = loop {
         let failure = match receiver.receive(Some(Instant::now() + EXIT_CHECK_INTERVAL)) {
