@@ -45,10 +45,11 @@ def call(
     arguments: object = None,
     state: object = None,
     answers: Sequence[object] = (),
+    task: object = describe,
     **more: object,
 ) -> Any:
     """Returns the head of the ending, with the state, the value, all actions and all reads."""
-    app, unread = App([cls, describe]), list(answers)
+    app, unread = App([cls, task]), list(answers)
     [module] = app.definitions
     head = {"kind": "command", "number": 7, "module": module, "method": method, "id": f"acme/{module}/a/b", "now": NOW}
     head |= {"caller": {"user": "ann"}, **more}

@@ -23,7 +23,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from dist_agent.app import Changed, Removed, Since, Was
-from dist_agent.app._methods import Output
+from dist_agent.app._outputs import Output
 from dist_agent.app._stored import Arguments, Fields, Rows, Unreadable, Writing
 
 T = TypeVar("T")

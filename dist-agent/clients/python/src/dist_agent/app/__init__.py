@@ -3,7 +3,7 @@
 ```python
 from dist_agent.app import Agent, serve
 
-class Tally(Agent, name="tally"):
+class Tally(Agent, name="tally", strict=True):
     count: int = 0
 
     def add(self, amount: int) -> int:
@@ -33,6 +33,7 @@ from ._runner import serve
 from ._tasks import Task
 from ._testing import TakenTask, TestAgents
 from ._values import AgentId, Caller, Failure, Refusal
+from ._zoned import ZonedDatetime
 
 __all__ = [
     "Agent",
@@ -52,6 +53,7 @@ __all__ = [
     "TestAgents",
     "Timer",
     "Was",
+    "ZonedDatetime",
     "constructor",
     "index",
     "internal",

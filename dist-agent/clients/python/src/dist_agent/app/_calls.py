@@ -11,10 +11,12 @@ from pydantic_core import from_json, to_json
 from ._agent import Agent
 from ._context import Context
 from ._definition import Definition, definition_of, describing
+from ._losses import IS_STRICT
 from ._methods import Index, Method
+from ._outputs import refusal_json
 from ._stored import Writing
 from ._transaction import Aborted, Exchange, Transaction, checked
-from ._values import DefinitionError, Refusal, any_json, explain, summary_of, traceback_of
+from ._values import DefinitionError, Refusal, explain, summary_of, traceback_of
 
 PROTOCOL = 1
 
@@ -45,6 +47,7 @@ class App:
                 self._add_task(part)
         if not self.definitions:
             raise DefinitionError("the program has no agents: pass their classes, as in `serve(Chat)`")
+        self.strict_modules = {name for name, definition in self.definitions.items() if definition.is_strict}
 
     def manifest(self) -> dict[str, Any]:
         """Describes the program to the node."""
@@ -61,6 +64,7 @@ class App:
         head_json, state, arguments = line.split(b"\t", 2)
         head = from_json(head_json)
         transaction = Transaction(head, exchange)
+        strictness = IS_STRICT.set(head.get("module") in self.strict_modules)
         try:
             try:
                 with Writing(head) as writing:
@@ -70,7 +74,7 @@ class App:
                     end += b',"newer_item":%b' % to_json(writing.newer_items[writing.needed])
                 return _ending(head, began, end, state, value)
             except Refusal as refusal:
-                return _ending(head, began, b'"refused"', b"", any_json(refusal.value))
+                return _ending(head, began, b'"refused"', b"", refusal_json(refusal.value, _is_internal(head)))
         except _Invalid as error:
             return _ending(head, began, b'"invalid","message":%b' % to_json(str(error)))
         # Even `sys.exit` fails only its call.
@@ -81,6 +85,7 @@ class App:
             return _ending(head, began, b'"failed","message":%b,"traceback":%b' % texts)
         finally:
             transaction.close()
+            IS_STRICT.reset(strictness)
 
     def _run(
         self, transaction: Transaction, writing: Writing, state: bytes, arguments: bytes
@@ -100,8 +105,7 @@ class App:
             indexes = definition.indexes[: from_json(arguments)["count"]]
             return b"", b"", to_json([_entries(index, agent) for index in indexes])
 
-        method, caller = definition.methods[head["method"]], head["caller"]
-        is_internal = "agent" in caller or "sink" in caller
+        method, is_internal = definition.methods[head["method"]], _is_internal(head)
         try:
             named = method.arguments.load(arguments, is_internal)
         except ValueError as error:
@@ -140,6 +144,11 @@ def _entries(index: Index, agent: object) -> dict[str, object]:
         return {"values": index.values(agent)}
     except Exception as error:
         return {"failed": summary_of(error)}
+
+
+def _is_internal(head: dict[str, Any]) -> bool:
+    caller = head.get("caller") or ()
+    return "agent" in caller or "sink" in caller
 
 
 def _ending(head: dict[str, Any], began: int, end: bytes, state: bytes = b"", value: bytes = b"") -> bytes:

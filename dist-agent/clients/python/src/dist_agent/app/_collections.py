@@ -2,7 +2,7 @@
 
 import operator
 from collections.abc import Iterable, Iterator, MutableMapping
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from itertools import islice
 from types import NoneType
@@ -11,7 +11,10 @@ from uuid import UUID
 
 from pydantic_core import to_json
 
+from ._comparison import Comparer
+from ._hints import Scope, unaliased, without_aliases
 from ._keys import KeyType, bare
+from ._losses import report
 from ._marks import stored_name
 from ._stored import Rows
 from ._transaction import Transaction
@@ -37,17 +40,19 @@ _Bound = tuple[Any, bool] | None
 class CollectionType:
     """The declaration of a `List` or `Map`. As an attribute of the class, it opens the collection at its first use."""
 
-    def __init__(self, name: str, annotation: Any) -> None:
+    def __init__(self, name: str, annotation: Any, scope: Scope) -> None:
         marks = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
-        self._class, types = get_origin(bare(annotation)), get_args(bare(annotation))
+        self._class, types = get_origin(bare(annotation)), get_args(bare(unaliased(scope.fill(annotation))))
         if not types:
             raise DefinitionError("the type of the rows is missing: write `List[str]` or `Map[str, int]`, for example")
         self.name = name
         self.stored_name = stored_name(name, marks)
         self.kind = "list" if self._class is List else "map"
         self.key_annotation = None if self._class is List else types[0]
-        self.key = KeyType(self.key_annotation or int)
+        self.key = KeyType(without_aliases(self.key_annotation or int))
         self.rows = Rows(name, types[-1], marks)
+        if (written := get_args(bare(annotation))[-1]) is not types[-1]:
+            self.rows.recorded = Rows(name, written, marks)
 
     def __get__(self, agent: Any, _owner: object = None) -> Any:
         if agent is None:
@@ -284,7 +289,10 @@ class Map(_Collection[V], MutableMapping[K, V], Generic[K, V]):
 
     def put(self, key: K, value: V) -> None:
         """Sets the value of a key, like `map[key] = value`."""
-        self._put(self._key.write(key), value)
+        written = self._key.write(key)
+        if written != key:
+            self._check_times(key if isinstance(key, tuple) else (key,))
+        self._put(written, value)
         self._length = None
 
     def remove(self, key: K) -> V | None:
@@ -326,6 +334,15 @@ class Map(_Collection[V], MutableMapping[K, V], Generic[K, V]):
 
     def __reversed__(self) -> Iterator[K]:
         return (key for key, _ in self.range(reverse=True))
+
+    def _check_times(self, key: tuple[object, ...]) -> None:
+        """A `datetime` loses its zone in a key. It also passes as a `date`, and then loses its time."""
+        for member, value in zip(self._key.members, key, strict=True):
+            if isinstance(value, datetime) and not (value.tzinfo is UTC and datetime in member.accepted):
+                loaded = member.read(member.write(value))
+                remedy = "call `astimezone(UTC)`" if isinstance(loaded, datetime) else "call `date()`"
+                found = Comparer().differences(value, loaded)
+                report(f"a key of {self._name}", (one._replace(remedy=remedy) for one in found))
 
     def _pairs(self, low: _Bound, high: _Bound, reverse: bool) -> Iterator[tuple[K, V]]:
         return ((self._key.read(key), value) for key, value in self._scan(low, high, reverse))

@@ -6,15 +6,17 @@ from contextlib import contextmanager
 from dataclasses import Field as DataclassField
 from enum import Enum
 from functools import cached_property
-from typing import Any, ClassVar, Final, get_origin, get_type_hints
+from typing import Any, ClassVar, Final, get_origin
 
 from pydantic import BaseModel, PydanticSchemaGenerationError, PydanticUserError, TypeAdapter
 from pydantic.fields import FieldInfo
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, NoDefault
 
 from ._collections import CollectionType, List, Map
+from ._hints import Scope, scopes_of
 from ._keys import bare
-from ._methods import Index, Method, Output, docs_of, has_internal, kind_of
+from ._methods import Index, Method, docs_of, has_internal, kind_of
+from ._outputs import Output
 from ._stored import Fields
 from ._values import DefinitionError
 from ._versions import Versions
@@ -27,26 +29,31 @@ class Definition:
         self.cls = cls
         self.options: dict[str, Any] = cls._agent_options
         self.name: str = cls._agent_name
+        self.is_strict: bool = self.options.get("strict", False)
         self.fields: dict[str, tuple[Any, Any]] = {}
         self.collections: dict[str, CollectionType] = {}
         self.methods: dict[str, Method] = {}
         self.indexes: list[Index] = []
         attributes = attributes_of(cls)
         self.cached_properties = [name for name, value in attributes.items() if isinstance(value, cached_property)]
-        self._names = _local_names(cls)
+        self._scopes = scopes_of(cls)
+        hints: dict[str, tuple[Any, Scope]] = {}
         with describing(cls.__name__):
-            hints = get_type_hints(cls, localns=self._names, include_extras=True)
-        for name, annotation in hints.items():
+            for base, scope in reversed(self._scopes.items()):
+                hints |= {name: (hint, scope) for name, hint in scope.hints(base).items()}
+        for name, (annotation, scope) in hints.items():
             with describing(f"{cls.__name__}.{name}"):
-                self._add_field(name, annotation, attributes.pop(name, ...))
+                self._add_field(name, annotation, scope, attributes.pop(name, ...))
         for name, value in attributes.items():
             with describing(f"{cls.__name__}.{name}"):
                 self._add_attribute(name, value)
         with describing(cls.__name__):
             self.state = Fields(cls.__name__, self.fields)
+            if any(hint is not hints[name][0] for name, (hint, _) in self.fields.items()):
+                written = {name: (hints[name][0], default) for name, (_, default) in self.fields.items()}
+                self.state.recorded = Fields(cls.__name__, written)
             self._check_creation()
-            tells = self.options.get("tells")
-            self.message = None if tells is None else Output("the message", tells)
+            self.message = self._message()
             self.versions = Versions(
                 self.name,
                 self.options,
@@ -111,7 +118,13 @@ class Definition:
                 schemas[key] = definitions.pop(schema["$ref"].rpartition("/")[2])
         return _merge_equal_modes(schemas, definitions)
 
-    def _add_field(self, name: str, annotation: Any, default: Any) -> None:
+    def _message(self) -> Output | None:
+        if (tells := self.options.get("tells")) is None:
+            return None
+        *_, owner = (base for base in self._scopes if vars(base).get("_agent_options", {}).get("tells") is tells)
+        return Output(f"the message of {self.cls.__name__}", self._scopes[owner].fill(tells))
+
+    def _add_field(self, name: str, annotation: Any, scope: Scope, default: Any) -> None:
         origin = get_origin(bare(annotation)) or bare(annotation)
         if origin in (ClassVar, Final):
             return
@@ -122,9 +135,9 @@ class Definition:
         if isinstance(default, DataclassField):
             raise DefinitionError("an agent is not a dataclass: use pydantic's `Field` instead of `field`")
         if origin not in (List, Map):
-            self.fields[name] = (annotation, default)
+            self.fields[name] = (scope.fill(annotation), default)
         elif default is ...:
-            self.collections[name] = CollectionType(name, annotation)
+            self.collections[name] = CollectionType(name, annotation, scope)
         else:
             raise DefinitionError(f"a collection begins empty: remove `= {default!r}`")
 
@@ -155,10 +168,12 @@ class Definition:
                 raise DefinitionError(f"it overrides an internal method of `{base.__name__}`: add `@internal`")
             if kind_of(former) not in ("command", kind_of(function)):
                 raise DefinitionError(f"it overrides a method of `{base.__name__}`: add `@{kind_of(former)}`")
+        owners = (base for base in self._scopes if name not in vars(base).get("_agent_inherited", ()))
+        scope = next(self._scopes[base] for base in owners if name in vars(base))
         if kind_of(function) == "index":
-            self.indexes.append(Index(function, self._names, name))
+            self.indexes.append(Index(function, scope, name))
         else:
-            self.methods[name] = Method(function, self._names, name)
+            self.methods[name] = Method(function, scope, name)
 
     def _check_creation(self) -> None:
         if self.cls.__init__ is not object.__init__:
@@ -235,12 +250,3 @@ def describing(place: str) -> Iterator[None]:
         raise DefinitionError(f"{place}: {problem}: use a pydantic model or a dataclass") from None
     except (TypeError, PydanticUserError) as error:
         raise DefinitionError(f"{place}: {error}") from error
-
-
-def _local_names(cls: type) -> dict[str, Any]:
-    """Returns the names that annotations can use besides globals. A method named `list` must not hide that type."""
-    names: dict[str, Any] = {}
-    for base in reversed(cls.__mro__):
-        names |= vars(base).get("_agent_scope", {})
-        names |= {name: value for name, value in vars(base).items() if name[0].isupper()}
-    return names

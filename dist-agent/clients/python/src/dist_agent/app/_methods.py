@@ -3,17 +3,14 @@
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import NoneType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints, overload
+from typing import Any, TypeVar, get_args, get_origin, overload
 
-from pydantic import TypeAdapter, ValidationError
-from pydantic_core import to_json
-
+from ._hints import MODULE_SCOPE, Scope, parameters_of, without_aliases
 from ._keys import KeyType, bare, without_none
 from ._marks import marks_of, stored_name
-from ._shape_builder import ShapeBuilder
-from ._shapes import DECLARED, Shape
+from ._outputs import Output
 from ._stored import Arguments
-from ._values import DefinitionError, Failure, explain
+from ._values import DefinitionError, Failure
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -75,48 +72,20 @@ def has_internal(function: object) -> bool:
     return getattr(function, "_agent_internal", False)
 
 
-class Output:
-    """The type of a result or message."""
-
-    def __init__(self, what: str, annotation: Any) -> None:
-        self._what = what
-        self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
-        self._plain = annotation if annotation in (NoneType, bool, int, str) else None
-        self._shape = _shape_with_removed_fields(annotation)
-
-    def dump(self, value: object, internal: bool = False) -> bytes:
-        """Only an agent or a sink gets removed fields, because its program may be older, and still require them."""
-        if type(value) is self._plain:
-            return to_json(value)
-        try:
-            value = self.adapter.validator.validate_python(value)
-        except ValidationError as error:
-            raise TypeError(f"{self._what} does not have its declared type: {explain(error)}") from None
-        removed = None if internal or self._shape is None else self._shape.removed(value)
-        return self.adapter.serializer.to_json(value, exclude=removed, by_alias=True, warnings="error")
-
-
-def _shape_with_removed_fields(annotation: object) -> Shape | None:
-    try:
-        shape = ShapeBuilder().shape(annotation)
-    except (TypeError, NameError):
-        return None  # A result may have a type that cannot be stored.
-    return shape if any(member.until < DECLARED for member in shape.all_members()) else None
-
-
 class Method:
     """A method or task. Its first parameter, `self` or the `Task`, is not an argument."""
 
-    def __init__(self, function: Callable[..., Any], names: dict[str, Any] | None = None, name: str = "") -> None:
+    def __init__(self, function: Callable[..., Any], scope: Scope = MODULE_SCOPE, name: str = "") -> None:
         self.function = function
         self.name = name or function.__name__
         self.stored_name = stored_name(self.name, marks_of(function))
         self.kind = kind_of(function)
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = parameters_of(function)
         if not parameters:
             raise DefinitionError("the first parameter is missing: add `self` to a method, or `task: Task` to a task")
         del parameters[0]
-        hints = get_type_hints(function, localns=names, include_extras=True)
+        written = scope.hints(function)
+        hints = {key: scope.fill(hint) for key, hint in written.items()}
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise DefinitionError(f"callers cannot pass `{each}` by name: remove `*args`, `**kwargs` and `/`")
@@ -128,8 +97,10 @@ class Method:
         self.parameters = list(members)
         self._positional = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
         self.arguments = Arguments(self.name, members)
+        if any(hints[key] is not written[key] for key in members):
+            self.arguments.recorded = Arguments(self.name, {key: (written[key], members[key][1]) for key in members})
         self.result = Output(f"the result of `{self.name}`", hints.get("return", Any))
-        self.has_result = hints.get("return") is not NoneType
+        self.has_result = written.get("return") is not NoneType
         self.takes_reason = bool(parameters) and without_none(hints[parameters[0].name]) is Failure
         self.is_internal = has_internal(function) or self.takes_reason
 
@@ -158,21 +129,21 @@ class Method:
         return self.result.dump(value, internal=True)
 
     def load_result(self, json: bytes | str) -> Any:
-        return self.result.adapter.validate_json(json)
+        return self.result.load(json)
 
 
 class Index:
     """A method with `@index`."""
 
-    def __init__(self, function: Callable[..., Any], names: dict[str, Any], name: str) -> None:
+    def __init__(self, function: Callable[..., Any], scope: Scope, name: str) -> None:
         self.function, self.name = function, name
         self._each, self._revision = vars(function)["_agent_index"]
-        hints = get_type_hints(function, localns=names)
-        if "return" not in hints or len(inspect.signature(function).parameters) != 1:
+        hints = scope.hints(function)
+        if "return" not in hints or len(parameters_of(function)) != 1:
             raise DefinitionError(
                 f"an index has a result and no arguments: write `def {name}(self) -> str`, for example"
             )
-        value = without_none(hints["return"])
+        value = without_none(without_aliases(scope.fill(hints["return"])))
         if self._each:
             container = get_origin(value)
             if not (isinstance(container, type) and issubclass(container, Iterable) and get_args(value)):

@@ -53,7 +53,7 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]]) -> None:
         gc.freeze()
         _write(results, manifest + b"\n")
         if role == "tasks":
-            serve_tasks(app.tasks, os.dup(calls), os.dup(results))
+            serve_tasks(app.tasks, os.dup(calls), os.dup(results), app.strict_modules)
         else:
             _answer_calls(app, calls, results)
     sys.exit(0)

@@ -15,10 +15,14 @@ from pydantic.fields import FieldInfo
 from pydantic_core import from_json, to_json
 from typing_extensions import get_type_hints, is_typeddict
 
+from ._core_schemas import has_own_json
+from ._hints import arguments_of, type_parameters
 from ._marks import Changed, Mark
 from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Secret, SerializedModel, Shape, Wrapper
+from ._zoned import KeepsZone
 
 _SERIALIZERS = (pydantic.PlainSerializer, pydantic.WrapSerializer)
+_TIMES = {"datetime", "AwareDatetime", "NaiveDatetime"}
 SECRETS = (pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret)
 
 
@@ -62,8 +66,7 @@ class ShapeBuilder:
             shape = _opaque(shape.annotation, shape)
         member = Member(name, info, shape, [(change, self.shape(change.old)) for change in changes])
         for change, old, new in zip(changes, member.shapes, member.shapes[1:], strict=False):
-            constants = (from_json(option.name) for option in old.options() if option.kind == "constant")
-            if change.convert is None and not (old.json_kinds <= new.json_kinds and all(map(new.resembles, constants))):
+            if change.convert is None and not _accepts(new, old):
                 raise TypeError(
                     f"{owner}.{name}: {new.name} does not accept the JSON of {old.name}: "
                     "give `Changed` the functions `convert` and `back`"
@@ -105,6 +108,10 @@ class ShapeBuilder:
             raise TypeError(f"a mark on {shape.name} is inside another type: put `Annotated` around the whole type")
         if any(isinstance(item, _SERIALIZERS) for item in metadata):
             return _opaque(annotation, shape)
+        if any(isinstance(item, KeepsZone) for item in metadata):
+            return Shape(annotation, "ZonedDatetime", "ZonedDatetime")
+        if isinstance(shape, Record) and _is_rewritten(annotation, shape, metadata):
+            return _opaque(annotation, shape, SerializedModel)
         if type(shape) is Shape:
             return Shape(annotation, shape.kind, shape.name)
         return Wrapper(annotation, "alias", shape.name, [shape])
@@ -128,10 +135,13 @@ class ShapeBuilder:
             return self._wrapper(annotation, "root", annotated(root.annotation, *root.metadata))
         if (infos := _fields(annotation, cls)) is not None:
             record = self.record(annotation, cls, infos)
-            if not _decorators(cls, "model_serializers"):
+            if _decorators(cls, "model_serializers"):
+                self._named.remove(record)
+                return _opaque(annotation, record, SerializedModel)
+            if not _is_rewritten(annotation, record, [cls]):
                 return record
-            self._named.remove(record)
-            return _opaque(annotation, record, SerializedModel)
+            rewritten = self._named[self._named.index(record)] = _opaque(annotation, record, SerializedModel)
+            return rewritten
         if issubclass(cls, tuple) and hasattr(cls, "_fields"):
             items, hints = Items(annotation, "tuple", name), _hints(annotation, cls)
             self._named.append(items)
@@ -165,6 +175,29 @@ def claim_names(taken: dict[str, str], owner: str, name: str, former: abc.Iterab
             raise TypeError(f"{owner}.{taken[one]} and {owner}.{name} both use the name {one!r}: rename the newer one")
 
 
+def _accepts(new: Shape, old: Shape) -> bool:
+    """Whether a type may read the JSON of another one without a conversion."""
+    before, after = ({part.kind for part in shape.reachable()} for shape in (old, new))
+    if any("ZonedDatetime" in a - b and (b - a) & _TIMES for a, b in ((before, after), (after, before))):
+        return False
+    constants = (from_json(option.name) for option in old.options() if option.kind == "constant")
+    return old.json_kinds <= new.json_kinds and all(map(new.resembles, constants))
+
+
+def _is_rewritten(annotation: Any, record: Record, owners: abc.Iterable[object]) -> bool:
+    """Whether a `__get_pydantic_core_schema__` replaces the JSON of a class, as that of `Failure` does.
+
+    Marks show that the JSON still has the fields of the class.
+    """
+    hooks = (getattr(owner, "__get_pydantic_core_schema__", None) for owner in owners)
+    if all(hook is None or hook.__module__ == BaseModel.__module__ for hook in hooks):
+        return False
+    try:
+        return not any(one.marks for one in record.all_members()) and has_own_json(pydantic.TypeAdapter(annotation))
+    except pydantic.PydanticUserError:
+        return False  # The type needs the settings of the model around it.
+
+
 def _constant(value: object) -> Shape:
     return Shape(Literal[value], "constant", to_json(value).decode())
 
@@ -192,13 +225,14 @@ def _fields(annotation: object, cls: Any) -> dict[str, FieldInfo] | None:
 
 def _hints(annotation: object, cls: Any) -> dict[str, Any]:
     inner_classes = {name: value for name, value in vars(cls).items() if isinstance(value, type)}
-    hints = get_type_hints(cls, localns={cls.__name__: cls, **inner_classes}, include_extras=True)
+    variables = {name: each for base in reversed(cls.__mro__) for name, each in type_parameters(base).items()}
+    hints = get_type_hints(cls, localns={cls.__name__: cls, **variables, **inner_classes}, include_extras=True)
     return {name: _substitute(hint, annotation) for name, hint in hints.items()}
 
 
 def _substitute(hint: Any, generic: object) -> Any:
     """Replaces the type variables in `hint` with the arguments of `generic`, such as `Box[int]`."""
-    given = dict(zip(getattr(get_origin(generic), "__parameters__", ()), get_args(generic), strict=False))
+    given = arguments_of(generic)
     if isinstance(hint, TypeVar):
         return given.get(hint, hint)
     variables = getattr(hint, "__parameters__", ()) if given and get_origin(hint) else ()

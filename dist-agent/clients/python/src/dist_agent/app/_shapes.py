@@ -17,6 +17,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import from_json, to_json
 
 from . import _unknown
+from ._core_schemas import checker_of
 from ._marks import MAX_VERSION, Changed, Mark, Removed, Since, former_names, stored_name, version_of
 
 DECLARED = MAX_VERSION + 1
@@ -115,10 +116,14 @@ class Shape:
         """Returns the removed fields within a value, as an `exclude` for pydantic."""
         return {}
 
+    @cached_property
+    def _check(self) -> Callable[..., Any]:
+        return checker_of(self.adapter)
+
     def holds(self, value: object) -> bool:
         """Whether a value has exactly this type."""
         try:
-            self.adapter.validate_python(value, strict=True, by_name=True)
+            self._check(value, strict=True, by_name=True)
         except ValueError:
             return False
         return True
@@ -164,7 +169,10 @@ class Opaque(Shape):
 
 
 class SerializedModel(Opaque):
-    """A class with a `model_serializer`. It keeps unknown fields at the top level of its JSON."""
+    """A class with its own JSON, as from a `model_serializer`. It keeps unknown fields at the top level of that."""
+
+    def holds(self, value: object) -> bool:
+        return self.parts[0].holds(value)
 
     def read(self, data: Any, reading: Reading, /) -> tuple[Any, list[Finish]]:
         if not isinstance(data, dict) or reading.version is None or reading.is_conversion:
@@ -362,12 +370,18 @@ class Member:
             for step in reversed(range(stage, len(self.changes))):
                 old = self._convert(old, self.changes[step].back, step + 1, step)
             data = self.shapes[stage].encode(old, version)
-            is_kept = self.decode(data, stage, Reading(version)) == value
+            again = self.decode(data, stage, Reading(version))
+            # Times in different zones can be equal.
+            is_kept = again == value and (not self._has_zones or self.shape.dump(again) == self.shape.dump(value))
         except Exception as error:
             raise NeedsNewerVersion from error
         if not is_kept:
             raise NeedsNewerVersion
         return data
+
+    @cached_property
+    def _has_zones(self) -> bool:
+        return any(shape.kind == "ZonedDatetime" for shape in self.shape.reachable())
 
     def default(self) -> Any:
         return self.info.get_default(call_default_factory=True, validated_data={})

@@ -7,29 +7,27 @@ through pydantic. All other data is translated by its shape.
 
 from __future__ import annotations
 
-import dataclasses
-import math
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Self, cast
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import Field, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import from_json, to_json
 from typing_extensions import TypedDict
 
+from ._comparison import Comparer
+from ._losses import refuse_severe, report
 from ._marks import Mark, version_of
-from ._shape_builder import SECRETS, ShapeBuilder, annotated
+from ._shape_builder import ShapeBuilder, annotated
 from ._shapes import DECLARED, Member, NeedsNewerVersion, Reading, Record
 from ._unknown import KEPT
+from ._values import standard_json
 
 Members = Mapping[str, tuple[Any, Any]]
 """The annotation and the default of each field or parameter. `...` means that there is no default."""
 
 MAX_REPORTED_ERRORS = 3
-
-_SEQUENCES = (list, tuple, deque)
 
 
 class Unreadable(Exception):
@@ -79,6 +77,14 @@ class Codec:
         records = (shape for shape in root.shape.reachable() if isinstance(shape, Record) and not shape.is_root)
         self._has_typed_dict = any(issubclass(record.cls, dict) for record in records)
         self._validate = self.adapter.validator.validate_json
+        # The search for NaN is slow in long texts, and only a setting or a translation makes pydantic write it.
+        self._may_write_nan = self._writes_plain > 1 or "'ser_json_inf_nan': 'constants'" in repr(
+            self.adapter.core_schema
+        )
+        self._comparer = Comparer(root.shape)
+        # The codec whose types the node records. For a generic base, it has the type variables, which count as `Any`.
+        # Existing records describe them so, and a node refuses a program that narrows `Any`.
+        self.recorded = self
 
     def _load(self, json: bytes, version: int) -> Any:
         if version not in self.versions:
@@ -128,13 +134,27 @@ class Codec:
             if self._has_typed_dict and loaded != value:
                 version, json = self._translate(value, from_json(self.root.shape.dump(value)), version)
                 loaded = self._decode(json, version)
-            if loaded != value:
-                _check_kept(value, loaded, "")
-                self._check_stable(loaded)
+            if losses := self._comparer.differences(value, loaded):
+                if loaded != value:
+                    refuse_severe(value, loaded, "")
+                    self._check_stable(loaded)
+                if (certain := [one for one in losses if not one.may_be_intended]) or self._is_normalized(
+                    value, loaded
+                ):
+                    losses = certain
         except ValueError as error:
             reason = _summary(error) if isinstance(error, ValidationError) else error
             raise ValueError(f"{self.title} cannot be stored ({reason}): correct the value or its type") from None
-        return version, json
+        if losses:
+            report(self.title, losses)
+        return version, standard_json(json, self.title) if self._may_write_nan else json
+
+    def _is_normalized(self, value: Any, loaded: Any) -> bool:
+        """Whether a validator has changed the value. If both have the same JSON, writing has lost the difference."""
+        shape = self.root.shape
+        if isinstance(shape, Record) and shape.is_root:
+            loaded = {name: item for name, item in loaded.items() if name in value}
+        return bool(shape.encode(value, DECLARED) != shape.encode(loaded, DECLARED))
 
     def _check_stable(self, loaded: object) -> None:
         """Refuses a value that would drift with each call, for example because a validator hashes it."""
@@ -294,31 +314,3 @@ def _summary(error: ValidationError) -> str:
     """Describes the errors without the values, because the caller must not see the state."""
     errors = error.errors(include_input=False)[:MAX_REPORTED_ERRORS]
     return "; ".join(f"{'.'.join(map(str, one['loc'])) or 'value'}: {one['msg']}" for one in errors)
-
-
-def _check_kept(value: Any, loaded: Any, path: str) -> None:
-    """Refuses the differences that are losses. Others are harmless, such as a tuple that has become a list."""
-    parts: Iterable[tuple[object, object, object]] = ()
-    if isinstance(value, float) and not math.isfinite(value) and loaded is None:
-        raise ValueError(f"{path[1:] or 'value'}: JSON has no {value}")
-    if isinstance(value, SECRETS) and isinstance(loaded, str | bytes):
-        raise ValueError(f"{path[1:] or 'value'}: {type(value).__name__} would be read as asterisks")
-    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
-        cls: Any = type(value)
-        if loaded is not None and not isinstance(loaded, cls):
-            raise ValueError(f"{path[1:] or 'value'}: {cls.__name__} would be read as {type(loaded).__name__}")
-        names = cls.model_fields if isinstance(value, BaseModel) else [one.name for one in dataclasses.fields(cls)]
-        parts = ((name, getattr(value, name, None), getattr(loaded, name, None)) for name in names)
-    elif isinstance(value, dict) and isinstance(loaded, dict):
-        # JSON has only strings as keys. The next call would miss the entry, and overwrite it.
-        for key in value.keys() - loaded.keys():
-            if not isinstance(key, str) and next(iter(from_json(to_json({key: 0})))) in loaded:
-                raise ValueError(f"{path[1:] or 'value'}: a key of type {type(key).__name__} would be read as str")
-        parts = ((key, item, loaded[key]) for key, item in value.items() if key in loaded)
-    elif isinstance(value, _SEQUENCES) and isinstance(loaded, _SEQUENCES) and len(value) == len(loaded):
-        # A validator may have changed the order.
-        pairs = enumerate(zip(value, loaded, strict=True))
-        parts = ((at, one, other) for at, (one, other) in pairs if type(one) is type(other) or one not in loaded)
-    for name, one, other in parts:
-        if one != other:
-            _check_kept(one, other, f"{path}.{name}")

@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -14,10 +14,12 @@ from pydantic_core import from_json, to_json
 
 from .._core import Kind, Problem
 from .._errors import DistAgentError
+from ._losses import strictness
 from ._methods import Method
+from ._outputs import refusal_json
 from ._stored import Writing
 from ._tasks import Task
-from ._values import AgentId, Refusal, any_json, explain, summary_of, traceback_of
+from ._values import AgentId, Refusal, explain, summary_of, traceback_of
 
 MAX_LINE_BYTES = 32 << 20
 MAX_BODY_BYTES = 4 << 20
@@ -28,13 +30,15 @@ BLOCKED_EXIT_SECONDS = 60
 WANTED_OPEN_FILES = 65_536
 
 
-def serve_tasks(tasks: Iterable[Callable[..., Any]], calls: int, results: int) -> None:
+def serve_tasks(
+    tasks: Iterable[Callable[..., Any]], calls: int, results: int, strict_modules: Container[str] = ()
+) -> None:
     """Serves tasks until the node closes the pipe `calls`."""
     _allow_many_connections()
-    asyncio.run(_serve({task.stored_name: task for task in map(Method, tasks)}, calls, results))
+    asyncio.run(_serve({task.stored_name: task for task in map(Method, tasks)}, calls, results, strict_modules))
 
 
-async def _serve(tasks: dict[str, Method], calls: int, results: int) -> None:
+async def _serve(tasks: dict[str, Method], calls: int, results: int, strict_modules: Container[str]) -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader(MAX_LINE_BYTES)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), os.fdopen(calls, "rb", 0))
     _watch_loop(loop)
@@ -42,7 +46,9 @@ async def _serve(tasks: dict[str, Method], calls: int, results: int) -> None:
 
     def start(number: int, head: dict[str, Any], arguments: bytes) -> None:
         attempt = _Attempt(number, results)
-        future = loop.create_task(attempt.run(tasks[head["task"]], head, arguments), name=head["task"])
+        # The task copies the current context.
+        with strictness(AgentId.parse(head["agent"]).module in strict_modules):
+            future = loop.create_task(attempt.run(tasks[head["task"]], head, arguments), name=head["task"])
         running[number] = attempt, future
         future.add_done_callback(lambda _: running.pop(number))
 
@@ -136,7 +142,7 @@ async def _call(method: Method, task: Task, arguments: bytes) -> tuple[dict[str,
             result = await method.function(task, **named)
         except Refusal as refusal:
             is_final = True
-            return {"kind": "refused"}, _checked("refusal", any_json(refusal.value))
+            return {"kind": "refused"}, _checked("refusal", refusal_json(refusal.value))
         # A retry would repeat the work, and would rarely give a valid result.
         is_final = True
         return {"kind": "done"}, _checked("result", method.dump_result(result))

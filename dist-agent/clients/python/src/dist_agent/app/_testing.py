@@ -10,7 +10,9 @@ from uuid import uuid4
 from ._agent import Agent
 from ._calls import App
 from ._definition import definition_of
+from ._losses import strictness
 from ._methods import Method
+from ._outputs import refusal_json
 from ._test_shard import Shard
 from ._values import EPOCH, MILLISECOND, AgentId, Caller, any_json
 
@@ -36,10 +38,11 @@ class TakenTask(Generic[R]):
     arguments: dict[str, Any]
     """The task's arguments by name."""
 
-    def __init__(self, shard: Shard, method: Method, effect: _Effect) -> None:
+    def __init__(self, shard: Shard, method: Method, effect: _Effect, app: App) -> None:
         self._shard, self._method, self._payload = shard, method, effect.payload.decode()
         self._id, self._has_ended = uuid4().hex, False
         self.agent = AgentId.parse(effect.sender)
+        self._is_strict = self.agent.module in app.strict_modules
         self.arguments = method.decode(any_json(json.loads(self._payload)["arguments"]))
 
     def stream(self, text: str) -> None:
@@ -48,11 +51,13 @@ class TakenTask(Generic[R]):
 
     def reply(self, result: R) -> None:
         """Ends the task with a result, and runs its `then`."""
-        self._send("reply", self._method.dump_result(result).decode())
+        with strictness(self._is_strict):
+            self._send("reply", self._method.dump_result(result).decode())
 
     def refuse(self, value: object) -> None:
         """Ends the task as if it had raised `Refusal(value)`, and runs its `or_else`."""
-        self._send("refuse", _text(value))
+        with strictness(self._is_strict):
+            self._send("refuse", refusal_json(value).decode())
 
     def fail(self, text: str = "the task has failed") -> None:
         """Ends the task as if all its attempts had raised exceptions, and runs its `or_else`."""
@@ -171,7 +176,7 @@ class TestAgents:
         """Returns the oldest call of a task that the test has not taken yet. Fails if there is none."""
         method = Method(task)
         for effect in self._take(method.stored_name, limit=1):
-            return TakenTask(self._shard, method, effect)
+            return TakenTask(self._shard, method, effect, self._app)
         others = sorted({effect.target for effect in self._effects})
         raise AssertionError(f"no call of the task `{task.__name__}` is waiting; the waiting effects go to {others}")
 
@@ -179,7 +184,7 @@ class TestAgents:
         """Returns all calls of a task that the test has not taken yet."""
         method = Method(task)
         effects = self._take(method.stored_name)
-        return [TakenTask(self._shard, method, effect) for effect in effects]
+        return [TakenTask(self._shard, method, effect, self._app) for effect in effects]
 
     def take_deliveries(self, sink: str) -> list[bytes]:
         """Returns the payloads for a sink since the last call."""
@@ -237,7 +242,8 @@ class _Handle:
         def call(*args: object, **kwargs: object) -> Any:
             __tracebackhide__ = True
             kind = "query" if method.kind == "query" else "command"
-            body = f"{{{_text(name)}:{method.encode(args, kwargs).decode()}}}"
+            with strictness(self._definition.is_strict):
+                body = f"{{{_text(name)}:{method.encode(args, kwargs).decode()}}}"
             return method.load_result(_call(self._shard, kind, self._id, self._caller, body))
 
         return call

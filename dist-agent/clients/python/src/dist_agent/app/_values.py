@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Self
 
 from pydantic import ValidationError
-from pydantic_core import core_schema, to_json
+from pydantic_core import core_schema, from_json, to_json
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
@@ -25,7 +25,7 @@ class Refusal(Exception):
     """Refuses the call, and discards all changes of the method. An HTTP client gets 409 `refused`, with `value`."""
 
     def __init__(self, value: object) -> None:
-        """`value` is any JSON value, enum or pydantic model."""
+        """`value` is any JSON value, enum or pydantic model. If an agent or task is the caller, use plain JSON."""
         super().__init__(value)
         self.value: Any = value
 
@@ -123,7 +123,18 @@ def _write_failure(value: object) -> object:
 
 def any_json(value: object) -> bytes:
     """Writes a value without a declared type. JSON has no NaN and no infinity, so they become `null`."""
-    return to_json(value, inf_nan_mode="null")
+    return standard_json(to_json(value, inf_nan_mode="null"), "a value")
+
+
+def standard_json(json: bytes, title: str) -> bytes:
+    """Refuses the `NaN` and `Infinity` that a model may write. The node would take them for a protocol error."""
+    if json.find(b"NaN") >= 0 or json.find(b"Infinity") >= 0:
+        try:
+            from_json(json, allow_inf_nan=False)
+        except ValueError:
+            advice = 'use a finite number, or give its model `ser_json_inf_nan="strings"`'
+            raise ValueError(f"{title} contains NaN or infinity, which JSON does not have: {advice}") from None
+    return json
 
 
 def in_utc(time: datetime) -> datetime:

@@ -83,11 +83,11 @@ class Versions:
 
     def _layout(self, version: int) -> list[dict[str, Any]]:
         layout, owner = _Layout(version), self._state.record.name
-        parts = {"state": layout.add(self._state.record)}
+        parts = {"state": layout.add(self._state.recorded.root.shape)}
         collections, roots = {}, {}
         for name, (kind, key, rows) in sorted(self._collections.items()):
             if rows.root.exists_in(version):
-                value = rows.root.shapes[rows.root.stage_in(version)]
+                value = rows.recorded.root.shapes[rows.root.stage_in(version)]
                 members = {"value": layout.add(value)}
                 if kind == "map":
                     members["key"] = layout.add(ShapeBuilder().shape(key))
@@ -95,7 +95,7 @@ class Versions:
         parts["collections"] = layout.push("collections", owner, collections, changed=layout.changed(roots.items()))
         # Timers and effects store commands. Queries are never stored.
         methods = {
-            stored_name(name, marks_of(function)): layout.add(codec.record)
+            stored_name(name, marks_of(function)): layout.add(codec.recorded.root.shape)
             for name, (function, is_query, codec) in sorted(self._methods.items())
             if not is_query and version < (self._removed[name] or DECLARED)
         }

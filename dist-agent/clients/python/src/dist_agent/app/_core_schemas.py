@@ -1,0 +1,72 @@
+"""Reads pydantic's schemas to find the types that have their own JSON."""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from pydantic import TypeAdapter
+from pydantic_core import SchemaSerializer, SchemaValidator, core_schema
+
+_CLASSES = ("model", "dataclass")
+_VALIDATORS = ("function-before", "function-after", "function-wrap", "function-plain")
+_NO_SCHEMAS = ("default", "expected", "members", "metadata", "serialization")
+
+
+def has_own_json(adapter: TypeAdapter[Any]) -> bool:
+    """Whether a model or dataclass is written as something other than its fields."""
+    return any("serialization" in layer for layer in _layers(adapter.core_schema, _definitions(adapter)))
+
+
+def checker_of(adapter: TypeAdapter[Any]) -> Callable[..., Any]:
+    """Returns a `validate_python` for values that a program has made.
+
+    pydantic's own takes each value for input. So it would decode the bytes of a `Base64Bytes` a second time.
+    """
+    definitions, decoders = _definitions(adapter), []
+
+    def visit(part: Any) -> Any:
+        if type(part) in (list, tuple):
+            return type(part)(map(visit, part))
+        if not isinstance(part, dict) or part.get("type") in _CLASSES:
+            return part
+        is_schema = isinstance(part.get("type"), str)
+        copy = {key: item if is_schema and key in _NO_SCHEMAS else visit(item) for key, item in part.items()}
+        if part.get("type") not in _VALIDATORS or all("serialization" not in one for one in _layers(part, definitions)):
+            return copy
+        decoders.append(part)
+        reference = copy.pop("ref", None)
+        return core_schema.no_info_wrap_validator_function(_unless_decoded(part, definitions), copy, ref=reference)
+
+    schema = visit(adapter.core_schema)
+    return (SchemaValidator(schema) if decoders else adapter.validator).validate_python
+
+
+def _unless_decoded(schema: Any, definitions: list[Any]) -> Callable[[Any, Any], Any]:
+    whole = core_schema.definitions_schema({key: item for key, item in schema.items() if key != "ref"}, definitions)
+    write, read = SchemaSerializer(whole).to_json, SchemaValidator(whole).validate_json
+
+    def validate(value: Any, decode: Callable[[Any], Any]) -> Any:
+        # A value that its JSON reproduces is already decoded. Writing an iterator would use it up.
+        if not isinstance(value, Iterator):
+            with suppress(Exception):
+                again = read(write(value, warnings="error"))
+                if isinstance(value, bytes | bytearray if type(again) is bytes else type(again)) and again == value:
+                    return value
+        return decode(value)
+
+    return validate
+
+
+def _definitions(adapter: TypeAdapter[Any]) -> list[Any]:
+    schema: Any = adapter.core_schema
+    return list(schema.get("definitions", ()))
+
+
+def _layers(schema: Any, definitions: list[Any]) -> Iterator[Any]:
+    """Yields a schema, and those within it that apply to the same value."""
+    while schema is not None:
+        yield schema
+        if schema["type"] == "definition-ref":
+            schema = next((one for one in definitions if one["ref"] == schema["schema_ref"]), None)
+        else:
+            schema = None if schema["type"] in _CLASSES else schema.get("schema") or schema.get("json_schema")

@@ -1,0 +1,88 @@
+"""Writes results, messages and refusals, and reports the values that their receivers would get changed."""
+
+from types import NoneType
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+from pydantic_core import from_json, to_json
+
+from ._comparison import Comparer, Difference, not_finite
+from ._core_schemas import checker_of
+from ._losses import report
+from ._screening import Screen
+from ._shape_builder import ShapeBuilder
+from ._shapes import DECLARED, Reading, Shape
+from ._values import any_json, explain, standard_json
+
+
+class Output:
+    """The type of a result or message."""
+
+    def __init__(self, what: str, annotation: Any) -> None:
+        self._what = what
+        self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
+        self._check = checker_of(self.adapter)
+        self._plain = annotation if annotation in (NoneType, bool, int, str) else None
+        try:
+            self._shape = ShapeBuilder().shape(annotation)
+        except (TypeError, NameError):
+            self._shape = Shape(annotation, "any", "Any")  # A result may have a type that cannot be stored.
+        members = self._shape.all_members()
+        self._has_removed = any(member.until < DECLARED for member in members)
+        # pydantic alone would reset such fields to their defaults.
+        self._needs_shape = any(
+            one.is_set_later or one.info.serialization_alias != one.info.validation_alias for one in members
+        )
+        self._screen = Screen(self._shape)
+        self._comparer = Comparer(self._shape)
+
+    def dump(self, value: object, internal: bool = False) -> bytes:
+        """Only an agent or a sink gets removed fields, because its program may be older, and still require them."""
+        if type(value) is self._plain:
+            return to_json(value)
+        try:
+            value = self._check(value)
+        except ValidationError as error:
+            raise TypeError(f"{self._what} does not have its declared type: {explain(error)}") from None
+        removed = self._shape.removed(value) if self._has_removed and not internal else None
+        json = self._write(value, removed)
+        if internal or self._screen.may_change(value):
+            standard_json(json, self._what)
+            if losses := self._losses(value, json, internal):
+                report(self._what, losses)
+        return json
+
+    def load(self, json: bytes | str) -> Any:
+        if self._needs_shape:
+            return self._shape.decode(from_json(json), Reading(None))
+        return self.adapter.validator.validate_json(json)
+
+    def _write(self, value: object, removed: Any = None) -> bytes:
+        return self.adapter.serializer.to_json(value, exclude=removed, by_alias=True, warnings="error")
+
+    def _losses(self, value: object, json: bytes, internal: bool) -> list[Difference]:
+        try:
+            loaded = self.load(json)
+            found = self._comparer.differences(value, loaded)
+            # A type may hide data from clients on purpose, such as a secret.
+            if found and (not internal or self._is_normalized(json, loaded)):
+                return [one for one in found if not one.may_be_intended]
+        except Exception as error:
+            # A type may be meant only for writing. A receiver that tries to read it gets this error, too.
+            errors = error.errors() if isinstance(error, ValidationError) else []
+            return [not_finite("") for one in errors if one["type"] == "float_type" and one["input"] is None][:1]
+        return found
+
+    def _is_normalized(self, json: bytes, loaded: object) -> bool:
+        """Whether a validator has changed the value, and would leave it alone from now on."""
+        again = self._write(loaded)
+        return again != json and self.load(again) == loaded
+
+
+def refusal_json(value: object, internal: bool = True) -> bytes:
+    """Writes the value of a `Refusal`. An agent or task gets it as parsed JSON, because it has no declared type."""
+    json = any_json(value)
+    if internal and (found := Comparer().differences(value, from_json(json))):
+        remedy = "refuse with plain JSON, such as the `value` of an enum"
+        report("the value of a `Refusal`", (one._replace(remedy=remedy) for one in found))
+    return json

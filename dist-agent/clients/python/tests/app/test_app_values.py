@@ -1,0 +1,320 @@
+"""Values come back with their types and zones, or the SDK reports the loss."""
+
+import dataclasses
+import json
+import math
+import re
+import warnings
+from collections import defaultdict, deque
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, Generic, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from apps import node_program, run_app, wait_for
+from pydantic import AfterValidator, Base64Bytes, BaseModel, Field, GetPydanticSchema, SecretStr
+from pydantic_core import core_schema
+from test_app_calls import Plan, call
+
+from dist_agent.app import (
+    Agent,
+    Changed,
+    Failure,
+    Map,
+    Refusal,
+    Removed,
+    Since,
+    Task,
+    TestAgents,
+    Was,
+    ZonedDatetime,
+    _losses,
+    internal,
+)
+from dist_agent.app._outputs import Output
+from dist_agent.app._stored import Arguments, Fields, Rows, Writing
+
+T = TypeVar("T")
+
+BERLIN = ZoneInfo("Europe/Berlin")
+LESSON = datetime(2027, 3, 23, 9, tzinfo=BERLIN)
+PNG, PNG_JSON = b"\x89PNG\r\n\x1a\n\0\0a", b'"iVBORw0KGgoAAGE="'
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings() -> None:
+    _losses._shown.clear()
+
+
+def stored(annotation: object, value: object, *, strict: bool = True) -> Any:
+    state = Fields("State", {"x": (annotation, ...)})
+    with _losses.strictness(strict):
+        return state.load(state.dump({"x": value}), state.newest)["x"]
+
+
+class Box(BaseModel, Generic[T]):
+    item: T
+
+
+class Visits(BaseModel):
+    _count: int = 0
+
+    def visit(self) -> "Visits":
+        self._count += 1
+        return self
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "report"),
+    [
+        (dict, {"private": UUID(int=1)}, "`x[*]` in the state of State changes in JSON (UUID comes back as str)"),
+        (list[Box[Any]], [Box(item=1), Box(item=Decimal("1.10"))], "`x[*].item`"),
+        (Any, (1, 2), "tuple comes back as list"),
+        (dict[str, int], defaultdict(int), "defaultdict comes back as dict"),
+        (defaultdict[str, int], defaultdict(lambda: 5), "`default_factory`"),
+        (deque[int], deque(maxlen=3), "`maxlen`"),
+        (Decimal | str, "007", "str comes back as Decimal"),
+        (str | Decimal, Decimal("1.50"), "Decimal comes back as str"),
+        (set[Plan | str], {Plan.FREE, "other"}, "Plan comes back as str"),
+        (datetime | None, LESSON, "`ZonedDatetime`"),
+        (time, LESSON.timetz(), "a field of its own"),
+        (re.Pattern, re.compile("a", re.IGNORECASE), "another value"),
+        (Visits, Visits().visit(), "private attribute"),
+    ],
+)
+def test_a_loss_warns_once_or_fails_a_strict_call(annotation: object, value: object, report: str) -> None:
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("error")
+        for _ in range(2):
+            stored(annotation, value, strict=False)
+    [warning] = shown
+    assert report in str(warning.message)
+    with pytest.raises(ValueError, match=re.escape(report)):
+        stored(annotation, value)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (list[float], [0, 1.5], [0.0, 1.5]),
+        (Decimal, 0, Decimal(0)),
+        (Box[int], Box(item=1), Box[int](item=1)),
+        (datetime, LESSON.astimezone(ZoneInfo("UTC")), LESSON),
+        (Annotated[str, AfterValidator(str.lower)], "A", "a"),
+        (Annotated[str | None, AfterValidator(lambda text: text or None)], "", None),
+        (Annotated[list[int | str], AfterValidator(lambda items: sorted(items, key=str))], ["a", 1], [1, "a"]),
+        (Annotated[Any, Removed(2), Field(default="")], 5, ""),
+    ],
+)
+def test_a_change_that_the_type_asks_for_is_no_loss(annotation: object, value: object, expected: object) -> None:
+    assert stored(annotation, value) == expected
+
+
+def test_a_zoned_time_follows_summer_time() -> None:
+    assert (stored(ZonedDatetime | None, LESSON) + timedelta(weeks=1)).isoformat() == "2027-03-30T09:00:00+02:00"
+    assert stored(ZonedDatetime | Box[int], Box[int](item=1)).item == 1
+    rows = Rows("rows", ZonedDatetime)
+    for value, text in [
+        (LESSON, "2027-03-23T09:00:00+01:00[Europe/Berlin]"),
+        (LESSON.astimezone(UTC), "2027-03-23T08:00:00+00:00[+00:00]"),
+        (datetime(2027, 10, 31, 2, 30, tzinfo=BERLIN), "2027-10-31T02:30:00+02:00[Europe/Berlin]"),
+        (datetime(2027, 10, 31, 2, 30, tzinfo=BERLIN, fold=1), "2027-10-31T02:30:00+01:00[Europe/Berlin]"),
+    ]:
+        assert (json.loads(rows.dump(value)), repr(rows.load([1, text]))) == ([1, text], repr(value))
+    for clock in ("09:00", "08:00Z", "09:00+02:00"):
+        assert repr(rows.load([1, f"2027-03-23T{clock}[Europe/Berlin]"])) == repr(LESSON)
+
+
+@pytest.mark.parametrize("zone", ["", "[Europe]", "[Mars/Olympus]", "[../etc/passwd]", "[+99:00]"])
+def test_a_client_must_name_a_known_zone(zone: str) -> None:
+    with pytest.raises(ValueError, match="such as"):
+        Arguments("plan", {"at": (ZonedDatetime, ...)}).load(json.dumps({"at": LESSON.isoformat() + zone}).encode())
+
+
+def test_a_time_gains_its_zone_through_a_conversion() -> None:
+    with pytest.raises(TypeError, match="`convert` and `back`"):
+        Rows("rows", ZonedDatetime, [Changed(2, old=datetime)])
+    change = Changed(2, old=datetime, convert=lambda at: at.astimezone(BERLIN), back=lambda at: at)
+    rows = Rows("rows", ZonedDatetime, [change])
+    assert repr(rows.load([1, "2027-03-23T08:00:00Z"])) == repr(LESSON)
+    with Writing({"version": 1}):
+        assert [json.loads(rows.dump(at))[0] for at in (LESSON, LESSON.astimezone(ZoneInfo("Asia/Tokyo")))] == [1, 2]
+
+
+def test_a_key_reports_the_loss_of_its_zone_or_its_time() -> None:
+    class Diary(Agent, name="diary", strict=True):
+        days: Map[date, int]
+        times: Map[tuple[str, datetime], int]
+
+        def by_day(self) -> None:
+            self.days[self.cx.now] = 1
+
+        def by_time(self, at: ZonedDatetime) -> None:
+            self.times["a", at] = 1
+
+    assert "datetime comes back as date" in call(Diary, "by_day")["message"]
+    assert "without its time zone" in call(Diary, "by_time", {"at": "2027-03-23T09:00[Europe/Berlin]"})["message"]
+    assert call(Diary, "by_time", {"at": "2027-03-23T09:00[+01:00]"})["end"] == "done"
+
+
+def test_a_result_is_converted_to_its_type_but_not_decoded_again() -> None:
+    assert Output("it", Base64Bytes).dump(PNG) == PNG_JSON
+    assert Output("it", Base64Bytes | None).dump(bytearray(PNG)) == PNG_JSON
+    assert Output("it", list[Base64Bytes]).dump(iter([PNG])) == b"[%b]" % PNG_JSON
+    assert Output("it", tuple[Base64Bytes, Box[int]]).dump([PNG, {"item": "1"}]) == b'[%b,{"item":1}]' % PNG_JSON
+    assert Output("it", Annotated[str, AfterValidator(str.lower)]).dump("A") == b'"a"'
+
+
+def test_a_mark_works_beside_encoded_bytes_in_a_union() -> None:
+    @dataclasses.dataclass
+    class Named:
+        name: Annotated[str, Was("title")]
+
+    assert Rows("rows", tuple[Base64Bytes, Named] | int).dump((b"a", Named("n"))) == b'[1,["YQ==",{"title":"n"}]]'
+
+
+def test_a_result_may_hide_data_only_from_clients() -> None:
+    class Login(BaseModel):
+        token: str = Field(default="", exclude=True)
+
+    scaled = Annotated[int, AfterValidator(lambda euros: euros * 100)]
+    with _losses.strictness(True):
+        for annotation, value in ((SecretStr, SecretStr("secret")), (Login, Login(token="t")), (scaled, 5)):
+            Output("it", annotation).dump(value)
+            with pytest.raises(ValueError, match="another value comes back"):
+                Output("it", annotation).dump(value, internal=True)
+
+
+def test_a_task_or_test_reads_a_result_that_has_other_names_in_json() -> None:
+    class Bill(BaseModel):
+        cents: int = Field(default=0, serialization_alias="totalCents")
+
+    result = Output("it", Bill)
+    assert result.load(result.dump(Bill(cents=5))) == Bill(cents=5)
+
+
+@dataclasses.dataclass
+class Point:
+    x: int = 0
+
+
+def as_other_object(cls: Any, _handler: object) -> core_schema.CoreSchema:
+    writer = core_schema.plain_serializer_function_ser_schema(lambda point: {"at": point.x})
+    return core_schema.no_info_plain_validator_function(lambda data: cls(data["at"]), serialization=writer)
+
+
+class OwnPoint(Point):
+    __get_pydantic_core_schema__ = staticmethod(as_other_object)
+
+
+@pytest.mark.parametrize("mark", [Was("former"), Since(2), Removed(2), Changed(2, old=int)])
+def test_a_class_with_its_own_json_is_read_beside_a_mark(mark: object) -> None:
+    for annotation, text, value in [
+        (Failure | None, b'{"x":{"refused":"no"}}', Failure("refused", "no")),
+        (OwnPoint, b'{"x":{"at":3}}', OwnPoint(3)),
+        (Annotated[Point, GetPydanticSchema(as_other_object)], b'{"x":{"at":3}}', Point(3)),
+    ]:
+        members = {"x": (annotation, ...), "other": (Annotated[int, mark], 0)}
+        assert Fields("State", members).load(text, 1)["x"] == Arguments("call", members).load(text)["x"] == value
+
+
+def test_a_refund_runs_after_a_rename() -> None:
+    class Account(Agent, name="account", strict=True):
+        cents: Annotated[int, Was("balance")] = 100
+        why: Failure | None = None
+
+        def pay(self, cents: int) -> None:
+            self.cents -= cents
+            self.cx.call(Account.credit, "closed").or_else(self.refund, cents)
+
+        def credit(self) -> None:
+            raise Refusal("closed")
+
+        def refund(self, why: Failure, cents: Annotated[int, Was("amount")]) -> None:
+            self.cents, self.why = self.cents + cents, why
+
+    with TestAgents(Account, program=node_program()) as agents:
+        ann = agents.get(Account, "acme", "ann")
+        ann.pay(30)
+        assert (ann.cents, ann.why) == (100, Failure("refused", "closed"))
+
+
+def test_a_test_of_a_strict_class_fails_where_a_node_would() -> None:
+    async def quote(_task: Task) -> Any: ...
+
+    class Strict(Agent, strict=True): ...
+
+    class Shop(Strict, name="shop"):
+        @internal
+        def ask(self, _about: Any) -> None:
+            self.cx.run(quote)
+
+    with TestAgents(Shop, program=node_program()) as agents:
+        shop = agents.get(Shop, "acme", "a")
+        shop.ask("tea")
+        task = agents.take_task(quote)
+        for send in (shop.ask, task.reply, task.refuse):
+            with pytest.raises(ValueError, match="Decimal comes back as str"):
+                send(Decimal("1.50"))
+
+
+def test_infinity_is_kept_as_a_string() -> None:
+    class Limit(BaseModel, ser_json_inf_nan="strings"):
+        most: float
+
+    assert stored(Limit, Limit(most=math.inf)).most == math.inf
+    assert math.isnan(stored(Limit, Limit(most=math.nan)).most)
+
+
+APP = """
+from decimal import Decimal
+from typing import Any
+from pydantic import BaseModel
+from dist_agent.app import Agent, Failure, List, Refusal, Task, internal, query, serve
+
+class Limit(BaseModel, ser_json_inf_nan="constants"):
+    most: float = float("inf")
+
+async def quote(task: Task) -> Any: return Decimal("1.50")
+
+class Loose(Agent, name="loose", tells=Limit):
+    last: Any = None
+    limit: Limit | None = None
+    limits: List[Limit]
+
+    def ask(self) -> None: self.cx.run(quote).then(self.got).or_else(self.failed)
+    @internal
+    def got(self, price: Any) -> None: self.last = price
+    def failed(self, why: Failure) -> None: self.last = why.text
+    @query
+    def seen(self) -> Any: return self.last
+
+    def field(self) -> None: self.limit = Limit()
+    def row(self) -> None: self.limits.push(Limit())
+    def result(self) -> Limit: return Limit()
+    def message(self) -> None: self.cx.tell(Limit())
+    def refusal(self) -> None: raise Refusal(Limit())
+
+class Strict(Loose, name="strict", strict=True): pass
+
+serve(Loose, Strict, quote)
+"""
+
+
+def test_a_task_is_as_strict_as_its_agent_and_infinity_fails_only_its_call() -> None:
+    with run_app(APP) as cluster:
+        [node], loose, strict = cluster.nodes, cluster.agent("loose", "a"), cluster.agent("strict", "a")
+        loose.command("ask")
+        strict.command("ask")
+        report = "the result of `quote` changes in JSON (Decimal comes back as str)"
+        assert wait_for(lambda: loose.query("seen")) == "1.50"
+        node.wait_for_log(f"RuntimeWarning: {report}")
+        assert report in wait_for(lambda: strict.query("seen"))
+
+        runners = set(node.runner_pids())
+        for place in ("field", "row", "result", "message", "refusal"):
+            response = node.command("loose", "a", place)
+            assert (response.status, "NaN or infinity" in response.text) == (500, True), (place, response.text)
+        assert runners <= set(node.runner_pids())
