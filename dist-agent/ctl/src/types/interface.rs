@@ -32,9 +32,15 @@ pub(super) struct Index {
     pub(super) doc: String,
     /// The members of a tuple, or the whole value.
     pub(super) members: Vec<Shape>,
+    /// For each member, the name of the further values that a search accepts. Older nodes send none.
+    formats: Value,
 }
 
 impl Index {
+    pub(super) fn format(&self, position: usize) -> &str {
+        self.formats[position].as_str().unwrap_or_default()
+    }
+
     pub(super) fn value(&self) -> Shape {
         match &self.members[..] {
             [only] => only.clone(),
@@ -140,7 +146,12 @@ fn read_indexes(openapi: &Value, module: &str, definitions: &Definitions<'_>) ->
     let own = members(&openapi["paths"]).filter(|(path, _)| path.starts_with(&start));
     let read = |index: &Value| {
         let members = items(&index["members"]).map(|schema| definitions.shape(schema)).collect();
-        Some(Index { name: index["name"].as_str()?.to_owned(), doc: doc_of(index), members })
+        Some(Index {
+            name: index["name"].as_str()?.to_owned(),
+            doc: doc_of(index),
+            members,
+            formats: index["formats"].clone(),
+        })
     };
     own.filter_map(|(_, route)| read(&route["post"]["x-index"])).collect()
 }

@@ -149,7 +149,11 @@ fn indexes_class(module: &Module, class: &str, search: &str) -> String {
 
 /// Writes a union with one variant for each length of the prefix, because the length decides the type of the bounds.
 fn selections(index: &Index) -> String {
-    let members = Vec::from_iter(index.members.iter().map(|member| written(member, "    ")));
+    let searched = |(position, member)| {
+        let further = if index.format(position) == "date-time" { " | globalThis.Date | string" } else { "" };
+        written(member, "    ") + further
+    };
+    let members = Vec::from_iter(index.members.iter().enumerate().map(searched));
     let mut text = String::new();
     for length in 0..=members.len() {
         let (mark, prefix) = (if length == 0 { "?" } else { "" }, members[..length].join(", "));

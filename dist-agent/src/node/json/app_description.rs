@@ -129,10 +129,7 @@ fn parse_member(member: &MemberManifest, json: &str) -> Result<Vec<u8>, String> 
     {
         return Err(format!("expected one of {}", schema["enum"]));
     }
-    match schema["format"].as_str() {
-        Some("uuid" | "hex") => keys::encode(&json.to_ascii_lowercase()),
-        _ => keys::encode(json),
-    }
+    keys::encode(json)
 }
 
 fn schema_of(schema: Value, definitions: &'static Definitions) -> SchemaOf {

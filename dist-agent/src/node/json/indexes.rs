@@ -11,6 +11,7 @@ use dist_agent_core::generated::schemars::generate::SchemaSettings;
 use dist_agent_core::node_support::http_error::ApiError;
 
 use super::codec::{Codec, plain};
+use super::search_values::{Format, Place};
 
 /// The length up to which an error repeats a part of the request.
 const MAX_QUOTED_CHARS: usize = 100;
@@ -42,15 +43,19 @@ impl JsonIndex {
     ) -> Result<Selection, ApiError> {
         let index = Index::new(self.0.name, &(self.0.value_type)(), self.0.revision);
         let mut selection = Selection::new(quota, module, index);
+        let formats = Format::of_members(self.0);
+        let member =
+            |place, position: usize, json| self.member(place, position, formats.get(position).copied().flatten(), json);
         for (position, json) in prefix.iter().enumerate() {
-            selection.prefix.extend(self.member("the prefix", position, json)?);
+            selection.prefix.extend(member(Place::Prefix, position, *json)?);
         }
-        let encode = |bound: Bound<&str>| match bound {
-            Bound::Included(json) => self.member("the range", prefix.len(), json).map(Bound::Included),
-            Bound::Excluded(json) => self.member("the range", prefix.len(), json).map(Bound::Excluded),
+        let encode = |bound, if_included, if_excluded| match bound {
+            Bound::Included(json) => member(if_included, prefix.len(), json).map(Bound::Included),
+            Bound::Excluded(json) => member(if_excluded, prefix.len(), json).map(Bound::Excluded),
             Bound::Unbounded => Ok(Bound::Unbounded),
         };
-        (selection.lower, selection.upper) = (encode(lower)?, encode(upper)?);
+        selection.lower = encode(lower, Place::Below, Place::Above)?;
+        selection.upper = encode(upper, Place::Above, Place::Below)?;
         Ok(selection)
     }
 
@@ -67,17 +72,20 @@ impl JsonIndex {
         Ok(())
     }
 
-    fn member(self, place: &str, position: usize, json: &str) -> Result<Vec<u8>, ApiError> {
+    fn member(self, place: Place, position: usize, format: Option<Format>, json: &str) -> Result<Vec<u8>, ApiError> {
         let DescribedIndex { name, members, .. } = self.0;
         let wrong = |reason: &str| {
             let types = Vec::from_iter(members.iter().map(|member| member.type_name)).join(", ");
             let (given, number) = (quoted(json), position + 1);
+            let place = if place == Place::Prefix { "the prefix" } else { "the range" };
             ApiError::invalid(format!(
                 "member {number} of {place} is {given}, but the index {name:?} has the members ({types}): {reason}"
             ))
         };
         let member = members.get(position).ok_or_else(|| wrong("shorten the prefix"))?;
-        (member.parse)(json).map_err(|error| {
+        let rewritten =
+            format.map_or(Ok(None), |format| format.rewrite(json, place)).map_err(|reason| wrong(&reason))?;
+        (member.parse)(rewritten.map(|value| value.to_string()).as_deref().unwrap_or(json)).map_err(|error| {
             // serde reads a whole number that does not fit into 64 bits as a floating-point number.
             let is_whole = json != "-0" && !json.contains(['.', 'e', 'E']);
             let expects_whole = error.contains("expected u") || error.contains("expected i");
@@ -119,6 +127,10 @@ mod tests {
 
     #[dist_agent::agent("parcel")]
     mod parcel {
+        use std::time::SystemTime;
+
+        use dist_agent::LogTime;
+
         pub enum Stage {
             Packed,
             InTransit,
@@ -138,7 +150,28 @@ mod tests {
             fn by_stage(&self) -> (Stage, Option<String>, u128) {
                 (self.stage.clone(), None, 0)
             }
+
+            #[index]
+            fn by_time(&self) -> (Stage, Option<LogTime>, SystemTime, f32) {
+                (self.stage.clone(), None, SystemTime::UNIX_EPOCH, 0.0)
+            }
         }
+    }
+
+    #[test]
+    fn times_may_be_in_rfc_3339_but_not_in_seconds() {
+        let index = JsonIndex(&Parcel::METHODS_DESCRIBED.unwrap().indexes[1]);
+        let select = |prefix: &[&str], lower| index.selection("q", "parcel", prefix, lower, Unbounded);
+        let (stage, time) = (r#""packed""#, r#""2027-01-01T01:00:00.0015+01:00""#);
+        let exact = [stage, "1798761600001", r#"{"secs_since_epoch":1798761600,"nanos_since_epoch":1500000}"#, "1.1"];
+        let spelled = [stage, time, time, r#""1.10""#];
+        assert_eq!(select(&spelled, Unbounded).unwrap().prefix, select(&exact, Unbounded).unwrap().prefix);
+
+        let from = |json| select(&[stage], Included(json)).map(|found| found.lower).map_err(|error| error.message);
+        assert_eq!(from(r#""0001-01-01T00:00:00Z""#).unwrap(), from("0").unwrap());
+        assert_eq!(from("null"), Ok(Included(vec![0])));
+        assert!(from("1798761600").unwrap_err().contains("a time in seconds"));
+        assert!(from(r#""2027-01-01T00:00:00""#).unwrap_err().contains("with a zone"));
     }
 
     #[test]

@@ -79,6 +79,7 @@ pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &De
         let members = Vec::from_iter(members);
         let post = copy_route(openapi, routes::FIND.route.path, "post", module, Some(index.name));
         post["x-index"] = json!({"name": index.name, "description": index.description(), "members": members});
+        post["x-index"]["formats"] = json!(super::search_values::Format::of_members(index));
     }
     // A type that is both read and written has one definition, so that a reply can be sent back as an argument.
     let mut definitions = outputs.take_definitions(true);

@@ -4,7 +4,6 @@ pub(crate) use self::timers::Schedule;
 
 #[crate::agent("schedule", tells = Fired)]
 mod timers {
-    use std::ops::Range;
     use std::time::Duration;
 
     use dist_agent_core::agent::module::BuiltIn;
@@ -21,15 +20,6 @@ mod timers {
     /// The number of notes in one answer, which must fit into a message between nodes.
     const PAGE_NOTES: usize = 32;
     const MAX_LISTED_TIMERS: usize = 1_000;
-    /// The years 2001 to 2099, in seconds since 1970. Only these times are recognized in a wrong unit, so that callers
-    /// can use 0 for "now", and their largest integer for "never".
-    const LIKELY_SECONDS: Range<u64> = 1_000_000_000..4_102_444_800;
-    /// Each unit with its number per second, and its conversion to ms.
-    const WRONG_UNITS: [(&str, u64, &str); 3] = [
-        ("seconds", 1, "multiply it by 1000"),
-        ("microseconds", 1_000_000, "divide it by 1000"),
-        ("nanoseconds", 1_000_000_000, "divide it by 1000000"),
-    ];
 
     #[derive(Default)]
     pub struct Schedule {
@@ -145,8 +135,7 @@ mod timers {
     }
 
     fn check_unit(at_ms: u64) -> Result<(), String> {
-        let found = WRONG_UNITS.iter().find(|(_, per_second, _)| LIKELY_SECONDS.contains(&(at_ms / per_second)));
-        found.map_or(Ok(()), |(unit, _, remedy)| {
+        crate::node::json::time_units::wrong_unit(at_ms).map_or(Ok(()), |(unit, remedy)| {
             Err(format!(
                 "at_ms is {at_ms}, which is a time in {unit}, but must be in milliseconds since 1970: {remedy}"
             ))

@@ -77,12 +77,18 @@ def count_page(names: Sequence[str], search: CountOptions, cursor: str | None) -
     return _request([*names, "count"], search, _count, cursor=cursor)
 
 
+def searched(value: object) -> object:
+    """Prepares a bound or a prefix for `to_json`. Bytes become numbers, so that no index takes them for a text."""
+    return [searched(item) for item in value] if isinstance(value, bytes | bytearray | list | tuple) else value
+
+
 def _request(
     names: Sequence[str], search: Mapping[str, object], read: Callable[[Answer], T], **paging: object
 ) -> Request[T]:
     asked = urlencode({name: value for name, value in paging.items() if value is not None})
     # Send unknown arguments too, so that the node refuses a misspelled bound.
     body = {"from" if name == "from_" else name: value for name, value in search.items()}
+    body |= {name: searched(value) for name, value in body.items() if name != "query"}
     return Request(
         "POST", f"/v1/find/{'/'.join(map(_quoted, names))}{asked and '?'}{asked}", read, to_json(body), _JSON
     )

@@ -139,7 +139,8 @@ class Client(Sender):
 
         - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
         - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
-          because `None` is a value: the lowest one of an `Option`.
+          because `None` is a value: the lowest one of an `Option`. So `after=None` skips the entries with `None`.
+        - Pass the index's own types, such as a `datetime` with a zone, a `date`, `Decimal`, `UUID` or `bytes`.
         - With `reverse`, the highest value comes first.
         - With `query`, each row has the agent's `answer`, or an `error`.
         - With `cursor`, the search continues after a page of `find_page`.

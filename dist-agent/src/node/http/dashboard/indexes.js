@@ -150,6 +150,7 @@ export function searchCard(quota, type) {
 			h("datalist", { id: "queries" }, queries.map(({ body }) => h("option", { value: oneLine(body) }))),
 			picked && h("p", h("span.value", `(${picked.members.map((its) => its.type).join(", ")}) `), picked.description),
 			note('The prefix has the first members of a value, such as "ann", 7. The range applies to the next member.'),
+			note("Write a time as 2026-01-05T14:30:00Z, or in milliseconds since 1970."),
 			h("p.row", [
 				h("button.act", "Search"),
 				h("button", { name: "count" }, "Count"),

@@ -154,6 +154,7 @@ _IN_INDEXES: dict[Any, Member] = {
         (datetime,),
         lambda time: (in_utc(time) - EPOCH) // MILLISECOND,
         lambda count: EPOCH + count * MILLISECOND,
+        # The node recognizes a time by this text.
         {"description": "Milliseconds since 1970."},
     ),
     float: Member("float", (float, int), _finite, float),

@@ -7,6 +7,8 @@ from datetime import datetime, timedelta
 from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 from uuid import uuid4
 
+from .._encoding import to_json
+from .._find import searched
 from ._agent import Agent
 from ._calls import App
 from ._definition import definition_of
@@ -137,26 +139,38 @@ class TestAgents:
         return json.loads(_call(self._shard, "query", AgentId(quota, module, key), caller, _text(query)))
 
     def find(
-        self, cls: type[Agent], quota: str, index: str, *prefix: object, from_: object = ..., before: object = ...
+        self,
+        cls: type[Agent],
+        quota: str,
+        index: str,
+        *prefix: object,
+        from_: object = ...,
+        after: object = ...,
+        before: object = ...,
+        to: object = ...,
     ) -> list[str]:
         """Returns the keys of the agents whose value in an index begins with `prefix`, sorted by value.
 
-        `from_` (>=) and `before` (<) bound the member after the prefix.
+        `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the member after the prefix. They take the same
+        values as in `Client.find`.
         """
-        definition = definition_of(cls)
-        members = next((each._key.members for each in definition.indexes if each.name == index), [])
 
-        # The node explains an unknown index, and a surplus member.
-        def write(position: int, value: object) -> str:
-            return _text(members[position].write(value) if position < len(members) else value)
+        def write(value: object) -> str:
+            return to_json(searched(value)).decode()
 
-        bounds = [("Included", from_), ("Excluded", before)]
+        def bound(names: str, included: object, excluded: object) -> object:
+            if included is ...:
+                return "Unbounded" if excluded is ... else {"Excluded": write(excluded)}
+            if excluded is not ...:
+                raise TypeError(f"{names} are both set: pass the first to include a value, or the second to exclude it")
+            return {"Included": write(included)}
+
         search = {
             "quota": quota,
-            "module": definition.name,
+            "module": definition_of(cls).name,
             "index": index,
-            "prefix": [write(position, value) for position, value in enumerate(prefix)],
-            "range": ["Unbounded" if value is ... else {kind: write(len(prefix), value)} for kind, value in bounds],
+            "prefix": [write(value) for value in prefix],
+            "range": [bound("`from_` and `after`", from_, after), bound("`to` and `before`", to, before)],
         }
         return list(self._shard.request({"find": search}))
 
