@@ -438,11 +438,28 @@ impl Replicas {
         initial: InitialValue,
     ) -> Result<(), ReplicaError> {
         let factory = self.factory(type_name)?;
-        self.stop(id).await;
-        // Hold no permit here, so that other replicas can be created and removed in the meantime. `Store::found` may
-        // have to wait behind other work, and for disk space.
         let log_time = LogTime::from_millis(initial.log_time_ms);
-        let founded = self.store.found(id, members, initial.value, log_time, factory).await;
+        self.restart_with(id, self.store.found(id, members, initial.value, log_time, factory)).await
+    }
+
+    /// Like [`Self::found`], for a group without a first value, and a replica that has already voted.
+    pub(crate) async fn initialize_after_vote(
+        &self,
+        id: ReplicaId,
+        members: &BTreeMap<ReplicaId, Member>,
+    ) -> Result<(), ReplicaError> {
+        self.restart_with(id, self.store.initialize_after_vote(id, members)).await
+    }
+
+    async fn restart_with(
+        &self,
+        id: ReplicaId,
+        first_write: impl Future<Output = Result<(), InitializeError>>,
+    ) -> Result<(), ReplicaError> {
+        self.stop(id).await;
+        // Hold no permit here, so that other replicas can be created and removed in the meantime. The write may have
+        // to wait behind other work, and for disk space.
+        let founded = first_write.await;
         self.start(id).await?;
         match founded {
             Ok(()) | Err(InitializeError::AlreadyInitialized) => Ok(()),

@@ -308,7 +308,12 @@ async fn initialize(node: &Node, name: &str, group: &GroupRecord, founders: &[Fi
     let initialized = if group.has_initial_value {
         initialize_with_value(node, name, group, id, &members).await
     } else {
-        match hosted.replica.initialize(members).await {
+        match hosted.replica.initialize(members.clone()).await {
+            // This replica has voted for another founder, which may have died before it sent the members. Without
+            // them, no other replica can become a candidate.
+            Err(InitializeError::AlreadyInitialized) if hosted.replica.status().members.position.is_none() => {
+                node.replicas.initialize_after_vote(id, &members).await.map_err(|error| error.to_string())
+            }
             Ok(()) | Err(InitializeError::AlreadyInitialized) => Ok(()),
             Err(error) => Err(error.to_string()),
         }

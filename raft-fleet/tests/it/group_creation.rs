@@ -2,7 +2,9 @@
 //! The nodes must report the reason, and start the group once enough nodes are available.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use raft_fleet::batched_comm::test_net::Link;
 use raft_fleet::{Fleet, GroupError, GroupState};
 use tokio::time::Instant;
 
@@ -87,5 +89,33 @@ async fn a_group_of_more_replicas_than_a_majority_of_which_could_be_made_waits_f
     }
     assert_eq!(increment(&fleets[2], "g").await, 0);
     assert_eq!(value(&fleets[3], "g").await, 1);
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_group_gets_a_leader_if_its_first_candidate_dies_after_the_votes() {
+    let world = simulated(3, 3);
+    let mut fleets = world.start_all(0..3).await;
+    world.net().set_default_link(Link::with_delay(Duration::from_millis(5)..Duration::from_micros(5_001)));
+    let adding = fleets[0].clone();
+    let adding = tokio::spawn(async move { adding.add_group::<Int>("g", 3).await.map(drop) });
+    let voted = async {
+        loop {
+            let mut reports = Vec::new();
+            for fleet in &fleets {
+                reports.extend(fleet.store().recovery_reports_of(["g".to_owned()].into()).await.unwrap());
+            }
+            if reports.iter().filter(|report| report.term > 0 && report.last.is_none()).count() == 2 {
+                return reports.iter().position(|report| report.last.is_some()).unwrap();
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let candidate = within("two founders have voted, and have no entry", voted).await;
+    world.isolate(candidate);
+    adding.abort();
+    crash(fleets.remove(candidate)).await;
+    assert_eq!(increment(&fleets[0], "g").await, 0);
+    assert_eq!(value(&fleets[1], "g").await, 1);
     shutdown_all(fleets).await;
 }

@@ -8,6 +8,8 @@
 //! The members and the value are stored together: after a crash, the replica has both or neither. The other replicas
 //! learn the members only from this snapshot, or from entries that follow it. So no replica has the members without the
 //! value.
+//!
+//! This file also writes the first entry of a group without such a value, if openraft refuses to.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,10 +18,11 @@ use futures_util::FutureExt;
 
 use super::Store;
 use crate::error::InitializeError;
-use crate::raft_types::{SnapshotMeta, StoredMembership, all_voting, log_id};
+use crate::raft_types::{SnapshotMeta, StoredMembership, all_voting, encode_payload, log_id};
 use crate::sessions::session_table::Sessions;
-use crate::status::{Member, ReplicaId};
+use crate::status::{LogPosition, Member, ReplicaId};
 use crate::storage::snapshot::Content;
+use crate::storage::wal::AtomicBatch;
 use crate::value::LogTime;
 use crate::value::encoded_value::EncodedValue;
 use crate::value::erased_value::ValueFactory;
@@ -87,6 +90,34 @@ impl Store {
             self.snapshots_of(replica).save(content).await.map_err(|error| failed(&error))?;
             drop(claim);
             Ok(())
+        }
+        .boxed()
+    }
+
+    /// Like [`UntypedReplica::initialize`](crate::UntypedReplica::initialize), for a stopped replica that has voted,
+    /// but has no entry. Its vote stays. All replicas must get the same `members`, because the result is then the same
+    /// as if the candidate had sent its first entry.
+    #[doc(hidden)]
+    pub fn initialize_after_vote<'a>(
+        &'a self,
+        replica: ReplicaId,
+        members: &'a BTreeMap<ReplicaId, Member>,
+    ) -> impl Future<Output = Result<(), InitializeError>> + Send {
+        async move {
+            let not_allowed = |state: &str| InitializeError::NotAllowed(format!("replica {replica} {state}"));
+            let _claim = self.claim(replica).ok_or_else(|| not_allowed("is running; stop it"))?;
+            let record = self.wal().replicas().into_iter().find(|record| record.replica == replica.get());
+            let stored = record.zip(self.wal().state(replica.get()));
+            let (record, held) = stored.ok_or_else(|| not_allowed("is not stored here"))?;
+            if held.last.is_some() || held.snapshot.is_some() {
+                return Err(InitializeError::AlreadyInitialized);
+            }
+            let vote = held.vote.ok_or_else(|| not_allowed("has not voted; start it, and initialize it"))?;
+            let payload = encode_payload(&openraft::EntryPayload::Membership(all_voting(members)));
+            let entry = Some((LogPosition { term: 0, index: 0 }, payload));
+            let batch = AtomicBatch { record, vote, follows: None, entry };
+            let written = self.write_log(|done| self.wal().write_atomically(replica.get(), batch, done)).await;
+            written.map_err(|error| InitializeError::Storage(error.to_string()))
         }
         .boxed()
     }
