@@ -353,6 +353,11 @@ impl Module for AppModule {
         if is_task { TaskCall::parse(payload).ok().map(|call| call.owner_suffix()) } else { None }
     }
 
+    fn task_version(&self, sink: &str, payload: &[u8]) -> Option<u32> {
+        // The manifest is no help, because a later program may bring a missing task back.
+        TaskCall::parse(payload).ok().filter(|call| call.task == sink).map(|call| call.oldest_version())
+    }
+
     fn runs_in_node(&self, command: &[u8]) -> bool {
         stored::streamed(command).is_some()
     }

@@ -19,6 +19,10 @@ pub struct TaskCall {
     /// The [`INSTANCE`] of the agent that has started the task.
     #[serde(default)]
     instance: u64,
+    /// The version of the module in which the task's arguments are written. It is missing for version 1, and in the
+    /// calls of earlier releases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u32>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,7 +37,7 @@ struct Continuation {
 
 /// Returns the sink and the payload for a runner's action `run`. A continuation without a version gets `version`.
 pub fn delivery(run: &str, version: u32, instance: u64) -> Result<(String, Vec<u8>), String> {
-    let mut call = TaskCall { instance, ..TaskCall::parse(run.as_bytes())? };
+    let mut call = TaskCall { instance, version: (version > 1).then_some(version), ..TaskCall::parse(run.as_bytes())? };
     for continuation in call.then.iter_mut().chain(&mut call.or_else) {
         continuation.version = continuation.version.or(Some(version));
     }
@@ -65,6 +69,12 @@ impl TaskCall {
             Err(reason) => _ = command.insert_reason(reason),
         }
         Ok(Some((continuation.version.unwrap_or(1), self.encode(command)?)))
+    }
+
+    /// The oldest version of the module that the arguments of the task or of a continuation may have.
+    pub(crate) fn oldest_version(&self) -> u32 {
+        let continuations = self.then.iter().chain(&self.or_else);
+        continuations.map(|continuation| continuation.version).fold(self.version, Option::min).unwrap_or(1)
     }
 
     /// Whether an agent with this stored state has started the task.
@@ -121,7 +131,11 @@ mod tests {
     #[test]
     fn a_continuation_is_stored_with_its_version() {
         let run = STORED.replace(r#","version":2"#, "").replace(r#","instance":9"#, "");
-        assert_eq!(delivery(&run, 2, 9), Ok(("ask".to_owned(), STORED.as_bytes().to_vec())));
+        let stored = STORED.replace(":9}", r#":9,"version":2}"#);
+        assert_eq!(delivery(&run, 2, 9), Ok(("ask".to_owned(), stored.as_bytes().to_vec())));
+        let oldest = |stored: &str| TaskCall::parse(stored.as_bytes()).unwrap().oldest_version();
+        let raised = |stored: &str| stored.replace(r#""version":1"#, r#""version":3"#);
+        assert_eq!([oldest(&stored), oldest(&raised(&stored)), oldest(&raised(STORED))], [1, 2, 1]);
     }
 
     #[test]

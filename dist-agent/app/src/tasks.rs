@@ -113,6 +113,13 @@ impl Task<'_> {
         let (registry, id) = (self.agents.registry(), &self.delivery.sender);
         let then = self.call.answer(Ok("null")).map_err(NotDelivered::Never)?;
         let Some(((version, command), module)) = then.zip(registry.module(id.module())) else { return Ok(()) };
+        if version < module.oldest() {
+            return Err(NotDelivered::Later(format!(
+                "the task's `then` has version {version}, and this app reads none before {}: run the app that still \
+                 has the marks",
+                module.oldest()
+            )));
+        }
         module
             .check_caller(
                 id,

@@ -181,6 +181,11 @@ pub trait Module: Send + Sync {
         None
     }
 
+    /// If an agent's delivery is a call of a task, returns the oldest version of this module that the call contains.
+    fn task_version(&self, _sink: &str, _payload: &[u8]) -> Option<u32> {
+        None
+    }
+
     /// Whether a module with a gate runs this command without a runner. This must be cheap.
     fn runs_in_node(&self, _command: &[u8]) -> bool {
         false

@@ -57,6 +57,9 @@ const MAX_REASON_CHARS: usize = 600;
 const NODES_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+const OLD_TASKS: &str = "it has tasks of an old version: wait until they have ended (see `ctl effects`), and send or \
+                         drop those in `ctl dead-letters`";
+
 /// The old data of one batch, or the reason why only this agent has failed.
 type Found = Result<OldData, String>;
 
@@ -336,6 +339,10 @@ impl Step<'_> {
             match found {
                 Ok(found) if progress.stage == CONVERTING && !found.counts.is_empty() => {
                     let effects = found.counts.iter().any(|(kind, ..)| *kind == OldKind::Effects);
+                    // Short tasks end during the first pass.
+                    if progress.pass > 1 && found.counts.iter().any(|(kind, ..)| *kind == OldKind::Tasks) {
+                        note(progress, agent.clone(), Err(OLD_TASKS.to_owned()));
+                    }
                     progress.pass_found_old = true;
                     progress.pending.push(PendingAgent { agent, effects, ..PendingAgent::default() });
                 }

@@ -47,9 +47,23 @@ pub(super) fn count(context: &Context<'_>, key: &str, cell: &AgentCell, batch: &
         for version in effects.filter_map(|effect| oldest_in(effect, &batch.module, sender)) {
             found.add(OldKind::Effects, version, u64::from(version < batch.version));
         }
+        if is_first && sender == batch.module {
+            count_tasks(context, (key, cell), batch.version, &mut found);
+        }
         encode_to_vec(&found).map_err(failed)
     };
     count().map_or_else(|error| AgentAnswer::Failed(error.to_string()), AgentAnswer::Answer)
+}
+
+/// Counts the tasks from before `version` that wait, run, or are dead letters. They are never converted, because a
+/// running task has its own copy of the arguments.
+fn count_tasks(context: &Context<'_>, (key, cell): (&str, &AgentCell), version: u32, found: &mut OldData) {
+    let Some((outbox, (_, module))) = cell.outbox.as_ref().zip(find_module(context, key)) else { return };
+    for (sink, effect) in outbox.kinds().filter_map(|effect| Some((effect.sink()?, effect))) {
+        effect.visit_payloads(context, key, |payload| {
+            module.task_version(sink, payload).map(|own| found.add(OldKind::Tasks, own, u64::from(own < version)))
+        });
+    }
 }
 
 /// Converts the state if it is old, and otherwise a batch of rows and timers.

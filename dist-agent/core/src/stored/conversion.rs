@@ -9,7 +9,7 @@ rafted_value::messages! {
     pub struct OldBatch { pub(crate) module: String, pub(crate) version: u32, pub(crate) from: RowPlace }
 
     #[derive(Copy, Eq)]
-    pub enum OldKind { Agents, Rows, Timers, Effects, RemovedRows, RemovedTimers }
+    pub enum OldKind { Agents, Rows, Timers, Effects, RemovedRows, RemovedTimers, Tasks }
 
     /// The old data in one batch.
     #[derive(Default)]
@@ -41,6 +41,7 @@ impl OldKind {
             Self::Effects => "effects and dead letters",
             Self::RemovedRows => "rows of removed collections",
             Self::RemovedTimers => "timers of removed methods",
+            Self::Tasks => "tasks",
         }
     }
 }

@@ -130,7 +130,7 @@ class AppNode:
         named = Path(self._command[0])
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                [*self._command, "--app", self.app, *self._flags],
+                [*self._command, *(["--app", self.app] if self.app else []), *self._flags],
                 executable=named if named.exists() else named.with_name("test_node"),
                 cwd=self._folder,
                 env=self._env,
@@ -224,6 +224,10 @@ class AppNode:
     def query(self, module: str, key: str, body: object) -> Response:
         return self.request("POST", f"/v1/agents/default/{module}/{key}/query", body)
 
+    def problems(self) -> dict[str, Any]:
+        """Returns the cluster's worst problem of each code."""
+        return {problem["code"]: problem for problem in reversed(self.request("GET", "/v1/health").json()["problems"])}
+
     def metric(self, name: str, **labels: str) -> float:
         """Returns the sum of the metric's series that have these labels."""
         wanted = [f'{label}="{value}"' for label, value in labels.items()]
@@ -254,6 +258,11 @@ class Cluster:
 
     def agent(self, module: str, key: str) -> dist_agent.Agent:
         return self.client.agent("default", module, key)
+
+    def leader(self, module: str, key: str) -> AppNode:
+        path = f"/v1/agents/default/{module}/{key}"
+        name = wait_for(lambda: self.nodes[0].request("GET", path).json().get("leader"), "a leader")
+        return next(node for node in self.nodes if node.name == name)
 
     def logs(self) -> str:
         return "".join(node.log() for node in self.nodes)

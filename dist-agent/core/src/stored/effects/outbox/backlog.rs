@@ -110,6 +110,16 @@ impl EffectKind {
         }
     }
 
+    /// Visits the payload of each delivery that this entry of the agent `key` stands for, until `visit` returns `None`.
+    pub(crate) fn visit_payloads(&self, context: &Context<'_>, key: &str, mut visit: impl FnMut(&[u8]) -> Option<()>) {
+        match self {
+            Self::Backlog(backlog) => backlog.parts.iter().try_for_each(|rows| {
+                rows.open(context, key, ITEMS).range(Unbounded, Unbounded).try_for_each(|(_, payload)| visit(&payload))
+            }),
+            _ => visit(self.payload()),
+        };
+    }
+
     /// How much this entry counts toward the limit of its sink.
     pub(crate) fn weight(&self) -> u64 {
         let bytes = if let Self::Backlog(backlog) = self { backlog.payload_bytes } else { self.payload().len() as u64 };
