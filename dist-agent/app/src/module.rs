@@ -1,5 +1,6 @@
 //! A class of the app as a [`Module`]. To the rest of the node, its agents are like those of a Rust type.
 
+mod indexes;
 mod calls;
 mod host;
 mod rows;
@@ -27,6 +28,7 @@ use raft_kv::Rows;
 
 use self::calls::{Calls, Converting};
 use self::classes::{Class, Classes, Request};
+use self::indexes::IndexCalls;
 use crate::manifest::{IndexManifest, ModuleManifest};
 use crate::pool::Pool;
 use crate::stored::{self, Invocation};
@@ -41,7 +43,8 @@ const APP_FORMS: u32 = 5;
 pub fn modules(pool: &Arc<Pool>, rust: Arc<dyn RustModules>) -> Result<Vec<&'static AppModule>, String> {
     let classes: &'static Classes = Box::leak(Box::new(Classes::new(pool.manifest(), rust)?));
     let module = |class: &'static Class| {
-        let module = AppModule { class, classes, pool: pool.clone(), this: OnceLock::new() };
+        let module =
+            AppModule { class, classes, pool: pool.clone(), indexes: IndexCalls::default(), this: OnceLock::new() };
         let module: &'static AppModule = Box::leak(Box::new(module));
         *module.this.get_or_init(|| module)
     };
@@ -58,6 +61,7 @@ pub struct AppModule {
     class: &'static Class,
     classes: &'static Classes,
     pool: Arc<Pool>,
+    indexes: IndexCalls,
     /// The result of [`Module::code_for`], which outlives `&self`.
     this: OnceLock<&'static AppModule>,
 }
@@ -321,7 +325,7 @@ impl Module for AppModule {
         state: StoredState<'_>,
         count: usize,
     ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError> {
-        self.calls(inputs).index_values(state, count)
+        self.indexes.values(&self.calls(inputs), state, count)
     }
 
     fn convert_state(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Ran {

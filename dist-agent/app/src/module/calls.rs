@@ -1,5 +1,7 @@
 //! Runs the code of a class in a runner: commands, queries, indexes and conversions. Each call blocks its thread.
 
+use std::ops::Range;
+
 use dist_agent_core::agent::floors::{floor_of, floors};
 use dist_agent_core::agent::indexes::IndexValues;
 use dist_agent_core::agent::module::dynamic::{self, DynamicCall};
@@ -100,17 +102,18 @@ impl<'a> Calls<'a> {
     pub(super) fn index_values(
         &self,
         state: StoredState<'_>,
-        count: usize,
+        Range { start, end: count }: Range<usize>,
     ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError> {
         if count == 0 {
             return Ok(Vec::new());
         }
-        let (done, _) = self.compute(CallKind::Index, "", &format!(r#"{{"count":{count}}}"#), Some(state))?;
+        let (done, _) =
+            self.compute(CallKind::Index, "", &format!(r#"{{"from":{start},"count":{count}}}"#), Some(state))?;
         let results: Vec<IndexResult> = serde_json::from_slice(&done.value).map_err(failed)?;
         if results.len() != count {
             return Err(failed(format!("the runner has computed {} indexes instead of {count}", results.len())));
         }
-        let all = self.class.manifest.indexes.iter().zip(results);
+        let all = self.class.manifest.indexes.iter().zip(results).skip(start);
         Ok(all.map(|(index, result)| encode_values(index, result).map_err(HandlerError::Failed)).collect())
     }
 

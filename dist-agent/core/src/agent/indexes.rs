@@ -76,6 +76,11 @@ impl IndexValues {
         }
         Ok(values)
     }
+
+    /// The number of values, including duplicates.
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
 }
 
 #[cfg(test)]

@@ -34,7 +34,10 @@ impl Computed {
     /// `results` has one item for each index. The terms do not have the incarnation yet.
     fn new(indexes: &[Index], results: Vec<Result<IndexValues, HandlerError>>) -> Self {
         let (mut edition, mut terms, mut failures) = (Vec::new(), Vec::<Term>::new(), Vec::new());
-        for (index, values) in indexes.iter().zip(results) {
+        let mut results = Vec::from_iter(indexes.iter().zip(results));
+        // If the agent has too many values in all, the index with the most must fail.
+        results.sort_by_key(|(_, values)| values.as_ref().map_or(0, IndexValues::count));
+        for (index, values) in results {
             match values.map_err(|error| error.to_string()).and_then(|values| values.checked(terms.len())) {
                 Ok(values) => {
                     edition.push(index.id);

@@ -102,8 +102,10 @@ class App:
         _set_state(agent, values)
         _set_context(agent, Context(definition, self._task, transaction))
         if kind == "index":
-            indexes = definition.indexes[: from_json(arguments)["count"]]
-            return b"", b"", to_json([_entries(index, agent) for index in indexes])
+            wanted = from_json(arguments)
+            skipped = [{"values": ()}] * wanted.get("from", 0)
+            indexes = definition.indexes[len(skipped) : wanted["count"]]
+            return b"", b"", to_json([*skipped, *(_entries(index, agent) for index in indexes)])
 
         method, is_internal = definition.methods[head["method"]], _is_internal(head)
         try:
