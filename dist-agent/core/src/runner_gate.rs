@@ -1,6 +1,7 @@
 //! Admits calls of modules whose code runs in other processes, called *runners*. Such a call blocks its thread, and all
 //! shards share their threads. So a call needs a permit, and there is one permit for each runner.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -15,11 +16,24 @@ use tokio::time::Instant;
 
 pub use rafted_value::add_processor_time;
 
+/// After a timer has lost its runner, the timers of its module are *suspects* for this long.
+const SUSPECT_FOR: Duration = Duration::from_secs(15);
+/// The assumed time to replace a runner.
+const RESTART_TIME: Duration = Duration::from_secs(1);
+
 /// The permits for the runners of one node. Waiting callers get them in the order of their arrival.
 pub struct RunnerGate {
     runners: Arc<Semaphore>,
     /// A query needs one of these permits, too. They leave one runner for commands, unless there is only one.
     queries: Arc<Semaphore>,
+    /// Like `queries`, for timers.
+    timers: Arc<Semaphore>,
+    /// Suspects run one at a time, and only while no runner is missing.
+    suspects: Semaphore,
+    is_complete: Box<dyn Fn() -> bool + Send + Sync>,
+    /// For each module, when one of its timers has last lost a runner.
+    losses: Mutex<BTreeMap<String, Instant>>,
+    last_timer: Mutex<Instant>,
     last_entry: Arc<Mutex<Instant>>,
     outage: Box<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -32,9 +46,46 @@ impl RunnerGate {
         Self {
             runners: permits(runners),
             queries: permits(runners.saturating_sub(1)),
+            timers: permits(runners.saturating_sub(1)),
+            suspects: Semaphore::new(1),
+            is_complete: Box::new(|| true),
+            losses: Mutex::default(),
+            last_timer: Mutex::new(Instant::now()),
             last_entry: Arc::new(Mutex::new(Instant::now())),
             outage: Box::new(outage),
         }
+    }
+
+    /// Sets the function that returns whether all runners are alive.
+    pub fn with_is_complete(self, is_complete: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { is_complete: Box::new(is_complete), ..self }
+    }
+
+    /// Records that a runner has died or timed out in a timer of this module.
+    pub fn record_timer_loss(&self, module: &str) {
+        self.losses.lock().insert(module.to_owned(), Instant::now());
+    }
+
+    fn has_lost_within(&self, module: &str, time: Duration) -> bool {
+        self.losses.lock().get(module).is_some_and(|at| at.elapsed() <= time)
+    }
+
+    /// Returns for how long a timer has occupied a runner, if it has just failed after running for `spent`.
+    pub(crate) fn timer_cost(&self, module: &str, spent: Duration) -> Duration {
+        if self.has_lost_within(module, spent) { spent + RESTART_TIME } else { spent }
+    }
+
+    /// Returns `None` if a timer of this module is a suspect, and must wait. Keep the result while the timer runs.
+    pub(crate) fn admit_timer(&self, module: &str) -> Option<Option<SemaphorePermit<'_>>> {
+        if !self.has_lost_within(module, SUSPECT_FOR) {
+            return Some(None);
+        }
+        self.suspects.try_acquire().ok().filter(|_| (self.is_complete)()).map(Some)
+    }
+
+    /// Takes the permit that a timer needs before [`Self::enter`].
+    pub(crate) fn enter_timer(&self, timeout: Duration) -> Option<SemaphorePermit<'_>> {
+        acquire(&self.timers, timeout).inspect(|_| *self.last_timer.lock() = Instant::now())
     }
 
     /// Fails with the cause while no runner can start.
@@ -42,14 +93,14 @@ impl RunnerGate {
         (self.outage)().map_or(Ok(()), Err)
     }
 
-    /// The time since a caller has last got a permit.
+    /// The time since a caller has last got a runner, or since a timer has last got its own permit, if that is longer.
     pub(crate) fn since_last_entry(&self) -> Duration {
-        self.last_entry.lock().elapsed()
+        self.last_entry.lock().elapsed().max(self.last_timer.lock().elapsed())
     }
 
     /// Takes a permit for a command or a timer. Blocks the thread for at most `timeout`.
     pub(crate) fn enter(&self, timeout: Duration) -> Option<SemaphorePermit<'_>> {
-        let permit = self.runners.try_acquire().ok().or_else(|| self.wait(timeout))?;
+        let permit = acquire(&self.runners, timeout)?;
         *self.last_entry.lock() = Instant::now();
         Some(permit)
     }
@@ -65,17 +116,20 @@ impl RunnerGate {
             Box::new((runner, query)) as Box<dyn Send>
         })
     }
+}
 
-    fn wait(&self, timeout: Duration) -> Option<SemaphorePermit<'_>> {
-        let (signal, woken) = sync_channel(1);
-        let waker = Waker::from(Arc::new(Signal(signal)));
-        let mut acquiring = pin!(self.runners.acquire());
-        if let Poll::Ready(permit) = acquiring.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return permit.ok();
-        }
-        woken.recv_timeout(timeout).ok()?;
-        acquiring.now_or_never()?.ok()
+fn acquire(semaphore: &Semaphore, timeout: Duration) -> Option<SemaphorePermit<'_>> {
+    if let Ok(permit) = semaphore.try_acquire() {
+        return Some(permit);
     }
+    let (signal, woken) = sync_channel(1);
+    let waker = Waker::from(Arc::new(Signal(signal)));
+    let mut acquiring = pin!(semaphore.acquire());
+    if let Poll::Ready(permit) = acquiring.as_mut().poll(&mut Context::from_waker(&waker)) {
+        return permit.ok();
+    }
+    woken.recv_timeout(timeout).ok()?;
+    acquiring.now_or_never()?.ok()
 }
 
 impl std::fmt::Debug for RunnerGate {

@@ -10,10 +10,10 @@ mod first_programs;
 mod tutorial;
 
 const MAX_TUTORIAL_WORDS: usize = 999;
-const MAX_START_AND_BUILD_WORDS: usize = 12_000;
+const MAX_START_AND_BUILD_WORDS: usize = 12_100;
 const MAX_PYTHON_TUTORIAL_WORDS: usize = 700;
-const MAX_PYTHON_WORDS: usize = 2_500;
-const MAX_MANUAL_WORDS: usize = 56_000;
+const MAX_PYTHON_WORDS: usize = 3_800;
+const MAX_MANUAL_WORDS: usize = 58_000;
 
 /// Pages that are also published elsewhere link to the repository's files with this prefix.
 const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_kv::Rows;
-use rafted_value::Context;
+use rafted_value::{Context, LogTime};
 
 use super::indexing::add_terms;
 use super::local_state::LocalState;
@@ -71,11 +71,16 @@ pub(super) fn timeout(
     let (mut all, mut bytes, mut room) =
         (HandlerOutcome::unchanged(state), 0, outbox.map_or(MAX_EFFECT_BYTES, |outbox| outbox.room(inputs.context)));
     let mut failure_count = 0;
-    for (name, _) in inputs.timers().after(None).take(MAX_READ_TIMERS).take_while(|(_, due)| *due <= now) {
+    for (name, due) in inputs.timers().after(None).take(MAX_READ_TIMERS).take_while(|(_, due)| *due <= now) {
         let current = Inputs { context: &inputs.context.with_table(&table, seed), ..inputs };
         let preceding = Preceding { room, outbox, applied, undelivered, new: &all.effects };
-        let mut one =
-            fire(current, (all.next_state().unwrap_or(state), &rows), (&name, preceding), code, &mut failure_count)?;
+        let mut one = fire(
+            current,
+            (all.next_state().unwrap_or(state), &rows),
+            (&name, due, preceding),
+            code,
+            &mut failure_count,
+        )?;
         let Some(changes) = one.rows.take() else { continue };
         let size = changes.bytes() + one.outgoing_bytes();
         if bytes > 0 && (bytes + size > MAX_SHARED_BYTES || all.effects.len() + one.effects.len() > MAX_EFFECTS) {
@@ -102,7 +107,7 @@ pub(super) fn timeout(
 fn fire(
     inputs: Inputs<'_>,
     (state, rows): (StoredState<'_>, &Rows),
-    (name, Preceding { room, outbox, applied, undelivered, new }): (&str, Preceding<'_>),
+    (name, due_at, Preceding { room, outbox, applied, undelivered, new }): (&str, LogTime, Preceding<'_>),
     code: &dyn Module,
     failure_count: &mut usize,
 ) -> Result<HandlerOutcome, HandlerError> {
@@ -134,6 +139,18 @@ fn fire(
     if moved.is_ok() && (waits_for_sink || due.has_already_run()) {
         return Ok(with_rows((HandlerOutcome::unchanged(state), fired)));
     }
+    let (local, timer) = (local(inputs.context), key_of_timer(inputs.id.as_stored(), name));
+    let postpone = |until: LogTime| {
+        local.inspect(|local| local.failed_timeouts.postponed(&timer, until));
+        Ok(with_rows((HandlerOutcome::unchanged(state), with_timers(inputs.timers().postponed(name, until)?)?)))
+    };
+    // A timer that a command has set again is no retry. A repeating timer cannot show that.
+    let delay = due.delay_of(due_at);
+    let may_be_retry = due.period > 0 || !delay.is_zero();
+    if let Some(until) = local.filter(|_| may_be_retry).and_then(|local| local.timer_retries.waits_until(&timer, now)) {
+        return postpone(until);
+    }
+    let began = local.map(LocalState::monotonic_time).unwrap_or_default();
     let call = (due.command.version, &due.command.bytes[..]);
     let mut ran = moved
         .and_then(|()| code.run(Inputs { rows: Some(&fired), ..inputs }, Some(state), call, &caller))
@@ -145,11 +162,10 @@ fn fire(
             timer_runs::mark(effects, name);
         }
     }
-    let failures = local(inputs.context).map(|local| &local.failed_timeouts);
-    let timer = key_of_timer(inputs.id.as_stored(), name);
-    match ran.and_then(|mut one| {
-        // If an index method fails, only this timer must be postponed.
-        add_terms(inputs, Some(state), false, &mut one)?;
+    // If an index method fails, only this timer must be postponed.
+    let ran = ran.and_then(|mut one| add_terms(inputs, Some(state), false, &mut one).map(|()| one));
+    let has_code_failed = matches!(ran, Err(HandlerError::Failed(_) | HandlerError::Malformed(_)));
+    match ran.and_then(|one| {
         one.check_sizes(inputs.context, state, room)?;
         one.check_sinks(inputs.context, applied)?;
         check_app_calls(inputs.context, &one)?;
@@ -176,17 +192,36 @@ fn fire(
                     "timer could not run; will retry"
                 );
             }
-            if let Some(failures) = failures.filter(|_| is_first) {
-                failures.failed(&timer, now, format!("the timer {name:?}: {error}"));
+            if let Some(local) = local.filter(|_| is_first) {
+                local.failed_timeouts.failed(&timer, now, format!("the timer {name:?}: {error}"));
             }
-            let postponed = with_timers(inputs.timers().postponed(name, now.saturating_add(TIMEOUT_RETRY_AFTER))?)?;
-            Ok(with_rows((HandlerOutcome::unchanged(state), postponed)))
+            postpone(match local.filter(|_| has_code_failed) {
+                Some(local) => back_off(local, (code, &timer), (now, began), may_be_retry.then_some(delay)),
+                // The timer waits for a sink or an upgrade, and should run soon afterwards.
+                None => now.saturating_add(TIMEOUT_RETRY_AFTER),
+            })
         }
         result => {
-            failures.inspect(|failures| failures.ran(&timer));
+            local.inspect(|local| local.failed_timeouts.ran(&timer));
+            local.filter(|_| result.is_ok()).inspect(|local| local.timer_retries.ran(&timer));
             result
         }
     }
+}
+
+/// Returns the next due time of a timer whose code has failed. `began` is the start of that code on the monotonic
+/// clock. If the run may have been a retry, `delay` is how far it was postponed.
+fn back_off(
+    local: &LocalState,
+    (code, timer): (&dyn Module, &str),
+    (now, began): (LogTime, Duration),
+    delay: Option<Duration>,
+) -> LogTime {
+    let since = local.failed_timeouts.since(timer).unwrap_or(now);
+    let seen_for = Duration::from_millis(now.as_millis().saturating_sub(since.as_millis()));
+    let spent = local.monotonic_time().saturating_sub(began);
+    let cost = code.runner_gate().map_or(spent, |gate| gate.timer_cost(code.name(), spent));
+    local.timer_retries.failed(timer, now, delay.map_or(Duration::ZERO, |delay| delay.max(seen_for)), cost)
 }
 
 /// Whether no node declares this job any more. Returns `None` if this node is still starting, and cannot know.

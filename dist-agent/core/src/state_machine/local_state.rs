@@ -4,6 +4,7 @@ pub(crate) mod new_effects;
 pub mod effect_health;
 pub(crate) mod evicted_messages;
 pub mod failed_timeouts;
+pub(crate) mod timer_retries;
 pub(crate) mod running_handlers;
 pub(crate) mod module_events;
 pub(crate) mod retirements;
@@ -24,6 +25,7 @@ use self::module_events::ModuleEvents;
 use self::new_effects::NewEffects;
 use self::retirements::Retirements;
 use self::running_handlers::RunningHandlers;
+use self::timer_retries::TimerRetries;
 use crate::config::{AgentsConfig, DEFAULT_HANDLER_LIMIT};
 
 /// The data that the state machine exchanges with the node's tasks and with its health report.
@@ -36,6 +38,7 @@ pub struct LocalState {
     pub(crate) evicted_messages: EvictedMessages,
     /// The timeouts that recently failed on this node.
     pub(crate) failed_timeouts: FailedTimeouts,
+    pub(super) timer_retries: TimerRetries,
     /// The handlers that are currently running.
     pub(super) running: RunningHandlers,
     /// Normally only the leader runs a handler, but during some upgrades every replica does. For each module, this

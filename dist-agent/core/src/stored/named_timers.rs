@@ -7,6 +7,7 @@
 //! ```
 
 use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
 
 use raft_kv::{Collection, RowBatch};
 use rafted_value::{LogTime, decode, encode};
@@ -236,6 +237,12 @@ impl StoredTimer {
         let Some(passed) = now.as_millis().checked_sub(self.first.as_millis()) else { return Some(self.first) };
         let late = passed.checked_rem(self.period)?;
         Some(LogTime::from_millis(now.as_millis().saturating_add(self.period - late)))
+    }
+
+    /// How far failures have postponed the run at `due`. For a repeating timer, the result is less than its period.
+    pub(crate) fn delay_of(&self, due: LogTime) -> Duration {
+        let delay = due.as_millis().saturating_sub(self.first.as_millis());
+        Duration::from_millis(delay.checked_rem(self.period).unwrap_or(delay))
     }
 
     /// Whether this timer has replaced `before` because its command has failed.

@@ -39,7 +39,7 @@ pub(super) enum Purpose {
 /// Runs `code` with a permit of the gate.
 pub(super) fn run<T>(
     deciding: &Deciding<'_, AgentCell>,
-    gate: &RunnerGate,
+    (gate, module): (&RunnerGate, &str),
     purpose: Purpose,
     code: impl FnOnce() -> T,
 ) -> Result<T, Undecided> {
@@ -51,9 +51,15 @@ pub(super) fn run<T>(
     };
     let check = || gate.check().map_err(|cause| leave_to_other_replica(deciding, cause));
     check()?;
+    let is_timeout = matches!(purpose, Purpose::Timeout { .. });
+    let Some(_suspect) = (if is_timeout { gate.admit_timer(module) } else { Some(None) }) else {
+        let reason = || format!("timers of {module:?} hang or crash, so they run one at a time: see the node's log");
+        return Err(if is_late { Undecided::Elsewhere(reason().into()) } else { Undecided::Later });
+    };
     let (alone, began) = (Cell::default(), Instant::now());
     let spent = deciding.spent.unwrap_or(&alone);
-    let permit = if spent.get() < limit { gate.enter(wait) } else { None };
+    let enter = || Some((if is_timeout { Some(gate.enter_timer(wait)?) } else { None }, gate.enter(wait)?));
+    let permit = if spent.get() < limit { enter() } else { None };
     if permit.is_none() {
         // Postpone the round's further calls, too. They keep their order, and the round waits in vain only once.
         spent.set(Duration::MAX);
@@ -86,7 +92,7 @@ mod tests {
         let hands_over = Cell::new(false);
         let mut deciding = Deciding::new(Basis::Unknown, Context::new(LogTime::default(), 1, None), &hands_over);
         deciding.spent = Some(spent);
-        match run(&deciding, gate, purpose, || ()) {
+        match run(&deciding, (gate, "m"), purpose, || ()) {
             Ok(()) => "ran",
             Err(Undecided::Later) => "later",
             Err(_) if hands_over.get() => "transferred",
@@ -111,6 +117,24 @@ mod tests {
         };
         assert_eq!(all(RunnerGate::new(1, || None)), ["later", "ran", "ran"]);
         assert_eq!(all(RunnerGate::new(1, || Some("planned".into()))), ["transferred", "transferred", "ran"]);
+    }
+
+    #[test]
+    fn timers_leave_a_runner_for_commands_and_wait_after_a_loss() {
+        let late = Purpose::Timeout { delay: 2 * MAX_TIMEOUT_DELAY };
+        let all = |gate: &RunnerGate| [Purpose::Command, ON_TIME, late].map(|it| attempt(gate, &Cell::default(), it));
+        let gate = RunnerGate::new(2, || None);
+        let running = gate.enter_timer(Duration::ZERO);
+        assert_eq!(all(&gate)[..2], ["ran", "later"]);
+        drop(running);
+        gate.record_timer_loss("other");
+        let suspect = gate.admit_timer("other");
+        assert_eq!(all(&gate), ["ran"; 3]);
+        gate.record_timer_loss("m");
+        assert_eq!(all(&gate), ["ran", "later", "failed"]);
+        drop(suspect);
+        assert_eq!(all(&gate), ["ran"; 3]);
+        assert_eq!(all(&gate.with_is_complete(|| false)), ["ran", "later", "failed"]);
     }
 
     #[tokio::test(start_paused = true)]

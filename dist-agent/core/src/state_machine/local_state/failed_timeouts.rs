@@ -9,13 +9,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rafted_value::LogTime;
 
+use crate::stored::timers::TIMEOUT_RETRY_AFTER;
+
 /// The maximum number of recorded agents. While the map is full, failures of agents that have no entry yet are ignored.
 const MAX_AGENTS: usize = 1_024;
 
 /// Agents whose timeouts could not run.
 #[derive(Debug, Default)]
 pub(crate) struct FailedTimeouts {
-    agents: Mutex<BTreeMap<String, FailedTimeout>>,
+    /// Each failure, with the time from which its expiry counts.
+    agents: Mutex<BTreeMap<String, (FailedTimeout, LogTime)>>,
 }
 
 /// A timeout that could not run.
@@ -38,9 +41,21 @@ pub(crate) fn key_of_timer(agent: &str, timer: &str) -> String {
 impl FailedTimeouts {
     pub(crate) fn failed(&self, key: &str, now: LogTime, reason: String) {
         let mut agents = self.agents.lock();
-        let since = agents.get(key).map_or(now, |failed| failed.since);
+        let since = agents.get(key).map_or(now, |(failed, _)| failed.since);
         if agents.len() < MAX_AGENTS || agents.contains_key(key) {
-            agents.insert(key.to_owned(), FailedTimeout { since, last: now, reason });
+            agents.insert(key.to_owned(), (FailedTimeout { since, last: now, reason }, now));
+        }
+    }
+
+    /// Returns when the current series of failures began.
+    pub(crate) fn since(&self, key: &str) -> Option<LogTime> {
+        self.agents.lock().get(key).map(|(failed, _)| failed.since)
+    }
+
+    /// Keeps an entry from expiring during a pause that is longer than the usual one.
+    pub(crate) fn postponed(&self, key: &str, due: LogTime) {
+        if let Some((_, current_at)) = self.agents.lock().get_mut(key) {
+            *current_at = LogTime::from_millis(due.as_millis().saturating_sub(TIMEOUT_RETRY_AFTER.as_millis() as u64));
         }
     }
 
@@ -53,11 +68,11 @@ impl FailedTimeouts {
     /// the retries have stopped: the agent was removed, or has set a new timeout.
     pub(crate) fn recent(&self, now: LogTime, expiry: Duration) -> BTreeMap<String, FailedTimeout> {
         let mut agents = self.agents.lock();
-        agents.retain(|_, failed| failed.last.saturating_add(expiry) >= now);
+        agents.retain(|_, (_, current_at)| current_at.saturating_add(expiry) >= now);
         let agent = |key: &str| {
             key.strip_prefix('#').and_then(|key| key.split_once(' ')).map_or(key, |(_, agent)| agent).to_owned()
         };
-        agents.iter().map(|(key, failed)| (agent(key), failed.clone())).collect()
+        agents.iter().map(|(key, (failed, _))| (agent(key), failed.clone())).collect()
     }
 }
 
