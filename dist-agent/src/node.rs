@@ -19,6 +19,7 @@ mod program;
 mod app_test;
 mod app;
 mod server;
+mod app_rollout;
 mod own_code;
 mod http_sink;
 pub(crate) mod cli;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// A call of this duration is *slow*: such calls limit their shard to 20 commands per second.
+/// A call of this duration is *slow*: such calls limit their shard to 20 commands per second. Waits for a processor do
+/// not count.
 pub(crate) const SLOW_CALL: Duration = Duration::from_millis(50);
 /// A method is reported once its slow calls add up to this time within `SLOW_WINDOW`. On a busy machine, every method
 /// has a few slow calls.
@@ -31,6 +32,17 @@ pub enum Problem {
         /// The cause of the last loss.
         last: String,
     },
+    /// The latest calls of a method have all failed.
+    Failing {
+        /// The module and the method.
+        method: String,
+        /// The number of these calls.
+        count: u64,
+        /// Whether other nodes have taken the calls over, and report no such failures.
+        is_only_here: bool,
+    },
+    /// A runner has recently grown too much, to this many bytes.
+    Grown(u64),
     /// A method delays the other calls of its shard.
     SlowMethod {
         /// The module and the method, as in `chat.say`.
@@ -50,6 +62,20 @@ impl fmt::Display for Problem {
             }
             Self::Lost { count: 1, last } => write!(f, "the app has lost a runner: {last}"),
             Self::Lost { count, last } => write!(f, "the app has lost {count} runners; most recently, {last}"),
+            Self::Failing { method, count, is_only_here: false } => {
+                write!(f, "the last {count} calls of `{method}` have failed: the node's log has the cause")
+            }
+            Self::Failing { method, count, is_only_here: true } => write!(
+                f,
+                "the last {count} calls of `{method}` have failed, so other nodes run it: read the node's log, correct \
+                 its app or its machine, and restart it"
+            ),
+            Self::Grown(bytes) => write!(
+                f,
+                "a runner has grown to {} MiB, and such runners are replaced: look for a leak in the app, or raise \
+                 --app-max-growth",
+                bytes >> 20
+            ),
             Self::SlowMethod { method, longest } => write!(
                 f,
                 "`{method}` takes up to {} ms, and other calls wait meanwhile: move slow work into a task",
@@ -63,6 +89,8 @@ impl fmt::Display for Problem {
 #[derive(Debug, Default)]
 pub(crate) struct Incidents {
     lost: Option<Losses>,
+    /// The bytes of the last runner that has grown too much, and until when it is reported.
+    grown: Option<(u64, Instant)>,
     slow: BTreeMap<String, SlowCalls>,
 }
 
@@ -87,6 +115,10 @@ impl Incidents {
         self.lost = Some(Losses { count: earlier + 1, last: cause, reported_until: now + REPORTED_FOR });
     }
 
+    pub(crate) fn record_growth(&mut self, bytes: u64, now: Instant) {
+        self.grown = Some((bytes, now + REPORTED_FOR));
+    }
+
     pub(crate) fn record_slow_call(&mut self, method: String, time: Duration, now: Instant) {
         self.slow.retain(|_, calls| now < calls.window_end.max(calls.reported_until));
         if self.slow.len() >= MAX_SLOW_METHODS && !self.slow.contains_key(&method) {
@@ -108,6 +140,7 @@ impl Incidents {
         let lost = self.lost.iter().filter(|lost| now < lost.reported_until);
         let slow = self.slow.iter().filter(|(_, calls)| now < calls.reported_until);
         lost.map(|lost| Problem::Lost { count: lost.count, last: lost.last.clone() })
+            .chain(self.grown.filter(|(_, until)| now < *until).map(|(bytes, _)| Problem::Grown(bytes)))
             .chain(slow.map(|(method, calls)| Problem::SlowMethod { method: method.clone(), longest: calls.longest }))
             .collect()
     }

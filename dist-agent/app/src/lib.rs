@@ -7,10 +7,12 @@ pub mod module;
 pub mod versions;
 // The runners, and their messages.
 pub mod pool;
+mod failing;
 pub mod health;
 pub mod runner;
 pub mod pipes;
 pub mod process;
+mod vitals;
 mod system;
 pub mod manifest;
 pub mod protocol;

@@ -20,6 +20,8 @@ pub struct Manifest {
     pub modules: Vec<ModuleManifest>,
     /// The tasks.
     pub tasks: Vec<TaskManifest>,
+    /// The names of the classes that the author has removed on purpose.
+    pub retired: Vec<String>,
 }
 
 /// An agent type.
@@ -191,6 +193,9 @@ impl Manifest {
         let mut manifest: Self = serde_json::from_slice(line).map_err(unreadable)?;
         check_names("module", manifest.modules.iter().map(|module| &module.name).collect())?;
         check_names("task", manifest.tasks.iter().map(|task| &task.name).collect())?;
+        if let Some(name) = manifest.retired.iter().find(|name| manifest.module(name).is_some()) {
+            return Err(format!("the class {name:?} is both served and retired: delete it from one of the two"));
+        }
         for module in &mut manifest.modules {
             for collection in module.collections.iter_mut().filter(|collection| collection.stored_name.is_empty()) {
                 collection.stored_name.clone_from(&collection.name);

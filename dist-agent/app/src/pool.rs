@@ -5,6 +5,8 @@
 //! | A runner dies in a call. | The call is repeated once, because a logged failure is final. |
 //! | A call times out, or a runner breaks the protocol. | The runner is killed, and the call fails. |
 //! | No runner is alive for 2 s. | Calls are unavailable until a runner has started. |
+//! | A method keeps failing, but only on this node. | Its failed calls are unavailable (`failing.rs`). |
+//! | A runner has grown too much. | The runner is replaced between two calls. |
 //! | A restarted runner has another manifest. | The runner is rejected. |
 
 #[cfg(test)]
@@ -12,20 +14,23 @@
 mod tests;
 mod roster;
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use dist_agent_core::Caller;
 use dist_agent_core::runner_gate::{RunnerGate, add_processor_time};
 use dist_agent_core::stored::state::HandlerError;
 use parking_lot::Mutex;
 
-use self::roster::{OUTAGE_AFTER, Roster, count_failure, idle_death};
+use self::roster::{OUTAGE_AFTER, Roster, count_failure, idle_death, report_replacement};
 use crate::health::{Problem, SLOW_CALL};
 use crate::manifest::Manifest;
 use crate::pipes::Pipes;
-use crate::protocol::{Call, Ending, Finished, Host};
+use crate::process::Process;
+use crate::protocol::{Call, CallKind, Ending, Finished, Host};
 use crate::runner::{Fault, MethodRunner, Runner, Starting};
 
 /// The default number of runners for methods. Two can answer queries while the third runs commands.
@@ -44,6 +49,8 @@ pub struct PoolConfig {
     pub runners: usize,
     /// The time limit of one call, including its reads. With `None`, a debugger can pause a runner.
     pub timeout: Option<Duration>,
+    /// A runner is replaced once its memory has grown by this much.
+    pub max_growth_bytes: u64,
 }
 
 /// The runners of one app.
@@ -107,7 +114,7 @@ impl Pool {
     fn start_runners(config: PoolConfig) -> Result<Arc<Self>, String> {
         let (command, wanted) = (config.command.clone(), config.runners.max(1));
         // The first runner starts alone, so that a broken program prints its error only once.
-        let mut pool = Self::with_runner(Starting::spawn(&command, "methods")?, wanted)?;
+        let mut pool = Self::with_runner(Starting::spawn(&command, "methods")?, wanted, config.max_growth_bytes)?;
         let others = Vec::from_iter((1..wanted).map(|_| Starting::spawn(&command, "methods")));
         for starting in others {
             let (runner, manifest) = starting?.wait(&|| false)?;
@@ -119,10 +126,11 @@ impl Pool {
             })?;
             pool.roster.add(runner);
         }
-        let (supervised, watched) = (pool.roster.clone(), pool.roster.clone());
+        let (supervised, watched, counted) = (pool.roster.clone(), pool.roster.clone(), pool.roster.clone());
         let thread = std::thread::Builder::new().name("app-runners".to_owned());
         let thread = thread.spawn(move || supervised.supervise(&command)).map_err(|error| error.to_string())?;
-        let gate = RunnerGate::new(wanted, move || watched.state.lock().outage());
+        let gate = RunnerGate::new(wanted, move || watched.state.lock().outage())
+            .with_is_complete(move || counted.state.lock().alive == wanted);
         pool.supervision = Some(Supervision { config, gate, thread: Mutex::new(Some(thread)) });
         Ok(Arc::new(pool))
     }
@@ -130,13 +138,13 @@ impl Pool {
     /// Blocks until another process has opened the pipes, and has sent its manifest. That process is the only runner.
     /// Its calls have no time limit, and it is never killed or replaced.
     pub fn attach(pipes: Pipes) -> Result<Arc<Self>, String> {
-        Self::with_runner(Starting::attach(pipes), 1).map(Arc::new)
+        Self::with_runner(Starting::attach(pipes), 1, u64::MAX).map(Arc::new)
     }
 
-    fn with_runner(first: Starting, wanted: usize) -> Result<Self, String> {
+    fn with_runner(first: Starting, wanted: usize, max_growth_bytes: u64) -> Result<Self, String> {
         let (runner, line) = first.wait(&|| false)?;
         let manifest = Manifest::parse(&line)?;
-        let roster = Arc::new(Roster::new(line, wanted));
+        let roster = Arc::new(Roster::new(line, wanted, max_growth_bytes));
         roster.add(runner);
         Ok(Self { manifest, roster, supervision: None })
     }
@@ -153,6 +161,25 @@ impl Pool {
 
     /// Runs a call, and blocks until it has ended. If no runner is idle, the call waits for one.
     pub fn call(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
+        let result = self.attempts(call, host);
+        // Failing timers and indexes have their own reports and retries.
+        if matches!(call.kind, CallKind::Index | CallKind::Convert) || may_be_timer(call) {
+            return result;
+        }
+        let failing = &mut self.roster.state.lock().failing;
+        match &result {
+            Ok(Ending::Done(_)) => failing.record_success(|| call.name()),
+            Ok(Ending::Failed(cause)) | Err(CallError::Failed(cause))
+                if failing.record_failure(call.name(), Instant::now()) =>
+            {
+                return Err(CallError::Unavailable(format!("`{}` keeps failing on this node: {cause}", call.name())));
+            }
+            _ => {}
+        }
+        result
+    }
+
+    fn attempts(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
         let max_wait = self.timeout().map(|timeout| timeout.saturating_add(OUTAGE_AFTER));
         let (mut deaths, mut idle_deaths) = (0, 0);
         loop {
@@ -179,13 +206,16 @@ impl Pool {
         call: &Call<'_>,
         host: &mut dyn Host,
     ) -> Result<Result<Finished, HandlerError>, (Fault, String)> {
-        let start = Instant::now();
+        let (waited, start) = (runner.processor_wait(), Instant::now());
         let deadline = self.timeout().and_then(|timeout| start.checked_add(timeout));
         let result = catch_unwind(AssertUnwindSafe(|| runner.call(call, host, deadline)));
         let time = start.elapsed();
         metrics::histogram!("dist_agent_app_call_seconds").record(time.as_secs_f64());
-        if time >= SLOW_CALL {
-            self.roster.state.lock().incidents.record_slow_call(call.name(), time, start + time);
+        if time >= SLOW_CALL
+            && let own_time = time.saturating_sub(runner.processor_wait().saturating_sub(waited))
+            && own_time >= SLOW_CALL
+        {
+            self.roster.state.lock().incidents.record_slow_call(call.name(), own_time, start + time);
         }
         match result {
             Ok(Ok(finished)) => {
@@ -225,6 +255,9 @@ impl Pool {
                 ("protocol", format!("a runner has sent an invalid message in `{name}`, and was killed: {error}"))
             }
         };
+        if let Some(gate) = self.gate().filter(|_| may_be_timer(call) && *fault != Fault::DiedIdle) {
+            gate.record_timer_loss(call.id.module());
+        }
         self.roster.report_loss(label, &cause);
         cause
     }
@@ -251,6 +284,28 @@ impl Pool {
         started.map_err(|problem| problem.to_string())
     }
 
+    /// Checks whether a runner of tasks has grown too much, and reports that. `was_large` is the previous result.
+    pub(crate) fn is_too_large(&self, process: &Process, was_large: bool) -> bool {
+        let Some(bytes) = process.oversize(self.roster.max_growth_bytes) else { return was_large };
+        self.roster.state.lock().incidents.record_growth(bytes, Instant::now());
+        if !was_large {
+            report_replacement();
+        }
+        true
+    }
+
+    /// Returns the resident memory of all runners, or `None` if the system does not show it.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        let processes = self.roster.state.lock().processes.clone();
+        let sizes = processes.iter().filter_map(Weak::upgrade).filter_map(|it| Some(it.vitals()?.memory_bytes()));
+        sizes.reduce(|sum, bytes| sum + bytes)
+    }
+
+    /// Takes the failing methods of the other nodes, or `None` if no node could take over. Returns this node's.
+    pub fn compare_failures(&self, others: Option<&BTreeSet<&str>>) -> Vec<String> {
+        self.roster.state.lock().failing.compare(others, Instant::now())
+    }
+
     /// If no runner has been alive for two seconds, returns the cause.
     pub fn outage(&self) -> Option<String> {
         self.roster.state.lock().outage()
@@ -261,6 +316,7 @@ impl Pool {
         let state = self.roster.state.lock();
         let mut problems = Vec::from_iter(state.outage().map(Problem::Down));
         problems.extend(state.failed_start.as_ref().or(state.failed_task_start.as_ref()).cloned());
+        problems.extend(state.failing.problems());
         problems.extend(state.incidents.problems(Instant::now()));
         problems
     }
@@ -289,6 +345,11 @@ impl Drop for Pool {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Whether an agent has called itself, as in a timer.
+fn may_be_timer(call: &Call<'_>) -> bool {
+    matches!(call.caller, Caller::Agent(id) if id == call.id)
 }
 
 /// Adds a call's CPU time to the load of its shard, and logs its exception.

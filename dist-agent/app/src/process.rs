@@ -4,11 +4,13 @@
 use std::io;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::system;
+use crate::vitals::{Growth, Vitals};
 
 /// How often `stop` checks whether the process has ended.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -21,7 +23,12 @@ exec /bin/sh -c "$1" 3<&-"#;
 
 /// A started command. Dropping it kills its process group.
 #[derive(Debug)]
-pub struct Process(Mutex<State>);
+pub struct Process {
+    state: Mutex<State>,
+    group: u32,
+    /// The member of the group that serves the node, if the system shows it.
+    runner: OnceLock<(Vitals, Mutex<Growth>)>,
+}
 
 #[derive(Debug)]
 enum State {
@@ -36,12 +43,31 @@ impl Process {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", WRAPPER, "sh", command]).stdin(Stdio::piped());
         shell.env("DIST_AGENT_PIPES", pipes).env("DIST_AGENT_RUNNER", role).env("PYTHONUNBUFFERED", "1");
-        Ok(Self(Mutex::new(State::Running(system::spawn_group(&mut shell)?))))
+        let child = system::spawn_group(&mut shell)?;
+        Ok(Self { group: child.id(), state: Mutex::new(State::Running(child)), runner: OnceLock::new() })
+    }
+
+    /// Finds the runner among the processes. Call this once it has opened its pipes.
+    pub(crate) fn find_runner(&self, pipes: &Path) {
+        if let Some(vitals) = Vitals::find(self.group, pipes) {
+            let growth = Mutex::new(Growth::new(vitals.memory_bytes()));
+            self.runner.get_or_init(|| (vitals, growth));
+        }
+    }
+
+    pub(crate) fn vitals(&self) -> Option<&Vitals> {
+        self.runner.get().map(|(vitals, _)| vitals)
+    }
+
+    /// If the runner has grown by more than `max_growth_bytes`, returns its memory in bytes.
+    pub(crate) fn oversize(&self, max_growth_bytes: u64) -> Option<u64> {
+        let (vitals, growth) = self.runner.get()?;
+        Some(vitals.memory_bytes()).filter(|bytes| growth.lock().observe(*bytes) > max_growth_bytes)
     }
 
     /// Kills the process group, and waits until the process has ended.
     pub fn kill(&self) {
-        self.0.lock().kill();
+        self.state.lock().kill();
     }
 
     /// Waits up to `grace` for the process to end, and then kills its group.
@@ -53,10 +79,12 @@ impl Process {
         self.kill();
     }
 
-    /// If the process has ended, kills the rest of its group, and describes the exit status.
+    /// If the process has ended, kills the rest of its group, and describes the exit status. The exit of a wrapper does
+    /// not count while the runner lives, because a service manager's SIGTERM ends only the wrapper.
     pub(crate) fn exit_status(&self) -> Option<String> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if let State::Running(child) = &mut *state
+            && !self.vitals().is_some_and(Vitals::is_alive)
             && !matches!(child.try_wait(), Ok(None))
         {
             state.kill();

@@ -8,6 +8,7 @@ use dist_agent_core::stored::state::HandlerError;
 use crate::pipes::{KEPT_BUFFER_BYTES, PipeError, Pipes, Receiver, Sender, has_passed};
 use crate::process::Process;
 use crate::protocol::{self, Call, Finished, Host, Message};
+use crate::vitals::Vitals;
 
 /// How long a program may take to send its manifest. A first start may have to install or compile its libraries.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
@@ -15,6 +16,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 const START_WARNING_AFTER: Duration = Duration::from_secs(10);
 /// How long one poll of a starting runner waits.
 const START_POLL_TIME: Duration = Duration::from_millis(10);
+/// The memory of a busy runner is read at most once in this time.
+pub(crate) const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A runner that has sent its manifest.
 #[derive(Debug)]
@@ -75,6 +78,7 @@ impl Starting {
 
     /// Call this once `poll` has returned the manifest.
     pub(crate) fn started(self) -> Runner {
+        self.process.iter().for_each(|process| process.find_runner(self.pipes.folder()));
         let (sender, receiver) = self.pipes.connected();
         Runner { sender, receiver, process: self.process }
     }
@@ -117,11 +121,28 @@ pub(crate) struct MethodRunner {
     /// The number of the last call.
     number: u64,
     line: Vec<u8>,
+    measured_at: Instant,
 }
 
 impl MethodRunner {
     pub(crate) fn new(runner: Runner) -> Self {
-        Self { runner, number: 0, line: Vec::new() }
+        Self { runner, number: 0, line: Vec::new(), measured_at: Instant::now() }
+    }
+
+    /// Like [`Process::oversize`], but returns `None` if the runner was measured a moment ago.
+    pub(crate) fn oversize(&mut self, max_growth_bytes: u64) -> Option<u64> {
+        self.measured_at = Some(Instant::now()).filter(|now| *now >= self.measured_at + MEMORY_CHECK_INTERVAL)?;
+        self.runner.process.as_ref()?.oversize(max_growth_bytes)
+    }
+
+    /// See [`Vitals::processor_wait`].
+    pub(crate) fn processor_wait(&self) -> Duration {
+        self.runner
+            .process
+            .as_ref()
+            .and_then(|process| process.vitals())
+            .map(Vitals::processor_wait)
+            .unwrap_or_default()
     }
 
     /// Runs a call. The inner error means that the node has aborted the call, and that the runner is still usable.

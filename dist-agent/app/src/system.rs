@@ -16,7 +16,7 @@ pub(crate) enum Access {
 mod unix {
     use std::fs::{File, Permissions};
     use std::io;
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{FileExt, PermissionsExt};
     use std::os::unix::process::CommandExt;
     use std::path::Path;
     use std::process::{Child, Command, ExitStatus};
@@ -69,6 +69,15 @@ mod unix {
         rustix::io::ioctl_fionread(pipe).is_ok_and(|bytes| bytes > 0)
     }
 
+    /// Reads from the start of a file, with one system call.
+    pub(crate) fn read_start(file: &File, buffer: &mut [u8]) -> io::Result<usize> {
+        file.read_at(buffer, 0)
+    }
+
+    pub(crate) fn page_bytes() -> u64 {
+        rustix::param::page_size() as u64
+    }
+
     pub(crate) fn spawn_group(command: &mut Command) -> io::Result<Child> {
         command.process_group(0).spawn()
     }
@@ -110,6 +119,14 @@ mod other {
 
     pub(crate) fn has_unread_bytes(_: &File) -> bool {
         false
+    }
+
+    pub(crate) fn read_start(_: &File, _: &mut [u8]) -> io::Result<usize> {
+        Err(Unsupported.into())
+    }
+
+    pub(crate) fn page_bytes() -> u64 {
+        0
     }
 
     pub(crate) fn spawn_group(_: &mut Command) -> io::Result<Child> {

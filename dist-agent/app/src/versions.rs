@@ -4,6 +4,7 @@
 //! because a runner recognizes old arguments by their names and their JSON. So a sender needs no runner. The version of
 //! a command is the oldest one in which the command may write, and for a stored command also that of its arguments.
 
+mod releases;
 mod record;
 mod layout;
 
@@ -18,6 +19,7 @@ use crate::manifest::ModuleManifest;
 use crate::stored::Invocation;
 
 pub use self::record::TypeRecord;
+pub use self::releases::{Others, ReleaseRecord};
 
 /// A row records its version in one byte.
 const MAX_VERSION: u32 = 255;

@@ -250,6 +250,9 @@ pub(crate) enum CtlCommand {
         /// List only the agents of this module
         #[arg(long)]
         module: Option<String>,
+        /// Delete these agents instead. This is only allowed for a module that no node has any more
+        #[arg(long, requires = "module")]
+        end: bool,
     },
     /// Lists, creates, changes and deletes quotas. A quota is a tenant with a limit on its number of agents
     #[command(subcommand)]

@@ -19,6 +19,7 @@ mod rewind;
 mod changes;
 mod convert;
 mod erasure;
+mod orphans;
 mod lists;
 mod backups;
 mod restore;
@@ -297,7 +298,8 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Groups => lists::groups(client),
         CtlCommand::Workers => lists::workers(client),
         CtlCommand::Shards { keyspace } => lists::shards(client, keyspace.as_deref()),
-        CtlCommand::Agents { quota, module } => lists::agents(client, quota.as_deref(), module.as_deref()),
+        CtlCommand::Agents { quota, module: Some(module), end: true } => orphans::end(client, quota.as_deref(), module),
+        CtlCommand::Agents { quota, module, .. } => lists::agents(client, quota.as_deref(), module.as_deref()),
         CtlCommand::Drain { node, cancel: true, .. } => {
             client.ask(&routes::CANCEL_DRAIN.at(&[node]))?;
             Ok(Answer::message(format!("the drain is cancelled: {node} can hold replicas again")))

@@ -93,6 +93,16 @@ pub(super) fn shards(client: &Client, keyspace: Option<&str>) -> Result<Answer, 
 }
 
 pub(super) fn agents(client: &Client, quota: Option<&str>, module: Option<&str>) -> Result<Answer, CtlError> {
+    let all = all_agents(client, quota, module)?;
+    Ok(Answer::new(table!(all; quota, module, key), json!({"agents": all})))
+}
+
+/// Returns the agents in the order of their quotas.
+pub(super) fn all_agents(
+    client: &Client,
+    quota: Option<&str>,
+    module: Option<&str>,
+) -> Result<Vec<AgentRow>, CtlError> {
     let query = AllAgentsQuery { module: module.map(str::to_owned), ..AllAgentsQuery::default() };
     let mut all = match quota {
         Some(name) => agents_of(client, &[name.to_owned()], query.module)?,
@@ -105,7 +115,7 @@ pub(super) fn agents(client: &Client, quota: Option<&str>, module: Option<&str>)
         },
     };
     all.sort_by(|one, other| one.quota.cmp(&other.quota));
-    Ok(Answer::new(table!(all; quota, module, key), json!({"agents": all})))
+    Ok(all)
 }
 
 fn agents_of(client: &Client, quotas: &[String], module: Option<String>) -> Result<Vec<AgentRow>, CtlError> {

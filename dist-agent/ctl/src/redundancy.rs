@@ -52,12 +52,15 @@ fn tolerance(found: &Redundancy) -> Option<String> {
     Some(format!("Nodes that may fail now: {may_fail} (--replicas is {replicas}{limit}).\n"))
 }
 
-fn line(Redundancy { safe, groups, lacking, first, fewest, .. }: &Redundancy) -> String {
+fn line(Redundancy { safe, groups, lacking, first, fewest, app_problem, .. }: &Redundancy) -> String {
     if *safe {
         let fewest = fewest.filter(|fewest| *fewest < MIN_REPLICAS);
         let but = fewest.map(|fewest| format!(" A group with only {fewest} replicas stops until the node is back."));
         let line = format!("One node may be taken away now: all {groups} groups have all their replicas.");
         return line + &but.unwrap_or_default();
+    }
+    if let Some(problem) = app_problem {
+        return format!("No other node may be taken away now: {problem}.");
     }
     let first = first.first().map(|MissingReplica { group, node, reason }| format!(": {group} on {node} {reason}"));
     format!("No node may be taken away now: {lacking} of {groups} groups lack replicas{}.", first.unwrap_or_default())

@@ -75,7 +75,12 @@ fn with_modules(
 ) -> Result<ExitCode, String> {
     let mut builder = builder.completed();
     // Keep the app's output out of the tool's output, which may be JSON.
-    let config = app.map(|command| PoolConfig { command: format!("exec >&2; {command}"), runners: 1, timeout: None });
+    let config = app.map(|command| PoolConfig {
+        command: format!("exec >&2; {command}"),
+        runners: 1,
+        timeout: None,
+        max_growth_bytes: u64::MAX,
+    });
     let _app = config.map(|config| App::start(config, &mut builder.modules, &mut builder.codecs)).transpose()?;
     Ok(tool(builder.parts().map(|(registry, ..)| registry)))
 }
@@ -91,8 +96,8 @@ fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error
     let runtime = threads::runtime(args.threads)?;
     let mut builder = builder.completed();
     // A broken app ends the node before it joins its cluster, which stops a rollout.
-    let app =
-        args.app.pool().map(|config| App::start(config, &mut builder.modules, &mut builder.codecs)).transpose()?;
+    let pool = args.app.pool(args.max_memory());
+    let app = pool.map(|config| App::start(config, &mut builder.modules, &mut builder.codecs)).transpose()?;
     let app_types = match (&app, &args.data_dir) {
         (Some(app), Some(directory)) => Some(TypeRecord::check(app.pool.manifest(), directory)?),
         _ => None,

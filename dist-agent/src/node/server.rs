@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use dist_agent_app::pool::Pool;
-use dist_agent_app::versions::TypeRecord;
+use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::agents::{Agents, NodeOwner};
 use dist_agent_core::config::ConfigError;
@@ -32,7 +32,7 @@ use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
 use super::settings::{COMMIT, HttpArgs, NodeArgs};
-use super::threads;
+use super::{app_rollout, threads};
 
 /// Why a node failed to start, or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
@@ -106,6 +106,8 @@ impl Server {
             None => args.agents()?,
         };
         let types = parts.own.types()?;
+        let manifest = parts.app.as_ref().map(|pool| pool.manifest());
+        let release = ReleaseRecord::read(manifest, args.data_dir.as_deref()).map_err(FleetError::Setting)?;
         warn_of_useless_limits(args);
         let identity = certificates::identity(args)?;
         let (tls, admission) =
@@ -125,7 +127,7 @@ impl Server {
             watch_serving,
             watch_not_ready,
             parts.metrics,
-            parts.app,
+            parts.app.clone(),
             args.http.max_listeners,
         );
         let clients = admission.clients.clone();
@@ -135,7 +137,7 @@ impl Server {
         let routes = Routes { router, shortcut: Some(Arc::new(CallRoutes { shared: shared.clone(), admission })) };
         let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));
         let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
-        let builder = with_attributes(builder, args, http_address);
+        let builder = app_rollout::with_attributes(with_attributes(builder, args, http_address), &release);
         let node = LocalNode::start(builder, types, parts.registry, config).await?;
         let fleet = node.kv().fleet();
         let threads = if threads::are_several(args.threads) { "several" } else { "one" };
@@ -152,7 +154,10 @@ impl Server {
         let (own_tasks, mut own_start) = parts.own.spawn();
         let (serves, starting_node, app_types) = (serving.clone(), node.clone(), parts.app_types);
         let starting = tokio::spawn(async move {
+            let others = app_rollout::check(starting_node.kv(), &release).await?;
             let agents = starting_node.agents(NodeOwner::Caller).await?;
+            let fleet = starting_node.kv().fleet().clone();
+            let _comparing = JoinSet::from_iter([app_rollout::accept(fleet, &release, &others, parts.app)]);
             if let Some(record) = app_types {
                 record.store();
             }

@@ -326,7 +326,7 @@ impl NodeArgs {
     /// The settings of the agents.
     pub(crate) fn agents(&self) -> Result<AgentsConfig, ConfigError> {
         let mut config = AgentsConfig::default().with_tick_interval(self.tick_interval)?;
-        if self.app.pool().is_some() {
+        if self.app.is_given() {
             config = config.with_sink_stop_timeout(APP_SINK_STOP_TIMEOUT)?;
         }
         let config = self.sinks.apply_to(config)?.with_awaited_restore(self.others.await_restore);

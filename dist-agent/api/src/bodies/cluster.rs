@@ -68,6 +68,8 @@ answers! {
         weakest: Option<String>,
         /// The value of `--replicas` that is in effect.
         replicas: u32,
+        /// If `safe` is false because a node's app is missing or broken, the description of that problem.
+        app_problem?: String,
     }
     MissingReplica { group: String, node: String, reason: String }
     ModuleList { modules: Vec<ModuleRow> }
@@ -77,7 +79,7 @@ answers! {
         version: u32,
         /// The newest version that any node has.
         newest: u32,
-        /// The nodes that do not know the module. Until this list is empty, the module's commands are refused.
+        /// The nodes that do not know the module. If `version` is 0, the module's commands are refused.
         lacking: Vec<String>,
         /// Whether a GET request for an agent returns its state.
         shows_state: bool,

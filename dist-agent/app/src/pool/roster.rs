@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   missing --> starting --the same manifest--> idle <--> busy
-//!      ^-----------'-----------------------------'---------'     any failure
+//!      ^-----------'-----------------------------'---------'     any failure, or too much memory
 //! ```
 
 use std::collections::VecDeque;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::failing::FailingMethods;
 use crate::health::{Incidents, Problem};
 use crate::manifest::Manifest;
 use crate::pipes::has_passed;
@@ -36,6 +37,7 @@ pub(super) struct Roster {
     /// The line that every runner must send first.
     manifest: Vec<u8>,
     pub(super) wanted: usize,
+    pub(super) max_growth_bytes: u64,
     pub(super) state: Mutex<State>,
     /// Wakes the calls that wait for a runner.
     callers: Condvar,
@@ -46,17 +48,20 @@ pub(super) struct Roster {
 pub(super) struct State {
     /// The last runner was used most recently. It is taken first, because the CPU's caches still have its memory.
     pub(super) idle: Vec<MethodRunner>,
+    /// The runners that have grown too much, until the supervisor ends them.
+    leaving: Vec<MethodRunner>,
     /// The number of idle and busy runners.
     pub(super) alive: usize,
     /// The threads that wait for a runner, in the order of their arrival.
     waiting: VecDeque<ThreadId>,
     /// All started processes, also those of busy runners and of the runner for tasks.
-    processes: Vec<Weak<Process>>,
+    pub(super) processes: Vec<Weak<Process>>,
     /// If no runner is alive, the time from which this is an outage.
     outage_from: Option<Instant>,
     pub(super) failed_start: Option<Problem>,
     pub(super) failed_task_start: Option<Problem>,
     pub(super) incidents: Incidents,
+    pub(super) failing: FailingMethods,
     pub(super) is_closed: bool,
 }
 
@@ -79,8 +84,15 @@ impl State {
 }
 
 impl Roster {
-    pub(super) fn new(manifest: Vec<u8>, wanted: usize) -> Self {
-        Self { manifest, wanted, state: Mutex::default(), callers: Condvar::new(), supervisor: Condvar::new() }
+    pub(super) fn new(manifest: Vec<u8>, wanted: usize, max_growth_bytes: u64) -> Self {
+        Self {
+            manifest,
+            wanted,
+            max_growth_bytes,
+            state: Mutex::default(),
+            callers: Condvar::new(),
+            supervisor: Condvar::new(),
+        }
     }
 
     pub(super) fn check_manifest(&self, line: &[u8]) -> Result<(), Problem> {
@@ -134,10 +146,17 @@ impl Roster {
         taken
     }
 
-    pub(super) fn give_back(&self, runner: MethodRunner) {
+    pub(super) fn give_back(&self, mut runner: MethodRunner) {
+        let oversize = runner.oversize(self.max_growth_bytes);
         let mut state = self.state.lock();
+        oversize.inspect(|bytes| state.incidents.record_growth(*bytes, Instant::now()));
         if state.is_closed {
             state.alive -= 1;
+        // One runner leaves at a time, so that calls continue even if no new runner starts.
+        } else if oversize.is_some() && state.alive == self.wanted {
+            state.alive -= 1;
+            state.leaving.push(runner);
+            self.supervisor.notify_one();
         } else {
             state.idle.push(runner);
             self.callers.notify_all();
@@ -194,6 +213,7 @@ impl Roster {
         let (mut starting, mut backoff, mut next_start) = (Vec::<Starting>::new(), MIN_BACKOFF, Instant::now());
         loop {
             self.remove_dead_runners();
+            self.end_large_runners();
             let mut state = self.state.lock();
             if state.is_closed {
                 return;
@@ -232,6 +252,21 @@ impl Roster {
         Ok(None)
     }
 
+    /// Also checks the idle runners, because a thread of the app can leak without any call.
+    fn end_large_runners(&self) {
+        let is_large = |idle: &mut MethodRunner| {
+            idle.runner.process.as_ref().is_some_and(|process| process.oversize(self.max_growth_bytes).is_some())
+        };
+        let large = Vec::from_iter(self.state.lock().idle.extract_if(.., is_large));
+        large.into_iter().for_each(|runner| self.give_back(runner));
+        let leaving = std::mem::take(&mut self.state.lock().leaving);
+        // This closes the pipes, so that the program can exit in order.
+        for process in leaving.into_iter().filter_map(|left| left.runner.process) {
+            report_replacement();
+            process.stop(CLOSE_GRACE);
+        }
+    }
+
     fn remove_dead_runners(&self) {
         let dead = Vec::from_iter(self.state.lock().idle.extract_if(.., |idle| !idle.runner.receiver.is_quiet()));
         for runner in dead {
@@ -242,6 +277,11 @@ impl Roster {
 
 pub(super) fn idle_death(status: &str) -> String {
     format!("a waiting runner has died ({status}): check the node's log, and the machine's free memory")
+}
+
+pub(super) fn report_replacement() {
+    count_failure("memory");
+    tracing::warn!("a runner is replaced, because it has grown by more than --app-max-growth");
 }
 
 pub(super) fn count_failure(cause: &'static str) {

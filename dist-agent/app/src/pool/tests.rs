@@ -56,7 +56,7 @@ fn start(runners: usize, timeout: Option<Duration>) -> (TempDir, Arc<Pool>) {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("manifest"), MANIFEST).unwrap();
     let command = format!("cd '{}' || exit{APP}", folder.path().display());
-    (folder, Pool::start(PoolConfig { command, runners, timeout }).unwrap())
+    (folder, Pool::start(PoolConfig { command, runners, timeout, max_growth_bytes: u64::MAX }).unwrap())
 }
 
 fn call_with(pool: &Pool, method: &str, host: &mut TestHost) -> Result<String, CallError> {
@@ -172,7 +172,13 @@ fn a_failed_start_names_its_cause() {
         (r#"echo '{"protocol":1,"error":"no class"}' >"$DIST_AGENT_PIPES/results""#, "cannot start: no class"),
         (r#"echo '{"protocol":1,"x":'$$'}' >"$DIST_AGENT_PIPES/results""#, "different agents"),
     ] {
-        let error = Pool::start(PoolConfig { command: command.to_owned(), runners: 2, timeout: None }).unwrap_err();
+        let error = Pool::start(PoolConfig {
+            command: command.to_owned(),
+            runners: 2,
+            timeout: None,
+            max_growth_bytes: u64::MAX,
+        })
+        .unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 use super::messages::{Event, ToRunner};
 use crate::pipes::{PipeError, Sender};
 use crate::pool::Pool;
-use crate::runner::Runner;
+use crate::runner::{MEMORY_CHECK_INTERVAL, Runner};
 
 /// The pauses between two starts of the runner.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -48,6 +48,8 @@ struct Link {
     lines: mpsc::UnboundedSender<String>,
     attempts: BTreeMap<u64, mpsc::Sender<Event>>,
     last_number: u64,
+    /// Whether the process has grown too much.
+    is_large: bool,
 }
 
 /// One run of a task. Dropping it cancels the run.
@@ -67,6 +69,11 @@ impl TaskRunner {
         Ok(Arc::new(Self(watched)))
     }
 
+    /// Whether the runner has grown too much; `None` unless it runs.
+    pub(super) fn is_large(&self) -> Option<bool> {
+        if let State::Up(link) = &*self.0.borrow() { Some(link.lock().is_large) } else { None }
+    }
+
     /// Waits while the runner starts. Returns the cause if it cannot start.
     pub(super) async fn begin(&self) -> Result<Attempt, String> {
         let mut state = self.0.clone();
@@ -83,7 +90,7 @@ impl TaskRunner {
 
 impl Link {
     fn new(lines: mpsc::UnboundedSender<String>) -> Arc<Mutex<Self>> {
-        Arc::new(Mutex::new(Self { lines, attempts: BTreeMap::new(), last_number: 0 }))
+        Arc::new(Mutex::new(Self { lines, attempts: BTreeMap::new(), last_number: 0, is_large: false }))
     }
 }
 
@@ -128,7 +135,7 @@ fn supervise(pool: &Weak<Pool>, state: &watch::Sender<State>) {
         match started {
             Ok(runner) => {
                 let began = Instant::now();
-                let Some(cause) = serve(runner, state) else { return };
+                let Some(cause) = serve(runner, pool, state) else { return };
                 if pool.upgrade().is_some_and(|pool| !pool.is_closed()) {
                     tracing::warn!(cause, "a runner of tasks is replaced, and its tasks run again");
                 }
@@ -143,7 +150,11 @@ fn supervise(pool: &Weak<Pool>, state: &watch::Sender<State>) {
 }
 
 /// Uses a runner until it fails, and returns the cause. Returns `None` once the handle is dropped.
-fn serve(Runner { sender, mut receiver, process }: Runner, state: &watch::Sender<State>) -> Option<String> {
+fn serve(
+    Runner { sender, mut receiver, process }: Runner,
+    pool: &Weak<Pool>,
+    state: &watch::Sender<State>,
+) -> Option<String> {
     let Some(process) = process else { return Some("the node has not started it".to_owned()) };
     let ((lines, queued), written_to) = (mpsc::unbounded_channel(), process.clone());
     let writer = thread::Builder::new().name("task-calls".to_owned()).spawn(move || {
@@ -155,7 +166,12 @@ fn serve(Runner { sender, mut receiver, process }: Runner, state: &watch::Sender
     }
     let link = Link::new(lines);
     state.send_replace(State::Up(link.clone()));
+    let (mut measured_at, mut is_large) = (Instant::now(), false);
     let cause = loop {
+        if measured_at.elapsed() >= MEMORY_CHECK_INTERVAL {
+            is_large = pool.upgrade().is_some_and(|pool| pool.is_too_large(&process, is_large));
+            (link.lock().is_large, measured_at) = (is_large, Instant::now());
+        }
         let failure = match receiver.receive(Some(Instant::now() + EXIT_CHECK_INTERVAL)) {
             Ok(line) => pass_on_event(line, &link).err(),
             Err(PipeError::TimedOut) => process.exit_status(),

@@ -8,29 +8,33 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Rules, Type, differences};
 use crate::manifest::Manifest;
 
 /// The name of the record in the data directory. It has JSON: the programs of each module, the latest one last.
-const FILE: &str = "app-types";
+pub(super) const FILE: &str = "app-types";
 /// The record keeps this many programs with different types for each module.
 const MAX_PROGRAMS: usize = 32;
 /// The maximum number of differences that a refusal shows for one module.
 const MAX_REPORTED: usize = 16;
 
+/// The programs of each module, the latest one last.
+pub(super) type Programs = BTreeMap<String, Vec<Program>>;
+
 /// The record of a data directory, together with an app that it accepts.
 #[derive(Debug)]
 pub struct TypeRecord {
     path: PathBuf,
-    modules: BTreeMap<String, Vec<Program>>,
+    modules: Programs,
     is_changed: bool,
 }
 
 /// The layouts of a module in one program, from the version `oldest` on.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Program {
+pub(super) struct Program {
     oldest: u32,
     layouts: Vec<Vec<Type>>,
 }
@@ -39,9 +43,7 @@ impl TypeRecord {
     /// Compares an app with the record in a data directory. The error has the marks to add. Writes nothing.
     pub fn check(manifest: &Manifest, directory: &Path) -> Result<Self, String> {
         let path = directory.join(FILE);
-        let mut modules = read(&path).map_err(|error| {
-            format!("{} cannot be read ({error}): copy it from another node, or delete it", path.display())
-        })?;
+        let mut modules: Programs = read(&path)?;
         let (mut lines, mut is_changed) = (Vec::new(), false);
         for class in manifest.modules.iter().filter(|class| !class.versions.is_null()) {
             let name = &class.name;
@@ -73,7 +75,7 @@ impl TypeRecord {
     /// Records the app. Call this once the node has started with it.
     pub fn store(&self) {
         if self.is_changed
-            && let Err(error) = self.write()
+            && let Err(error) = write(&self.path, &self.modules)
         {
             tracing::warn!(
                 path = %self.path.display(),
@@ -81,14 +83,6 @@ impl TypeRecord {
                 "failed to store the types of the app; a later change to these types may go undetected"
             );
         }
-    }
-
-    fn write(&self) -> io::Result<()> {
-        let new = self.path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&serde_json::to_vec(&self.modules)?)?;
-        file.sync_all()?;
-        std::fs::rename(&new, &self.path)
     }
 }
 
@@ -102,12 +96,22 @@ impl Program {
     }
 }
 
-fn read(path: &Path) -> io::Result<BTreeMap<String, Vec<Program>>> {
-    match std::fs::read(path) {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        Err(error) => Err(error),
+/// Reads a file with JSON. A missing file has the default value.
+pub(super) fn read<T: Default + DeserializeOwned>(path: &Path) -> Result<T, String> {
+    match std::fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        read => read.map_err(|error| {
+            format!("{} cannot be read ({error}): copy it from another node, or delete it", path.display())
+        }),
     }
+}
+
+pub(super) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
+    file.sync_all()?;
+    std::fs::rename(&new, path)
 }
 
 /// Returns the differences from the latest program with which `now` conflicts.

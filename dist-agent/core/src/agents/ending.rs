@@ -40,6 +40,25 @@ impl Agents {
         Ok(ended?)
     }
 
+    /// Whether an agent is stored, although no node has its module.
+    #[doc(hidden)]
+    pub async fn is_orphan(&self, id: &AgentId, timeout: Duration) -> Result<bool, AgentError> {
+        if self.inner.nodes.published().known(id.module()).is_some() {
+            return Ok(false);
+        }
+        match self
+            .inner
+            .keyspace
+            .query(id.as_stored(), AgentQuery::CheckExists { incarnation: 0 })
+            .timeout(timeout)
+            .await
+        {
+            Ok(_) => Ok(true),
+            Err(KvError::KeyNotFound { .. }) => Ok(false),
+            Err(error) => Err(as_not_happened(error).into()),
+        }
+    }
+
     async fn end_until(
         &self,
         id: &AgentId,

@@ -1,10 +1,35 @@
-//! Lists the ids of agents, page by page.
+//! Lists the ids of agents, page by page, and finds the modules that have agents.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+use raft_kv::limits::MAX_KEYS_PER_REQUEST;
+use raft_kv::{Kv, KvError};
 
 use super::{AgentPage, Agents};
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
+
+/// Returns the first agent of each module, and also of modules that no program has. This reads only names, and at most
+/// one page of them for each module of each quota.
+pub async fn first_agents(kv: &Kv) -> Result<BTreeMap<String, AgentId>, KvError> {
+    let (keyspace, mut found, mut after) = (kv.keyspace::<AgentCell>(AGENTS_KEYSPACE), BTreeMap::new(), None::<String>);
+    loop {
+        let page = match keyspace.list("", after.as_deref(), MAX_KEYS_PER_REQUEST).await {
+            Err(KvError::KeyspaceNotFound { .. }) => return Ok(found),
+            page => page?,
+        };
+        for id in page.keys.iter().filter_map(|key| AgentId::from_stored(key).ok()) {
+            // `0` is the character after `/`, so the next page begins behind this module.
+            after = Some(format!("{}/{}0", id.quota(), id.module()));
+            found.entry(id.module().to_owned()).or_insert(id);
+        }
+        if !page.more {
+            return Ok(found);
+        }
+    }
+}
 
 impl Agents {
     /// Lists the agents of a quota, or of one module in it. Pass `None` as `after` for the first page, and the previous

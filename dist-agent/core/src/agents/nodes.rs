@@ -20,9 +20,9 @@ use raft_fleet::{
 };
 use tokio::time::Instant;
 
-use crate::agents::Agents;
 use crate::agents::data_limit::Room;
 use crate::agents::published_indexes::{self, PublishedIndexes};
+use crate::agents::{Agents, app_classes};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::error::cause::{Cause, RequestError};
@@ -45,7 +45,7 @@ const JOBS_ATTRIBUTE: &str = "agents.jobs";
 pub(super) const CONVERTED_ATTRIBUTE: &str = "agents.converted";
 /// A new node has this attribute until it knows that its program has not retired a version too early. Senders ignore
 /// such a node. Otherwise they would refuse the old agents, even after the node has refused to start.
-pub(super) const UNCHECKED_ATTRIBUTE: &str = "agents.unchecked";
+pub const UNCHECKED_ATTRIBUTE: &str = "agents.unchecked";
 
 /// The prefix of the text note that is stored with an *upgrade hold*. A hold keeps the cluster on its current data
 /// formats, so that an upgrade can be rolled back. The rest of the note lists the module versions that stay in use
@@ -267,7 +267,8 @@ impl ClusterModules {
         let note = held_note(&nodes);
         let held =
             note.as_deref().and_then(|note| note.strip_prefix(HOLD_NOTE_PREFIX)).map(|held| (UPGRADE_HOLD, held));
-        let modules = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())).chain(held));
+        let programs = published.iter().map(|(node, modules, _)| (*node, modules.as_str()));
+        let modules = known(programs.chain(held), &app_classes::ignored(&nodes));
         let oldest_states = oldest_states(&published, &modules);
         let (tick_interval, room) = (tick.map(Duration::from_millis), Room::default());
         Self {
@@ -343,7 +344,8 @@ impl ClusterModules {
 
     /// Returns the version of a module that the cluster may use.
     pub(crate) fn in_use(&self, module: &str) -> InUse {
-        InUse { version: self.known(module).map_or(0, |known| known.newest.0), is_held: self.is_held }
+        let known = self.known(module);
+        InUse { version: known.map_or(0, |known| known.newest.0), is_held: self.is_held, is_known: known.is_some() }
     }
 
     /// Returns the note to store with a new upgrade hold. It lists the module versions that are currently in use.
@@ -413,12 +415,17 @@ fn oldest_states(
     oldest
 }
 
-fn known<'a>(nodes: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeMap<String, VersionRange> {
+/// `ignored` has pairs of a node and a module.
+fn known<'a>(
+    nodes: impl Iterator<Item = (&'a str, &'a str)>,
+    ignored: &BTreeSet<(&str, &str)>,
+) -> BTreeMap<String, VersionRange> {
     let nodes: Vec<_> = nodes.map(|(node, published)| (node, versions(published))).collect();
     let names: BTreeSet<&str> = nodes.iter().flat_map(|(_, modules)| modules.keys().copied()).collect();
     let of_all = |name: &str| {
+        let counted = || nodes.iter().filter(|(node, _)| !ignored.contains(&(*node, name)));
         let each =
-            || nodes.iter().map(|(node, modules)| (modules.get(name).copied().unwrap_or_default(), (*node).to_owned()));
+            || counted().map(|(node, modules)| (modules.get(name).copied().unwrap_or_default(), (*node).to_owned()));
         let oldest = each().map(|((oldest, _), node)| (oldest, node)).max()?;
         let newest = each().map(|((_, newest), node)| (newest, node)).min()?;
         Some(VersionRange { oldest, newest })
@@ -451,6 +458,26 @@ mod tests {
             let now = published("a:1-2,b:1-1", &other);
             assert_eq!((newest(&now, "a"), newest(&now, "b")), (Some(2), Some(1)), "{other}");
         }
+    }
+
+    #[test]
+    fn a_class_stays_in_use_while_few_nodes_stand_aside() {
+        use app_classes::{ASIDE_ATTRIBUTE, CLASSES_ATTRIBUTE};
+        // `None` is a node with the class `a`, and with the module `b`, which is no class.
+        let in_use = |asides: [Option<&str>; 3]| {
+            let node = |(number, aside): (usize, Option<&str>)| {
+                let with_class = vec![(MODULES_ATTRIBUTE, "a:1-2,b:1-1"), (CLASSES_ATTRIBUTE, "a")];
+                let attributes = aside.map_or(with_class, |aside| vec![(ASIDE_ATTRIBUTE, aside)]).into_iter();
+                let attributes = attributes.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+                let ((zone, address, since), name, state) = (Default::default(), number.to_string(), NodeState::Active);
+                NodeInfo { name, node_id: 1, zone, address, attributes, state, since, boot: 1, drain: None }
+            };
+            let published = ClusterModules::new(asides.into_iter().enumerate().map(node).collect(), None);
+            ["a", "b"].map(|module| published.in_use(module).version)
+        };
+        assert_eq!([in_use([None, None, Some("a")]), in_use([None, None, Some("*")])], [[2, 0]; 2]);
+        assert_eq!(in_use([None, None, Some("")]), [0, 0], "the rollout has not reached a node");
+        assert_eq!(in_use([None, Some("a"), Some("*")]), [0, 0], "most nodes lack the class");
     }
 
     #[test]
@@ -503,7 +530,7 @@ mod tests {
         };
         let oldest = |rows: &[(&'static str, &str, &str)]| {
             let published = published(rows);
-            let known = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())));
+            let known = known(published.iter().map(|(node, modules, _)| (*node, modules.as_str())), &BTreeSet::new());
             oldest_states(&published, &known).remove("a")
         };
         let (reads_all, reads_own, newer) = (("n1", "a:1-2", ""), ("n2", "a:1-2", "a:2"), ("n3", "a:1-3", "a:3"));
@@ -514,7 +541,8 @@ mod tests {
 
     #[test]
     fn all_nodes_can_run_the_versions_that_their_ranges_share() {
-        let found = known([("n1", "a:2-3,b:1-1"), ("n2", "a:1-2,b:1-1"), ("n3", "a:1-3")].into_iter());
+        let found =
+            known([("n1", "a:2-3,b:1-1"), ("n2", "a:1-2,b:1-1"), ("n3", "a:1-3")].into_iter(), &BTreeSet::new());
         let both = |oldest: (u32, &str), newest: (u32, &str)| VersionRange {
             oldest: (oldest.0, oldest.1.into()),
             newest: (newest.0, newest.1.into()),

@@ -128,7 +128,7 @@ impl Replica {
         registry.register::<Shop>().unwrap();
         registry.register::<safe::Safe>().unwrap();
         registry.register::<Door>().unwrap();
-        registry.local.learn_versions_from(Box::new(|_| Some(InUse { version: 1, is_held: false })));
+        registry.local.learn_versions_from(Box::new(|_| Some(InUse { version: 1, is_held: false, is_known: true })));
         Self { shard, registry, index }
     }
 

@@ -396,7 +396,7 @@ fn check_may_log(
     // For a short time, a shard's leader may not yet know which versions the other nodes run, or whether there is a
     // hold. In that case, postpone the decision.
     let in_use = local(context).and_then(|local| local.in_use(module.name()));
-    let InUse { version: in_use, is_held } = in_use.ok_or(Undecided::Later)?;
+    let InUse { version: in_use, is_held, .. } = in_use.ok_or(Undecided::Later)?;
     let held = |start| Err(Undecided::Elsewhere(Obstacle::new(Cause::Held, start)));
     match (version <= in_use, module.knows_versions(), is_held) {
         (true, ..) | (false, true, false) => Ok(()),
@@ -450,6 +450,11 @@ fn deciding_module<'a>(deciding: &Deciding<'a, AgentCell>, key: &str) -> Result<
     let module = AgentId::from_stored(key).map(|id| id.module().to_owned()).unwrap_or_default();
     match context.environment::<Registry>().is_some_and(|registry| registry.is_retired(&module)) {
         true => Err(Undecided::Unchanged),
+        // Another leader would not help, and each transfer delays the shard's other agents.
+        false if local(context).and_then(|local| local.in_use(&module)).is_some_and(|in_use| !in_use.is_known) => {
+            let reason = format!("no node has the module {module:?}: run a program that has it, or end its agents");
+            Err(Undecided::Elsewhere(reason.into()))
+        }
         false => Err(leave_to_other_replica(
             deciding,
             format!(

@@ -90,6 +90,8 @@ pub(crate) struct InUse {
     pub(crate) version: u32,
     /// Whether upgrades are on hold.
     pub(crate) is_held: bool,
+    /// Whether any node has the module.
+    pub(crate) is_known: bool,
 }
 
 impl LocalState {

@@ -485,7 +485,7 @@ fn a_state_that_no_node_reads_is_an_error_of_its_agent_alone() {
     assert!(matches!(&answer, Some(AgentAnswer::Failed(reason)) if reason.contains("version 1")), "{answer:?}");
 
     key.registry.local.learn_versions_from(Box::new(|_| {
-        Some(crate::state_machine::local_state::InUse { version: 2, is_held: false })
+        Some(crate::state_machine::local_state::InUse { version: 2, is_held: false, is_known: true })
     }));
     key.pass_seconds(1);
     let cell = key.cell.clone().unwrap();

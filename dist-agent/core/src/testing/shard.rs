@@ -460,7 +460,7 @@ fn registry<A: Agent>() -> Registry {
 /// Makes a registry assume that all nodes run the newest version of `module`.
 fn fully_upgraded(registry: Registry, module: &str) -> Registry {
     let version = registry.module(module).map_or(1, Module::version);
-    registry.local.learn_versions_from(Box::new(move |_| Some(InUse { version, is_held: false })));
+    registry.local.learn_versions_from(Box::new(move |_| Some(InUse { version, is_held: false, is_known: true })));
     // The jobs of a module continue after its upgrade.
     registry.local.learn_jobs_from(Box::new(|| Some(false)));
     registry

@@ -12,6 +12,7 @@ mod query_all;
 mod watching;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
@@ -124,7 +125,7 @@ pub(super) async fn run_query(
     Ok(Answer::sized_json(&QueryAnswer { answer: found }, bytes)?.with_hint(hint))
 }
 
-/// Ends (deletes) one agent. Its module must accept commands over HTTP.
+/// Ends (deletes) one agent. Its module must accept commands over HTTP, or be missing on all nodes.
 ///
 /// This rule protects the internal agents that store the states of live workers (supervised async tasks). Their module
 /// accepts no commands over HTTP, so they cannot be ended here. Such an agent rejects writes from a worker that has
@@ -136,8 +137,8 @@ pub(super) async fn end(
 ) -> Result<StatusCode, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
-    codec(&shared, id.module())?;
     let timeout = options.timeout();
+    check_deletable(&shared, &serving, &id, timeout).await?;
     match serving.agents.end(&id, options.idempotency, timeout).await {
         Err(AgentError::AgentNotFound { .. }) => {
             Err(ApiError::new(Code::AgentNotFound, format!("nothing was ended, because there was no agent {id}")))
@@ -220,6 +221,12 @@ fn codec(shared: &Shared, module: &str) -> Result<Arc<dyn Codec>, ApiError> {
         let known = shared.codecs.names().join(", ");
         ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known; known modules: {known}"))
     })
+}
+
+/// Also accepts an existing agent whose module no node has, so that it can still be deleted.
+async fn check_deletable(shared: &Shared, serving: &Serving, id: &AgentId, timeout: Duration) -> Result<(), ApiError> {
+    let Err(unknown) = codec(shared, id.module()) else { return Ok(()) };
+    if serving.agents.is_orphan(id, timeout).await? { Ok(()) } else { Err(unknown) }
 }
 
 fn reply_without_json(error: impl std::fmt::Display) -> ApiError {

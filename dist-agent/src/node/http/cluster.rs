@@ -6,12 +6,14 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{Force, GroupList, MissingReplica, NodeList, Redundancy};
+use dist_agent_api::bodies::{Force, GroupList, MissingReplica, NodeList, Problem, Redundancy};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_fleet::{Fleet, ReplicaProblem};
 
 use super::Shared;
+use super::peers::{NodeQuery, ask_all};
+use super::problems::apps;
 use super::recovery::registered;
 use super::request::{ApiPath, ApiQuery, Options, Page};
 use crate::node::http::answer::Answer;
@@ -69,8 +71,16 @@ pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -
     let (count, rows) = (lacking.count(), rows.take(MAX_NAMED).map(row).collect::<Vec<_>>());
     let fewest = groups.iter().map(|group| group.places.len()).min();
     let (may_fail, weakest) = groups.iter().map(|group| (group.tolerated_failures(), &group.name)).min().unzip();
+    let mut problems = apps::missing(&serving);
+    if count == 0 && shared.app.is_some() {
+        let (answers, _) =
+            ask_all::<Vec<Problem>>(&shared, serving.fleet(), options.timeout(), |_| NodeQuery::Problems).await;
+        problems.extend(answers.into_iter().flat_map(|reply| reply.answer));
+    }
+    let app_problem = problems.into_iter().find(apps::stops_rollout).map(|problem| problem.message);
     let redundancy = Redundancy {
-        safe: count == 0,
+        safe: count == 0 && app_problem.is_none(),
+        app_problem,
         groups: groups.len(),
         lacking: count,
         first: rows,

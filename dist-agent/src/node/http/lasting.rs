@@ -1,11 +1,14 @@
 //! Finds the problems that one look at the node cannot show: refusals that last, replicas that keep lagging,
-//! restores that have not ended, and overdue backups.
+//! restores that have not ended, overdue backups, and agents without a module.
 
 mod backups;
 mod lagging;
+mod orphans;
 mod refusals;
 mod restores;
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use dist_agent_api::bodies::{BackupStatus, Problem};
@@ -13,10 +16,11 @@ use dist_agent_core::agents::Agents;
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::quotas::state::{Backups, Restores};
 use parking_lot::Mutex;
-use raft_fleet::Fleet;
+use raft_fleet::{Fleet, NodeState};
 use tokio::time::Instant;
 
 use self::lagging::LaggingReplicas;
+use self::orphans::Orphans;
 use self::refusals::RefusalStreaks;
 
 /// The time between two readings of the counts of refusals.
@@ -26,6 +30,7 @@ const REFUSALS_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Lasting {
     lagging: Mutex<LaggingReplicas>,
+    orphans: Orphans,
     refusals: Mutex<RefusalStreaks>,
     restores: Mutex<Restores>,
     backups: Mutex<Option<Backups>>,
@@ -44,10 +49,16 @@ impl Lasting {
         tokio::join!(refusals, lagging::follow(&self.lagging, fleet));
     }
 
+    /// Looks for agents without a module until the future is dropped. `agents` returns `None` unless the node serves.
+    pub(super) async fn find_orphans(&self, agents: impl Fn() -> Option<Agents>) {
+        self.orphans.follow(agents).await;
+    }
+
     /// The problems that only this node knows.
     pub(super) fn of_this_node(&self, node: &str) -> Vec<Problem> {
         let mut problems = self.refusals.lock().problems(node);
         problems.extend(self.lagging.lock().problems());
+        problems.extend(self.orphans.problems());
         problems
     }
 
@@ -76,6 +87,17 @@ impl Lasting {
     pub(super) fn last_backup_ms(&self) -> Option<u64> {
         self.backups.lock().as_ref().map(|known| known.last.as_ref().map_or(0, |last| last.moment))
     }
+}
+
+/// One node surveys the whole cluster: among the reachable nodes with the newest program, the one with the lowest name.
+/// If that is this node, returns the reachable nodes.
+fn surveyed_nodes(fleet: &Fleet) -> Option<BTreeSet<String>> {
+    let list = fleet.watch_nodes().borrow().clone();
+    let nodes = list.nodes.iter().filter(|node| node.unreachable_since.is_none() && node.info.state != NodeState::Dead);
+    let reachable = BTreeSet::from_iter(nodes.map(|node| node.info.name.clone()));
+    let candidates = fleet.upgrade().nodes.into_iter().filter(|node| reachable.contains(&node.name));
+    let (_, surveyor) = candidates.map(|node| (Reverse(node.reads), node.name)).min()?;
+    (surveyor == fleet.name().as_str()).then_some(reachable)
 }
 
 fn now_ms(fleet: &Fleet) -> u64 {

@@ -234,7 +234,7 @@ pub(super) fn own_problems(shared: &Shared) -> Option<Vec<Problem>> {
         Err(_) => problems::of_replicas(fleet),
     };
     own.extend(shared.lasting.of_this_node(fleet.name().as_str()));
-    own.extend(shared.app.iter().flat_map(|pool| problems::of_app(fleet.name().as_str(), pool)));
+    own.extend(shared.app.iter().flat_map(|pool| problems::apps::of_runners(fleet.name().as_str(), pool)));
     Some(own)
 }
 

@@ -2,6 +2,7 @@
 //! the cluster-wide problems. Some problems are known only to the node that has them: those with its disk, its
 //! memory, its certificates and its agents' effects (outgoing messages).
 
+pub(super) mod apps;
 mod backlogs;
 mod damage;
 mod effects;
@@ -16,8 +17,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_api::rfc3339;
-use dist_agent_app::health::Problem as AppProblem;
-use dist_agent_app::pool::Pool;
 use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::usage_reporter::FailingReports;
@@ -129,7 +128,8 @@ pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
     problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
     problems.extend(fleet.disk_faults().iter().map(faulty_disk));
-    problems.extend(old_programs(&nodes.nodes, &groups));
+    problems.extend(old_programs(&nodes.nodes, &groups, |module| serving.agents.version_for_all(module) > 0));
+    problems.extend(apps::missing(serving));
     let lacks_disks = serving.agents.nodes().published().lacks_disks();
     problems.extend(full_nodes(&fleet.nodes()).map(|full| full_node(&full, lacks_disks)));
     let holds_replicas = |node: &&ListedNode| matches!(node.info.state, NodeState::Active | NodeState::Unreachable);
@@ -174,21 +174,6 @@ pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
         .chain(full_disks::unfit_snapshots(fleet))
         .chain(stopped_replicas(fleet.name().as_str(), &stopped))
         .collect()
-}
-
-/// The problems of the runners of this node's `--app`.
-pub(super) fn of_app(node: &str, pool: &Pool) -> Vec<Problem> {
-    let problem = |found: AppProblem| {
-        let (severity, code) = match &found {
-            AppProblem::Down(_) => (Severity::Critical, "app_down"),
-            AppProblem::CannotStart(_) => (Severity::Warning, "app_cannot_start"),
-            AppProblem::OtherManifest => (Severity::Warning, "app_changed"),
-            AppProblem::Lost { .. } => (Severity::Warning, "app_runner_lost"),
-            AppProblem::SlowMethod { .. } => (Severity::Warning, "app_method_slow"),
-        };
-        Problem::new(severity, code, node, format!("on {node}, {found}"))
-    };
-    pool.problems().into_iter().map(problem).collect()
 }
 
 fn stale_file(node: &str, what: &str) -> Problem {
@@ -331,7 +316,7 @@ fn long_drain(name: &str, drain: DrainProgress, now: SystemTime) -> Option<Probl
 /// Returns a problem for each node whose program is too old. There are two cases. In the first, the program lacks a
 /// module (an agent type) that exists on another node. In the second, the node is assigned to a Raft group, but its
 /// program does not have the Rust type of the group's replicated state.
-fn old_programs(nodes: &[ListedNode], groups: &[GroupInfo]) -> Vec<Problem> {
+fn old_programs(nodes: &[ListedNode], groups: &[GroupInfo], is_served: impl Fn(&str) -> bool) -> Vec<Problem> {
     let nodes: Vec<&ListedNode> = nodes.iter().filter(|node| node.info.state != NodeState::Dead).collect();
     let known: Vec<BTreeMap<&str, u32>> = nodes.iter().map(|node| modules_of(&node.info)).collect();
     let all: BTreeMap<&str, u32> = known.iter().flatten().map(|(module, version)| (*module, *version)).collect();
@@ -344,7 +329,9 @@ fn old_programs(nodes: &[ListedNode], groups: &[GroupInfo]) -> Vec<Problem> {
         types.dedup();
         let mut unknown = Vec::new();
         if !modules.is_empty() {
-            unknown.push(format!("it lacks the modules {}, so all nodes refuse their commands", named(&modules)));
+            let result =
+                if modules.iter().copied().all(&is_served) { "only other nodes run" } else { "all nodes refuse" };
+            unknown.push(format!("it lacks the modules {}, so {result} their commands", named(&modules)));
         }
         if !types.is_empty() {
             unknown.push(format!("it lacks the types {}, which the node's groups need", named(&types)));
@@ -375,14 +362,15 @@ fn full_disk(node: &str, disk: DiskSpace) -> Option<Problem> {
 }
 
 fn low_memory(node: &str, usage: &Usage) -> Option<Problem> {
-    let (used, limit) = (usage.memory?, usage.memory_limit?);
+    let (used, limit) = (usage.memory? + usage.runner_memory.unwrap_or(0), usage.memory_limit?);
     let percent = used.saturating_mul(100) / limit.max(1);
     let severity = if percent < CRITICAL_MEMORY_PERCENT { Severity::Warning } else { Severity::Critical };
     let data = usage.data.map(|bytes| format!(", and has {} of data in it", Size(bytes))).unwrap_or_default();
+    let runners = usage.runner_memory.map(|bytes| format!(" (its runners use {})", Size(bytes))).unwrap_or_default();
     let lower = if usage.tables.is_some() { "lower --max-memory, " } else { "" };
     let message = format!(
-        "{node} uses {percent} % of its {} of memory{data}. The system kills a node that runs out of memory: give \
-         {node} more memory, {lower}add nodes, or delete data. To refuse writes in time, set --max-data",
+        "{node} uses {percent} % of its {} of memory{runners}{data}. The system kills a node that runs out of memory: \
+         give {node} more memory, {lower}add nodes, or delete data. To refuse writes in time, set --max-data",
         Size(limit)
     );
     (percent >= HIGH_MEMORY_PERCENT).then(|| Problem::new(severity, "memory_low", node, message))
@@ -446,7 +434,7 @@ fn slow_disk(node: &str, syncs: &TimeCounts) -> Option<Problem> {
 fn failed_timeouts(node: &str, failed: &BTreeMap<String, FailedTimeout>) -> Option<Problem> {
     let (first, FailedTimeout { since, reason, .. }) = failed.iter().min_by_key(|(_, failed)| failed.since)?;
     let message = format!(
-        "the timeouts of {} agents cannot run (for example, {first}: {reason}). They are retried every {} s",
+        "the timeouts of {} agents cannot run (for example, {first}: {reason}). They are retried after {} s or more",
         failed.len(),
         TIMEOUT_RETRY_AFTER.as_secs()
     );

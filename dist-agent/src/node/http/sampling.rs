@@ -22,7 +22,8 @@ const STEPS_PER_CERTIFICATES: u64 = 30;
 /// Takes samples, and checks for events and lasting problems, until the future is dropped.
 pub(crate) async fn run(shared: Shared, files: WatchedFiles) {
     let lasting = OptionFuture::from(shared.fleet().map(|fleet| shared.lasting.observe(fleet)));
-    tokio::join!(follow_shards(&shared), sample(&shared, files), lasting);
+    let orphans = shared.lasting.find_orphans(|| Some(shared.serving().ok()?.agents.clone()));
+    tokio::join!(follow_shards(&shared), sample(&shared, files), lasting, orphans);
 }
 
 /// Checks for events as soon as the node serves requests, and whenever shards have changed. The periodic checks in
@@ -60,6 +61,10 @@ async fn sample(shared: &Shared, files: WatchedFiles) {
         let measure =
             move || (usage(files.data_dir.as_deref()), is_due.then(|| certificate_expiries(&files.certificates)));
         let (mut usage, certificates) = run_blocking(measure).await;
+        usage.runner_memory = shared.app.as_ref().and_then(|pool| pool.memory_bytes());
+        if let Some(bytes) = usage.runner_memory {
+            metrics::gauge!("dist_agent_app_memory_bytes").set(bytes as f64);
+        }
         usage.tables = shared.fleet().and_then(|fleet| fleet.store().table_stats());
         if let Ok(serving) = shared.serving() {
             usage.data = Some(meter.measure(&serving.kv).await);

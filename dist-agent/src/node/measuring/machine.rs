@@ -14,6 +14,8 @@ pub(crate) struct Usage {
     pub(crate) cpu: Option<Duration>,
     /// The resident memory, in bytes.
     pub(crate) memory: Option<u64>,
+    /// The resident memory of the runners of `--app`, in bytes.
+    pub(crate) runner_memory: Option<u64>,
     /// The memory that the process may use, in bytes.
     pub(crate) memory_limit: Option<u64>,
     /// The estimated memory for the data in the node's replicas, in bytes. `None` until the node serves requests.

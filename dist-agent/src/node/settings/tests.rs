@@ -39,7 +39,7 @@ fn an_app_changes_the_defaults_for_memory_and_stopping() {
     assert_eq!(with_app.app.memory_for_node(200 << 20), 100 << 20);
 
     let given = node("--name n1 --memory --app a --sink-stop-timeout 1s --max-memory 1GiB --app-timeout never");
-    assert_eq!((stop_seconds(&given), given.max_memory(), given.app.pool().unwrap().timeout), (1, 1 << 30, None));
+    assert_eq!((stop_seconds(&given), given.max_memory(), given.app.pool(0).unwrap().timeout), (1, 1 << 30, None));
 }
 
 #[test]
@@ -85,6 +85,7 @@ fn wrong_flags_are_usage_errors() {
         "--name n1 --memory --replicas 4",
         "--name n1 --memory --app-runners 1",
         "--name n1 --memory --app-timeout 0s",
+        "--name n1 --memory --app-max-growth 1MiB",
         "--name n/1 --memory",
         "--name n1 --memory --listen nowhere",
         "--name n1 --memory --unknown",

@@ -67,10 +67,6 @@ def node(cluster: Cluster) -> AppNode:
     return node
 
 
-def problems(node: AppNode) -> dict[str, Any]:
-    return {problem["code"]: problem for problem in node.request("GET", "/v1/health").json()["problems"]}
-
-
 def add_twice(node: AppNode, then: object, expected_count: int = 1) -> Response:
     """Calls a new agent without a fault and then with one, and checks how many of the calls were stored."""
     assert node.command("fuse", str(then), "add").json() == {"reply": 1}
@@ -84,7 +80,7 @@ def break_runners(node: AppNode) -> Any:
     node.write(BROKEN)
     for pid in node.runner_pids():
         os.kill(pid, signal.SIGKILL)
-    return wait_for(lambda: problems(node).get("app_down"), "the outage")
+    return wait_for(lambda: node.problems().get("app_down"), "the outage")
 
 
 def test_a_refusal_is_409_and_a_wrong_argument_400(node: AppNode) -> None:
@@ -111,7 +107,7 @@ def test_a_call_is_repeated_once_if_its_runner_dies(
     before = node.metric(FAILURES, cause="died")
     assert add_twice(node, then, count).status == status
     assert node.metric(FAILURES, cause="died") == before + deaths
-    assert "fuse.add" in problems(node)["app_runner_lost"]["message"]
+    assert "fuse.add" in node.problems()["app_runner_lost"]["message"]
 
 
 def test_a_hanging_method_is_killed_and_named() -> None:
@@ -122,13 +118,13 @@ def test_a_hanging_method_is_killed_and_named() -> None:
         assert "--app-timeout" in failed.text
         wait_for(lambda: not is_running(int((cluster.folder / "hanging").read_text())), "the end of the runner")
         assert node.metric(FAILURES, cause="timeout") == 1
-        assert "fuse.add" in problems(node)["app_method_slow"]["message"]
+        assert "fuse.add" in node.problems()["app_method_slow"]["message"]
 
 
 def test_a_runner_of_a_changed_program_is_rejected(node: AppNode) -> None:
     node.write(PROGRAM.replace("def counts", "def sizes"))
     os.kill(node.runner_pids()[0], signal.SIGKILL)
-    assert "restart the node" in wait_for(lambda: problems(node).get("app_changed"))["message"]
+    assert "restart the node" in wait_for(lambda: node.problems().get("app_changed"))["message"]
     assert node.metric("dist_agent_app_runners", state="missing") == 1
     assert add_twice(node, "changed", 2).status == 200
 
@@ -142,7 +138,7 @@ def test_without_runners_calls_get_503_until_the_program_works_again(node: AppNo
     node.wait_for_log("the program is broken")
 
     node.write(PROGRAM)
-    wait_for(lambda: "app_down" not in problems(node), "a new runner")
+    wait_for(lambda: "app_down" not in node.problems(), "a new runner")
     assert node.command("fuse", "outage", "add").json() == {"reply": 1}
 
 
@@ -155,6 +151,7 @@ def test_a_leader_without_runners_hands_over_and_keeps_replicating() -> None:
         *others, leader = sorted(cluster.nodes, key=lambda node: node.name == name)
         assert break_runners(leader)["subject"] == leader.name
         assert agent.command("add") == 2
+        wait_for(lambda: "no runner" in others[0].request("GET", "/v1/redundancy").json().get("app_problem", ""))
 
         # From now on, a majority needs the node without runners.
         runners = others[0].runner_pids()

@@ -41,6 +41,12 @@ impl Agents {
         self.inner.registry.local.config.get()?.sink_patience(sink)
     }
 
+    /// The time limit for one call of a registered sink, from the settings or from the sink itself.
+    #[doc(hidden)]
+    pub fn sink_timeout(&self, sink: &str) -> Option<Duration> {
+        self.sink_patience(sink).or_else(|| Some(self.inner.registry.sink_of(sink)?.patience))
+    }
+
     /// Returns the reason for the sink's pause, or `None` if the sink is not paused.
     fn pause_reason(&self, sink: &str) -> Option<String> {
         self.inner.sink_pauses.lock().get(sink, Instant::now().into_std()).map(|pause| pause.reason.to_string())

@@ -9,11 +9,11 @@ use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::time::time_text;
 use raft_fleet::PurgeReport;
 
-use super::{Shared, codec};
+use super::{Shared, check_deletable};
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, from_json, time};
 
-/// Erases an agent. As for [`super::end`], its module must accept commands over HTTP.
+/// Erases an agent. Its module must meet the condition of [`super::end`].
 pub(in crate::node::http) async fn erase(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
@@ -21,7 +21,7 @@ pub(in crate::node::http) async fn erase(
     options: Options,
 ) -> Result<StatusCode, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
-    codec(&shared, id.module())?;
+    check_deletable(&shared, &serving, &id, options.timeout()).await?;
     serving.agents.erase(&id, force, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }

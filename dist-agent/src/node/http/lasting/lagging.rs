@@ -2,13 +2,12 @@
 //! `/v1/redundancy`. A survey asks all nodes, so only one node repeats it: the reachable one with the lowest name.
 //! During an upgrade, the nodes with the newest program come first, because earlier releases run no surveys.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dist_agent_api::bodies::{Problem, Severity};
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, GroupReplicas, NodeState, ReplicaProblem};
+use raft_fleet::{Fleet, GroupReplicas, ReplicaProblem};
 use tokio::time::Instant;
 
 use super::wall_time;
@@ -38,16 +37,12 @@ struct Lag {
 pub(super) async fn follow(lagging: &Mutex<LaggingReplicas>, fleet: &Fleet) {
     loop {
         tokio::time::sleep(SURVEY_PAUSE).await;
-        let list = fleet.watch_nodes().borrow().clone();
-        let nodes =
-            list.nodes.iter().filter(|node| node.unreachable_since.is_none() && node.info.state != NodeState::Dead);
-        let reachable: BTreeSet<&str> = nodes.map(|node| node.info.name.as_str()).collect();
-        let candidates = fleet.upgrade().nodes.into_iter().filter(|node| reachable.contains(node.name.as_str()));
-        let surveyor = candidates.map(|node| (Reverse(node.reads), node.name)).min();
-        if surveyor.is_none_or(|(_, name)| name != fleet.name().as_str()) {
+        let Some(reachable) = super::surveyed_nodes(fleet) else {
             lagging.lock().0.clear();
-        } else if let Some(groups) = fleet.group_replicas(SURVEY_TIMEOUT).await {
-            lagging.lock().observe(&groups, &reachable, Instant::now());
+            continue;
+        };
+        if let Some(groups) = fleet.group_replicas(SURVEY_TIMEOUT).await {
+            lagging.lock().observe(&groups, &reachable.iter().map(String::as_str).collect(), Instant::now());
             tokio::time::sleep(PAUSE_PER_GROUP * groups.len() as u32).await;
         }
     }

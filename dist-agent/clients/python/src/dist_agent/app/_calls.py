@@ -33,7 +33,10 @@ class _Invalid(Exception):
 class App:
     """The classes and tasks of a program. With `accepts_any_task`, methods may also start other tasks, as in tests."""
 
-    def __init__(self, parts: Iterable[Any], *, accepts_any_task: bool = False) -> None:
+    def __init__(self, parts: Iterable[Any], *, accepts_any_task: bool = False, retired: Iterable[str] = ()) -> None:
+        self._retired = [retired] if isinstance(retired, str | type) else list(retired)
+        if not all(isinstance(name, str) for name in self._retired):
+            raise DefinitionError(f'`retired` is {retired!r}: give the names of classes, as in `retired=["poll"]`')
         self.definitions: dict[str, Definition] = {}
         self.tasks: list[Callable[..., Any]] = []
         self._task_methods: dict[object, Method] = {}
@@ -45,7 +48,7 @@ class App:
                     raise DefinitionError(f"two classes have the name {definition.name!r}: rename one of them")
             else:
                 self._add_task(part)
-        if not self.definitions:
+        if not self.definitions and not self._retired:
             raise DefinitionError("the program has no agents: pass their classes, as in `serve(Chat)`")
         self.strict_modules = {name for name, definition in self.definitions.items() if definition.is_strict}
 
@@ -56,6 +59,7 @@ class App:
             "sdk": f"python {_package_version()}",
             "tasks": [{"name": self._task_methods[task].stored_name} for task in self.tasks],
             "modules": [definition.manifest() for definition in self.definitions.values()],
+            "retired": sorted(self._retired),
         }
 
     def answer(self, line: bytes, exchange: Exchange, on_exception: OnException | None = None) -> bytes:

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from pydantic_core import to_json
@@ -24,11 +24,14 @@ EXIT_GRACE_SECONDS = 0.5
 _BUFFER_BYTES = 64 << 10
 
 
-def serve(*parts: type[Agent] | Callable[..., Awaitable[object]]) -> None:
+def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Iterable[str] = ()) -> None:
     """Serves classes of agents and their tasks. Call it once, at the end of your program.
 
     If a node has started the program, the process exits when the node stops. Otherwise this function returns
     immediately, so that tests and web servers can import the file.
+
+    `retired` has the names of the classes that you have removed on purpose. Without it, a node refuses a release that
+    drops a class with agents.
     """
     # The program's own child processes must not take themselves for runners.
     folder, role = os.environ.pop("DIST_AGENT_PIPES", None), os.environ.pop("DIST_AGENT_RUNNER", None)
@@ -44,7 +47,7 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]]) -> None:
     with _pipes(folder) as (calls, results):
         threading.Thread(target=_exit_after_node, args=(os.dup(calls),), daemon=True).start()
         try:
-            app = App(parts)
+            app = App(parts, retired=retired)
             manifest = any_json(app.manifest())
         except DefinitionError as error:
             _write(results, to_json({"protocol": PROTOCOL, "error": str(error)}) + b"\n")

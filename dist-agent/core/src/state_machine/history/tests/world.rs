@@ -69,7 +69,9 @@ impl World {
     pub(super) fn deploy<A: Agent>(&mut self) {
         let mut registry = Registry::new();
         registry.register::<A>().unwrap();
-        registry.local.learn_versions_from(Box::new(|_| Some(InUse { version: A::VERSION, is_held: false })));
+        registry
+            .local
+            .learn_versions_from(Box::new(|_| Some(InUse { version: A::VERSION, is_held: false, is_known: true })));
         self.registry = Arc::new(registry);
     }
 

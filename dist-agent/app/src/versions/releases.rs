@@ -1,0 +1,216 @@
+//! Distinguishes a release that drops a class from a rollback to the time before that class.
+//!
+//! A *release* is a set of classes with their stored types, and its id is their hash. Each node records the releases
+//! that it has accepted, and learns those of the other nodes. An accepted release always starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::record::{self, Program, Programs, read, write};
+use crate::manifest::Manifest;
+
+/// The name of the record in the data directory.
+const FILE: &str = "app-releases";
+/// The core's record of types. A directory has this file once its node has served.
+const MODULES_FILE: &str = "modules";
+/// The record keeps this many of the latest releases.
+const MAX_RELEASES: usize = 32;
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Stored {
+    /// The classes of the last release.
+    classes: BTreeSet<String>,
+    /// The ids of the accepted releases, the latest one last.
+    accepted: Vec<u32>,
+    /// Whether the node has served before its first app.
+    had_no_app: bool,
+}
+
+/// The record of a node, together with the release that is starting.
+#[derive(Debug, Default)]
+pub struct ReleaseRecord {
+    path: Option<PathBuf>,
+    stored: Stored,
+    /// The classes that have ever run on this node.
+    former: BTreeSet<String>,
+    /// `None` if the node has no app.
+    id: Option<u32>,
+    classes: BTreeSet<String>,
+    retired: BTreeSet<String>,
+    /// Whether a class returns to earlier types. This shows a rollback to a release that is older than the record.
+    goes_back: bool,
+}
+
+/// The apps of the cluster's other nodes.
+#[derive(Debug, Default)]
+pub struct Others {
+    /// The classes that any of them has.
+    pub classes: BTreeSet<String>,
+    /// The releases that they have accepted.
+    pub accepted: Vec<u32>,
+}
+
+impl ReleaseRecord {
+    /// Reads the record. Call this before the app's types are stored.
+    pub fn read(manifest: Option<&Manifest>, directory: Option<&Path>) -> Result<Self, String> {
+        let classes = manifest.iter().flat_map(|manifest| &manifest.modules);
+        let own = BTreeMap::from_iter(classes.map(|class| (&class.name, Program::deserialize(&class.versions).ok())));
+        let release = Self {
+            id: manifest.map(|_| id_of(&own)),
+            classes: own.keys().copied().cloned().collect(),
+            retired: manifest.iter().flat_map(|manifest| manifest.retired.clone()).collect(),
+            ..Self::default()
+        };
+        let Some(directory) = directory else { return Ok(release) };
+        let (path, types) = (directory.join(FILE), read::<Programs>(&directory.join(record::FILE))?);
+        // Without a record, it is unknown whether the last program still had all classes.
+        let stored = read::<Option<Stored>>(&path)?.unwrap_or_else(|| {
+            let last = BTreeMap::from_iter(types.iter().map(|(name, programs)| (name, programs.last().cloned())));
+            let had_no_app = last.is_empty() && directory.join(MODULES_FILE).exists();
+            Stored {
+                accepted: Vec::from_iter((!last.is_empty()).then(|| id_of(&last))),
+                had_no_app,
+                ..Stored::default()
+            }
+        });
+        let goes_back = own.iter().any(|(name, program)| {
+            types.get(*name).into_iter().flatten().rev().skip(1).any(|earlier| Some(earlier) == program.as_ref())
+        });
+        Ok(Self { path: Some(path), stored, former: types.into_keys().collect(), goes_back, ..release })
+    }
+
+    /// The classes of the starting release.
+    pub fn classes(&self) -> &BTreeSet<String> {
+        &self.classes
+    }
+
+    /// The classes that have ever run on this node.
+    pub fn former_classes(&self) -> &BTreeSet<String> {
+        &self.former
+    }
+
+    /// Whether the node has an app.
+    pub fn has_app(&self) -> bool {
+        self.id.is_some()
+    }
+
+    /// Returns the classes that the release newly drops, without retiring them.
+    pub fn dropped<'a>(&'a self, others: &'a Others) -> Vec<&'a str> {
+        let before = self.stored.classes.union(&others.classes);
+        before.filter(|class| self.lacks(class) && !self.is_known(others)).map(String::as_str).collect()
+    }
+
+    /// Returns the missing classes that the other nodes should continue to serve. A dropped or retired class must get
+    /// no new agents, so its commands are refused instead.
+    pub fn left_to<'a>(&self, others: &'a Others) -> Vec<&'a str> {
+        let is_removal = self.has_app() && !self.is_known(others);
+        others.classes.iter().filter(|class| self.lacks(class) && !is_removal).map(String::as_str).collect()
+    }
+
+    fn lacks(&self, class: &str) -> bool {
+        !self.classes.contains(class) && !self.retired.contains(class)
+    }
+
+    fn is_known(&self, others: &Others) -> bool {
+        let is_accepted = |id| self.stored.accepted.contains(&id) || others.accepted.contains(&id);
+        self.goes_back || self.id.map_or(self.stored.had_no_app, is_accepted)
+    }
+
+    /// Records the release, and returns all accepted ones. Call this once the node has started with it.
+    pub fn accept(&self, others: &Others) -> Vec<u32> {
+        let mut seen = BTreeSet::new();
+        let latest_first = others.accepted.iter().chain(&self.stored.accepted).chain(&self.id).rev().copied();
+        let mut accepted = Vec::from_iter(latest_first.filter(|id| seen.insert(*id)).take(MAX_RELEASES));
+        accepted.reverse();
+        let next = Stored { classes: self.classes.clone(), accepted, ..self.stored };
+        let has_known_an_app = self.has_app() || !self.former.is_empty();
+        if let Some(path) = self.path.as_ref().filter(|_| has_known_an_app && next != self.stored)
+            && let Err(error) = write(path, &next)
+        {
+            let path = path.display();
+            tracing::warn!(%path, %error, "failed to store the app's release; a dropped class may go undetected");
+        }
+        next.accepted
+    }
+}
+
+fn id_of(classes: &BTreeMap<&String, Option<Program>>) -> u32 {
+    raft_kv::fingerprint(&serde_json::to_vec(classes).expect("the keys are strings")) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::TypeRecord;
+    use super::*;
+
+    /// Each class is a letter, followed by its oldest version.
+    fn app(classes: &[&str]) -> Manifest {
+        let class = |class: &&str| {
+            format!(r#"{{"name":"{}","versions":{{"oldest":{},"layouts":[]}}}}"#, &class[..1], &class[1..])
+        };
+        let classes = Vec::from_iter(classes.iter().map(class)).join(",");
+        Manifest::parse(format!(r#"{{"protocol":1,"modules":[{classes}]}}"#).as_bytes()).unwrap()
+    }
+
+    /// Returns the dropped classes. If there are none, the node starts.
+    fn start(directory: &Path, manifest: Option<Manifest>, others: &Others) -> String {
+        let record = ReleaseRecord::read(manifest.as_ref(), Some(directory)).unwrap();
+        if record.dropped(others).is_empty() {
+            std::fs::write(directory.join(MODULES_FILE), "").unwrap();
+            record.accept(others);
+            manifest.inspect(|manifest| TypeRecord::check(manifest, directory).unwrap().store());
+        }
+        record.dropped(others).concat()
+    }
+
+    #[test]
+    fn only_a_new_release_drops_a_class() {
+        let directory = tempfile::tempdir().unwrap();
+        let start = |manifest| start(directory.path(), manifest, &Others::default());
+        let releases: [(&[&str], &str); 7] = [
+            (&["a1"], ""),
+            (&["a1", "b1"], ""),
+            (&["a1"], ""),
+            (&["a2"], ""),
+            (&["a3", "b1"], ""),
+            (&["a3"], "b"),
+            (&["a3", "c1"], "b"),
+        ];
+        for (classes, dropped) in releases {
+            assert_eq!(start(Some(app(classes))), dropped, "{classes:?}");
+        }
+        assert_eq!(start(None), "ab");
+        assert_eq!(start(Some(Manifest { retired: vec!["b".into()], ..app(&["a3"]) })), "");
+        assert_eq!(start(Some(app(&["a4"]))), "");
+    }
+
+    #[test]
+    fn the_first_app_can_be_rolled_back_and_older_data_may_lack_a_class() {
+        let [upgraded, older] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        for manifest in [None, Some(app(&["a1"])), None] {
+            assert_eq!(start(upgraded.path(), manifest, &Others::default()), "");
+        }
+        TypeRecord::check(&app(&["a1", "b1"]), older.path()).unwrap().store();
+        assert_eq!(start(older.path(), Some(app(&["a1"])), &Others::default()), "");
+    }
+
+    #[test]
+    fn a_new_node_uses_the_record_of_the_others() {
+        let record = ReleaseRecord::read(Some(&app(&["a1"])), None).unwrap();
+        let mut others = Others { classes: ["a", "b"].map(String::from).into(), accepted: Vec::new() };
+        assert_eq!((record.dropped(&others), record.left_to(&others)), (vec!["b"], vec![]));
+        others.accepted = record.accept(&others);
+        assert_eq!((record.dropped(&others), record.left_to(&others)), (vec![], vec!["b"]));
+    }
+
+    /// A stored form: later releases must read these bytes, and compute the same id.
+    #[test]
+    fn the_encoding_never_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        start(directory.path(), Some(app(&["a1"])), &Others::default());
+        let stored = std::fs::read_to_string(directory.path().join(FILE)).unwrap();
+        assert_eq!(stored, r#"{"classes":["a"],"accepted":[0],"had_no_app":false}"#);
+    }
+}
