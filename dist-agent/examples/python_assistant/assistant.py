@@ -25,7 +25,7 @@ class Entry(BaseModel):
     text: str = ""
 
 
-class Assistant(Agent, name="assistant", tells=Entry):
+class Assistant(Agent, name="assistant", strict=True, tells=Entry):
     """One session with the model."""
 
     entries: List[Entry]

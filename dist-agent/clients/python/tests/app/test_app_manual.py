@@ -103,6 +103,7 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
 def test_the_agents_of_the_other_pages_work(tmp_path: Path) -> None:
     pages = ["../README.md", "python/agents.md", "python/tasks.md", "python/versions.md"]
     blocks = re.findall(r"```python\n(.*?)```", "".join((MANUAL / page).read_text() for page in pages), re.DOTALL)
+    assert all("strict=True" in line for line in re.findall(r"class \w+\(Agent.*", "".join(blocks)))
     uses = """
 with TestAgents(Room, Shelf, Cart, Chat, Ticket) as agents:
     lobby = agents.get(Room, "acme", "lobby")
