@@ -167,6 +167,16 @@ def test_a_result_is_converted_to_its_type_but_not_decoded_again() -> None:
     assert Output("it", Annotated[str, AfterValidator(str.lower)]).dump("A") == b'"a"'
 
 
+def test_an_argument_whose_type_does_not_read_its_own_json_is_reported() -> None:
+    class File(BaseModel, ser_json_bytes="base64"):
+        data: bytes
+
+    with _losses.strictness(True):
+        Arguments("put", {"name": (Annotated[str, AfterValidator(str.lower)], ...)}).dump({"name": "A"})
+        with pytest.raises(ValueError, match=r"`file\.data` in a call of put changes"):
+            Arguments("put", {"file": (File, ...)}).dump({"file": File(data=PNG)})
+
+
 def test_a_mark_works_beside_encoded_bytes_in_a_union() -> None:
     @dataclasses.dataclass
     class Named:

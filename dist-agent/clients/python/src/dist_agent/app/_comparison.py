@@ -153,7 +153,7 @@ class _Comparison:
 
     def _leaves(self, ones: Column, others: Column, path: str) -> None:
         if not _are_equal(ones, others):
-            remedy = "use a type whose JSON has the whole value, without excluded, masked or rounded parts"
+            remedy = "use a type that writes the whole value and reads it back, with idempotent validators"
             self.found.append(Difference(path, "another value comes back", remedy, may_be_intended=True))
 
     def _times(self, cls: type, ones: Column, others: Column, path: str) -> None:

@@ -75,8 +75,11 @@ class Output:
 
     def _is_normalized(self, json: bytes, loaded: object) -> bool:
         """Whether a validator has changed the value, and would leave it alone from now on."""
-        again = self._write(loaded)
-        return again != json and self.load(again) == loaded
+        try:
+            again = self._write(loaded)
+            return again != json and self.load(again) == loaded
+        except ValueError:
+            return False
 
 
 def refusal_json(value: object, internal: bool = True) -> bytes:

@@ -138,9 +138,8 @@ class Codec:
                 if loaded != value:
                     refuse_severe(value, loaded, "")
                     self._check_stable(loaded)
-                if (certain := [one for one in losses if not one.may_be_intended]) or self._is_normalized(
-                    value, loaded
-                ):
+                certain = [one for one in losses if not one.may_be_intended]
+                if certain or self._is_normalized(value, loaded):
                     losses = certain
         except ValueError as error:
             reason = _summary(error) if isinstance(error, ValidationError) else error
@@ -302,6 +301,14 @@ class Arguments(_Object):
 
     def _check_stable(self, loaded: object) -> None:
         """Arguments are not written again after a call, so they cannot drift."""
+
+    def _is_normalized(self, value: Any, loaded: Any) -> bool:
+        """If each read changes the value again, the type may not read what it writes. That is a loss."""
+        try:
+            super()._check_stable(loaded)
+            return super()._is_normalized(value, loaded)
+        except Exception:
+            return False
 
 
 def _with_default(annotation: object, default: object) -> Any:
