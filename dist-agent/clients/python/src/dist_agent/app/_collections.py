@@ -53,6 +53,8 @@ class CollectionType:
         self.rows = Rows(name, types[-1], marks)
         if (written := get_args(bare(annotation))[-1]) is not types[-1]:
             self.rows.recorded = Rows(name, written, marks)
+            tolerant = unaliased(scope.fill_tolerantly(annotation), Scope.fill_tolerantly)
+            self.rows.make_twin = lambda: Rows(name, get_args(bare(tolerant))[-1], marks)
 
     def __get__(self, agent: Any, _owner: object = None) -> Any:
         if agent is None:

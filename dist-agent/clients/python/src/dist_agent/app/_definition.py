@@ -52,6 +52,13 @@ class Definition:
             if any(hint is not hints[name][0] for name, (hint, _) in self.fields.items()):
                 written = {name: (hints[name][0], default) for name, (_, default) in self.fields.items()}
                 self.state.recorded = Fields(cls.__name__, written)
+                self.state.make_twin = lambda: Fields(
+                    cls.__name__,
+                    {
+                        name: (hints[name][1].fill_tolerantly(hint), default)
+                        for name, (hint, default) in written.items()
+                    },
+                )
             self._check_creation()
             self.message = self._message()
             self.versions = Versions(
@@ -122,7 +129,7 @@ class Definition:
         if (tells := self.options.get("tells")) is None:
             return None
         *_, owner = (base for base in self._scopes if vars(base).get("_agent_options", {}).get("tells") is tells)
-        return Output(f"the message of {self.cls.__name__}", self._scopes[owner].fill(tells))
+        return Output(f"the message of {self.cls.__name__}", tells, self._scopes[owner])
 
     def _add_field(self, name: str, annotation: Any, scope: Scope, default: Any) -> None:
         origin = get_origin(bare(annotation)) or bare(annotation)

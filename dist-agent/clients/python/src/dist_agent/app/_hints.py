@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from types import CellType, FunctionType, ModuleType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from ._unfit import tolerant
+
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
@@ -31,6 +33,10 @@ class Scope:
     def fill(self, hint: Any) -> Any:
         """Replaces the type variables. A hint without any is returned as the same object."""
         return _filled(hint, self._arguments)
+
+    def fill_tolerantly(self, hint: Any) -> Any:
+        """Like `fill`, but the type arguments also accept unfit values."""
+        return _filled(hint, {name: tolerant(each) for name, each in self._arguments.items()})
 
 
 MODULE_SCOPE = Scope({}, {})
@@ -78,11 +84,11 @@ def without_aliases(hint: Any, enclosing: tuple[object, ...] = ()) -> Any:
     return without_aliases(_filled(alias.__value__, arguments_of(hint)), (*enclosing, alias))
 
 
-def unaliased(hint: Any) -> Any:
+def unaliased(hint: Any, fill: Callable[[Scope, Any], Any] = Scope.fill) -> Any:
     """Like `without_aliases`, but only for the outermost type."""
     if get_origin(hint) is Annotated:
-        return _with_parts(hint, unaliased)
-    return unaliased(_filled(hint.__value__, arguments_of(hint))) if hasattr(hint, "__value__") else hint
+        return _with_parts(hint, lambda part: unaliased(part, fill))
+    return unaliased(fill(Scope({}, arguments_of(hint)), hint.__value__), fill) if hasattr(hint, "__value__") else hint
 
 
 def _filled(hint: Any, arguments: TypeArguments) -> Any:

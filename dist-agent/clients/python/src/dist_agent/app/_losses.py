@@ -14,6 +14,7 @@ from pydantic_core import from_json, to_json
 
 from ._comparison import Difference
 from ._shape_builder import SECRETS
+from ._unfit import UNFIT
 
 MAX_WARNINGS = 1_000
 """A process shows at most this many different warnings."""
@@ -44,12 +45,36 @@ def report(title: str, losses: Iterable[Difference]) -> None:
         text = f"{place} changes in JSON ({loss.problem}): {loss.remedy}"
         if IS_STRICT.get():
             raise ValueError(text)
-        if text not in _shown and len(_shown) < MAX_WARNINGS:
-            _shown.add(text)
-            _warn(f"{text}. To make such calls fail, give the agent's class `strict=True`")
+        _warn(f"{text}. To make such calls fail, give the agent's class `strict=True`")
+
+
+@contextmanager
+def tolerating(title: str, refusal: str = "") -> Iterator[None]:
+    """Surrounds the use of a tolerant twin, and warns of the unfit values that are new to the call.
+
+    With a `refusal`, such as "cannot be stored", these values raise a `ValueError`.
+    """
+    unfit = UNFIT.get({})
+    token, count = UNFIT.set(unfit), len(unfit)
+    try:
+        yield
+        if len(unfit) > count:
+            problem = f"does not fit the type argument {next(reversed(unfit))[0]}"
+            if refusal:
+                raise ValueError(f"{title} {refusal} (a value {problem}): correct the value or its type")
+            _warn(f"a value in {title} {problem}, and stays plain JSON: replace the value, or widen the type")
+            count = len(unfit)
+    finally:
+        UNFIT.reset(token)
+        # A method may catch the error, and try the same value again.
+        while len(unfit) > count:
+            unfit.popitem()
 
 
 def _warn(text: str) -> None:
+    if text in _shown or len(_shown) >= MAX_WARNINGS:
+        return
+    _shown.add(text)
     try:
         warnings.warn_explicit(text, RuntimeWarning, "dist_agent.app", 0)
     except RuntimeWarning as warning:

@@ -99,7 +99,10 @@ class Method:
         self.arguments = Arguments(self.name, members)
         if any(hints[key] is not written[key] for key in members):
             self.arguments.recorded = Arguments(self.name, {key: (written[key], members[key][1]) for key in members})
-        self.result = Output(f"the result of `{self.name}`", hints.get("return", Any))
+            self.arguments.make_twin = lambda: Arguments(
+                self.name, {key: (scope.fill_tolerantly(written[key]), members[key][1]) for key in members}
+            )
+        self.result = Output(f"the result of `{self.name}`", written.get("return", Any), scope)
         self.has_result = written.get("return") is not NoneType
         self.takes_reason = bool(parameters) and without_none(hints[parameters[0].name]) is Failure
         self.is_internal = has_internal(function) or self.takes_reason

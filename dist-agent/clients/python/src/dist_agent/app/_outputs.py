@@ -1,5 +1,8 @@
 """Writes results, messages and refusals, and reports the values that their receivers would get changed."""
 
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property
 from types import NoneType
 from typing import Any
 
@@ -8,18 +11,22 @@ from pydantic_core import from_json, to_json
 
 from ._comparison import Comparer, Difference, not_finite
 from ._core_schemas import checker_of
-from ._losses import report
+from ._hints import MODULE_SCOPE, Scope
+from ._losses import IS_STRICT, report, tolerating
 from ._screening import Screen
 from ._shape_builder import ShapeBuilder
 from ._shapes import DECLARED, Reading, Shape
+from ._unfit import UNFIT
 from ._values import any_json, explain, standard_json
 
 
 class Output:
     """The type of a result or message."""
 
-    def __init__(self, what: str, annotation: Any) -> None:
-        self._what = what
+    def __init__(self, what: str, written: Any, scope: Scope = MODULE_SCOPE) -> None:
+        self._what, self._written, self._scope = what, written, scope
+        annotation = scope.fill(written)
+        self._has_twin = annotation is not written
         self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
         self._check = checker_of(self.adapter)
         self._plain = annotation if annotation in (NoneType, bool, int, str) else None
@@ -40,6 +47,30 @@ class Output:
         """Only an agent or a sink gets removed fields, because its program may be older, and still require them."""
         if type(value) is self._plain:
             return to_json(value)
+        if not self._has_twin or (IS_STRICT.get() and not UNFIT.get(None)):
+            return self._dump_exactly(value, internal)
+        if not UNFIT.get(None):
+            # The first attempt would use up an iterator.
+            value = list(value) if isinstance(value, Iterator) else value
+            with suppress(TypeError, ValueError):
+                return self._dump_exactly(value, internal)
+        with tolerating(self._what, "cannot be sent" if IS_STRICT.get() else ""):
+            return self._twin.dump(value, internal)
+
+    def load(self, json: bytes | str) -> Any:
+        try:
+            return self._load_exactly(json)
+        except ValidationError:
+            if not self._has_twin:
+                raise
+        with tolerating(self._what):
+            return self._twin.load(json)
+
+    @cached_property
+    def _twin(self) -> "Output":
+        return Output(self._what, self._scope.fill_tolerantly(self._written))
+
+    def _dump_exactly(self, value: object, internal: bool) -> bytes:
         try:
             value = self._check(value)
         except ValidationError as error:
@@ -52,7 +83,7 @@ class Output:
                 report(self._what, losses)
         return json
 
-    def load(self, json: bytes | str) -> Any:
+    def _load_exactly(self, json: bytes | str) -> Any:
         if self._needs_shape:
             return self._shape.decode(from_json(json), Reading(None))
         return self.adapter.validator.validate_json(json)
@@ -62,7 +93,7 @@ class Output:
 
     def _losses(self, value: object, json: bytes, internal: bool) -> list[Difference]:
         try:
-            loaded = self.load(json)
+            loaded = self._load_exactly(json)
             found = self._comparer.differences(value, loaded)
             # A type may hide data from clients on purpose, such as a secret.
             if found and (not internal or self._is_normalized(json, loaded)):
@@ -77,7 +108,7 @@ class Output:
         """Whether a validator has changed the value, and would leave it alone from now on."""
         try:
             again = self._write(loaded)
-            return again != json and self.load(again) == loaded
+            return again != json and self._load_exactly(again) == loaded
         except ValueError:
             return False
 

@@ -19,6 +19,7 @@ from ._core_schemas import has_own_json
 from ._hints import arguments_of, type_parameters
 from ._marks import Changed, Mark
 from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Secret, SerializedModel, Shape, Wrapper
+from ._unfit import Tolerance, Tolerant
 from ._zoned import KeepsZone
 
 _SERIALIZERS = (pydantic.PlainSerializer, pydantic.WrapSerializer)
@@ -103,6 +104,9 @@ class ShapeBuilder:
         return record
 
     def _annotated(self, annotation: object, inner: object, metadata: tuple[object, ...]) -> Shape:
+        if tolerances := [item for item in metadata if isinstance(item, Tolerance)]:
+            exact = annotated(inner, *(item for item in metadata if not isinstance(item, Tolerance)))
+            return Tolerant(annotation, self.shape(exact), tolerances[-1])
         shape = self.shape(inner)
         if any(isinstance(item, Mark) for item in metadata):
             raise TypeError(f"a mark on {shape.name} is inside another type: put `Annotated` around the whole type")

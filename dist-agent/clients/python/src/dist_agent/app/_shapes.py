@@ -405,6 +405,8 @@ class Record(Shape):
         self.cls = cls
         self.members: list[Member] = []
         self.is_root = False
+        # The key of a state's unknown fields. A tolerant twin shares it.
+        self.owner: Shape = self
         # Whether the class itself stores unknown fields, and whether it handles them in arguments.
         self.stores_extras = self.takes_extras = False
 
@@ -466,7 +468,7 @@ class Record(Shape):
     def _keep(self, value: Any, unknown: dict[str, Any], reading: Reading) -> None:
         if self.is_root:
             # The caller takes the dict apart, and a call has only one state.
-            _unknown.keep(self, {} if reading.version is None else unknown)
+            _unknown.keep(self.owner, {} if reading.version is None else unknown)
         elif isinstance(value, dict):
             # The copies of a dict cannot be followed, so it carries the fields itself.
             value.update(unknown | value)
@@ -500,7 +502,7 @@ class Record(Shape):
             known = {member.name for member in self.members} | rest.keys()
             rest |= from_json(to_json({key: value[key] for key in value if key not in known}, inf_nan_mode="null"))
         else:
-            rest |= _unknown.fields_of(self if self.is_root else value)
+            rest |= _unknown.fields_of(self.owner if self.is_root else value)
         return stored | {name: item for name, item in rest.items() if name not in stored}
 
 

@@ -7,8 +7,10 @@ through pydantic. All other data is translated by its shape.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
+from functools import cached_property
 from typing import Any, Self, cast
 
 from pydantic import Field, ValidationError
@@ -17,10 +19,11 @@ from pydantic_core import from_json, to_json
 from typing_extensions import TypedDict
 
 from ._comparison import Comparer
-from ._losses import refuse_severe, report
+from ._losses import IS_STRICT, refuse_severe, report, tolerating
 from ._marks import Mark, version_of
 from ._shape_builder import ShapeBuilder, annotated
 from ._shapes import DECLARED, Member, NeedsNewerVersion, Reading, Record
+from ._unfit import UNFIT
 from ._unknown import KEPT
 from ._values import standard_json
 
@@ -47,12 +50,13 @@ class Writing:
         self.newer_items: dict[int, str] = {}
 
     def __enter__(self) -> Self:
-        self._tokens = _WRITING.set(self), KEPT.set({})
+        self._tokens = _WRITING.set(self), KEPT.set({}), UNFIT.set({})
         return self
 
     def __exit__(self, *_: object) -> None:
         _WRITING.reset(self._tokens[0])
         KEPT.reset(self._tokens[1])
+        UNFIT.reset(self._tokens[2])
 
 
 _WRITING: ContextVar[Writing | None] = ContextVar("writing", default=None)
@@ -85,8 +89,27 @@ class Codec:
         # The codec whose types the node records. For a generic base, it has the type variables, which count as `Any`.
         # Existing records describe them so, and a node refuses a program that narrows `Any`.
         self.recorded = self
+        # Only a codec with type arguments has a tolerant twin.
+        self.make_twin: Callable[[], Self] | None = None
+
+    @cached_property
+    def _twin(self) -> Self:
+        twin = self.make_twin() if self.make_twin else self
+        twin.module, twin.versions = self.module, self.versions
+        if isinstance(twin.root.shape, Record):
+            twin.root.shape.owner = self.root.shape
+        return twin
 
     def _load(self, json: bytes, version: int) -> Any:
+        try:
+            return self._load_exactly(json, version)
+        except Unreadable:
+            if not self.make_twin:
+                raise
+        with tolerating(self.title):
+            return self._twin._load(json, version)
+
+    def _load_exactly(self, json: bytes, version: int) -> Any:
         if version not in self.versions:
             raise Unreadable(
                 f"{self.title} has version {version}, and this program reads {self.versions[0]} to "
@@ -126,6 +149,18 @@ class Codec:
             ) from None
 
     def _dump(self, value: object, version: int) -> tuple[int, bytes]:
+        if not self.make_twin:
+            return self._dump_exactly(value, version)
+        is_strict = IS_STRICT.get() or isinstance(self, Arguments)
+        if not UNFIT.get(None):
+            if is_strict:
+                return self._dump_exactly(value, version)
+            with suppress(ValueError, Unreadable):
+                return self._dump_exactly(value, version)
+        with tolerating(self.title, "cannot be stored" if is_strict else ""):
+            return self._twin._dump(value, version)
+
+    def _dump_exactly(self, value: object, version: int) -> tuple[int, bytes]:
         try:
             json = self.root.shape.dump(value)
             if version < self._writes_plain or KEPT.get():
@@ -239,6 +274,8 @@ class Rows(Codec):
 
     def snapshot(self, value: object) -> bytes:
         """Returns bytes that change if the value is changed in place."""
+        if self.make_twin and UNFIT.get(None):
+            return self._twin.snapshot(value)
         shape = self.root.shape
         is_plain = self._reads_plain < DECLARED and not self._has_typed_dict
         return shape.dump(value) if is_plain else to_json(shape.encode(value, DECLARED))
@@ -263,7 +300,16 @@ class Arguments(_Object):
                     )
 
     def load(self, json: bytes, internal: bool = True) -> dict[str, Any]:
-        """Unknown fields from an agent or a sink are kept. Those from a client are refused."""
+        """Unknown fields and unfit values from an agent or a sink are kept. Those from a client are refused."""
+        try:
+            return self._parse(json, internal)
+        except ValidationError:
+            if not (internal and self.make_twin):
+                raise
+        with tolerating(self.title):
+            return self._twin.load(json)
+
+    def _parse(self, json: bytes, internal: bool) -> dict[str, Any]:
         if self._reads_plain == 1:
             try:
                 plain: dict[str, Any] = self._validate(json, extra="forbid", by_alias=True, by_name=True)
@@ -282,12 +328,7 @@ class Arguments(_Object):
 
     def dump(self, values: dict[str, Any], without: str | None = None) -> tuple[int, bytes]:
         """Returns the version and the JSON. The node will add the argument `without`."""
-        codec, writing = self, self._writing()
-        if without is not None:
-            if without not in self._partial:
-                others = {name: member for name, member in self._declared.items() if name != without}
-                self._partial[without] = Arguments(self.record.name, others)
-            codec = self._partial[without]
+        codec, writing = self if without is None else self._without(without), self._writing()
         if self.module is None:
             return codec._dump(values, writing.version)
         if self.module != writing.module:
@@ -295,6 +336,14 @@ class Arguments(_Object):
         version, json = codec._dump(values, writing.version)
         writing.needed = max(writing.needed, version)
         return version, json
+
+    def _without(self, parameter: str) -> Arguments:
+        if parameter not in self._partial:
+            others = {name: member for name, member in self._declared.items() if name != parameter}
+            self._partial[parameter] = Arguments(self.record.name, others)
+            if self.make_twin:
+                self._partial[parameter].make_twin = lambda: self._twin._without(parameter)
+        return self._partial[parameter]
 
     def stored_name(self, parameter: str) -> str:
         return next(member.keys[-1] for member in self.record.members if member.name == parameter)
