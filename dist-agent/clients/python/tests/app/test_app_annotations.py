@@ -161,3 +161,38 @@ def test_a_method_or_field_may_have_the_name_of_a_type(load: Load) -> None:
     for cls in (program.Todo, program.Heir):
         state = call(cls, "add", {"items": [{"text": "tea"}], "at": "09:00"})["state"]
         assert [call(cls, name, None, state)["value"] for name in ("list", "time")] == [[{"text": "tea"}], 9]
+
+
+UNUSUAL_ARGUMENTS = """
+from typing import Protocol, TypedDict
+T = TypeVar("T")
+
+class Latest(Agent, Generic[T], strict=True):
+    value: T | None = None
+
+    def put(self, value: T) -> str:
+        self.value = value
+        return type(value).__name__
+
+class Entry(TypedDict):
+    n: int
+
+class Sized(Protocol):
+    def __len__(self) -> int: ...
+
+class OfTypedDict(Latest[Entry], name="a"): pass
+class OfProtocol(Latest[Sized], name="b"): pass
+class OfMissing(Latest["OnlyForTypeCheckers"], name="c"): pass
+class OfLater(Latest["Later"], name="d"): pass
+
+class Later(BaseModel):
+    n: int
+"""
+
+
+@pytest.mark.parametrize("name", ["OfTypedDict", "OfProtocol", "OfMissing", "OfLater"])
+def test_a_type_argument_may_be_quoted_or_unknown_to_pydantic(load: Load, name: str) -> None:
+    cls = getattr(load(UNUSUAL_ARGUMENTS), name)
+    assert layouts(cls)
+    ending = call(cls, "put", {"value": {"n": 1}})
+    assert (ending["state"], ending["value"]) == ({"value": {"n": 1}}, "Later" if name == "OfLater" else "dict")

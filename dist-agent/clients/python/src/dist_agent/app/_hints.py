@@ -3,8 +3,11 @@
 import inspect
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from types import CellType, FunctionType, ModuleType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+
+from pydantic import PydanticUserError, TypeAdapter
 
 from ._unfit import tolerant
 
@@ -53,7 +56,15 @@ def scopes_of(cls: type) -> dict[type, Scope]:
     arguments: dict[Any, TypeArguments] = {}
     for base in cls.__mro__:
         for generic in vars(base).get("__orig_bases__", ()):
-            given = {name: _filled(hint, arguments.get(base, {})) for name, hint in arguments_of(generic).items()}
+            given = {}
+            for variable, hint in arguments_of(generic).items():
+                # An argument that only type checkers can use leaves its variable as `Any`.
+                with suppress(NameError, TypeError, PydanticUserError):
+                    holder = type(base.__name__, (), {"__annotations__": {"hint": hint}, "__module__": base.__module__})
+                    scope = Scope(names | type_parameters(base), arguments.get(base, {}))
+                    argument = scope.fill(scope.hints(holder)["hint"])
+                    TypeAdapter(argument)
+                    given[variable] = argument
             arguments.setdefault(get_origin(generic), given)
     return {base: Scope(names | type_parameters(base), arguments.get(base, {})) for base in cls.__mro__}
 
