@@ -23,6 +23,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from dist_agent.app import Changed, Removed, Since, Was
+from dist_agent.app._core_schemas import IS_OLD_PYDANTIC
 from dist_agent.app._outputs import Output
 from dist_agent.app._stored import Arguments, Fields, Rows, Unreadable, Writing
 
@@ -108,6 +109,8 @@ def rewritten(annotation: object, stored: object, edit: Callable[[Any], object] 
 
 @pytest.mark.parametrize("cls", [Model, Data, Typed, Open, Closed, Wrapped, Serialized])
 def test_unknown_fields_survive_in_each_container(cls: Any) -> None:
+    if cls is Wrapped and IS_OLD_PYDANTIC:
+        pytest.skip("this pydantic cannot read the field by its name, so the SDK refuses to store the model")
     cases = [
         (cls | None, NEWER),
         (list[cls], [NEWER, {"n": 1}]),

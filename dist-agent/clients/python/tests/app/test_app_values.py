@@ -6,15 +6,17 @@ import math
 import re
 import warnings
 from collections import defaultdict, deque
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Generic, TypeVar
+from pathlib import Path
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 from apps import node_program, run_app, wait_for
-from pydantic import AfterValidator, Base64Bytes, BaseModel, Field, GetPydanticSchema, SecretStr
+from pydantic import AfterValidator, Base64Bytes, BaseModel, Field, GetPydanticSchema, SecretStr, WrapValidator
 from pydantic_core import core_schema
 from test_app_calls import Plan, call
 
@@ -33,6 +35,7 @@ from dist_agent.app import (
     _losses,
     internal,
 )
+from dist_agent.app._core_schemas import IS_OLD_PYDANTIC
 from dist_agent.app._outputs import Output
 from dist_agent.app._stored import Arguments, Fields, Rows, Writing
 
@@ -328,3 +331,29 @@ def test_a_task_is_as_strict_as_its_agent_and_infinity_fails_only_its_call() -> 
             response = node.command("loose", "a", place)
             assert (response.status, "NaN or infinity" in response.text) == (500, True), (place, response.text)
         assert runners <= set(node.runner_pids())
+
+
+def lost_by_old_pydantic() -> AbstractContextManager[object]:
+    return pytest.raises(ValueError, match=r"pydantic 2\.14") if IS_OLD_PYDANTIC else nullcontext()
+
+
+@pytest.mark.parametrize("data", [b"abcd", b"a"])
+def test_a_named_tuple_uses_its_serializers_or_reports_the_loss(data: bytes) -> None:
+    class File(NamedTuple):
+        path: Path
+        data: Base64Bytes | None
+
+    result = Output("it", list[File])
+    with _losses.strictness(True):
+        assert result.dump([File(Path("a"), None)]) == b'[["a",null]]'
+        with lost_by_old_pydantic():
+            assert result.load(result.dump([File(Path("a"), data)]))[0].data == data
+
+
+def test_a_field_with_an_alias_passes_a_wrap_validator_or_reports_the_loss() -> None:
+    class Bill(BaseModel):
+        cents: int = Field(default=0, alias="totalCents")
+
+    wrapped = Annotated[Bill, WrapValidator(lambda data, validate: validate(data))]
+    with lost_by_old_pydantic():
+        assert stored(wrapped, Bill(totalCents=5)).cents == 5

@@ -4,8 +4,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from pydantic import TypeAdapter
+from pydantic import VERSION, TypeAdapter
 from pydantic_core import SchemaSerializer, SchemaValidator, core_schema
+
+IS_OLD_PYDANTIC = VERSION.startswith(("2.12.", "2.13."))
+UPGRADE = "install pydantic 2.14 or later"
 
 _CLASSES = ("model", "dataclass")
 _VALIDATORS = ("function-before", "function-after", "function-wrap", "function-plain")
@@ -15,6 +18,30 @@ _NO_SCHEMAS = ("default", "expected", "members", "metadata", "serialization")
 def has_own_json(adapter: TypeAdapter[Any]) -> bool:
     """Whether a model or dataclass is written as something other than its fields."""
     return any("serialization" in layer for layer in _layers(adapter.core_schema, _definitions(adapter)))
+
+
+def skips_serializers(adapter: TypeAdapter[Any]) -> bool:
+    """Whether a `NamedTuple` may have a serializer inside, which pydantic ignores before 2.14."""
+    if not IS_OLD_PYDANTIC:
+        return False
+    tuples = [one for one in _all_schemas(adapter.core_schema) if one["type"] == "call"]
+    return any("serialization" in one for one in _all_schemas(tuples))
+
+
+def skipped_fields(adapter: TypeAdapter[Any]) -> set[str]:
+    """Names the fields that may not be read. Before 2.14, pydantic accepts only aliases within a wrap validator."""
+    schemas = list(_all_schemas(adapter.core_schema)) if IS_OLD_PYDANTIC else []
+    if all(one["type"] != "function-wrap" for one in schemas):
+        return set()
+    names: set[str] = set()
+    for owner in schemas:
+        if "config" in owner and not owner["config"].get("validate_by_name"):
+            fields: Any = next(
+                (one["fields"] for one in _layers(owner.get("schema", owner), []) if "fields" in one), {}
+            )
+            pairs = fields.items() if isinstance(fields, dict) else ((one["name"], one) for one in fields)
+            names.update(name for name, field in pairs if field.get("validation_alias", name) != name)
+    return names
 
 
 def checker_of(adapter: TypeAdapter[Any]) -> Callable[..., Any]:
@@ -55,6 +82,16 @@ def _unless_decoded(schema: Any, definitions: list[Any]) -> Callable[[Any, Any],
         return decode(value)
 
     return validate
+
+
+def _all_schemas(part: Any) -> Iterator[Any]:
+    if isinstance(part, dict):
+        if is_schema := isinstance(part.get("type"), str):
+            yield part
+        part = [item for key, item in part.items() if not (is_schema and key in _NO_SCHEMAS)]
+    if type(part) in (list, tuple):
+        for item in part:
+            yield from _all_schemas(item)
 
 
 def _definitions(adapter: TypeAdapter[Any]) -> list[Any]:

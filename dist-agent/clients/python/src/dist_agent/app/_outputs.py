@@ -10,7 +10,7 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
 from ._comparison import Comparer, Difference, not_finite
-from ._core_schemas import checker_of
+from ._core_schemas import UPGRADE, checker_of, skips_serializers
 from ._hints import MODULE_SCOPE, Scope
 from ._losses import IS_STRICT, report, tolerating
 from ._screening import Screen
@@ -40,6 +40,7 @@ class Output:
         self._needs_shape = any(
             one.is_set_later or one.info.serialization_alias != one.info.validation_alias for one in members
         )
+        self._skips_serializers = skips_serializers(self.adapter)
         self._screen = Screen(self._shape)
         self._comparer = Comparer(self._shape)
 
@@ -77,6 +78,8 @@ class Output:
             raise TypeError(f"{self._what} does not have its declared type: {explain(error)}") from None
         removed = self._shape.removed(value) if self._has_removed and not internal else None
         json = self._write(value, removed)
+        if self._skips_serializers and not self._comes_back(value):
+            report(self._what, [Difference("", "the serializers within a `NamedTuple` are ignored", UPGRADE)])
         if internal or self._screen.may_change(value):
             standard_json(json, self._what)
             if losses := self._losses(value, json, internal):
@@ -90,6 +93,12 @@ class Output:
 
     def _write(self, value: object, removed: Any = None) -> bytes:
         return self.adapter.serializer.to_json(value, exclude=removed, by_alias=True, warnings="error")
+
+    def _comes_back(self, value: object) -> bool:
+        try:
+            return bool(self._load_exactly(self._write(value)) == value)
+        except Exception:
+            return False
 
     def _losses(self, value: object, json: bytes, internal: bool) -> list[Difference]:
         try:

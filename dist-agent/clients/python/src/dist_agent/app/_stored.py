@@ -7,6 +7,7 @@ through pydantic. All other data is translated by its shape.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -19,6 +20,7 @@ from pydantic_core import from_json, to_json
 from typing_extensions import TypedDict
 
 from ._comparison import Comparer
+from ._core_schemas import UPGRADE, skipped_fields
 from ._losses import IS_STRICT, refuse_severe, report, tolerating
 from ._marks import Mark, version_of
 from ._shape_builder import ShapeBuilder, annotated
@@ -86,6 +88,7 @@ class Codec:
             self.adapter.core_schema
         )
         self._comparer = Comparer(root.shape)
+        self._skipped = skipped_fields(self.adapter)
         # The codec whose types the node records. For a generic base, it has the type variables, which count as `Any`.
         # Existing records describe them so, and a node refuses a program that narrows `Any`.
         self.recorded = self
@@ -174,6 +177,11 @@ class Codec:
                     refuse_severe(value, loaded, "")
                     self._check_stable(loaded)
                 certain = [one for one in losses if not one.may_be_intended]
+                certain += [
+                    one._replace(remedy=f"{UPGRADE}, or give the model `validate_by_name=True`")
+                    for one in losses
+                    if one.may_be_intended and self._skipped and self._skipped & set(re.split(r"[.\[]", one.path))
+                ]
                 if certain or self._is_normalized(value, loaded):
                     losses = certain
         except ValueError as error:
