@@ -357,3 +357,9 @@ def test_a_field_with_an_alias_passes_a_wrap_validator_or_reports_the_loss() -> 
     wrapped = Annotated[Bill, WrapValidator(lambda data, validate: validate(data))]
     with lost_by_old_pydantic():
         assert stored(wrapped, Bill(totalCents=5)).cents == 5
+
+
+@pytest.mark.parametrize("value", [(1,), {1}, {1: 2}, b"a", math.inf, math.nan, Plan.FREE, defaultdict(int)])
+def test_an_untyped_result_must_be_plain_json(value: object) -> None:
+    with _losses.strictness(True), pytest.raises(ValueError, match="changes in JSON"):
+        Output("it", dict).dump({"a": [value]})

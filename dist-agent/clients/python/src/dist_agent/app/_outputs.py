@@ -1,5 +1,6 @@
 """Writes results, messages and refusals, and reports the values that their receivers would get changed."""
 
+import marshal
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
@@ -19,6 +20,8 @@ from ._shapes import DECLARED, Reading, Shape
 from ._unfit import UNFIT
 from ._values import any_json, explain, standard_json
 
+_UNTYPED = (Any, dict, list, dict[str, Any], list[Any], list[dict], list[dict[str, Any]])  # type: ignore[type-arg]
+
 
 class Output:
     """The type of a result or message."""
@@ -29,6 +32,7 @@ class Output:
         self._has_twin = annotation is not written
         self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
         self._check = checker_of(self.adapter)
+        self._is_untyped = annotation in _UNTYPED
         self._plain = annotation if annotation in (NoneType, bool, int, str) else None
         try:
             self._shape = ShapeBuilder().shape(annotation)
@@ -78,6 +82,8 @@ class Output:
             raise TypeError(f"{self._what} does not have its declared type: {explain(error)}") from None
         removed = self._shape.removed(value) if self._has_removed and not internal else None
         json = self._write(value, removed)
+        if self._is_untyped and _is_plain_json(value, json):
+            return json
         if self._skips_serializers and not self._comes_back(value):
             report(self._what, [Difference("", "the serializers within a `NamedTuple` are ignored", UPGRADE)])
         if internal or self._screen.may_change(value):
@@ -120,6 +126,14 @@ class Output:
             return again != json and self._load_exactly(again) == loaded
         except ValueError:
             return False
+
+
+def _is_plain_json(value: Any, json: bytes) -> bool:
+    try:
+        marshal.dumps(value)  # This refuses the subclasses that `==` overlooks, such as enums.
+        return bool(from_json(json) == value)
+    except ValueError:
+        return False
 
 
 def refusal_json(value: object, internal: bool = True) -> bytes:
