@@ -77,6 +77,9 @@ struct Turn<'a, K: KeyedValue> {
 impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
     fn decide(&self, round: &Round<'_, Shard<K>>, commands: Vec<Candidate<Command<K>>>) {
         let (applied, table) = begin_round(&mut self.0.lock(), round, &commands);
+        if std::mem::take(&mut self.0.lock().has_late_hand_over) {
+            round.hand_over();
+        }
         let overtime = self.0.lock().overtime(round.number(), round.monotonic());
         let (mut loaded_bytes, spent) = (0, Cell::new(overtime));
         for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
@@ -282,6 +285,7 @@ impl<K: KeyedValue> Turn<'_, K> {
         let decided = self.round.run(self.place, code);
         if hands_over.get() {
             self.round.hand_over();
+            self.plan.lock().has_late_hand_over |= decided.is_err();
         }
         decided
     }

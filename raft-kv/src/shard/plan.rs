@@ -27,6 +27,8 @@ pub(super) struct Plan<K: KeyedValue> {
     /// key.
     last_for_all: u64,
     pub(super) calls: Calls<K>,
+    /// Whether a slow call has requested another leader after the end of its round. The next round passes that on.
+    pub(super) has_late_hand_over: bool,
     /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
     rules: HistoryRules,
     rules_read_after: Option<(u64, u64)>,
@@ -118,7 +120,15 @@ impl<K> Inputs<K> {
 impl<K: KeyedValue> Plan<K> {
     pub(super) fn new() -> Self {
         let (keys, rules) = Default::default();
-        Self { keys, last_for_all: 0, calls: Calls::new(), rules, rules_read_after: None, continued: (0, None) }
+        Self {
+            keys,
+            last_for_all: 0,
+            calls: Calls::new(),
+            has_late_hand_over: false,
+            rules,
+            rules_read_after: None,
+            continued: (0, None),
+        }
     }
 
     /// Notes that a round begins or continues. Returns the time since it has first continued without a slow call.
