@@ -144,10 +144,12 @@ fn fire(
         local.inspect(|local| local.failed_timeouts.postponed(&timer, until));
         Ok(with_rows((HandlerOutcome::unchanged(state), with_timers(inputs.timers().postponed(name, until)?)?)))
     };
-    // A timer that a command has set again is no retry. A repeating timer cannot show that.
+    // A timer that a command has set again is no retry. The retry of a repeating timer may have no delay.
     let delay = due.delay_of(due_at);
     let may_be_retry = due.period > 0 || !delay.is_zero();
-    if let Some(until) = local.filter(|_| may_be_retry).and_then(|local| local.timer_retries.waits_until(&timer, now)) {
+    if let Some(until) =
+        local.filter(|_| may_be_retry).and_then(|local| local.timer_retries.waits_until((code.name(), &timer), now))
+    {
         return postpone(until);
     }
     let began = local.map(LocalState::monotonic_time).unwrap_or_default();
@@ -203,7 +205,7 @@ fn fire(
         }
         result => {
             local.inspect(|local| local.failed_timeouts.ran(&timer));
-            local.filter(|_| result.is_ok()).inspect(|local| local.timer_retries.ran(&timer));
+            local.filter(|_| result.is_ok()).inspect(|local| local.timer_retries.ran((code.name(), &timer)));
             result
         }
     }
@@ -221,7 +223,12 @@ fn back_off(
     let seen_for = Duration::from_millis(now.as_millis().saturating_sub(since.as_millis()));
     let spent = local.monotonic_time().saturating_sub(began);
     let cost = code.runner_gate().map_or(spent, |gate| gate.timer_cost(code.name(), spent));
-    local.timer_retries.failed(timer, now, delay.map_or(Duration::ZERO, |delay| delay.max(seen_for)), cost)
+    local.timer_retries.failed(
+        (code.name(), timer),
+        now,
+        delay.map_or(Duration::ZERO, |delay| delay.max(seen_for)),
+        cost,
+    )
 }
 
 /// Whether no node declares this job any more. Returns `None` if this node is still starting, and cannot know.

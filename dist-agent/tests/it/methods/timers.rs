@@ -211,6 +211,23 @@ async fn a_timer_is_blocked_neither_by_a_panicking_one_nor_by_commands() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failing_timer_backs_off_and_stays_in_health() {
+    let nodes = cluster::<Alarm>(1, 1).await;
+    let [once, repeating] = ["a", "b"].map(|key| nodes[0].agents.get::<Alarm>("default", key).unwrap());
+    once.set("panic".into(), 0).await.unwrap();
+    repeating.repeat("panic".into(), 1).await.unwrap();
+    // Both timers fail after about 0, 10, 20, 40 and 80 s.
+    tokio::time::sleep(110 * SECOND).await;
+    once.repair().await.and(repeating.repair().await).unwrap();
+    tokio::time::sleep(35 * SECOND).await;
+    assert_eq!(nodes[0].agents.failed_timeouts().len(), 2);
+    tokio::time::sleep(65 * SECOND).await;
+    assert!(nodes[0].agents.failed_timeouts().is_empty());
+    assert_eq!(once.show().await.unwrap(), "panic |");
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_repeating_timer_fires_once_for_all_periods_that_it_has_missed() {
     let site = Site::new(1, 1).on_disk();
     let node = site.start(0, registry::<Alarm>()).await.unwrap();
