@@ -1,44 +1,58 @@
 //! Finds methods that keep failing, and whether they fail only on this node, for example because a library is missing
-//! here. Each node publishes its failing methods. Without this comparison, a bug in the program or one bad agent
-//! would make all nodes hand their shards over.
+//! here. Without this distinction, a bug in the program or one bad agent would make all nodes hand their shards over.
+//!
+//! Each node publishes a list with its failing methods, and with the hash of the call that it has last handed over. If
+//! that call also fails on another node, that node lists the method, too.
 //!
 //! ```text
-//!   a streak --it lasts--> listed --no other node lists it--> alone --a further call fails--> handed over
-//!       '--------------------'-----------------------------------'--another node lists it--> shared <--'
+//!   a streak --it lasts, and no other node lists the method--> alone --a further call fails--> handed over
+//!       '-------------------------another node lists the method--'--> shared <-----------------------'
 //! ```
 //!
 //! A success ends the streak. A shared streak stays shared, so that it cannot stop the rollout of its fix.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::health::Problem;
 
-/// A streak is listed once it has this many failures, and has lasted this long.
+/// A streak *lasts* once it has this many failures, over this time.
 const MIN_FAILURES: u64 = 4;
 const MIN_DURATION: Duration = Duration::from_secs(3);
-/// A node learns of another node's list within this time. An older failure is not that of a handed-over call.
-const MAX_LISTING_DELAY: Duration = Duration::from_secs(5);
 /// A streak ends after this time without a call.
 const QUIET_TIME: Duration = Duration::from_secs(300);
 /// Replaces `QUIET_TIME` after a hand-over. The node gets its next call within ten minutes, when its shards return.
 const QUIET_TIME_AFTER_HAND_OVER: Duration = Duration::from_secs(900);
+/// If a method was handed over after the loss of a runner, it does not run here for this long. Otherwise its callers
+/// would wait for the timeout whenever a shard returns.
+const PAUSE_AFTER_LOSS: Duration = Duration::from_secs(120);
 /// The maximum number of streaks. Further methods are ignored.
 const MAX_STREAKS: usize = 64;
+/// This many failed calls are compared with the lists of the other nodes, each for this long.
+const MAX_RECENT_CALLS: usize = 1_024;
+const RECENT_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct FailingMethods {
     streaks: BTreeMap<String, Streak>,
-    /// The methods that other nodes list, and whether each has succeeded here since.
-    elsewhere: BTreeMap<String, bool>,
+    recent: VecDeque<FailedCall>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct FailedCall {
+    pub(crate) method: String,
+    /// The hash of the agent's id.
+    pub(crate) agent: u32,
+    pub(crate) has_lost_runner: bool,
+    pub(crate) at: Instant,
 }
 
 /// The failed calls of a method since its last success.
 #[derive(Debug)]
 struct Streak {
     count: u64,
-    first: Instant,
-    last: Instant,
+    since: Instant,
+    last: FailedCall,
     scope: Scope,
 }
 
@@ -50,58 +64,70 @@ enum Scope {
     Shared,
 }
 
+impl FailedCall {
+    fn hash(&self) -> String {
+        format!("#{:08x}", self.agent ^ raft_kv::fingerprint(self.method.as_bytes()) as u32)
+    }
+}
+
 impl Streak {
     fn lasts(&self) -> bool {
-        self.count >= MIN_FAILURES && self.last >= self.first + MIN_DURATION
+        self.count >= MIN_FAILURES && self.last.at >= self.since + MIN_DURATION
     }
 
     fn is_current(&self, now: Instant) -> bool {
-        now < self.last + if self.scope == Scope::HandedOver { QUIET_TIME_AFTER_HAND_OVER } else { QUIET_TIME }
+        now < self.last.at + if self.scope == Scope::HandedOver { QUIET_TIME_AFTER_HAND_OVER } else { QUIET_TIME }
     }
 }
 
 impl FailingMethods {
+    /// Whether another node should run a call, without an attempt here.
+    pub(crate) fn is_paused(&self, method: impl Fn() -> String, now: Instant) -> bool {
+        let has_lost_runner = |last: &FailedCall| last.has_lost_runner && now < last.at + PAUSE_AFTER_LOSS;
+        let mut handed_over = self.streaks.values().filter(|streak| streak.scope == Scope::HandedOver);
+        handed_over.any(|Streak { last, .. }| has_lost_runner(last) && last.method == method())
+    }
+
     pub(crate) fn record_success(&mut self, method: impl FnOnce() -> String) {
-        if !self.streaks.is_empty() || !self.elsewhere.is_empty() {
-            let method = method();
-            self.streaks.remove(&method);
-            self.elsewhere.entry(method).and_modify(|has_succeeded| *has_succeeded = true);
+        if !self.streaks.is_empty() {
+            self.streaks.remove(&method());
         }
     }
 
     /// Returns whether another node should repeat the call.
-    pub(crate) fn record_failure(&mut self, method: String, now: Instant) -> bool {
-        if self.streaks.len() >= MAX_STREAKS && !self.streaks.contains_key(&method) {
+    pub(crate) fn record_failure(&mut self, call: FailedCall) -> bool {
+        self.recent.truncate(MAX_RECENT_CALLS - 1);
+        self.recent.push_front(call.clone());
+        if self.streaks.len() >= MAX_STREAKS && !self.streaks.contains_key(&call.method) {
             return false;
         }
-        let streak =
-            self.streaks.entry(method).or_insert(Streak { count: 0, first: now, last: now, scope: Scope::Unknown });
-        (streak.count, streak.last) = (streak.count + 1, now);
+        let new = Streak { count: 0, since: call.at, last: call.clone(), scope: Scope::Unknown };
+        let streak = self.streaks.entry(call.method.clone()).or_insert(new);
+        (streak.count, streak.last) = (streak.count + 1, call);
         if streak.scope == Scope::Alone {
             streak.scope = Scope::HandedOver;
         }
         streak.scope == Scope::HandedOver
     }
 
-    /// Takes the methods that the other nodes list, or `None` if no node could take over. Returns this node's list.
-    pub(crate) fn compare(&mut self, others: Option<&BTreeSet<&str>>, now: Instant) -> Vec<String> {
-        let before = std::mem::take(&mut self.elsewhere);
-        let listed = others.into_iter().flatten();
-        self.elsewhere.extend(listed.map(|&method| (method.to_owned(), before.get(method) == Some(&true))));
+    /// Takes the lists of the other nodes, or `None` if no node could take over. Returns this node's list.
+    pub(crate) fn compare(&mut self, others: Option<&BTreeSet<&str>>, now: Instant) -> BTreeSet<String> {
         self.streaks.retain(|_, streak| streak.is_current(now));
-        for (method, streak) in &mut self.streaks {
-            streak.scope = match (self.elsewhere.get(method), streak.scope) {
-                // The call that the other node has handed over fails here, too.
-                (Some(false), _) if now < streak.last + MAX_LISTING_DELAY => Scope::Shared,
-                (_, Scope::Shared) => Scope::Shared,
-                _ if others.is_none() || !streak.lasts() => Scope::Unknown,
-                (Some(_), _) => Scope::Shared,
-                (None, Scope::Unknown) => Scope::Alone,
-                (None, scope) => scope,
+        self.recent.retain(|call| now < call.at + RECENT_FOR);
+        let is_listed = |item: &str| others.is_some_and(|others| others.contains(item));
+        let confirmed = self.recent.iter().filter(|call| is_listed(&call.method) && is_listed(&call.hash()));
+        let mut list = BTreeSet::from_iter(confirmed.map(|call| call.method.clone()));
+        for (method, streak) in self.streaks.iter_mut().filter(|(_, streak)| streak.lasts()) {
+            streak.scope = match streak.scope {
+                scope if scope == Scope::Shared || is_listed(method) => Scope::Shared,
+                _ if others.is_none() => Scope::Unknown,
+                Scope::Unknown => Scope::Alone,
+                scope => scope,
             };
+            list.insert(method.clone());
+            list.extend((streak.scope == Scope::HandedOver).then(|| streak.last.hash()));
         }
-        let listed = self.streaks.iter().filter(|(_, streak)| streak.scope != Scope::Unknown);
-        listed.map(|(method, _)| method.clone()).collect()
+        list
     }
 
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
@@ -119,40 +145,51 @@ mod tests {
 
     const METHOD: &str = "cart.add";
 
-    fn failing(start: Instant) -> FailingMethods {
-        let mut node = FailingMethods::default();
-        for second in 0..MIN_FAILURES {
+    fn call(agent: u32, at: Instant) -> FailedCall {
+        FailedCall { method: METHOD.into(), agent, has_lost_runner: true, at }
+    }
+
+    /// Returns a node with a lasting streak, and the time.
+    fn failing() -> (FailingMethods, Instant) {
+        let (mut node, mut now) = (FailingMethods::default(), Instant::now());
+        for _ in 0..MIN_FAILURES {
+            now += Duration::from_secs(1);
             assert_eq!(node.problems().count(), 0);
-            assert!(!node.record_failure(METHOD.into(), start + Duration::from_secs(second)));
+            assert!(!node.record_failure(call(1, now)));
         }
         assert_eq!(node.problems().count(), 1);
-        node
+        (node, now)
     }
 
     #[test]
     fn a_node_hands_over_only_while_the_method_works_elsewhere() {
-        let (none, listed, now) = (BTreeSet::new(), BTreeSet::from([METHOD]), Instant::now() + MIN_DURATION * 2);
-        let mut node = failing(Instant::now());
+        let (none, listed, (mut node, now)) = (BTreeSet::new(), BTreeSet::from([METHOD]), failing());
         for (others, hands_over) in [(None, false), (Some(&none), true), (Some(&listed), false), (Some(&none), false)] {
             node.compare(others, now);
-            assert_eq!(node.record_failure(METHOD.into(), now), hands_over, "{others:?}");
+            assert_eq!(node.record_failure(call(1, now)), hands_over, "{others:?}");
+            let is_paused = [now, now + PAUSE_AFTER_LOSS].map(|now| node.is_paused(|| METHOD.into(), now));
+            assert_eq!(is_paused, [hands_over, false]);
         }
         node.record_success(|| METHOD.into());
         assert!(node.compare(Some(&none), now).is_empty() && node.problems().next().is_none());
-        assert!(failing(Instant::now()).compare(Some(&none), now + QUIET_TIME).is_empty());
+        let (mut node, now) = failing();
+        assert!(node.compare(Some(&none), now + QUIET_TIME).is_empty());
     }
 
     #[test]
-    fn one_failure_confirms_another_nodes_streak_unless_it_is_old_or_follows_a_success() {
-        let (listed, now) = (BTreeSet::from([METHOD]), Instant::now());
-        for (has_worked, age) in [(false, Duration::ZERO), (true, Duration::ZERO), (false, MAX_LISTING_DELAY)] {
-            let mut node = FailingMethods::default();
-            node.compare(Some(&listed), now);
-            if has_worked {
-                node.record_success(|| METHOD.into());
-            }
-            node.record_failure(METHOD.into(), now);
-            assert_eq!(node.compare(Some(&listed), now + age).is_empty(), has_worked || !age.is_zero());
+    fn a_bad_agent_is_not_blamed_on_its_node() {
+        for (agent, is_node_blamed) in [(1, false), (2, true)] {
+            let ((mut first, now), mut second) = (failing(), FailingMethods::default());
+            let compare = |node: &mut FailingMethods, list: BTreeSet<String>| {
+                node.compare(Some(&list.iter().map(String::as_str).collect()), now)
+            };
+            compare(&mut first, BTreeSet::new());
+            assert!(first.record_failure(call(1, now)));
+            second.record_failure(call(agent, now));
+            second.record_success(|| METHOD.into());
+            let answer = compare(&mut second, compare(&mut first, BTreeSet::new()));
+            compare(&mut first, answer);
+            assert_eq!(first.record_failure(call(1, now)), is_node_blamed);
         }
     }
 }

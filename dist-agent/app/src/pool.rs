@@ -26,6 +26,7 @@ use dist_agent_core::stored::state::HandlerError;
 use parking_lot::Mutex;
 
 use self::roster::{OUTAGE_AFTER, Roster, count_failure, idle_death, report_replacement};
+use crate::failing::FailedCall;
 use crate::health::{Problem, SLOW_CALL};
 use crate::manifest::Manifest;
 use crate::pipes::Pipes;
@@ -161,18 +162,29 @@ impl Pool {
 
     /// Runs a call, and blocks until it has ended. If no runner is idle, the call waits for one.
     pub fn call(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
-        let result = self.attempts(call, host);
         // Failing timers and indexes have their own reports and retries.
         if matches!(call.kind, CallKind::Index | CallKind::Convert) || may_be_timer(call) {
-            return result;
+            return self.attempts(call, host);
         }
+        let hand_over =
+            |cause: &str| Err(CallError::Unavailable(format!("`{}` keeps failing on this node: {cause}", call.name())));
+        if self.roster.state.lock().failing.is_paused(|| call.name(), Instant::now()) {
+            return hand_over("it hangs, or ends its runner");
+        }
+        let result = self.attempts(call, host);
         let failing = &mut self.roster.state.lock().failing;
         match &result {
-            Ok(Ending::Done(_)) => failing.record_success(|| call.name()),
-            Ok(Ending::Failed(cause)) | Err(CallError::Failed(cause))
-                if failing.record_failure(call.name(), Instant::now()) =>
-            {
-                return Err(CallError::Unavailable(format!("`{}` keeps failing on this node: {cause}", call.name())));
+            Ok(Ending::Done(_) | Ending::Refused(_)) => failing.record_success(|| call.name()),
+            Ok(Ending::Failed(cause)) | Err(CallError::Failed(cause)) => {
+                let (method, agent) = (call.name(), raft_kv::fingerprint(call.id.as_stored().as_bytes()) as u32);
+                if failing.record_failure(FailedCall {
+                    method,
+                    agent,
+                    has_lost_runner: result.is_err(),
+                    at: Instant::now(),
+                }) {
+                    return hand_over(cause);
+                }
             }
             _ => {}
         }
@@ -192,11 +204,17 @@ impl Pool {
                 _ if self.is_closed() => return Err(CallError::Unavailable(cause)),
                 Fault::DiedIdle if idle_deaths > self.roster.wanted => return Err(CallError::Unavailable(cause)),
                 Fault::DiedIdle => idle_deaths += 1,
-                Fault::Died if deaths + 1 < MAX_DEATHS => deaths += 1,
+                Fault::Died if deaths + 1 < MAX_DEATHS && !self.is_repeated_by_caller(call) => deaths += 1,
                 Fault::Died | Fault::TimedOut | Fault::Protocol(_) => return Err(CallError::Failed(cause)),
             }
             host.restart();
         }
+    }
+
+    /// If the common call of several indexes fails, each gets a call of its own (`module/indexes.rs`).
+    fn is_repeated_by_caller(&self, call: &Call<'_>) -> bool {
+        call.kind == CallKind::Index
+            && self.manifest.module(call.id.module()).is_some_and(|class| class.indexes.len() > 1)
     }
 
     /// Runs a call on one runner, and then returns the runner to the roster, or removes it.
@@ -294,7 +312,7 @@ impl Pool {
         true
     }
 
-    /// Returns the resident memory of all runners, or `None` if the system does not show it.
+    /// Returns the private memory of all runners, or `None` if the system does not show it.
     pub fn memory_bytes(&self) -> Option<u64> {
         let processes = self.roster.state.lock().processes.clone();
         let sizes = processes.iter().filter_map(Weak::upgrade).filter_map(|it| Some(it.vitals()?.memory_bytes()));
@@ -302,7 +320,7 @@ impl Pool {
     }
 
     /// Takes the failing methods of the other nodes, or `None` if no node could take over. Returns this node's.
-    pub fn compare_failures(&self, others: Option<&BTreeSet<&str>>) -> Vec<String> {
+    pub fn compare_failures(&self, others: Option<&BTreeSet<&str>>) -> BTreeSet<String> {
         self.roster.state.lock().failing.compare(others, Instant::now())
     }
 

@@ -12,13 +12,16 @@ use crate::system;
 #[derive(Debug)]
 pub(crate) struct Vitals {
     stat: File,
+    statm: File,
     schedstat: Option<File>,
 }
 
 /// The positions of fields in `stat`, counted from the end of the program's name.
 const STATE: usize = 0;
 const GROUP: usize = 2;
-const RESIDENT_PAGES: usize = 21;
+/// The positions of fields in `statm`.
+const RESIDENT_PAGES: usize = 1;
+const SHARED_PAGES: usize = 2;
 
 /// `stat` has about 50 numbers.
 const MAX_FILE_BYTES: usize = 2_048;
@@ -35,7 +38,8 @@ impl Vitals {
             let stat = File::open(path.join("stat")).ok().filter(|stat| field(stat, GROUP) == Some(group))?;
             let mut open = fs::read_dir(path.join("fd")).ok()?.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
             let has_pipe = open.any(|file| file.starts_with(&folder));
-            has_pipe.then(|| Self { stat, schedstat: File::open(path.join("schedstat")).ok() })
+            let statm = File::open(path.join("statm")).ok()?;
+            has_pipe.then(|| Self { stat, statm, schedstat: File::open(path.join("schedstat")).ok() })
         };
         fs::read_dir("/proc").ok()?.find_map(|entry| of_runner(entry.ok()?.path()))
     }
@@ -44,8 +48,10 @@ impl Vitals {
         field(&self.stat, STATE).is_some_and(|state: char| !matches!(state, 'Z' | 'X'))
     }
 
+    /// The resident memory without mapped files, such as libraries, which all runners share.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        field(&self.stat, RESIDENT_PAGES).unwrap_or(0) * system::page_bytes()
+        let [resident, shared] = [RESIDENT_PAGES, SHARED_PAGES].map(|at| field(&self.statm, at).unwrap_or(0_u64));
+        resident.saturating_sub(shared) * system::page_bytes()
     }
 
     /// The total time for which the runner and the calling thread were ready to run, but had no processor.

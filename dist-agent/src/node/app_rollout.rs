@@ -57,7 +57,7 @@ pub(super) async fn check(kv: &Kv, record: &ReleaseRecord) -> Result<Others, Fle
                 ?dropped,
                 %error,
                 "cannot check whether the missing classes have agents; will retry. To start without this check, run \
-                 the previous app"
+                 the previous app, or pass their names as `retired` to `serve`"
             ),
         }
         tokio::time::sleep(INTERVAL).await;
@@ -67,8 +67,10 @@ pub(super) async fn check(kv: &Kv, record: &ReleaseRecord) -> Result<Others, Fle
 
 fn refusal(record: &ReleaseRecord, classes: &[&String], example: &AgentId) -> String {
     let (fault, remedy) = match record.has_app() {
-        true => ("the app lacks", "pass them to `serve` again, each with its former `name=`"),
-        false => ("this node has no --app, so it lacks", "give it the --app of the other nodes, or of its last start"),
+        true => ("the app is missing", "pass them to `serve` again, each with its former `name=`"),
+        false => {
+            ("this node has no --app, so it is missing", "give it the --app of the other nodes, or of its last start")
+        }
     };
     format!(
         "{fault} the classes {classes:?}, which still have agents, such as {example}: {remedy}. To remove these \
@@ -99,12 +101,14 @@ pub(super) fn accept(
     }
 }
 
-fn failing_methods(fleet: &Fleet, pool: &Pool) -> Vec<String> {
-    let can_take_over =
-        |node: &NodeInfo| node.state == NodeState::Active && node.attributes.contains_key(CLASSES_ATTRIBUTE);
-    let others = Vec::from_iter(other_nodes(fleet).filter(can_take_over));
+fn failing_methods(fleet: &Fleet, pool: &Pool) -> BTreeSet<String> {
+    let others = Vec::from_iter(other_nodes(fleet).filter(|node| node.state == NodeState::Active));
+    let has_app = |node: &NodeInfo| node.attributes.contains_key(CLASSES_ATTRIBUTE);
+    // A node of an earlier release has neither attribute. It would not report that a call fails there, too.
+    let do_all_compare = others.iter().all(|node| has_app(node) || node.attributes.contains_key(ASIDE_ATTRIBUTE));
+    let can_take_over = do_all_compare && others.iter().any(has_app) && fleet.min_replicas() > 1;
     let failing = BTreeSet::from_iter(others.iter().flat_map(|node| listed(node, FAILING_ATTRIBUTE)));
-    pool.compare_failures((!others.is_empty() && fleet.min_replicas() > 1).then_some(&failing))
+    pool.compare_failures(can_take_over.then_some(&failing))
 }
 
 fn other_nodes(fleet: &Fleet) -> impl Iterator<Item = NodeInfo> {

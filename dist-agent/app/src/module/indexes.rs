@@ -7,7 +7,7 @@ use std::time::Duration;
 use dist_agent_core::agent::indexes::IndexValues;
 use dist_agent_core::stored::state::{HandlerError, StoredState};
 use parking_lot::Mutex;
-use raft_kv::fingerprint;
+use raft_kv::{Rows, fingerprint};
 use tokio::time::Instant;
 
 use super::calls::Calls;
@@ -52,7 +52,10 @@ impl IndexCalls {
         state: StoredState<'_>,
         (agent, position): (u64, usize),
     ) -> Result<Result<IndexValues, HandlerError>, HandlerError> {
-        let key = (agent, position, fingerprint(state.bytes));
+        // An index can also read the lengths of collections.
+        let collections = calls.inputs.rows.into_iter().flat_map(Rows::collections);
+        let with_length = |hash: u64, (_, length, _)| fingerprint([hash, length].map(u64::to_le_bytes).as_flattened());
+        let key = (agent, position, collections.fold(fingerprint(state.bytes), with_length));
         if let Some(failed) = self.0.lock().get(&key).filter(|failed| failed.is_recent()) {
             return Ok(Err(HandlerError::Failed(failed.reason.clone())));
         }

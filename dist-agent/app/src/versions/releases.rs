@@ -17,6 +17,8 @@ const FILE: &str = "app-releases";
 const MODULES_FILE: &str = "modules";
 /// The record keeps this many of the latest releases.
 const MAX_RELEASES: usize = 32;
+/// The id for a node without an app. It is accepted only if a node has served before its first app.
+const NO_APP: u32 = 0;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Stored {
@@ -24,8 +26,19 @@ struct Stored {
     classes: BTreeSet<String>,
     /// The ids of the accepted releases, the latest one last.
     accepted: Vec<u32>,
-    /// Whether the node has served before its first app.
-    had_no_app: bool,
+    /// The hashes of the classes that later types had already replaced when this record began.
+    older_classes: Vec<u32>,
+}
+
+impl Stored {
+    /// Derives the record from the types that have run. It is unknown whether the last program still had all classes.
+    fn first(types: &Programs, directory: &Path) -> Self {
+        let last = BTreeMap::from_iter(types.iter().map(|(name, programs)| (name, programs.last())));
+        let id =
+            if last.is_empty() { directory.join(MODULES_FILE).exists().then_some(NO_APP) } else { Some(id_of(&last)) };
+        let older = types.iter().flat_map(|(name, all)| all.iter().rev().skip(1).map(move |one| id_of(&(name, one))));
+        Self { classes: BTreeSet::new(), accepted: Vec::from_iter(id), older_classes: older.collect() }
+    }
 }
 
 /// The record of a node, together with the release that is starting.
@@ -65,19 +78,12 @@ impl ReleaseRecord {
         };
         let Some(directory) = directory else { return Ok(release) };
         let (path, types) = (directory.join(FILE), read::<Programs>(&directory.join(record::FILE))?);
-        // Without a record, it is unknown whether the last program still had all classes.
-        let stored = read::<Option<Stored>>(&path)?.unwrap_or_else(|| {
-            let last = BTreeMap::from_iter(types.iter().map(|(name, programs)| (name, programs.last().cloned())));
-            let had_no_app = last.is_empty() && directory.join(MODULES_FILE).exists();
-            Stored {
-                accepted: Vec::from_iter((!last.is_empty()).then(|| id_of(&last))),
-                had_no_app,
-                ..Stored::default()
-            }
-        });
-        let goes_back = own.iter().any(|(name, program)| {
-            types.get(*name).into_iter().flatten().rev().skip(1).any(|earlier| Some(earlier) == program.as_ref())
-        });
+        let stored = read::<Option<Stored>>(&path)?.unwrap_or_else(|| Stored::first(&types, directory));
+        let has_run = |(name, own): (&&String, &Option<Program>)| {
+            types.get(*name).zip(own.as_ref()).is_some_and(|(all, own)| all.contains(own))
+        };
+        let goes_back =
+            own.iter().all(has_run) && own.iter().any(|class| stored.older_classes.contains(&id_of(&class)));
         Ok(Self { path: Some(path), stored, former: types.into_keys().collect(), goes_back, ..release })
     }
 
@@ -114,8 +120,8 @@ impl ReleaseRecord {
     }
 
     fn is_known(&self, others: &Others) -> bool {
-        let is_accepted = |id| self.stored.accepted.contains(&id) || others.accepted.contains(&id);
-        self.goes_back || self.id.map_or(self.stored.had_no_app, is_accepted)
+        let id = self.id.unwrap_or(NO_APP);
+        self.goes_back || self.stored.accepted.contains(&id) || others.accepted.contains(&id)
     }
 
     /// Records the release, and returns all accepted ones. Call this once the node has started with it.
@@ -124,7 +130,7 @@ impl ReleaseRecord {
         let latest_first = others.accepted.iter().chain(&self.stored.accepted).chain(&self.id).rev().copied();
         let mut accepted = Vec::from_iter(latest_first.filter(|id| seen.insert(*id)).take(MAX_RELEASES));
         accepted.reverse();
-        let next = Stored { classes: self.classes.clone(), accepted, ..self.stored };
+        let next = Stored { classes: self.classes.clone(), accepted, ..self.stored.clone() };
         let has_known_an_app = self.has_app() || !self.former.is_empty();
         if let Some(path) = self.path.as_ref().filter(|_| has_known_an_app && next != self.stored)
             && let Err(error) = write(path, &next)
@@ -132,11 +138,11 @@ impl ReleaseRecord {
             let path = path.display();
             tracing::warn!(%path, %error, "failed to store the app's release; a dropped class may go undetected");
         }
-        next.accepted
+        if has_known_an_app { next.accepted } else { Vec::new() }
     }
 }
 
-fn id_of(classes: &BTreeMap<&String, Option<Program>>) -> u32 {
+fn id_of(classes: &impl Serialize) -> u32 {
     raft_kv::fingerprint(&serde_json::to_vec(classes).expect("the keys are strings")) as u32
 }
 
@@ -197,6 +203,19 @@ mod tests {
     }
 
     #[test]
+    fn earlier_types_show_a_rollback_only_if_they_are_older_than_the_record() {
+        let directory = tempfile::tempdir().unwrap();
+        for classes in [&["a1"][..], &["a2", "b1"]] {
+            TypeRecord::check(&app(classes), directory.path()).unwrap().store();
+        }
+        let start = |classes: &[&str]| start(directory.path(), Some(app(classes)), &Others::default());
+        assert_eq!(
+            [start(&["a3", "b1"]), start(&["a2", "b1"]), start(&["a3"]), start(&["a1", "c1"]), start(&["a1"])],
+            ["", "", "b", "b", ""]
+        );
+    }
+
+    #[test]
     fn a_new_node_uses_the_record_of_the_others() {
         let record = ReleaseRecord::read(Some(&app(&["a1"])), None).unwrap();
         let mut others = Others { classes: ["a", "b"].map(String::from).into(), accepted: Vec::new() };
@@ -211,6 +230,6 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         start(directory.path(), Some(app(&["a1"])), &Others::default());
         let stored = std::fs::read_to_string(directory.path().join(FILE)).unwrap();
-        assert_eq!(stored, r#"{"classes":["a"],"accepted":[0],"had_no_app":false}"#);
+        assert_eq!(stored, r#"{"classes":["a"],"accepted":[2909303991],"older_classes":[]}"#);
     }
 }

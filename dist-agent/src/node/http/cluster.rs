@@ -9,7 +9,7 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{Force, GroupList, MissingReplica, NodeList, Problem, Redundancy};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
-use raft_fleet::{Fleet, ReplicaProblem};
+use raft_fleet::{Fleet, NodeState, ReplicaProblem};
 
 use super::Shared;
 use super::peers::{NodeQuery, ask_all};
@@ -71,13 +71,16 @@ pub(super) async fn redundancy(State(shared): State<Shared>, options: Options) -
     let (count, rows) = (lacking.count(), rows.take(MAX_NAMED).map(row).collect::<Vec<_>>());
     let fewest = groups.iter().map(|group| group.places.len()).min();
     let (may_fail, weakest) = groups.iter().map(|group| (group.tolerated_failures(), &group.name)).min().unzip();
-    let mut problems = apps::missing(&serving);
+    let (mut problems, mut silent) = (apps::missing(&serving), None);
     if count == 0 && shared.app.is_some() {
-        let (answers, _) =
+        let (answers, missing) =
             ask_all::<Vec<Problem>>(&shared, serving.fleet(), options.timeout(), |_| NodeQuery::Problems).await;
         problems.extend(answers.into_iter().flat_map(|reply| reply.answer));
+        let mut nodes = serving.fleet().nodes().into_iter();
+        silent = nodes.find(|node| node.state == NodeState::Active && missing.contains(&node.name));
     }
     let app_problem = problems.into_iter().find(apps::stops_rollout).map(|problem| problem.message);
+    let app_problem = app_problem.or(silent.map(|node| format!("{} has not reported the state of its app", node.name)));
     let redundancy = Redundancy {
         safe: count == 0 && app_problem.is_none(),
         app_problem,

@@ -35,7 +35,7 @@ const MEANINGS: &[(&str, &str)] = &[
     ("dist_agent_backfilled_agents_total", "agents that this node has indexed in the background"),
     ("dist_agent_app_runners", "runners for the methods of --app"),
     ("dist_agent_app_call_seconds", "duration of calls in runners"),
-    ("dist_agent_app_memory_bytes", "resident memory of all runners"),
+    ("dist_agent_app_memory_bytes", "resident memory of all runners, without shared libraries"),
     ("dist_agent_app_runner_failures_total", "runners that died, were killed, grew too much, or could not start"),
     ("dist_agent_app_task_attempts_total", "attempts of tasks, by their end"),
     ("dist_agent_listeners", "HTTP clients that listen to agents on this node"),

@@ -45,6 +45,8 @@ NEW_INDEX = """
             threading.Event().wait()
         if self.customer == "exits":
             sys.exit(1)
+        if self.customer == "crashes":
+            os._exit(1)
         return list(range(1000 if self.customer == "has many" else 1))
 """
 
@@ -60,7 +62,7 @@ def test_hanging_timers_leave_a_runner_for_commands() -> None:
 
 
 def test_a_failing_new_index_leaves_the_old_one_complete() -> None:
-    customers = ["ann", "exits", "hangs", "has many"]
+    customers = ["ann", "crashes", "exits", "hangs", "has many"]
     with run_app(ORDERS) as cluster:
         [node] = cluster.nodes
         for customer in customers:

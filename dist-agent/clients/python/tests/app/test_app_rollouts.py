@@ -44,7 +44,7 @@ def test_a_node_without_its_app_is_refused_and_a_class_goes_out_and_back() -> No
             if flags:
                 shutil.rmtree(n3.data)
                 cluster.ctl("remove", n3.name)
-            assert 'no --app, so it lacks the classes ["cart"]' in n3.fail_to_start(flags=flags)
+            assert 'no --app, so it is missing the classes ["cart"]' in n3.fail_to_start(flags=flags)
             assert wait_for(lambda: n1.problems().get("app_missing"))["severity"] == "critical"
             assert n1.command("cart", "a", "add").json() == {"reply": count}
             assert not redundancy(n2).get("safe")
