@@ -17,7 +17,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// The maximum number of remembered failures. Further calls are repeated whenever their results are needed.
 const MAX_REMEMBERED: usize = 1_024;
 
-/// The failed calls of one class, by the hash of the agent's id, the index's position, and the state's hash.
+/// The failed calls of one class, by the hash of the agent's id, the index's position, and the hash of its data.
 #[derive(Default)]
 pub(super) struct IndexCalls(Mutex<BTreeMap<(u64, usize, u64), FailedCall>>);
 
@@ -52,10 +52,7 @@ impl IndexCalls {
         state: StoredState<'_>,
         (agent, position): (u64, usize),
     ) -> Result<Result<IndexValues, HandlerError>, HandlerError> {
-        // An index can also read the lengths of collections.
-        let collections = calls.inputs.rows.into_iter().flat_map(Rows::collections);
-        let with_length = |hash: u64, (_, length, _)| fingerprint([hash, length].map(u64::to_le_bytes).as_flattened());
-        let key = (agent, position, collections.fold(fingerprint(state.bytes), with_length));
+        let key = (agent, position, fingerprint(state.bytes) ^ calls.inputs.rows.map_or(0, Rows::stamp));
         if let Some(failed) = self.0.lock().get(&key).filter(|failed| failed.is_recent()) {
             return Ok(Err(HandlerError::Failed(failed.reason.clone())));
         }
