@@ -90,7 +90,9 @@ impl TurnReport {
 struct Sender<'a> {
     agents: &'a Agents,
     config: &'a AgentsConfig,
-    shard: LedShard<AgentCell>,
+    /// The group of the agent's shard. A handle of the replica would keep its files and memory during a long call,
+    /// even after the replica was deleted.
+    group: String,
     id: AgentId,
     epoch: OutboxEpoch,
     /// The last log time at which targets accept the effects that were read.
@@ -191,7 +193,10 @@ impl<'a> Sender<'a> {
         let id = AgentId::from_stored(agent).map_err(|_| gone())?;
         claims.retain(|claim| claim.until > log_time);
         let use_by = log_time.saturating_add(millis(EFFECT_LIFETIME));
-        Ok((Self { agents, config, shard, id, epoch: outbox.epoch, use_by, claims }, outbox.waiting))
+        Ok((
+            Self { agents, config, group: shard.group().to_owned(), id, epoch: outbox.epoch, use_by, claims },
+            outbox.waiting,
+        ))
     }
 
     /// Carries out the effects of one lane, in order.
@@ -280,9 +285,10 @@ impl<'a> Sender<'a> {
     }
 
     /// Whether the turn may continue with this batch. During the turn's earlier calls, the node may have begun to
-    /// stop, a delivery's timer may have been cancelled, or its agent deleted.
+    /// stop or lost the leadership, a delivery's timer may have been cancelled, or its agent deleted.
     async fn may_still_deliver(&self, batch: &[PendingEffect]) -> bool {
-        let (shard, id) = (self.shard.clone(), self.id.clone());
+        let led = self.agents.fleet().and_then(|fleet| fleet.led::<raft_kv::Shard<AgentCell>>(&self.group));
+        let (Some(shard), id) = (led, self.id.clone()) else { return false };
         let effects = Vec::from_iter(batch.iter().map(|effect| self.effect_id(effect.serial)));
         let waits = move || {
             let key = id.as_stored();
