@@ -157,6 +157,13 @@ impl<'a> Faults<'a> {
         all.for_each(|node| self.limit(node, None));
     }
 
+    /// Cuts the power of a node, and starts it again.
+    pub async fn restart(&self, node: usize, random: &mut Random, nodes: &dyn Nodes) {
+        self.cut_power(node, random, nodes);
+        sleep(random.ms(50..400)).await;
+        nodes.start(node);
+    }
+
     fn fill(&self, node: usize, room_bytes: u64, nodes: &dyn Nodes) {
         nodes.note(format!("{} has {room_bytes} bytes free", self.world.name(node)));
         self.limit(node, Some(self.disk(node).used_bytes() + room_bytes));

@@ -34,6 +34,9 @@ const CALM_AFTER: Duration = Duration::from_secs(2);
 /// A node's handle, once the node serves.
 type Serving = Arc<Mutex<Option<Agents>>>;
 
+/// Returns the modules of a starting node, and adds to its settings.
+type Program<'a> = &'a dyn Fn(usize, AgentsConfig) -> (Registry, AgentsConfig);
+
 pub struct Cluster<'a> {
     pub plan: &'a Plan,
     pub world: &'a World,
@@ -41,7 +44,7 @@ pub struct Cluster<'a> {
     /// Each client has its own routes, so one client may still ask a leader that the other knows to be replaced.
     pub clients: Vec<Agents>,
     machines: &'a Machines,
-    modules: Box<dyn Fn() -> Registry>,
+    program: Program<'a>,
     /// The entry of a node is `None` while it has no power.
     nodes: RefCell<Vec<Option<Serving>>>,
     began: Instant,
@@ -49,28 +52,30 @@ pub struct Cluster<'a> {
     pub calm_since: Cell<Option<Instant>>,
     /// How many workloads wait for a calm cluster. The next round waits for them.
     pub waiting_for_calm: Cell<usize>,
+    /// While this is set, the faults continue beyond the rounds of the plan.
+    pub wants_more_faults: Cell<bool>,
+    /// While this is set, the workloads and the next round wait. Constant moves or damage keep a purge from ending.
+    pub awaits_purge: Cell<bool>,
     pub has_ended: Cell<bool>,
     /// The replicas in whose tables a bit was flipped, with their groups.
     pub damaged: RefCell<Vec<(ReplicaId, String)>>,
 }
 
 impl<'a> Cluster<'a> {
-    pub async fn new(
-        plan: &'a Plan,
-        (world, machines): (&'a World, &'a Machines),
-        modules: impl Fn() -> Registry + 'static,
-    ) -> Self {
+    pub async fn new(plan: &'a Plan, (world, machines): (&'a World, &'a Machines), program: Program<'a>) -> Self {
         let mut cluster = Self {
             plan,
             world,
             faults: Faults::new(world, machines),
             clients: Vec::new(),
             machines,
-            modules: Box::new(modules),
+            program,
             nodes: RefCell::new(vec![None; world.count()]),
             began: Instant::now(),
             calm_since: Cell::new(Some(Instant::now())),
             waiting_for_calm: Cell::new(0),
+            wants_more_faults: Cell::new(false),
+            awaits_purge: Cell::new(false),
             has_ended: Cell::new(false),
             damaged: RefCell::default(),
         };
@@ -100,6 +105,7 @@ impl<'a> Cluster<'a> {
     /// Pauses between two requests. Returns `false` when the faults have ended.
     pub async fn continues(&self, random: &mut Random, max_pause_ms: u64) -> bool {
         sleep(random.ms(0..max_pause_ms)).await;
+        PATIENT.until("the purge ends", async || !self.awaits_purge.get()).await;
         !self.has_ended.get()
     }
 
@@ -177,7 +183,13 @@ impl Nodes for Cluster<'_> {
         let store = if node == 1 { store.with_small_drafts() } else { store };
         let builder = self.world.builder(node).store_config(store.with_faulty_disk(disk.clone(), SEGMENT_BYTES));
         let config = AgentsConfig::default().with_tick_interval(Duration::from_millis(100)).unwrap();
-        let (registry, config) = (Arc::new((self.modules)()), config.with_shards(1).unwrap());
+        let (registry, config) = {
+            // An app's runners of tasks must end with their machine.
+            let machine = self.machines.handle(node);
+            let _entered = machine.enter();
+            (self.program)(node, config)
+        };
+        let (registry, config) = (Arc::new(registry), config.with_shards(1).unwrap());
         let types = KeyedTypes::new().with::<dist_agent::blob::Blob>();
         let (builder, types) = Agents::register(builder, types, registry.clone(), &config).unwrap();
         self.machines.handle(node).spawn(async move {

@@ -2,7 +2,10 @@
 //! takes one step at a time, and retries it until its outcome is known. So the model knows every byte of both agents.
 //! Only the moment at which a timer or a call arrives is open, and the model learns that from the agent's journal.
 
+mod findings;
 mod plain_keys;
+mod deploys;
+mod errands;
 mod diary;
 mod app;
 mod backlogs;
@@ -31,7 +34,9 @@ use testkit::faults::Nodes as _;
 pub use self::app::App;
 pub use self::backlogs::{Backlogs, Tray};
 pub use self::cards::{Card, Cards};
+pub use self::deploys::Deploys;
 pub use self::diary::Diary;
+pub use self::errands::run_errands;
 pub use self::subject::{HOUR, SINK, Subject};
 use crate::cluster::{Cluster, PATIENT};
 

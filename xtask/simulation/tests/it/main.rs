@@ -174,6 +174,25 @@ fn the_data_of_an_app_meets_the_other_features() {
     });
 }
 
+#[test]
+#[ignore = "long"]
+fn the_releases_and_tasks_of_an_app_meet_the_other_features() {
+    let paths = vec!["a rollback of an app on hold", "an app without its old version", "each end of a task"];
+    assert_reached(paths, &[2_066_081], is_short_with_deploys);
+}
+
+#[test]
+#[ignore = "long"]
+fn heavy_deploys_take_each_way_back() {
+    let paths = vec![
+        "a rollback of some nodes' app",
+        "a rewind of a converted till",
+        "a restore of a converted till",
+        "a task that a fault has repeated",
+    ];
+    assert_reached(paths, &[2_099_315, 2_068_137], is_short_with_deploys);
+}
+
 /// Runs short seeds with effects and restores, until each of the paths was reached.
 fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Plan) -> bool) {
     const MAX_SEEDS: usize = 20;
@@ -192,6 +211,12 @@ fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Pl
         }
     }
     panic!("no seed has reached {paths:?}");
+}
+
+fn is_short_with_deploys(plan: &Plan) -> bool {
+    use Feature::*;
+    let is_short = plan.pairs == 1 && plan.max_pause_ms == 1_500 && plan.scale.max_row_bytes == 300;
+    is_short && !plan.has(Bystanders) && [Deploys, Rewind, Moves].into_iter().all(|it| plan.has(it))
 }
 
 fn is_short_with_moving_index(plan: &Plan) -> bool {

@@ -40,10 +40,14 @@ pub enum Feature {
     Upgrade,
     /// The workload in `exact/diary.rs`.
     App,
+    /// The workloads in `exact/deploys.rs` and `exact/errands.rs`.
+    Deploys,
 }
 
 /// The seeds from this one on have an app. It is not drawn, because a further module changes the whole run of a seed.
 const FIRST_APP_SEED: u64 = 1_000_000;
+/// The seeds from this one on also deploy releases of their app, which makes them much longer.
+const FIRST_DEPLOY_SEED: u64 = 2_000_000;
 
 const FEATURES: [Feature; 12] = {
     use Feature::*;
@@ -106,7 +110,7 @@ pub struct Plan {
 
 impl Plan {
     pub fn new(random: &mut Random) -> Self {
-        let has_app = random.0 >= FIRST_APP_SEED;
+        let (has_app, has_deploys) = (random.0 >= FIRST_APP_SEED, random.0 >= FIRST_DEPLOY_SEED);
         let nodes = [3, 3, 3, 4, 5][random.below(5)];
         let mut faults = random.subset(&Fault::ALL, 50);
         faults.extend(random.pick(&Fault::ALL));
@@ -128,6 +132,7 @@ impl Plan {
             }
         }
         plan.features.extend(has_app.then_some(Feature::App));
+        plan.features.extend(has_deploys.then_some(Feature::Deploys));
         plan
     }
 

@@ -91,7 +91,7 @@ fn the_logs_of_releases_replay_to_the_same_replies_and_states() {
 /// Returns one line for each state that is compared.
 fn replay_all(file: &Path) -> String {
     let logs: Vec<Log> = decode(&zstd::decode_all(&std::fs::read(file).unwrap()[..]).unwrap()).unwrap();
-    let registry = run::modules(&exact::Deliveries::default(), &exact::Tray::default(), None);
+    let registry = run::modules(&exact::Deliveries::default(), &exact::Tray::default());
     let (mut states, mut commands) = (String::new(), 0);
     for log in &logs {
         states += &match log.type_name.as_str() {

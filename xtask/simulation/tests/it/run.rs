@@ -20,6 +20,8 @@ use crate::{accounts, damage, exact, ledger, moves, prices, replicas};
 
 /// With this interval, verifications overlap with all other work.
 const VERIFY_EVERY: Duration = Duration::from_secs(5);
+/// The limit for a workload that wants more faults. It may need a calm cluster to finish.
+const MAX_ROUNDS: usize = 12;
 
 /// Runs a plan on the calling thread. A finding is a panic.
 pub fn run(plan: &Plan, mut random: Random) {
@@ -39,9 +41,14 @@ pub fn run(plan: &Plan, mut random: Random) {
         let world = if plan.has(Feature::Upgrade) { world.upgraded() } else { world };
         let (deliveries, tray) = (exact::Deliveries::default(), exact::Tray::default());
         let app = plan.has(Feature::App).then(exact::App::start);
-        let shared = (deliveries.clone(), tray.clone(), app.clone());
-        let registry = move || modules(&shared.0, &shared.1, shared.2.as_ref());
-        let cluster = Cluster::new(plan, (&world, &machines), registry).await;
+        let program = |node, mut config| {
+            let mut registry = modules(&deliveries, &tray);
+            if let Some(app) = &app {
+                config = app.register(node, &world.directory(node), &mut registry, config);
+            }
+            (registry, config)
+        };
+        let cluster = Cluster::new(plan, (&world, &machines), &program).await;
         tokio::select! {
             () = test(&cluster, &deliveries, &tray, app.as_ref(), random) => {}
             () = watch_replicas(&cluster) => {}
@@ -54,7 +61,7 @@ pub fn run(plan: &Plan, mut random: Random) {
     });
 }
 
-pub fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray, app: Option<&exact::App>) -> Registry {
+pub fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray) -> Registry {
     let mut registry = Registry::new();
     registry.register::<exact::Subject>().unwrap();
     registry.register::<exact::Card>().unwrap();
@@ -63,9 +70,6 @@ pub fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray, app: Option<&
     registry.register::<prices::Prices>().unwrap();
     registry.sink(exact::SINK, deliveries.clone()).unwrap();
     tray.register(&mut registry);
-    if let Some(app) = app {
-        app.register(&mut registry);
-    }
     registry
 }
 
@@ -106,6 +110,11 @@ async fn test(
     if let Some(diary) = &mut diary {
         diary.write().boxed_local().await;
     }
+    let deployed = app.filter(|_| cluster.plan.has(Feature::Deploys));
+    let mut deploys = match deployed {
+        Some(app) => Some(exact::Deploys::begin(cluster, app, seed()).boxed_local().await),
+        None => None,
+    };
     let mut workloads: Vec<LocalBoxFuture<'_, ()>> = vec![inject_faults(cluster, seed()).boxed_local()];
     if cluster.plan.has(Feature::Bystanders) {
         workloads.push(accounts::journal(cluster, seed()).boxed_local());
@@ -121,6 +130,8 @@ async fn test(
     workloads.extend(cards.as_ref().map(|cards| cards.run(seed()).boxed_local()));
     workloads.extend(cluster.plan.bad_disk.map(|node| damage::flip_bits(cluster, node, seed()).boxed_local()));
     workloads.extend(diary.as_mut().map(|diary| diary.run().boxed_local()));
+    workloads.extend(deploys.as_mut().map(|deploys| deploys.run().boxed_local()));
+    workloads.extend(deployed.map(|app| exact::run_errands(cluster, app, seed()).boxed_local()));
     let printer = only_if(has_backlogs, backlogs.run());
     let (mut erased, _, printed) = tokio::join!(exact::run(cluster, deliveries, seed()), join_all(workloads), printer);
     erased.extend(printed);
@@ -143,6 +154,9 @@ async fn test(
     if let Some(diary) = &mut diary {
         diary.finish_tasks().boxed_local().await;
     }
+    if let Some(deploys) = &mut deploys {
+        deploys.check().boxed_local().await;
+    }
     replicas::compare(cluster).await;
 }
 
@@ -160,9 +174,10 @@ async fn watch_replicas(cluster: &Cluster<'_>) {
 /// Each round may begin a split, a merge or a purge, which must finish despite the faults.
 async fn inject_faults(cluster: &Cluster<'_>, mut random: Random) {
     let (plan, mut shards) = (cluster.plan, 1);
-    for _ in 0..plan.rounds {
+    for _ in (0..MAX_ROUNDS).take_while(|round| *round < plan.rounds || cluster.wants_more_faults.get()) {
         sleep(random.ms(0..2_000)).await;
-        PATIENT.until("no workload needs calm", async || cluster.waiting_for_calm.get() == 0).await;
+        let may_begin = async || cluster.waiting_for_calm.get() == 0 && !cluster.awaits_purge.get();
+        PATIENT.until("no workload needs calm", may_begin).await;
         if plan.has(Feature::Moves) {
             shards = 1 + (shards + random.below(2) as u32) % 3;
             cluster.note(format!("the agents get {shards} shards"));
@@ -180,6 +195,9 @@ async fn inject_faults(cluster: &Cluster<'_>, mut random: Random) {
         cluster.calm_since.set(None);
         cluster.faults.round(&plan.faults, &mut random, cluster).await;
         cluster.calm_since.set(Some(Instant::now()));
+    }
+    while cluster.wants_more_faults.get() {
+        sleep(PATIENT.interval).await;
     }
     cluster.all_serving().await;
     let info = async |agents: dist_agent::Agents| Ok(agents.kv().unwrap().keyspace_info(AGENTS_KEYSPACE).await?);

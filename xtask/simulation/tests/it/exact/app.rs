@@ -1,158 +1,122 @@
-//! An app with the class `diary` and one task. The nodes run the production module, and a thread is their runner. Its
-//! answers depend only on its calls, and the simulation's thread blocks during each call. So a run still repeats.
+//! An app in three releases. The nodes run the production modules and sinks, and only the runners are simulated.
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Lines, Write as _};
+mod runner;
+pub mod till;
+pub mod task_runner;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use dist_agent::agent::indexes::Index;
+use dist_agent::agent::module::Module as _;
+use dist_agent::agents::finding::Selection;
 use dist_agent::state_machine::registry::Registry;
-use dist_agent::{Agents, Caller, Delivery, NotDelivered, SinkAnswer};
+use dist_agent::{AgentError, AgentId, Agents, AgentsConfig, IdempotencyKey};
 use dist_agent_app::module::{AppModule, RustModules, modules};
-use dist_agent_app::pipes::Pipes;
 use dist_agent_app::pool::Pool;
-use dist_agent_app::protocol::VERSION;
-use dist_agent_app::task_call::TaskCall;
-use serde_json::{Value, json};
+use dist_agent_app::tasks;
+use dist_agent_app::versions::TypeRecord;
+use raft_fleet::FleetBuilder;
+use raft_kv::KeyedTypes;
+use serde_json::Value;
 
 pub use self::agent::Relay;
+use self::task_runner::{HANG, Outside};
+use self::till::Release;
 use super::requests::TIMEOUT;
-use super::subject::HOUR;
-use crate::cluster::PATIENT;
 
 pub const MODULE: &str = "diary";
 /// The key of the agent that the method `write` calls, and of the [`Relay`].
 pub const PARTNER: &str = "partner";
-const TASK: &str = "reflect";
-/// The longest patience that needs no claims.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// No diary has this many rows or timers.
-const MAX_ROWS: usize = 500;
+/// The time limit of the task [`HANG`]. The other tasks have the default, which needs claims.
+const SHORT_PATIENCE: Duration = Duration::from_secs(2);
 
-#[derive(Clone)]
 pub struct App {
-    pub module: &'static AppModule,
-    /// While this is `false`, tasks hang.
-    pub tasks_may_end: Arc<AtomicBool>,
+    /// The runner and the modules of each release.
+    programs: [(Arc<Pool>, Vec<&'static AppModule>); 3],
+    /// The release for each node's next start, if it is not the first one.
+    installed: RefCell<BTreeMap<usize, Release>>,
+    pub outside: Arc<Outside>,
 }
 
 impl App {
     pub fn start() -> Self {
-        let pipes = Pipes::create().unwrap();
-        let calls = BufReader::new(File::open(pipes.folder().join("calls")).unwrap()).lines();
-        let results = File::options().write(true).open(pipes.folder().join("results")).unwrap();
-        std::thread::spawn(move || Runner { calls, results }.serve());
-        let module = modules(&Pool::attach(pipes).unwrap(), Arc::new(NoRustModules)).unwrap()[0];
-        Self { module, tasks_may_end: Arc::default() }
+        let program = |pool: Arc<Pool>| (pool.clone(), modules(&pool, Arc::new(NoRustModules)).unwrap());
+        let programs = Release::ALL.map(runner::start).map(program);
+        Self { programs, installed: RefCell::default(), outside: Arc::default() }
     }
 
-    pub fn register(&self, registry: &mut Registry) {
-        let may_end = self.tasks_may_end.clone();
-        self.module.register(registry).unwrap();
+    pub fn release(&self, node: usize) -> Release {
+        self.installed.borrow().get(&node).copied().unwrap_or(Release::Euros)
+    }
+
+    pub fn install(&self, node: usize, release: Release) {
+        self.installed.borrow_mut().insert(node, release);
+    }
+
+    /// Adds a starting node's release, with the steps of the node's program.
+    pub fn register(
+        &self,
+        node: usize,
+        directory: &Path,
+        registry: &mut Registry,
+        config: AgentsConfig,
+    ) -> AgentsConfig {
+        let ((pool, modules), outside) = (&self.programs[self.release(node) as usize], self.outside.clone());
+        TypeRecord::check(pool.manifest(), directory).unwrap().store();
+        modules.iter().for_each(|module| module.register(registry).unwrap());
         registry.register::<Relay>().unwrap();
-        registry.sink_fn(TASK, PATIENCE, move |agents, delivery| run_task(may_end.clone(), agents, delivery)).unwrap();
+        let start = Arc::new(move |calls| task_runner::start(outside.clone(), calls));
+        tasks::register_simulated(pool, registry, start).unwrap();
+        tasks::configure(pool.manifest(), config.with_sink_patience(Some(HANG), SHORT_PATIENCE).unwrap())
+    }
+
+    /// Compares a release with a node's data directory, but does not start it.
+    pub fn try_release(&self, node: FleetBuilder, release: Release) -> Result<(), String> {
+        let mut registry = Registry::new();
+        self.programs[release as usize].1.iter().for_each(|module| module.register(&mut registry).unwrap());
+        let registered = Agents::register(node, KeyedTypes::new(), Arc::new(registry), &AgentsConfig::default());
+        registered.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Returns the only index of a class, which is the same in all releases.
+    pub fn index_of(&self, class: &str) -> Index {
+        self.programs[0].1.iter().find(|module| module.name() == class).unwrap().indexes().remove(0)
     }
 }
 
-/// Streams the task's arguments, and returns them. The production sink would need real time for its runner.
-async fn run_task(may_end: Arc<AtomicBool>, agents: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
-    let call = TaskCall::parse(&delivery.payload).unwrap();
-    while !may_end.load(Relaxed) {
-        tokio::time::sleep(PATIENT.interval).await;
-    }
-    let stream = call.stream(call.arguments.get()).unwrap();
-    let streamed = agents.command_from(Caller::Sink(TASK.to_owned()), &delivery.sender, stream, None, TIMEOUT).await;
-    streamed.map_err(|error| NotDelivered::Later(error.to_string()))?;
-    let (version, command) = call.answer(Ok(call.arguments.get())).unwrap().unwrap();
-    Ok(SinkAnswer::encoded(MODULE, version, command))
+pub fn key(serial: u64) -> IdempotencyKey {
+    format!("diary:{serial}").parse().unwrap()
 }
 
-struct Runner {
-    calls: Lines<BufReader<File>>,
-    results: File,
+/// Sends a command, which the node's own release encodes.
+pub async fn send(agents: Agents, id: AgentId, command: Value, serial: u64) -> Result<Value, AgentError> {
+    let module = agents.registry().module(id.module()).unwrap();
+    let encoded = module.versioned_command(command.to_string().as_bytes());
+    // A node with a newer release may know the method.
+    let (_, command) = encoded.map_err(|error| AgentError::NotHappened { reason: error.to_string() })?;
+    let reply = agents.command_bytes(&id, command, Some(key(serial)), TIMEOUT).await?;
+    Ok(serde_json::from_slice(&reply).unwrap())
 }
 
-impl Runner {
-    fn serve(mut self) {
-        writeln!(self.results, "{}", manifest()).unwrap();
-        loop {
-            let [head, mut state, arguments] = <[Value; 3]>::try_from(self.receive()).unwrap();
-            if state.is_null() {
-                state = json!({});
-            }
-            let (mut end, mut actions, mut reply) = ("done", json!([]), arguments["value"].clone());
-            match (head["kind"].as_str().unwrap(), head["method"].as_str().unwrap()) {
-                ("index", _) => {
-                    let values = Vec::from_iter(state.get("text").map(|text| [text]));
-                    reply = json!([{"values": values}]);
-                }
-                ("convert", "") | (_, "echo") => {}
-                (_, "write") => {
-                    state = json!({"text": reply});
-                    actions = actions_of_write(&arguments["number"], &reply);
-                }
-                (_, "note") => actions = json!([{"push": ["lines", [1, reply]]}]),
-                (_, "clear") => actions = json!([{"clear": "lines"}]),
-                (_, "close") => actions = json!(["end"]),
-                (_, "refuse") => end = "refused",
-                (_, "view") => reply = self.view(&state),
-                other => panic!("the runner has got the call {other:?}"),
-            }
-            let ending = json!({"end": end, "number": head["number"], "actions": actions});
-            self.results.write_all(format!("{ending}\t{state}\t{reply}\n").as_bytes()).unwrap();
+pub async fn query_view(agents: Agents, id: AgentId) -> Result<Value, AgentError> {
+    let answer = agents.query_bytes(&id, br#"{"view":{}}"#.to_vec(), TIMEOUT).await?;
+    Ok(serde_json::from_slice(&answer).unwrap())
+}
+
+pub async fn search(agents: Agents, mut selection: Selection) -> Result<Vec<Vec<u8>>, AgentError> {
+    let mut terms = Vec::new();
+    loop {
+        let page = agents.find_page(&selection, None).await?;
+        terms.extend(page.rows.into_iter().map(|row| row.value));
+        selection.cursor = page.next;
+        if selection.cursor.is_none() {
+            return Ok(terms);
         }
     }
-
-    /// Lists the state's text, the lines, the keys of the pages, and the names of the timers.
-    fn view(&mut self, state: &Value) -> Value {
-        let mut all = vec![state["text"].clone()];
-        all.extend(self.read(json!({"range": {"collection": "lines", "limit": MAX_ROWS}})).into_iter().skip(1));
-        let pages = self.read(json!({"range": {"collection": "pages", "limit": MAX_ROWS}}));
-        let timers = self.read(json!({"timers": {"limit": MAX_ROWS}}));
-        for pairs in [&pages[0]["ok"]["rows"], &timers[0]["ok"]] {
-            all.extend(pairs.as_array().into_iter().flatten().map(|pair| pair[0].clone()));
-        }
-        Value::Array(all)
-    }
-
-    fn read(&mut self, read: Value) -> Vec<Value> {
-        writeln!(self.results, "{}", json!({"read": read})).unwrap();
-        self.receive()
-    }
-
-    fn receive(&mut self) -> Vec<Value> {
-        let line = self.calls.next().unwrap().unwrap();
-        line.split('\t').map(|part| serde_json::from_str::<Value>(part).unwrap()).collect()
-    }
-}
-
-fn manifest() -> Value {
-    let methods = ["write", "note", "clear", "close", "echo", "refuse", "view"].map(|name| {
-        let kind = if name == "view" { "query" } else { "command" };
-        json!({"name": name, "kind": kind, "arguments": {"properties": {"number": {}, "value": {}}}})
-    });
-    json!({"protocol": VERSION, "tasks": [{"name": TASK}], "modules": [{
-        "name": MODULE,
-        "methods": methods,
-        "collections": [{"name": "lines", "kind": "list"}, {"name": "pages", "kind": "map"}],
-        "indexes": [{"name": "by_text", "each": true, "members": [{"type": "str"}]}],
-    }]})
-}
-
-/// The text has a secret, so the partner gets only the number.
-fn actions_of_write(number: &Value, text: &Value) -> Value {
-    let (name, hour_ms) = (number.to_string(), HOUR.as_secs() * 1_000);
-    let ring = json!({"method": "note", "arguments": {"value": {"timer": text}}});
-    let note = json!({"method": "note", "arguments": {}, "into": "value"});
-    json!([
-        {"put": ["pages", ["page", number], [1, text]]},
-        {"timer": {"name": name, "when": {"after": hour_ms}, "call": ring}},
-        {"timer": {"name": "soon", "when": {"after": 300}, "call": ring}},
-        {"send": {"module": MODULE, "key": PARTNER, "command": {"echo": {"value": number}}, "then": note}},
-        {"send": {"module": MODULE, "key": PARTNER, "command": {"refuse": {"value": number}}, "or_else": note}},
-        {"run": {"task": TASK, "arguments": {"task": text}, "then": note}},
-    ])
 }
 
 struct NoRustModules;

@@ -254,7 +254,7 @@ async fn read_all(agents: Agents) -> Result<Vec<Entry>, AgentError> {
     Ok(all)
 }
 
-async fn hold_upgrade(requests: &mut Requests<'_>, is_held: bool) {
+pub async fn hold_upgrade(requests: &mut Requests<'_>, is_held: bool) {
     let hold =
         move |agents: Agents| async move { agents.hold_upgrade(is_held, TIMEOUT).await.map(drop).map_err(refused) };
     on_node(requests, if is_held { "the upgrade is held" } else { "the hold ends" }, hold).await;

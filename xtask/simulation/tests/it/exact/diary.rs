@@ -3,21 +3,20 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-use dist_agent::agent::module::Module as _;
 use dist_agent::agents::finding::Selection;
 use dist_agent::stored::message::AGENTS_KEYSPACE;
-use dist_agent::{AgentError, AgentId, Agents, IdempotencyKey, Position};
+use dist_agent::{AgentError, AgentId, Agents, Position};
 use dist_agent_app::{keys, stored};
 use serde_json::{Value, json};
 use testkit::Random;
 use testkit::faults::Nodes as _;
 
-use super::app::{App, MODULE, PARTNER, Relay};
+use super::app::{App, MODULE, PARTNER, Relay, key, query_view, search, send};
 use super::backlogs::{is_parked, moving_id};
 use super::backups;
 use super::requests::{Requests, TIMEOUT};
 use super::subject::{NUMBERS_PER_AGENT, text};
-use crate::cluster::{Cluster, PATIENT, explained};
+use crate::cluster::{Cluster, PATIENT};
 use crate::plan::Feature;
 
 const MAX_PAUSE_MS: u64 = 1_000;
@@ -117,9 +116,9 @@ impl<'a> Diary<'a> {
     pub async fn finish_tasks(&mut self) {
         let last = self.tasks.last().cloned().flatten().expect("a task is pending").to_string();
         self.content.lines.extend(self.tasks.drain(..).flatten());
-        self.app.tasks_may_end.store(true, Relaxed);
+        self.app.outside.reflect_may_end.store(true, Relaxed);
         self.check().await;
-        self.app.tasks_may_end.store(false, Relaxed);
+        self.app.outside.reflect_may_end.store(false, Relaxed);
         self.on_node("a task's message arrives", |agents, id| await_message(agents, id, last.clone())).await;
     }
 
@@ -191,11 +190,11 @@ impl<'a> Diary<'a> {
                     return Err(format!("{id} has the effects and dead letters {found:?}, instead of ({waiting}, 0)"));
                 }
             }
-            let found = self.on_node("a read of the diary", view).await;
+            let found = sorted(self.on_node("a read of the diary", query_view).await.as_array().unwrap());
             if found == expected { Ok(()) } else { Err(format!("it has {found:?},\ninstead of {expected:?}")) }
         };
         PATIENT.until("the diary has its content", is_at_rest).await;
-        let selection = Selection::new("default", MODULE, self.app.module.indexes().remove(0));
+        let selection = Selection::new("default", MODULE, self.app.index_of(MODULE));
         let terms = self.on_node("a search for the diary", |agents, _| search(agents, selection.clone())).await;
         assert_eq!(terms, [term], "the index of the diary is wrong");
         self.requests.cluster.note(format!("the diary has {} values and {} tasks", expected.len(), self.tasks.len()));
@@ -215,17 +214,12 @@ impl<'a> Diary<'a> {
         self.on_node(method, |agents, id| send(agents, id, json!({method: {}}), serial)).await;
     }
 
-    /// Retries a request on the nodes, because clients do not have the module.
     async fn on_node<T: Send + 'static, F: Future<Output = Result<T, AgentError>> + Send + 'static>(
         &mut self,
         what: &str,
         request: impl Fn(Agents, AgentId) -> F,
     ) -> T {
-        let (cluster, id) = (self.requests.cluster, self.id.clone());
-        let request = |agents: Agents| request(agents, id.clone());
-        PATIENT
-            .until(what, async || cluster.on_node(&mut self.requests.random, &request).await.map_err(explained))
-            .await
+        self.requests.on_node(what, |agents| request(agents, self.id.clone())).await
     }
 }
 
@@ -235,35 +229,9 @@ fn sorted(values: &[Value]) -> Vec<String> {
     texts
 }
 
-fn key(serial: u64) -> IdempotencyKey {
-    format!("diary:{serial}").parse().unwrap()
-}
-
-async fn send(agents: Agents, id: AgentId, command: Value, serial: u64) -> Result<Value, AgentError> {
-    let reply = agents.command_bytes(&id, command.to_string().into_bytes(), Some(key(serial)), TIMEOUT).await?;
-    Ok(serde_json::from_slice(&reply).unwrap())
-}
-
 async fn relay(agents: Agents, id: AgentId, number: u64) -> Result<(), AgentError> {
     let request = agents.get::<Relay>("default", PARTNER).unwrap().pass(id.key().to_owned(), number);
     request.idempotency(key(number)).await
-}
-
-async fn view(agents: Agents, id: AgentId) -> Result<Vec<String>, AgentError> {
-    let answer = agents.query_bytes(&id, br#"{"view":{}}"#.to_vec(), TIMEOUT).await?;
-    Ok(sorted(&serde_json::from_slice::<Vec<Value>>(&answer).unwrap()))
-}
-
-async fn search(agents: Agents, mut selection: Selection) -> Result<Vec<Vec<u8>>, AgentError> {
-    let mut terms = Vec::new();
-    loop {
-        let page = agents.find_page(&selection, None).await?;
-        terms.extend(page.rows.into_iter().map(|row| row.value));
-        selection.cursor = page.next;
-        if selection.cursor.is_none() {
-            return Ok(terms);
-        }
-    }
 }
 
 async fn await_message(agents: Agents, id: AgentId, expected: String) -> Result<(), AgentError> {

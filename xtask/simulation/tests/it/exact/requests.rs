@@ -43,6 +43,15 @@ impl Requests<'_> {
         PATIENT.until(what, async || self.cluster.anywhere(&mut self.random, &request).await.map_err(explained)).await
     }
 
+    /// Like [`Self::retried`], for the modules of an app, which clients do not have.
+    pub async fn on_node<T: Send + 'static, F: Future<Output = Result<T, AgentError>> + Send + 'static>(
+        &mut self,
+        what: &str,
+        request: impl Fn(Agents) -> F,
+    ) -> T {
+        PATIENT.until(what, async || self.cluster.on_node(&mut self.random, &request).await.map_err(explained)).await
+    }
+
     /// Retries an operator's request on a node. The request may arrive twice, but would do harm if it arrived late.
     pub async fn operate<T: Send + 'static, F: Future<Output = Result<T, AgentError>> + Send + 'static>(
         &mut self,
