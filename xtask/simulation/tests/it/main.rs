@@ -98,7 +98,7 @@ fn a_search_that_returns_strays_is_found() {
 #[test]
 #[ignore = "long"]
 fn a_search_that_ignores_empty_pages_is_found() {
-    const FIRST_SEED: usize = 8_410;
+    const FIRST_SEED: usize = 10_987;
     // With these features, the run without the bug adds to the coverage of `many_seeds`.
     let may_find =
         |plan: &Plan| is_short_with_moving_index(plan) && plan.has(Feature::Aborts) && plan.has(Feature::Upgrade);
@@ -147,7 +147,7 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
         "a call of a missing agent",
         "a cron timer that is put back",
     ];
-    assert_reached(paths, &[253_999, 130_438], has_all);
+    assert_reached(paths, &[253_999, 124_497], has_all);
     assert_reached(vec!["a backlog from pages"], &[], |plan| {
         plan.scale.max_rows > 1_000 && !plan.has(Feature::Rows) && plan.max_pause_ms == 1_500
     });
