@@ -238,6 +238,7 @@ impl Pool {
         match result {
             Ok(Ok(finished)) => {
                 self.roster.give_back(runner);
+                self.gate().filter(|_| may_be_timer(call)).inspect(|gate| gate.record_timer_end(call.id));
                 Ok(finished)
             }
             Ok(Err(fault)) => {
@@ -274,7 +275,7 @@ impl Pool {
             }
         };
         if let Some(gate) = self.gate().filter(|_| may_be_timer(call) && *fault != Fault::DiedIdle) {
-            gate.record_timer_loss(call.id.module());
+            gate.record_timer_loss(call.id);
         }
         self.roster.report_loss(label, &cause);
         cause

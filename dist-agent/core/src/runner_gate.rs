@@ -1,7 +1,7 @@
 //! Admits calls of modules whose code runs in other processes, called *runners*. Such a call blocks its thread, and all
 //! shards share their threads. So a call needs a permit, and there is one permit for each runner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -14,10 +14,17 @@ use rafted_value::PendingPermit;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use crate::id::AgentId;
+
 pub use rafted_value::add_processor_time;
 
-/// After a timer has lost its runner, the timers of its module are *suspects* for this long.
+/// After a timer has lost its runner, the timers of its module are *suspects* for this long, unless their agents are
+/// *proven*: a runner has finished their last timer.
 const SUSPECT_FOR: Duration = Duration::from_secs(15);
+/// No suspect runs for this long after a loss, so that the other timers get a tick, even with only two runners.
+const PAUSE_AFTER_LOSS: Duration = Duration::from_secs(2);
+/// At this number of proven agents in a module, the record begins again.
+const MAX_PROVEN_AGENTS: usize = 65_536;
 /// The assumed time to replace a runner.
 const RESTART_TIME: Duration = Duration::from_secs(1);
 
@@ -31,11 +38,18 @@ pub struct RunnerGate {
     /// Suspects run one at a time, and only while no runner is missing.
     suspects: Semaphore,
     is_complete: Box<dyn Fn() -> bool + Send + Sync>,
-    /// For each module, when one of its timers has last lost a runner.
-    losses: Mutex<BTreeMap<String, Instant>>,
+    modules: Mutex<BTreeMap<String, ModuleTimers>>,
     last_timer: Mutex<Instant>,
     last_entry: Arc<Mutex<Instant>>,
     outage: Box<dyn Fn() -> Option<String> + Send + Sync>,
+}
+
+#[derive(Default)]
+struct ModuleTimers {
+    /// When a timer has last lost a runner.
+    lost_at: Option<Instant>,
+    /// The hashes of the proven agents.
+    proven: BTreeSet<u64>,
 }
 
 impl RunnerGate {
@@ -49,7 +63,7 @@ impl RunnerGate {
             timers: permits(runners.saturating_sub(1)),
             suspects: Semaphore::new(1),
             is_complete: Box::new(|| true),
-            losses: Mutex::default(),
+            modules: Mutex::default(),
             last_timer: Mutex::new(Instant::now()),
             last_entry: Arc::new(Mutex::new(Instant::now())),
             outage: Box::new(outage),
@@ -61,26 +75,39 @@ impl RunnerGate {
         Self { is_complete: Box::new(is_complete), ..self }
     }
 
-    /// Records that a runner has died or timed out in a timer of this module.
-    pub fn record_timer_loss(&self, module: &str) {
-        self.losses.lock().insert(module.to_owned(), Instant::now());
+    /// Records that a runner has finished a timer of this agent.
+    pub fn record_timer_end(&self, id: &AgentId) {
+        let mut modules = self.modules.lock();
+        let proven = &mut modules.entry(id.module().to_owned()).or_default().proven;
+        if proven.len() >= MAX_PROVEN_AGENTS {
+            proven.clear();
+        }
+        proven.insert(hash(id));
     }
 
-    fn has_lost_within(&self, module: &str, time: Duration) -> bool {
-        self.losses.lock().get(module).is_some_and(|at| at.elapsed() <= time)
+    /// Records that a runner has died or timed out in a timer of this agent.
+    pub fn record_timer_loss(&self, id: &AgentId) {
+        let mut modules = self.modules.lock();
+        let module = modules.entry(id.module().to_owned()).or_default();
+        module.lost_at = Some(Instant::now());
+        // The cause may be outside the agent, such as a service that hangs. Earlier runs then prove nothing.
+        if module.proven.contains(&hash(id)) {
+            module.proven.clear();
+        }
     }
 
     /// Returns for how long a timer has occupied a runner, if it has just failed after running for `spent`.
     pub(crate) fn timer_cost(&self, module: &str, spent: Duration) -> Duration {
-        if self.has_lost_within(module, spent) { spent + RESTART_TIME } else { spent }
+        let lost_at = self.modules.lock().get(module).and_then(|module| module.lost_at);
+        if lost_at.is_some_and(|at| at.elapsed() <= spent) { spent + RESTART_TIME } else { spent }
     }
 
-    /// Returns `None` if a timer of this module is a suspect, and must wait. Keep the result while the timer runs.
-    pub(crate) fn admit_timer(&self, module: &str) -> Option<Option<SemaphorePermit<'_>>> {
-        if !self.has_lost_within(module, SUSPECT_FOR) {
-            return Some(None);
-        }
-        self.suspects.try_acquire().ok().filter(|_| (self.is_complete)()).map(Some)
+    /// Returns `None` if a timer of this agent is a suspect, and must wait. Keep the result while the timer runs.
+    pub(crate) fn admit_timer(&self, id: &AgentId) -> Option<Option<SemaphorePermit<'_>>> {
+        let unless_proven = |module: &ModuleTimers| module.lost_at.filter(|_| !module.proven.contains(&hash(id)));
+        let since_loss = self.modules.lock().get(id.module()).and_then(unless_proven).map(|at| at.elapsed());
+        let Some(since_loss) = since_loss.filter(|time| *time < SUSPECT_FOR) else { return Some(None) };
+        self.suspects.try_acquire().ok().filter(|_| since_loss >= PAUSE_AFTER_LOSS && (self.is_complete)()).map(Some)
     }
 
     /// Takes the permit that a timer needs before [`Self::enter`].
@@ -116,6 +143,10 @@ impl RunnerGate {
             Box::new((runner, query)) as Box<dyn Send>
         })
     }
+}
+
+fn hash(id: &AgentId) -> u64 {
+    raft_kv::fingerprint(id.as_stored().as_bytes())
 }
 
 fn acquire(semaphore: &Semaphore, timeout: Duration) -> Option<SemaphorePermit<'_>> {

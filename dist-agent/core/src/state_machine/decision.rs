@@ -427,7 +427,7 @@ fn run_code(
     // Catch panics here as well, because decoding the state and the command can also call the user's code.
     let run = || with_floors(floors, || catch_panic(id, code)).and_then(|handled| handled);
     if let Some(gate) = module.runner_gate() {
-        return runners::run(deciding, (gate, module.name()), purpose, run);
+        return runners::run(deciding, (gate, id), purpose, run);
     }
     let running = local(&deciding.context).map(|local| &local.running);
     let _running = match running.map(|running| running.begin(module.name(), deciding.now)) {

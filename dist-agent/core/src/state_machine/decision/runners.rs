@@ -7,6 +7,7 @@ use raft_kv::Deciding;
 use tokio::time::Instant;
 
 use super::{Undecided, leave_to_other_replica};
+use crate::id::AgentId;
 use crate::runner_gate::{RunnerGate, add_processor_time};
 use crate::stored::message::AgentCell;
 
@@ -39,7 +40,7 @@ pub(super) enum Purpose {
 /// Runs `code` with a permit of the gate.
 pub(super) fn run<T>(
     deciding: &Deciding<'_, AgentCell>,
-    (gate, module): (&RunnerGate, &str),
+    (gate, id): (&RunnerGate, &AgentId),
     purpose: Purpose,
     code: impl FnOnce() -> T,
 ) -> Result<T, Undecided> {
@@ -52,8 +53,8 @@ pub(super) fn run<T>(
     let check = || gate.check().map_err(|cause| leave_to_other_replica(deciding, cause));
     check()?;
     let is_timeout = matches!(purpose, Purpose::Timeout { .. });
-    let Some(_suspect) = (if is_timeout { gate.admit_timer(module) } else { Some(None) }) else {
-        let reason = || format!("timers of {module:?} hang or crash, so they run one at a time: see the node's log");
+    let Some(_suspect) = (if is_timeout { gate.admit_timer(id) } else { Some(None) }) else {
+        let reason = || format!("it waits, because timers of {:?} hang or crash: see the node's log", id.module());
         return Err(if is_late { Undecided::Elsewhere(reason().into()) } else { Undecided::Later });
     };
     let (alone, began) = (Cell::default(), Instant::now());
@@ -88,11 +89,15 @@ mod tests {
 
     const ON_TIME: Purpose = Purpose::Timeout { delay: Duration::ZERO };
 
+    fn id(module: &str, key: &str) -> AgentId {
+        AgentId::of("q", module, key).unwrap()
+    }
+
     fn attempt(gate: &RunnerGate, spent: &Cell<Duration>, purpose: Purpose) -> &'static str {
         let hands_over = Cell::new(false);
         let mut deciding = Deciding::new(Basis::Unknown, Context::new(LogTime::default(), 1, None), &hands_over);
         deciding.spent = Some(spent);
-        match run(&deciding, (gate, "m"), purpose, || ()) {
+        match run(&deciding, (gate, &id("m", "a")), purpose, || ()) {
             Ok(()) => "ran",
             Err(Undecided::Later) => "later",
             Err(_) if hands_over.get() => "transferred",
@@ -119,18 +124,23 @@ mod tests {
         assert_eq!(all(RunnerGate::new(1, || Some("planned".into()))), ["transferred", "transferred", "ran"]);
     }
 
-    #[test]
-    fn timers_leave_a_runner_for_commands_and_wait_after_a_loss() {
+    #[tokio::test(start_paused = true)]
+    async fn timers_leave_a_runner_for_commands_and_wait_after_a_loss() {
         let late = Purpose::Timeout { delay: 2 * MAX_TIMEOUT_DELAY };
         let all = |gate: &RunnerGate| [Purpose::Command, ON_TIME, late].map(|it| attempt(gate, &Cell::default(), it));
         let gate = RunnerGate::new(2, || None);
         let running = gate.enter_timer(Duration::ZERO);
         assert_eq!(all(&gate)[..2], ["ran", "later"]);
         drop(running);
-        gate.record_timer_loss("other");
-        let suspect = gate.admit_timer("other");
+        gate.record_timer_loss(&id("other", "bad"));
         assert_eq!(all(&gate), ["ran"; 3]);
-        gate.record_timer_loss("m");
+        gate.record_timer_loss(&id("m", "bad"));
+        assert_eq!(all(&gate), ["ran", "later", "failed"]);
+        ["a", "b"].into_iter().for_each(|key| gate.record_timer_end(&id("m", key)));
+        assert_eq!(all(&gate), ["ran"; 3], "the agent is proven");
+        gate.record_timer_loss(&id("m", "b"));
+        tokio::time::advance(MAX_TIMEOUT_DELAY).await;
+        let suspect = gate.admit_timer(&id("other", "bad"));
         assert_eq!(all(&gate), ["ran", "later", "failed"]);
         drop(suspect);
         assert_eq!(all(&gate), ["ran"; 3]);
