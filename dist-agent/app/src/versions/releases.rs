@@ -71,7 +71,8 @@ impl ReleaseRecord {
         let classes = manifest.iter().flat_map(|manifest| &manifest.modules);
         let own = BTreeMap::from_iter(classes.map(|class| (&class.name, Program::deserialize(&class.versions).ok())));
         let release = Self {
-            id: manifest.map(|_| id_of(&own)),
+            id: manifest
+                .map(|Manifest { retired, .. }| if retired.is_empty() { id_of(&own) } else { id_of(&(&own, retired)) }),
             classes: own.keys().copied().cloned().collect(),
             retired: manifest.iter().flat_map(|manifest| manifest.retired.clone()).collect(),
             ..Self::default()
@@ -188,6 +189,8 @@ mod tests {
             assert_eq!(start(Some(app(classes))), dropped, "{classes:?}");
         }
         assert_eq!(start(None), "ab");
+        assert_eq!(start(Some(Manifest { retired: vec!["b".into()], ..app(&["a3"]) })), "");
+        assert_eq!([start(Some(app(&["a3", "b1"]))), start(Some(app(&["a3"])))], ["", "b"], "after a rollback");
         assert_eq!(start(Some(Manifest { retired: vec!["b".into()], ..app(&["a3"]) })), "");
         assert_eq!(start(Some(app(&["a4"]))), "");
     }

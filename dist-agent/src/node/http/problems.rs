@@ -337,7 +337,8 @@ fn old_programs(nodes: &[ListedNode], groups: &[GroupInfo], is_served: impl Fn(&
             unknown.push(format!("it lacks the types {}, which the node's groups need", named(&types)));
         }
         let message = format!(
-            "the program of {name} is too old: {}. Run the same program as on the other nodes",
+            "the program of {name} is too old: {}. Run the same program as on the other nodes, unless you are \
+             retiring a module or rolling back: then continue with the next node",
             unknown.join("; ")
         );
         (!unknown.is_empty()).then(|| Problem::new(Severity::Warning, "program_too_old", name, message))

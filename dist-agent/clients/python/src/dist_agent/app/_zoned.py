@@ -45,7 +45,9 @@ def _read(given: object) -> datetime:
     if isinstance(given, datetime) and given.utcoffset() is not None:
         return given
     if not (isinstance(given, str) and (match := _TEXT.fullmatch(given))):
-        raise ValueError(f"a ZonedDatetime needs a zone: pass a datetime with `tzinfo`, or a text such as {_EXAMPLE}")
+        # The client does not know the parameter's type, so it sends a `datetime` without the name of its zone.
+        remedy = 'send f"{time.isoformat()}[{time.tzinfo}]"' if isinstance(given, str) else "give the time a `tzinfo`"
+        raise ValueError(f"a ZonedDatetime needs a zone, as in {_EXAMPLE}: {remedy}")
     time, zone = datetime.fromisoformat(match[1]), _zone(match[2])
     if match[1].endswith("Z"):
         # This form gives the moment, and leaves the local time open.
