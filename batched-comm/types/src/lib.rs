@@ -52,7 +52,7 @@ pub mod generated {
 /// Declares types that are stored or sent, and that may change later.
 ///
 /// The macro derives `Debug`, `Clone`, `PartialEq` and rkyv's traits, so you need not add rkyv to your `Cargo.toml`. It
-/// also describes each type, so that a program detects data of other types.
+/// also describes each type, so that a program detects data of other types. You may add derives and `impl` blocks.
 ///
 /// ```
 /// # use versioned_types::messages;

@@ -80,6 +80,7 @@ struct Input {
     dist_agent: TokenStream,
     is_json: bool,
     items: Vec<syn::DeriveInput>,
+    impls: Vec<syn::ItemImpl>,
 }
 
 impl Parse for Input {
@@ -90,22 +91,28 @@ impl Parse for Input {
         };
         let is_json = input.parse::<Ident>()? == "json";
         input.parse::<syn::Token![,]>()?;
-        let mut items = Vec::new();
+        let (mut items, mut impls) = (Vec::new(), Vec::new());
         while !input.is_empty() {
-            items.push(input.parse()?);
+            let ahead = input.fork();
+            ahead.call(syn::Attribute::parse_outer)?;
+            if ahead.peek(syn::Token![impl]) {
+                impls.push(input.parse()?);
+            } else {
+                items.push(input.parse()?);
+            }
         }
-        Ok(Self { dist_agent: path.stream(), is_json, items })
+        Ok(Self { dist_agent: path.stream(), is_json, items, impls })
     }
 }
 
 impl Input {
     fn declare(self) -> TokenStream {
-        let Self { dist_agent, is_json, mut items } = self;
+        let Self { dist_agent, is_json, mut items, impls } = self;
         items.iter_mut().filter(|_| is_json).for_each(refuse_removed_variants);
         let derive = quote!(#[derive(#dist_agent::serde::Serialize, #dist_agent::serde::Deserialize)]);
         let json =
             items.iter().map(|item| is_json.then(|| serde_options(item, true)).map(|options| quote!(#derive #options)));
         let path = quote!(#dist_agent::rafted_value::versioned_types);
-        quote!(#path::generated::declare! { (#path) released, #(#json #items)* })
+        quote!(#path::generated::declare! { (#path) released, #(#json #items)* #(#impls)* })
     }
 }

@@ -17,6 +17,8 @@ pub struct Block {
     pub path: TokenStream,
     mode: Ident,
     pub items: Vec<Item>,
+    /// The user's `impl` blocks, which stay unchanged.
+    pub impls: Vec<syn::ItemImpl>,
     /// For each type, the indexes of the types that its fields name.
     edges: Vec<Vec<usize>>,
 }
@@ -24,9 +26,15 @@ pub struct Block {
 impl Parse for Block {
     fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
         let (path, mode, _): (Group, _, syn::Token![,]) = (input.parse()?, input.parse()?, input.parse()?);
-        let mut block = Self { path: path.stream(), mode, items: Vec::new(), edges: Vec::new() };
+        let mut block = Self { path: path.stream(), mode, items: Vec::new(), impls: Vec::new(), edges: Vec::new() };
         while !input.is_empty() {
-            block.items.push(Item::new(input.parse()?)?);
+            let ahead = input.fork();
+            ahead.call(syn::Attribute::parse_outer)?;
+            if ahead.peek(syn::Token![impl]) {
+                block.impls.push(input.parse()?);
+            } else {
+                block.items.push(Item::new(input.parse()?)?);
+            }
         }
         let edges = |item: &Item| {
             let eras = item.fields().flat_map(Field::eras).filter(|era| !era.is_foreign);

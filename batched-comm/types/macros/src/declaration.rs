@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use heck::{ToKebabCase as _, ToLowerCamelCase as _, ToShoutySnakeCase as _, ToSnakeCase as _, ToUpperCamelCase as _};
 use proc_macro2::TokenStream;
-use quote::{quote, quote_spanned};
+use quote::{format_ident, quote, quote_spanned};
 use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, Fields, parse_quote};
 
@@ -75,12 +75,13 @@ pub fn declare(block: &Block, item: &Item) -> TokenStream {
             )]
         });
     }
-    let standard = (!block.is_strict()).then(|| quote!(Debug, Clone, PartialEq,));
+    let is_missing = |name: &&str| !block.is_strict() && !has_word(&item.written.attrs, "derive", name);
+    let standard = ["Debug", "Clone", "PartialEq"].into_iter().filter(is_missing).map(|name| format_ident!("{name}"));
     let by_hand = (item.keeps_removed_variant() || item.fields().any(|field| block.needs_recursion(item, field)))
         .then(|| serialize(block, item));
     let derived = by_hand.is_none().then(|| quote!(#rkyv::Serialize));
     quote! {
-        #[derive(#standard #rkyv::Archive, #rkyv::Deserialize, #derived)]
+        #[derive(#(#standard,)* #rkyv::Archive, #rkyv::Deserialize, #derived)]
         #[rkyv(crate = #rkyv)]
         #written
         #by_hand

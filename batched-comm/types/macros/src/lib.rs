@@ -30,7 +30,8 @@ pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
         let checks = block.items.iter().map(|item| declaration::checks(&block, item));
         let declarations = block.items.iter().map(|item| declaration::declare(&block, item));
         let conversions = block.versioned().map(|item| conversions::implement(&block, item));
-        checks.chain(declarations).chain(conversions).collect()
+        let impls = block.impls.iter().map(quote::ToTokens::to_token_stream);
+        checks.chain(declarations).chain(conversions).chain(impls).collect()
     };
     syn::parse(input).map_or_else(syn::Error::into_compile_error, declare).into()
 }

@@ -75,3 +75,14 @@ fn a_type_behind_a_niche_is_converted() {
     assert_eq!(Part::NEW.write(1, &new).unwrap(), bytes);
     assert_eq!(Part::NEW.read(1, &bytes), Ok(new));
 }
+
+#[test]
+fn the_usual_derives_and_impl_blocks_are_accepted() {
+    messages! {
+        #[derive(Debug, Clone, PartialEq, Default)] struct All(u8);
+        /// An `impl` may have attributes.
+        impl All { const ONE: Self = Self(1); }
+        #[derive(Copy, std::clone::Clone)] #[derive(Eq)] struct Partly;
+    }
+    assert_ne!((All::ONE, Partly), (All::default(), Partly));
+}

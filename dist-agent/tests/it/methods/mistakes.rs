@@ -111,6 +111,12 @@ fn a_module_with_a_mistake_is_not_taken_for_a_missing_crate() {
 }
 
 #[test]
+fn messages_accepts_the_usual_derives_and_impl_blocks() {
+    let items = "#[derive(Debug, Clone, PartialEq)] pub struct A(u8); impl A { pub const ONE: Self = Self(1); }";
+    assert_eq!(first_error(&format!("dist_agent::messages! {{ {items} }} pub const ONE: A = A::ONE;")), None);
+}
+
+#[test]
 fn methods_outside_the_module_get_advice() {
     let all = errors("pub struct Room; #[dist_agent::agent(\"room\")] impl Room {}");
     assert!(all.contains("cannot read other files"), "{all}");
