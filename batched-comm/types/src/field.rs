@@ -270,9 +270,10 @@ impl<T: Default> HasDefault for T {
 }
 
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be stored or sent: declare it in `messages!`, or write `#[foreign]` before this field",
-    note = "`#[foreign]` works for any type with serde's traits",
-    note = "if your own type is the key of a map or set, write `#[key]` before its declaration"
+    message = "`{Self}` cannot be stored or sent: declare your own types in `messages!`, with `#[key]` before the key \
+               of a map or set. Replace a type from another crate, or write `#[foreign]` before this field",
+    note = "`Vec`, `VecDeque`, `String`, and the standard maps and sets need no attribute",
+    note = "`#[foreign]` works for any type with serde's traits, `Clone`, `PartialEq` and `Debug`"
 )]
 pub trait Storable {}
 

@@ -34,7 +34,8 @@ pub struct Foreign;
 
 /// The requirements of `#[foreign]`.
 #[diagnostic::on_unimplemented(
-    message = "a `#[foreign]` type needs `Serialize`, `Deserialize`, `Clone`, `PartialEq` and `Debug`: derive them for `{Self}`",
+    message = "a `#[foreign]` type needs `Serialize`, `Deserialize`, `Clone`, `PartialEq` and `Debug`: derive them for \
+               `{Self}`, or use another type",
     note = "if the type is from another crate, enable that crate's feature `serde`"
 )]
 pub trait ForeignType {}

@@ -15,7 +15,8 @@ pub const FIRST_VERSION: u32 = 1;
 /// numbers and strings. Lists, maps and options implement it if their elements do. The defaults suit a type that has
 /// never changed.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be stored or sent: declare it with `#[data]` or in `messages!`, or mark it as `#[foreign]`",
+    message = "`{Self}` cannot be stored or sent: if the type is yours, declare it with `#[data]` or in `messages!`. \
+               Otherwise replace it, or mark it as `#[foreign]`",
     label = "the format and the earlier versions of this type are not known",
     note = "if the type is yours, write `#[dist_agent::data]` before its declaration; without that crate, put the \
             declaration into `messages! {{ .. }}`",

@@ -111,6 +111,17 @@ fn a_module_with_a_mistake_is_not_taken_for_a_missing_crate() {
 }
 
 #[test]
+fn the_first_error_in_messages_has_advice_that_can_be_followed() {
+    for (items, advice) in [
+        ("#[derive(Eq, PartialOrd, Ord)] pub struct Id(u64); pub struct A(std::collections::BTreeSet<Id>);", "#[key]"),
+        ("pub struct A(std::collections::BinaryHeap<u64>);", "Replace a type from another crate"),
+    ] {
+        let error = first_error(&format!("dist_agent::rafted_value::messages! {{ {items} }}")).unwrap_or_default();
+        assert!(error.contains(advice), "{items}: {error}");
+    }
+}
+
+#[test]
 fn messages_accepts_the_usual_derives_and_impl_blocks() {
     let items = "#[derive(Debug, Clone, PartialEq)] pub struct A(u8); impl A { pub const ONE: Self = Self(1); }";
     assert_eq!(first_error(&format!("dist_agent::messages! {{ {items} }} pub const ONE: A = A::ONE;")), None);
