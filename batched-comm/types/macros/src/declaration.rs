@@ -51,13 +51,17 @@ pub fn declare(block: &Block, item: &Item) -> TokenStream {
             // Removed variants come last, so that they do not shift the tags of the others.
             variants.sort_by_key(|(_, variant)| variant.until != NEVER);
             for (mut written, variant) in variants.into_iter().filter(|(_, variant)| variant.becomes.is_none()) {
-                written.attrs.extend(aliases(item, &variant.former_names));
+                // If a field has a new meaning but no new name, only the variant's name shows which meaning is sent.
+                if variant.fields.iter().all(|field| field.is_renamed() || !field.may_change_meaning()) {
+                    written.attrs.extend(aliases(item, &variant.former_names));
+                }
                 declare_fields(block, item, variant, &mut written.fields);
                 data.variants.push(written);
             }
         }
         Data::Union(_) => {}
     }
+    written.attrs.extend(must_deny_unknown_fields(item).then(|| parse_quote!(#[serde(deny_unknown_fields)])));
     if item.is_key {
         let derived = [("Ord", quote!(PartialOrd, Ord)), ("Hash", quote!(Hash))].into_iter();
         let derived =
@@ -116,7 +120,9 @@ fn declare_fields(block: &Block, item: &Item, variant: &Variant, fields: &mut Fi
             let function = format!("{}::{}", item.name(), variant.default_function(field));
             written.attrs.push(parse_quote!(#[serde(default = #function)]));
         }
-        written.attrs.extend(aliases(item, &field.former_names));
+        if !field.may_change_meaning() {
+            written.attrs.extend(aliases(item, &field.former_names));
+        }
     }
 }
 
@@ -178,6 +184,22 @@ fn serialize(block: &Block, item: &Item) -> TokenStream {
 
 fn has_serde(item: &Item) -> bool {
     ["Serialize", "Deserialize"].iter().any(|name| has_word(&item.written.attrs, "derive", name))
+}
+
+/// Whether a former name has no alias. serde would ignore that name, and give an optional field its default.
+fn must_deny_unknown_fields(item: &Item) -> bool {
+    let has = |attributes: &[Attribute], option: &str| {
+        ["serde", "cfg_attr"].iter().any(|name| has_word(attributes, name, option))
+    };
+    let attributes = &item.written.attrs;
+    // serde writes the tag of a struct, but reads it as an unknown field.
+    let is_impossible = has(attributes, "transparent")
+        || !item.is_enum && has(attributes, "tag")
+        || item.fields().any(|field| has(&field.attributes, "flatten"));
+    has_serde(item)
+        && item.fields().any(|field| field.is_renamed() && field.may_change_meaning())
+        && !has(attributes, "deny_unknown_fields")
+        && !is_impossible
 }
 
 /// Returns those of serde's options that name a field.

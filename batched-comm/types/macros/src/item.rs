@@ -261,6 +261,17 @@ impl Field {
         self.present.until != NEVER
     }
 
+    pub fn is_renamed(&self) -> bool {
+        matches!(self.member, Member::Named(_)) && !self.former_names.is_empty()
+    }
+
+    /// Whether a former value may be misread if serde parses it as the present type, without the conversions. The value
+    /// of a removed field is never used.
+    pub fn may_change_meaning(&self) -> bool {
+        let mut steps = self.former.iter().zip(self.eras().skip(1));
+        !self.is_removed() && steps.any(|(old, new)| old.up.is_some() || !from_keeps_meaning(&old.ty, &new.ty))
+    }
+
     /// Whether the field spells a `usize` or `isize`, and the user leaves its wrapper to the macro.
     pub fn checks_sizes(&self) -> bool {
         local_names(&self.present.ty).iter().any(|name| name == "usize" || name == "isize")
@@ -297,6 +308,14 @@ impl Era {
 fn fields(item: &Ident, fields: &mut Fields, first: u32) -> syn::Result<Vec<Field>> {
     let members = Vec::from_iter(fields.members().enumerate());
     fields.iter_mut().zip(members).map(|(field, member)| Field::new(item, field, member, first)).collect()
+}
+
+/// Whether the spelling of both types shows that `From` is the standard library's, and keeps the value.
+fn from_keeps_meaning(old: &Type, new: &Type) -> bool {
+    let numbers =
+        ["u8", "u16", "u32", "u64", "u128", "usize", "i8", "i16", "i32", "i64", "i128", "isize", "f32", "f64"];
+    let (old, new) = (text(quote!(#old)), text(quote!(#new)));
+    old == new || new == format!("Option<{old}>") || [old, new].iter().all(|ty| numbers.contains(&ty.as_str()))
 }
 
 fn without_self(ty: &Type, item: &Ident) -> Type {

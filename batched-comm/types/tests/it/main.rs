@@ -5,4 +5,5 @@ mod attributes;
 mod declarations;
 mod descriptions;
 mod fields;
+mod former_names;
 mod same_bytes;
