@@ -97,6 +97,9 @@ fn report(module: &str, result: &Conversion, check: bool) -> String {
                 .to_owned(),
             "- an `impl Upgrade`, with its former code and `version = ..`".to_owned(),
             format!("Write `#[agent({module:?}, oldest = {newest})]`, or `versions!({newest}..)` on the trait."),
+            "But keep a `#[changed]` if its field, argument, variant or method has `#[was]`. Without it, JSON with the \
+             former name is accepted again, and is not converted."
+                .to_owned(),
             "Keep `#[was]` and defaults. Change a shared type only when all its modules are converted.".to_owned(),
             format!("In Python, delete each `Removed` item, `Changed` and `Since`, and set `oldest={newest}`."),
         ]);
@@ -125,6 +128,7 @@ mod tests {
             let text = report("event", &result, false);
             assert!(text.contains("converted 7 rows of version 1"), "{text}");
             assert_eq!(text.contains("#[agent(\"event\", oldest = 3)]"), retired, "{text}");
+            assert_eq!(text.contains("keep a `#[changed]` if"), retired, "{text}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod answers;
 mod changes;
+mod former_names;
 mod in_cluster;
 mod indexes;
 mod mistakes;

@@ -71,7 +71,7 @@ hall!(marked () { #[removed(3)] notes: Map<u8, u8>, } {
 });
 hall!(retired (, oldest = 3) {} {} 1 {});
 
-async fn convert(agents: &Agents, module: &str, force: bool) -> Result<Conversion, AgentError> {
+pub(super) async fn convert(agents: &Agents, module: &str, force: bool) -> Result<Conversion, AgentError> {
     let mut request = Convert { module: module.into(), force, ..Convert::default() };
     loop {
         match agents.conversion_step(request.clone(), TIMEOUT).await? {
