@@ -1,6 +1,6 @@
 //! Compares two descriptions, and advises the attribute for each difference.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 use crate::description::{DescribedType, DescribedVariant, Description};
@@ -37,6 +37,8 @@ pub enum Change {
     Other(String, String),
     /// The descriptions differ, but no known part of the format does.
     Redeclared,
+    /// The member has this change inside the generic type of this name, where attributes convert nothing.
+    InGeneric(String, Box<Change>),
 }
 
 impl Difference {
@@ -75,6 +77,11 @@ impl Difference {
                  where N is the number in the enum's previous `#[since]`, or 1"
                     .to_owned()
             }
+            Change::InGeneric(generic, _) => format!(
+                "A type inside the generic type `{generic}` cannot change: change it back. Then give the field that \
+                 holds the `{generic}` a new, concrete type, and write \
+                 `#[changed({version}, from = .., with = .., back = ..)]` before that field"
+            ),
             Change::Other(..) | Change::Redeclared => {
                 format!("Change it back, or convert the data by hand in a new version {version}")
             }
@@ -85,6 +92,7 @@ impl Difference {
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.change {
+            Change::InGeneric(..) => {}
             Change::Other(_, new) if new.trim_matches('`') == self.member => f.write_str("the type ")?,
             _ => write!(f, "`{}` ", self.member)?,
         }
@@ -96,6 +104,7 @@ impl fmt::Display for Difference {
             Change::Reordered(first, second) => write!(f, "had `{first}` before `{second}`"),
             Change::Other(old, new) => write!(f, "was {old}, and is {new}"),
             Change::Redeclared => f.write_str("is declared with other types of the same format"),
+            Change::InGeneric(_, change) => Self { member: self.member.clone(), change: (**change).clone() }.fmt(f),
         }
     }
 }
@@ -121,16 +130,42 @@ impl Description {
             && fields.all(|field| !field.1.contains("#0"))
     }
 
+    /// Returns the declared types that a field holds inside a generic type, each with the name of that generic type.
+    /// The root does not count, because it may be a library's wrapper that converts its content.
+    fn types_in_generics(&self) -> BTreeMap<usize, String> {
+        let fields = |ty: &DescribedType| {
+            let fields = ty.variants.iter().flat_map(|variant| &variant.fields);
+            Vec::from_iter(fields.map(|(_, ty)| Expression::parse(split(ty, " = ").0)))
+        };
+        let mut left = Vec::from_iter(self.types.iter().flat_map(fields).map(|ty| (ty, None::<String>)));
+        let mut found = BTreeMap::new();
+        while let Some((ty, outer)) = left.pop() {
+            let generic = outer.or_else(|| ty.is_opaque().then(|| ty.plain_name().to_owned()));
+            let inner = match ty.index().zip(generic.as_ref()) {
+                Some((index, name)) if found.insert(index, name.clone()).is_none() => {
+                    self.types.get(index).map(fields).unwrap_or_default()
+                }
+                _ => ty.arguments,
+            };
+            left.extend(inner.into_iter().map(|ty| (ty, generic.clone())));
+        }
+        found
+    }
+
     fn compare(&self, now: &Self, skips_last_variants: bool) -> Vec<Difference> {
         if self.is_same(now) {
             return Vec::new();
         }
-        let mut walk = Walk { then: self, now, seen: BTreeSet::new(), left: VecDeque::new(), found: Vec::new() };
+        let (seen, left) = (BTreeSet::new(), VecDeque::new());
+        let mut walk = Walk { then: self, now, seen, left, generic: None, found: Vec::new() };
         let name = if now.root.is_empty() { "the type".to_owned() } else { now.name() };
         if !self.root.is_empty() && !now.root.is_empty() && !walk.enter(&self.root, &now.root) {
             walk.add(&name, Change::Other(format!("`{}`", self.name()), format!("`{name}`")));
         }
-        while let Some((then, now)) = walk.left.pop_front() {
+        let in_generics = now.types_in_generics();
+        while let Some((old, new)) = walk.left.pop_front() {
+            let Some((then, now)) = self.types.get(old).zip(now.types.get(new)) else { continue };
+            walk.generic = in_generics.get(&new).cloned();
             let common = if skips_last_variants { walk.common_variants(then, now) } else { None };
             walk.types(then, now, common.unwrap_or(usize::MAX));
         }
@@ -153,12 +188,22 @@ struct Walk<'a> {
     then: &'a Description,
     now: &'a Description,
     seen: BTreeSet<(usize, usize)>,
-    left: VecDeque<(&'a DescribedType, &'a DescribedType)>,
+    left: VecDeque<(usize, usize)>,
+    /// The name of a generic type that contains the type that is being compared.
+    generic: Option<String>,
     found: Vec<Difference>,
 }
 
 impl<'a> Walk<'a> {
     fn add(&mut self, member: &str, change: Change) {
+        let needs_conversion = matches!(
+            change,
+            Change::Added | Change::Removed | Change::Replaced(_) | Change::Retyped(..) | Change::Rekeyed(..)
+        );
+        let change = match &self.generic {
+            Some(generic) if needs_conversion => Change::InGeneric(generic.clone(), Box::new(change)),
+            _ => change,
+        };
         self.found.push(Difference { member: member.to_owned(), change });
     }
 
@@ -168,9 +213,7 @@ impl<'a> Walk<'a> {
         if !self.matches(&Expression::parse(then), &Expression::parse(now), &mut pairs) {
             return false;
         }
-        for (then, now) in pairs.into_iter().filter(|pair| self.seen.insert(*pair)) {
-            self.left.extend(self.then.types.get(then).zip(self.now.types.get(now)));
-        }
+        self.left.extend(pairs.into_iter().filter(|pair| self.seen.insert(*pair)));
         true
     }
 

@@ -40,7 +40,17 @@ differences! {
     other_default: { pub struct A { #[since(2, default = 1)] a: u8 } } => { pub struct A { #[since(2, default = 2)] a: u8 } },
         false, "`A::a` was `u8 = 1`, and is `u8 = 2`";
     inside_an_opaque_type: { pub struct A(Opaque<B>); pub struct B(u8); } => { pub struct A(Opaque<B>); pub struct B(i8); },
-        false, "`B::0` was `u8`";
+        false, "`B::0` was `u8`, and is `i8`. A type inside the generic type `Opaque` cannot change: change it back";
+    deep_inside_a_generic_type_and_outside:
+        { pub struct A(C, Vec<Opaque<B>>); pub struct B(Vec<C>); pub struct C { a: u8, b: u8 } }
+        => { pub struct A(C, Vec<Opaque<B>>); pub struct B(Vec<C>); pub struct C { b: u8 } },
+        false, "`C::a` is missing. A type inside the generic type `Opaque` cannot change";
+    beside_a_generic_type: { pub struct A(Opaque<u8>, B); pub struct B(u8); }
+        => { pub struct A(Opaque<u8>, B); pub struct B(i8); },
+        false, "`B::0` was `u8`, and is `i8`. Write `#[changed(2, from = u8)]`";
+    renamed_inside_a_generic_type: { pub struct A(Opaque<B>); pub struct B { a: u8 } }
+        => { pub struct A(Opaque<B>); pub struct B { b: u8 } },
+        true, "`B::b` replaces `a`. If this is a rename";
     opaque_and_larger: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); #[unversioned] pub struct B(u16); },
         false, "`A::0` was 1 bytes long, and is 2 bytes long";
     former_name_used_again: { pub struct A { a: u8 } } => { pub struct A { #[was("a")] b: u8, a: u8 } },
@@ -65,6 +75,17 @@ fn a_type_has_the_same_description_with_and_without_a_bound() {
 #[test]
 fn a_change_that_nothing_converts_shows_in_all_versions() {
     assert!(Part::<Hidden>::NEW.describe(1, Detail::Full).text().contains("at\tu64"));
+}
+
+#[test]
+fn a_concrete_type_can_replace_a_generic_one_as_advised() {
+    messages! {
+        struct Sale(u8);
+        struct Old(Opaque<Sale>);
+        struct New(#[changed(2, from = Opaque<Sale>, with = |old| old.0.0, back = |new| Some(Opaque(Sale(new))))] u8);
+    }
+    assert!(describe::<Old>().is_same(&Part::<New>::NEW.describe(1, Detail::Full)));
+    assert_eq!(Part::NEW.read(1, &Part::NEW.write(1, &Old(Opaque(Sale(7)))).unwrap()), Ok(New(7)));
 }
 
 #[test]
