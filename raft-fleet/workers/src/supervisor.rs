@@ -50,6 +50,7 @@ pub enum When {
 pub struct Restart {
     when: When,
     pauses: Range<Duration>,
+    is_linear: bool,
     at_most: Option<(usize, Duration)>,
 }
 
@@ -61,7 +62,7 @@ impl Default for Restart {
 
 impl From<When> for Restart {
     fn from(when: When) -> Self {
-        Self { when, pauses: DEFAULT_BACK_OFF, at_most: None }
+        Self { when, pauses: DEFAULT_BACK_OFF, is_linear: false, at_most: None }
     }
 }
 
@@ -69,6 +70,11 @@ impl When {
     /// See [`Restart::back_off`].
     pub fn back_off(self, pauses: Range<Duration>) -> Restart {
         Restart::from(self).back_off(pauses)
+    }
+
+    /// See [`Restart::linear_back_off`].
+    pub fn linear_back_off(self, pauses: Range<Duration>) -> Restart {
+        Restart::from(self).linear_back_off(pauses)
     }
 
     /// See [`Restart::at_most`].
@@ -81,9 +87,14 @@ impl Restart {
     /// Sets the initial and the maximum pause before a restart. The pause doubles with each failure. If the worker runs
     /// without a failure for as long as the maximum pause, the pause is reset to the initial value. Each pause is
     /// shortened by a jitter of up to 25 %, so that workers that failed together do not all restart at the same moment.
-    pub fn back_off(mut self, pauses: Range<Duration>) -> Self {
-        self.pauses = pauses;
-        self
+    pub fn back_off(self, pauses: Range<Duration>) -> Self {
+        Self { pauses, is_linear: false, ..self }
+    }
+
+    /// Like [`Self::back_off`], but each failure adds the initial pause, or 1 ms if that is longer. For example, the
+    /// pauses of `1 s..4 s` are 1, 2, 3, 4 and 4 s, before the jitter.
+    pub fn linear_back_off(self, pauses: Range<Duration>) -> Self {
+        Self { pauses, is_linear: true, ..self }
     }
 
     /// Allows at most `restarts` restarts in any period of length `within`. A worker that would exceed this limit
@@ -109,8 +120,9 @@ impl Restart {
 
     fn pause(&self, failures_before: u32, spread: u64) -> Duration {
         let least = if failures_before == 0 { Duration::ZERO } else { MIN_BACK_OFF };
-        let doubled = self.pauses.start.max(least).saturating_mul(2_u32.saturating_pow(failures_before));
-        let pause = doubled.min(self.longest());
+        let factor =
+            if self.is_linear { failures_before.saturating_add(1) } else { 2_u32.saturating_pow(failures_before) };
+        let pause = self.pauses.start.max(least).saturating_mul(factor).min(self.longest());
         pause - pause.mul_f64(spread as f64 / u64::MAX as f64 / 4.0)
     }
 }

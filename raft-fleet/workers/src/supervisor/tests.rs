@@ -74,6 +74,15 @@ fn pauses_double_up_to_the_maximum_and_reset_after_a_long_run() {
 }
 
 #[test]
+fn linear_pauses_grow_by_the_first_pause_up_to_the_maximum() {
+    let linear = When::Always.linear_back_off(ms(100)..ms(450));
+    let pauses = [0, 1, 2, 3, 4, u32::MAX].map(|failures| linear.pause(failures, 0));
+    assert_eq!(pauses, [100, 200, 300, 400, 450, 450].map(ms));
+    assert_eq!(linear.back_off(ms(100)..ms(450)).pause(2, 0), ms(400));
+    assert!(When::Always.linear_back_off(ms(0)..ms(0)).pause(1, u64::MAX) > ms(0));
+}
+
+#[test]
 fn a_back_off_from_zero_causes_no_busy_loop() {
     let restart = When::Always.back_off(ms(0)..ms(0));
     assert_eq!(restart.pause(0, 0), ms(0));
