@@ -9,7 +9,8 @@
 //!       '-------------------------another node lists the method--'--> shared <-----------------------'
 //! ```
 //!
-//! A success ends the streak. A shared streak stays shared, so that it cannot stop the rollout of its fix.
+//! A success ends the streak. If no other node has listed the method for `SHARED_FOR`, a shared streak is alone again.
+//! Its problem stays a warning, because the other nodes may already run a fix, whose rollout must reach this node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -26,6 +27,9 @@ const QUIET_TIME_AFTER_HAND_OVER: Duration = Duration::from_secs(900);
 /// If a method was handed over after the loss of a runner, it does not run here for this long. Otherwise its callers
 /// would wait for the timeout whenever a shard returns.
 const PAUSE_AFTER_LOSS: Duration = Duration::from_secs(120);
+/// A streak stays shared for this long after another node has last listed its method. Otherwise a bad agent could
+/// make the nodes pass its shard back and forth quickly.
+const SHARED_FOR: Duration = Duration::from_secs(60);
 /// The maximum number of streaks. Further methods are ignored.
 const MAX_STREAKS: usize = 64;
 /// This many failed calls are compared with the lists of the other nodes, each for this long.
@@ -54,6 +58,8 @@ struct Streak {
     since: Instant,
     last: FailedCall,
     scope: Scope,
+    /// When another node has last listed the method.
+    shared_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +107,7 @@ impl FailingMethods {
         if self.streaks.len() >= MAX_STREAKS && !self.streaks.contains_key(&call.method) {
             return false;
         }
-        let new = Streak { count: 0, since: call.at, last: call.clone(), scope: Scope::Unknown };
+        let new = Streak { count: 0, since: call.at, last: call.clone(), scope: Scope::Unknown, shared_at: None };
         let streak = self.streaks.entry(call.method.clone()).or_insert(new);
         (streak.count, streak.last) = (streak.count + 1, call);
         if streak.scope == Scope::Alone {
@@ -118,10 +124,13 @@ impl FailingMethods {
         let confirmed = self.recent.iter().filter(|call| is_listed(&call.method) && is_listed(&call.hash()));
         let mut list = BTreeSet::from_iter(confirmed.map(|call| call.method.clone()));
         for (method, streak) in self.streaks.iter_mut().filter(|(_, streak)| streak.lasts()) {
+            if is_listed(method) {
+                streak.shared_at = Some(now);
+            }
             streak.scope = match streak.scope {
-                scope if scope == Scope::Shared || is_listed(method) => Scope::Shared,
+                _ if streak.shared_at.is_some_and(|at| now < at + SHARED_FOR) => Scope::Shared,
                 _ if others.is_none() => Scope::Unknown,
-                Scope::Unknown => Scope::Alone,
+                Scope::Unknown | Scope::Shared => Scope::Alone,
                 scope => scope,
             };
             list.insert(method.clone());
@@ -134,7 +143,7 @@ impl FailingMethods {
         self.streaks.iter().filter(|(_, streak)| streak.lasts()).map(|(method, streak)| Problem::Failing {
             method: method.clone(),
             count: streak.count,
-            is_only_here: streak.scope == Scope::HandedOver,
+            is_only_here: streak.scope == Scope::HandedOver && streak.shared_at.is_none(),
         })
     }
 }
@@ -174,6 +183,18 @@ mod tests {
         assert!(node.compare(Some(&none), now).is_empty() && node.problems().next().is_none());
         let (mut node, now) = failing();
         assert!(node.compare(Some(&none), now + QUIET_TIME).is_empty());
+    }
+
+    #[test]
+    fn a_node_hands_over_again_after_the_others_have_recovered() {
+        let (none, listed, (mut node, mut now)) = (BTreeSet::new(), BTreeSet::from([METHOD]), failing());
+        for (others, hands_over) in [(&listed, false), (&none, false), (&none, true)].repeat(2) {
+            now += SHARED_FOR / 2;
+            node.compare(Some(others), now);
+            assert_eq!(node.record_failure(call(1, now)), hands_over, "{others:?}");
+            let problem = node.problems().next();
+            assert!(matches!(problem, Some(Problem::Failing { is_only_here: false, .. })), "a fix must roll out");
+        }
     }
 
     #[test]
