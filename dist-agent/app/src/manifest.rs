@@ -22,6 +22,8 @@ pub struct Manifest {
     pub tasks: Vec<TaskManifest>,
     /// The names of the classes that the author has removed on purpose.
     pub retired: Vec<String>,
+    /// Whether a runner skips the indexes before `from` in a call for indexes. Earlier SDKs compute them, too.
+    pub skips_indexes: bool,
 }
 
 /// An agent type.

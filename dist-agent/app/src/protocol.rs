@@ -77,8 +77,9 @@ pub enum CallKind {
     Command,
     /// A method that only reads.
     Query,
-    /// The first indexes. The arguments are `{"from":M,"count":N}`, and the value has an [`IndexResult`] for each of the
-    /// N indexes. The first M results are ignored, so a runner should not compute them.
+    /// The first indexes. The arguments are `{"from":M,"count":N}`, and the value has an [`IndexResult`] for each of
+    /// the N indexes. The first M results are ignored, so a runner should not compute them. Its manifest announces
+    /// that with `skips_indexes`.
     Index,
     /// The conversion of a state, of rows or of a timer's arguments to the newest version.
     Convert,

@@ -17,6 +17,8 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// The maximum number of remembered failures. Further calls are repeated whenever their results are needed.
 const MAX_REMEMBERED: usize = 1_024;
 
+const CANNOT_SKIP: &str = "an earlier index has failed, and this SDK cannot skip it: fix that index, or update the SDK";
+
 /// The failed calls of one class, by the hash of the agent's id, the index's position, and the hash of its data.
 #[derive(Default)]
 pub(super) struct IndexCalls(Mutex<BTreeMap<(u64, usize, u64), FailedCall>>);
@@ -42,10 +44,10 @@ impl IndexCalls {
                 result => return result,
             }
         }
-        (0..count).map(|position| self.one(calls, state, (agent, position))).collect()
+        separately(count, calls.pool.manifest().skips_indexes, |position| self.one(calls, state, (agent, position)))
     }
 
-    /// The outer error means that the index has not run.
+    /// The outer error means that the call has not run, or has failed as a whole.
     fn one(
         &self,
         calls: &Calls<'_>,
@@ -54,7 +56,7 @@ impl IndexCalls {
     ) -> Result<Result<IndexValues, HandlerError>, HandlerError> {
         let key = (agent, position, fingerprint(state.bytes) ^ calls.inputs.rows.map_or(0, Rows::stamp));
         if let Some(failed) = self.0.lock().get(&key).filter(|failed| failed.is_recent()) {
-            return Ok(Err(HandlerError::Failed(failed.reason.clone())));
+            return Err(HandlerError::Failed(failed.reason.clone()));
         }
         let result = calls.index_values(state, position..position + 1);
         let Err(HandlerError::Failed(reason)) = result else { return result.map(|mut results| results.remove(0)) };
@@ -63,12 +65,56 @@ impl IndexCalls {
         if all.len() < MAX_REMEMBERED {
             all.insert(key, FailedCall { reason: reason.clone(), at: Instant::now() });
         }
-        Ok(Err(HandlerError::Failed(reason)))
+        Err(HandlerError::Failed(reason))
     }
 }
 
 impl FailedCall {
     fn is_recent(&self) -> bool {
         self.at.elapsed() < REMEMBERED_FOR
+    }
+}
+
+/// Makes one call for each position. A runner that cannot skip indexes would run a failed index in each later call, so
+/// the later indexes then fail without calls.
+fn separately<T>(
+    count: usize,
+    can_skip: bool,
+    mut call: impl FnMut(usize) -> Result<Result<T, HandlerError>, HandlerError>,
+) -> Result<Vec<Result<T, HandlerError>>, HandlerError> {
+    let mut results = Vec::new();
+    while results.len() < count {
+        match call(results.len()) {
+            Err(HandlerError::Failed(reason)) => {
+                results.push(Err(HandlerError::Failed(reason)));
+                if !can_skip {
+                    results.resize_with(count, || Err(HandlerError::Failed(CANNOT_SKIP.to_owned())));
+                }
+            }
+            result => results.push(result?),
+        }
+    }
+    Ok(results)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_call_is_the_last_one_unless_the_runner_can_skip_its_index() {
+        for (can_skip, expected_calls) in [(true, 4), (false, 3)] {
+            let mut calls = 0;
+            let results = separately(4, can_skip, |position| {
+                calls += 1;
+                match position {
+                    0 => Ok(Err(HandlerError::Failed("the index raises an exception".to_owned()))),
+                    2 => Err(HandlerError::Failed("the index hangs".to_owned())),
+                    _ => Ok(Ok(position)),
+                }
+            });
+            let computed = Vec::from_iter(results.unwrap().iter().map(Result::is_ok));
+            assert_eq!((computed, calls), (vec![false, true, false, can_skip], expected_calls));
+        }
     }
 }

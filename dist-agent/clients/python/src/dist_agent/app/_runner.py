@@ -48,7 +48,7 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
         threading.Thread(target=_exit_after_node, args=(os.dup(calls),), daemon=True).start()
         try:
             app = App(parts, retired=retired)
-            manifest = any_json(app.manifest())
+            manifest = any_json(app.manifest() | {"skips_indexes": True})
         except DefinitionError as error:
             _write(results, to_json({"protocol": PROTOCOL, "error": str(error)}) + b"\n")
             sys.exit(1)
