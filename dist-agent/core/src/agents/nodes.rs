@@ -421,7 +421,9 @@ fn known<'a>(
     ignored: &BTreeSet<(&str, &str)>,
 ) -> BTreeMap<String, VersionRange> {
     let nodes: Vec<_> = nodes.map(|(node, published)| (node, versions(published))).collect();
-    let names: BTreeSet<&str> = nodes.iter().flat_map(|(_, modules)| modules.keys().copied()).collect();
+    // A hold only limits versions. If no program has a module, the module is unknown, even if the hold lists it.
+    let programs = nodes.iter().filter(|(node, _)| *node != UPGRADE_HOLD);
+    let names: BTreeSet<&str> = programs.flat_map(|(_, modules)| modules.keys().copied()).collect();
     let of_all = |name: &str| {
         let counted = || nodes.iter().filter(|(node, _)| !ignored.contains(&(*node, name)));
         let each =
@@ -452,6 +454,8 @@ mod tests {
         let newest = |published: &ClusterModules, module| published.known(module).map(|known| known.newest.0);
         let now = published("a:1-2,b:1-1", &format!("reads=2 hold=1 held=1 note={held}"));
         assert_eq!((newest(&now, "a"), newest(&now, "b")), (Some(1), Some(0)));
+        let retired = published("b:1-1", &format!("reads=2 hold=1 held=1 note={held}"));
+        assert_eq!((newest(&retired, "a"), retired.in_use("a").is_known), (None, false));
         for other in
             [format!("reads=2 hold=2 held=0 note={held}"), "reads=2 hold=1 held=1 note=until monday".to_owned()]
         {
