@@ -185,13 +185,18 @@ fn without_high_end(text: &str) -> &str {
     text.trim_end_matches(|last| last >= 'z')
 }
 
-/// Spells a UUID, or its beginning, like the entries.
+/// Spells a UUID, or its beginning, like the entries. Any other text is only lowercased, because a bound such as
+/// `"a0eebc99."` or `"{"` relies on the order of its characters.
 fn uuid(text: &str) -> String {
     const DASHES: [usize; 4] = [8, 13, 18, 23];
     let lower = text.to_ascii_lowercase();
-    let bare = lower.trim_start_matches("urn:uuid:").trim_matches(['{', '}']);
+    let bare = lower.trim_start_matches("urn:uuid:");
+    let digits = bare.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(bare).replace('-', "");
+    if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return lower;
+    }
     let mut spelled = String::new();
-    for digit in bare.chars().filter(|digit| *digit != '-') {
+    for digit in digits.chars() {
         spelled.extend(DASHES.contains(&spelled.len()).then_some('-'));
         spelled.push(digit);
     }
@@ -223,6 +228,16 @@ mod tests {
                 let found = [Place::Prefix, Place::Below, Place::Above].map(|place| date(text, place).is_ok());
                 assert_eq!(found, expected, "{text}");
             }
+        }
+    }
+
+    #[test]
+    fn only_a_uuid_or_its_beginning_is_respelled() {
+        for text in ["A0EEBC999C0B", "a0eebc99-9c0b-", "{a0eebc99-9c0b}", "urn:uuid:a0eebc999c0b"] {
+            assert_eq!(uuid(text), "a0eebc99-9c0b", "{text}");
+        }
+        for text in ["", "-", "{", "{}", "A0EEBC99.", "a0eebc99{", "a0eebc99-~"] {
+            assert_eq!(uuid(text), text.to_ascii_lowercase());
         }
     }
 
