@@ -16,6 +16,10 @@ use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, failed};
 use crate::stored::timers::OnTick;
 
+/// One query reads this much of an agent's tasks, because a backlog can have gigabytes. The tasks in the rest of a
+/// backlog count as old.
+const MAX_READ_TASK_BYTES: usize = 1 << 20;
+
 /// Returns the oldest version of `module` in an effect that an agent of the module `sender` has sent.
 pub(crate) fn oldest_in(effect: &EffectKind, module: &str, sender: &str) -> Option<u32> {
     let mut effect = effect.command().map(|_| effect.clone())?;
@@ -59,10 +63,36 @@ pub(super) fn count(context: &Context<'_>, key: &str, cell: &AgentCell, batch: &
 /// running task has its own copy of the arguments.
 fn count_tasks(context: &Context<'_>, (key, cell): (&str, &AgentCell), version: u32, found: &mut OldData) {
     let Some((outbox, (_, module))) = cell.outbox.as_ref().zip(find_module(context, key)) else { return };
+    let mut counter = TaskCounter { found, version, read_bytes: 0 };
     for (sink, effect) in outbox.kinds().filter_map(|effect| Some((effect.sink()?, effect))) {
+        let mut unread = effect.count();
         effect.visit_payloads(context, key, |payload| {
-            module.task_version(sink, payload).map(|own| found.add(OldKind::Tasks, own, u64::from(own < version)))
+            unread = unread.saturating_sub(1);
+            counter.count(module.task_version(sink, payload)?, payload.len(), unread)
         });
+    }
+}
+
+/// Counts the tasks of one agent that are older than `version`.
+struct TaskCounter<'a> {
+    found: &'a mut OldData,
+    version: u32,
+    read_bytes: usize,
+}
+
+impl TaskCounter<'_> {
+    /// Counts a task of the version `own`. At the limit, also counts the `unread` tasks that follow it in its backlog,
+    /// and returns `None`.
+    fn count(&mut self, own: u32, bytes: usize, unread: u64) -> Option<()> {
+        self.found.add(OldKind::Tasks, own, u64::from(own < self.version));
+        self.read_bytes += bytes;
+        if self.read_bytes < MAX_READ_TASK_BYTES {
+            return Some(());
+        }
+        if self.version > 1 {
+            self.found.add(OldKind::Tasks, own.min(self.version - 1), unread);
+        }
+        None
     }
 }
 
@@ -149,4 +179,19 @@ pub(super) fn replace_effects(
         }
     }
     Outcome::set(cell, reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unread_tasks_of_a_long_backlog_count_as_old() {
+        for (tasks, old) in [(4_u64, None), (10, Some((OldKind::Tasks, 1, 6)))] {
+            let mut found = OldData::default();
+            let mut counter = TaskCounter { found: &mut found, version: 2, read_bytes: 0 };
+            let end = (0..tasks).rev().try_for_each(|unread| counter.count(2, MAX_READ_TASK_BYTES / 4, unread));
+            assert_eq!((end, found.counts), (None, Vec::from_iter(old)));
+        }
+    }
 }
