@@ -95,8 +95,11 @@ groups:
           summary: "{{ $labels.instance }} has found a damaged table"
           description: "Check the disk. `dist-agent ctl status` shows whether the replica is still being rebuilt."
 
+      # The runners of `--app` share the node's limit. A node without an app has no series for them.
       - alert: DistAgentMemoryLow
-        expr: process_resident_memory_bytes / dist_agent_memory_limit_bytes > 0.8
+        expr: >-
+          ((process_resident_memory_bytes + dist_agent_app_memory_bytes) or process_resident_memory_bytes)
+          / dist_agent_memory_limit_bytes > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:

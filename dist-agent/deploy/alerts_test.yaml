@@ -208,3 +208,18 @@ tests:
           - { value: 1, labels: '{alertname="DistAgentProblem", code="data_full", severity="critical"}' }
           - { value: 1, labels: '{alertname="DistAgentProblem", code="requests_refused", severity="warning"}' }
           - { value: 1, labels: '{alertname="DistAgentMemoryAbovePlan", instance="n1:8101", severity="warning"}' }
+
+  - name: the memory of a node includes its runners
+    interval: 1m
+    input_series:
+      - series: 'process_resident_memory_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 500x9
+      - series: 'dist_agent_app_memory_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 310x9
+      - series: 'dist_agent_memory_limit_bytes{job="dist-agent", instance="n1:8101"}'
+        values: 1000x9
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - { value: 1, labels: '{alertname="DistAgentMemoryLow", instance="n1:8101"}' }
