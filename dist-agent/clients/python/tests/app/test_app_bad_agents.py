@@ -1,6 +1,8 @@
 """Tests that the failing timers and indexes of one agent leave the other agents alone."""
 
-from apps import run_app, wait_for
+from apps import Cluster, run_app, wait_for
+
+from dist_agent import DistAgentError
 
 TIMERS = """
 import os, threading
@@ -61,16 +63,29 @@ def test_hanging_timers_leave_a_runner_for_commands() -> None:
         assert node.command("report", "other", "ping").json() == {"reply": 1}
 
 
+def first_result(cluster: Cluster, index: str) -> list[str]:
+    """Returns the keys of the first search that succeeds. While the node has no runner, any index can fail."""
+
+    def search() -> tuple[list[str]] | None:
+        try:
+            return ([row.key for row in cluster.client.find("default", "order", index)],)
+        except DistAgentError:
+            return None
+
+    return wait_for(search, f"a search of {index}")[0]
+
+
 def test_a_failing_new_index_leaves_the_old_one_complete() -> None:
     customers = ["ann", "crashes", "exits", "hangs", "has many"]
     with run_app(ORDERS) as cluster:
         [node] = cluster.nodes
         for customer in customers:
             cluster.agent("order", customer).command({"place": {"customer": customer}})
-        node.restart(ORDERS.replace("# NEW", NEW_INDEX), flags=["--app-timeout", "2s"])
+        # Each bad agent costs up to two runners, and their replacements may start slowly.
+        node.restart(ORDERS.replace("# NEW", NEW_INDEX), flags=["--app-timeout", "2s", "--app-runners", "4"])
         wait_for(lambda: node.metric("dist_agent_backfilled_agents_total") >= len(customers), "the backfill")
-        assert "by_accident" in wait_for(lambda: node.problems().get("index_fails"))["message"]
-        assert [row.key for row in cluster.client.find("default", "order", "by_customer")] == customers
+        wait_for(lambda: "by_accident" in node.problems().get("index_fails", {}).get("message", ""), "the report")
+        assert first_result(cluster, "by_customer") == customers
         for customer in customers:
             cluster.agent("order", customer).command({"place": {"customer": "repaired"}})
-        assert [row.key for row in cluster.client.find("default", "order", "by_accident")] == customers
+        assert first_result(cluster, "by_accident") == customers

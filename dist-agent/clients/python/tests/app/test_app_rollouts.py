@@ -34,6 +34,10 @@ def redundancy(node: AppNode) -> Any:
     return node.request("GET", "/v1/redundancy").json()
 
 
+def app_problem(node: AppNode) -> str:
+    return redundancy(node).get("app_problem") or ""
+
+
 def test_a_node_without_its_app_is_refused_and_a_class_goes_out_and_back() -> None:
     with run_app(CART, nodes=3) as cluster:
         n1, n2, n3 = cluster.nodes
@@ -47,7 +51,7 @@ def test_a_node_without_its_app_is_refused_and_a_class_goes_out_and_back() -> No
             assert 'no --app, so it is missing the classes ["cart"]' in n3.fail_to_start(flags=flags)
             assert wait_for(lambda: n1.problems().get("app_missing"))["severity"] == "critical"
             assert n1.command("cart", "a", "add").json() == {"reply": count}
-            assert not redundancy(n2).get("safe")
+            wait_for(lambda: "n3 was started without --app" in app_problem(n2), "the obstacle to a rollout")
         n3.app = app
         n3.start(BOTH, flags=[])
         n2.restart(BOTH)
@@ -93,8 +97,11 @@ def test_a_class_with_agents_is_removed_only_on_purpose() -> None:
 
 @pytest.mark.parametrize("fault", ["broken", "stuck"])
 def test_a_broken_leader_hands_over_unless_the_others_fail_too(fault: str) -> None:
-    with run_app(CART, nodes=3, flags=["--app-timeout", "1s"] if fault == "stuck" else []) as cluster:
+    # Each timeout costs a runner. A node without runners would hand over for that reason instead.
+    flags = ["--app-timeout", "1s", "--app-runners", "4"] if fault == "stuck" else []
+    with run_app(CART, nodes=3, flags=flags) as cluster:
         first, replies = cluster.nodes[0], []
+        bad = first
 
         def add() -> int:
             response = first.command("cart", "a", "add")
@@ -103,24 +110,29 @@ def test_a_broken_leader_hands_over_unless_the_others_fail_too(fault: str) -> No
             return response.status
 
         def has_handed_over() -> bool:
+            nonlocal bad
             if add() != 200:
                 return False
-            if first.problems().get("app_failing", {}).get("severity") == "critical":
+            problem = bad.problems().get("app_failing")
+            if problem and problem["severity"] == "critical":
                 return True
             # In a new cluster, the leadership may still move.
-            for node in cluster.nodes:
-                node.source.with_name(fault).unlink(missing_ok=True)
-            cluster.leader("cart", "a").source.with_name(fault).touch()
+            bad.source.with_name(fault).unlink(missing_ok=True)
+            if problem:
+                # While this node reports the method, the next one would blame the program.
+                bad.restart()
+                cluster.ctl("wait-safe")
+            bad = cluster.leader("cart", "a")
+            bad.source.with_name(fault).touch()
             return False
 
         cluster.ctl("wait-safe")
         wait_for(has_handed_over, "another node to take over")
-        [bad] = [node for node in cluster.nodes if node.source.with_name(fault).exists()]
-        assert f"on {bad.name}, the last" in wait_for(lambda: redundancy(first).get("app_problem"))
+        wait_for(lambda: f"on {bad.name}, the last" in app_problem(first), "the obstacle to a rollout")
         assert [add() for _ in range(10)] == [200] * 10
         assert replies == list(range(1, len(replies) + 1))
 
         for node in cluster.nodes:
             node.source.with_name("broken").touch()
         wait_for(lambda: add() == 500 and redundancy(first)["safe"], "the nodes to blame the program")
-        assert wait_for(lambda: first.problems().get("app_failing"))["severity"] == "warning"
+        wait_for(lambda: first.problems().get("app_failing", {}).get("severity") == "warning", "a mere warning")

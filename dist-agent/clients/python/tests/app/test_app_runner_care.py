@@ -49,7 +49,8 @@ class Labels(Agent, name="labels"):
             pass
 
     def nap(self) -> None:
-        time.sleep(1.1)
+        # The node reports 1 s, after it has subtracted the waits for a processor.
+        time.sleep(3)
 
     @internal
     def done(self, pid: int) -> None:
