@@ -16,7 +16,15 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from apps import node_program, run_app, wait_for
-from pydantic import AfterValidator, Base64Bytes, BaseModel, Field, GetPydanticSchema, SecretStr, WrapValidator
+from pydantic import (
+    AfterValidator,
+    Base64Bytes,
+    BaseModel,
+    Field,
+    GetPydanticSchema,
+    SecretStr,
+    WrapValidator,
+)
 from pydantic_core import core_schema
 from test_app_calls import Plan, call
 
@@ -132,7 +140,7 @@ def test_a_zoned_time_follows_summer_time() -> None:
 
 @pytest.mark.parametrize("zone", ["", "[Europe]", "[Mars/Olympus]", "[../etc/passwd]", "[+99:00]"])
 def test_a_client_must_name_a_known_zone(zone: str) -> None:
-    with pytest.raises(ValueError, match="such as"):
+    with pytest.raises(ValueError, match=r"such as|needs a zone, as in"):
         Arguments("plan", {"at": (ZonedDatetime, ...)}).load(json.dumps({"at": LESSON.isoformat() + zone}).encode())
 
 
