@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -371,3 +371,51 @@ def test_a_field_with_an_alias_passes_a_wrap_validator_or_reports_the_loss() -> 
 def test_an_untyped_result_must_be_plain_json(value: object) -> None:
     with _losses.strictness(True), pytest.raises(ValueError, match="changes in JSON"):
         Output("it", dict).dump({"a": [value]})
+
+
+class Event(BaseModel):
+    at: datetime
+    name: str = ""
+
+
+@pytest.mark.parametrize("is_row", [True, False])
+@pytest.mark.parametrize(
+    ("annotation", "data", "change", "report"),
+    [
+        (dict, {"p": "1.50"}, lambda row: row.update(p=Decimal(row["p"])), "Decimal comes back as str"),
+        (dict, {"p": [1]}, lambda row: row.update(p=(1,)), "tuple comes back as list"),
+        (Event, {"at": LESSON.isoformat()}, lambda row: setattr(row, "at", LESSON), "without its time zone"),
+        (Box[Any], {"item": "1"}, lambda row: setattr(row, "item", Decimal(1)), "Decimal comes back as str"),
+        (Visits, {}, Visits.visit, "private attribute"),
+    ],
+)
+def test_a_change_in_place_that_keeps_the_json_is_reported(
+    annotation: Any, data: object, change: Any, report: str, is_row: bool
+) -> None:
+    class Shop(Agent, name="shop", strict=True):
+        field: annotation | None = None
+        rows: Map[str, annotation]
+
+        def use(self, changes: bool) -> None:
+            value = self.rows["a"] if is_row else self.field
+            if changes:
+                change(value)
+
+    def use(changes: bool) -> Any:
+        return call(Shop, "use", {"changes": changes}, {"field": data}, [[["a", [1, data]]]] * is_row)
+
+    assert use(False)["actions"] == []
+    assert report in use(True).get("message", "")
+
+
+def test_a_row_that_is_only_read_is_neither_reported_nor_written() -> None:
+    class Order(BaseModel):
+        id: UUID = Field(default_factory=uuid4)
+
+    class Shop(Agent, name="shop", strict=True):
+        orders: Map[str, Order]
+
+        def look(self) -> None:
+            assert self.orders["a"].id
+
+    assert call(Shop, "look", answers=[[["a", [1, {}]]]])["actions"] == []

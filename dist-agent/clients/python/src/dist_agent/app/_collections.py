@@ -88,7 +88,8 @@ class _Collection(Generic[V]):
         self._next_number: int = next_number
         # Each row is one object during a call, so that a change through one reference is seen through all others.
         self._known: dict[Any, V] = {}
-        self._snapshots: dict[Any, bytes] = {}
+        # The snapshot, the version and the JSON of each row that may change in place.
+        self._snapshots: dict[Any, tuple[bytes, int, bytes]] = {}
         # The number of operations that have removed rows without naming them.
         self._sweeps = 0
         self._pages = 0
@@ -123,15 +124,16 @@ class _Collection(Generic[V]):
             self._forget(key)
         elif key not in self._known:
             try:
-                self._remember(key, self._rows.load_json(rows[0], found[1]))
+                self._remember(key, self._rows.load_json(rows[0], found[1]), found[1], rows[0])
             except KeyError as error:
                 # `get` and `setdefault` would take the row for missing.
                 raise RuntimeError(f"a validator or conversion has failed on a row of `{self._name}`") from error
         return self._known[key]
 
     def _put(self, key: Any, value: V) -> None:
-        self._transaction.act(b'{"put":[%b,%b,%b]}' % (to_json(self._name), to_json(key), self._rows.dump(value)))
-        self._remember(key, value)
+        row = self._rows.dump_json(value)
+        self._transaction.act(b'{"put":[%b,%b,[%d,%b]]}' % (to_json(self._name), to_json(key), *row))
+        self._remember(key, value, *row)
 
     def _remove(self, key: Any) -> V:
         self._transaction.check_writable()
@@ -143,10 +145,10 @@ class _Collection(Generic[V]):
                 self._length -= 1
         return value
 
-    def _remember(self, key: Any, value: V) -> None:
+    def _remember(self, key: Any, value: V, version: int, json: bytes) -> None:
         self._known[key] = value
         if self._transaction.may_write and type(value) not in _IMMUTABLE:
-            self._snapshots[key] = self._rows.snapshot(value)
+            self._snapshots[key] = self._rows.snapshot(value), version, json
         elif key in self._snapshots:
             del self._snapshots[key]
 
@@ -166,7 +168,7 @@ class _Collection(Generic[V]):
             for (written, version), row in zip(page["rows"], rows, strict=True):
                 key = tuple(written) if type(written) is list else written
                 if key not in self._known:
-                    self._remember(key, self._rows.load_json(row, version))
+                    self._remember(key, self._rows.load_json(row, version), version, row)
                 if (value := self._known[key]) is not _ABSENT:
                     count += 1
                     yield key, value
@@ -179,10 +181,17 @@ class _Collection(Generic[V]):
             low, high = (low, (key, False)) if reverse else ((key, False), high)
 
     def _store_changed_rows(self) -> None:
-        for key, snapshot in list(self._snapshots.items()):
+        unwritten = {}
+        for key, row in list(self._snapshots.items()):
             value = self._known[key]
-            if self._rows.snapshot(value) != snapshot and self._get(key) is not _ABSENT:
+            if self._rows.snapshot(value) == row[0]:
+                unwritten[key] = row
+            elif self._get(key) is not _ABSENT:
                 self._put(key, value)
+        # Another time zone, for example, may leave the JSON as it is.
+        for key in self._rows.differing(unwritten, self._known):
+            if (value := self._get(key)) is not _ABSENT:
+                self._rows.check(value)
 
 
 class List(_Collection[V]):
@@ -198,12 +207,13 @@ class List(_Collection[V]):
 
     def push(self, item: V) -> int:
         """Adds an item at the end, and returns its number."""
-        self._transaction.act(b'{"push":[%b,%b]}' % (to_json(self._name), self._rows.dump(item)))
+        row = self._rows.dump_json(item)
+        self._transaction.act(b'{"push":[%b,[%d,%b]]}' % (to_json(self._name), *row))
         number = self._next_number
         self._next_number += 1
         if self._length is not None:
             self._length += 1
-        self._remember(number, item)
+        self._remember(number, item, *row)
         return number
 
     def append(self, item: V) -> int:

@@ -30,10 +30,10 @@ MAX_PAIRED_ITEMS = 8
 """Up to this length, comparing a list item by item is faster than building columns."""
 MAX_PAIRED_DEPTH = 4
 MAX_CACHED_CLASSES = 1_024
+MARSHAL_VERSION = 2
+"""Later versions also record which objects are shared."""
 
 _SCALARS = frozenset({NoneType, bool, bytes, date, Decimal, float, int, str, timedelta, UUID})
-# Later versions also record which objects are shared.
-_MARSHAL_VERSION = 2
 _FIXED_ZONES = frozenset({NoneType, timezone, TzInfo})
 
 _zone, _values = attrgetter("tzinfo"), methodcaller("values")
@@ -232,7 +232,7 @@ def _is_plainly_same(one: Any, other: Any, depth: int = 0) -> bool:
     if cls is list or cls is dict or cls is tuple:
         try:
             # `marshal` writes the exact types of built-in values, and refuses other classes.
-            return marshal.dumps(one, _MARSHAL_VERSION) == marshal.dumps(other, _MARSHAL_VERSION)
+            return marshal.dumps(one, MARSHAL_VERSION) == marshal.dumps(other, MARSHAL_VERSION)
         except ValueError:
             if cls is dict or not len(one) == len(other) <= MAX_PAIRED_ITEMS or depth == MAX_PAIRED_DEPTH:
                 return False

@@ -7,6 +7,7 @@ through pydantic. All other data is translated by its shape.
 
 from __future__ import annotations
 
+import marshal
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +20,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import from_json, to_json
 from typing_extensions import TypedDict
 
-from ._comparison import Comparer
+from ._comparison import MARSHAL_VERSION, Comparer
 from ._core_schemas import UPGRADE, skipped_fields
 from ._losses import IS_STRICT, refuse_severe, report, tolerating
 from ._marks import Mark, version_of
@@ -33,6 +34,9 @@ Members = Mapping[str, tuple[Any, Any]]
 """The annotation and the default of each field or parameter. `...` means that there is no default."""
 
 MAX_REPORTED_ERRORS = 3
+
+_PLAIN = b"\0"
+"""Begins the snapshots that are not JSON."""
 
 
 class Unreadable(Exception):
@@ -273,20 +277,40 @@ class Rows(Codec):
         return self._load(to_json(row[1]), row[0])
 
     def dump(self, value: object) -> bytes:
+        return b"[%d,%b]" % self.dump_json(value)
+
+    def dump_json(self, value: object) -> tuple[int, bytes]:
         writing = self._writing()
         if writing.version >= self.root.until:
             raise ValueError(f"{self.title} cannot be stored, because the collection is `Removed`: delete its uses")
         version, json = self._dump(value, writing.version)
         writing.needed = max(writing.needed, version)
-        return b"[%d,%b]" % (version, json)
+        return version, json
 
     def snapshot(self, value: object) -> bytes:
-        """Returns bytes that change if the value is changed in place."""
+        """Returns bytes that change if the value is changed in place. Only those of plain values show all types."""
+        if type(value) in (dict, list):
+            try:
+                return _PLAIN + marshal.dumps(cast("Any", value), MARSHAL_VERSION)
+            except ValueError:
+                pass  # The value contains other classes.
         if self.make_twin and UNFIT.get(None):
             return self._twin.snapshot(value)
         shape = self.root.shape
         is_plain = self._reads_plain < DECLARED and not self._has_typed_dict
         return shape.dump(value) if is_plain else to_json(shape.encode(value, DECLARED))
+
+    def differing(self, rows: Mapping[Any, tuple[bytes, int, bytes]], values: Mapping[Any, object]) -> list[Any]:
+        """Returns the keys of the values that differ from their rows in spite of an unchanged snapshot."""
+        loaded = {key: self._load(json, version) for key, (shot, version, json) in rows.items() if shot[:1] != _PLAIN}
+        # One comparison of all rows is much faster than one for each.
+        if not self._comparer.differences([values[key] for key in loaded], list(loaded.values())):
+            return []
+        return [key for key, one in loaded.items() if self._comparer.differences(values[key], one)]
+
+    def check(self, value: object) -> None:
+        """Reports the losses of a value, without writing it."""
+        self._dump(value, max(self.newest, self.versions[0]))
 
 
 class Arguments(_Object):
