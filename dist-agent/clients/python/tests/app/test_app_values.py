@@ -6,6 +6,7 @@ import math
 import re
 import warnings
 from collections import defaultdict, deque
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -22,6 +23,7 @@ from pydantic import (
     BaseModel,
     Field,
     GetPydanticSchema,
+    PlainSerializer,
     SecretStr,
     WrapValidator,
 )
@@ -419,3 +421,22 @@ def test_a_row_that_is_only_read_is_neither_reported_nor_written() -> None:
             assert self.orders["a"].id
 
     assert call(Shop, "look", answers=[[["a", [1, {}]]]])["actions"] == []
+
+
+class Offer(BaseModel):
+    name: Annotated[str, AfterValidator(str.lower)] = ""
+    price: Annotated[Decimal, PlainSerializer(lambda price: f"{price:.2f}")] = Decimal(0)
+
+
+def test_a_normalized_field_does_not_hide_the_loss_of_another() -> None:
+    members = {name: (info.rebuild_annotation(), ...) for name, info in Offer.model_fields.items()}
+    writers: list[Callable[[Any], object]] = [
+        Fields("State", members).dump,
+        Arguments("offer", members).dump,
+        lambda values: Rows("offers", Offer).dump(Offer.model_construct(**values)),
+    ]
+    with _losses.strictness(True):
+        for write in writers:
+            write({"name": "A", "price": Decimal("1.25")})
+            with pytest.raises(ValueError, match=r"`price` in .* changes in JSON"):
+                write({"name": "A", "price": Decimal("1.239")})

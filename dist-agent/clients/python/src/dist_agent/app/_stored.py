@@ -20,7 +20,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import from_json, to_json
 from typing_extensions import TypedDict
 
-from ._comparison import MARSHAL_VERSION, Comparer
+from ._comparison import MARSHAL_VERSION, Comparer, Difference
 from ._core_schemas import UPGRADE, skipped_fields
 from ._losses import IS_STRICT, refuse_severe, report, tolerating
 from ._marks import Mark, version_of
@@ -186,8 +186,7 @@ class Codec:
                     for one in losses
                     if one.may_be_intended and self._skipped and self._skipped & set(re.split(r"[.\[]", one.path))
                 ]
-                if certain or self._is_normalized(value, loaded):
-                    losses = certain
+                losses = certain or self._not_normalized(losses, value, loaded)
         except ValueError as error:
             reason = _summary(error) if isinstance(error, ValidationError) else error
             raise ValueError(f"{self.title} cannot be stored ({reason}): correct the value or its type") from None
@@ -195,12 +194,20 @@ class Codec:
             report(self.title, losses)
         return version, standard_json(json, self.title) if self._may_write_nan else json
 
-    def _is_normalized(self, value: Any, loaded: Any) -> bool:
-        """Whether a validator has changed the value. If both have the same JSON, writing has lost the difference."""
+    def _not_normalized(self, losses: list[Difference], value: Any, loaded: Any) -> list[Difference]:
+        """Omits the fields that a validator has changed. If a field's JSON stays, writing has lost the difference."""
         shape = self.root.shape
         if isinstance(shape, Record) and shape.is_root:
             loaded = {name: item for name, item in loaded.items() if name in value}
-        return bool(shape.encode(value, DECLARED) != shape.encode(loaded, DECLARED))
+        before, after = shape.encode(value, DECLARED), shape.encode(loaded, DECLARED)
+        if before == after:
+            return losses
+        records = [one for one in shape.options() if isinstance(one, Record)]
+        if len(records) != 1 or not (isinstance(before, dict) and isinstance(after, dict)):
+            return []
+        keys = {f".{member.name}": member.keys[-1] for member in records[0].members}
+        same = {field for field, key in keys.items() if key in before and before[key] == after.get(key, ...)}
+        return [one for one in losses if re.split(r"(?<=.)[.\[]", one.path)[0] in same]
 
     def _check_stable(self, loaded: object) -> None:
         """Refuses a value that would drift with each call, for example because a validator hashes it."""
@@ -383,13 +390,13 @@ class Arguments(_Object):
     def _check_stable(self, loaded: object) -> None:
         """Arguments are not written again after a call, so they cannot drift."""
 
-    def _is_normalized(self, value: Any, loaded: Any) -> bool:
+    def _not_normalized(self, losses: list[Difference], value: Any, loaded: Any) -> list[Difference]:
         """If each read changes the value again, the type may not read what it writes. That is a loss."""
         try:
             super()._check_stable(loaded)
-            return super()._is_normalized(value, loaded)
+            return super()._not_normalized(losses, value, loaded)
         except Exception:
-            return False
+            return losses
 
 
 def _with_default(annotation: object, default: object) -> Any:
