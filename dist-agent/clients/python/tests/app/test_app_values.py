@@ -440,3 +440,16 @@ def test_a_normalized_field_does_not_hide_the_loss_of_another() -> None:
             write({"name": "A", "price": Decimal("1.25")})
             with pytest.raises(ValueError, match=r"`price` in .* changes in JSON"):
                 write({"name": "A", "price": Decimal("1.239")})
+
+
+def test_a_result_that_is_validated_again_is_not_decoded_again() -> None:
+    class File(BaseModel, revalidate_instances="always"):
+        data: Base64Bytes = Field(alias="content")
+        name: Annotated[str, AfterValidator(str.lower), Field(max_length=1)] = "a"
+
+    result = Output("it", tuple[File, File | None])
+    for name in ("a", "A"):
+        file = File.model_construct(content=b"abcd", name=name)
+        assert json.loads(result.dump((file, file))) == [{"content": "YWJjZA==", "name": "a"}] * 2
+    with pytest.raises(TypeError, match="declared type"):
+        result.dump((File.model_construct(content=b"abcd", name="long"), None))

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from pydantic import VERSION, TypeAdapter
@@ -51,26 +52,34 @@ def checker_of(adapter: TypeAdapter[Any]) -> Callable[..., Any]:
     """
     definitions, decoders = _definitions(adapter), []
 
+    def is_decoder(part: Any) -> bool:
+        return part.get("type") in _VALIDATORS and any("serialization" in one for one in _layers(part, definitions))
+
+    def wrap(copy: Any, validate: Callable[[Any, Any], Any]) -> Any:
+        decoders.append(copy)
+        reference = copy.pop("ref", None)
+        return core_schema.no_info_wrap_validator_function(validate, copy, ref=reference)
+
     def visit(part: Any) -> Any:
         if type(part) in (list, tuple):
             return type(part)(map(visit, part))
-        if not isinstance(part, dict) or part.get("type") in _CLASSES:
+        if not isinstance(part, dict):
             return part
+        if part.get("type") in _CLASSES:
+            mode = part.get("revalidate_instances") or part.get("config", {}).get("revalidate_instances", "never")
+            if mode == "never" or not any(is_decoder(one) for one in _all_schemas([part, definitions])):
+                return part
+            return wrap(dict(part), _revalidating(part, definitions))
         is_schema = isinstance(part.get("type"), str)
         copy = {key: item if is_schema and key in _NO_SCHEMAS else visit(item) for key, item in part.items()}
-        if part.get("type") not in _VALIDATORS or all("serialization" not in one for one in _layers(part, definitions)):
-            return copy
-        decoders.append(part)
-        reference = copy.pop("ref", None)
-        return core_schema.no_info_wrap_validator_function(_unless_decoded(part, definitions), copy, ref=reference)
+        return wrap(copy, _unless_decoded(part, definitions)) if is_decoder(part) else copy
 
     schema = visit(adapter.core_schema)
     return (SchemaValidator(schema) if decoders else adapter.validator).validate_python
 
 
 def _unless_decoded(schema: Any, definitions: list[Any]) -> Callable[[Any, Any], Any]:
-    whole = core_schema.definitions_schema({key: item for key, item in schema.items() if key != "ref"}, definitions)
-    write, read = SchemaSerializer(whole).to_json, SchemaValidator(whole).validate_json
+    write, read = _json_functions(schema, definitions)
 
     def validate(value: Any, decode: Callable[[Any], Any]) -> Any:
         # A value that its JSON reproduces is already decoded. Writing an iterator would use it up.
@@ -82,6 +91,30 @@ def _unless_decoded(schema: Any, definitions: list[Any]) -> Callable[[Any, Any],
         return decode(value)
 
     return validate
+
+
+def _revalidating(schema: Any, definitions: list[Any]) -> Callable[[Any, Any], Any]:
+    """Validates the instances of a class with `revalidate_instances` through their JSON, which is not yet decoded."""
+    to_json, read = _json_functions(schema, definitions)
+    write = partial(to_json, by_alias=False, round_trip=True, warnings="error")
+
+    def validate(value: Any, decode: Callable[[Any], Any]) -> Any:
+        if isinstance(value, schema["cls"]):
+            with suppress(Exception):
+                again = read(json := write(value), by_alias=False, by_name=True)
+                if (normalized := write(again)) == json and type(value) is type(again):
+                    return value
+                # A type that does not read its own JSON would change again.
+                if write(read(normalized, by_alias=False, by_name=True)) == normalized:
+                    return again
+        return decode(value)
+
+    return validate
+
+
+def _json_functions(schema: Any, definitions: list[Any]) -> tuple[Callable[..., bytes], Callable[..., Any]]:
+    whole = core_schema.definitions_schema({key: item for key, item in schema.items() if key != "ref"}, definitions)
+    return SchemaSerializer(whole).to_json, SchemaValidator(whole).validate_json
 
 
 def _all_schemas(part: Any) -> Iterator[Any]:
