@@ -1,5 +1,6 @@
 """Stored values that do not fit the type argument of a generic base. An earlier release took `T` for `Any`."""
 
+import warnings
 from decimal import Decimal
 from pathlib import Path
 from types import new_class
@@ -141,3 +142,37 @@ def test_only_a_strict_class_refuses_to_store_a_new_unfit_value() -> None:
         agent = agents.get(cls, "acme", "tea")
         agent.add_any(BAD)
         assert (agent.values, agent.drop()) == ([BAD], BAD)
+
+
+class Bill(BaseModel):
+    cents: int = Field(default=0, alias="totalCents")
+
+
+@pytest.mark.parametrize(
+    ("argument", "old", "new", "warns"),
+    [
+        (int, "007", 7, True),
+        (int, True, 1, True),
+        (bool, "no", False, True),
+        (set[int], [1, 1], [1], True),
+        (Bill, {"totalCents": 5}, {"cents": 5}, True),
+        (Bill, {"cents": 5, "new": 1}, {"cents": 5, "new": 1}, False),
+        (Line, {}, {"count": 0}, False),
+        (set[int], [2, 1], [1, 2], False),
+        (float, 1, 1.0, False),
+    ],
+)
+def test_a_conversion_of_stored_json_warns(argument: object, old: object, new: object, warns: bool) -> None:
+    cls = latest(argument)
+    _losses._shown.clear()
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("always")
+        assert done(cls, "types", None, {"values": [old]})["state"]["values"] == [new]
+        assert done(cls, "", {"collection": "log", "rows": [[1, old]]}, kind="convert")["value"] == [[1, new]]
+    assert ["is converted" in str(one.message) for one in shown] == [True, True] * warns
+
+
+def test_a_conversion_warns_beside_an_unfit_value() -> None:
+    _losses._shown.clear()
+    with pytest.warns(RuntimeWarning, match="is converted"):
+        assert done(latest(Bill), "types", None, {"values": [BAD, {"totalCents": 5}]})["value"] == ["str", "Bill"]

@@ -45,7 +45,7 @@ def report(title: str, losses: Iterable[Difference]) -> None:
         text = f"{place} changes in JSON ({loss.problem}): {loss.remedy}"
         if IS_STRICT.get():
             raise ValueError(text)
-        _warn(f"{text}. To make such calls fail, give the agent's class `strict=True`")
+        warn_once(f"{text}. To make such calls fail, give the agent's class `strict=True`")
 
 
 @contextmanager
@@ -62,7 +62,7 @@ def tolerating(title: str, refusal: str = "") -> Iterator[None]:
             problem = f"does not fit the type argument {next(reversed(unfit))[0]}"
             if refusal:
                 raise ValueError(f"{title} {refusal} (a value {problem}): correct the value or its type")
-            _warn(f"a value in {title} {problem}, and stays plain JSON: replace the value, or widen the type")
+            warn_once(f"a value in {title} {problem}, and stays plain JSON: replace the value, or widen the type")
             count = len(unfit)
     finally:
         UNFIT.reset(token)
@@ -71,7 +71,7 @@ def tolerating(title: str, refusal: str = "") -> Iterator[None]:
             unfit.popitem()
 
 
-def _warn(text: str) -> None:
+def warn_once(text: str) -> None:
     if text in _shown or len(_shown) >= MAX_WARNINGS:
         return
     _shown.add(text)

@@ -45,6 +45,8 @@ class Reading:
     version: int | None
     """`None` for arguments, which may have any version."""
     is_conversion: bool = False
+    takes_aliases: bool = False
+    """Whether stored fields may have their aliases. An earlier release has stored a client's JSON under a `TypeVar`."""
     unknown: list[tuple[Record, str]] = field(default_factory=list)
     renames: list[tuple[str, str]] = field(default_factory=list)
     """An unknown and a missing field of each object that has both."""
@@ -420,7 +422,7 @@ class Record(Shape):
         undeclared = unknown.pop(UNDECLARED) if isinstance(data.get(UNDECLARED), list) else []
         finishes: list[Finish] = []
         for member in self.members:
-            if (found := member.find(unknown, reading.version)) is None:
+            if (found := self._find(member, unknown, reading)) is None:
                 continue
             stored, stage = unknown.pop(found[0]), found[1]
             if member.is_set_later:
@@ -449,7 +451,7 @@ class Record(Shape):
                 if reading.version is None or reading.is_conversion:
                     undeclared = list(unknown)
                 elif former := [name for name in unknown if name not in undeclared]:
-                    reading.renames.extend((former[0], name) for name in self._missing(data, reading.version)[:1])
+                    reading.renames.extend((former[0], name) for name in self._missing(data, reading)[:1])
                 if undeclared:
                     unknown[UNDECLARED] = undeclared
             finishes.append(lambda value: self._keep(value, unknown, reading))
@@ -461,9 +463,17 @@ class Record(Shape):
         each = ((one.name, one.until < DECLARED or one.shape.removed(one.value_in(value))) for one in self.members)
         return {name: inner for name, inner in each if inner}
 
-    def _missing(self, data: dict[str, Any], version: int) -> list[str]:
-        expected = (member for member in self.members if member.exists_in(version))
-        return [f"{self.name}.{member.name}" for member in expected if member.find(data, version) is None]
+    def _find(self, member: Member, data: dict[str, Any], reading: Reading) -> tuple[str, int] | None:
+        found = member.find(data, reading.version)
+        if found or not reading.takes_aliases or reading.version is None or self.is_root:
+            return found
+        taken = {name for one in self.members for name in (one.name, *one.keys, *former_names(one.marks))}
+        aliases = (name for name in member.names if name in data and name not in taken)
+        return next(((alias, member.stage_in(reading.version)) for alias in aliases), None)
+
+    def _missing(self, data: dict[str, Any], reading: Reading) -> list[str]:
+        expected = (member for member in self.members if member.exists_in(reading.version or DECLARED))
+        return [f"{self.name}.{member.name}" for member in expected if self._find(member, data, reading) is None]
 
     def _keep(self, value: Any, unknown: dict[str, Any], reading: Reading) -> None:
         if self.is_root:

@@ -22,7 +22,7 @@ from typing_extensions import TypedDict
 
 from ._comparison import MARSHAL_VERSION, Comparer, Difference
 from ._core_schemas import UPGRADE, skipped_fields
-from ._losses import IS_STRICT, refuse_severe, report, tolerating
+from ._losses import IS_STRICT, refuse_severe, report, tolerating, warn_once
 from ._marks import Mark, version_of
 from ._shape_builder import ShapeBuilder, annotated
 from ._shapes import DECLARED, Member, NeedsNewerVersion, Reading, Record
@@ -98,23 +98,37 @@ class Codec:
         self.recorded = self
         # Only a codec with type arguments has a tolerant twin.
         self.make_twin: Callable[[], Self] | None = None
+        self._is_twin = False
 
     @cached_property
     def _twin(self) -> Self:
         twin = self.make_twin() if self.make_twin else self
-        twin.module, twin.versions = self.module, self.versions
+        twin.module, twin.versions, twin._is_twin = self.module, self.versions, True
         if isinstance(twin.root.shape, Record):
             twin.root.shape.owner = self.root.shape
         return twin
 
     def _load(self, json: bytes, version: int) -> Any:
-        try:
+        if not self.make_twin:
             return self._load_exactly(json, version)
-        except Unreadable:
-            if not self.make_twin:
-                raise
+        with suppress(Unreadable):
+            return self._noting_conversion(self, json, version)
         with tolerating(self.title):
-            return self._twin._load(json, version)
+            return self._noting_conversion(self._twin, json, version)
+
+    def _noting_conversion(self, codec: Codec, json: bytes, version: int) -> Any:
+        """Loads a value, and warns if a type argument changes JSON that an earlier release has stored under `Any`."""
+        value, shape = codec._load_exactly(json, version), codec.root.shape
+        # Outside a call, unknown fields are not kept, and would count as a change. Writing reports its own errors.
+        with suppress(ValueError, Unreadable):
+            if KEPT.get() is not None and shape.dump(value) != json:
+                before = self.recorded.root.shape.encode(self.recorded._decode(json, version), DECLARED)
+                if not _is_kept(before, shape.encode(value, DECLARED)):
+                    warn_once(
+                        f"a stored value in {self.title} is converted to a type argument, and the next write changes "
+                        "its JSON: if you need the stored form, widen the type"
+                    )
+        return value
 
     def _load_exactly(self, json: bytes, version: int) -> Any:
         if version not in self.versions:
@@ -136,7 +150,7 @@ class Codec:
                 return self._validate(json, extra="forbid", by_alias=False, by_name=True)
             except ValidationError:
                 pass  # The data may only have unknown fields.
-        reading = Reading(version)
+        reading = Reading(version, takes_aliases=self._is_twin or bool(self.make_twin))
         try:
             return self.root.decode(from_json(json), self.root.stage_in(version), reading)
         finally:
@@ -403,6 +417,18 @@ def _with_default(annotation: object, default: object) -> Any:
     if default is ...:
         return annotation
     return annotated(annotation, default if isinstance(default, FieldInfo) else Field(default=default))
+
+
+def _is_kept(before: object, after: object) -> bool:
+    """Whether JSON has at most gained fields. The order of items is ignored, because sets have none."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        return all(key in after and _is_kept(item, after[key]) for key, item in before.items())
+    if isinstance(before, list) and isinstance(after, list):
+        return len(before) == len(after) and (
+            all(map(_is_kept, before, after))
+            or all(map(_is_kept, sorted(before, key=to_json), sorted(after, key=to_json)))
+        )
+    return before == after and isinstance(before, bool) == isinstance(after, bool)
 
 
 def _summary(error: ValidationError) -> str:

@@ -67,7 +67,7 @@ class Tolerant(Wrapper):
         self._tolerance = tolerance
 
     def read(self, data: Any, reading: Reading, /) -> tuple[Any, list[Finish]]:
-        trial = Reading(reading.version, reading.is_conversion)
+        trial = Reading(reading.version, reading.is_conversion, reading.takes_aliases)
         with suppress(ValidationError):
             self.parts[0].decode(data, trial)
             if not (trial.renames or trial.losses):
