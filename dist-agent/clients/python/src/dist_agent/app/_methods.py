@@ -108,7 +108,7 @@ class Method:
         self.is_internal = has_internal(function) or self.takes_reason
 
     def write(
-        self, args: Sequence[object], kwargs: Mapping[str, object], without: str | None = None
+        self, args: Sequence[object], kwargs: Mapping[str, object], without: str | None = None, as_client: bool = False
     ) -> tuple[int, bytes]:
         """Validates the arguments of a call, and returns their version and JSON. The node fills in `without`."""
         positional = [name for name in self._positional if name != without]
@@ -120,7 +120,7 @@ class Method:
             given = ", ".join([type(value).__name__ for value in args] + [f"{name}=" for name in kwargs])
             filled = f", because `{without}` gets the outcome of the call" if without else ""
             raise TypeError(f"`{self.name}` got the arguments ({given}): pass ({expected}){filled}")
-        return self.arguments.dump({**values, **kwargs}, without)
+        return (self.arguments.for_clients if as_client else self.arguments).dump({**values, **kwargs}, without)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         return self.write(args, kwargs)[1]

@@ -51,7 +51,7 @@ class Reading:
     renames: list[tuple[str, str]] = field(default_factory=list)
     """An unknown and a missing field of each object that has both."""
     losses: list[str] = field(default_factory=list)
-    """Descriptions of the stored fields that the next write would lose."""
+    """Descriptions of the stored fields that the next write would lose, or of the ambiguous names in arguments."""
 
 
 class Shape:
@@ -352,6 +352,23 @@ class Member:
                 return key, max(fitting or stages)
         return None
 
+    @cached_property
+    def ambiguous_stages(self) -> list[int]:
+        """The converted stages whose data a former name does not distinguish from that of the next stage."""
+        return [
+            stage
+            for stage, change in enumerate(self.changes if former_names(self.marks) else ())
+            if change.convert and self.keys[stage] == self.keys[stage + 1] and _overlap(*self.shapes[stage : stage + 2])
+        ]
+
+    def is_ambiguous(self, key: str, data: object, stage: int) -> bool:
+        """Whether an argument has a former name, and would have another value in an earlier stage."""
+        for older in self.ambiguous_stages if key in former_names(self.marks) else ():
+            with contextlib.suppress(Exception):
+                if older < stage and self.decode(data, older, Reading(None)) != self.decode(data, stage, Reading(None)):
+                    return True
+        return False
+
     def read(self, data: object, stage: int, reading: Reading) -> tuple[Any, list[Finish]]:
         if stage == len(self.changes):
             return self.shape.read(data, reading)
@@ -425,6 +442,11 @@ class Record(Shape):
             if (found := self._find(member, unknown, reading)) is None:
                 continue
             stored, stage = unknown.pop(found[0]), found[1]
+            if reading.version is None and member.changes and member.is_ambiguous(found[0], stored, stage):
+                reading.losses.append(
+                    f"`{found[0]}` is a former name in {self.name}, and its meaning has changed: "
+                    f"send `{member.names[0]}`, with the new meaning"
+                )
             if member.is_set_later:
                 finishes.append(_setter(member.name, member.decode(stored, stage, reading)))
                 continue
@@ -514,6 +536,15 @@ class Record(Shape):
         else:
             rest |= _unknown.fields_of(self.owner if self.is_root else value)
         return stored | {name: item for name, item in rest.items() if name not in stored}
+
+
+def _overlap(old: Shape, new: Shape) -> bool:
+    """Whether two types have look-alike JSON other than `null`."""
+    return bool(old.json_kinds & new.json_kinds) or any(
+        option.kind == "constant" and option.name != "null" and other.resembles(from_json(option.name))
+        for one, other in ((old, new), (new, old))
+        for option in one.options()
+    )
 
 
 def _at(select: Callable[[Any], object], finish: Finish) -> Finish:

@@ -349,8 +349,24 @@ class Arguments(_Object):
                 if change.convert and not change.was and old.json_kinds & new.json_kinds:
                     raise TypeError(
                         f"{name} takes `{member.name}`, whose old and new values look alike in a request: "
-                        f'give it a new name, and add `was="{member.keys[-1]}"` to its `Changed`'
+                        f'give it a new name, and add `was="{member.keys[-1]}"` to its `Changed`, instead of any `Was`'
                     )
+                if change.convert and change.was == member.keys[-1] and member.ambiguous_stages:
+                    warn_once(
+                        f"{name} takes `{member.name}`, whose `Was` gives old and new values the same name, so the old "
+                        "values of timers and agents are not converted: use only `was` in its `Changed`"
+                    )
+
+    @cached_property
+    def for_clients(self) -> Arguments:
+        """A codec that writes no ambiguous names, because these are refused in a client's call."""
+        if not any(member.ambiguous_stages for member in self.members):
+            return self
+        codec = Arguments(self.record.name, self._declared)
+        for member in codec.members:
+            if member.ambiguous_stages:
+                member.keys[-1] = member.name
+        return codec
 
     def load(self, json: bytes, internal: bool = True) -> dict[str, Any]:
         """Unknown fields and unfit values from an agent or a sink are kept. Those from a client are refused."""
@@ -371,6 +387,8 @@ class Arguments(_Object):
                 pass
         reading = Reading(None)
         values: dict[str, Any] = self.record.decode(from_json(json), reading)
+        if reading.losses and not internal:
+            raise ValueError(reading.losses[0])
         if reading.unknown and not internal:
             record, name = reading.unknown[0]
             given = f"{record.name}.{name}"

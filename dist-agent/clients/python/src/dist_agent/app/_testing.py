@@ -257,7 +257,7 @@ class _Handle:
             __tracebackhide__ = True
             kind = "query" if method.kind == "query" else "command"
             with strictness(self._definition.is_strict):
-                body = f"{{{_text(name)}:{method.encode(args, kwargs).decode()}}}"
+                body = f"{{{_text(name)}:{method.write(args, kwargs, as_client=True)[1].decode()}}}"
             return method.load_result(_call(self._shard, kind, self._id, self._caller, body))
 
         return call

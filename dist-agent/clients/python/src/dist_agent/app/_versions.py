@@ -77,7 +77,13 @@ class Versions:
             "current_arguments": {
                 key: one.names[0] for one in members for key in (*one.names, *one.keys) if key != one.names[0]
             },
-            "stored_arguments": {key: one.keys[-1] for one in members for key in one.names if key != one.keys[-1]},
+            # The runner refuses an ambiguous name, so it must see the name that the client has sent.
+            "stored_arguments": {
+                key: one.keys[-1]
+                for one in members
+                for key in one.names
+                if key != one.keys[-1] and not one.ambiguous_stages
+            },
         }
         return {key: value for key, value in entry.items() if value}
 
