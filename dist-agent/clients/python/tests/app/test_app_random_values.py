@@ -7,6 +7,7 @@ import asyncio
 import dataclasses
 import json
 import os
+import re
 import warnings
 from collections.abc import Callable
 from typing import Annotated, Any, Generic, TypeVar, cast
@@ -123,7 +124,7 @@ def message(writer: Program, reader: Program, value: object) -> object:
     try:
         return TypeAdapter(reader.hint).validate_json(json.dumps(told))
     except ValueError as error:
-        raise Failed from error
+        raise Failed(error) from error
 
 
 def task(writer: Program, reader: Program, value: object) -> object:
@@ -145,6 +146,13 @@ def failure(writer: Program, reader: Program, value: object) -> object:
 
 
 PLACES = [field, row, argument, result, message, task, failure]
+
+
+def may_fail(value: object, message: str, is_strict: bool) -> bool:
+    """Without `strict`, only the losses that the manual lists may fail a call."""
+    if re.search(r"\b(nan|inf)\b", repr(value)) or (is_strict and "changes in JSON" in message):
+        return True
+    return bool(re.search(r"utf-8 .*sequence|(Model|Data|Failure|AgentId|a key of type \w+) would be read as", message))
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -169,6 +177,7 @@ def test_a_value_comes_back_or_its_loss_is_reported(mode: str) -> None:
                     back = place(writer, reader, value)
                 except Failed as error:
                     assert not must_come_back, f"{place.__name__}: {error}"  # noqa: PT017
+                    assert may_fail(value, str(error), is_strict), f"{place.__name__}: {error}"  # noqa: PT017
                     continue
             reports = [str(one.message) for one in shown if one.category is RuntimeWarning]
             seen = f"{place.__name__}: {value!r} came back as {back!r}, with the warnings {reports}"
