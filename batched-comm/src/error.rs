@@ -428,7 +428,7 @@ pub enum SendError {
 pub enum CallError {
     /// The request did not reach a handler, so it was certainly not handled.
     #[error("not sent: {0}")]
-    NotSent(#[from] SendError),
+    NotSent(SendError),
     /// There was no answer in time. The request may have been handled, or may still be handled.
     #[error("{peer} did not answer within {after:?}; the request may have been handled")]
     Timeout {
@@ -451,8 +451,10 @@ pub enum CallError {
     },
     /// The answer is not of the expected type. The request was handled.
     #[error("the answer cannot be decoded: {0}")]
-    Decode(#[from] DecodeError),
+    Decode(DecodeError),
 }
+
+versioned_types::from_causes!(CallError: NotSent(SendError), Decode(DecodeError));
 
 impl CallError {
     /// Whether the request may have been handled.

@@ -33,7 +33,6 @@ use tokio::time::Instant;
 
 use crate::config::{GroupConfig, LARGEST_COMMAND_BYTES};
 use crate::error::{CommandError, NotHappened, QueryError, UnknownOutcome};
-use crate::replica::decisions::MAX_DECIDED_BYTES;
 use crate::replica::{UntypedReplica, answer_fingerprint, check_length};
 use crate::rpc::labeler::Labeler;
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
@@ -42,6 +41,7 @@ use crate::sessions::encoding::{encode_config_change, send_readable};
 use crate::status::Member;
 use crate::transport::{Transport, TransportError, transfer_time};
 use crate::value::Value;
+use crate::value::decider::MAX_DECIDED_BYTES;
 use crate::value::described::DescribedTypes;
 
 /// Finds the nodes that have replicas of a group, as far as this process knows them.

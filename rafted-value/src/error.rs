@@ -25,26 +25,30 @@ pub use crate::value::wire::WireError;
 pub enum CommandError {
     /// The command did not run and will not run: it is safe to send it again.
     #[error("the command did not happen: {0}")]
-    NotHappened(#[from] NotHappened),
+    NotHappened(NotHappened),
     /// The command may have run, or may still run.
     #[error("the command may or may not have happened: {0}")]
-    Unknown(#[from] UnknownOutcome),
+    Unknown(UnknownOutcome),
     /// The code of your `Value` type did not recognize the command, or panicked. Every replica runs the command, so
     /// such a panic happens on all of them.
     #[error("the value's code failed: {0}")]
     Failed(String),
 }
 
+versioned_types::from_causes!(CommandError: NotHappened(NotHappened), Unknown(UnknownOutcome));
+
 /// Why there is no answer to a query. A query changes nothing, so it is always safe to send it again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
     /// The query could not be answered now.
     #[error("the query was not answered: {0}")]
-    NotHappened(#[from] NotHappened),
+    NotHappened(NotHappened),
     /// The value's code panicked, or did not recognize the query.
     #[error("the value's code failed: {0}")]
     Failed(String),
 }
+
+versioned_types::from_causes!(QueryError: NotHappened(NotHappened));
 
 /// Rounds a time up to milliseconds, so that a message shows `5s` instead of `4.999322974s`.
 fn whole_millis(time: Duration) -> Duration {
@@ -110,7 +114,10 @@ pub enum NotHappened {
     #[error(
         "group {group}: {}{}",
         match lagging.as_slice() {
-            [] => format!("the nodes do not accept commands of version {version} before their upgrade is released"),
+            [] => format!(
+                "the nodes do not accept commands of version {version} during a hold, or before their upgrade is \
+                 released; end the hold if there is one"
+            ),
             _ => format!("members {lagging:?} do not support command version {version} yet; upgrade them"),
         },
         readable.map(|readable| format!(", or send version {readable}")).unwrap_or_default()
@@ -290,11 +297,13 @@ pub enum MembershipError {
     },
     /// The members were not changed.
     #[error("the members were not changed: {0}")]
-    NotHappened(#[from] NotHappened),
+    NotHappened(NotHappened),
     /// The members may or may not have been changed: query the status, or repeat the request.
     #[error("the members may or may not have been changed: {0}; repeat the request")]
-    Unknown(#[from] UnknownOutcome),
+    Unknown(UnknownOutcome),
 }
+
+versioned_types::from_causes!(MembershipError: NotHappened(NotHappened), Unknown(UnknownOutcome));
 
 fn silence(silent_for: Option<Duration>) -> String {
     silent_for.map_or_else(|| "it has never answered".to_owned(), |silent| format!("for {silent:?}"))
@@ -407,10 +416,10 @@ pub enum StartError {
         /// A description of the damage.
         reason: String,
     },
-    /// This program is too old to read the stored data, or lacks some code that the data needs.
+    /// This program is too old to read the stored data, has other types, or lacks some code that the data needs.
     #[error(
         "group {group}: this program cannot use the stored data: {reason}. Nothing is damaged: keep the data, and \
-         run the newer program on this node, because that program wrote the data"
+         run the program that wrote it. After a rollback, run the newer program again"
     )]
     Unreadable {
         /// The group.

@@ -30,6 +30,9 @@ const MAX_KEPT_LOG_BYTES: u64 = 10 << 30;
 /// takes some memory, and is applied again when the node starts.
 const MAX_KEPT_ENTRIES: u64 = 10_000_000;
 
+/// From these forms on, every program reads commands with results.
+const RESULTS_FORMS: u32 = 6;
+
 /// The formats in which a node's groups may store data. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Forms {
@@ -164,6 +167,11 @@ impl Forms {
     /// Whether the cluster can still be downgraded to an older program.
     pub fn has_way_back(&self) -> bool {
         self.is_held() || self.number() < Self::NEWEST
+    }
+
+    /// Whether every program to which the cluster can be downgraded reads commands with results.
+    pub(crate) fn reads_results(&self) -> bool {
+        self.number() >= RESULTS_FORMS
     }
 
     /// The groups on this node that skip snapshots and keep their log, because an older program could not read a

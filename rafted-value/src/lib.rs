@@ -26,6 +26,7 @@ mod membership;
 mod raft_types;
 mod clock;
 mod exported;
+mod health;
 pub mod error;
 #[doc(hidden)]
 pub mod blocks;
@@ -44,14 +45,15 @@ mod sync;
 mod formats;
 
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
-pub use crate::replica::decisions::MAX_DECIDED_BYTES;
+pub use crate::health::{Health, Problem};
 #[cfg(feature = "quic")]
 pub use crate::standalone::{Replica, ReplicaBuilder, value_client::ValueClient};
 pub use crate::status::{LogPosition, Member, Members, ReplicaId, Role, Status};
 pub use crate::storage::snapshot::SnapshotLimits;
 pub use crate::storage::store::{Store, StoreConfig, StoreConfigBuilder};
 pub use crate::testing::determinism::assert_deterministic;
-pub use crate::value::decider::{Candidate, Decider, Decision, Late, Round};
+pub use crate::testing::replays::assert_replays;
+pub use crate::value::decider::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round};
 pub use crate::value::hook::{AppliedCommand, LeaderHook, Leading};
 pub use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
 pub use crate::value::wire::Wire;
@@ -176,7 +178,9 @@ pub use crate::{
     storage::wal::WalStats,
     transport::{Body, BoxFuture, Handler, Transport, TransportError},
     value::conversions::{CallerParts, PartsOf, mark_reply, unmark_reply},
+    value::decider::LeaderResult,
     value::described::DescribedTypes,
+    value::digest::{Digester, NotCompared},
     value::encoded_value::EncodedValue,
     value::erased_value::ValueFactory,
     value::parts::Parts,
@@ -195,6 +199,8 @@ pub use crate::{
 // `Value` types whose keys can move from one group to another.
 #[doc(hidden)]
 pub use crate::testing::decider_harness::{DeciderHarness, HarnessCommand, HarnessRound, SlowCode};
+#[doc(hidden)]
+pub use crate::testing::replays::{assert_unchanged, recordings, replay_contexts};
 #[doc(hidden)]
 pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
 

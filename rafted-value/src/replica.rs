@@ -12,8 +12,12 @@
 //! implements methods of the replica.
 
 mod retirement;
+mod hand_over;
+mod replacement;
 pub(crate) mod scrub;
 mod start;
+mod guarding;
+mod comparison;
 mod standalone_membership;
 mod sender_types;
 pub(crate) mod queries;
@@ -31,6 +35,7 @@ mod table_keeper;
 mod delivery;
 mod turns;
 pub(crate) mod decisions;
+mod result_gate;
 pub(crate) mod proposal;
 pub(crate) mod batch_policy;
 pub(crate) mod peer_info;
@@ -51,7 +56,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use openraft::ChangeMembers;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use self::peers::Peers;
@@ -68,6 +73,7 @@ use crate::config::GroupConfig;
 use crate::error::{InitializeError, MembersError, StartError};
 use crate::membership::plan;
 use crate::raft::membership_change;
+use crate::raft::network::Network;
 use crate::raft::state_machine::{Raft, Shared};
 use crate::raft_types::{Metrics, all_voting, position};
 use crate::replica::hibernation::Sleeper;
@@ -135,6 +141,10 @@ struct RunningReplica {
     /// Held while an idempotency key is checked against the group's limit.
     key_check: tokio::sync::Mutex<()>,
     peers: Peers,
+    network: Network,
+    comparer: comparison::Comparer,
+    /// Has one permit, which a replacement of the value holds (`replacement.rs`).
+    replacing: Semaphore,
     /// Set after the first warning about entries that this program cannot read, so that the warning is logged once.
     warned_unreadable: AtomicBool,
     participation: Participation,

@@ -193,6 +193,14 @@ pub(crate) enum RequestBody {
     HasApplied {
         entries: u64,
     },
+    /// Asks whether the receiver accepts commands with results. It answers `Done` or `NotYet`.
+    TakesResults,
+    /// Asks for the digest of the value after the entry `index`. Without one, the answer is `NotYet`.
+    Digest {
+        index: u64,
+    },
+    /// Asks the receiver to take a snapshot, and to send it to the sender.
+    SendSnapshot,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -283,6 +291,12 @@ pub(crate) enum Answer {
     },
     /// Replaces `NotHappened::Malformed` for a labeled request, because older programs answer any label with that.
     Refused(String),
+    /// The answer to `RequestBody::Digest`.
+    Digest {
+        term: u64,
+        version: u32,
+        hash: u64,
+    },
 }
 
 /// A wildcard for the incarnation in a `Hello` request. It matches whichever incarnation the receiver has.
@@ -460,6 +474,9 @@ coded!(enum RequestBody {
     31 => Restarted { node, start, after, asker },
     32 => Introduce(member),
     33 => HasApplied { entries },
+    34 => TakesResults,
+    35 => Digest { index },
+    36 => SendSnapshot,
 });
 
 coded!(enum Answer {
@@ -490,6 +507,7 @@ coded!(enum Answer {
     33 => Ended { incarnation },
     34 => DirectoryReport(seen),
     35 => SnapshotUnreadable { reason },
+    36 => Digest { term, version, hash },
     TYPES_WANTED => TypesWanted,
     OLDER_TYPES => OlderTypes { version },
     REFUSED => Refused(reason),

@@ -4,6 +4,7 @@ mod export;
 mod members;
 mod config_change;
 mod ready;
+mod health;
 pub(crate) mod value_client;
 pub(crate) mod watch;
 mod caller;
@@ -33,12 +34,13 @@ use crate::client::{GroupClient, Route};
 use crate::clock::Clock;
 use crate::config::GroupConfig;
 use crate::error::{CommandError, NotHappened, QueryError, StartError};
+use crate::forms::Forms;
 use crate::membership::rollback_check::InitialPeers;
 use crate::quic::{QuicTransport, serve};
 use crate::replica::{RejoinState, ReplicaSpec, UntypedReplica};
 use crate::rpc::ClusterTag;
 use crate::runtime;
-use crate::sessions::client_session::{ClientSession, MAX_OPEN_SERIALS, RequestId};
+use crate::sessions::client_session::{ClientSession, MAX_OPEN_SERIALS, MAX_REPEATABLE, RequestId};
 use crate::sessions::command_envelope::CommandId;
 use crate::sessions::encoding::{reply_of, send_query};
 use crate::standalone::bootstrap::{Formation, JoinMode, discover_incarnation};
@@ -73,6 +75,7 @@ struct Inner {
     member: LocalMember,
     session: ClientSession,
     clock: Arc<dyn Clock>,
+    forms: Forms,
     /// The background tasks. They serve the other members' requests, make this replica a member, and maintain its
     /// membership.
     tasks: Mutex<JoinSet<()>>,
@@ -89,6 +92,7 @@ pub struct ReplicaBuilder<V> {
     config: GroupConfig,
     environment: Option<Arc<dyn std::any::Any + Send + Sync>>,
     hook: Option<Arc<dyn AnyHook>>,
+    forms: Forms,
     value: PhantomData<fn() -> V>,
 }
 
@@ -120,6 +124,7 @@ impl<V: Value> Replica<V> {
             config: GroupConfig::default(),
             environment: None,
             hook: None,
+            forms: Forms::default(),
             value: PhantomData,
         }
     }
@@ -132,7 +137,7 @@ impl<V: Value> Replica<V> {
 
     /// Returns an id for a single command. Use it if you may have to retry the command. With this id, the command runs
     /// once, however often you send it. The id expires after `valid_for`, which is capped at
-    /// [`MAX_REPEATABLE`](crate::limits::MAX_REPEATABLE). See [`CommandRequest::idempotency`].
+    /// [`MAX_REPEATABLE`]. See [`CommandRequest::idempotency`].
     pub async fn request_id(&self, valid_for: Duration) -> Result<RequestId, CommandError> {
         self.inner.check_member()?;
         Ok(self.inner.open(valid_for).await?)
@@ -187,8 +192,19 @@ impl<V: Value> Replica<V> {
         &self.inner.member.replica
     }
 
+    /// Begins (`true`) or ends (`false`) this member's *hold*. While any member holds, the group keeps its version, so
+    /// you can still roll back. A restart ends the hold, unless you call [`ReplicaBuilder::hold_upgrade`].
+    pub fn hold_upgrade(&self, is_held: bool) {
+        self.inner.forms.hold(is_held);
+    }
+
     /// Stops this member. Its data stays. The group continues while a majority of its members runs.
+    ///
+    /// A leader first hands over to another member. The member then takes a snapshot, for up to 10 s, so that a new
+    /// release need not replay commands.
     pub async fn shutdown(&self) {
+        self.inner.member.replica.hand_over_before_stop(&|_| false).await;
+        self.inner.member.replica.snapshot_before_stop().await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         self.inner.member.replica.shutdown().await;
@@ -306,6 +322,12 @@ impl<V: Value> ReplicaBuilder<V> {
         self
     }
 
+    /// Starts the member with a [hold](Replica::hold_upgrade), if `is_held`. Pass a setting of your deployment.
+    pub fn hold_upgrade(self, is_held: bool) -> Self {
+        self.forms.hold(is_held);
+        self
+    }
+
     /// Starts this node's replica with the data in `store`. Returns as soon as the replica is running. At that point,
     /// the group may still be waiting for its other members: see [`Replica::ready`].
     pub async fn start(self, store: &Store, endpoint: &Endpoint) -> Result<Replica<V>, StartError> {
@@ -343,6 +365,7 @@ impl<V: Value> ReplicaBuilder<V> {
             member,
             session: ClientSession::random(),
             clock: store.clock().clone(),
+            forms: self.forms,
             tasks: Mutex::new(tasks),
         };
         Ok(Replica { inner: Arc::new(inner), value: PhantomData })
@@ -383,7 +406,8 @@ impl<V: Value> ReplicaBuilder<V> {
         let mailbox = QuicTransport::mailbox_of(&self.group);
         let transport = Arc::new(QuicTransport::new(endpoint.clone(), &mailbox));
         let stored = store.replicas_of(&self.group).pop();
-        let factory = ValueFactory::of::<V>(self.environment.clone()).hooked(self.hook.clone());
+        let factory =
+            ValueFactory::of::<V>(self.environment.clone()).hooked(self.hook.clone()).with_forms(self.forms.clone());
         let replicas = Vec::from_iter(stored.as_ref().map(|stored| stored.replica));
         store.check_types(vec![(format!("group {:?}", self.group), factory.clone(), replicas)]).await?;
         let (replica, incarnation) = match stored {
@@ -478,6 +502,13 @@ impl<V: Value> CommandRequest<V> {
         self
     }
 
+    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within an hour.
+    /// A retry gets the first reply, and a later one runs again. [`CommandRequest::idempotency_key`] has the limits.
+    pub fn run_once(self, key: &str) -> Self {
+        let expires = self.caller.session().1.wall() + MAX_REPEATABLE;
+        self.idempotency_key(key, expires.into())
+    }
+
     /// Sets how long the request may take, including retries (default [`DEFAULT_TIMEOUT`]).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -512,6 +543,12 @@ impl<V: Value> QueryRequest<V> {
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
+    }
+
+    /// Lets any member answer whose value is at most `max_age` old. Zero, the default, means a linearizable query.
+    /// [`Replica::query_with_staleness`] has the details.
+    pub fn max_age(self, max_age: Duration) -> Self {
+        Self { max_staleness: Some(max_age).filter(|max_age| !max_age.is_zero()), ..self }
     }
 
     async fn run(self) -> Result<V::Answer, QueryError> {

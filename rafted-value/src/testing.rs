@@ -4,7 +4,7 @@
 //!
 //! Unit tests are at the end of the file that they test. `value_harness` and `decider_harness` are also compiled
 //! without `cfg(test)`, because other crates use them to test their values and deciders. A *decider* is code that runs
-//! on the leader before a command is written to the log. `determinism` is for the tests of users.
+//! on the leader before a command is written to the log. `determinism` and `replays` are for the tests of users.
 //! Everything else in this module is compiled only for tests.
 
 #[cfg(test)]
@@ -19,6 +19,7 @@ mod thread_races;
 pub(crate) mod simulation;
 #[cfg(test)]
 pub(crate) mod single_replica;
+pub(crate) mod replays;
 pub(crate) mod determinism;
 pub(crate) mod value_harness;
 pub(crate) mod decider_harness;

@@ -90,3 +90,17 @@ macro_rules! require_serde {
 macro_rules! require_serde {
     () => {};
 }
+
+/// Implements `From` for variants of an error whose message includes their cause. thiserror's `#[from]` would also make
+/// the cause the error's `source`, so a report of the whole chain would show it twice.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! from_causes {
+    ($error:ty: $($variant:ident($cause:ty)),*) => {
+        $(impl From<$cause> for $error {
+            fn from(cause: $cause) -> Self {
+                Self::$variant(cause)
+            }
+        })*
+    };
+}

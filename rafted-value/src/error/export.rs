@@ -9,7 +9,7 @@ use crate::blocks::FileError;
 pub enum ExportError {
     /// The export has not begun.
     #[error("the export did not begin: {0}")]
-    NotHappened(#[from] NotHappened),
+    NotHappened(NotHappened),
     /// The node that sends the value has stopped, or cannot encode the value.
     #[error("the export from {node} failed: {reason}")]
     Failed {
@@ -20,8 +20,10 @@ pub enum ExportError {
     },
     /// The output has returned an error.
     #[error("the export cannot be written: {0}")]
-    Output(#[from] std::io::Error),
+    Output(std::io::Error),
 }
+
+versioned_types::from_causes!(ExportError: NotHappened(NotHappened), Output(std::io::Error));
 
 /// Why an import has failed.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +31,7 @@ pub enum ExportError {
 pub enum ImportError {
     /// The file was refused. Nothing has changed.
     #[error("the file was not imported, because {0}")]
-    File(#[from] FileError),
+    File(FileError),
     /// One of the members has or had a group of this name. That group is unchanged.
     #[error(
         "group {group} already exists on {node}, and an import creates a new group: use empty directories or another \
@@ -45,3 +47,5 @@ pub enum ImportError {
     #[error(transparent)]
     Start(#[from] StartError),
 }
+
+versioned_types::from_causes!(ImportError: File(FileError));

@@ -18,6 +18,7 @@
 mod scrubbing;
 mod answering;
 mod applying;
+pub(crate) mod guards;
 mod prefetching;
 mod key_limit;
 mod tidying;
@@ -56,7 +57,7 @@ use crate::storage::tables::ReplicaTable;
 use crate::sync::{AtomicBool, AtomicU64, Mutex, RwLock};
 use crate::value::erased_value::{AnyValue, ValueFactory, discard};
 use crate::value::hook::{HookQueue, ReadValue};
-use crate::value::{Context, LogTime};
+use crate::value::{Context, Host as _, LogTime};
 
 pub(crate) use self::answering::Answer;
 pub(crate) use self::builder::Builder;
@@ -123,6 +124,7 @@ pub(crate) struct Shared {
     /// See [`Shared::origin`].
     origin: AtomicU64,
     key_limit: key_limit::KeyLimit,
+    pub(crate) guards: guards::Guards,
 }
 
 impl Shared {
@@ -165,6 +167,7 @@ impl Shared {
             commands_per_entry: AtomicU64::new(1),
             origin: AtomicU64::new(scrubbing::next_origin()),
             key_limit: key_limit::KeyLimit::new(),
+            guards: guards::Guards::default(),
         })
     }
 
@@ -255,10 +258,10 @@ impl Shared {
         self.needs_other_leader.notified().await;
     }
 
-    /// Returns for each of these commands whether it has already run, and so must not run again.
-    pub(crate) fn have_run<'a>(&self, ids: impl Iterator<Item = Option<&'a CommandId>>) -> Vec<bool> {
+    /// Returns for each of these commands whether it has already run, and cannot run again before `until`.
+    pub(crate) fn have_run<'a>(&self, ids: impl Iterator<Item = Option<&'a CommandId>>, until: LogTime) -> Vec<bool> {
         let state = self.state.read();
-        ids.map(|id| id.is_some_and(|id| state.sessions.has_outcome(id))).collect()
+        ids.map(|id| id.is_some_and(|id| state.sessions.has_outcome(id, until))).collect()
     }
 
     /// Reads the value in place. Call this only on a thread that may run user code. Returns `None` if the table is
@@ -362,6 +365,7 @@ impl Shared {
     pub(crate) fn restore(&self, next: Content, bytes: u64) {
         let (applied, log_time) = (next.meta.last_log_id.map_or(0, |id| id.index + 1), next.log_time);
         self.remember_version(&next);
+        self.guards.has_results.store(next.sessions.last_result() > 0, Ordering::Release);
         self.key_limit.update(&next);
         self.needs_log.store(false, Ordering::Release);
         self.outgrew_older_form.store(false, Ordering::Release);
@@ -496,6 +500,10 @@ impl RaftStateMachine<Types> for Machine {
         let build_permit = self.shared.build_requests.take();
         // Do not start a build when the disk is full, because an error during a build stops openraft's core.
         if !force && (build_permit.is_none() || self.snapshots.is_full()) {
+            return None;
+        }
+        // A snapshot of a replay that is not checked yet could replace the right value with a wrong one.
+        if !force && self.shared.awaits_digest() && !self.shared.must_flush() {
             return None;
         }
         if !force && self.written_version().await.is_none() {

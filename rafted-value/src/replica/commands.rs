@@ -12,12 +12,12 @@ use tokio::sync::oneshot;
 use super::UntypedReplica;
 use crate::config::GroupConfig;
 use crate::error::{NotHappened, UnknownOutcome};
-use crate::replica::decisions;
 use crate::replica::proposal::{Proposal, ProposeError, Reply, refused, unknown, unreadable};
 use crate::sessions::command_envelope::{self, Command, HEADER_BYTES, Recipient};
 use crate::sessions::shared_entry;
 use crate::storage::wal::Purpose;
 use crate::value::UpgradeError;
+use crate::value::decider::MAX_DECIDED_BYTES;
 
 impl UntypedReplica {
     /// The maximum size of an encoded command that the group may accept, not counting the command's header. This is the
@@ -32,7 +32,7 @@ impl UntypedReplica {
     /// Decoding a large command takes long, so it must not block a network thread. Otherwise other nodes would report
     /// this node as silent, and retry the command. Each retry would block the thread again.
     pub(crate) async fn accepts_large(&self, command: &Bytes) -> bool {
-        if command.len() > decisions::MAX_DECIDED_BYTES {
+        if command.len() > MAX_DECIDED_BYTES {
             return false;
         }
         let Ok(Command { schema, payload, .. }) = Command::decode(command.clone()) else { return false };
@@ -181,5 +181,8 @@ impl UntypedReplica {
 }
 
 fn decode(command: &Bytes) -> Result<Command, ProposeError> {
-    Command::decode(command.clone()).map_err(|error| refused(NotHappened::Malformed(error.to_string())))
+    match Command::decode(command.clone()) {
+        Ok(Command { result: Some(_), .. }) => Err(refused(unreadable(&"only a leader may add a result"))),
+        decoded => decoded.map_err(|error| refused(NotHappened::Malformed(error.to_string()))),
+    }
 }

@@ -10,27 +10,27 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::error::NotHappened;
 use crate::raft::state_machine::Shared;
 use crate::replica::proposal::{Proposal, unreadable};
+use crate::replica::result_gate::Results;
 use crate::runtime::threads::Threads;
 use crate::sessions::command_envelope::{self, Command, CommandId};
 use crate::value::LogTime;
 use crate::value::decider::progress::Progress;
-use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, RoundBasis};
+use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, LeaderResult, MAX_DECIDED_BYTES, RoundBasis};
 
+/// An upper bound on the log time between the start of a round and the stamps of its commands.
+const MAX_STAMP_DELAY: Duration = Duration::from_secs(10);
 /// How long the decider may take for one command. After this time, the round continues without that command.
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Replaces [`COMMAND_TIMEOUT`] for the rest of a round once a command has timed out. Otherwise many slow commands
 /// would delay the round for a long time.
 const TIMEOUT_AFTER_SLOW_COMMAND: Duration = Duration::from_millis(10);
-
-/// The maximum size of an encoded command that a [`Decider`](crate::Decider) produces: 8 MiB minus 64 KiB. The 64 KiB
-/// leave room for the headers of a message between replicas.
-pub const MAX_DECIDED_BYTES: usize = (8 << 20) - (64 << 10);
 
 /// The decider of one replica.
 pub(crate) struct Decisions {
@@ -49,6 +49,8 @@ pub(crate) struct Decisions {
     last_bypass: u64,
     /// A term, and the newest version that all members can read, as the leader has verified in that term.
     admitted: Option<(u64, u32)>,
+    /// For a value whose commands run on the leader: whether the next round may log results.
+    pub(crate) results: Option<Results>,
 }
 
 /// The leader's Raft state at the start of a round.
@@ -76,7 +78,17 @@ impl Decisions {
     pub(crate) fn new(shared: &Arc<Shared>, threads: &Threads, bytes: Arc<Semaphore>) -> Option<Self> {
         let decider = Arc::from(shared.factory().decider()?);
         let (shared, threads) = (shared.clone(), threads.clone());
-        Some(Self { decider, shared, threads, bytes, round: 0, last_number: 0, last_bypass: 0, admitted: None })
+        Some(Self {
+            decider,
+            shared,
+            threads,
+            bytes,
+            round: 0,
+            last_number: 0,
+            last_bypass: 0,
+            admitted: None,
+            results: None,
+        })
     }
 
     /// Notifies the decider that all rounds have ended.
@@ -100,6 +112,9 @@ impl Decisions {
     ) -> Undecided {
         let have_all_rounds_ended = ended == self.round;
         self.round += 1;
+        if matches!(self.results, Some(Results::Unknown)) {
+            return Undecided { busy: std::mem::take(batch), ..Undecided::default() };
+        }
         let version = self.accepted_version(batch, term);
         let mut commands = self.commands(batch, version);
         // Commands that bypassed the decider may change any part of the value. So while such commands are in flight,
@@ -156,44 +171,82 @@ impl Decisions {
                 batch.push(proposal);
                 continue;
             }
-            match decisions.get_mut(place).and_then(Option::take) {
-                Some(Decision::Unchanged) => batch.push(proposal),
-                Some(Decision::Decided(payload)) => {
-                    // A foreign value may be written, and yet be unreadable.
-                    if self.shared.factory().types().is_some_and(|types| types.needs_decoding)
-                        && let Err(error) = self.shared.factory().check(version, &payload)
-                    {
-                        proposal.reply.refuse(unreadable(&error));
-                        continue;
-                    }
-                    let room = self.bytes.clone().try_acquire_many_owned(size(&payload)).ok();
-                    // Postpone the command if its decision would exceed the limit on the bytes in flight. There is one
-                    // exception: once all earlier rounds have ended, the first command of a batch is always proposed.
-                    // Without this exception, the postponed commands could use up the limit themselves, and none of
-                    // them would ever be proposed.
-                    if room.is_none() && !(have_all_rounds_ended && batch.is_empty()) {
-                        proposal.rejected_in = Some(self.round);
-                        undecided.later.push(proposal);
-                        continue;
-                    }
-                    let decided = command_envelope::with_payload(&proposal.command, version, log_time, &payload);
-                    proposal.original = Some(std::mem::replace(&mut proposal.command, decided));
-                    proposal.reply.decision_bytes = room;
+            let decided = match decisions.get_mut(place).and_then(Option::take) {
+                Some(Decision::Decided(payload)) => self.with_payload(&proposal, version, log_time, &payload),
+                Some(Decision::Result(result)) => with_result(&proposal, log_time, &result),
+                Some(Decision::Unchanged) => {
                     batch.push(proposal);
+                    continue;
                 }
-                Some(Decision::Elsewhere(reason)) => {
-                    proposal.reply.refuse(NotHappened::stopped(self.shared.group(), reason))
+                Some(Decision::Later) => {
+                    undecided.later.push(proposal);
+                    continue;
                 }
-                Some(Decision::Malformed(reason)) => proposal.reply.refuse(unreadable(&reason)),
-                Some(Decision::Later) => undecided.later.push(proposal),
-                Some(Decision::Busy) => undecided.busy.push(proposal),
-                None if slow.contains(&place) => undecided.busy.push(proposal),
-                None => {
-                    proposal.reply.refuse(NotHappened::stopped(self.shared.group(), "its decider made no decision"))
+                Some(Decision::TooEarly) => {
+                    let Some(refusal) = self.too_early() else {
+                        undecided.busy.push(proposal);
+                        continue;
+                    };
+                    // A member with the older program can still run the command.
+                    undecided.hands_over |= matches!(refusal, NotHappened::Stopped { .. });
+                    Err(refusal)
                 }
+                Some(Decision::Elsewhere(reason)) => Err(NotHappened::stopped(self.shared.group(), reason)),
+                Some(Decision::Malformed(reason)) => Err(unreadable(&reason)),
+                None if !slow.contains(&place) => {
+                    Err(NotHappened::stopped(self.shared.group(), "its decider made no decision"))
+                }
+                Some(Decision::Busy) | None => {
+                    undecided.busy.push(proposal);
+                    continue;
+                }
+            };
+            let (decided, bytes) = match decided {
+                Ok(decided) => decided,
+                Err(refusal) => {
+                    proposal.reply.refuse(refusal);
+                    continue;
+                }
+            };
+            let room = self.bytes.clone().try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX)).ok();
+            // Postpone the command if its decision would exceed the limit on the bytes in flight. There is one
+            // exception: once all earlier rounds have ended, the first command of a batch is always proposed. Without
+            // this exception, the postponed commands could use up the limit themselves, and none of them would ever be
+            // proposed.
+            if room.is_none() && !(have_all_rounds_ended && batch.is_empty()) {
+                proposal.rejected_in = Some(self.round);
+                undecided.later.push(proposal);
+                continue;
             }
+            proposal.original = Some(std::mem::replace(&mut proposal.command, decided));
+            proposal.reply.decision_bytes = room;
+            batch.push(proposal);
         }
         undecided
+    }
+
+    fn with_payload(&self, proposal: &Proposal, version: u32, now: LogTime, payload: &[u8]) -> Decided {
+        // A foreign value may be written, and yet be unreadable.
+        if self.shared.factory().types().is_some_and(|types| types.needs_decoding) {
+            self.shared.factory().check(version, payload).map_err(|error| unreadable(&error))?;
+        }
+        Ok((command_envelope::with_payload(&proposal.command, version, now, payload), payload.len()))
+    }
+
+    /// Returns the refusal for a result that needs a newer version; `None` while the members are being asked. The
+    /// sender must not retry in an older version.
+    fn too_early(&self) -> Option<NotHappened> {
+        let Some(Results::Allowed { obstacle, .. }) = &self.results else { return None };
+        Some(match obstacle.clone()? {
+            NotHappened::VersionNotReadable { group, version, lagging, .. } if lagging.is_empty() => {
+                NotHappened::VersionNotReadable { group, version, readable: None, lagging }
+            }
+            NotHappened::VersionNotReadable { group, lagging, .. } => {
+                let reason = format!("the command's result needs the new version of the types: upgrade {lagging:?}");
+                NotHappened::Stopped { group, reason }
+            }
+            other => other,
+        })
     }
 
     /// Returns the newest version that this program can write, and that the group is known to accept. The commands of
@@ -202,7 +255,12 @@ impl Decisions {
         let (own, parts) = (self.shared.factory().version(), self.shared.factory().version_parts());
         let admitted = self.admitted.filter(|(known, _)| *known == term).map(|(_, version)| version);
         let sent = batch.iter().filter_map(|proposal| command_envelope::schema(&proposal.command));
-        let newest = sent.chain(admitted).chain(self.shared.version_in_use()).reduce(|a, b| parts.newer(a, b));
+        let for_results = if let Some(Results::Allowed { version, .. }) = self.results { version } else { None };
+        let newest = sent
+            .chain(admitted)
+            .chain(for_results)
+            .chain(self.shared.version_in_use())
+            .reduce(|a, b| parts.newer(a, b));
         self.admitted = newest.map(|version| (term, version));
         newest.map_or(own, |newest| parts.older(newest, own))
     }
@@ -210,7 +268,10 @@ impl Decisions {
     /// Returns the commands that the decider must see. Skips settings changes. Skips all commands if `version` has no
     /// decisions (see `last_bypass`).
     fn commands(&mut self, batch: &mut [Proposal], version: u32) -> Vec<Numbered> {
-        let decides = self.decider.decides_in(version);
+        let decides = match self.results {
+            Some(ref results) => matches!(results, Results::Allowed { .. }),
+            None => self.decider.decides_in(version),
+        };
         let mut commands = Vec::with_capacity(batch.len());
         for (place, proposal) in batch.iter_mut().enumerate() {
             let Some(schema) = command_envelope::schema(&proposal.command) else { continue };
@@ -239,7 +300,8 @@ type Numbered = (Option<CommandId>, EncodedCandidate);
 /// Filters out duplicates of commands that have already run. A duplicate needs no decision: it goes into the log
 /// unchanged, and gets the reply of the first run.
 fn skip_duplicates(shared: &Shared, round: &RoundBasis, mut commands: Vec<Numbered>) -> Vec<EncodedCandidate> {
-    let mut have_run = shared.have_run(commands.iter().map(|(id, _)| id.as_ref())).into_iter();
+    let ids = commands.iter().map(|(id, _)| id.as_ref());
+    let mut have_run = shared.have_run(ids, round.log_time.saturating_add(MAX_STAMP_DELAY)).into_iter();
     commands.retain(|(_, candidate)| {
         let has_run = have_run.next().unwrap_or_default();
         if has_run {
@@ -254,6 +316,17 @@ fn skip_duplicates(shared: &Shared, round: &RoundBasis, mut commands: Vec<Number
     commands.into_iter().map(|(_, candidate)| candidate).collect()
 }
 
-fn size(payload: &[u8]) -> u32 {
-    u32::try_from(payload.len()).unwrap_or(u32::MAX)
+/// An encoded command with its decision, and the memory to reserve for it.
+type Decided = Result<(Bytes, usize), NotHappened>;
+
+fn with_result(proposal: &Proposal, now: LogTime, result: &LeaderResult) -> Decided {
+    let decided = command_envelope::with_result(proposal.command.clone(), now, result);
+    let decided = decided.map_err(|error| unreadable(&error))?;
+    match decided.len() {
+        bytes if bytes > MAX_DECIDED_BYTES => Err(NotHappened::Malformed(format!(
+            "the command and the value after it have {bytes} bytes, and at most {MAX_DECIDED_BYTES} are allowed with \
+             `RUNS_ON_LEADER`: make the value smaller, or remove that line"
+        ))),
+        bytes => Ok((decided, bytes)),
+    }
 }

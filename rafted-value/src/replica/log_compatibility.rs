@@ -103,8 +103,15 @@ pub(crate) fn log(
 /// Checks a command, and returns the new group settings if the command changes them.
 fn settings_in(factory: &ValueFactory, command: Bytes) -> Result<Option<GroupConfig>, UnreadableContent> {
     let Ok(command) = Command::decode(command) else { return Ok(None) };
+    let (found, known) = (command.version(), factory.version());
+    if command.result.is_some() && !factory.version_parts().covers(known, found) {
+        return Err(factory.in_users_versions(UpgradeError::UnknownVersion { found, known }).into());
+    }
     match command.to {
-        Recipient::Value => Ok(factory.can_read(command.schema, &command.payload).map(|()| None)?),
+        Recipient::Value => match factory.can_read(command.schema, &command.payload) {
+            Ok(()) => Ok(None),
+            Err(error) => Err(factory.in_users_versions(error).into()),
+        },
         Recipient::Group => match GroupConfig::decode(command.schema, &command.payload) {
             Ok(settings) => Ok(Some(settings)),
             Err(error @ UnreadableConfig::Version(_)) => Err(error.into()),

@@ -27,6 +27,7 @@ use crate::replica::delivery::{deliver, interrupted, into_entries};
 use crate::replica::peer_info::PeerInfo;
 use crate::replica::peers::known_leader;
 use crate::replica::proposal::{Proposal, ProposeError};
+use crate::replica::result_gate::ResultGate;
 use crate::replica::turns::Turns;
 use crate::runtime::round_window::RoundWindow;
 use crate::sessions::command_envelope;
@@ -71,6 +72,8 @@ pub(crate) struct Proposer {
     /// has changed between a decision and its application.
     pub(crate) again: mpsc::WeakUnboundedSender<Proposal>,
     pub(crate) decisions: Option<Decisions>,
+    /// Set if the value's commands run on the leader.
+    pub(crate) result_gate: Option<ResultGate>,
     /// The time of the last attempt to transfer the leadership, and the backoff before the next attempt.
     pub(crate) handed_over: Option<(Instant, Duration)>,
 }
@@ -258,6 +261,9 @@ impl Proposer {
                 batch.into_iter().for_each(refuse);
                 return self.proposed(None, Undecided::default());
             };
+            if let Some(gate) = &mut self.result_gate {
+                decisions.results = Some(gate.check(&self.shared, &self.peer_info).await);
+            }
             undecided = decisions.decide(&mut batch, leadership, now, ended).await;
             if undecided.hands_over {
                 self.hand_over().await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest};
 
+use super::result_gate::takes_results;
 use super::{MAX_APPLY_DELAY, SERVE_TIMEOUT, UntypedReplica};
 use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
@@ -122,6 +123,12 @@ impl UntypedReplica {
             RequestBody::VersionAndTime if exact => self.version_and_time(),
             RequestBody::ReadIndex if exact => self.answer_read_index(timeout).await,
             RequestBody::HasApplied { entries } if exact => self.has_applied(entries).await,
+            RequestBody::TakesResults if exact && takes_results(&self.inner.shared, self.inner.spec.is_alone) => {
+                Answer::Done
+            }
+            RequestBody::TakesResults if exact => Answer::NotYet,
+            RequestBody::Digest { index } if exact => self.inner.comparer.answer(index).await,
+            RequestBody::SendSnapshot if exact => self.send_snapshot(envelope.from).await,
             RequestBody::Hello { founder } => self.hello(envelope.from.filter(|_| founder)).await,
             RequestBody::Change { change, within } if self.inner.spec.is_alone => {
                 self.change(change, within.min(timeout)).await.into()
@@ -215,7 +222,7 @@ impl UntypedReplica {
             vote: append.vote,
             prev_log_id: append.previous,
             entries,
-            leader_commit: append.commit,
+            leader_commit: append.commit.filter(|_| !self.is_being_replaced()),
         };
         match self.inner.raft.append_entries(request).await {
             Ok(Ok(_)) => {
@@ -233,7 +240,8 @@ impl UntypedReplica {
     fn warn_unreadable(&self, unreadable: &log_compatibility::UnreadableEntry) {
         stats::count(stats::UNREADABLE_ENTRIES, self.inner.shared.factory().type_name());
         if !self.inner.warned_unreadable.swap(true, Ordering::Relaxed) {
-            let group = &self.inner.spec.group;
+            let (group, message) = (&self.inner.spec.group, format!("this node falls behind, because {unreadable}"));
+            self.inner.shared.guards.findings.lock().insert("program_too_old", message);
             tracing::error!(%group, %unreadable, "entries rejected: run the newer program on this node");
         }
     }

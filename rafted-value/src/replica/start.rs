@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::{Participation, Queries, RejoinState, ReplicaSpec, RunningReplica, Standalone, UntypedReplica};
@@ -15,15 +15,18 @@ use crate::error::{StartError, StoreError};
 use crate::raft::log_storage::LogStore;
 use crate::raft::network::Network;
 use crate::raft::network::round_trips::RoundTrips;
+use crate::raft::state_machine::guards::CONTRADICTION;
 use crate::raft::state_machine::{Machine, Raft, Shared};
+use crate::replica::comparison::Comparer;
 use crate::replica::decisions::Decisions;
 use crate::replica::hibernation::Sleeper;
 use crate::replica::peers::Peers;
 use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::proposer::{self, Proposer};
+use crate::replica::result_gate::ResultGate;
 use crate::replica::snapshot_receiver::{SnapshotReceiver, UnreadableSnapshots};
 use crate::replica::snapshotter::Snapshotter;
-use crate::replica::{hook_runner, log_compatibility, peer_info, table_keeper, version_gate};
+use crate::replica::{guarding, hook_runner, log_compatibility, peer_info, table_keeper, version_gate};
 use crate::rpc::labeler::Labeler;
 use crate::rpc::sender_identity::SenderIdentity;
 use crate::runtime;
@@ -51,7 +54,10 @@ impl UntypedReplica {
             return Err(StartError::Running { group: spec.group, replica });
         };
         let shared = Shared::new(spec.group.clone(), replica.get(), factory, clock.clone(), spec.config.clone());
-        let hook = hook_runner::prepare(&shared);
+        let (hook, is_compared) = (hook_runner::prepare(&shared), shared.factory().types().is_some());
+        if is_compared && let Some(digest) = store.digest_of(replica).await {
+            shared.expect_digest(digest);
+        }
         let mut snapshots = store.snapshots_of(replica);
         if shared.factory().has_table()
             && let Some(table) = store.start_table(replica).await
@@ -79,7 +85,7 @@ impl UntypedReplica {
         let log =
             LogStore::new(store.wal().clone(), replica.get(), store.threads().clone()).into_writer(claim, log_end);
         let config = core_config.to_openraft(&spec.group).validate().map_err(|error| not_started(&spec, &error))?;
-        let raft = Raft::new(replica.get(), Arc::new(config), network, log, machine).await;
+        let raft = Raft::new(replica.get(), Arc::new(config), network.clone(), log, machine).await;
         let raft = raft.map_err(|error| not_started(&spec, &error))?;
         let sleeper = Arc::new(Sleeper::new(raft.clone(), clock.clone(), asleep));
         if rejoin_state == RejoinState::Participates {
@@ -103,10 +109,19 @@ impl UntypedReplica {
         let (snapshot_jobs, jobs) = mpsc::unbounded_channel();
         runtime::spawn_on(&mut tasks, snapshotter.run(store.wal().pinned(replica.get()), jobs));
         let peers = Peers { raft: raft.clone(), sender: sender.clone(), transport };
+        let comparer = Comparer { peers: peers.clone(), shared: shared.clone(), store: store.clone() };
+        if is_compared {
+            runtime::spawn_on(&mut tasks, comparer.clone().run());
+        }
+        if shared.factory().runs_on_leader() {
+            runtime::spawn_on(&mut tasks, guarding::purge_before_results(shared.clone(), snapshot_jobs.clone()));
+        }
         let limits = Limits::new();
         let decisions = Decisions::new(&shared, store.threads(), limits.bytes());
         let lease = core_config.election().1;
-        let proposals = start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, decisions, round_trips);
+        let result_gate = shared.factory().runs_on_leader().then(|| ResultGate::new(peers.clone(), spec.is_alone));
+        let proposals =
+            start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, (decisions, result_gate), round_trips);
         let queries = Queries::start(&mut tasks, peers.clone(), &shared, sleeper.clone(), store.threads().clone());
         let installer = SnapshotReceiver {
             group: spec.group.clone(),
@@ -131,6 +146,9 @@ impl UntypedReplica {
             exports: Default::default(),
             key_check: Default::default(),
             peers,
+            network,
+            comparer,
+            replacing: Semaphore::new(1),
             warned_unreadable: AtomicBool::new(false),
             participation: Participation::new(rejoin_state),
             standalone: Standalone::new(store.was_admitted(replica), clock.monotonic()),
@@ -157,6 +175,7 @@ async fn read_stored(
         let log = LogStore::new(wal.clone(), replica, threads);
         let machine = Machine::open(shared.clone(), snapshots, log).map_err(|error| match error {
             SnapshotError::Unreadable(error) => {
+                let error = shared.factory().in_users_versions(error);
                 StartError::Unreadable { group: group.clone(), reason: format!("its snapshot: {error}") }
             }
             SnapshotError::OtherFormat(reason) => StartError::Unreadable { group: group.clone(), reason },
@@ -178,6 +197,7 @@ async fn read_stored(
             Ok(Err(error)) => Err(StartError::Unreadable { group, reason: error.to_string() }),
             // An error of the operating system does not mean that the stored data is damaged.
             Err(error) if error.raw_os_error().is_some() => Err(StoreError::Io { path: wal_dir, error }.into()),
+            Err(error) if error.kind() == CONTRADICTION => Err(StartError::Invalid(format!("group {group}: {error}"))),
             // The state machine returns `Unsupported` for a command that this program cannot run.
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 Err(StartError::Unreadable { group, reason: error.to_string() })
@@ -199,7 +219,7 @@ fn start_proposal_tasks(
     shared: &Arc<Shared>,
     store: &Store,
     lease: Duration,
-    decisions: Option<Decisions>,
+    (decisions, result_gate): (Option<Decisions>, Option<ResultGate>),
     round_trips: Arc<RoundTrips>,
 ) -> mpsc::UnboundedSender<Proposal> {
     let (proposals, queue) = mpsc::unbounded_channel();
@@ -210,7 +230,8 @@ fn start_proposal_tasks(
     let gate = version_gate::run(peers.clone(), shared.clone(), peer_info.clone(), gate_queue, again.clone());
     runtime::spawn_on(tasks, gate);
     let (raft, shared) = (peers.raft.clone(), shared.clone());
-    let proposer = Proposer { raft, shared, lease, peer_info, to_version_gate, again, decisions, handed_over: None };
+    let proposer =
+        Proposer { raft, shared, lease, peer_info, to_version_gate, again, decisions, result_gate, handed_over: None };
     runtime::spawn_on(tasks, proposer::run(proposer, store.round_window().clone(), round_trips, queue));
     proposals
 }

@@ -158,7 +158,8 @@ async fn settings_that_are_not_allowed_are_refused_before_they_are_logged() {
     let timeout = Duration::from_secs(20);
     let (to, schema, stamp) = (Recipient::Group, ENCODING_VERSION, LogTime::default());
     let good = GroupConfig::default().with_max_command_bytes(1).unwrap();
-    let settings = |schema, payload| Command { id: None, to, schema, stamp, key_hash: 0, payload }.encode().freeze();
+    let settings =
+        |schema, payload| Command { id: None, to, schema, stamp, key_hash: 0, payload, result: None }.encode().freeze();
     replica.propose(settings(schema, good.encode()), timeout).await.unwrap();
     let logged = replica.status().last_log_index;
     let no_queue = [&good.encode()[..32], &[0; 16]].concat();
@@ -236,6 +237,9 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::IsMember { .. }
         | RequestBody::Restarted { .. }
         | RequestBody::HasApplied { .. }
+        | RequestBody::TakesResults
+        | RequestBody::Digest { .. }
+        | RequestBody::SendSnapshot
         | RequestBody::Introduce(_) => false,
     }
 }

@@ -17,12 +17,16 @@
 //! The marker is in `schema` for the sake of older programs that do not know packing. Such a program interprets the
 //! marker as a version that it cannot read, and stops its replica. If the marker were in `format`, that program would
 //! skip the command, and its value would diverge from that of the other replicas.
+//!
+//! If a command has run on the leader, `schema` holds the marker [`WITH_RESULT`]. The header is followed by a
+//! [`LeaderResult`], which begins with its version, and then by the command's own schema and payload.
 
 use bytes::{Bytes, BytesMut};
 
-use crate::codec::{Malformed, Reader};
+use crate::codec::{Coded, Malformed, Reader, Writer};
 use crate::sessions::packing;
 use crate::value::LogTime;
+use crate::value::decider::LeaderResult;
 
 /// The size of the header, which precedes the payload.
 pub(crate) const HEADER_BYTES: usize = 64;
@@ -40,6 +44,8 @@ const SERIAL_AT: std::ops::Range<usize> = 32..40;
 pub(crate) const KEY_SERIAL: u64 = 1 << 62;
 /// The content of the field `schema` in a packed command.
 const PACKED: u32 = u32::MAX - 1;
+/// The content of the field `schema` in a command with a result.
+const WITH_RESULT: u32 = u32::MAX - 3;
 const PACKED_SCHEMA_AT: std::ops::Range<usize> = HEADER_BYTES..HEADER_BYTES + 4;
 
 /// The id of one client process: 128 random bits.
@@ -102,6 +108,8 @@ pub(crate) struct Command {
     pub(crate) key_hash: u32,
     /// The user's encoded command, or the group's encoded settings.
     pub(crate) payload: Bytes,
+    /// The result, if the command has run on the leader. Only [`with_result`] encodes it.
+    pub(crate) result: Option<Box<LeaderResult>>,
 }
 
 impl Command {
@@ -160,11 +168,18 @@ impl Command {
             KIND_PLAIN => None,
             _ => return Err(reader.malformed()),
         };
+        let result = (schema == WITH_RESULT).then(|| LeaderResult::read(&mut reader).map(Box::new)).transpose()?;
         let (schema, payload) = match schema {
+            WITH_RESULT => (reader.u32()?, reader.rest()),
             PACKED => (reader.u32()?, packing::unpack(&reader.rest()).ok_or_else(|| reader.malformed())?.into()),
             _ => (schema, reader.rest()),
         };
-        Ok(Self { id, to, schema, stamp, key_hash, payload })
+        Ok(Self { id, to, schema, stamp, key_hash, payload, result })
+    }
+
+    /// The version that a replica must be able to read.
+    pub(crate) fn version(&self) -> u32 {
+        self.result.as_ref().map_or(self.schema, |result| result.version)
     }
 }
 
@@ -189,11 +204,11 @@ pub(crate) fn has_key(encoded: &[u8]) -> bool {
     encoded.get(SERIAL_AT).is_some_and(|serial| serial == KEY_SERIAL.to_le_bytes())
 }
 
-/// Returns the version of the payload's format, or `None` if the command is for the group itself.
+/// Returns [`Command::version`], or `None` if the command is for the group itself.
 pub(crate) fn schema(encoded: &[u8]) -> Option<u32> {
     let read = |at: std::ops::Range<usize>| Some(u32::from_le_bytes(encoded.get(at)?.try_into().ok()?));
     let schema = read(SCHEMA_AT).filter(|_| encoded.get(TO_AT) == Some(&TO_VALUE))?;
-    if schema == PACKED { read(PACKED_SCHEMA_AT) } else { Some(schema) }
+    if matches!(schema, PACKED | WITH_RESULT) { read(PACKED_SCHEMA_AT) } else { Some(schema) }
 }
 
 /// Returns a copy of an encoded command with the stamp `now` and a new payload. `schema` is the version of the new
@@ -211,6 +226,17 @@ pub(crate) fn with_payload(encoded: &[u8], schema: u32, now: LogTime, payload: &
         bytes.extend_from_slice(payload);
     }
     bytes.into()
+}
+
+/// Returns a copy of a caller's command with the stamp `now` and a result.
+pub(crate) fn with_result(encoded: Bytes, now: LogTime, result: &LeaderResult) -> Result<Bytes, Malformed> {
+    let command = Command::decode(encoded)?;
+    let mut bytes = Writer::with_capacity(2 * HEADER_BYTES + result.bytes.len() + command.payload.len());
+    bytes.raw(&Command { schema: WITH_RESULT, stamp: now, ..command.clone() }.encode_with(&[]));
+    result.write(&mut bytes);
+    bytes.u32(command.schema);
+    bytes.raw(&command.payload);
+    Ok(bytes.into_bytes())
 }
 
 /// Whether an encoded command has an id, which makes it safe to send more than once.
@@ -236,6 +262,7 @@ mod tests {
             stamp: LogTime::from_millis(0),
             key_hash: 0xDEAD_BEEF,
             payload: Bytes::from_static(b"pay"),
+            result: None,
         }
     }
 
@@ -273,6 +300,22 @@ mod tests {
             let expected = Command { schema: 7, stamp: now, payload: payload.into(), ..example() };
             assert_eq!(Command::decode(bytes).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn a_result_precedes_its_command() {
+        let (sent, now) = (example().encode().freeze(), LogTime::from_millis(0x1122));
+        let result = LeaderResult { version: 3, term: 4, chain: Some((5, 6)), bytes: "next".into() };
+        let bytes = with_result(sent.clone(), now, &result).unwrap();
+        assert_eq!(bytes[..16], [1, 1, 0, 0, 0xFC, 0xFF, 0xFF, 0xFF, 0x22, 0x11, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(bytes[16..HEADER_BYTES], sent[16..HEADER_BYTES]);
+        let [term, follows, number] = [4_u64, 5, 6].map(u64::to_le_bytes);
+        let rest = [&[3, 0, 0, 0][..], &term, &[1], &follows, &number, b"\x04\0\0\0next\x02\0\0\0pay"];
+        assert_eq!((&bytes[HEADER_BYTES..], schema(&bytes)), (&rest.concat()[..], Some(3)));
+        assert_eq!(
+            Command::decode(bytes).unwrap(),
+            Command { stamp: now, result: Some(Box::new(result)), ..example() }
+        );
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub fn encode_command<V: Value>(
     key_hash: u32,
 ) -> Result<Bytes, WireError> {
     let (to, stamp, payload) = (Recipient::Value, LogTime::default(), Bytes::new());
-    let header = Command { id, to, schema: V::VERSION, stamp, key_hash, payload };
+    let header = Command { id, to, schema: V::VERSION, stamp, key_hash, payload, result: None };
     with_encoded(command, |payload| header.encode_with(payload).freeze())
 }
 
@@ -33,7 +33,7 @@ pub fn encode_command_as<V: Value>(
 ) -> Option<Bytes> {
     let payload = Bytes::from(write_command::<V>(version, command)?);
     let (to, stamp) = (Recipient::Value, LogTime::default());
-    Some(Command { id, to, schema: version, stamp, key_hash, payload }.encode().freeze())
+    Some(Command { id, to, schema: version, stamp, key_hash, payload, result: None }.encode().freeze())
 }
 
 /// Sends a command in the format of this program's version. The group refuses the command if a member cannot read that
@@ -95,7 +95,7 @@ pub async fn send_in_forms<V: Value, F: Future<Output = Result<Bytes, CommandErr
 /// Encodes a command that changes a group's settings. The command runs only once, and its reply is empty.
 pub fn encode_config_change(config: &GroupConfig, id: CommandId) -> Bytes {
     let (id, to, stamp, payload) = (Some(id), Recipient::Group, LogTime::default(), config.encode());
-    Command { id, to, schema: ENCODING_VERSION, stamp, key_hash: 0, payload }.encode().freeze()
+    Command { id, to, schema: ENCODING_VERSION, stamp, key_hash: 0, payload, result: None }.encode().freeze()
 }
 
 /// Decodes a command's reply.

@@ -81,6 +81,10 @@ pub(crate) enum SessionDecision {
     Crowded,
 }
 
+/// No client has this session. Its low-water mark is the number of the last applied result (`LeaderResult`). So
+/// snapshots have that number without a new format.
+const RESULTS_SESSION: SessionId = SessionId(0x9B1D_64E0_7A52_4C3F_8E26_D5A9_01F7_C3B8);
+
 /// The records of clients' commands. The module's description has the rules.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sessions {
@@ -166,9 +170,10 @@ impl Sessions {
         self.found(id.session, id.serial).filter(has_ran)
     }
 
-    /// Whether the table has recorded an outcome for this attempt of the command. [`Sessions::check`] uses that record.
-    pub(crate) fn has_outcome(&self, id: &CommandId) -> bool {
-        self.ran(id).is_some()
+    /// Whether the table has recorded an outcome for this attempt of the command, which keeps it from running if it is
+    /// applied by `until`. An idempotency key may be used again after its record has expired.
+    pub(crate) fn has_outcome(&self, id: &CommandId, until: LogTime) -> bool {
+        self.ran(id).is_some_and(|record| record.not_after >= until.min(id.not_after))
     }
 
     /// Whether there is room for another idempotency key, once the entries that expire before `now` are removed.
@@ -201,6 +206,15 @@ impl Sessions {
     /// The newest format version among the applied commands, or `None` if no command was applied.
     pub(crate) fn version_in_use(&self) -> Option<u32> {
         self.version_in_use
+    }
+
+    /// Records that a result was applied. Numbers begin at 1.
+    pub(crate) fn note_result(&mut self, number: u64) {
+        if number > self.last_result() {
+            let until = LogTime::from_millis(u64::MAX / 2);
+            self.remember_session(RESULTS_SESSION, &Session { low_water: 0, until });
+            self.raise_low_water(RESULTS_SESSION, number);
+        }
     }
 
     /// Records that a command of this version was applied.
@@ -423,6 +437,10 @@ impl Sessions {
 
 /// Gives queries read-only access to the table, through their [`Context`](crate::Context).
 impl Host for Sessions {
+    fn last_result(&self) -> u64 {
+        self.sessions.get(&RESULTS_SESSION).map_or(0, |session| session.low_water)
+    }
+
     fn export_sessions(&self, range: RangeInclusive<u32>, after: Option<(u128, u64)>) -> SessionRecords {
         self.export_part(range, after)
     }

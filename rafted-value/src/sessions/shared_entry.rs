@@ -42,8 +42,15 @@ pub(crate) fn count_for_entry<'a>(commands: impl Iterator<Item = &'a [u8]>, may_
 
 /// Encodes a shared entry, and sets the timestamp of each command to `now`.
 pub(crate) fn encode<'a>(commands: impl Iterator<Item = &'a [u8]> + Clone, now: LogTime) -> Bytes {
-    let header =
-        Command { id: None, to: Recipient::Value, schema: MARKER, stamp: now, key_hash: 0, payload: Bytes::new() };
+    let header = Command {
+        id: None,
+        to: Recipient::Value,
+        schema: MARKER,
+        stamp: now,
+        key_hash: 0,
+        payload: Bytes::new(),
+        result: None,
+    };
     let mut entry = header.encode();
     entry.reserve(commands.clone().map(|command| LENGTH_BYTES + command.len()).sum());
     for command in commands {
@@ -81,7 +88,7 @@ mod tests {
         let not_after = LogTime::from_millis(9);
         let id = Some(CommandId { session: SessionId(1), serial: 2, low_water: 1, not_after, attempt: 1 });
         let payload = Bytes::copy_from_slice(payload);
-        Command { id, to, schema, stamp: LogTime::default(), key_hash: 5, payload }.encode().freeze()
+        Command { id, to, schema, stamp: LogTime::default(), key_hash: 5, payload, result: None }.encode().freeze()
     }
 
     #[test]

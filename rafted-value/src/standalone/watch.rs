@@ -1,15 +1,19 @@
 //! Follows the answer to a query, with long polls at the group's leader (`replica/queries.rs`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::task::JoinSet;
 
 use super::caller::Caller;
 use super::{DEFAULT_TIMEOUT, Replica};
+use crate::client::GroupClient;
 use crate::error::{NotHappened, QueryError};
 use crate::replica::answer_fingerprint;
 use crate::sessions::encoding::{decode_answer, encode_query};
+use crate::transport::BoxFuture;
 use crate::value::Value;
 use crate::value::wire::WireError;
 
@@ -28,7 +32,8 @@ pub struct Watch<V: Value> {
 
 /// The part of a watch that does not depend on the value's types.
 struct Polls {
-    caller: Caller,
+    group: Arc<str>,
+    connect: Arc<dyn Fn() -> BoxFuture<Result<GroupClient, NotHappened>> + Send + Sync>,
     /// The last answer.
     known: Option<Bytes>,
     must_pause: bool,
@@ -48,10 +53,27 @@ impl<V: Value> Replica<V> {
 
 impl<V: Value> Watch<V> {
     pub(super) fn new(caller: Caller, query: V::Query) -> Self {
-        Self {
-            query,
-            polls: Polls { caller, known: None, must_pause: false, has_dropped: false, running: JoinSet::new() },
-        }
+        let group = caller.group().to_owned();
+        Self::of_group(&group, query, move || Box::pin(std::future::ready(caller.client().cloned())))
+    }
+
+    /// Makes a watch that calls `connect` before each poll.
+    #[doc(hidden)]
+    pub fn of_group(
+        group: &str,
+        query: V::Query,
+        connect: impl Fn() -> BoxFuture<Result<GroupClient, NotHappened>> + Send + Sync + 'static,
+    ) -> Self {
+        let (group, connect, running) = (group.into(), Arc::new(connect), JoinSet::new());
+        Self { query, polls: Polls { group, connect, known: None, must_pause: false, has_dropped: false, running } }
+    }
+
+    /// Returns the results of [`Watch::next`] as a stream. The stream never ends, not even after an error.
+    pub fn into_stream(self) -> BoxStream<'static, Result<V::Answer, QueryError>>
+    where
+        V::Answer: PartialEq,
+    {
+        stream::unfold(self, async |mut watch| Some((watch.next().await, watch))).boxed()
     }
 
     /// Returns the current answer at the first call. Each later call waits until the answer differs from the last one.
@@ -75,7 +97,7 @@ impl<V: Value> Watch<V> {
             self.polls.start(query.clone());
             let Some(polled) = self.polls.running.join_next().await else { continue };
             self.polls.has_dropped = false;
-            let bytes = polled.map_err(|error| NotHappened::stopped(self.polls.caller.group(), error))??;
+            let bytes = polled.map_err(|error| NotHappened::stopped(&self.polls.group, error))??;
             let answer = decode_answer::<V>(&bytes).map_err(malformed)?;
             let is_same = |known: Bytes| known == bytes || decode_answer::<V>(&known).is_ok_and(|old| old == answer);
             if !self.polls.known.replace(bytes.clone()).is_some_and(is_same) {
@@ -92,13 +114,14 @@ impl Polls {
         if !self.running.is_empty() {
             return;
         }
-        let (caller, known) = (self.caller.clone(), self.known.as_deref().map(answer_fingerprint));
+        let (group, connect, known) =
+            (self.group.clone(), self.connect.clone(), self.known.as_deref().map(answer_fingerprint));
         let must_pause = std::mem::replace(&mut self.must_pause, true);
         self.running.spawn(async move {
             if must_pause {
                 tokio::time::sleep(REPEAT_PAUSE).await;
             }
-            let (client, group) = (caller.client()?, caller.group());
+            let (client, group) = (connect().await?, &*group);
             match known {
                 Some(known) => client.query_changed(group, query, known, POLL_WAIT, DEFAULT_TIMEOUT).await,
                 None => client.query(group, query, DEFAULT_TIMEOUT).await,
@@ -109,6 +132,6 @@ impl Polls {
 
 impl<V: Value> std::fmt::Debug for Watch<V> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Watch").field("group", &self.polls.caller.group()).finish_non_exhaustive()
+        f.debug_struct("Watch").field("group", &self.polls.group).finish_non_exhaustive()
     }
 }

@@ -10,6 +10,7 @@
 //! ```
 
 mod recorded_types;
+pub(crate) mod digests;
 mod verifying;
 mod space;
 mod scrubbing;
@@ -98,6 +99,7 @@ struct StoreState {
     created: Mutex<BTreeSet<ReplicaId>>,
     /// The recorded types; `None` until they are first needed.
     types: tokio::sync::Mutex<Option<versioned_types::Record>>,
+    digests: digests::Digests,
 }
 
 /// The exclusive right to run a replica. The task that writes the replica's log holds the claim. When the claim is
@@ -332,6 +334,7 @@ impl Store {
                 running,
                 created,
                 types: tokio::sync::Mutex::default(),
+                digests: digests::Digests::default(),
             }),
         }
     }

@@ -11,7 +11,7 @@ use crate::value::{Context, LogTime, Value};
 /// with a probability of `2^-32`.
 const OTHER_REPLICAS: u64 = 32;
 /// The log time before the first command: the beginning of 2025.
-const START: LogTime = LogTime::from_millis(1_735_689_600_000);
+pub(super) const START: LogTime = LogTime::from_millis(1_735_689_600_000);
 
 /// Runs `commands` on 33 replicas of `V`, and compares their replies and values after each command. Use it in a test.
 ///

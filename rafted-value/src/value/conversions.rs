@@ -164,7 +164,7 @@ pub(super) fn keep_reply<V: Value>(version: u32, reply: &V::Reply) -> Result<Byt
 }
 
 /// Reads the reply to a command of `version`.
-pub(super) fn read_reply<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Reply, ConversionError> {
+pub(crate) fn read_reply<V: Value>(version: u32, bytes: &[u8]) -> Result<V::Reply, ConversionError> {
     match changed_parts::<V>() {
         Some(parts) => parts.reply.read(content::<V>(version).max(parts.oldest), bytes),
         None => Ok(decode(bytes)?),
@@ -215,7 +215,7 @@ pub(super) fn write_snapshot<V: Value>(
 }
 
 /// Whether the value overrides [`Value::write_pieces`].
-fn has_own_pieces<V: Value>() -> bool {
+pub(super) fn has_own_pieces<V: Value>() -> bool {
     let mut list = Vec::new();
     let mut pieces = PieceWriter::to_list(&mut list);
     // The result does not matter, because the default method sets `whole` first.
@@ -234,7 +234,7 @@ pub(super) fn lacks_older_pieces<V: Value>() -> bool {
 ///
 /// A replica calls this when its group leaves `version`. Until then, some replicas may have run an older program, or
 /// started from an older snapshot, so they lack anything that the new code has written into new fields.
-pub(super) fn settle<V: Value>(value: &mut V, version: u32) -> Result<Option<&'static str>, UpgradeError> {
+pub(crate) fn settle<V: Value>(value: &mut V, version: u32) -> Result<Option<&'static str>, UpgradeError> {
     let Some(parts) = V::PARTS else { return Ok(None) };
     let version = version.max(parts.oldest);
     if version >= parts.state.facts().changed {

@@ -25,10 +25,15 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::progress::Progress;
+use crate::codec::coded;
 use crate::value::conversions::write_command;
 use crate::value::hook::ReadValue;
 use crate::value::wire::encode_to_vec;
 use crate::value::{Context, LogTime, Value, read_command};
+
+/// The maximum size of an encoded command that a [`Decider`] produces: 8 MiB minus 64 KiB. The 64 KiB
+/// leave room for the headers of a message between replicas.
+pub const MAX_DECIDED_BYTES: usize = (8 << 20) - (64 << 10);
 
 /// Decides a group's commands on the leader: computes the result of a command before the command is appended to the
 /// log. Each replica has its own decider.
@@ -95,6 +100,36 @@ pub enum Decision<C> {
     /// This node cannot decide the command, so the command does not run. The string is the reason. To let another node
     /// try, call [`Round::hand_over`].
     Elsewhere(String),
+    /// The command has run on the leader. It is written to the log together with this result.
+    #[doc(hidden)]
+    Result(LeaderResult),
+    /// The command has run on the leader, but the round's version cannot hold its result.
+    #[doc(hidden)]
+    TooEarly,
+}
+
+/// The result of a command that has run on the leader ([`Value::RUNS_ON_LEADER`]).
+///
+/// Results of whole values form a chain, because each is based on its predecessor. If one does not take effect, for
+/// instance as a duplicate, its successors are rejected. A container checks the basis of its results itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaderResult {
+    /// The version in which `bytes` are written.
+    pub(crate) version: u32,
+    /// The term in which the command has run. The result is rejected in an entry of another term.
+    pub(crate) term: u64,
+    /// For a whole value: the number of the preceding result, and the higher number of this one.
+    pub(crate) chain: Option<(u64, u64)>,
+    pub(crate) bytes: Bytes,
+}
+
+coded!(struct LeaderResult { version, term, chain, bytes });
+
+impl LeaderResult {
+    /// The size in bytes.
+    pub fn size(&self) -> usize {
+        self.bytes.len()
+    }
 }
 
 impl<C> Decision<C> {
@@ -107,6 +142,8 @@ impl<C> Decision<C> {
             Self::Busy => Decision::Busy,
             Self::Malformed(reason) => Decision::Malformed(reason),
             Self::Elsewhere(reason) => Decision::Elsewhere(reason),
+            Self::Result(result) => Decision::Result(result),
+            Self::TooEarly => Decision::TooEarly,
         })
     }
 }
@@ -193,6 +230,13 @@ impl<V: Value> Round<'_, V> {
         let decision =
             encoded.unwrap_or_else(|error| Decision::Elsewhere(format!("the decision cannot be encoded: {error}")));
         self.basis.progress.decided(self.basis.call, place, decision);
+    }
+
+    /// Returns the decision for a container's result, which its command gets from [`Context::result`].
+    #[doc(hidden)]
+    pub fn result(&self, bytes: Vec<u8>) -> Decision<V::Command> {
+        let RoundBasis { version, term, .. } = *self.basis;
+        Decision::Result(LeaderResult { version, term, chain: None, bytes: bytes.into() })
     }
 
     /// Requests a transfer of the leadership to another replica. Use it when this program cannot decide a command.

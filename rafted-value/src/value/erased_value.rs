@@ -1,13 +1,5 @@
 //! A type-erased [`Value`]. Replicas run the value's commands, queries and snapshot code through this module, under
 //! `catch_unwind`.
-//!
-//! Replicas do not check that their values are equal. Only impure code or faulty memory can make the values differ. A
-//! panic in the middle of a command cannot, because it has the same effect on every replica. An automatic check would
-//! cost too much. Either each replica would read its whole value at the same log index, which blocks commands, or the
-//! user's code would have to update a digest with each change.
-//!
-//! If you need this check, give your value a query that returns a digest. Send the query to each replica
-//! (`query_local`) while nothing is written, and compare the answers.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -16,12 +8,14 @@ use bytes::Bytes;
 
 use crate::forms::Forms;
 use crate::value::conversions::{self, catch_panic, write_snapshot};
-use crate::value::decider::{AnyDecider, TypedDecider};
+use crate::value::decider::{AnyDecider, LeaderResult, TypedDecider};
 use crate::value::described::{DescribedTypes, Verdicts};
+use crate::value::digest::NotCompared;
 use crate::value::hook::{self, AnyHook, LeaderHook};
 use crate::value::snapshot_pieces::{PieceError, PieceReader, PieceSink, PieceSource, PieceWriter};
 use crate::value::table::{Table, Tidied};
 use crate::value::version_parts::VersionParts;
+use crate::value::whole_value_decider::{self, WholeValueDecider};
 use crate::value::wire::{Wire, check, decode, encode_to_vec};
 use crate::value::{Context, LongQuery, UpgradeError, Value, read_command};
 
@@ -71,6 +65,10 @@ pub(crate) trait AnyValue: Send + Sync {
     /// Runs an encoded command. Returns the reply in the form of `kept_outcome.rs`, and whether the command ran
     /// according to `Value::ran`.
     fn command(&mut self, context: &Context<'_>, schema: u32, payload: &[u8]) -> Result<(Bytes, bool), CommandFault>;
+    /// Replaces the value with that of a result. Returns the same as [`AnyValue::command`].
+    fn apply_result(&mut self, result: &LeaderResult) -> Result<(Bytes, bool), CommandFault>;
+    /// Returns the digest of a [frozen](AnyValue::freeze) value.
+    fn digest(&self) -> Result<u64, NotCompared>;
     /// See [`conversions::settle`].
     fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError>;
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String>;
@@ -107,6 +105,7 @@ pub struct ValueFactory {
     hook: Option<Arc<dyn AnyHook>>,
     decider: fn() -> Option<Box<dyn AnyDecider>>,
     decides: bool,
+    runs_on_leader: bool,
     has_table: bool,
     may_be_large: fn(u32, &[u8]) -> bool,
     shares_entries: fn(u32) -> bool,
@@ -121,6 +120,8 @@ impl ValueFactory {
     pub fn of<V: Value>(environment: Option<Arc<dyn Any + Send + Sync>>) -> Self {
         let types = DescribedTypes::of_value::<V>();
         let may_reject = types.is_some_and(|types| types.needs_decoding || types.has_opaque_command());
+        // A container computes its results in its own decider.
+        let runs_on_leader = V::RUNS_ON_LEADER && (V::HAS_TABLE || V::decider().is_none());
         Self {
             types,
             admit: if may_reject { check_by_decoding::<V> } else { validate::<V> },
@@ -149,13 +150,18 @@ impl ValueFactory {
             environment,
             hook: None,
             has_table: V::HAS_TABLE,
-            decides: V::decider().is_some(),
+            decides: !runs_on_leader && V::decider().is_some(),
+            runs_on_leader,
             may_be_large: |version, bytes| {
                 catch_panic(|| read_command::<V>(version, bytes).is_ok_and(|command| V::may_be_large(&command)))
                     .unwrap_or(false)
             },
             shares_entries: V::shares_entries,
-            decider: || V::decider().map(|decider| Box::new(TypedDecider(decider)) as Box<dyn AnyDecider>),
+            decider: || match V::decider() {
+                Some(decider) => Some(Box::new(TypedDecider(decider))),
+                None if V::RUNS_ON_LEADER => Some(Box::new(WholeValueDecider::<V>::default())),
+                None => None,
+            },
         }
     }
 
@@ -204,6 +210,11 @@ impl ValueFactory {
         &self.type_name
     }
 
+    /// Whether the type is released together with this crate.
+    pub fn is_built_in(&self) -> bool {
+        self.types.is_none()
+    }
+
     /// Returns `None` for a value whose types are not checked.
     pub(crate) fn types(&self) -> Option<&'static DescribedTypes> {
         self.types
@@ -236,6 +247,11 @@ impl ValueFactory {
         self.decides
     }
 
+    /// Whether the type's decider logs results ([`Value::RUNS_ON_LEADER`]).
+    pub(crate) fn runs_on_leader(&self) -> bool {
+        self.runs_on_leader
+    }
+
     pub(crate) fn has_table(&self) -> bool {
         self.has_table
     }
@@ -243,7 +259,8 @@ impl ValueFactory {
     /// Whether an encoded command may exceed the group's size limit; see [`Value::may_be_large`].
     pub(crate) fn may_be_large(&self, version: u32, bytes: &[u8]) -> bool {
         // An older program that has decided commands also accepts large log entries.
-        let is_accepted = version == self.version || self.decider().is_some_and(|decider| decider.decides_in(version));
+        let has_decided = || self.decides && self.decider().is_some_and(|decider| decider.decides_in(version));
+        let is_accepted = version == self.version || has_decided();
         is_accepted && (self.may_be_large)(version, bytes)
     }
 
@@ -288,6 +305,19 @@ impl ValueFactory {
     /// Checks whether this program can apply a logged command. A command that it cannot read would stop the replica.
     pub(crate) fn can_read(&self, version: u32, payload: &[u8]) -> Result<(), UpgradeError> {
         (self.can_read)(version, payload)
+    }
+
+    /// If a container has refused a version of a user's type, returns the error with that type's own numbers.
+    pub(crate) fn in_users_versions(&self, error: UpgradeError) -> UpgradeError {
+        let content = |version| self.version_parts.content(version);
+        match error {
+            UpgradeError::UnknownVersion { found, known }
+                if self.types.is_some() && content(found) != content(known) =>
+            {
+                UpgradeError::UnknownVersion { found: content(found), known: content(known) }
+            }
+            error => error,
+        }
     }
 
     /// The program's version of the value.
@@ -361,6 +391,16 @@ impl<V: Value> AnyValue for TypedValue<V> {
             Ok((conversions::keep_reply::<V>(schema, &reply).map_err(CommandFault::Failed)?, V::ran(&reply)))
         };
         catch_panic(run).unwrap_or_else(|message| Err(CommandFault::Failed(message)))
+    }
+
+    fn apply_result(&mut self, result: &LeaderResult) -> Result<(Bytes, bool), CommandFault> {
+        whole_value_decider::apply(&mut self.value, result)
+            .map_err(CommandFault::Unreadable)?
+            .map_err(CommandFault::Failed)
+    }
+
+    fn digest(&self) -> Result<u64, NotCompared> {
+        catch_panic(|| self.value.digest(self.version)).unwrap_or(Err("its encoding panics"))
     }
 
     fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError> {

@@ -16,7 +16,7 @@ const MAX_KEPT_BUFFER_BYTES: usize = 4 << 20;
 pub enum PieceError {
     /// The piece cannot be encoded, or its bytes are not what the type expects.
     #[error("{0}")]
-    Wire(#[from] WireError),
+    Wire(WireError),
     /// The value's code tried to read another piece, but the snapshot has no more pieces.
     #[error(
         "a piece is missing: the snapshot belongs to another version of the value, or the value's `write_pieces` did \
@@ -27,6 +27,8 @@ pub enum PieceError {
     #[error("{0}")]
     Failed(String),
 }
+
+versioned_types::from_causes!(PieceError: Wire(WireError));
 
 /// Returns the error for a piece that cannot be converted.
 pub(super) fn not_converted(error: ConversionError) -> PieceError {

@@ -22,11 +22,13 @@ pub enum UpgradeError {
     Failed(String),
     /// The bytes are labeled with a version, but do not have that version's format.
     #[error("the bytes do not have the format of their version: {0}")]
-    Malformed(#[from] WireError),
+    Malformed(WireError),
     /// The snapshot's pieces are not what the value expects.
     #[error("the pieces of the snapshot cannot be read: {0}")]
-    Pieces(#[from] PieceError),
+    Pieces(PieceError),
 }
+
+versioned_types::from_causes!(UpgradeError: Malformed(WireError), Pieces(PieceError));
 
 impl From<versioned_types::ConversionError> for UpgradeError {
     fn from(error: versioned_types::ConversionError) -> Self {

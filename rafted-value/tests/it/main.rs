@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "tests")]
 
 mod callers;
+mod changed_code;
 mod changed_types;
 mod clocks;
 mod cluster;

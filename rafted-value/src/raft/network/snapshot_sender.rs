@@ -28,7 +28,7 @@ use openraft::errors::{RPCError, Unreachable};
 use openraft::network::RPCTypes;
 use tokio::time::Instant;
 
-use super::{BACKOFF_ASLEEP, RaftClient};
+use super::{BACKOFF_ASLEEP, Network, RaftClient};
 use crate::raft_types::{RpcResult, SnapshotMeta, Vote};
 use crate::rpc::{Answer, RequestBody, SnapshotForm, SnapshotId};
 use crate::storage::snapshot::{SnapshotBody, SnapshotThrottle};
@@ -52,6 +52,20 @@ const ASLEEP_CHECK: Duration = Duration::from_secs(2);
 /// The pause after a receiver has answered that its program cannot read the snapshot. It is long, because an operator
 /// must first replace that program.
 const UNREADABLE_PAUSE: Duration = Duration::from_secs(5);
+
+impl Network {
+    /// Sends a snapshot that openraft has not asked for. `vote` is that of the leader.
+    pub(crate) async fn send_snapshot(
+        &self,
+        to: u64,
+        node: String,
+        vote: Vote,
+        snapshot: (SnapshotMeta, SnapshotBody),
+    ) -> RpcResult<Vote> {
+        let client = RaftClient { network: self.clone(), to, node, warned_unreadable: Default::default() };
+        client.send(vote, snapshot.0, snapshot.1).await
+    }
+}
 
 impl RaftClient {
     /// Sends a snapshot, and returns the receiver's vote.

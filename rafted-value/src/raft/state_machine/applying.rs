@@ -20,9 +20,10 @@ use crate::stats;
 use crate::status::LogPosition;
 use crate::storage::snapshot::Content;
 use crate::storage::wal::LogEntry;
+use crate::value::decider::LeaderResult;
 use crate::value::erased_value::CommandFault;
 use crate::value::hook::Call;
-use crate::value::{Context, kept_outcome};
+use crate::value::{Context, Host as _, kept_outcome};
 
 /// A batch ends once it has this many commands. The lock on the state is released between two batches.
 pub(super) const FULL_BATCH: usize = 512;
@@ -61,7 +62,9 @@ impl Shared {
             let mut amount = Amount::default();
             for (entry, responder) in batch {
                 let mut results = Results(responder.is_some().then(Vec::new));
+                let index = entry.log_id.index;
                 let applied = self.apply(&mut state, entry, &mut results)?;
+                self.guard(&state, index)?;
                 self.commands_per_entry.store(applied.entries, Ordering::Relaxed);
                 amount = amount.plus(applied);
                 if let Some((responder, results)) = responder.zip(results.0) {
@@ -167,7 +170,7 @@ impl Shared {
         }
         let now = state.log_time;
         if command.to == Recipient::Value {
-            self.use_version(state, command.schema);
+            self.use_version(state, command.version());
         }
         state.sessions.expire(now);
         let not_run = command.id.as_ref().and_then(|id| match state.sessions.check(id, now) {
@@ -197,16 +200,11 @@ impl Shared {
         let before = state.sessions.version_in_use();
         let in_use = before.map_or(version, |before| self.factory.version_parts().newer(before, version));
         if before != Some(in_use) {
-            let group = &self.group;
             // Before the first command, new fields have the values of `Default`. If that command is old, they must have
             // the defaults of their attributes, as on a replica that starts from an old snapshot.
             match state.value.settle(before.unwrap_or(in_use)) {
-                Ok(Some(field)) if before.is_some() => {
-                    tracing::warn!(%group, field, "new fields were reset: commands of an old version had set them");
-                }
-                Err(error) => {
-                    tracing::error!(%group, %error, "replicas may differ: an old command stored data of a new version");
-                }
+                Ok(Some(field)) if before.is_some() => self.note_reset(Ok(field)),
+                Err(error) => self.note_reset(Err(error.to_string())),
                 _ => {}
             }
             state.sessions.use_version(in_use);
@@ -227,9 +225,19 @@ impl Shared {
         let hooks = self.hooks.get().filter(|hooks| hooks.leading_term() == term);
         let group_requests = CommandRequests::new(hooks.is_some());
         let context = Context::new(now, index, self.factory.environment()).with_term(term);
-        let context = context.with_host(&group_requests).with_version(command.schema);
+        let context = context.with_host(&group_requests).with_version(command.version());
         let context = context.with_version_in_use(state.sessions.version_in_use());
-        let result = state.value.command(&context, command.schema, &command.payload);
+        let result = match command.result.as_deref() {
+            None => state.value.command(&context, command.schema, &command.payload),
+            Some(result) if result.term != term => return Ok(None),
+            Some(LeaderResult { chain: None, bytes, .. }) => {
+                state.value.command(&context.with_result(Some(bytes)), command.schema, &command.payload)
+            }
+            Some(LeaderResult { chain: Some((last, _)), .. }) if *last != state.sessions.last_result() => {
+                return Ok(None);
+            }
+            Some(result) => state.value.apply_result(result),
+        };
         self.check_table()?;
         #[cfg(any(test, feature = "test-store"))]
         if let (Some(record), Ok((reply, _))) = (crate::value::recording::RECORDER.get(), &result) {
@@ -242,6 +250,13 @@ impl Shared {
         if asked.is_undecided {
             return Ok(None);
         }
+        if let Some(result) = &command.result {
+            state.sessions.note_result(result.chain.map_or(1, |(_, number)| number));
+            if !self.guards.has_results.swap(true, Ordering::AcqRel) {
+                self.guards.first_result.notify_one();
+            }
+        }
+        asked.reset.into_iter().for_each(|reset| self.note_reset(reset));
         let (kept, ran) = match result {
             Ok((kept, ran)) => {
                 if asked.keeps_log {

@@ -10,6 +10,7 @@ use crate::sessions::command_envelope::CommandId;
 use crate::sessions::session_table::MAX_REMEMBERED_FOR_KEYS;
 use crate::storage::snapshot::Content;
 use crate::sync::{AtomicBool, Mutex};
+use crate::value::LogTime;
 
 /// The minimum time between two warnings about refused keys.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -42,7 +43,7 @@ impl Shared {
         // Only an applied command advances the log time and removes expired keys. So predict that command's time.
         let now = self.log_time().max(self.wall());
         let state = self.state.read();
-        if state.sessions.has_outcome(id) || state.sessions.has_room_for_key(now) {
+        if state.sessions.has_outcome(id, LogTime::default()) || state.sessions.has_room_for_key(now) {
             return Ok(());
         }
         drop(state);

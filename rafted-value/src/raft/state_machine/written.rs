@@ -21,6 +21,11 @@ impl Shared {
         (written.unwrap_or(newest), written.is_some() && !self.needs_log.load(Ordering::Acquire))
     }
 
+    /// Whether an older program could restore the group from a snapshot taken now, as far as that matters.
+    pub(crate) fn is_downgrade_safe(&self) -> bool {
+        self.written_version().1 || !self.factory.forms().has_way_back()
+    }
+
     /// Records that the value could not be written in the older program's format. From now on, the replica keeps its
     /// log instead of taking snapshots. If the log grows too long, the replica takes snapshots in the newest format,
     /// and can then no longer be downgraded. The older format is tried again only after a snapshot from the leader has

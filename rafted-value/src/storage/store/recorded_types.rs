@@ -33,6 +33,7 @@ type Subject = (String, ValueFactory, Vec<ReplicaId>);
 /// A part of a replica's data.
 enum Item<'a> {
     Snapshot,
+    Result,
     Command { payload: &'a [u8], is_in_snapshot: bool },
 }
 
@@ -160,6 +161,7 @@ impl Store {
             }
             let error = match item {
                 Item::Snapshot => self.snapshot_error(replica, factory),
+                Item::Result => None,
                 Item::Command { is_in_snapshot: true, .. } if !is_retired => None,
                 Item::Command { payload, .. } => factory.check(schema, payload).err(),
             };
@@ -215,6 +217,7 @@ impl Store {
                 let commands = data_of(&entry.payload).into_iter().flat_map(shared_entry::commands);
                 for command in commands.flat_map(Command::decode).filter(|command| command.to == Recipient::Value) {
                     visit(command.schema, Item::Command { payload: &command.payload, is_in_snapshot });
+                    command.result.iter().for_each(|result| visit(result.version, Item::Result));
                 }
             }
         }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::Store;
 use crate::storage::snapshot::is_unfinished;
+use crate::transport::Body;
 use crate::value::LogTime;
 
 /// The file with the time of the last scrub: milliseconds as a little-endian `u64`. It needs no checksum, because a
@@ -37,6 +38,45 @@ impl Store {
     #[doc(hidden)]
     pub async fn set_scrubbed_at(&self, time: LogTime) -> io::Result<()> {
         self.replace_file(FILE, time.as_millis().to_le_bytes().into()).await
+    }
+
+    /// Reads the beginning of an advisory file in the data directory. After an error, the text is empty.
+    pub(super) async fn read_text(&self, name: &str, max_bytes: u64) -> String {
+        let Some(files) = &self.inner.files else { return String::new() };
+        let (disk, path) = (files.disk.clone(), files.dir.join(name));
+        let read = move || {
+            let file = disk.open_to_read(&path)?;
+            let mut bytes = vec![0; file.len()?.min(max_bytes) as usize];
+            file.read_at(&mut bytes, 0).map(|()| String::from_utf8_lossy(&bytes).into_owned())
+        };
+        self.threads().run(read).await.and_then(|read| read).unwrap_or_default()
+    }
+
+    /// Writes a body to a new file in the folder `replaced`. Returns its path, unless the store is in memory.
+    pub(crate) async fn keep_replaced(&self, name: &str, mut body: Box<dyn Body>) -> io::Result<Option<PathBuf>> {
+        let Some(files) = &self.inner.files else { return Ok(None) };
+        let (disk, dir, parent) = (files.disk.clone(), files.dir.join("replaced"), files.dir.clone());
+        let (path, mut offset) = (dir.join(name), 0);
+        let create = {
+            let (disk, dir, path) = (disk.clone(), dir.clone(), path.clone());
+            move || disk.create_dir_all(&dir).and_then(|()| disk.create(&path))
+        };
+        let file = self.threads().run(create).await??;
+        let write = async {
+            while let Some(chunk) = body.next().await? {
+                let (file, at) = (file.clone(), offset);
+                offset += chunk.len() as u64;
+                self.threads().run(move || file.write_at(&chunk, at)).await??;
+            }
+            io::Result::Ok(())
+        };
+        let written = write.await;
+        let finish = move || match written.and_then(|()| file.sync()) {
+            Ok(()) => disk.sync_dir(&dir).and_then(|()| disk.sync_dir(&parent)).map(|()| Some(path)),
+            // A partial copy would fill the disk.
+            Err(error) => disk.remove(&path).and(Err(error)),
+        };
+        self.threads().run(finish).await?
     }
 
     /// Replaces a small file in the data directory atomically.

@@ -79,14 +79,7 @@ impl Store {
 
     /// Returns the values of [`Store::set_verified`], as far as they can be read.
     pub async fn verified(&self) -> (Option<LogTime>, BTreeMap<ReplicaId, String>) {
-        let Some(files) = &self.inner.files else { return Default::default() };
-        let (disk, path) = (files.disk.clone(), files.dir.join(FILE));
-        let read = move || {
-            let file = disk.open_to_read(&path)?;
-            let mut bytes = vec![0; file.len()?.min(MAX_FILE_BYTES) as usize];
-            file.read_at(&mut bytes, 0).map(|()| String::from_utf8_lossy(&bytes).into_owned())
-        };
-        let text = self.threads().run(read).await.and_then(|read| read).unwrap_or_default();
+        let text = self.read_text(FILE, MAX_FILE_BYTES).await;
         let mut lines = text.lines();
         let time = lines.next().and_then(|line| line.parse().ok()).map(LogTime::from_millis);
         let damaged = lines.filter_map(|line| {

@@ -1,0 +1,151 @@
+//! Guards against code that gives other results than those that were acknowledged. The state machine stops at two
+//! kinds of entries: to check a replay against a recorded digest, and to copy the value for a comparison
+//! (`replica/comparison.rs`).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::{Notify, oneshot};
+
+use super::Shared;
+use crate::raft_types::position;
+use crate::status::LogPosition;
+use crate::storage::snapshot::Content;
+use crate::storage::store::digests::Digest;
+use crate::sync::{AtomicBool, Mutex};
+use crate::value::digest::NotCompared;
+use crate::value::erased_value::{AnyValue, discard};
+
+/// The kind of the error with which a replay ends if it contradicts the recorded digest.
+pub(crate) const CONTRADICTION: io::ErrorKind = io::ErrorKind::InvalidInput;
+
+/// A copy of the value after an entry, in the version that its group uses.
+pub(crate) struct ValueCopy(LogPosition, Box<dyn AnyValue>);
+
+impl ValueCopy {
+    pub(crate) fn digest(self) -> Result<Digest, NotCompared> {
+        let (version, hash) = (self.1.version(), self.1.digest());
+        discard(self.1);
+        Ok(Digest { position: self.0, version, hash: hash? })
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Guards {
+    /// Whether `stops` may have an entry. This saves a lock for most entries.
+    has_stops: AtomicBool,
+    stops: Mutex<Stops>,
+    /// Whether the group has ever applied the result of a command that ran on the leader.
+    pub(crate) has_results: AtomicBool,
+    /// Notified when an entry sets `has_results`.
+    pub(crate) first_result: Notify,
+    /// Whether this replica has logged a command without its result, although it should run only on the leader.
+    pub(crate) awaits_results: AtomicBool,
+    /// The messages for this replica's health, by their codes.
+    pub(crate) findings: Mutex<BTreeMap<&'static str, String>>,
+    /// Why the last attempt to compute a digest has failed.
+    pub(crate) not_compared: Mutex<Option<NotCompared>>,
+    /// Notified when a new digest must be written to the disk.
+    pub(crate) recorded: Notify,
+}
+
+#[derive(Default)]
+struct Stops {
+    /// The digest that an earlier process has recorded.
+    recorded: Option<Digest>,
+    /// The index of the entry after which a copy is wanted.
+    wanted: Option<(u64, oneshot::Sender<ValueCopy>)>,
+}
+
+impl Shared {
+    /// Makes the replay check this digest when it reaches its position.
+    pub(crate) fn expect_digest(&self, digest: Digest) {
+        self.guards.stops.lock().recorded = Some(digest);
+        self.guards.has_stops.store(true, Ordering::Release);
+    }
+
+    /// Whether the replay has not passed the recorded digest yet.
+    pub(crate) fn awaits_digest(&self) -> bool {
+        let applied = *self.applied.borrow();
+        self.guards.stops.lock().recorded.is_some_and(|digest| digest.position.index >= applied)
+    }
+
+    /// Requests a copy of the value after the entry `index`. The channel closes if that entry has been passed, or if
+    /// the group has had no command. This blocks.
+    pub(crate) fn copy_after(&self, index: u64) -> oneshot::Receiver<ValueCopy> {
+        let ((sender, copy), state) = (oneshot::channel(), self.state.read());
+        match state.meta.last_log_id.map(|id| id.index).cmp(&Some(index)) {
+            std::cmp::Ordering::Less => {
+                self.guards.stops.lock().wanted = Some((index, sender));
+                self.guards.has_stops.store(true, Ordering::Release);
+            }
+            std::cmp::Ordering::Equal => drop(self.copy(&state).map(|copy| sender.send(copy))),
+            std::cmp::Ordering::Greater => {}
+        }
+        copy
+    }
+
+    fn copy(&self, state: &Content) -> Option<ValueCopy> {
+        let (last, version) = state.meta.last_log_id.zip(state.sessions.version_in_use())?;
+        let freeze = std::panic::AssertUnwindSafe(|| state.value.freeze(version));
+        Some(ValueCopy(position(last), std::panic::catch_unwind(freeze).ok()?))
+    }
+
+    /// Runs after the entry `index` was applied.
+    pub(super) fn guard(&self, state: &Content, index: u64) -> io::Result<()> {
+        if !self.guards.has_stops.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let (recorded, wanted) = {
+            let mut stops = self.guards.stops.lock();
+            let due =
+                (stops.recorded.take_if(|it| it.position.index <= index), stops.wanted.take_if(|it| it.0 <= index));
+            self.guards.has_stops.store(stops.recorded.is_some() || stops.wanted.is_some(), Ordering::Release);
+            due
+        };
+        if let Some((_, sender)) = wanted.filter(|(wanted, _)| *wanted == index) {
+            drop(self.copy(state).map(|copy| sender.send(copy)));
+        }
+        let Some(recorded) = recorded.filter(|recorded| recorded.position.index == index) else { return Ok(()) };
+        if !self.copy(state).and_then(|copy| copy.digest().ok()).is_some_and(|now| now.contradicts(&recorded)) {
+            return Ok(());
+        }
+        // The wrong value must not get into a snapshot.
+        self.expect_digest(Digest { position: LogPosition { index: u64::MAX, ..recorded.position }, ..recorded });
+        let reason = format!(
+            "replaying the log up to entry {index} gives another value than this replica had before its restart, so \
+             a command has changed its result, or is not deterministic. The data is untouched. Start the former \
+             program, and shut it down in order before you upgrade. To accept the new results in all groups instead, \
+             stop the node, and delete the file `digests` in its data directory"
+        );
+        tracing::error!(group = %self.group, reason, "replica stopped");
+        self.guards.findings.lock().insert("replay_differs", reason.clone());
+        Err(io::Error::new(CONTRADICTION, reason))
+    }
+
+    /// Reports that a new field was reset, or that this was impossible (`Err`).
+    pub(super) fn note_reset(&self, reset: Result<&str, String>) {
+        let group = &self.group;
+        let advice = "Check `written_version` before a command stores new data, or set `RUNS_ON_LEADER`";
+        let (code, message) = match &reset {
+            Ok(field) => {
+                ("field_reset", format!("`{field}` was reset, because a command of an older version had set it"))
+            }
+            Err(error) => {
+                ("replicas_may_differ", format!("a command of an older version has stored newer data ({error})"))
+            }
+        };
+        if self.guards.findings.lock().insert(code, format!("{message}. {advice}")).is_some() {
+            return;
+        }
+        match reset {
+            Ok(field) => {
+                tracing::warn!(%group, field, "new fields were reset: commands of an old version had set them")
+            }
+            Err(error) => {
+                tracing::error!(%group, error, "replicas may differ: an old command stored data of a new version")
+            }
+        }
+    }
+}

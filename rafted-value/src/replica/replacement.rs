@@ -1,0 +1,116 @@
+//! Replaces the value of a replica with that of another member. The replica keeps its votes and entries, so its group
+//! keeps its majority throughout.
+//!
+//! openraft installs a snapshot only if it is ahead of the committed entries. So the replica ignores its leader's
+//! commit index for a while, has the leader append an entry, and then asks the other member for a new snapshot.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::UntypedReplica;
+use super::peers::known_leader;
+use super::scrub::ScrubDelay;
+use crate::raft_types::SnapshotMeta;
+use crate::rpc::{Answer, RequestBody};
+use crate::sessions::command_envelope::{CommandId, SessionId};
+use crate::sessions::encoding::encode_config_change;
+use crate::status::ReplicaId;
+use crate::storage::snapshot::SnapshotBody;
+use crate::value::LogTime;
+
+/// The timeout for a transfer of the leadership, and for one entry.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for taking and sending the snapshot.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+impl UntypedReplica {
+    /// See [`Replica::replace_replica`](crate::Replica::replace_replica).
+    #[doc(hidden)]
+    pub fn replace_from<'a>(&'a self, node: &'a str) -> BoxFuture<'a, io::Result<Option<PathBuf>>> {
+        let failed = move |reason| {
+            io::Error::other(format!("the replica of {} was not replaced from {node}: {reason}", self.spec().group))
+        };
+        self.replace(node).map(move |replaced| replaced.map_err(failed)).boxed()
+    }
+
+    pub(super) fn is_being_replaced(&self) -> bool {
+        self.inner.replacing.available_permits() == 0
+    }
+
+    async fn replace(&self, node: &str) -> Result<Option<PathBuf>, String> {
+        let (peers, others) = (&self.inner.peers, self.inner.peers.others());
+        let Some((source, member)) = others.iter().find(|(_, member)| member.name == node) else {
+            let names = Vec::from_iter(others.iter().map(|(_, member)| &member.name));
+            return Err(format!("name one of the other members, which are {names:?}"));
+        };
+        let kept = self.keep_value().await.map_err(|reason| format!("its value could not be kept: {reason}"))?;
+        let mut changes = self.status_changes();
+        if self.leads() {
+            self.transfer_leader(*source).await.map_err(|error| error.to_string())?;
+        }
+        let other_leader = || known_leader(&self.inner.raft).filter(|(id, _)| *id != self.spec().replica);
+        let waiting = async { while other_leader().is_none() && changes.changed().await {} };
+        let _ = tokio::time::timeout(STEP_TIMEOUT, waiting).await;
+        let (leader, leading) = other_leader().ok_or("no other member leads the group; try again")?;
+        // A replica that lags might get a snapshot from its leader instead.
+        self.catch_up().await.map_err(|delay| format!("the replica {}", delay.reason))?;
+        let _replacing = self.inner.replacing.try_acquire().map_err(|_| "another call is replacing it")?;
+        let origin = self.origin();
+        // This command has expired, so its entry changes nothing.
+        let id =
+            CommandId { session: SessionId(0), serial: 0, low_water: 0, not_after: LogTime::default(), attempt: 0 };
+        let entry = RequestBody::Command(encode_config_change(&self.inner.shared.config(), id));
+        peers.ask(leader, &leading, entry, STEP_TIMEOUT).await;
+        match peers.ask(*source, member, RequestBody::SendSnapshot, TRANSFER_TIMEOUT).await {
+            Some(Answer::Done) if self.origin() != origin => {}
+            Some(Answer::Done) => return Err("the group has changed its leader; try again".into()),
+            Some(Answer::Failed(reason)) => return Err(format!("the replica on {node} {reason}")),
+            _ => return Err(format!("{node} does not answer, or runs an older program")),
+        }
+        self.inner.shared.guards.findings.lock().clear();
+        tracing::warn!(group = %self.spec().group, from = node, ?kept, "replica replaced");
+        Ok(kept)
+    }
+
+    /// Copies a new snapshot, with all rows, to a file that is never deleted.
+    async fn keep_value(&self) -> Result<Option<PathBuf>, String> {
+        self.force_snapshot().await.map_err(|delay| format!("the replica {}", delay.reason))?;
+        let keep = async {
+            let (store, (_, body)) = (&self.inner.store, self.current_snapshot().await?);
+            let name = format!("{}-{}.snapshot", self.spec().replica, store.clock().wall().as_millis());
+            let body = body.export().await?;
+            store.keep_replaced(&name, body.chunks(0)).await
+        };
+        keep.await.map_err(|error| error.to_string())
+    }
+
+    /// Answers [`RequestBody::SendSnapshot`].
+    pub(super) async fn send_snapshot(&self, to: Option<ReplicaId>) -> Answer {
+        let Some((to, member)) = self.inner.peers.others().into_iter().find(|(id, _)| Some(*id) == to) else {
+            return Answer::WrongReplica;
+        };
+        let send = async {
+            self.catch_up().await?;
+            self.force_snapshot().await?;
+            let unsent =
+                |error: &dyn std::fmt::Display| ScrubDelay::fault(format!("cannot send its snapshot: {error}"));
+            let snapshot = self.current_snapshot().await.map_err(|error| unsent(&error))?;
+            let vote = self.inner.raft.metrics().borrow_watched().vote;
+            if !vote.is_committed() {
+                return Err(ScrubDelay::fault("has no leader; try again"));
+            }
+            self.inner.network.send_snapshot(to.get(), member.name, vote, snapshot).await.map_err(|it| unsent(&it))
+        };
+        send.await.map_or_else(|delay| Answer::Failed(delay.reason), |_| Answer::Done)
+    }
+
+    async fn current_snapshot(&self) -> io::Result<(SnapshotMeta, SnapshotBody)> {
+        let snapshots = self.inner.installer.snapshots.clone();
+        self.inner.store.threads().run(move || snapshots.current()).await??.ok_or(io::ErrorKind::NotFound.into())
+    }
+}

@@ -1,0 +1,188 @@
+//! Runs the commands of a value on the leader ([`Value::RUNS_ON_LEADER`]). Each result has the whole next value.
+//!
+//! A command runs on a *prediction*: the value after all results that are not applied yet. So commands need not wait
+//! for each other. If a result is rejected, so are its successors, and the prediction begins again at the applied value.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use versioned_types::ConversionError;
+
+use crate::codec::{Coded, Reader, Writer, coded};
+use crate::value::conversions::{catch_panic, keep_reply, write_snapshot};
+use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, LeaderResult, MAX_DECIDED_BYTES, RoundBasis};
+use crate::value::encoded_value::EncodedValue;
+use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
+use crate::value::{Context, Host, LogTime, MalformedRecords, UpgradeError, Value, read_command};
+
+/// Further commands wait while the results that are not applied yet have this size.
+const MAX_PENDING_BYTES: usize = 16 << 20;
+
+/// The content of a [`LeaderResult`].
+struct Outcome {
+    /// The reply in the form of `kept_outcome.rs`, or the message of a failure.
+    kept: Bytes,
+    ran: bool,
+    /// The pieces of the next value; `None` after a failure.
+    pieces: Option<Vec<Bytes>>,
+}
+
+coded!(struct Outcome { kept, ran, pieces });
+
+/// Applies a result. Returns its kept reply and whether its command counts as run, or the message of its failure.
+pub(super) fn apply<V: Value>(
+    value: &mut V,
+    result: &LeaderResult,
+) -> Result<Result<(Bytes, bool), String>, UpgradeError> {
+    let outcome = Outcome::read(&mut Reader::new(result.bytes.clone(), "result of a command"));
+    let Outcome { kept, ran, pieces } = outcome.map_err(|error| UpgradeError::Failed(error.to_string()))?;
+    let Some(pieces) = pieces else { return Ok(Err(String::from_utf8_lossy(&kept).into_owned())) };
+    let next = catch_panic(|| read::<V>(result.version, pieces.into_iter().map(Vec::from).collect()));
+    let old = std::mem::replace(value, next.map_err(UpgradeError::Failed)??);
+    // A destructor that panics does no harm.
+    let _ = catch_panic(|| drop(old));
+    Ok(Ok((kept, ran)))
+}
+
+fn read<V: Value>(version: u32, pieces: Vec<Vec<u8>>) -> Result<V, UpgradeError> {
+    let encoded = EncodedValue::of_pieces(version, pieces);
+    encoded.read(|version, pieces| V::read_pieces(version, &mut PieceReader::new(pieces)))
+}
+
+pub(super) struct WholeValueDecider<V>(Mutex<State<V>>);
+
+struct State<V> {
+    prediction: Option<Prediction<V>>,
+    /// The highest number that a result has got. A rejected result's number is never used again.
+    last_number: u64,
+    /// The rounds that have not ended, each with the size of its results.
+    pending: Vec<(u64, usize)>,
+}
+
+struct Prediction<V> {
+    value: V,
+    /// The number of the last result in `value`.
+    number: u64,
+    /// The term and the round in which the prediction has begun.
+    term: u64,
+    since: u64,
+}
+
+impl<V> Default for WholeValueDecider<V> {
+    fn default() -> Self {
+        Self(Mutex::new(State { prediction: None, last_number: 0, pending: Vec::new() }))
+    }
+}
+
+impl<V: Value> AnyDecider for WholeValueDecider<V> {
+    fn decide(&self, round: &RoundBasis, commands: Vec<EncodedCandidate>) {
+        let state = &mut *self.0.lock();
+        state.pending.retain(|(number, _)| *number > round.ended);
+        let rejected_in = commands.iter().filter_map(|command| command.rejected_in).max();
+        let is_idle = state.pending.is_empty();
+        state.prediction.take_if(|it| is_idle || it.term != round.term || rejected_in >= Some(it.since));
+        if state.prediction.is_none() && round.is_current {
+            round.source.read_value(&mut |value, context| {
+                state.last_number = state.last_number.max(context.last_result()).max(context.index());
+                let (number, term, since) = (context.last_result(), round.term, round.number);
+                state.prediction =
+                    value.downcast_ref::<V>().cloned().map(|value| Prediction { value, number, term, since });
+            });
+        }
+        let (earlier_bytes, mut bytes) = (state.pending.iter().map(|(_, bytes)| bytes).sum::<usize>(), 0);
+        for command in commands {
+            let decision = match &mut state.prediction {
+                Some(prediction) if round.is_current && earlier_bytes + bytes < MAX_PENDING_BYTES => {
+                    state.last_number += 1;
+                    prediction.run(round, &command, state.last_number)
+                }
+                _ => Decision::Later,
+            };
+            if let Decision::Result(result) = &decision {
+                bytes += result.bytes.len();
+            }
+            round.progress.decided(round.call, command.place, decision);
+        }
+        state.pending.extend((bytes > 0).then_some((round.number, bytes)));
+    }
+
+    fn all_ended(&self, _: u64) {}
+
+    fn decides_in(&self, _: u32) -> bool {
+        true
+    }
+}
+
+impl<V: Value> Prediction<V> {
+    /// Runs a command, whose result gets `number`.
+    fn run(&mut self, round: &RoundBasis, command: &EncodedCandidate, number: u64) -> Decision<Vec<u8>> {
+        let decoded = catch_panic(|| read_command::<V>(command.schema, &command.payload).map_err(|it| it.to_string()));
+        let decoded = match decoded.and_then(|decoded| decoded) {
+            Ok(decoded) => decoded,
+            Err(reason) => return Decision::Malformed(reason),
+        };
+        let (version, term, host) = (round.version, round.term, LeaderHost::default());
+        let context = Context::new(round.log_time, number, round.source.environment()).with_host(&host);
+        let context = context.with_term(term).with_version(version);
+        let run = || -> Result<Option<(V, Outcome)>, String> {
+            let mut next = self.value.clone();
+            let reply = next.command_in(&context, decoded);
+            let (kept, ran) = (keep_reply::<V>(command.schema, &reply)?, V::ran(&reply));
+            Ok(write(&next, version)?.map(|pieces| (next, Outcome { kept, ran, pieces: Some(pieces) })))
+        };
+        let (next, outcome) = match (catch_panic(run).and_then(|ran| ran), host.0.lock().take()) {
+            (_, Some(reason)) => {
+                round.progress.hand_over();
+                return Decision::Elsewhere(reason);
+            }
+            (Ok(None), _) => return Decision::TooEarly,
+            (Ok(Some((next, outcome))), _) => (Some(next), outcome),
+            (Err(message), _) => (None, Outcome { kept: message.into(), ran: true, pieces: None }),
+        };
+        let mut bytes = Writer::default();
+        outcome.write(&mut bytes);
+        let result = LeaderResult { version, term, chain: Some((self.number, number)), bytes: bytes.into_bytes() };
+        // A larger result is refused, so the next command must not build on it.
+        if result.bytes.len() + command.payload.len() <= MAX_DECIDED_BYTES {
+            self.number = number;
+            if let Some(next) = next {
+                self.value = next;
+            }
+        }
+        Decision::Result(result)
+    }
+}
+
+/// Encodes the next value. Returns `None` if `version` would lose a part of it.
+fn write<V: Value>(value: &V, version: u32) -> Result<Option<Vec<Bytes>>, String> {
+    let parts = V::PARTS.filter(|parts| parts.covers(version) && version < parts.state.facts().changed);
+    if parts.is_some_and(|parts| matches!(parts.state.write(version, value), Err(ConversionError::TooOld { .. }))) {
+        return Ok(None);
+    }
+    let mut pieces = Vec::new();
+    match write_snapshot(value, version, &mut PieceWriter::to_list(&mut pieces)) {
+        Ok(true) => {}
+        Err(error) if version == V::VERSION => return Err(error.to_string()),
+        _ => return Ok(None),
+    }
+    // An unreadable result would stop all replicas.
+    read::<V>(version, pieces.clone()).map_err(|error| format!("the next value could not be read back: {error}"))?;
+    Ok(Some(pieces.into_iter().map(Bytes::from).collect()))
+}
+
+/// The host of a command on the leader. It keeps the reason of [`Context::cannot_run`].
+#[derive(Default)]
+struct LeaderHost(Mutex<Option<String>>);
+
+impl Host for LeaderHost {
+    fn cannot_run(&self, reason: String) {
+        *self.0.lock() = Some(reason);
+    }
+
+    fn adopt_sessions(&self, _: &[u8]) -> Result<(), MalformedRecords> {
+        panic!("a command that runs on the leader cannot adopt sessions: remove `RUNS_ON_LEADER`")
+    }
+
+    fn advance_log_time(&self, _: LogTime) {
+        panic!("a command that runs on the leader cannot advance the log time: remove `RUNS_ON_LEADER`")
+    }
+}
