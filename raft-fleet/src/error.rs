@@ -264,7 +264,7 @@ pub enum GroupError {
 pub enum ImportError {
     /// The file was refused. Nothing has changed.
     #[error("the file was not imported, because {0}")]
-    File(#[from] rafted_value::error::FileError),
+    File(rafted_value::error::FileError),
     /// The cluster has refused the group, or the outcome is unknown.
     #[error(transparent)]
     Group(#[from] GroupError),
@@ -288,6 +288,8 @@ pub enum ImportError {
         reason: String,
     },
 }
+
+rafted_value::versioned_types::from_causes!(ImportError: File(rafted_value::error::FileError));
 
 /// Why a node was not drained, activated or removed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

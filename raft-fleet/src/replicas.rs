@@ -84,6 +84,9 @@ impl Hosted {
 pub(crate) enum ReplicaError {
     #[error("{0}")]
     Damaged(String),
+    /// This program cannot use the stored data of a user's type.
+    #[error("{0}")]
+    Unusable(String),
     #[error("{0}")]
     Other(String),
 }
@@ -140,6 +143,8 @@ pub(crate) struct ReplicaFailure {
     pub(crate) reason: String,
     /// Whether the replica's files are damaged. It is then replaced instead of restarted (`groups/damage.rs`).
     pub(crate) is_damaged: bool,
+    /// See [`ReplicaError::Unusable`].
+    pub(crate) is_unusable: bool,
 }
 
 #[derive(Default)]
@@ -312,7 +317,8 @@ impl Replicas {
             if is_damaged {
                 self.copies.note_damage(id, reason.clone());
             }
-            self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged });
+            let is_unusable = matches!(error, ReplicaError::Unusable(_));
+            self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged, is_unusable });
             self.ended.notify_one();
         })?;
         self.failures.lock().remove(&id);
@@ -334,7 +340,7 @@ impl Replicas {
     async fn open(&self, stored: StoredReplica) -> Result<Hosted, ReplicaError> {
         let detail: ReplicaMetadata = rafted_value::decode(&stored.detail).map_err(failed)?;
         let factory = self.factory(&detail.type_name)?.clone();
-        let is_cluster = stored.group == CLUSTER_GROUP;
+        let (is_cluster, is_built_in) = (stored.group == CLUSTER_GROUP, factory.is_built_in());
         let transport = if is_cluster { &self.cluster_transport } else { &self.transport };
         let spec = ReplicaSpec {
             group: stored.group,
@@ -348,6 +354,9 @@ impl Replicas {
         let replica = started.map_err(|error| match error {
             // A node cannot register without its replica of the cluster group, so it cannot get that one replaced.
             StartError::Damaged { reason, .. } if !is_cluster => ReplicaError::Damaged(reason),
+            StartError::Unreadable { .. } | StartError::Invalid(_) if !is_built_in => {
+                ReplicaError::Unusable(error.to_string())
+            }
             error => failed(error),
         })?;
         Ok(Hosted { replica, type_name: detail.type_name.into(), successor_wait: Arc::default() })
@@ -487,7 +496,9 @@ impl Replicas {
             if let Some(hosted) = self.withdraw(id) {
                 let reason = "the replica has stopped and will be restarted; see this node's log".to_owned();
                 let (group, incarnation) = (hosted.group().to_owned(), hosted.incarnation());
-                self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: false });
+                self.failures
+                    .lock()
+                    .insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: false, is_unusable: false });
                 hosted.replica.shutdown().await;
             }
             self.dirty.mark(id);
@@ -510,7 +521,9 @@ impl Replicas {
         let reason = self.copies.state.lock().damaged.get(&id).cloned();
         let Some(reason) = reason.filter(|_| !self.is_damaged(id)) else { return };
         tracing::error!(group, replica = %id, reason, "replica is damaged; asking its group to replace it");
-        self.failures.lock().insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: true });
+        self.failures
+            .lock()
+            .insert(id, ReplicaFailure { group, incarnation, reason, is_damaged: true, is_unusable: false });
         if let Some(hosted) = self.withdraw(id) {
             hosted.replica.shutdown().await;
         }

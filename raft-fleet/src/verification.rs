@@ -175,7 +175,10 @@ async fn verify(node: &Node, id: ReplicaId, bytes_per_second: Option<u64>) -> io
     replicas.copies.clear_damage(id);
     if let Some(reason) = first {
         tracing::error!(group, replica = %id, reason, "replaced a damaged snapshot; check the disk");
-        replicas.past_damage().push((Instant::now(), ReplicaFailure { group, incarnation, reason, is_damaged: true }));
+        replicas.past_damage().push((
+            Instant::now(),
+            ReplicaFailure { group, incarnation, reason, is_damaged: true, is_unusable: false },
+        ));
     }
     Ok(true)
 }

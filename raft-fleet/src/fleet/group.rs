@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rafted_value::error::ExportError;
+use rafted_value::limits::MAX_REPEATABLE;
+use rafted_value::requests::Watch;
 use rafted_value::{
     CommandError, CommandId, Context, GroupClient, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role,
     Value, awaited, reply_of, send_query, send_readable,
@@ -61,6 +63,16 @@ impl<V: Value> Group<V> {
     pub fn query(&self, query: V::Query) -> GroupQuery<V> {
         GroupQuery { group: self.clone(), query, timeout: self.access.request_timeout, max_age: Duration::ZERO }
     }
+
+    /// Follows the answer to a query: [`Watch::next`] returns it whenever it has changed.
+    pub fn watch(&self, query: V::Query) -> Watch<V> {
+        let group = self.clone();
+        let connect = |Self { access, client, name, .. }| async move {
+            access.find(&name, rafted_value::deadline_in(access.request_timeout)).await?;
+            Ok(GroupClient::clone(&client))
+        };
+        Watch::of_group(&self.name, query, move || Box::pin(connect(group.clone())))
+    }
 }
 
 impl<V> Clone for Group<V> {
@@ -105,6 +117,13 @@ impl<'a, V: Value> GroupCommand<'a, V> {
     /// [`rafted_value::requests::CommandRequest::idempotency_key`] has the rules.
     pub fn idempotency_key(self, key: &str, expires: SystemTime) -> Self {
         Self { key: Some((key.to_owned(), expires)), ..self }
+    }
+
+    /// Names the command, so that it runs once, whichever node or client sends it again within an hour. A retry gets
+    /// the first reply, and a later one runs again.
+    pub fn run_once(self, key: &str) -> Self {
+        let expires = self.group.access.clock.wall() + MAX_REPEATABLE;
+        self.idempotency_key(key, expires.into())
     }
 
     /// Sets the hash of the key that the command affects. This matters if your keys can move between groups. A group

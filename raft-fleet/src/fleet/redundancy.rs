@@ -16,6 +16,9 @@ use crate::replicas::ReplicaFailure;
 /// The pause between two surveys. A *survey* asks the nodes for the state of the groups that they lead. The pause gives
 /// replicas time to catch up, and groups time to elect leaders.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout of each check of [`Fleet::wait_safe`], and the pause between two checks.
+const SAFE_TIMEOUT: Duration = Duration::from_secs(2);
+const SAFE_INTERVAL: Duration = Duration::from_millis(500);
 /// [`Fleet::drain`] returns an error if the drain makes no progress for this long, and no replica is being copied.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -53,6 +56,36 @@ impl Fleet {
     ///
     /// A [damaged](Fleet::damaged_replicas) replica is not restarted. It is listed until it has been replaced.
     pub fn stopped_replicas(&self) -> Vec<StoppedReplica> {
+        let stopped = |failure: ReplicaFailure| StoppedReplica { group: failure.group, reason: failure.reason };
+        let mut stopped = Vec::from_iter(self.failures().into_iter().map(stopped));
+        stopped.sort();
+        stopped
+    }
+
+    /// Returns the reason if this program cannot use the data of one of this node's replicas.
+    pub(super) fn unusable_replica(&self) -> Option<String> {
+        self.failures().into_iter().find(|failure| failure.is_unusable).map(|failure| failure.reason)
+    }
+
+    /// Waits until you can restart or remove one node without stopping a group: every group has all its replicas, and
+    /// they are up to date. Call it on a node that you have just restarted, before you restart the next one. It has no
+    /// timeout, and [`Fleet::health`] says what it waits for.
+    pub fn wait_safe(&self) -> impl Future<Output = ()> + Send {
+        async move {
+            loop {
+                let is_whole = |groups: Vec<GroupReplicas>| groups.iter().all(|group| group.lacking().next().is_none());
+                let is_intact = || self.failures().is_empty() && self.damaged_replicas().iter().all(|it| it.is_deleted);
+                if self.group_replicas(SAFE_TIMEOUT).await.is_some_and(is_whole) && is_intact() {
+                    return;
+                }
+                tokio::time::sleep(SAFE_INTERVAL).await;
+            }
+        }
+        .boxed()
+    }
+
+    /// Returns the failures of the replicas that should run on this node.
+    fn failures(&self) -> Vec<ReplicaFailure> {
         let (node, view) = (self.node(), self.node().view.get());
         let belongs_here = |name: &str, incarnation| {
             if name == CLUSTER_GROUP {
@@ -62,11 +95,7 @@ impl Fleet {
             group.is_some_and(|group| view.places(name, group.replicas).contains(&node.name.as_str()))
         };
         let failures = node.replicas.failures().into_iter();
-        let failures = failures.filter(|failure| belongs_here(&failure.group, failure.incarnation));
-        let mut stopped: Vec<_> =
-            failures.map(|failure| StoppedReplica { group: failure.group, reason: failure.reason }).collect();
-        stopped.sort();
-        stopped
+        failures.filter(|failure| belongs_here(&failure.group, failure.incarnation)).collect()
     }
 
     /// Returns this node's damaged replicas, including those that were deleted in the last ten minutes. If the other

@@ -108,7 +108,7 @@ pub enum OfflineError {
     },
     /// No plan can be made from the reports.
     #[error("there is no plan: {0}")]
-    NoPlan(#[from] PlanError),
+    NoPlan(PlanError),
     /// The plan does not contain the node of this directory.
     #[error("{node} is not in the plan; make a plan from the reports of all nodes that are left")]
     NotInPlan {
@@ -130,6 +130,8 @@ pub enum OfflineError {
         reason: String,
     },
 }
+
+rafted_value::versioned_types::from_causes!(OfflineError: NoPlan(PlanError));
 
 /// Reads the state of the cluster group from the directory of a stopped node. This call also writes to the directory:
 /// it adds an entry to the list of the node's starts.

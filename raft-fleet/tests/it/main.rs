@@ -7,6 +7,7 @@ mod harness;
 
 mod bad_input;
 mod bootstrap;
+mod changed_code;
 mod changed_types;
 mod clients;
 mod clocks;
@@ -22,6 +23,7 @@ mod failures;
 mod group_config;
 mod group_creation;
 mod groups;
+mod health;
 mod hibernation;
 mod initial_values;
 mod membership;

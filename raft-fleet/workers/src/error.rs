@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 pub enum AskError {
     /// No worker received the message, and none will. It is safe to send the message again.
     #[error("no worker handled the message: {0}")]
-    NotHappened(#[source] NotHappened),
+    NotHappened(NotHappened),
     /// A worker may have received the message. The outcome is unknown.
     #[error("a worker may or may not have handled the message: {0}")]
-    Unknown(#[source] UnknownOutcome),
+    Unknown(UnknownOutcome),
     /// A worker received the message but sent no reply, because the worker either failed or dropped the message. The
     /// string gives the reason.
     #[error("a worker received the message but sent no reply: {0}")]

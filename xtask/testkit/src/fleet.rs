@@ -231,11 +231,11 @@ pub fn all_ready(fleets: &[Fleet]) -> BoxFuture<'_, ()> {
     join_all(fleets.iter().map(|fleet| within("ready", fleet.ready()).map(Result::unwrap))).map(drop).boxed()
 }
 
-/// Simulates a crash: stops the node without handing over its leaderships or notifying other nodes.
+/// Simulates a crash: stops the node without handing over its leaderships, notifying others or taking snapshots.
 pub fn crash(fleet: Fleet) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         within("the node closes its connections", fleet.endpoint().shutdown()).await;
-        within("shutdown", fleet.shutdown()).await;
+        within("shutdown", fleet.shutdown_without_snapshots()).await;
     })
 }
 

@@ -55,7 +55,13 @@ pub enum FleetWorkersError {
     },
     /// This node already has `Workers` that use the fleet, or the node is shut down.
     #[error("this node can have only one `Workers` that uses the fleet: {0}")]
-    Mailbox(#[from] MailboxError),
+    Mailbox(MailboxError),
+}
+
+impl From<MailboxError> for FleetWorkersError {
+    fn from(error: MailboxError) -> Self {
+        Self::Mailbox(error)
+    }
 }
 
 impl WorkersBuilder {

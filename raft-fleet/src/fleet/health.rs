@@ -1,0 +1,279 @@
+//! Finds the problems that an operator should solve, and records the metrics of nodes and groups. Every node knows the
+//! problems of the cluster. Only a node itself knows those of its replicas.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use rafted_value::{Health, LogTime, Problem};
+
+use super::Fleet;
+use crate::info::{DamagedReplica, DiskFault, DrainProgress, GroupInfo, GroupState, ListedNode, NodeState};
+use crate::supervise::supervise;
+
+/// How long [`Fleet::health`] waits for the cluster group.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A drain is reported as stalled after this long without progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum number of groups that a message names.
+const MAX_NAMED: usize = 5;
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Fleet {
+    /// Returns the problems of the cluster, and those of this node's replicas. Only a group's leader knows whether its
+    /// replicas differ, so call this on every node. If the node is cut off, the call takes 2 s.
+    pub fn health(&self) -> impl Future<Output = Health> + Send {
+        async move { self.known_health(self.catch_up(CATCH_UP_TIMEOUT).await) }.boxed()
+    }
+
+    /// Replaces this node's replica of `group` with a copy of the one on the node `from`. Call it if [`Fleet::health`]
+    /// reports `replicas_differ`, and you have chosen the right value. The group keeps serving.
+    ///
+    /// The old value is kept as a snapshot in the folder `replaced` of the data directory, which nothing deletes.
+    /// Returns the path of that file, unless the node has no directory. After an error, you can repeat the call.
+    pub async fn replace_replica(&self, group: &str, from: &str) -> io::Result<Option<PathBuf>> {
+        let Some(hosted) = self.node().replicas.of_group(group) else {
+            let message = format!("{} runs no replica of {group:?}: call this on the node to repair", self.name());
+            return Err(io::Error::new(io::ErrorKind::NotFound, message));
+        };
+        hosted.replica.replace_from(from).await
+    }
+
+    fn known_health(&self, is_current: bool) -> Health {
+        let mut health = self.replica_health();
+        health.problems.extend(self.cluster_problems(is_current));
+        health.problems.sort_by(|one, other| {
+            (other.is_critical, one.code, &one.subject).cmp(&(one.is_critical, other.code, &other.subject))
+        });
+        health
+    }
+
+    /// Returns the problems of the cluster. `is_current` says whether the node has just caught up with the cluster
+    /// group.
+    #[doc(hidden)]
+    pub fn cluster_problems(&self, is_current: bool) -> Vec<Problem> {
+        let (nodes, groups) = (self.watch_nodes().borrow().clone(), self.groups());
+        let mut problems = Vec::from_iter((!is_current).then(|| cut_off(self.name().as_str())));
+        let leaderless = self.known_leaderless();
+        problems.extend(groups.iter().filter_map(|group| {
+            let since = *leaderless.get(&group.name)?;
+            // Until a leader has reported the group's members, assume that any node may be a member.
+            let is_member = |node: &&ListedNode| group.members.is_empty() || group.members.contains(&node.info.name);
+            let members: Vec<&ListedNode> = nodes.nodes.iter().filter(is_member).collect();
+            let answers = |node: &&&ListedNode| node.unreachable_since.is_none() && node.info.state != NodeState::Dead;
+            let names: Vec<&str> = members.iter().map(|node| node.info.name.as_str()).collect();
+            Some(leaderless_group(&group.name, &names, members.iter().filter(answers).count()).since(since))
+        }));
+        let now = self.store().clock().wall();
+        problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
+        let draining = nodes.nodes.iter().map(|node| &node.info).filter(|node| node.state == NodeState::Draining);
+        problems.extend(draining.filter_map(|node| stalled_drain(&node.name, node.drain?, now)));
+        problems.extend(self.disk_faults().iter().map(DiskFault::problem));
+        problems
+    }
+
+    /// Returns the health of this node's replicas. It is known even before the node is ready.
+    #[doc(hidden)]
+    pub fn replica_health(&self) -> Health {
+        let (node, mut health) = (self.name().as_str(), Health::default());
+        let (mut stopped, damaged) = (self.stopped_replicas(), self.damaged_replicas());
+        stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
+        health.problems.extend(damaged.iter().map(|replica| damaged_replica(node, replica)));
+        health.problems.extend(self.file_verification().and_then(|found| found.log_damage).map(|reason| {
+            let message = format!(
+                "{node} has found damage in its log: {reason}. The node may stop at any time, and cannot start again. \
+                 Take a backup before you stop it. Then replace its disk, or, if it is the only node, restore the \
+                 backup into a new cluster"
+            );
+            Problem::critical("log_damaged", node, message).remedy("export")
+        }));
+        if let Some(first) = stopped.first() {
+            let names = Vec::from_iter(stopped.iter().take(MAX_NAMED).map(|replica| replica.group.as_str())).join(", ");
+            let more = if stopped.len() > MAX_NAMED { ", and others" } else { "" };
+            let message = format!(
+                "replicas on {node} have stopped: {names}{more}. Do not restart another node now. Reason for the \
+                 first replica: {}",
+                first.reason
+            );
+            health.problems.push(Problem::warning("replicas_stopped", node, message));
+        }
+        self.node().replicas.all().iter().for_each(|hosted| hosted.replica.add_findings(&mut health));
+        health
+    }
+
+    /// Starts the task that keeps the metrics up to date.
+    pub(super) fn with_metrics(self) -> Self {
+        let run = |fleet: super::WeakFleet| async move {
+            loop {
+                fleet.upgrade().inspect(Self::record_metrics);
+                tokio::time::sleep(METRICS_INTERVAL).await;
+            }
+        };
+        supervise(&mut self.inner.tasks.lock(), self.name().as_str(), "metrics", &self.downgrade(), run);
+        self
+    }
+
+    /// Updates the gauges now. Each state has a series, because alerts need series that always exist.
+    #[doc(hidden)]
+    pub fn record_metrics(&self) {
+        let record = |name: &'static str, label: &'static str, states: &[&'static str], found: Vec<&str>| {
+            for &state in states {
+                metrics::gauge!(name, label => state).set(found.iter().filter(|found| **found == state).count() as f64);
+            }
+        };
+        let nodes = self.nodes().iter().map(|node| node.state.label()).collect();
+        record("raft_fleet_nodes", "state", &["active", "unreachable", "draining", "dead"], nodes);
+        let groups = self.groups().iter().map(|group| group.state.label()).collect();
+        record("raft_fleet_groups", "state", &["active", "hibernating", "leaderless"], groups);
+        let severity = |problem: &Problem| if problem.is_critical { "critical" } else { "warning" };
+        let problems = self.known_health(true).problems.iter().map(severity).collect();
+        record("raft_fleet_problems", "severity", &["critical", "warning"], problems);
+    }
+}
+
+impl NodeState {
+    /// The state's name in metrics.
+    #[doc(hidden)]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Unreachable => "unreachable",
+            Self::Draining => "draining",
+            Self::Dead => "dead",
+        }
+    }
+}
+
+impl GroupState {
+    /// The state's name in metrics.
+    #[doc(hidden)]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Running => "active",
+            Self::Hibernating => "hibernating",
+            Self::Forming | Self::Leaderless | Self::Recovering => "leaderless",
+        }
+    }
+}
+
+impl DiskFault {
+    /// Describes the fault for an operator.
+    #[doc(hidden)]
+    pub fn problem(&self) -> Problem {
+        let node = &self.node;
+        let (code, message) = match &self.failure {
+            _ if self.is_full() => (
+                "disk_full",
+                format!(
+                    "the disk of {node} is full, and its log accepts no commands. Groups with a majority on other \
+                     nodes continue, so do not stop another node. Free some space, or enlarge the disk"
+                ),
+            ),
+            Some(error) => (
+                "disk_failed",
+                format!(
+                    "{node} has stopped in the last ten minutes, because its disk failed: {error}. Replace the disk"
+                ),
+            ),
+            None => (
+                "disk_hung",
+                format!(
+                    "the disk of {node} hangs: a write to its log has waited for {} s. Its replicas store nothing, so \
+                     do not stop another node. See the log of {node}: unless the disk is full, or the node has too \
+                     many open files, repair or replace the disk",
+                    self.waited.as_secs()
+                ),
+            ),
+        };
+        Problem::critical(code, node, message)
+    }
+}
+
+fn cut_off(node: &str) -> Problem {
+    let message = format!(
+        "{node} cannot reach the cluster group, which lists all nodes and groups: either {node} is cut off, or that \
+         group has no majority. The node's answers may be outdated. If a majority of the nodes is lost for good, \
+         recover the cluster"
+    );
+    Problem::critical("cut_off", node, message).remedy("recover_cluster")
+}
+
+/// `answering` is the number of members whose nodes are reachable. A recovery can lose data, so it is suggested only if
+/// these are too few for a majority.
+fn leaderless_group(name: &str, members: &[&str], answering: usize) -> Problem {
+    let (nodes, problem) = (members.join(", "), |message| Problem::critical("group_leaderless", name, message));
+    if answering * 2 > members.len() {
+        return problem(format!(
+            "{name} has no leader, and answers no requests, although a majority of {nodes} is reachable: its \
+             replicas on these nodes are stopped, or are electing a leader. See the other problems, and the logs of \
+             these nodes. Unless replicas are damaged, do not recover the group: its data is not lost"
+        ));
+    }
+    let message = format!(
+        "{name} has no leader, and answers no requests. It continues when a majority of {nodes} is back; recover \
+         it if they are lost for good"
+    );
+    problem(message).remedy("recovery_plan")
+}
+
+fn unreachable_node(node: &ListedNode, groups: &[GroupInfo]) -> Option<Problem> {
+    let (name, is_dead) = (&node.info.name, node.info.state == NodeState::Dead);
+    let since = if is_dead { node.info.since } else { node.unreachable_since? };
+    let (code, message) = if is_dead {
+        let message = format!(
+            "{name} has been unreachable for a long time, so other nodes replace its replicas. If it comes back, it \
+             gets new replicas. Otherwise, remove it"
+        );
+        ("node_dead", message)
+    } else {
+        let waiting = groups.iter().filter(|group| group.members.contains(name)).count();
+        let message = format!(
+            "{name} does not answer, and {waiting} replicas wait for it. Start it again; if its disk is lost, \
+             remove it first"
+        );
+        ("node_unreachable", message)
+    };
+    Some(Problem::warning(code, name, message).since(since).remedy("remove_node"))
+}
+
+fn stalled_drain(name: &str, drain: DrainProgress, now: LogTime) -> Option<Problem> {
+    let stalled = Duration::from_millis(now.as_millis().saturating_sub(drain.since.as_millis()));
+    let message = format!(
+        "{name} is draining, and has had {} replicas left for {} min. Unless a large shard is being copied, look for \
+         nodes that are unreachable or have a full disk, or cancel the drain",
+        drain.replicas,
+        stalled.as_secs() / 60
+    );
+    let problem = Problem::warning("drain_stalled", name, message).since(drain.since).remedy("activate");
+    (stalled >= DRAIN_TIMEOUT).then_some(problem)
+}
+
+fn damaged_replica(node: &str, DamagedReplica { group, reason, is_deleted, .. }: &DamagedReplica) -> Problem {
+    let (problem, advice): (fn(_, _, _) -> _, _) = match is_deleted {
+        true => (Problem::warning, "The group no longer uses these files. Check the disk"),
+        false => (Problem::critical, "A majority of other replicas rebuilds it. Start all nodes, and restart none"),
+    };
+    problem("replica_damaged", node, format!("{node} has found damage in its replica of {group}: {reason}. {advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_is_advised_only_if_a_majority_is_unreachable() {
+        let is_advised = |answering| leaderless_group("g", &["n1", "n2", "n3"], answering).remedy.is_some();
+        assert_eq!([0, 1, 2, 3].map(is_advised), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_drain_without_progress_is_reported_as_stalled() {
+        let stalled = |seconds: u64| {
+            let drain = DrainProgress { replicas: 7, leaderships: 0, since: LogTime::from_millis(seconds * 1_000) };
+            stalled_drain("n1", drain, LogTime::from_millis(1_000_000)).map(|problem| problem.message)
+        };
+        assert_eq!(stalled(900), None);
+        assert!(stalled(870).unwrap().contains("7 replicas left for 2 min"));
+    }
+}
