@@ -31,7 +31,7 @@ pub const MAX_REQUEST_NAME_BYTES: usize = 255;
 pub enum KvError {
     /// The request did not run and will not: it is safe to send it again.
     #[error("nothing happened: {0}")]
-    NotHappened(#[from] NotHappened),
+    NotHappened(NotHappened),
     /// The request did not run and will not: it timed out while the key was moving from one shard to another.
     #[error("nothing happened: key {key:?} of {keyspace} was still moving between shards after {waited:?}; retry")]
     Moving {
@@ -52,7 +52,7 @@ pub enum KvError {
     },
     /// The request may have run, or may still run.
     #[error("the request may or may not have happened: {0}")]
-    Unknown(#[from] UnknownOutcome),
+    Unknown(UnknownOutcome),
     /// The value type's `KeyedValue` implementation panicked, or did not recognize the command.
     #[error("the value's code failed: {0}")]
     Failed(String),
@@ -177,6 +177,8 @@ pub enum KvError {
     )]
     TooManyClients,
 }
+
+rafted_value::versioned_types::from_causes!(KvError: NotHappened(NotHappened), Unknown(UnknownOutcome));
 
 impl KvError {
     /// Whether the request may have run.

@@ -4,6 +4,7 @@
 mod default_size;
 mod extension;
 mod older;
+mod result;
 mod versions;
 
 use std::cell::Cell;
@@ -16,11 +17,15 @@ use crate::rows::Rows;
 pub(crate) use self::default_size::is_default_size;
 pub use self::extension::{Extension, Label};
 pub use self::older::{OlderForm, OlderForms};
+pub(crate) use self::result::{KeyOutcome, KeyResult, NextBytes};
 pub use self::versions::KeyedVersions;
 
 /// The value of one key in a keyspace.
 ///
 /// A key that was never written, or was removed, has no value: its next command gets `None`.
+///
+/// Unless your values are large, set [`KeyedValue::RUNS_ON_LEADER`]. The next two paragraphs then do not apply to
+/// commands and timeouts.
 ///
 /// All functions must be pure: the same arguments give the same result on every replica, forever. So they must not
 /// depend on a clock, random numbers, the iteration order of a hash map, or any other outside input. A function that
@@ -31,6 +36,7 @@ pub use self::versions::KeyedVersions;
 /// recognize them, call [`written_version`](crate::written_version), which returns the version with which the current
 /// entry was written. [`KeyedValue::deadline`] cannot call `written_version`, so the behaviour of `deadline` must never
 /// change. If you need new rules for deadlines, let your commands compute the deadline and store it in the value.
+/// [`assert_replays`](crate::assert_replays) tests that old commands keep their results.
 ///
 /// A command replaces the value as a whole. So keep data that grows in [`Rows`].
 pub trait KeyedValue: Wire + Clone {
@@ -50,6 +56,18 @@ pub trait KeyedValue: Wire + Clone {
     /// Whether keys of this type can move to other shards. If not, a keyspace keeps the number of shards with which it
     /// was created. If keys can move, shards are split and merged according to the keyspace's policy.
     const MOVES: bool = true;
+    /// Whether each command and timeout runs only on the leader of its shard. The log then stores its *result*: the
+    /// reply, the key's whole next value, and the rows that it has written. So a command may read a clock or draw
+    /// random numbers, and a later release may change what it does. A command may run more than once, of which one run
+    /// takes effect, so it must not change anything but the value.
+    ///
+    /// Each write replicates the key's value, so use this for values of up to about 100 KB, and keep more in [`Rows`].
+    /// A command fails if its result exceeds [`MAX_DECIDED_BYTES`](rafted_value::MAX_DECIDED_BYTES). It is refused if
+    /// its result needs a [version](KeyedValue::VERSION) that the shard cannot use yet.
+    ///
+    /// To switch an existing type, set this in a release that changes nothing else. It excludes
+    /// [`KeyedValue::DECIDES`].
+    const RUNS_ON_LEADER: bool = false;
     /// A request that changes a value.
     type Command: Wire;
     /// The reply to a command.
@@ -59,8 +77,12 @@ pub trait KeyedValue: Wire + Clone {
     /// The answer to a query.
     type Answer: Wire;
 
-    /// Runs a command on the current value of the key. `current` is `None` if the key has no value.
-    fn command(current: Option<&Self>, key: &str, command: Self::Command) -> Outcome<Self, Self::Reply>;
+    /// Runs a command on the current value of the key. `current` is `None` if the key has no value. Implement this
+    /// function or [`KeyedValue::command_in`].
+    fn command(current: Option<&Self>, key: &str, command: Self::Command) -> Outcome<Self, Self::Reply> {
+        let _ = (current, key, command);
+        panic!("the type `{}` has no `command`: implement it, or implement and call `command_in`", Self::NAME)
+    }
 
     /// Answers a query. For a key without a value, the keyspace answers that the key was not found.
     fn query(&self, key: &str, query: Self::Query) -> Self::Answer;
@@ -306,6 +328,8 @@ pub struct Deciding<'a, V> {
     /// timeouts of a tick share another. Only a round's first slow call resets the total of its commands.
     #[doc(hidden)]
     pub spent: Option<&'a Cell<Duration>>,
+    /// The version of the value in `basis`, if its commands run on the leader.
+    pub(crate) version: Option<u64>,
 }
 
 impl<'a, V> Deciding<'a, V> {
@@ -324,6 +348,7 @@ impl<'a, V> Deciding<'a, V> {
             remembered_for: None,
             applied: None,
             spent: None,
+            version: None,
         }
     }
 }
@@ -364,6 +389,12 @@ pub enum Decided<V: KeyedValue> {
     Later,
     /// This program cannot decide the command, so the command does not run. The string is the reason.
     Elsewhere(String),
+    /// The command has run on the leader, and has this result and this next value.
+    #[doc(hidden)]
+    Result(Box<KeyResult>, Next<V>),
+    /// The command has run on the leader, but the shard's version cannot hold its result.
+    #[doc(hidden)]
+    TooEarly,
 }
 
 /// The result of a command: the next value of the key, and the reply.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, LedGroup, supervise};
+use raft_fleet::{Fleet, FleetBuilder, FleetError, LedGroup, supervise};
 use rafted_value::{NotHappened, UnknownOutcome};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -48,6 +48,8 @@ pub struct Kv {
     dispatcher: Arc<Dispatcher>,
     wakeup: Arc<Notify>,
     value_tick: watch::Sender<Duration>,
+    /// Whether [`Kv::open`] has started the node.
+    owns_fleet: bool,
     /// The tasks end when the last clone is dropped.
     tasks: Arc<Mutex<JoinSet<()>>>,
 }
@@ -110,6 +112,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(30);
 const MAX_SHARDS_AT_ONCE: usize = 32;
 /// How long a shard may take to report its state.
 const STATS_TIMEOUT: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Kv {
     /// Starts the keyspaces on a node. `fleet` is the running node, and `types` must have been
@@ -137,7 +140,51 @@ impl Kv {
             value_tick: value_tick.subscribe(),
         };
         supervise(&mut tasks, node, "ticker", &ticker, Ticker::run);
-        Self { fleet, types, dispatcher, wakeup, value_tick, tasks: Arc::new(Mutex::new(tasks)) }
+        supervise(&mut tasks, node, "metrics", &dispatcher, |dispatcher| async move {
+            loop {
+                record_shards(&dispatcher);
+                sleep(METRICS_INTERVAL).await;
+            }
+        });
+        Self { fleet, types, dispatcher, wakeup, value_tick, owns_fleet: false, tasks: Arc::new(Mutex::new(tasks)) }
+    }
+
+    /// Starts a node with keyspaces of these types, and waits until it is ready. A new cluster waits for all its nodes.
+    /// [`Kv::shutdown`] then also stops the node.
+    pub async fn open(node: FleetBuilder, types: KeyedTypes) -> Result<Self, FleetError> {
+        let kv = Self { owns_fleet: true, ..Self::start(types.add_to(node).start().await?, types) };
+        let ready = async {
+            kv.fleet.ready().await?;
+            tokio::select! {
+                biased;
+                failure = kv.fleet.failed() => Err(failure.into()),
+                () = kv.ready() => Ok(()),
+            }
+        };
+        let ready = ready.await;
+        if ready.is_err() {
+            kv.shutdown().await;
+        }
+        ready.map(|()| kv)
+    }
+
+    /// Returns the keyspace of this name. If it does not exist, it is created with `policy`. Unlike
+    /// [`Kv::put_keyspace`], this keeps the policy of an existing keyspace.
+    pub fn open_keyspace<K: KeyedValue>(&self, name: &str, policy: Policy) -> Request<Keyspace<K>> {
+        let (kv, name) = (self.clone(), name.to_owned());
+        Request::new(CREATE_TIMEOUT, async move |limit| {
+            if kv.create(&name, K::NAME, policy, limit).await?.is_some() {
+                kv.wait_until_serving(&name, K::NAME, limit).await?;
+            }
+            Ok(kv.keyspace(&name))
+        })
+    }
+
+    /// Updates the gauges of the node and its shards now.
+    #[doc(hidden)]
+    pub fn record_metrics(&self) {
+        self.fleet.record_metrics();
+        record_shards(&self.dispatcher);
     }
 
     /// Makes the node check once per `tick` whether any value's timeout is due. For example, dist-agent passes the tick
@@ -316,10 +363,13 @@ impl Kv {
         &self.fleet
     }
 
-    /// Ends the background tasks of this `Kv`. The node itself continues to run.
+    /// Ends the background tasks of this `Kv`. The node itself continues to run, unless [`Kv::open`] has started it.
     pub async fn shutdown(&self) {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
+        if self.owns_fleet {
+            self.fleet.shutdown().await;
+        }
     }
 
     /// Creates a keyspace and waits until its shards serve. If a keyspace with this name exists, returns the name of
@@ -396,6 +446,11 @@ impl std::fmt::Debug for Kv {
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the shards of a deleted keyspace may take to stop.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn record_shards(dispatcher: &Dispatcher) {
+    let shards: usize = dispatcher.routing.all().iter().map(|route| route.shards.len()).sum();
+    metrics::gauge!("raft_kv_shards").set(shards as f64);
+}
 
 /// Converts an error to `KvError::Unknown`. Use this after the `keyspaces` group has accepted a change, because the
 /// change continues even if waiting for it fails.

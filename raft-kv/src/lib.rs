@@ -38,7 +38,7 @@ pub use crate::kv::keyspace::{Keyspace, PrefixWatchError};
 pub use crate::kv::{KeyspaceInfo, Kv, PutOutcome, ShardInfo};
 pub use crate::policy::{Policy, PolicyBuilder, PolicyError};
 pub use crate::rows::{Collection, RowError, Rows};
-pub use crate::shard::{Precondition, ShardId, ShardStats, written_version};
+pub use crate::shard::{Precondition, ShardId, ShardStats, assert_replays, written_version};
 pub use crate::types::hook::{KeyEvent, KeyedHook};
 pub use crate::types::registry::KeyedTypes;
 

@@ -69,8 +69,7 @@ const MAX_COMPRESSED_BYTES: usize = 64 << 20;
 ///         self.rows.open(context, key, "tags").get(tag.as_bytes()).is_some()
 ///     }
 ///
-///     // Shards call only the two methods above.
-///     fn command(_: Option<&Self>, _: &str, _: String) -> Outcome<Self, bool> { Outcome::keep(false) }
+///     // Shards call only `query_in`.
 ///     fn query(&self, _: &str, _: String) -> bool { false }
 /// }
 /// ```

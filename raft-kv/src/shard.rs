@@ -23,6 +23,7 @@
 //! [`Shard`] connect these parts, and only `commit.rs` changes a key's value.
 
 // These modules add methods to `Shard`, or read all of it.
+mod replays;
 mod declaring;
 mod activity;
 mod counting;
@@ -43,6 +44,7 @@ mod commit;
 mod indexing;
 mod erasing;
 // These modules do not know `Shard`.
+mod results;
 mod plan;
 mod changed_cells;
 mod prefix_scan;
@@ -79,8 +81,8 @@ mod archive;
 use std::time::Duration;
 
 use rafted_value::{
-    CallerParts, Context, Decider, DescribedTypes, LogTime, LongQuery, PieceError, PieceReader, PieceWriter, Table,
-    Tidied, UpgradeError, Value,
+    CallerParts, Context, Decider, DescribedTypes, Digester, LogTime, LongQuery, NotCompared, PieceError, PieceReader,
+    PieceWriter, Table, Tidied, UpgradeError, Value, stable_hash,
 };
 
 use self::cells::Cells;
@@ -94,7 +96,6 @@ use self::journal::Journal;
 use self::load::QueryLoads;
 pub(crate) use self::moves::Moved;
 use self::moves::{Moves, Tracker};
-use self::new_fields::NewFields;
 use self::parking::{KeyReader, Parker, Parking};
 use self::prefix_scan::PageCells;
 use self::requests::{ReceiptRows, RequestWriter};
@@ -121,6 +122,7 @@ pub use self::moves::{
     Cursor, Destination, Ending, Frozen, Phase, Progress, ShardId, Step, StepRefused, Tenure, Transfer,
 };
 pub use self::prefix_scan::MAX_SCANNED_ANSWER_BYTES;
+pub use self::replays::assert_replays;
 pub use self::requests::{
     KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
     MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, SavedReply, TEXT, WINDOW, saved_parents,
@@ -130,8 +132,8 @@ pub(crate) use self::saved_types::check_saved_types;
 pub(crate) use self::search_messages::{EntryPage, IndexAnswer, IndexQuery, KeySet};
 pub use self::search_messages::{GroupProgress, Hit, IndexedKey, IndexedKeys, KeyAnswer, Search};
 pub use self::tally::{KeyCount, Tally};
-pub(crate) use self::version::has_format;
 pub(crate) use self::version::reads_schema;
+pub(crate) use self::version::{has_format, in_users_versions};
 pub use self::version::{keeps_counters, written_version};
 
 /// The keys of one hash range, which a shard's group replicates.
@@ -155,7 +157,6 @@ pub struct Shard<K: KeyedValue> {
     checkpoints: Checkpoints<K>,
     journal: Journal,
     size_check: SizeCheck,
-    new_fields: NewFields,
 }
 
 /// The estimated memory of one replica of a shard.
@@ -186,7 +187,6 @@ impl<K: KeyedValue> Default for Shard<K> {
             checkpoints: Checkpoints::default(),
             journal: Journal::default(),
             size_check: SizeCheck::default(),
-            new_fields: NewFields::default(),
         }
     }
 }
@@ -195,6 +195,10 @@ impl<K: KeyedValue> Value for Shard<K> {
     const VERSION: u32 = version::join(FORMAT, K::VERSION);
     const INNER_VERSION_BITS: u32 = version::SCHEMA_BITS;
     const HAS_TABLE: bool = true;
+    const RUNS_ON_LEADER: bool = {
+        assert!(!(K::RUNS_ON_LEADER && K::DECIDES), "a type has both `RUNS_ON_LEADER` and `DECIDES`: remove one");
+        K::RUNS_ON_LEADER
+    };
     type Command = ShardCommand<K::Command>;
     type Reply = ShardReply<K::Reply>;
     type Query = ShardQuery<K::Query>;
@@ -212,6 +216,20 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn version_in(forms: u32) -> u32 {
         version::join(SHARD.at(forms), K::version_in(forms))
+    }
+
+    /// Covers the served keys and their values. Of the rows, it covers only the numbers and sizes.
+    fn digest(&self, version: u32) -> Result<u64, NotCompared> {
+        if K::PARKS {
+            return Err("each replica parks other keys");
+        }
+        let schema = version & version::SCHEMA_MASK;
+        let digester = Digester::new(schema, K::VERSION, version::declared::<K, K>(schema))?;
+        // A sum does not depend on how the keys are divided into cells.
+        self.iter().try_fold(0_u64, |sum, (key, value)| {
+            let hash = stable_hash(key.bytes().chain(digester.digest(value)?.to_le_bytes()));
+            Ok(sum.wrapping_add(hash))
+        })
     }
 
     /// Runs the command at log time 0.
@@ -311,7 +329,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     }
 
     fn decider() -> Option<Box<dyn Decider<Self>>> {
-        K::DECIDES.then(|| Box::new(ShardDecider::default()) as _)
+        (K::DECIDES || K::RUNS_ON_LEADER).then(|| Box::new(ShardDecider::default()) as _)
     }
 
     fn may_be_large(command: &Self::Command) -> bool {

@@ -29,7 +29,7 @@ use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
     KEPT_FOR, MAX_KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard,
-    ShardAnswer, ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply,
+    ShardAnswer, ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply, in_users_versions,
 };
 
 pub use self::searching::Hits;
@@ -284,7 +284,10 @@ impl<K: KeyedValue> Keyspace<K> {
         if let Some(permit) = permit {
             permit.finish_with(&done);
         }
-        done?.map_err(|refused| refusal_error(refused, once.clone()))
+        match done {
+            Err(KvError::NotHappened(refusal)) if !K::EXTENSION.is_built_in => Err(in_users_versions(refusal).into()),
+            done => done?.map_err(|refused| refusal_error(refused, once.clone())),
+        }
     }
 
     async fn route(&self, limit: TimeLimit) -> Result<Arc<Route>, KvError> {
@@ -486,6 +489,12 @@ impl<K: KeyedValue> CommandRequest<K> {
     /// [`MAX_REQUEST_NAME_BYTES`](crate::limits::MAX_REQUEST_NAME_BYTES) visible ASCII characters.
     pub fn idempotency_key(self, name: &str, fingerprint: u64) -> Self {
         self.idempotency(&format!("{TEXT}{name}"), 0, fingerprint)
+    }
+
+    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within a day. A
+    /// retry gets the first reply. Unlike [`CommandRequest::idempotency_key`], this does not compare the commands.
+    pub fn run_once(self, key: &str) -> Self {
+        self.idempotency_key(key, 0)
     }
 
     /// Makes the request the next one in the sequence of `sender`, so that it runs once. `sequences.rs` has the

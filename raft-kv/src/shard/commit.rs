@@ -11,11 +11,12 @@ use super::Shard;
 use super::keys::Record;
 use super::message::VersionedReply;
 use super::moves::Tracker;
+use super::new_fields;
 use super::requests::{Admitted, KeptReply};
 use super::row_store::RowUpdate;
 use crate::hash::KeyHash;
 use crate::history::{Recorder, VERSIONS_PER_MILLISECOND_BITS};
-use crate::keyed_value::{KeyedValue, Next, Outcome};
+use crate::keyed_value::{KeyResult, KeyedValue, Next, Outcome};
 use crate::rows::batch::RowBatch;
 
 /// The event that the user's hook (`KeyedHook`) gets after a command or timeout has run on a key. It has the key's old
@@ -54,6 +55,13 @@ impl<K: KeyedValue> Shard<K> {
         Change { key, hash, version: self.next_version(now), recorder, request: None, is_hooked: context.is_hooked() }
     }
 
+    /// Whether the leader has computed `result` from the key's present value. If so, the change gets its version.
+    pub(super) fn accept(&self, result: &KeyResult, change: &mut Change<'_>) -> bool {
+        change.version = result.version;
+        let version = self.cells.get(change.hash, change.key).map(|record| record.version);
+        result.basis == version && result.version > self.last_version
+    }
+
     /// Passes the key's value to `run`, and stores the outcome. Returns the reply, and whether the change counts as run
     /// ([`Outcome::ran`]). If `run` panics, nothing changes.
     ///
@@ -74,7 +82,7 @@ impl<K: KeyedValue> Shard<K> {
             let with_table = context.with_table(self.rows.table(), next_version);
             let Outcome { mut next, reply, load, ran } = run(&with_table, value, &mut recorder);
             self.rows.assert_present(&with_table, hash, value, &next);
-            self.new_fields.reset(context, &mut next);
+            new_fields::reset(context, &mut next);
             let rows = RowUpdate::take(value, &mut next);
             self.size_check.assert_storable(context, &next);
             let version = match &next {

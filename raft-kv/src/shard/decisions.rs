@@ -15,6 +15,8 @@
 //! actual value with the predicted one. If they differ, it rejects the command. The leader then decides the command
 //! again, based on the key's *applied value*: the value in the leader's replica.
 //!
+//! If the commands run on the leader (`results.rs`), the shard itself compares the versions of the two values.
+//!
 //! A slow call of [`KeyedValue::decide`] delays only its own key (`plan/calls.rs`).
 
 use std::cell::Cell;
@@ -23,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table};
+use rafted_value::{Candidate, Decider, Decision, Late, MAX_DECIDED_BYTES, Round, Table, encode_to_vec};
 
 use super::Shard;
 use super::backup_messages::{Entry, Import};
@@ -32,9 +34,10 @@ use super::message::{DueKey, Run, ShardCommand};
 use super::parking::Found;
 use super::plan::calls::{Call, LateResult, TIMEOUT_ID};
 use super::plan::{Inputs, Plan, Planned};
+use super::results::{self, Results};
 use super::version::{SCHEMA_MASK, format_of};
 use crate::forms::DECISIONS_SINCE;
-use crate::keyed_value::{Decided, Deciding, KeyedValue};
+use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue};
 use crate::rows::batch::RowBatch;
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
@@ -46,6 +49,9 @@ const MAX_TIMEOUT_TIME: Duration = Duration::from_millis(50);
 
 /// One round reads about this much of parked keys at most, because their values stay in memory until they are applied.
 const MAX_LOADED_BYTES: u64 = 8 << 20;
+
+/// One round computes about this much of results at most. The other commands wait for the next round.
+const MAX_RESULT_BYTES: usize = 16 << 20;
 
 type Command<K> = ShardCommand<<K as KeyedValue>::Command>;
 
@@ -81,7 +87,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             round.hand_over();
         }
         let overtime = self.0.lock().overtime(round.number(), round.monotonic());
-        let (mut loaded_bytes, spent) = (0, Cell::new(overtime));
+        let (mut loaded_bytes, mut result_bytes, spent) = (0, 0, Cell::new(overtime));
         for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
             let turn = Turn {
                 plan: &self.0,
@@ -94,7 +100,14 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 spent: &spent,
             };
             let is_parked = matches!(found, Found::MaybeParked);
+            // Unknown commands and new owners could give a key the version that a rejected result has predicted.
+            let must_wait = || !round.is_current() || self.0.lock().last_step > round.ended();
             let decision = match command {
+                ShardCommand::Run(_) | ShardCommand::Tick { .. }
+                    if K::RUNS_ON_LEADER && (result_bytes > MAX_RESULT_BYTES || must_wait()) =>
+                {
+                    Ok(Decision::Later)
+                }
                 ShardCommand::Run(_) if is_parked && loaded_bytes > MAX_LOADED_BYTES => Ok(Decision::Later),
                 ShardCommand::Run(run) => {
                     let applied = found.load(&table, &run.key);
@@ -112,13 +125,20 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
                 | ShardCommand::IndexGroup(_)
                 | ShardCommand::SetTerms(_)
                 | ShardCommand::StageRows(_) => Ok(Decision::Unchanged),
-                _ => {
-                    self.0.lock().note_command_for_all(round.number());
+                command => {
+                    let mut plan = self.0.lock();
+                    plan.note_command_for_all(round.number());
+                    if matches!(command, ShardCommand::Take(_)) {
+                        plan.last_step = round.number();
+                    }
                     Ok(Decision::Unchanged)
                 }
             };
             // After a slow call, another thread has taken over the rest of the round.
             let Ok(decision) = decision else { return };
+            if let Decision::Result(result) = &decision {
+                result_bytes += result.size();
+            }
             round.decided(place, decision);
         }
     }
@@ -146,6 +166,10 @@ fn begin_round<K: KeyedValue>(
             plan.forget_rejected(&run.key, rejected_in);
         }
     }
+    if K::RUNS_ON_LEADER {
+        let next = round.read(|shard| shard.next_version(round.context().log_time()));
+        plan.last_version = plan.last_version.max(next.unwrap_or(0));
+    }
     plan.renew_rules(round, |shard| shard.histories.rules().clone());
     let keys = Vec::from_iter(commands.iter().map(|candidate| match &candidate.command {
         ShardCommand::Run(run) if plan.needs_applied(&run.key) => Some(run.key.as_str()),
@@ -167,13 +191,21 @@ fn begin_round<K: KeyedValue>(
 impl<K: KeyedValue> Turn<'_, K> {
     fn decide_command(&self, run: Run<K::Command>, applied: Option<Arc<Record<K>>>) -> InTime<Decision<Command<K>>> {
         let Run { key, precondition, once, command } = run;
-        Ok(match self.decide_key(&key, applied, |deciding| K::decide(deciding, &key, command))? {
+        let decide = if K::RUNS_ON_LEADER { results::of_command::<K> } else { K::decide };
+        Ok(match self.decide_key(&key, applied, |deciding| decide(deciding, &key, command))? {
+            Planned::Result(result) => self.results(vec![*result], false),
+            Planned::TooEarly => Decision::TooEarly,
             Planned::Command(command) => Decision::Decided(ShardCommand::Run(Run { key, precondition, once, command })),
             Planned::Unchanged => Decision::Unchanged,
             Planned::Later => Decision::Later,
             Planned::Busy => Decision::Busy,
             Planned::Elsewhere(reason) => Decision::Elsewhere(reason),
         })
+    }
+
+    fn results(&self, keys: Vec<KeyResult>, more: bool) -> Decision<Command<K>> {
+        let encoded = encode_to_vec(&Results { keys, more });
+        encoded.map_or_else(|error| Decision::Elsewhere(error.to_string()), |bytes| self.round.result(bytes))
     }
 
     /// Treats each imported key as if it had an undecided command, so that a long restore does not delay other keys.
@@ -203,6 +235,8 @@ impl<K: KeyedValue> Turn<'_, K> {
         let (due, mut more, table) = self.round.read(read).unwrap_or_default();
         let (started, spent) = (self.round.monotonic(), Cell::default());
         let (mut keys, mut bytes, mut has_late) = (Vec::with_capacity(due.len()), 0, false);
+        let (decide, mut results) =
+            (if K::RUNS_ON_LEADER { results::of_timeout::<K> } else { K::decide_timeout }, Vec::new());
         for (found, key) in due {
             // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
             // because that result now exists only in the command that is being built here. If the next key's decision
@@ -216,16 +250,23 @@ impl<K: KeyedValue> Turn<'_, K> {
             has_late = self.plan.lock().calls.has_late(&key);
             let (size, max_bytes) = (record.value.size(), MAX_DECIDED_BYTES.saturating_sub(bytes as usize));
             let turn = Turn { id: TIMEOUT_ID, max_bytes, table: &table, spent: &spent, ..*self };
-            match turn.decide_key(&key, Some(record), |deciding| K::decide_timeout(deciding, &key))? {
+            match turn.decide_key(&key, Some(record), |deciding| decide(deciding, &key))? {
+                Planned::Result(result) => {
+                    bytes += result.size() as u64;
+                    results.push(*result);
+                }
                 Planned::Command(command) => {
                     bytes += key.len() as u64 + size.max(self.plan.lock().predicted_size(&key));
                     keys.push(DueKey { key, command: Some(command) });
                 }
                 Planned::Unchanged => keys.push(DueKey { key, command: None }),
                 // Skip the key. Its timeout is still due at the next tick.
-                Planned::Later | Planned::Busy => {}
+                Planned::Later | Planned::Busy | Planned::TooEarly => {}
                 Planned::Elsewhere(reason) => tracing::warn!(key, reason, "this node cannot decide a timeout"),
             }
+        }
+        if K::RUNS_ON_LEADER {
+            return Ok(self.results(results, more));
         }
         Ok(Decision::Decided(ShardCommand::Timeouts { keys, more }))
     }
@@ -247,7 +288,8 @@ impl<K: KeyedValue> Turn<'_, K> {
         {
             Ok(decided) => Ok(self.plan.lock().record(call, inputs, decided)),
             Err(Late(decided)) => {
-                let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.rows() };
+                let version = self.round.context().written_version();
+                let late = LateResult { at: self.round.monotonic(), decided, rows: inputs.rows(), version };
                 self.plan.lock().calls.store_late(call, late);
                 Err(Late(()))
             }
@@ -264,6 +306,7 @@ impl<K: KeyedValue> Turn<'_, K> {
     ) -> Result<Decided<K>, Late<Decided<K>>> {
         let (hands_over, random, no_rows) = (&Cell::new(false), self.round.random(), Table::default());
         let context = self.round.context().with_table(inputs.table().unwrap_or(&no_rows), random);
+        let context = if K::RUNS_ON_LEADER { context.with_index(inputs.index) } else { context };
         let (basis, max_bytes, &Inputs { is_overdue, has_history, .. }) = (inputs.basis(), self.max_bytes, inputs);
         let remembered_for = self.remembered_for;
         let deciding = Deciding {
@@ -278,10 +321,13 @@ impl<K: KeyedValue> Turn<'_, K> {
             has_history,
             applied,
             spent: Some(self.spent),
+            version: inputs.version(),
         };
         // The `KeyedValue` implementation should catch panics in user code, and return them as results. A panic that
         // reaches this point is a bug in that implementation. The command then goes into the log unchanged.
-        let code = || catch_unwind(AssertUnwindSafe(|| decide(&deciding))).unwrap_or(Decided::Unchanged);
+        let fallback =
+            || if K::RUNS_ON_LEADER { Decided::Elsewhere("`deadline` panicked".into()) } else { Decided::Unchanged };
+        let code = || catch_unwind(AssertUnwindSafe(|| decide(&deciding))).unwrap_or_else(|_| fallback());
         let decided = self.round.run(self.place, code);
         if hands_over.get() {
             self.round.hand_over();

@@ -10,42 +10,21 @@ use rafted_value::versioned_types::ConversionError;
 use super::version::schema_of;
 use crate::keyed_value::{KeyedValue, Next};
 
-/// Remembers which problems this replica has logged.
-#[derive(Debug, Clone, Default)]
-pub(super) struct NewFields {
-    has_reset: bool,
-    has_failed: bool,
-}
-
-impl NewFields {
-    /// Resets the fields of the next value that the shard's version does not have.
-    pub(super) fn reset<K: KeyedValue>(&mut self, context: &Context<'_>, next: &mut Next<K>) {
-        let (Some(versions), Next::Set(value)) = (K::VERSIONS, next) else { return };
-        let in_use = context.version_in_use().and_then(schema_of).unwrap_or(K::VERSION);
-        let (part, schema) = (versions.parts.state, in_use.max(versions.parts.oldest));
-        if schema >= part.facts().changed {
-            return;
-        }
-        let Err(ConversionError::TooOld { member, .. }) = part.write(schema, value) else { return };
-        match part.write_lossy(schema, value).and_then(|bytes| part.read(schema, &bytes)) {
-            Ok(older) => {
-                *value = older;
-                self.report_reset(K::NAME, member);
-            }
-            // The older program's result is unknown. A refusal could drop a write that it has acknowledged.
-            Err(error) => self.report_failure(K::NAME, &error),
-        }
+/// Resets the fields of the next value that the shard's version does not have.
+pub(super) fn reset<K: KeyedValue>(context: &Context<'_>, next: &mut Next<K>) {
+    let (Some(versions), Next::Set(value)) = (K::VERSIONS, next) else { return };
+    let in_use = context.version_in_use().and_then(schema_of).unwrap_or(K::VERSION);
+    let (part, schema) = (versions.parts.state, in_use.max(versions.parts.oldest));
+    if schema >= part.facts().changed {
+        return;
     }
-
-    fn report_reset(&mut self, value_type: &str, field: &str) {
-        if !std::mem::replace(&mut self.has_reset, true) {
-            tracing::warn!(value_type, field, "new fields were reset: commands of an old version had set them");
+    let Err(ConversionError::TooOld { member, .. }) = part.write(schema, value) else { return };
+    match part.write_lossy(schema, value).and_then(|bytes| part.read(schema, &bytes)) {
+        Ok(older) => {
+            *value = older;
+            context.report_reset(Ok(member));
         }
-    }
-
-    fn report_failure(&mut self, value_type: &str, error: &ConversionError) {
-        if !std::mem::replace(&mut self.has_failed, true) {
-            tracing::error!(value_type, %error, "replicas may differ: an old command stored data of a new version");
-        }
+        // The older program's result is unknown. A refusal could drop a write that it has acknowledged.
+        Err(error) => context.report_reset(Err(error.to_string())),
     }
 }

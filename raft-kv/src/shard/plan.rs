@@ -14,7 +14,7 @@ use self::planned_rows::PlannedRows;
 use super::keys::Record;
 use super::parking::Found;
 use crate::history::rules::HistoryRules;
-use crate::keyed_value::{Basis, Decided, KeyedValue, Next};
+use crate::keyed_value::{Basis, Decided, KeyResult, KeyedValue, Next};
 use crate::rows::Identity;
 
 /// The capacity to which the plan shrinks when it is idle. Each round scans the whole plan, so a plan that stayed large
@@ -26,6 +26,10 @@ pub(super) struct Plan<K: KeyedValue> {
     /// The last round that had a command for the whole shard, such as `RemovePrefix`. Such a command may change any
     /// key.
     last_for_all: u64,
+    /// The last round with a step that may change which keys the shard serves.
+    pub(super) last_step: u64,
+    /// An upper bound on the versions that the shard has used, and on those of all results.
+    pub(super) last_version: u64,
     pub(super) calls: Calls<K>,
     /// Whether a slow call has requested another leader after the end of its round. The next round passes that on.
     pub(super) has_late_hand_over: bool,
@@ -60,6 +64,8 @@ struct Prediction<K> {
     /// value, and each later one is based on the previous prediction.
     since: u64,
     value: BaseValue<K>,
+    /// The version of the value. It is predicted only for commands that run on the leader.
+    version: Option<u64>,
     rows: Option<Box<PlannedRows>>,
 }
 
@@ -79,11 +85,15 @@ pub(super) struct Inputs<K> {
     is_settled: bool,
     pub(super) is_overdue: bool,
     pub(super) has_history: bool,
+    /// A number that is higher than in all earlier calls.
+    pub(super) index: u64,
 }
 
 /// The decision for a key, without the predicted value, which stays in the plan.
 pub(super) enum Planned<C> {
     Command(C),
+    Result(Box<KeyResult>),
+    TooEarly,
     Unchanged,
     Later,
     Busy,
@@ -106,6 +116,10 @@ impl<K> Inputs<K> {
         if self.is_known { Basis::Known { value, is_settled } } else { Basis::Unknown }
     }
 
+    pub(super) fn version(&self) -> Option<u64> {
+        self.prediction.version
+    }
+
     /// Returns the table with the key's predicted rows, if it has any.
     pub(super) fn table(&self) -> Option<&Table> {
         self.prediction.rows.as_ref().map(|rows| &rows.table)
@@ -123,6 +137,8 @@ impl<K: KeyedValue> Plan<K> {
         Self {
             keys,
             last_for_all: 0,
+            last_step: 0,
+            last_version: 0,
             calls: Calls::new(),
             has_late_hand_over: false,
             rules,
@@ -224,12 +240,15 @@ impl<K: KeyedValue> Plan<K> {
             Expected::Predicted(prediction) => prediction.clone(),
             Expected::Applied => {
                 let rows = PlannedRows::applied(applied.as_ref().and_then(|record| record.value.rows()), table);
-                Prediction { since: call.round, value: applied.map_or(BaseValue::Nothing, BaseValue::Applied), rows }
+                let version = applied.as_ref().map(|record| record.version);
+                let value = applied.map_or(BaseValue::Nothing, BaseValue::Applied);
+                Prediction { since: call.round, value, version, rows }
             }
-            Expected::Unknown => Prediction { since: call.round, value: BaseValue::Nothing, rows: None },
+            Expected::Unknown => Prediction { since: call.round, value: BaseValue::Nothing, version: None, rows: None },
         };
         // The writes of a late result fit only the rows that its call has read.
         let rows = prediction.rows.as_deref().and_then(PlannedRows::identity);
+        let late = late.filter(|late| !K::RUNS_ON_LEADER || late.version == round.context().written_version());
         let decided = late.filter(|late| late.rows == rows).map(|late| late.decided);
         if decided.is_none() {
             self.calls.start(call);
@@ -237,7 +256,8 @@ impl<K: KeyedValue> Plan<K> {
         let is_known = !matches!(expected, Expected::Unknown);
         let is_settled = planned.is_none() && round.is_current() && self.last_for_all <= round.ended();
         let has_history = self.rules.earliest(|| (K::EXTENSION.history_group)(call.key), LogTime::default()).is_some();
-        Some((Inputs { prediction, is_known, is_settled, is_overdue, has_history }, decided))
+        let index = self.next_version();
+        Some((Inputs { prediction, is_known, is_settled, is_overdue, has_history, index }, decided))
     }
 
     /// Records a decision, and frees its key.
@@ -248,24 +268,39 @@ impl<K: KeyedValue> Plan<K> {
             Decided::Elsewhere(reason) => return Planned::Elsewhere(reason),
             Decided::Neutral if inputs.is_known => (Planned::Unchanged, Expected::Predicted(prediction)),
             Decided::Neutral | Decided::Unchanged => (Planned::Unchanged, Expected::Unknown),
-            Decided::Command { command, next } => {
-                match next {
-                    Next::Keep => {}
-                    Next::Remove => (prediction.value, prediction.rows) = (BaseValue::Nothing, None),
-                    Next::Set(mut value) => {
-                        // Drop the previous prediction first, so that the table is not shared while it changes.
-                        if prediction.rows.is_some() {
-                            self.keys.remove(&key);
-                        }
-                        prediction.rows = PlannedRows::followed_by(prediction.rows, &key, value.rows_mut());
-                        prediction.value = BaseValue::Predicted(Arc::new(value));
-                    }
+            Decided::TooEarly => return Planned::TooEarly,
+            Decided::Command { command, next } => (Planned::Command(command), self.predict(&key, prediction, next)),
+            Decided::Result(mut result, next) => {
+                result.version = self.next_version();
+                if !matches!(next, Next::Keep) {
+                    prediction.version = matches!(next, Next::Set(_)).then_some(result.version);
                 }
-                (Planned::Command(command), Expected::Predicted(prediction))
+                (Planned::Result(result), self.predict(&key, prediction, next))
             }
         };
         self.keys.insert(key, PlannedKey { last: call.round, id: call.id, expected });
         planned
+    }
+
+    fn next_version(&mut self) -> u64 {
+        self.last_version += 1;
+        self.last_version
+    }
+
+    fn predict(&mut self, key: &str, mut prediction: Prediction<K>, next: Next<K>) -> Expected<K> {
+        match next {
+            Next::Keep => {}
+            Next::Remove => (prediction.value, prediction.rows) = (BaseValue::Nothing, None),
+            Next::Set(mut value) => {
+                // Drop the previous prediction first, so that the table is not shared while it changes.
+                if prediction.rows.is_some() {
+                    self.keys.remove(key);
+                }
+                prediction.rows = PlannedRows::followed_by(prediction.rows, key, value.rows_mut());
+                prediction.value = BaseValue::Predicted(Arc::new(value));
+            }
+        }
+        Expected::Predicted(prediction)
     }
 
     fn prediction(&self, key: &str) -> Option<&Prediction<K>> {

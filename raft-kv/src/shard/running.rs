@@ -9,7 +9,8 @@ use super::history_messages::KeepHistory;
 use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, StagedRows, clamp_limit};
 use super::moves::{Moved, Tracker};
 use super::requests::{KeptReply, KeyRequests, Mark, Named, Position, RequestCells as _, RequestId, Rules, window_of};
-use super::version::has_format;
+use super::results::{Results, or_stop, read_outcome, read_reply};
+use super::version::{has_format, schema_in};
 use crate::forms::FULL_ERASURE_SINCE;
 use crate::hash::KeyHash;
 use crate::history::{first_version_after, time_of_version};
@@ -84,8 +85,17 @@ impl<K: KeyedValue> Shard<K> {
             }
             return (ShardReply::Refused(Refused::PreconditionFailed { version }), false);
         }
+        let result = Results::of(context).and_then(|mut results| results.keys.pop());
+        if result.as_ref().is_some_and(|result| !self.accept(result, &mut change)) {
+            context.decide_again();
+            return (Moved::WAIT.into(), false);
+        }
         let (reply, ran) = self.commit(context, change, |context, value, recorder| {
-            (K::EXTENSION.recorded_command)(context, value, key, command, recorder)
+            let Some(result) = result else {
+                return (K::EXTENSION.recorded_command)(context, value, key, command, recorder);
+            };
+            let Outcome { next, reply, load, ran } = read_outcome(context, result.outcome);
+            Outcome { next, reply: or_stop(context, read_reply::<K>(schema_in::<K>(context), &reply)), load, ran }
         });
         (ShardReply::Ran(reply), ran)
     }

@@ -6,9 +6,10 @@ use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::message::{DueKey, Ticked, clamp_limit};
+use super::results::{Results, read_outcome};
 use super::version::written_version;
 use crate::hash::KeyHash;
-use crate::keyed_value::{KeyedValue, Outcome};
+use crate::keyed_value::{KeyResult, KeyedValue, Outcome};
 
 /// Some due keys, the earliest first, and whether more keys are due.
 type DueKeys<K> = (Vec<DueKey<<K as KeyedValue>::Command>>, bool);
@@ -25,9 +26,18 @@ impl<K: KeyedValue> Shard<K> {
     /// if its key is still due afterwards.
     pub(super) fn tick(&mut self, context: &Context<'_>, due: impl FnOnce(&Self) -> DueKeys<K>) -> Ticked {
         let has_more_to_clean = self.clean(context);
-        let (keys, more) = due(self);
+        let (keys, Results { keys: results, more }) = match Results::of(context) {
+            Some(results) => (Vec::new(), results),
+            None => {
+                let (keys, more) = due(self);
+                (keys, Results { keys: Vec::new(), more })
+            }
+        };
         let mut ticked = Ticked { more: more || has_more_to_clean, ..Ticked::default() };
-        keys.into_iter().for_each(|key| self.run_timeout(context, key, &mut ticked));
+        keys.into_iter().for_each(|key| self.run_timeout(context, key, None, &mut ticked));
+        for result in results {
+            self.run_timeout(context, DueKey { key: result.key.clone(), command: None }, Some(result), &mut ticked);
+        }
         ticked
     }
 
@@ -39,25 +49,36 @@ impl<K: KeyedValue> Shard<K> {
             && self.cells.has_due(now)
             && self.cells.get(hash, key).is_some_and(|record| record.has_expired(|| now));
         if has_expired {
-            self.run_timeout(context, DueKey { key: key.to_owned(), command: None }, &mut Ticked::default());
+            self.run_timeout(context, DueKey { key: key.to_owned(), command: None }, None, &mut Ticked::default());
         }
         has_expired
     }
 
-    /// Runs the command that the leader has supplied for a key, or else `KeyedValue::timeout` if the key is due. Unlike
-    /// a user's command, a timeout that does not count as run is not committed, so it uses no version and adds no load.
-    fn run_timeout(&mut self, context: &Context<'_>, DueKey { key, command }: DueKey<K::Command>, ticked: &mut Ticked) {
+    /// Uses the command or result that the leader has supplied for a key, or else runs `KeyedValue::timeout` if the key
+    /// is due. Unlike a user's command, a timeout that does not count as run is not committed, so it uses no version and
+    /// adds no load.
+    fn run_timeout(
+        &mut self,
+        context: &Context<'_>,
+        DueKey { key, command }: DueKey<K::Command>,
+        result: Option<KeyResult>,
+        ticked: &mut Ticked,
+    ) {
         let hash = KeyHash::of(&key);
         let Ok(mut change) = self.moves.serves(hash).map(|_| self.prepare(context, hash, &key)) else { return };
         let Some(value) = self.cells.get(hash, &key).map(|record| &record.value) else { return };
-        if command.is_none() && value.deadline().is_none_or(|due| due > context.log_time()) {
+        let is_due = || command.is_some() || value.deadline().is_some_and(|due| due <= context.log_time());
+        if !result.as_ref().map_or_else(is_due, |result| self.accept(result, &mut change)) {
             return;
         }
         let (with_table, recorder) = (context.with_table(self.rows.table(), change.version), &mut change.recorder);
         // Catching a panic is safe: the user's code gets only a shared reference to the current value, so it cannot
         // leave the value half changed.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            let outcome = if let Some(command) = command {
+            let outcome = if let Some(result) = result {
+                let Outcome { next, load, ran, .. } = read_outcome(context, result.outcome);
+                Outcome { next, load, ran, reply: () }
+            } else if let Some(command) = command {
                 let Outcome { next, load, ran, .. } =
                     (K::EXTENSION.recorded_command)(&with_table, Some(value), &key, command, recorder);
                 Outcome { next, load, ran, reply: () }

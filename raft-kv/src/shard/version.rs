@@ -2,7 +2,7 @@
 //! bits are the *schema*: the version of the user's value type.
 
 use rafted_value::versioned_types::Part;
-use rafted_value::{Context, UpgradeError};
+use rafted_value::{Context, NotHappened, UpgradeError};
 
 use crate::forms::{FIRST_FORMAT, FORMAT, KEEPS_COUNTERS_SINCE};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
@@ -58,6 +58,16 @@ pub(super) fn oldest_declared<K: KeyedValue>() -> u32 {
 /// If `schema` is an older one that `versions!` covers, returns the conversions of `T`. `declaring.rs` lists the types.
 pub(super) fn declared<K: KeyedValue, T: 'static>(schema: u32) -> Option<Part<T>> {
     K::VERSIONS.filter(|versions| (versions.parts.oldest..K::VERSION).contains(&schema))?.part()
+}
+
+/// If a shard has refused a version of the user's type, returns the error with that type's own numbers.
+pub(crate) fn in_users_versions(mut refusal: NotHappened) -> NotHappened {
+    if let NotHappened::VersionNotReadable { version, readable, .. } = &mut refusal
+        && readable.is_none_or(|readable| readable & SCHEMA_MASK != *version & SCHEMA_MASK)
+    {
+        (*version, *readable) = (*version & SCHEMA_MASK, readable.map(|readable| readable & SCHEMA_MASK));
+    }
+    refusal
 }
 
 pub(super) fn unknown<K: KeyedValue>(version: u32) -> UpgradeError {

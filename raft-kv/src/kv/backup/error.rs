@@ -13,10 +13,10 @@ pub enum BackupError {
     Kv(#[from] KvError),
     /// The output has failed.
     #[error("the backup cannot be written: {0}")]
-    Write(#[from] std::io::Error),
+    Write(std::io::Error),
     /// The input has failed, or is not a complete and undamaged backup.
     #[error("the backup was not imported: {0}")]
-    File(#[from] FileError),
+    File(FileError),
     /// The backup is undamaged, but its values cannot be restored.
     #[error("the backup cannot be restored: {0}")]
     NotRestorable(String),
@@ -36,3 +36,5 @@ pub enum BackupError {
     #[error("this needs newer data formats: upgrade all nodes, release the upgrade, and try again")]
     UpgradePending,
 }
+
+rafted_value::versioned_types::from_causes!(BackupError: Write(std::io::Error), File(FileError));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::time::Instant;
 
 use super::subscription::{MAX_WAIT, Subscription};
@@ -104,6 +105,11 @@ impl<K: KeyedValue> Watch<K> {
                 return Ok(WatchedKey { value });
             }
         }
+    }
+
+    /// Returns the results of [`Watch::next`] as a stream. The stream never ends, not even after an error.
+    pub fn into_stream(self) -> BoxStream<'static, Result<WatchedKey<K::Answer>, KvError>> {
+        stream::unfold(self, async |mut watch| Some((watch.next().await, watch))).boxed()
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use imbl::ordmap::DiffItem;
 use itertools::{EitherOrBoth, Itertools as _};
@@ -188,6 +189,11 @@ impl<K: KeyedValue> PrefixWatch<K> {
             }
         }
         .boxed()
+    }
+
+    /// Returns the results of [`PrefixWatch::next`] as a stream. The stream never ends, not even after an error.
+    pub fn into_stream(self) -> BoxStream<'static, Result<KeyChange, PrefixWatchError>> {
+        stream::unfold(self, async |mut watch| Some((watch.next().await, watch))).boxed()
     }
 }
 

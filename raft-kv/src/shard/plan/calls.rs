@@ -39,6 +39,8 @@ pub(crate) struct LateResult<K: KeyedValue> {
     /// Identifies the rows that the call has read. A late result stays until the next round, which may never come. So
     /// it must not contain a table, whose open files would block every purge.
     pub(crate) rows: Option<Identity>,
+    /// The version of the call's round. The result of a command that has run on the leader is encoded in it.
+    pub(crate) version: Option<u32>,
 }
 
 /// The state in which a call finds its key.
