@@ -325,7 +325,7 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
     if let Some(fault) =
         fleet.disk_faults().iter().find(|fault| fault.node == fleet.name().as_str() && !fault.is_full())
     {
-        return Err(ApiError::new(Code::NotReady, problems::describe_disk_fault(fault)));
+        return Err(ApiError::new(Code::NotReady, fault.problem().message));
     }
     // `/readyz` has no authentication or rate limit, so check the leaders at most once a second.
     let mut probed = shared.probed.lock().await;
@@ -346,6 +346,9 @@ async fn readyz(State(shared): State<Shared>) -> Result<Response, ApiError> {
 async fn metrics_page(State(shared): State<Shared>) -> Result<Response, ApiError> {
     let metrics = shared.metrics.as_ref();
     let metrics = metrics.ok_or_else(|| ApiError::new(Code::NotFound, "this program records no metrics"))?;
+    if let Ok(serving) = shared.serving() {
+        serving.agents.kv().inspect(|kv| kv.record_metrics());
+    }
     let problems = exposition::problems(&health::known_here(&shared).await);
     let counted = exposition::render(&shared.measurements, shared.serving().ok().as_deref(), shared.streams.open());
     let runners = shared.app.as_ref().map(|pool| exposition::runners(pool.stats())).unwrap_or_default();

@@ -20,6 +20,7 @@ use crate::agent::module::module_of;
 use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
+use crate::error::IdempotencyKeyError;
 use crate::error::cause::RequestError;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKey};
@@ -88,7 +89,7 @@ impl<A: Agent> TakesCommands<A> for AgentHandle<A> {
 
     fn take<R: 'static, T>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Self::Output<R, T> {
         let (handle, caller) = (self.clone(), Caller::Program);
-        AgentCommandRequest { handle, command, read, caller, key: None, rate: None, timeout: DEFAULT_TIMEOUT }
+        AgentCommandRequest { handle, command, read, caller, key: Ok(None), rate: None, timeout: DEFAULT_TIMEOUT }
     }
 }
 
@@ -137,7 +138,7 @@ pub struct AgentCommandRequest<A: Agent, R = <A as Agent>::Reply> {
     command: A::Command,
     read: fn(A::Reply) -> Option<R>,
     caller: Caller,
-    key: Option<IdempotencyKey>,
+    key: Result<Option<IdempotencyKey>, IdempotencyKeyError>,
     rate: Option<Rate>,
     timeout: Duration,
 }
@@ -158,7 +159,14 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
 
     /// Sets an idempotency key, so that the command runs only once even if another process sends it again.
     pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
-        self.key = Some(key);
+        self.key = Ok(Some(key));
+        self
+    }
+
+    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within a day. If
+    /// the text is no [`IdempotencyKey`], the command fails.
+    pub fn run_once(mut self, key: &str) -> Self {
+        self.key = key.parse().map(Some);
         self
     }
 
@@ -173,9 +181,10 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
         let AgentHandle { agents, id, .. } = &self.handle;
         let deadline = deadline_in(self.timeout);
         let command = encode_to_vec(&self.command).map_err(|error| malformed(id, error.to_string()))?;
+        let key = self.key.map_err(|error| malformed(id, error.to_string()))?;
         agents.check_admission(id, self.rate, Cost::Command, self.timeout).await.inspect_err(count_refusal)?;
         let left = deadline.saturating_duration_since(Instant::now());
-        let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, self.key, left)
+        let reply = CommandExecution::new(&agents.inner, (id, module_of::<A>()), command, key, left)
             .sent_by(self.caller)
             .run()
             .await

@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_kv::{Watch, fingerprint};
 use tokio::time::Instant;
 
@@ -179,5 +180,13 @@ impl<A: Agent, P: AnswerPart<A>> TypedWatch<A, P> {
     pub async fn next(&mut self) -> Result<Option<P::Output>, AgentError> {
         let Some((answer, _)) = self.watch.next().await?.answer else { return Ok(None) };
         self.part.read(&answer).map(Some).map_err(|reason| AgentError::NotHappened { reason })
+    }
+
+    /// Returns the results of [`TypedWatch::next`] as a stream. The stream never ends, not even after an error.
+    pub fn into_stream(self) -> BoxStream<'static, Result<Option<P::Output>, AgentError>>
+    where
+        Self: Send + 'static,
+    {
+        stream::unfold(self, async |mut watch| Some((watch.next().await, watch))).boxed()
     }
 }

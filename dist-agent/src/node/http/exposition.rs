@@ -17,7 +17,7 @@ use rafted_value::TableStats;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 
 use super::meanings;
-use super::state::{Serving, group_state, node_state};
+use super::state::Serving;
 use super::stream_limit::OpenStreams;
 use crate::node::measuring::Measurements;
 use crate::node::measuring::machine::process_metrics;
@@ -49,8 +49,6 @@ const LISTENED_AGENTS: &str = "dist_agent_listened_agents";
 
 /// The kinds of requests, in the order of `TypeTotals::kinds`.
 const KINDS: [&str; 3] = ["command", "query", "effect"];
-const NODE_STATES: [&str; 4] = ["active", "unreachable", "draining", "dead"];
-const GROUP_STATES: [&str; 3] = ["active", "hibernating", "leaderless"];
 
 /// Renders all metrics of this file. The metrics about the cluster and about agents are available only while the node
 /// serves requests.
@@ -84,10 +82,6 @@ pub(super) fn render(measurements: &Measurements, serving: Option<&Serving>, str
         line(&mut text, CERTIFICATE_END, &format!("file=\"{file}\""), end as f64);
     }
     if let Some(serving) = serving {
-        let nodes: Vec<&str> = serving.fleet().nodes().iter().map(|node| node_state(node.state)).collect();
-        by_state(&mut text, "raft_fleet_nodes", &NODE_STATES, &nodes);
-        let groups: Vec<&str> = serving.fleet().groups().iter().map(|group| group_state(group.state)).collect();
-        by_state(&mut text, "raft_fleet_groups", &GROUP_STATES, &groups);
         disk_faults(&mut text, &serving.fleet().disk_faults());
         if let Some(verification) = serving.fleet().file_verification() {
             head(&mut text, FILES_VERIFIED, "gauge");
@@ -200,15 +194,6 @@ fn tables(text: &mut String, tables: &TableStats, damaged_replicas: usize) {
     ] {
         head(text, name, kind);
         line(text, name, "", value as f64);
-    }
-}
-
-/// Writes a series for each state, even if its count is 0, because alerts need series that always exist.
-fn by_state(text: &mut String, name: &str, states: &[&str], found: &[&str]) {
-    head(text, name, "gauge");
-    for state in states {
-        let count = found.iter().filter(|found| *found == state).count();
-        line(text, name, &format!("state=\"{state}\""), count as f64);
     }
 }
 

@@ -63,6 +63,8 @@ const MEANINGS: &[(&str, &str)] = &[
     ("dist_agent_certificate_end_timestamp_seconds", "when the node's certificates expire"),
     ("raft_fleet_nodes", "nodes of the cluster, as this node knows them"),
     ("raft_fleet_groups", "groups of the cluster, as this node knows them"),
+    ("raft_fleet_problems", "problems of nodes, groups and this node's replicas"),
+    ("raft_kv_shards", "shards of all keyspaces, as this node knows them"),
     ("raft_fleet_disk_faults", "1 for each node whose disk hangs, is full, or has failed in the last ten minutes"),
     ("process_cpu_seconds_total", "processor time that the process has used"),
     ("process_resident_memory_bytes", "memory that the process uses"),

@@ -23,9 +23,7 @@ use dist_agent_core::agents::usage_reporter::FailingReports;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::local_state::failed_timeouts::FailedTimeout;
 use dist_agent_core::stored::timers::TIMEOUT_RETRY_AFTER;
-use raft_fleet::{
-    DiskFault, DrainProgress, Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, StoppedReplica, UpgradeInfo,
-};
+use raft_fleet::{Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, UpgradeInfo};
 use rafted_value::LogTime;
 use rafted_value::stats::TimeCounts;
 
@@ -39,9 +37,6 @@ use crate::node::measuring::machine::{CertificateExpiry, DiskSpace, Usage};
 
 /// The maximum number of problems with the same code in a response.
 const MAX_OF_CODE: usize = 20;
-
-/// A drain is reported as stalled after this long without progress.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The percentage of free disk space below which a warning is reported.
 const LOW_DISK_PERCENT: u64 = 15;
@@ -110,24 +105,7 @@ pub(super) fn selected(mut problems: Vec<Problem>) -> (Vec<Problem>, usize) {
 pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let fleet = serving.fleet();
     let (nodes, groups) = (fleet.watch_nodes().borrow().clone(), fleet.groups());
-    let mut problems: Vec<Problem> = (!is_current).then(|| cut_off(fleet.name().as_str())).into_iter().collect();
-    let leaderless = fleet.known_leaderless();
-    let without_leader = groups.iter().filter_map(|group| {
-        let since = *leaderless.get(&group.name)?;
-        // Until a leader has reported the group's members, assume that any node may be a member.
-        let is_member = |node: &&ListedNode| group.members.is_empty() || group.members.contains(&node.info.name);
-        let members: Vec<&ListedNode> = nodes.nodes.iter().filter(is_member).collect();
-        let answers = |node: &&&ListedNode| node.unreachable_since.is_none() && node.info.state != NodeState::Dead;
-        let names: Vec<&str> = members.iter().map(|node| node.info.name.as_str()).collect();
-        Some(leaderless_group(&group.name, &names, members.iter().filter(answers).count(), since))
-    });
-    problems.extend(without_leader);
-    // The timestamps in the list of nodes come from the cluster's clock. Compare them with that clock, because this
-    // machine's clock may differ.
-    let now = SystemTime::from(fleet.store().clock().wall());
-    problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
-    problems.extend(nodes.nodes.iter().filter_map(|node| stalled_drain(node, now)));
-    problems.extend(fleet.disk_faults().iter().map(faulty_disk));
+    let mut problems = Vec::from_iter(fleet.cluster_problems(is_current).into_iter().map(with_command));
     problems.extend(old_programs(&nodes.nodes, &groups, |module| serving.agents.version_for_all(module) > 0));
     problems.extend(apps::missing(serving));
     let lacks_disks = serving.agents.nodes().published().lacks_disks();
@@ -166,14 +144,31 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
 
 /// The problems of this node's replicas. They are known even before the node serves requests.
 pub(super) fn of_replicas(fleet: &Fleet) -> Vec<Problem> {
-    let (mut stopped, damaged) = (fleet.stopped_replicas(), fleet.damaged_replicas());
-    stopped.retain(|stopped| !damaged.iter().any(|other| other.group == stopped.group && !other.is_deleted));
-    let damaged = damaged.iter().map(|replica| damage::of_replica(fleet, replica));
-    damaged
-        .chain(damage::of_verification(fleet))
-        .chain(full_disks::unfit_snapshots(fleet))
-        .chain(stopped_replicas(fleet.name().as_str(), &stopped))
-        .collect()
+    // The node has better advice on damage, because it knows its own commands.
+    let others = fleet.replica_health().problems.into_iter().filter(|problem| problem.code != "replica_damaged");
+    let damaged = fleet.damaged_replicas().into_iter().map(|replica| damage::of_replica(fleet, &replica));
+    let files = damaged.chain(damage::of_verification(fleet)).chain(full_disks::unfit_snapshots(fleet));
+    files.chain(others.map(with_command)).collect()
+}
+
+/// Converts a problem of the fleet, and adds the command for its remedy.
+fn with_command(found: rafted_value::Problem) -> Problem {
+    let rafted_value::Problem { code, subject, is_critical, since, mut message, remedy, .. } = found;
+    if code == "disk_full" {
+        message += &full_disks::if_deletions_fail(&subject);
+    }
+    let problem =
+        Problem::new(if is_critical { Severity::Critical } else { Severity::Warning }, code, &subject, message);
+    let problem = Problem { since: since.map(|since| rfc3339(since.into())), ..problem };
+    let command = match remedy {
+        Some("recover_cluster") => "recover-cluster --help".to_owned(),
+        Some("recovery_plan") => "ctl recover --plan".to_owned(),
+        Some("remove_node") => format!("ctl remove {subject}"),
+        Some("activate") => format!("ctl drain {subject} --cancel"),
+        Some("export") => damage::BACKUP.to_owned(),
+        _ => return problem,
+    };
+    problem.command(command)
 }
 
 fn stale_file(node: &str, what: &str) -> Problem {
@@ -205,17 +200,6 @@ fn refused_streams(node: &str, streams: &StreamLimit) -> Option<Problem> {
     streams.has_refused_lately().then(|| Problem::new(Severity::Warning, "streams_refused", node, message))
 }
 
-fn stopped_replicas(node: &str, stopped: &[StoppedReplica]) -> Option<Problem> {
-    let reason = &stopped.first()?.reason;
-    let names: Vec<&str> = stopped.iter().map(|replica| replica.group.as_str()).collect();
-    let message = format!(
-        "replicas on {node} have stopped: {}. Do not restart another node now. \
-         Reason for the first replica: {reason}",
-        named(&names)
-    );
-    Some(Problem::new(Severity::Warning, "replicas_stopped", node, message))
-}
-
 fn stale_counts(node: &str, FailingReports { group, since, reason }: &FailingReports, now: SystemTime) -> Problem {
     let message = format!(
         "{node} cannot report the number of agents in {group}. So the counts of quotas are outdated, and ended agents \
@@ -243,74 +227,6 @@ fn too_few_nodes(nodes: usize, replicas: u32) -> Option<Problem> {
     let is_unmet = replicas > FleetConfig::default().min_replicas() && nodes < replicas as usize;
     let message = format!("--replicas is {replicas}, but only {nodes} nodes can hold replicas: add nodes, or lower it");
     is_unmet.then(|| Problem::new(Severity::Warning, "replicas_setting", "cluster", message))
-}
-
-fn cut_off(node: &str) -> Problem {
-    let message = format!(
-        "{node} cannot reach the cluster group, which lists all nodes and groups: either {node} is cut off, or that \
-         group has no majority. The node's answers may be outdated. If a majority of the nodes is lost for good, \
-         recover the cluster"
-    );
-    Problem::new(Severity::Critical, "cut_off", node, message).command("recover-cluster --help".to_owned())
-}
-
-/// Returns the problem for a group without a leader. `answering` is the number of its members whose nodes are
-/// reachable. A recovery can lose data, so it is suggested only if the reachable members are too few for a majority.
-fn leaderless_group(name: &str, members: &[&str], answering: usize, since: LogTime) -> Problem {
-    let nodes = members.join(", ");
-    let problem = |message| Problem::new(Severity::Critical, "group_leaderless", name, message).since(since.into());
-    if answering * 2 > members.len() {
-        return problem(format!(
-            "{name} has no leader, and answers no requests, although a majority of {nodes} is reachable: its \
-             replicas on these nodes are stopped, or are electing a leader. See the other problems, and the logs of \
-             these nodes. Unless replicas are damaged, do not recover the group: its data is not lost"
-        ));
-    }
-    let message = format!(
-        "{name} has no leader, and answers no requests. It continues when a majority of {nodes} is back; recover \
-         it if they are lost for good"
-    );
-    problem(message).command("ctl recover --plan".to_owned())
-}
-
-/// The problem of a node that does not answer.
-fn unreachable_node(node: &ListedNode, groups: &[GroupInfo]) -> Option<Problem> {
-    let (name, is_dead) = (&node.info.name, node.info.state == NodeState::Dead);
-    let since = if is_dead { node.info.since } else { node.unreachable_since? };
-    let (code, message) = if is_dead {
-        let message = format!(
-            "{name} has been unreachable for a long time, so other nodes replace its replicas. If it comes back, it \
-             gets new replicas. Otherwise, remove it"
-        );
-        ("node_dead", message)
-    } else {
-        let waiting = groups.iter().filter(|group| group.members.contains(name)).count();
-        let message = format!(
-            "{name} does not answer, and {waiting} replicas wait for it. Start it again; if its disk is lost, \
-             remove it first"
-        );
-        ("node_unreachable", message)
-    };
-    let problem = Problem::new(Severity::Warning, code, name, message);
-    Some(problem.since(since.into()).command(format!("ctl remove {name}")))
-}
-
-fn stalled_drain(node: &ListedNode, now: SystemTime) -> Option<Problem> {
-    let drain = node.info.drain.filter(|_| node.info.state == NodeState::Draining)?;
-    long_drain(&node.info.name, drain, now)
-}
-
-fn long_drain(name: &str, drain: DrainProgress, now: SystemTime) -> Option<Problem> {
-    let since = SystemTime::from(drain.since);
-    let stalled = now.duration_since(since).ok().filter(|stalled| *stalled >= DRAIN_TIMEOUT)?;
-    let message = format!(
-        "{name} is draining, and has had {} replicas left for {} min. Unless a large shard is being copied, look for \
-         nodes that are unreachable or have a full disk, or cancel the drain",
-        drain.replicas,
-        stalled.as_secs() / 60
-    );
-    let problem = Problem::new(Severity::Warning, "drain_stalled", name, message);
-    Some(problem.since(since).command(format!("ctl drain {name} --cancel")))
 }
 
 /// Returns a problem for each node whose program is too old. There are two cases. In the first, the program lacks a
@@ -397,28 +313,6 @@ fn stalled_tables(fleet: &Fleet) -> Option<Problem> {
         stalled.first()?.1
     );
     Some(Problem::new(Severity::Warning, "table_stalled", node, message))
-}
-
-fn faulty_disk(fault: &DiskFault) -> Problem {
-    if fault.is_full() {
-        return full_disks::full_log(&fault.node);
-    }
-    let code = if fault.failure.is_some() { "disk_failed" } else { "disk_hung" };
-    Problem::new(Severity::Critical, code, &fault.node, describe_disk_fault(fault))
-}
-
-pub(super) fn describe_disk_fault(DiskFault { node, failure, waited, .. }: &DiskFault) -> String {
-    match failure {
-        Some(error) => {
-            format!("{node} has stopped in the last ten minutes, because its disk failed: {error}. Replace the disk")
-        }
-        None => format!(
-            "the disk of {node} hangs: a write to its log has waited for {} s. Its replicas store nothing, so do not \
-             stop another node. See the log of {node}: unless the disk is full, or the node has too many open files, \
-             repair or replace the disk",
-            waited.as_secs()
-        ),
-    }
 }
 
 fn slow_disk(node: &str, syncs: &TimeCounts) -> Option<Problem> {
@@ -543,25 +437,10 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_is_advised_only_if_a_majority_is_unreachable() {
-        let since = LogTime::from_millis(0);
-        let is_advised = |answering| {
-            let command = leaderless_group("kv.2.0", &["n1", "n2", "n3"], answering, since).command;
-            command.is_some_and(|command| command.ends_with("ctl recover --plan"))
-        };
-        assert_eq!([0, 1, 2, 3].map(is_advised), [true, true, false, false]);
-    }
-
-    #[test]
-    fn a_drain_without_progress_is_reported_as_stalled() {
-        let now = UNIX_EPOCH + Duration::from_secs(1_000);
-        let stalled = |seconds: u64| {
-            let since = LogTime::from_millis(seconds * 1_000);
-            let drain = DrainProgress { replicas: 7, leaderships: 0, since };
-            long_drain("n1", drain, now)
-                .map(|problem| (problem.message.contains("7 replicas left for 2 min"), problem.command))
-        };
-        assert_eq!(stalled(900), None);
-        assert_eq!(stalled(870), Some((true, Some(format!("{} ctl drain n1 --cancel", own_name())))));
+    fn a_remedy_of_the_fleet_becomes_a_command() {
+        let problem = rafted_value::Problem::warning("drain_stalled", "n1", String::new());
+        assert_eq!(with_command(problem.clone()).command, None);
+        let command = with_command(problem.remedy("activate")).command;
+        assert_eq!(command, Some(format!("{} ctl drain n1 --cancel", own_name())));
     }
 }

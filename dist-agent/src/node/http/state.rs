@@ -6,7 +6,7 @@ use std::time::Duration;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::node_support::time::time_text;
-use raft_fleet::{Fleet, GroupInfo, GroupState, NodeInfo, NodeState, ReplicaProblem};
+use raft_fleet::{Fleet, GroupInfo, NodeInfo, ReplicaProblem};
 use raft_kv::{KeyHash, Kv, KvError, Phase, ShardInfo};
 use rafted_value::LogTime;
 
@@ -56,7 +56,7 @@ impl Serving {
             let started: Option<u64> = node.attributes.get(STARTED_ATTRIBUTE).and_then(|millis| millis.parse().ok());
             NodeRow {
                 id: format!("{:016x}", node.node_id),
-                state: node_state(node.state).into(),
+                state: node.state.label().into(),
                 http: node.attributes.get(HTTP_ATTRIBUTE).cloned().unwrap_or_default(),
                 left: node.drain.map(|drain| drain.replicas),
                 since: time_text(node.since),
@@ -89,7 +89,7 @@ impl Serving {
             replicas: group.members,
             unable: group.unable,
             term: group.term,
-            state: group_state(group.state).into(),
+            state: group.state.label().into(),
         };
         self.fleet().groups().into_iter().map(row).collect()
     }
@@ -102,23 +102,6 @@ impl Serving {
         limit: u32,
     ) -> Result<Vec<ShardRow>, KvError> {
         Ok(self.kv.shards_after(keyspace, after, limit).await?.into_iter().map(shard_row).collect())
-    }
-}
-
-pub(super) fn node_state(state: NodeState) -> &'static str {
-    match state {
-        NodeState::Active => "active",
-        NodeState::Unreachable => "unreachable",
-        NodeState::Draining => "draining",
-        NodeState::Dead => "dead",
-    }
-}
-
-pub(super) fn group_state(state: GroupState) -> &'static str {
-    match state {
-        GroupState::Running => "active",
-        GroupState::Hibernating => "hibernating",
-        GroupState::Forming | GroupState::Leaderless | GroupState::Recovering => "leaderless",
     }
 }
 

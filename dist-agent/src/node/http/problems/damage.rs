@@ -13,23 +13,16 @@ const MIN_OVERDUE: Duration = Duration::from_secs(3_600);
 const SALVAGE: &str = "stop the nodes, and run `dist-agent salvage` on their data directories. It writes a backup of all \
                        readable data. Then restore a backup into a new cluster";
 
-const BACKUP: &str = "ctl backup NEW_FILE";
+pub(super) const BACKUP: &str = "ctl backup NEW_FILE";
 
 pub(super) fn of_verification(fleet: &Fleet) -> Option<Problem> {
     let (node, verification) = (fleet.name().as_str(), fleet.file_verification()?);
-    if let Some(reason) = verification.log_damage {
-        let message = format!(
-            "{node} has found damage in its log: {reason}. The node may stop at any time, and cannot start again. Take \
-             a backup before you stop it. Then replace its disk, or, if it is the only node, restore the backup into a \
-             new cluster"
-        );
-        return Some(Problem::new(Severity::Critical, "log_damaged", node, message).command(BACKUP.to_owned()));
-    }
     let message = format!(
         "{node} has not completed the verification of its files within --verify-every, so damage may go unnoticed. \
          See the node's log, and check its disk"
     );
-    let is_overdue = verification.running_for > fleet.config().verify_every().max(MIN_OVERDUE);
+    let is_overdue =
+        verification.log_damage.is_none() && verification.running_for > fleet.config().verify_every().max(MIN_OVERDUE);
     is_overdue.then(|| Problem::new(Severity::Warning, "verification_overdue", node, message))
 }
 

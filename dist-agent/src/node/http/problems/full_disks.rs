@@ -21,13 +21,12 @@ pub(super) fn nearly_full(full: &FullNode, stops_writes: bool) -> Problem {
     Problem::new(Severity::Critical, "disk_nearly_full", &full.name, message).command("ctl history usage".to_owned())
 }
 
-pub(super) fn full_log(node: &str) -> Problem {
-    let message = format!(
-        "the disk of {node} is full, and its log accepts no commands. Groups with a majority on other nodes continue, \
-         so do not stop another node. Free some space, or enlarge the disk. If even deletions fail, stop the clients \
-         and restart {node}: its log then releases more of its reserve. Then delete data, and run `ctl purge`"
-    );
-    Problem::new(Severity::Critical, "disk_full", node, message)
+/// Continues the message of the problem `disk_full`.
+pub(super) fn if_deletions_fail(node: &str) -> String {
+    format!(
+        ". If even deletions fail, stop the clients and restart {node}: its log then releases more of its reserve. \
+         Then delete data, and run `ctl purge`"
+    )
 }
 
 pub(super) fn unfit_snapshots(fleet: &Fleet) -> Option<Problem> {
