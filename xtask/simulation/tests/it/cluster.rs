@@ -26,7 +26,7 @@ pub const PATIENT: Wait = Wait { timeout: Duration::from_secs(180), interval: Du
 
 /// The size of a log file. It is small, so that files get reused. But a record may fill at most half a file, and a move
 /// of a shard writes records of 2 MiB.
-const SEGMENT_BYTES: u64 = 5 << 20;
+pub const SEGMENT_BYTES: u64 = 5 << 20;
 
 /// How long the faults must have ended until no request of a dead caller is in flight.
 const CALM_AFTER: Duration = Duration::from_secs(2);

@@ -8,6 +8,7 @@ extern crate dist_agent_core as dist_agent;
 
 mod replay;
 mod run;
+mod changed_code;
 mod exact;
 mod prices;
 mod accounts;
@@ -193,6 +194,14 @@ fn heavy_deploys_take_each_way_back() {
     assert_reached(paths, &[2_099_315, 2_068_137], is_short_with_deploys);
 }
 
+#[test]
+#[ignore = "long"]
+fn changed_code_keeps_the_past_and_a_planted_difference_is_found() {
+    let runs = Vec::from_iter((changed_code::FIRST_SEED..).take(4).map(|seed| Run::of(seed, None)));
+    runs.iter().for_each(Run::assert_passed);
+    assert!(runs[1].trace.contains("reached: a planted difference"), "{}", runs[1].trace);
+}
+
 /// Runs short seeds with effects and restores, until each of the paths was reached.
 fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Plan) -> bool) {
     const MAX_SEEDS: usize = 20;
@@ -321,6 +330,10 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             None => {}
         }
         let mut random = Random(seed);
+        if seed >= changed_code::FIRST_SEED as u64 {
+            changed_code::run(seed, random);
+            exit(0)
+        }
         replay::record(seed, || run::run(&Plan::new(&mut random), random));
         exit(0)
     };
