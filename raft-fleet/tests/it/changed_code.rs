@@ -176,9 +176,14 @@ async fn random_results_of_a_burst_are_applied_once_despite_a_crash() {
     sleep(Duration::from_secs(5)).await;
     assert_eq!(named().await, replies[300]);
 
-    sleep(Duration::from_secs(3_700)).await;
-    let (again, next) = tokio::join!(named(), roll(0));
-    replies.extend([again, next]);
+    // A key whose record has expired runs again, and must get a result of its own.
+    for _ in 0..2 {
+        let expires = fleets[0].store().clock().wall() + Duration::from_secs(2);
+        let again = dice.command(Roll::Once).idempotency_key("roll-2", expires.into());
+        let (again, next) = tokio::join!(again.into_future(), roll(0));
+        replies.extend([again.unwrap(), next]);
+        sleep(Duration::from_secs(5)).await;
+    }
 
     let failed = dice.command(Roll::Panic).await.unwrap_err();
     assert!(matches!(&failed, CommandError::Failed(why) if why.contains("off the table")), "{failed}");
@@ -243,6 +248,7 @@ async fn replicas_that_differ_are_reported_and_one_call_replaces_each() {
         let (wrong, total) = ((0..3).find(is_wanted).unwrap(), sell(&fleets[0]).await);
         deploy::<Three>(&world, &mut fleets, wrong, false).await;
         sell(&fleets[0]).await;
+        assert_all_have::<Three>(&fleets[wrong..=wrong], total + 3).await;
         deploy::<Two>(&world, &mut fleets, wrong, false).await;
         sleep(COMPARED_WITHIN).await;
         let [problem] = &problems(&fleets).await[..] else { panic!("{:?}", problems(&fleets).await) };

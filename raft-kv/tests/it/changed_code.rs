@@ -266,6 +266,8 @@ async fn shards_that_differ_are_reported_and_replaced() {
     let (world, mut nodes, ledgers) = cluster::<Two>().await;
     deploy::<Three>(&world, &mut nodes, 0, false).await;
     ledgers.command("a", 100).await.unwrap();
+    // Let the first node apply the command.
+    sleep(Duration::from_secs(1)).await;
     deploy::<Two>(&world, &mut nodes, 0, false).await;
     assert_eq!(problems(&nodes).await, ["replicas_differ"]);
     let shard = ledgers.group_of("a").unwrap();

@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::progress::Progress;
-use crate::codec::coded;
+use crate::codec::{Coded, Malformed, Reader, Writer};
 use crate::value::conversions::write_command;
 use crate::value::hook::ReadValue;
 use crate::value::wire::encode_to_vec;
@@ -123,7 +123,18 @@ pub struct LeaderResult {
     pub(crate) bytes: Bytes,
 }
 
-coded!(struct LeaderResult { version, term, chain, bytes });
+impl Coded for LeaderResult {
+    fn write(&self, writer: &mut Writer) {
+        writer.u32(self.version);
+        writer.u64(self.term);
+        self.chain.write(writer);
+        writer.slice(&self.bytes);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, Malformed> {
+        Ok(Self { version: reader.u32()?, term: reader.u64()?, chain: Coded::read(reader)?, bytes: reader.slice()? })
+    }
+}
 
 impl LeaderResult {
     /// The size in bytes.

@@ -38,9 +38,10 @@ impl<T: Wire> Digester<T> {
         if let Some((_, reason)) = UNORDERED.iter().find(|(word, _)| text.contains(word)) {
             return Err(reason);
         }
-        let name_of =
-            |rest: &'_ str| rest.split(|it: char| !it.is_alphanumeric() && it != '_').next().map(str::to_owned);
-        if text.split('?').skip(1).filter_map(name_of).any(|undeclared| !ORDERED.contains(&&*undeclared)) {
+        // An undeclared type is described as `?Name`, or with its size, as `?8?Name`.
+        let words =
+            text.split('?').skip(1).filter_map(|rest| rest.split(|it: char| !it.is_alphanumeric() && it != '_').next());
+        if words.filter(|word| word.parse::<usize>().is_err()).any(|name| !ORDERED.contains(&name)) {
             return Err("it has a type that is not declared in `messages!`");
         }
         // The older program fills a removed or retyped field in ways that the newer one need not repeat.
@@ -82,6 +83,7 @@ mod tests {
         struct First { jobs: BTreeMap<u64, String>, at: Option<LogTime> }
         struct Added { jobs: BTreeMap<u64, String>, #[since(2)] tries: u8, at: Option<LogTime> }
         struct Retyped { #[changed(2, from = u8)] tries: u16 }
+        struct Timed { at: LogTime }
         struct Inner { seen: HashMap<u8, u8> }
         struct Nested { inner: Vec<Inner> }
     }
@@ -105,6 +107,7 @@ mod tests {
 
     #[test]
     fn a_value_with_several_encodings_has_no_digest() {
+        assert!(Digester::<Timed>::new(1, 1, None).is_ok());
         assert!(Digester::<RowsByDay>::new(1, 1, None).is_err());
         assert_eq!(Digester::<Nested>::new(1, 1, None).err(), Some("it has a `HashMap`"));
         assert_eq!(Digester::<Retyped>::new(1, 2, Some(Part::NEW)).err(), Some(MIXED_VERSIONS));

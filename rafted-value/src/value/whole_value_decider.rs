@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use versioned_types::ConversionError;
 
-use crate::codec::{Coded, Reader, Writer, coded};
+use crate::codec::{Coded, Malformed, Reader, Writer};
 use crate::value::conversions::{catch_panic, keep_reply, write_snapshot};
 use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, LeaderResult, MAX_DECIDED_BYTES, RoundBasis};
 use crate::value::encoded_value::EncodedValue;
@@ -26,7 +26,22 @@ struct Outcome {
     pieces: Option<Vec<Bytes>>,
 }
 
-coded!(struct Outcome { kept, ran, pieces });
+impl Coded for Outcome {
+    fn write(&self, writer: &mut Writer) {
+        writer.slice(&self.kept);
+        self.ran.write(writer);
+        writer.option(self.pieces.as_ref(), |writer, pieces| {
+            writer.length(pieces.len());
+            pieces.iter().for_each(|piece| writer.slice(piece));
+        });
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, Malformed> {
+        let (kept, ran) = (reader.slice()?, Coded::read(reader)?);
+        let pieces = reader.option(|reader| (0..reader.count(size_of::<u32>())?).map(|_| reader.slice()).collect())?;
+        Ok(Self { kept, ran, pieces })
+    }
+}
 
 /// Applies a result. Returns its kept reply and whether its command counts as run, or the message of its failure.
 pub(super) fn apply<V: Value>(
@@ -184,5 +199,20 @@ impl Host for LeaderHost {
 
     fn advance_log_time(&self, _: LogTime) {
         panic!("a command that runs on the leader cannot advance the log time: remove `RUNS_ON_LEADER`")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outcome_has_these_bytes() {
+        let mut writer = Writer::default();
+        Outcome { kept: "ok".into(), ran: true, pieces: Some(vec!["a".into(), "bc".into()]) }.write(&mut writer);
+        let bytes = writer.into_bytes();
+        assert_eq!(bytes, &b"\x02\0\0\0ok\x01\x01\x02\0\0\0\x01\0\0\0a\x02\0\0\0bc"[..]);
+        let read = Outcome::read(&mut Reader::new(bytes, "test")).unwrap();
+        assert_eq!((read.kept, read.pieces), ("ok".into(), Some(vec!["a".into(), "bc".into()])));
     }
 }

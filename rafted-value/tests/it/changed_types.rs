@@ -321,6 +321,7 @@ async fn a_start_is_refused_exactly_while_the_data_has_other_types() {
         assert_eq!(numbers.query(()).await, Ok(abandoned::Numbers { last: 50, step: 5 }));
     };
     run(&site, replay).await.unwrap();
+    assert!(start::<retired::Numbers>(&site).await.unwrap_err().contains("has data of version 1"));
     let void = async |numbers: &Replica<marked::Numbers>| {
         assert_eq!(numbers.query(()).await.unwrap().last, 50);
         assert_eq!(numbers.convert_stored_data().await.unwrap(), 1);
@@ -329,7 +330,6 @@ async fn a_start_is_refused_exactly_while_the_data_has_other_types() {
     run(&site, void).await.expect("a version without data may be used again");
     assert!(start::<abandoned::Numbers>(&site).await.unwrap_err().contains("`Command::Void` is missing"));
 
-    assert!(start::<retired::Numbers>(&site).await.unwrap_err().contains("has data of version 1"));
     let convert = async |numbers: &Replica<marked::Numbers>| {
         numbers.query(()).await.unwrap();
         assert_eq!(numbers.convert_stored_data().await.unwrap(), 2);

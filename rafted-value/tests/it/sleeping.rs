@@ -50,8 +50,8 @@ async fn a_sleeping_group_sends_nothing_and_keeps_its_leader() {
     let cluster = Cluster::memory(&THREE).await;
     cluster.add("n1", 1).await.unwrap();
     let leader = put_to_sleep(&cluster, &[]).await;
-    // Let any heartbeat that is still in flight finish.
-    tokio::time::sleep(LONG).await;
+    // Let any heartbeat that is still in flight finish, and the comparison that follows a command.
+    tokio::time::sleep(2 * LONG).await;
     let (before, term) = (sent(&cluster), terms(&cluster));
     // Wait long enough to see that nothing happens.
     tokio::time::sleep(LONG).await;
