@@ -29,6 +29,8 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 /// The fee of each sale, by its number. A sale that has run twice has both fees.
 type Fees = BTreeMap<u64, u64>;
 type Release = fn(FleetBuilder) -> (FleetBuilder, KeyedTypes);
+/// A node's handle, once the node serves.
+type Serving = Arc<Mutex<Option<Kv>>>;
 
 /// `$fee` gets the version of the command. `$raised` is a field that counts the commands of version 2.
 macro_rules! release {
@@ -118,7 +120,7 @@ struct Cluster<'a> {
     faults: Faults<'a>,
     releases: RefCell<[Release; 3]>,
     /// The entry of a node is `None` while it has no power, and is empty while it starts.
-    nodes: RefCell<[Option<Arc<Mutex<Option<Kv>>>>; 3]>,
+    nodes: RefCell<[Option<Serving>; 3]>,
     began: Instant,
     /// The acknowledged fees of the group (`""`) and of each key.
     booked: RefCell<BTreeMap<&'static str, Fees>>,
