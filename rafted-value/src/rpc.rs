@@ -201,6 +201,8 @@ pub(crate) enum RequestBody {
     },
     /// Asks the receiver to take a snapshot, and to send it to the sender.
     SendSnapshot,
+    /// Asks the leader to compare the replicas. It answers `NotYet` while they differ, and otherwise `Done`.
+    Compare,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -477,6 +479,7 @@ coded!(enum RequestBody {
     34 => TakesResults,
     35 => Digest { index },
     36 => SendSnapshot,
+    37 => Compare,
 });
 
 coded!(enum Answer {

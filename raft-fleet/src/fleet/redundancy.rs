@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
 use super::{ADMIN_TIMEOUT, Fleet};
@@ -19,6 +19,8 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of each check of [`Fleet::wait_safe`], and the pause between two checks.
 const SAFE_TIMEOUT: Duration = Duration::from_secs(2);
 const SAFE_INTERVAL: Duration = Duration::from_millis(500);
+/// How many groups [`Fleet::wait_safe`] has compared at the same time.
+const MAX_COMPARED_AT_ONCE: usize = 8;
 /// [`Fleet::drain`] returns an error if the drain makes no progress for this long, and no replica is being copied.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -68,20 +70,29 @@ impl Fleet {
     }
 
     /// Waits until you can restart or remove one node without stopping a group: every group has all its replicas, and
-    /// they are up to date. Call it on a node that you have just restarted, before you restart the next one. It has no
-    /// timeout, and [`Fleet::health`] says what it waits for.
+    /// they are up to date. This node's replicas must also have the same values as the others, so it compares them.
+    ///
+    /// Call it on a node that you have just restarted, before you restart the next one. It has no timeout. To learn
+    /// what it waits for, call [`Fleet::health`] on every node.
     pub fn wait_safe(&self) -> impl Future<Output = ()> + Send {
         async move {
             loop {
                 let is_whole = |groups: Vec<GroupReplicas>| groups.iter().all(|group| group.lacking().next().is_none());
                 let is_intact = || self.failures().is_empty() && self.damaged_replicas().iter().all(|it| it.is_deleted);
-                if self.group_replicas(SAFE_TIMEOUT).await.is_some_and(is_whole) && is_intact() {
+                if self.group_replicas(SAFE_TIMEOUT).await.is_some_and(is_whole) && is_intact() && !self.differs().await
+                {
                     return;
                 }
                 tokio::time::sleep(SAFE_INTERVAL).await;
             }
         }
         .boxed()
+    }
+
+    async fn differs(&self) -> bool {
+        let all = self.node().replicas.all();
+        let checks = Vec::from_iter(all.iter().map(|hosted| hosted.replica.differs()));
+        stream::iter(checks).buffer_unordered(MAX_COMPARED_AT_ONCE).collect::<Vec<_>>().await.contains(&true)
     }
 
     /// Returns the failures of the replicas that should run on this node.

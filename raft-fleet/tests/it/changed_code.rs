@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raft_fleet::rafted_value::{CommandError, Context, NotHappened, Problem, Value, messages, versions};
 use raft_fleet::{Fleet, FleetBuilder};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::harness::{DEADLINE, WAIT, World, crash, leader, refused, shutdown_all, start, start_each, within};
 
@@ -107,11 +107,15 @@ async fn cluster<V: Value>(count: usize) -> (World, Vec<Fleet>) {
 
 /// Restarts a node with the release `V`, after a crash or an orderly stop.
 async fn deploy<V: Value>(world: &World, fleets: &mut [Fleet], node: usize, crashes: bool) {
+    restart::<V>(world, fleets, node, crashes).await;
+    within("safe", fleets[node].wait_safe()).await;
+}
+
+async fn restart<V: Value>(world: &World, fleets: &mut [Fleet], node: usize, crashes: bool) {
     let old = fleets[node].clone();
     if crashes { crash(old) } else { shutdown_all(vec![old]) }.await;
     fleets[node] = start(&|| builder::<V>(world, node)).await;
     within("ready", fleets[node].ready()).await.unwrap();
-    within("safe", fleets[node].wait_safe()).await;
 }
 
 async fn sell(fleet: &Fleet) -> u64 {
@@ -249,8 +253,8 @@ async fn replicas_that_differ_are_reported_and_one_call_replaces_each() {
         deploy::<Three>(&world, &mut fleets, wrong, false).await;
         sell(&fleets[0]).await;
         assert_all_have::<Three>(&fleets[wrong..=wrong], total + 3).await;
-        deploy::<Two>(&world, &mut fleets, wrong, false).await;
-        sleep(COMPARED_WITHIN).await;
+        restart::<Two>(&world, &mut fleets, wrong, false).await;
+        assert!(timeout(Duration::from_secs(5), fleets[wrong].wait_safe()).await.is_err());
         let [problem] = &problems(&fleets).await[..] else { panic!("{:?}", problems(&fleets).await) };
         assert_eq!((problem.code, &*problem.subject, problem.is_critical), ("replicas_differ", "g", true));
 
@@ -260,9 +264,12 @@ async fn replicas_that_differ_are_reported_and_one_call_replaces_each() {
         assert!(kept.starts_with(world.directory(wrong)) && kept.metadata().unwrap().len() > 0);
         deploy::<Two>(&world, &mut fleets, wrong, true).await;
         assert_all_have::<Two>(&fleets, total + 2).await;
-        sleep(COMPARED_WITHIN).await;
         assert_eq!(problems(&fleets).await, []);
     }
+    crash(fleets.remove(2)).await;
+    sleep(Duration::from_secs(5)).await;
+    let silent = within("a refusal", fleets[0].replace_replica("g", "n2")).await.unwrap_err();
+    assert!(silent.to_string().contains("n2 does not answer"), "{silent}");
     shutdown_all(fleets).await;
 }
 

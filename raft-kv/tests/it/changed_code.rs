@@ -268,7 +268,8 @@ async fn shards_that_differ_are_reported_and_replaced() {
     ledgers.command("a", 100).await.unwrap();
     // Let the first node apply the command.
     sleep(Duration::from_secs(1)).await;
-    deploy::<Two>(&world, &mut nodes, 0, false).await;
+    nodes[0].shutdown().await;
+    nodes[0] = WAIT.until("the node starts", async || open::<Two>(&world, 0).await.ok()).await;
     assert_eq!(problems(&nodes).await, ["replicas_differ"]);
     let shard = ledgers.group_of("a").unwrap();
     assert!(nodes[0].fleet().replace_replica(&shard, "n1").await.unwrap().unwrap().exists());

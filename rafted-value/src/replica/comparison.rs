@@ -36,13 +36,17 @@ const PAUSE_FACTOR: u32 = 200;
 const IDLE_PAUSE: Duration = Duration::from_secs(3_600);
 /// How long a replica waits for the entry, and how long the leader waits for a member's digest.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// After a comparison, a requested one is skipped for this many times as long as the computation of the digest.
+const REQUEST_PAUSE_FACTOR: u32 = 10;
 
 #[derive(Clone)]
 pub(crate) struct Comparer {
     pub(crate) peers: Peers,
     pub(crate) shared: Arc<Shared>,
     pub(crate) store: Store,
+    /// When a request may cause the next comparison. The lock is held during a comparison.
+    pub(crate) rests_until: Arc<tokio::sync::Mutex<Instant>>,
 }
 
 impl Comparer {
@@ -69,7 +73,7 @@ impl Comparer {
             applied.borrow_and_update();
             let mut is_due = false;
             if self.peers.raft.is_leader() && self.shared.version_in_use().is_some() {
-                let (is_complete, took) = self.compare().await;
+                let (is_complete, took) = self.compare(&mut *self.rests_until.lock().await).await;
                 let differ = self.shared.guards.findings.lock().contains_key(DIFFERENCE);
                 is_due = differ || (std::mem::replace(&mut was_complete, is_complete) && !is_complete);
                 sleep((took * PAUSE_FACTOR).max(if is_due { SHORT_PAUSE } else { PAUSE })).await;
@@ -82,8 +86,20 @@ impl Comparer {
         }
     }
 
+    /// Compares the replicas now, unless that has just happened. Only a leader finds a difference.
+    pub(crate) async fn finds_difference(&self) -> bool {
+        if !self.peers.raft.is_leader() || self.shared.version_in_use().is_none() {
+            return false;
+        }
+        let mut rests_until = self.rests_until.lock().await;
+        if Instant::now() >= *rests_until {
+            self.compare(&mut rests_until).await;
+        }
+        self.shared.guards.findings.lock().contains_key(DIFFERENCE)
+    }
+
     /// Returns whether all members have taken part, and how long this replica has computed.
-    async fn compare(&self) -> (bool, Duration) {
+    async fn compare(&self, rests_until: &mut Instant) -> (bool, Duration) {
         let _permit = self.store.comparisons().acquire().await;
         let (index, others) =
             (self.peers.raft.metrics().borrow_watched().last_log_index.unwrap_or(0), self.peers.others());
@@ -92,6 +108,7 @@ impl Comparer {
             .map(|(id, member)| self.peers.ask(*id, member, RequestBody::Digest { index }, ANSWER_TIMEOUT));
         let (own, answers) = tokio::join!(biased; self.digest_after(index), join_all(ask));
         let Some((own, took)) = own else { return (self.shared.guards.not_compared.lock().is_some(), Duration::ZERO) };
+        *rests_until = Instant::now() + took * REQUEST_PAUSE_FACTOR;
         let mut by_hash = BTreeMap::from([(own.hash, vec![self.store.node().name])]);
         for ((_, member), answer) in others.iter().zip(answers) {
             if let Some(Answer::Digest { term, version, hash }) = answer

@@ -10,10 +10,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::UntypedReplica;
-use super::comparison::DIFFERENCE;
+use super::comparison::{ANSWER_TIMEOUT, DIFFERENCE};
+use super::peers::known_leader;
 use super::snapshotter::Job;
 use crate::health::{Health, Problem};
 use crate::raft::state_machine::Shared;
+use crate::rpc::{Answer, RequestBody};
 use crate::status::Status;
 
 /// How long a shutdown waits for a replica's last snapshot.
@@ -66,6 +68,21 @@ impl UntypedReplica {
                 }
             };
             let _ = timeout(PURGE_TIMEOUT, purging).await;
+        }
+        .boxed()
+    }
+
+    /// Has the leader compare the replicas of a user's value, and returns whether they are known to differ.
+    pub fn differs(&self) -> BoxFuture<'_, bool> {
+        async move {
+            match known_leader(&self.inner.raft).filter(|_| !self.inner.shared.factory().is_built_in()) {
+                Some((id, _)) if id == self.spec().replica => self.inner.comparer.finds_difference().await,
+                Some((id, leader)) => {
+                    let answer = self.inner.peers.ask(id, &leader, RequestBody::Compare, ANSWER_TIMEOUT).await;
+                    matches!(answer, Some(Answer::NotYet))
+                }
+                None => false,
+            }
         }
         .boxed()
     }

@@ -23,7 +23,9 @@ use crate::status::ReplicaId;
 use crate::storage::snapshot::SnapshotBody;
 use crate::value::LogTime;
 
-/// The timeout for a transfer of the leadership, and for one entry.
+/// How often the source is checked during a transfer, while the replica applies nothing.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout for a transfer of the leadership, for one entry, and for a check of the source.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for taking and sending the snapshot.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -48,6 +50,11 @@ impl UntypedReplica {
             let names = Vec::from_iter(others.iter().map(|(_, member)| &member.name));
             return Err(format!("name one of the other members, which are {names:?}"));
         };
+        let silent = || format!("{node} does not answer, or runs an older program");
+        let answers = async || peers.ask(*source, member, RequestBody::VersionAndTime, STEP_TIMEOUT).await.is_some();
+        if !answers().await {
+            return Err(silent());
+        }
         let kept = self.keep_value().await.map_err(|reason| format!("its value could not be kept: {reason}"))?;
         let mut changes = self.status_changes();
         if self.leads() {
@@ -66,11 +73,21 @@ impl UntypedReplica {
             CommandId { session: SessionId(0), serial: 0, low_water: 0, not_after: LogTime::default(), attempt: 0 };
         let entry = RequestBody::Command(encode_config_change(&self.inner.shared.config(), id));
         peers.ask(leader, &leading, entry, STEP_TIMEOUT).await;
-        match peers.ask(*source, member, RequestBody::SendSnapshot, TRANSFER_TIMEOUT).await {
+        let watch_source = async {
+            while answers().await {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let sent = tokio::select! {
+            biased;
+            answer = peers.ask(*source, member, RequestBody::SendSnapshot, TRANSFER_TIMEOUT) => answer,
+            () = watch_source => None,
+        };
+        match sent {
             Some(Answer::Done) if self.origin() != origin => {}
             Some(Answer::Done) => return Err("the group has changed its leader; try again".into()),
             Some(Answer::Failed(reason)) => return Err(format!("the replica on {node} {reason}")),
-            _ => return Err(format!("{node} does not answer, or runs an older program")),
+            _ => return Err(silent()),
         }
         self.inner.shared.guards.findings.lock().clear();
         tracing::warn!(group = %self.spec().group, from = node, ?kept, "replica replaced");

@@ -128,6 +128,8 @@ impl UntypedReplica {
             }
             RequestBody::TakesResults if exact => Answer::NotYet,
             RequestBody::Digest { index } if exact => self.inner.comparer.answer(index).await,
+            RequestBody::Compare if exact && self.inner.comparer.finds_difference().await => Answer::NotYet,
+            RequestBody::Compare if exact => Answer::Done,
             RequestBody::SendSnapshot if exact => self.send_snapshot(envelope.from).await,
             RequestBody::Hello { founder } => self.hello(envelope.from.filter(|_| founder)).await,
             RequestBody::Change { change, within } if self.inner.spec.is_alone => {

@@ -109,7 +109,8 @@ impl UntypedReplica {
         let (snapshot_jobs, jobs) = mpsc::unbounded_channel();
         runtime::spawn_on(&mut tasks, snapshotter.run(store.wal().pinned(replica.get()), jobs));
         let peers = Peers { raft: raft.clone(), sender: sender.clone(), transport };
-        let comparer = Comparer { peers: peers.clone(), shared: shared.clone(), store: store.clone() };
+        let rests_until = Arc::new(tokio::time::Instant::now().into());
+        let comparer = Comparer { peers: peers.clone(), shared: shared.clone(), store: store.clone(), rests_until };
         if is_compared {
             runtime::spawn_on(&mut tasks, comparer.clone().run());
         }

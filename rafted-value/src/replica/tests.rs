@@ -240,6 +240,7 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::TakesResults
         | RequestBody::Digest { .. }
         | RequestBody::SendSnapshot
+        | RequestBody::Compare
         | RequestBody::Introduce(_) => false,
     }
 }

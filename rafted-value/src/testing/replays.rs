@@ -17,7 +17,8 @@ use crate::value::{Context, Value, read_command};
 pub type Step = [Vec<u8>; 3];
 
 /// Replays the commands that earlier releases have recorded in the file at `path`, and compares their replies and
-/// values with the recorded ones. Use it in a test, and commit the file.
+/// values with the recorded ones. Use it in a test, and commit the file. A type with
+/// [`Value::RUNS_ON_LEADER`] does not need it.
 ///
 /// If the file has no recording of [`Value::VERSION`], this runs `commands`, and adds them. So each version is
 /// recorded once. Give it commands that reach all of your code. The log time advances by one second per command. There
@@ -109,7 +110,8 @@ pub fn assert_unchanged<T: PartialEq + Debug>(what: &str, step: &str, recorded: 
         recorded == now,
         "the {what} {step} has changed:\n  recorded: {recorded:?}\n  now: {now:?}\nA replay of the log would rewrite \
          acknowledged data. Raise the version, and keep the old result if `written_version` is older. Or first release \
-         `RUNS_ON_LEADER` alone. If this version was never released, delete its lines from the file."
+         `RUNS_ON_LEADER` alone, and then delete this test. If this version was never released, delete its lines from \
+         the file."
     );
 }
 

@@ -116,8 +116,9 @@ impl Shared {
         let reason = format!(
             "replaying the log up to entry {index} gives another value than this replica had before its restart, so \
              a command has changed its result, or is not deterministic. The data is untouched. Start the former \
-             program, and shut it down in order before you upgrade. To accept the new results in all groups instead, \
-             stop the node, and delete the file `digests` in its data directory"
+             program. Before you upgrade again, raise the version and keep the old results if `written_version` is \
+             older, or first release `RUNS_ON_LEADER` alone. If you stop the node and delete the file `digests` \
+             instead, the new code rewrites acknowledged data"
         );
         tracing::error!(group = %self.group, reason, "replica stopped");
         self.guards.findings.lock().insert("replay_differs", reason.clone());

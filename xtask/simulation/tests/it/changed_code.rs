@@ -258,12 +258,12 @@ impl Cluster<'_> {
     /// Runs careless code on one node for a while. The right fee is 3, whichever node has replied.
     async fn plant(&self, client: &raft_fleet::Client, node: usize) {
         let mut random = Random(node as u64);
-        for release in [careless::register, guarded::register] {
-            self.deploy(node, release, true, &mut random).await;
-            self.on(node, async |kv| kv.fleet().wait_safe().await).await;
-            self.sell_everywhere::<guarded::Ledger>(client).await;
-            sleep(Duration::from_secs(1)).await;
-        }
+        self.deploy(node, careless::register, true, &mut random).await;
+        self.on(node, async |kv| kv.fleet().wait_safe().await).await;
+        self.sell_everywhere::<guarded::Ledger>(client).await;
+        // Let the node apply the sales.
+        sleep(Duration::from_secs(1)).await;
+        self.deploy(node, guarded::register, true, &mut random).await;
         self.booked.borrow_mut().values_mut().flat_map(Fees::values_mut).for_each(|fee| *fee = 3.min(*fee));
         sleep(COMPARED_WITHIN).await;
         let problems = self.problems().await;
