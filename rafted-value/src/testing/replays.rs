@@ -69,7 +69,7 @@ pub fn replay_contexts(version: u32) -> impl Iterator<Item = Context<'static>> {
 
 /// Returns the recordings of a file, by version. If there is none of `version`, first adds the result of `record`.
 ///
-/// Each line of the file is one [`Step`]: its version, and its parts in hexadecimal.
+/// Each line of the file is one step: its version, and its parts in hexadecimal.
 #[track_caller]
 pub fn recordings(path: &Path, version: u32, record: impl FnOnce() -> Vec<Step>) -> BTreeMap<u32, Vec<Step>> {
     let mut text = match std::fs::read_to_string(path) {

@@ -218,13 +218,15 @@ impl Cluster<'_> {
 
     async fn sell<L: Ledger>(&self, client: &raft_fleet::Client, key: &'static str) -> u64 {
         let sale = self.last_sale.replace(self.last_sale.get() + 1);
-        let fee = if key.is_empty() {
-            client.group::<Unordered>("u").command(sale).timeout(PATIENT.timeout).await.unwrap();
-            client.group::<L>("g").command(sale).timeout(PATIENT.timeout).await.unwrap()
-        } else {
-            let ledgers = Client::new(client.clone()).keyspace::<L>("ledgers");
-            ledgers.command(key, sale).timeout(PATIENT.timeout).await.unwrap()
+        let (name, ledgers) = (format!("sale {sale}"), Client::new(client.clone()).keyspace::<L>("ledgers"));
+        let attempt = async || {
+            if !key.is_empty() {
+                return ledgers.command(key, sale).run_once(&name).await.map_err(|error| error.to_string());
+            }
+            let _ = client.group::<Unordered>("u").command(sale).await;
+            client.group::<L>("g").command(sale).run_once(&name).await.map_err(|error| error.to_string())
         };
+        let fee = PATIENT.until("the sale is booked", attempt).await;
         self.booked.borrow_mut().entry(key).or_default().insert(sale, fee);
         fee
     }
