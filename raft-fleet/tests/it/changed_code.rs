@@ -148,6 +148,9 @@ async fn a_type_switches_to_the_leader_node_by_node_and_may_then_change_its_code
         total = sell(&fleets[node]).await;
     }
     assert_eq!(total, 8);
+    // The leader asks the members again after a second.
+    sleep(Duration::from_secs(2)).await;
+    total = sell(&fleets[0]).await;
     sleep(Duration::from_secs(1)).await;
     for node in 0..3 {
         deploy::<ThreeOnLeader>(&world, &mut fleets, node, true).await;

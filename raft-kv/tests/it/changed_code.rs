@@ -201,6 +201,8 @@ async fn a_type_switches_to_the_leader_node_by_node_and_may_then_change_its_code
         sell().await;
         deploy::<TwoOnLeader>(&world, &mut nodes, node, false).await;
     }
+    // The leader asks the members again after a second.
+    sleep(Duration::from_secs(2)).await;
     assert_eq!(sell().await, 8);
     sleep(Duration::from_secs(1)).await;
     for node in 0..3 {

@@ -111,9 +111,11 @@ impl ResultGate {
     }
 }
 
-/// Whether this replica lets its group begin to log results. A hold keeps the way back to a program that may not read
-/// them, unless the group is new. A standalone group does not know which program it has had before.
+/// Whether this replica lets its group begin to log results. A program without `RUNS_ON_LEADER` objects, because as a
+/// leader it would log further commands without results. A hold keeps the way back to a program that may not read
+/// results, unless the group is new. A standalone group does not know which program it has had before.
 pub(crate) fn takes_results(shared: &Shared, is_alone: bool) -> bool {
     let forms = shared.factory().forms();
-    !forms.is_held() || shared.version_in_use().is_none() || !is_alone && forms.reads_results()
+    let is_free = !forms.is_held() || shared.version_in_use().is_none() || !is_alone && forms.reads_results();
+    shared.factory().runs_on_leader() && is_free
 }
