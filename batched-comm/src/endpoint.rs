@@ -48,6 +48,9 @@ const SOCKET_BUFFER_BYTES: usize = 1024 * 1024;
 const UNACCEPTED_BYTES: u64 = 16 * 1024;
 /// The maximum total number of bytes that quinn buffers for all incoming connections that are not accepted yet.
 const ALL_UNACCEPTED_BYTES: u64 = 1024 * 1024;
+/// The number of incoming connections that may wait to be accepted. Further ones are ignored, and their senders try
+/// again.
+const MAX_UNACCEPTED: usize = 512;
 /// How long `shutdown` waits for all peers to receive the remaining messages.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a closing endpoint waits for QUIC to notify the peers that their connections are closed.
@@ -471,6 +474,7 @@ fn tls_configs(
     let mut server = identity.server_config()?;
     server
         .transport_config(dialled_by_peer(config))
+        .max_incoming(MAX_UNACCEPTED)
         .incoming_buffer_size(UNACCEPTED_BYTES)
         .incoming_buffer_size_total(ALL_UNACCEPTED_BYTES);
     let mut client = identity.client_config()?;

@@ -279,19 +279,17 @@ impl Connector {
         Ok(peer)
     }
 
-    /// Accepts a connection and reads its hello, which the caller must answer. Returns `None` if the connection was
+    /// Completes a handshake and reads the hello, which the caller must answer. Returns `None` if the connection was
     /// refused, or if `evicted` completes first. `evicted` completes when this handshake must be aborted to make room
     /// for a newer one.
     pub(crate) async fn receive(
         &self,
-        incoming: quinn::Incoming,
+        (connecting, driver): (quinn::Connecting, Option<DriverMover>),
         evicted: impl Future<Output = ()>,
     ) -> Option<PeerConnection> {
-        let address = incoming.remote_address();
+        let address = connecting.remote_address();
         let deadline = Instant::now() + self.hello_timeout;
         let mut evicted = pin!(evicted);
-        let (connecting, driver) = DriverMover::capture(|| incoming.accept());
-        let connecting = connecting.ok()?;
         let connection = tokio::select! {
             connection = timeout_at(deadline, connecting) => connection.ok()?.ok()?,
             () = &mut evicted => return None,

@@ -12,6 +12,7 @@ use crate::bulk;
 use crate::error::Refusal;
 use crate::hello::Purpose;
 use crate::link::{Close, PeerConnection};
+use crate::network::DriverMover;
 use crate::peer::{Offer, Peer, PeerGuard, PeerState};
 
 /// The number of *slots* for concurrent handshakes. A new connection occupies a slot until its hello has arrived.
@@ -46,8 +47,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
             incoming.refuse();
             continue;
         }
-        let slot = handshakes.enter();
-        shared.spawn(receive(shared.clone(), incoming, slot));
+        // QUIC counts a connection only once it is accepted. If a task did that, a whole burst would pass the limit.
+        if let (Ok(connecting), driver) = DriverMover::capture(|| incoming.accept()) {
+            shared.spawn(receive(shared.clone(), (connecting, driver), handshakes.enter()));
+        }
+        // A handshake is slow, and other tasks may share this thread.
+        tokio::task::yield_now().await;
     }
     if !shared.is_closed() {
         tracing::error!(
@@ -86,9 +91,13 @@ impl Handshakes {
     }
 }
 
-async fn receive(shared: Arc<Shared>, incoming: quinn::Incoming, mut slot: oneshot::Receiver<()>) {
+async fn receive(
+    shared: Arc<Shared>,
+    accepted: (quinn::Connecting, Option<DriverMover>),
+    mut slot: oneshot::Receiver<()>,
+) {
     let evicted = async { drop((&mut slot).await) };
-    let Some(mut link) = shared.connector.receive(incoming, evicted).await else { return };
+    let Some(mut link) = shared.connector.receive(accepted, evicted).await else { return };
     drop(slot);
     match link.purpose {
         Purpose::Lane => offer(&shared, link).await,
