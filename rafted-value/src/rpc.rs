@@ -201,7 +201,7 @@ pub(crate) enum RequestBody {
     },
     /// Asks the receiver to take a snapshot, and to send it to the sender.
     SendSnapshot,
-    /// Asks the leader to compare the replicas. It answers `NotYet` while they differ, and otherwise `Done`.
+    /// Asks the leader to compare the replicas. It answers `Failed` if they differ, and `NotYet` if it cannot tell.
     Compare,
 }
 

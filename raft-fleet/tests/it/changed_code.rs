@@ -165,6 +165,20 @@ async fn a_type_switches_to_the_leader_node_by_node_and_may_then_change_its_code
 }
 
 #[tokio::test(start_paused = true)]
+async fn commands_that_a_former_release_logs_after_the_switch_are_not_replayed() {
+    let (world, mut fleets) = cluster::<TwoOnLeader>(1).await;
+    assert_eq!(sell(&fleets[0]).await, 2);
+    deploy::<Two>(&world, &mut fleets, 0, true).await;
+    assert_eq!(sell(&fleets[0]).await, 4);
+    deploy::<TwoOnLeader>(&world, &mut fleets, 0, true).await;
+    assert_eq!(sell(&fleets[0]).await, 6);
+    sleep(Duration::from_secs(1)).await;
+    deploy::<ThreeOnLeader>(&world, &mut fleets, 0, true).await;
+    assert_eq!(sell(&fleets[0]).await, 9);
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn random_results_of_a_burst_are_applied_once_despite_a_crash() {
     let (world, mut fleets) = cluster::<Dice>(3).await;
     let dice = world.connect("app").await.group::<Dice>("g");
@@ -204,6 +218,21 @@ async fn random_results_of_a_burst_are_applied_once_despite_a_crash() {
 
     let mut rolls = dice.query(()).await.unwrap();
     assert_all_have::<Dice>(&fleets, rolls.clone()).await;
+    [&mut rolls, &mut replies].into_iter().for_each(|numbers| numbers.sort());
+    assert_eq!(rolls, replies);
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_large_results_takes_several_rounds_and_can_be_imported() {
+    let (_world, fleets) = cluster::<Dice>(1).await;
+    let (dice, copy) = (fleets[0].group::<Dice>("g"), fleets[0].group::<Dice>("copy"));
+    let roll = async |_| dice.command(Roll::Pad(3 << 20)).timeout(DEADLINE).await.unwrap();
+    let (mut replies, mut export) = (join_all((0..8).map(roll)).await, Vec::new());
+    dice.export(&mut export).await.unwrap();
+    fleets[0].import_group::<Dice>("copy", 1, &export[..]).await.unwrap();
+    replies.push(copy.command(Roll::Once).timeout(DEADLINE).await.unwrap());
+    let mut rolls = copy.query(()).await.unwrap();
     [&mut rolls, &mut replies].into_iter().for_each(|numbers| numbers.sort());
     assert_eq!(rolls, replies);
     shutdown_all(fleets).await;
@@ -253,6 +282,8 @@ async fn replicas_that_differ_are_reported_and_one_call_replaces_each() {
     for repairs_leader in [false, true] {
         let is_wanted = |node: &usize| (leader(&fleets[0], "g") == Some(world.name(*node))) == repairs_leader;
         let (wrong, total) = ((0..3).find(is_wanted).unwrap(), sell(&fleets[0]).await);
+        // Otherwise, the new code might already run this sale.
+        assert_all_have::<Two>(&fleets, total).await;
         deploy::<Three>(&world, &mut fleets, wrong, false).await;
         sell(&fleets[0]).await;
         assert_all_have::<Three>(&fleets[wrong..=wrong], total + 3).await;

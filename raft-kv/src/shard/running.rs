@@ -90,6 +90,9 @@ impl<K: KeyedValue> Shard<K> {
             context.decide_again();
             return (Moved::WAIT.into(), false);
         }
+        if K::RUNS_ON_LEADER && result.is_none() {
+            context.report_code();
+        }
         let (reply, ran) = self.commit(context, change, |context, value, recorder| {
             let Some(result) = result else {
                 return (K::EXTENSION.recorded_command)(context, value, key, command, recorder);

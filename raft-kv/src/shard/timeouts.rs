@@ -71,6 +71,9 @@ impl<K: KeyedValue> Shard<K> {
         if !result.as_ref().map_or_else(is_due, |result| self.accept(result, &mut change)) {
             return;
         }
+        if K::RUNS_ON_LEADER && result.is_none() {
+            context.report_code();
+        }
         let (with_table, recorder) = (context.with_table(self.rows.table(), change.version), &mut change.recorder);
         // Catching a panic is safe: the user's code gets only a shared reference to the current value, so it cannot
         // leave the value half changed.

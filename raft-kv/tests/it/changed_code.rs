@@ -177,6 +177,13 @@ async fn results_with_rows_are_applied_once_through_splits_merges_and_crashes() 
     tokio::join!(join_all((0..4).map(|key| draws(format!("key {key}")))), faults);
     assert_eq!(problems(&nodes).await, [""; 0]);
 
+    let mut export = Vec::new();
+    nodes[0].export_keyspace("k", &mut export).await.unwrap();
+    assert_eq!(nodes[0].import_keyspace::<Tickets>("copy", &export[..]).await.unwrap(), 4);
+    let copy = nodes[0].keyspace::<Tickets>("copy");
+    let number = copy.command("key 0", Draw::Now).timeout(DEADLINE).await.unwrap();
+    assert_eq!(copy.query("key 0", vec![number]).await, Ok((82, 82, true)));
+
     for (draw, text) in [(Draw::Panic, "the drum is stuck"), (Draw::Large, "with `RUNS_ON_LEADER`")] {
         let error = tickets.command("key 0", draw).await.unwrap_err();
         assert!(matches!(&error, KvError::Failed(why) if why.contains(text)), "{error}");

@@ -37,7 +37,7 @@ const IDLE_PAUSE: Duration = Duration::from_secs(3_600);
 /// How long a replica waits for the entry, and how long the leader waits for a member's digest.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a comparison, a requested one is skipped for this many times as long as the computation of the digest.
+/// After a conclusive comparison, a requested one is skipped for this many times as long as the digest has taken.
 const REQUEST_PAUSE_FACTOR: u32 = 10;
 
 #[derive(Clone)]
@@ -86,16 +86,17 @@ impl Comparer {
         }
     }
 
-    /// Compares the replicas now, unless that has just happened. Only a leader finds a difference.
-    pub(crate) async fn finds_difference(&self) -> bool {
-        if !self.peers.raft.is_leader() || self.shared.version_in_use().is_none() {
-            return false;
+    /// Compares the replicas now, unless that has just happened. Returns `None` if another attempt may tell more: this
+    /// replica does not lead, or a member has missed the comparison.
+    pub(crate) async fn finds_difference(&self) -> Option<bool> {
+        if !self.peers.raft.is_leader() {
+            return None;
         }
         let mut rests_until = self.rests_until.lock().await;
-        if Instant::now() >= *rests_until {
-            self.compare(&mut rests_until).await;
-        }
-        self.shared.guards.findings.lock().contains_key(DIFFERENCE)
+        let is_needless = self.shared.version_in_use().is_none() || Instant::now() < *rests_until;
+        let is_complete = is_needless || self.compare(&mut rests_until).await.0;
+        let differ = self.shared.guards.findings.lock().contains_key(DIFFERENCE);
+        (is_complete || differ).then_some(differ)
     }
 
     /// Returns whether all members have taken part, and how long this replica has computed.
@@ -108,7 +109,6 @@ impl Comparer {
             .map(|(id, member)| self.peers.ask(*id, member, RequestBody::Digest { index }, ANSWER_TIMEOUT));
         let (own, answers) = tokio::join!(biased; self.digest_after(index), join_all(ask));
         let Some((own, took)) = own else { return (self.shared.guards.not_compared.lock().is_some(), Duration::ZERO) };
-        *rests_until = Instant::now() + took * REQUEST_PAUSE_FACTOR;
         let mut by_hash = BTreeMap::from([(own.hash, vec![self.store.node().name])]);
         for ((_, member), answer) in others.iter().zip(answers) {
             if let Some(Answer::Digest { term, version, hash }) = answer
@@ -119,6 +119,9 @@ impl Comparer {
         }
         let is_complete = by_hash.values().map(Vec::len).sum::<usize>() > others.len();
         let mut findings = self.shared.guards.findings.lock();
+        if is_complete || by_hash.len() > 1 {
+            *rests_until = Instant::now() + took * REQUEST_PAUSE_FACTOR;
+        }
         if by_hash.len() > 1 {
             let mut sides = Vec::from_iter(by_hash.into_values());
             sides.iter_mut().for_each(|nodes| nodes.sort());

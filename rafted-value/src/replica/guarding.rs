@@ -13,6 +13,7 @@ use super::UntypedReplica;
 use super::comparison::{ANSWER_TIMEOUT, DIFFERENCE};
 use super::peers::known_leader;
 use super::snapshotter::Job;
+use crate::error::NotHappened;
 use crate::health::{Health, Problem};
 use crate::raft::state_machine::Shared;
 use crate::rpc::{Answer, RequestBody};
@@ -25,22 +26,28 @@ const PURGE_TIMEOUT: Duration = Duration::from_millis(200);
 const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause after a snapshot was impossible.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// How often a comparison is requested if the leader changes, or a member misses it. A member with another version
+/// misses all of them. The pause grows with each attempt.
+const COMPARISON_ATTEMPTS: u32 = 5;
+const COMPARISON_PAUSE: Duration = Duration::from_millis(200);
 
 fn may_snapshot(shared: &Shared) -> bool {
     shared.is_downgrade_safe() && !shared.awaits_digest()
 }
 
-/// Once a group has applied its first result, replaces the earlier entries with a snapshot. A later release may change
-/// what commands do, so it must never run them.
+/// Whenever a result follows commands that ran on all replicas, replaces those with a snapshot. A later release may
+/// change what commands do, so it must never run them.
 pub(super) async fn purge_before_results(shared: Arc<Shared>, jobs: mpsc::UnboundedSender<Job>) {
-    shared.guards.first_result.notified().await;
     loop {
-        let (applied, (done, built)) = (*shared.applied_count().borrow(), oneshot::channel());
-        if may_snapshot(&shared) && jobs.send(Job::Build(done)).is_ok() && built.await == Ok(true) {
-            let _ = jobs.send(Job::Purge(applied.saturating_sub(1)));
-            return;
+        shared.guards.switched.notified().await;
+        loop {
+            let (applied, (done, built)) = (*shared.applied_count().borrow(), oneshot::channel());
+            if may_snapshot(&shared) && jobs.send(Job::Build(done)).is_ok() && built.await == Ok(true) {
+                let _ = jobs.send(Job::Purge(applied.saturating_sub(1)));
+                break;
+            }
+            sleep(RETRY_PAUSE).await;
         }
-        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -75,16 +82,27 @@ impl UntypedReplica {
     /// Has the leader compare the replicas of a user's value, and returns whether they are known to differ.
     pub fn differs(&self) -> BoxFuture<'_, bool> {
         async move {
-            match known_leader(&self.inner.raft).filter(|_| !self.inner.shared.factory().is_built_in()) {
-                Some((id, _)) if id == self.spec().replica => self.inner.comparer.finds_difference().await,
-                Some((id, leader)) => {
-                    let answer = self.inner.peers.ask(id, &leader, RequestBody::Compare, ANSWER_TIMEOUT).await;
-                    matches!(answer, Some(Answer::NotYet))
+            for attempt in 0..if self.inner.shared.factory().is_built_in() { 0 } else { COMPARISON_ATTEMPTS } {
+                sleep(COMPARISON_PAUSE * attempt).await;
+                if let Some(differs) = self.ask_for_comparison().await {
+                    return differs;
                 }
-                None => false,
             }
+            false
         }
         .boxed()
+    }
+
+    async fn ask_for_comparison(&self) -> Option<bool> {
+        let (id, leader) = known_leader(&self.inner.raft)?;
+        if id == self.spec().replica {
+            return self.inner.comparer.finds_difference().await;
+        }
+        match self.inner.peers.ask(id, &leader, RequestBody::Compare, ANSWER_TIMEOUT).await? {
+            Answer::Failed(_) => Some(true),
+            Answer::Done | Answer::NotHappened(NotHappened::Malformed(_)) => Some(false),
+            _ => None,
+        }
     }
 
     /// The reason why the store accepts no more writes.

@@ -13,6 +13,7 @@ use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
 use crate::raft_types::{Types, decode_payload, entry};
 use crate::replica::bounded_staleness;
+use crate::replica::comparison::DIFFERENCE;
 use crate::replica::log_compatibility;
 use crate::replica::proposal::ProposeError;
 use crate::replica::read_index::ReadError;
@@ -128,8 +129,11 @@ impl UntypedReplica {
             }
             RequestBody::TakesResults if exact => Answer::NotYet,
             RequestBody::Digest { index } if exact => self.inner.comparer.answer(index).await,
-            RequestBody::Compare if exact && self.inner.comparer.finds_difference().await => Answer::NotYet,
-            RequestBody::Compare if exact => Answer::Done,
+            RequestBody::Compare if exact => match self.inner.comparer.finds_difference().await {
+                Some(true) => Answer::Failed(DIFFERENCE.to_owned()),
+                Some(false) => Answer::Done,
+                None => Answer::NotYet,
+            },
             RequestBody::SendSnapshot if exact => self.send_snapshot(envelope.from).await,
             RequestBody::Hello { founder } => self.hello(envelope.from.filter(|_| founder)).await,
             RequestBody::Change { change, within } if self.inner.spec.is_alone => {

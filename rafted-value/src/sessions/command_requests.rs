@@ -32,6 +32,8 @@ pub(crate) struct GroupRequests {
     /// Whether the command's result must be computed again. The leader's `Decider` computes results in advance, and a
     /// result is outdated if the value has changed since then.
     pub(crate) is_undecided: bool,
+    /// See [`Context::report_code`](crate::Context::report_code).
+    pub(crate) runs_code: bool,
     /// See [`Context::report_reset`](crate::Context::report_reset).
     pub(crate) reset: Option<Result<&'static str, String>>,
     /// Messages to the *hook*, the user code that the leader calls after the command.
@@ -75,6 +77,10 @@ impl Host for CommandRequests {
 
     fn decide_again(&self) {
         self.asked.lock().is_undecided = true;
+    }
+
+    fn report_code(&self) {
+        self.asked.lock().runs_code = true;
     }
 
     fn report_reset(&self, reset: Result<&'static str, String>) {

@@ -87,6 +87,12 @@ impl<'a> Context<'a> {
         self.result
     }
 
+    /// In a command of a container with `RUNS_ON_LEADER`: says that it runs the user's code, because it has no result.
+    #[doc(hidden)]
+    pub fn report_code(&self) {
+        self.host.report_code();
+    }
+
     /// Sets [`Context::index`].
     #[doc(hidden)]
     pub fn with_index(self, index: u64) -> Self {
@@ -330,6 +336,7 @@ pub(crate) trait Host: Sync {
     fn require_permit(&self, _permit: PendingPermit) {}
     fn keep_log(&self) {}
     fn decide_again(&self) {}
+    fn report_code(&self) {}
     fn last_result(&self) -> u64 {
         0
     }

@@ -252,9 +252,12 @@ impl Shared {
         }
         if let Some(result) = &command.result {
             state.sessions.note_result(result.chain.map_or(1, |(_, number)| number));
-            if !self.guards.has_results.swap(true, Ordering::AcqRel) {
-                self.guards.first_result.notify_one();
+            let is_first = !self.guards.has_results.swap(true, Ordering::AcqRel);
+            if self.guards.has_run_code.swap(false, Ordering::AcqRel) || is_first {
+                self.guards.switched.notify_one();
             }
+        } else if self.factory.runs_on_leader() && (asked.runs_code || !self.factory.has_table()) {
+            self.guards.has_run_code.store(true, Ordering::Release);
         }
         asked.reset.into_iter().for_each(|reset| self.note_reset(reset));
         let (kept, ran) = match result {

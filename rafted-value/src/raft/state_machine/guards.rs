@@ -38,8 +38,11 @@ pub(crate) struct Guards {
     stops: Mutex<Stops>,
     /// Whether the group has ever applied the result of a command that ran on the leader.
     pub(crate) has_results: AtomicBool,
-    /// Notified when an entry sets `has_results`.
-    pub(crate) first_result: Notify,
+    /// Whether a command has run the user's code here since the last result. A leader without `RUNS_ON_LEADER` logs
+    /// such commands, even after results.
+    pub(super) has_run_code: AtomicBool,
+    /// Notified at the first result, and at each result that clears `has_run_code`.
+    pub(crate) switched: Notify,
     /// Whether this replica has logged a command without its result, although it should run only on the leader.
     pub(crate) awaits_results: AtomicBool,
     /// The messages for this replica's health, by their codes.
