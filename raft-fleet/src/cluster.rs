@@ -17,8 +17,8 @@
 //!                       a new incarnation              Recovering (SetRunning ends it)
 //! ```
 //!
-//! A hash of the group's name and the nodes' names determines which nodes should hold a group's replicas. These are the
-//! group's *assigned* nodes. The *founders* of a group are the nodes that create its first replicas. A new group waits
+//! The nodes that should hold a group's replicas are its *assigned* nodes. They are stored, or chosen by a hash
+//! (`assignments.rs`). The *founders* of a group are the nodes that create its first replicas. A new group waits
 //! in `Forming` until it has enough founders: more than half the number of its assigned nodes. The command `Found`
 //! (from "to found") then records the founders' replicas. Only these may be initialized as the group's first Raft
 //! members.
@@ -37,6 +37,8 @@
 //! Each data directory has a random number, its *directory number* (`node_id`). A node that restarts with an empty
 //! directory keeps its name, but gets a new directory number. The cluster treats it as a different node.
 
+mod value;
+pub(crate) mod assignments;
 pub(crate) mod imports;
 mod groups;
 mod nodes;
@@ -47,13 +49,11 @@ pub(crate) mod placement;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use rafted_value::{
-    Context, EncodedValue, Member, PieceError, PieceWriter, ReplicaId, StoredReplica, UpgradeError, Value, Wire,
-    decode, encode_to_vec, messages,
-};
+use rafted_value::rkyv::with::Skip;
+use rafted_value::{EncodedValue, Member, ReplicaId, StoredReplica, messages};
 
+use crate::cluster::assignments::{Assign, Assignments};
 use crate::cluster::replica_report::Recovery;
-use crate::forms::{CLUSTER, FIRST_RELEASE_VERSION};
 
 /// The name of the cluster group. No other group can have this name. A hash of this name determines which nodes hold
 /// the cluster group's replicas, just as it does for other groups.
@@ -90,6 +90,9 @@ messages! {
         /// The most recent removals of nodes and groups, each with its log index, in log order. Deltas use them to tell
         /// copies what to remove. At most [`MAX_FORGOTTEN`].
         forgotten: VecDeque<(u64, Forgotten)>,
+        /// Snapshots store this field as a second piece, so that the first piece is the same in all versions.
+        #[rkyv(with = Skip)]
+        pub(crate) assignments: Assignments,
     }
 
     /// A registered node.
@@ -244,6 +247,8 @@ messages! {
         CleanedUp { node: String, groups: Vec<(String, u64)> },
         /// Removes a group that still waits for its imported value. Only from `IMPORT_FORMS` on.
         CancelImport { group: String, incarnation: u64 },
+        /// Only from `BALANCING_FORMS` on. The box keeps the encoding of the other commands.
+        Assign(Box<Assign>),
     }
 
     /// The registration of a node.
@@ -353,103 +358,10 @@ messages! {
         groups: BTreeMap<String, Arc<GroupRecord>>,
         removed: BTreeMap<String, Arc<RemovedGroup>>,
         forgotten: VecDeque<(u64, Forgotten)>,
+        /// Messages carry this field beside the delta, because older clients read the other fields.
+        #[rkyv(with = Skip)]
+        pub(crate) assignments: Assignments,
     }
-}
-
-impl Value for Cluster {
-    /// Since version 2, nodes report the group types that they know. Since version 3, groups can have an initial value.
-    /// Since version 4, the number of replicas can change. Since version 5, the [minimum number of
-    /// replicas](min_replicas) affects the choice of founders, so an older program must stop instead of diverging.
-    const VERSION: u32 = CLUSTER.newest();
-
-    type Command = Command;
-    type Reply = Reply;
-    type Query = Query;
-    type Answer = Answer;
-
-    fn described_types() -> Option<rafted_value::DescribedTypes> {
-        None
-    }
-
-    fn version_in(forms: u32) -> u32 {
-        CLUSTER.at(forms)
-    }
-
-    fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
-        decode_first_release(version, bytes)
-    }
-
-    fn upgrade_command(version: u32, bytes: &[u8]) -> Result<Command, UpgradeError> {
-        decode_first_release(version, bytes)
-    }
-
-    fn downgrade_command(version: u32, command: &Command) -> Option<Vec<u8>> {
-        encode_to_vec(command).ok().filter(|_| version == FIRST_RELEASE_VERSION)
-    }
-
-    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
-        let is_known = (FIRST_RELEASE_VERSION..=Self::VERSION).contains(&version);
-        if is_known { self.write_pieces(pieces).map(|()| true) } else { Ok(false) }
-    }
-
-    /// Runs a command without a log entry. Only tests do this. The command gets the log index `changed_at + 1`.
-    fn command(&mut self, command: Command) -> Reply {
-        let context = Context::new(Default::default(), self.changed_at + 1, None);
-        self.command_in(&context, command)
-    }
-
-    fn query(&self, query: Query) -> Answer {
-        match query {
-            Query::Incarnation { group } => Answer::Incarnation {
-                current: self.groups.get(&group).map(|group| group.incarnation),
-                spared: self.groups.get(&group).map(|group| group.spared()).unwrap_or_default(),
-                index: self.changed_at,
-            },
-            Query::InitialValue { group, incarnation } => {
-                Answer::InitialValue(self.initial_value(&group, incarnation).cloned())
-            }
-            Query::ChangedAt => Answer::ChangedAt(self.changed_at),
-        }
-    }
-
-    fn command_in(&mut self, context: &Context<'_>, command: Command) -> Reply {
-        let index = context.index();
-        let now = context.log_time().as_millis();
-        let result = match command {
-            Command::Register(registration) => self.register(index, now, registration),
-            Command::SetReachable { node, node_id, reachable } => {
-                self.set_reachable(index, &node, node_id, (!reachable).then_some(now))
-            }
-            Command::Purge { node, node_id } => self.purge(index, now, &node, node_id),
-            Command::Drain { node } => self.drain(index, now, &node),
-            Command::ReportDrain { node, node_id, replicas, leaderships } => {
-                self.report_drain(index, &node, node_id, Drain { replicas, leaderships, since: now })
-            }
-            Command::Activate { node } => self.activate(index, now, &node),
-            Command::RemoveNode { node } => self.remove_node(index, &node),
-            Command::AddGroup { group, type_name, replicas, value } => {
-                let value = value.map(|value| InitialValue { value, log_time_ms: now });
-                self.add_group(index, group, type_name, replicas, value)
-            }
-            Command::Reform { group, incarnation, without } => self.reform(index, &group, incarnation, &without),
-            Command::Found { group, incarnation, replicas } => self.found(index, &group, incarnation, &replicas),
-            Command::SetRunning { group, incarnation } => self.set_running(index, &group, incarnation),
-            Command::RemoveGroup { group } => self.remove_group(index, &group),
-            Command::SetReplicas { group, replicas } => self.set_replicas(index, &group, replicas),
-            Command::Recover { group, recovery, absent } => self.recover(index, &group, recovery, &absent),
-            Command::CleanedUp { node, groups } => self.cleaned_up(index, &node, &groups),
-            Command::CancelImport { group, incarnation } => self.cancel_import(index, &group, incarnation),
-        };
-        match result {
-            Ok(()) => Reply::Done { index: self.changed_at },
-            Err(refusal) => Reply::Refused(refusal),
-        }
-    }
-}
-
-fn decode_first_release<T: Wire>(version: u32, bytes: &[u8]) -> Result<T, UpgradeError> {
-    let unknown = UpgradeError::UnknownVersion { found: version, known: Cluster::VERSION };
-    if version == FIRST_RELEASE_VERSION { Ok(decode(bytes)?) } else { Err(unknown) }
 }
 
 /// Methods that read the state.
@@ -479,13 +391,15 @@ impl Cluster {
         nodes.chain(removed.map(|(at, _)| *at)).fold(self.horizon, u64::max)
     }
 
-    /// Whether another copy has the same node records, ignoring the progress of drains and `changed_at`.
+    /// Whether another copy has the same nodes, ignoring the progress of drains and `changed_at`.
     pub(crate) fn has_same_nodes(&self, other: &Self) -> bool {
         let same = |(a, b): (&Arc<NodeRecord>, &Arc<NodeRecord>)| {
             let rest = |node: &NodeRecord| NodeRecord { drain: None, changed_at: 0, ..node.clone() };
             Arc::ptr_eq(a, b) || a == b || rest(a) == rest(b)
         };
-        self.nodes.keys().eq(other.nodes.keys()) && self.nodes.values().zip(other.nodes.values()).all(same)
+        self.assignments.full == other.assignments.full
+            && self.nodes.keys().eq(other.nodes.keys())
+            && self.nodes.values().zip(other.nodes.values()).all(same)
     }
 
     /// Whether a node of this name was removed, as far as this copy remembers.
@@ -511,12 +425,13 @@ impl Cluster {
         self.groups().filter(move |(_, group)| group.changed_at > index)
     }
 
-    /// Returns the groups whose number of replicas has changed since the copy `older`.
-    pub(crate) fn resized_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a String> {
+    /// Returns the groups whose number of replicas or whose stored nodes have changed since the copy `older`.
+    pub(crate) fn reassigned_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a String> {
         let is_resized =
             |name: &String, group: &GroupRecord| older.group(name).is_some_and(|o| o.replicas != group.replicas);
         let groups = self.groups_since(older.changed_at);
-        groups.filter(move |(name, group)| is_resized(name, group)).map(|(name, _)| name)
+        let resized = groups.filter(move |(name, group)| is_resized(name, group)).map(|(name, _)| name);
+        resized.chain(self.assignments.changed_since(older.changed_at))
     }
 
     pub(crate) fn removed(&self) -> impl Iterator<Item = (&String, &RemovedGroup)> {
@@ -526,12 +441,7 @@ impl Cluster {
     /// Returns the nodes to which a group's replicas are assigned, the preferred leader first. Unreachable nodes stay
     /// assigned until they are dead. The cluster's minimum may raise `replicas`.
     pub(crate) fn places(&self, group: &str, replicas: u32) -> Vec<&str> {
-        self.first_places(group, self.effective_replicas(replicas))
-    }
-
-    fn first_places(&self, group: &str, count: u32) -> Vec<&str> {
-        let active = self.active().map(|(name, node)| (name.as_str(), node.zone.as_str()));
-        placement::place(group, active, count as usize)
+        self.choose(group, self.active(), self.effective_replicas(replicas))
     }
 
     /// Returns the assigned nodes that cannot hold a replica of the group, because their programs lack the group's
@@ -576,7 +486,7 @@ impl Cluster {
     /// cluster of two nodes is the exception: both vote, so that each has all data.
     /// The cluster's minimum number of replicas may raise `most`.
     pub(crate) fn voters(&self, most: u32) -> Vec<&str> {
-        self.first_places(CLUSTER_GROUP, voter_count(self.active().count(), most.max(self.min_replicas())))
+        self.choose(CLUSTER_GROUP, self.active(), voter_count(self.active().count(), most.max(self.min_replicas())))
     }
 
     /// Returns the changes since a log index; `None` if nothing has changed. If `forgotten` no longer reaches back to
@@ -595,12 +505,14 @@ impl Cluster {
             groups: changed(&self.groups, |group| group.changed_at > since),
             removed: changed(&self.removed, |group| group.changed_at > since),
             forgotten: self.forgotten.iter().filter(|(at, _)| *at > since).cloned().collect(),
+            assignments: self.assignments.since(since),
         })
     }
 
-    /// Applies a delta to this copy. The delta is ignored if it is not newer than the copy.
+    /// Applies a delta to this copy. The delta is ignored if it is older than the copy, or has nothing new.
     pub(crate) fn apply(&mut self, delta: Delta) {
-        if delta.changed_at <= self.changed_at {
+        let adds_assignments = delta.whole && self.assignments.is_unused() && !delta.assignments.is_unused();
+        if delta.changed_at + u64::from(adds_assignments) <= self.changed_at {
             return;
         }
         if delta.whole {
@@ -614,6 +526,7 @@ impl Cluster {
         self.nodes.extend(delta.nodes);
         self.groups.extend(delta.groups);
         self.removed.extend(delta.removed);
+        self.assignments.apply(delta.assignments);
         self.bound_forgotten();
         self.horizon = self.horizon.max(delta.horizon);
     }
@@ -667,7 +580,7 @@ impl Cluster {
     fn erase(&mut self, forgotten: &Forgotten) {
         match forgotten {
             Forgotten::Node(name) => drop(self.nodes.remove(name)),
-            Forgotten::Group(name) => drop(self.groups.remove(name)),
+            Forgotten::Group(name) => drop((self.groups.remove(name), self.assignments.remove(name))),
             Forgotten::RemovedGroup(name) => drop(self.removed.remove(name)),
         }
     }

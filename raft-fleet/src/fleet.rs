@@ -2,6 +2,7 @@
 //!
 //! The methods delegate to the crate's other modules. `lifecycle` starts and stops their background tasks.
 
+mod balancing;
 mod leaving;
 mod health;
 mod import;
@@ -460,11 +461,11 @@ impl Fleet {
     ///
     /// Each call replaces the previous map, and the map lasts until the process ends. Set the same map on every node,
     /// or the nodes transfer leadership back and forth. The map is ignored while any node runs an older version of this
-    /// crate that lacks `prefer_leaders`.
+    /// crate that lacks `prefer_leaders`, and for groups that are [balanced](Fleet::balance).
     #[doc(hidden)]
     pub fn prefer_leaders(&self, leaders: BTreeMap<String, String>) {
         let node = self.node();
-        for group in node.preferred_leaders.replace(leaders) {
+        for group in node.balancing.preferred_leaders.replace(leaders) {
             for hosted in node.replicas.all_of_group(&group) {
                 node.replicas.dirty.mark(hosted.id());
             }

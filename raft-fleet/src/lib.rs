@@ -6,6 +6,7 @@
 mod released;
 mod fleet;
 mod node_rpc;
+mod balancing;
 mod groups;
 mod node_membership;
 mod verification;
@@ -16,6 +17,7 @@ mod failover;
 mod supervise;
 mod recovery;
 mod node_context;
+mod balancing_state;
 mod purge_state;
 mod import_state;
 mod disk_faults;
@@ -35,6 +37,7 @@ mod config;
 mod error;
 mod forms;
 
+pub use crate::balancing_state::Weight;
 pub use crate::cluster::placement::place;
 pub use crate::config::{ConfigError, FleetConfig, FleetConfigBuilder};
 pub use crate::error::{
@@ -94,6 +97,8 @@ pub use crate::{
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
     fleet::purging::PurgeReport,
+    forms::BALANCING_FORMS,
+    messages::balancing::{BalanceReport, NodeUsage, ReplicaMove},
     replicas::stored_type_name,
     upgrade::{awaits_first_release, held_note, released_forms},
 };

@@ -1,5 +1,5 @@
 //! The messages that nodes send to each other. They go to the mailbox `fleet`, either as calls (with a reply) or as
-//! casts (without one). Clients send only `PollState`, to the mailbox `clients`. This file does not define the Raft
+//! casts (without one). Clients send only polls, to the mailbox `clients`. This file does not define the Raft
 //! messages, or the commands and queries that are sent to individual groups.
 //!
 //! A *start* is one run of a node's process. The *initiator* is the node that creates a new cluster. A *promise* is
@@ -7,12 +7,16 @@
 //! a number that changes when the group is created anew or recovered. A replica *sleeps* while its group is idle: it
 //! sends no messages. The *cluster group* is the Raft group that stores the cluster's state.
 
+pub(crate) mod balancing;
+
 use std::collections::BTreeMap;
 
 use batched_comm::{Message, Request};
 use rafted_value::messages;
 
+use self::balancing::{AskWeights, BalanceReport, Weights};
 use crate::bootstrap::{BootstrapStatus, ClusterKey};
+use crate::cluster::assignments::Assignments;
 use crate::cluster::replica_report::{LogEnd, Report};
 use crate::cluster::{Delta, FirstMember};
 
@@ -108,6 +112,8 @@ messages! {
         /// The replying node's copy of the state may be outdated. Either the node is not a voter of the cluster group,
         /// or it knows no leader of that group.
         NotHere,
+        /// Replaces `Changed` once the cluster has assignments, so that all its nodes know this variant.
+        Assigned(Box<(Delta, Assignments)>),
     }
 
     /// A client's request for the changes of the cluster's state since the log index `since`. If `cluster` is `None` or
@@ -117,12 +123,21 @@ messages! {
         pub(crate) since: u64,
     }
 
+    /// Like `PollState`, but the reply may be `Assigned`. Only from `BALANCING_FORMS` on.
+    pub(crate) struct PollAssigned {
+        pub(crate) poll: PollState,
+        /// Whether the client has got assignments so far. If not, it gets the complete state as soon as there are any.
+        pub(crate) has_assignments: bool,
+    }
+
+    #[allow(clippy::large_enum_variant, reason = "the layout is released")]
     pub(crate) enum PollStateReply {
         /// Nothing has changed for a while.
         Unchanged,
         Changed { cluster: ClusterKey, delta: Delta },
         /// The replying node does not belong to a cluster at the moment.
         NotHere,
+        Assigned(Box<(ClusterKey, Delta, Assignments)>),
     }
 
     /// Asks a node to create a replica of a group.
@@ -425,5 +440,8 @@ message_types! {
     24 AskPurge => PurgeProgress,
     27 AskVerified => Verified,
     30 PollState => PollStateReply,
+    31 PollAssigned => PollStateReply,
     40 AskImport => ImportAnswer,
+    50 AskWeights => Weights,
+    51 BalanceReport,
 }

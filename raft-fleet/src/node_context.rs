@@ -13,6 +13,7 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 use crate::advice::Advice;
+use crate::balancing_state::BalancingState;
 use crate::bootstrap::{Bootstrap, BootstrapRole, Event};
 use crate::cluster::{Answer, Cluster, Query};
 use crate::config::FleetConfig;
@@ -178,27 +179,6 @@ pub(crate) struct Lifecycle {
     pub(crate) was_drained: AtomicBool,
 }
 
-/// The leaders that the program has chosen with `Fleet::prefer_leaders`, by group. Any other group should be led by the
-/// first of the nodes that are assigned to hold its replicas.
-#[derive(Debug, Default)]
-pub(crate) struct PreferredLeaders {
-    by_group: Mutex<BTreeMap<String, String>>,
-}
-
-impl PreferredLeaders {
-    /// Replaces all preferences. Returns the groups whose preference has changed.
-    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>) -> Vec<String> {
-        let mut by_group = self.by_group.lock();
-        let before = std::mem::replace(&mut *by_group, leaders);
-        let groups: BTreeSet<&String> = before.keys().chain(by_group.keys()).collect();
-        groups.into_iter().filter(|group| before.get(*group) != by_group.get(*group)).cloned().collect()
-    }
-
-    fn of(&self, group: &str) -> Option<String> {
-        self.by_group.lock().get(group).cloned()
-    }
-}
-
 /// A running node.
 pub(crate) struct Node {
     pub(crate) name: NodeName,
@@ -218,7 +198,7 @@ pub(crate) struct Node {
     pub(crate) view: Arc<View>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) leaderless: Leaderless,
-    pub(crate) preferred_leaders: PreferredLeaders,
+    pub(crate) balancing: BalancingState,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) waking: Arc<WakeQueue>,
     pub(crate) access: Arc<Access>,
@@ -233,7 +213,7 @@ impl Node {
     /// Returns the nodes to which the replicas of a group are assigned, the preferred leader first.
     pub(crate) fn places<'a>(&self, view: &'a Cluster, group: &str, replicas: u32) -> Vec<&'a str> {
         let mut places = view.places(group, replicas);
-        let preferred = self.preferred_leaders.of(group);
+        let preferred = self.balancing.preferred_leaders.of(group).filter(|_| view.assignments.of(group).is_none());
         let preferred = preferred.and_then(|node| places.iter().position(|place| *place == node));
         if let Some(at) = preferred.filter(|at| *at > 0 && all_prefer_leaders(view)) {
             places[..=at].rotate_right(1);

@@ -127,7 +127,7 @@ impl Kv {
         let node = fleet.name().as_str();
         let executor = Executor { fleet: fleet.clone(), types: types.clone(), wakeup: wakeup.clone() };
         supervise(&mut tasks, node, "executor", &executor, Executor::run);
-        let sampler = LoadReporter { fleet: fleet.clone(), types: types.clone(), dispatcher: dispatcher.clone() };
+        let sampler = LoadReporter::new(fleet.clone(), types.clone(), dispatcher.clone());
         supervise(&mut tasks, node, "sampler", &sampler, LoadReporter::run);
         let following = (fleet.clone(), dispatcher.clone());
         supervise(&mut tasks, node, "follower", &following, |(fleet, dispatcher)| follow(fleet, dispatcher));

@@ -4,7 +4,7 @@
 //! | | |
 //! |---|---|
 //! | `load_reporter` | on every node: reports to the `keyspaces` group which shards to split or merge |
-//! | `leader_spread` | on every node: chooses the node that should lead each shard |
+//! | `leader_spread` | on every node: chooses the leader of each shard that the fleet does not balance yet |
 //! | `executor` | on the node that leads the `keyspaces` group: keeps a `driver` running |
 //! | `driver`, `move_executor` | run the steps of a split or merge; another node can safely repeat a step |
 //! | `group_ops` | the driver's interface to groups; tests use it to stop the driver between any two steps |

@@ -374,6 +374,10 @@ impl<K: KeyedValue> Shard<K> {
         ShardStats { keys, bytes, load: self.load, phase, noted }
     }
 
+    pub(crate) fn has_checkpoints(&self) -> bool {
+        !self.checkpoints.is_empty()
+    }
+
     /// Estimates the memory that this replica needs for its keys and their idempotency records, in bytes. Includes the
     /// keys that it has received in an unfinished move, and the rows that are not on the disk.
     pub fn memory_bytes(&self) -> u64 {

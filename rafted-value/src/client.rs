@@ -18,6 +18,8 @@
 
 mod export;
 mod membership_change;
+mod many;
+mod proofs;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -38,7 +40,7 @@ use crate::rpc::labeler::Labeler;
 use crate::rpc::{Answer, ClusterTag, Envelope, Request, RequestBody};
 use crate::sessions::command_envelope::{CommandId, HEADER_BYTES, has_id};
 use crate::sessions::encoding::{encode_config_change, send_readable};
-use crate::status::Member;
+use crate::status::{Member, ReplicaId};
 use crate::transport::{Transport, TransportError, transfer_time};
 use crate::value::Value;
 use crate::value::decider::MAX_DECIDED_BYTES;
@@ -50,6 +52,10 @@ pub trait Route: Send + Sync + 'static {
     fn here(&self) -> &str;
     /// This node's replica of the group, if it has one.
     fn local(&self, group: &str) -> Option<UntypedReplica>;
+    /// This node's replica with this id, if it may confirm a leader for [`GroupClient::query_many`].
+    fn replica(&self, _id: ReplicaId) -> Option<UntypedReplica> {
+        None
+    }
     /// The nodes to try, best first.
     fn nodes(&self, group: &str) -> Vec<String>;
     /// Returns the cluster's tag and the group's *incarnation*. The incarnation is a number that changes when the group
@@ -72,6 +78,7 @@ pub struct GroupClient {
     transport: Arc<dyn Transport>,
     successors: Arc<Mutex<Successors>>,
     labeler: Labeler,
+    many: Arc<many::ManyReads>,
 }
 
 /// The running checks for a new leader, by the group and its old leader.
@@ -123,7 +130,7 @@ enum Outcome {
 impl GroupClient {
     /// Creates a client that finds replicas through `route` and sends requests through `transport`.
     pub fn new(route: Arc<dyn Route>, transport: Arc<dyn Transport>) -> Self {
-        Self { route, transport, successors: Arc::default(), labeler: Labeler::default() }
+        Self { route, transport, successors: Arc::default(), labeler: Labeler::default(), many: Arc::default() }
     }
 
     /// Returns a client whose commands and queries are refused by groups with other types than those of `V`.

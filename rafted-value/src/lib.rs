@@ -160,7 +160,7 @@ pub use crate::{
     membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts},
     membership::plan::is_close,
     membership::unsafe_recovery::RECOVERY_TERM_STEP,
-    raft::state_machine::add_processor_time,
+    raft::state_machine::{add_processor_time, count_elapsed_time},
     replica::proposal::ProposeError,
     replica::read_index::ReadError,
     replica::scrub::{ScrubDelay, Scrubber},

@@ -17,6 +17,7 @@ mod replacement;
 pub(crate) mod scrub;
 mod start;
 mod guarding;
+pub(crate) mod claims;
 mod comparison;
 mod standalone_membership;
 mod sender_types;

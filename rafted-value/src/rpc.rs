@@ -13,6 +13,7 @@
 pub(crate) mod labeler;
 pub(crate) mod sender_identity;
 pub(crate) mod export;
+pub(crate) mod many;
 mod membership;
 mod outcome;
 mod rejoin;
@@ -39,6 +40,7 @@ const QUERY_ANY: u8 = 8;
 const QUERY_WITH_STALENESS: u8 = 20;
 const QUERY_CHANGED: u8 = 23;
 const EXPORT: u8 = 50;
+const QUERY_MANY: u8 = 51;
 /// Stands in the place of a request's `kind` if a label follows.
 const LABELED: u8 = 40;
 
@@ -203,6 +205,9 @@ pub(crate) enum RequestBody {
     SendSnapshot,
     /// Asks the leader to compare the replicas. It answers `Failed` if they differ, and `NotYet` if it cannot tell.
     Compare,
+    QueryMany(many::ManyQueries),
+    /// Asks which of these claims are true.
+    Confirm(Vec<many::Claim>),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -299,6 +304,9 @@ pub(crate) enum Answer {
         version: u32,
         hash: u64,
     },
+    /// The answers to `QueryMany`, in its order. A group without an answer must be asked on its own.
+    Replies(Vec<Option<many::Prefixed>>),
+    Confirmed(Vec<bool>),
 }
 
 /// A wildcard for the incarnation in a `Hello` request. It matches whichever incarnation the receiver has.
@@ -329,7 +337,7 @@ pub(crate) fn peek_request(request: &Bytes) -> Option<ClientRequest> {
     read_label(&mut reader).ok()?;
     match reader.u8().ok()? {
         COMMAND => Some(ClientRequest::Command { group }),
-        QUERY | QUERY_ANY | QUERY_WITH_STALENESS | QUERY_CHANGED | EXPORT => Some(ClientRequest::Query),
+        QUERY | QUERY_ANY | QUERY_WITH_STALENESS | QUERY_CHANGED | EXPORT | QUERY_MANY => Some(ClientRequest::Query),
         _ => None,
     }
 }
@@ -480,6 +488,8 @@ coded!(enum RequestBody {
     35 => Digest { index },
     36 => SendSnapshot,
     37 => Compare,
+    38 => Confirm(claims),
+    QUERY_MANY => QueryMany(queries),
 });
 
 coded!(enum Answer {
@@ -511,6 +521,8 @@ coded!(enum Answer {
     34 => DirectoryReport(seen),
     35 => SnapshotUnreadable { reason },
     36 => Digest { term, version, hash },
+    37 => Replies(replies),
+    38 => Confirmed(verdicts),
     TYPES_WANTED => TypesWanted,
     OLDER_TYPES => OlderTypes { version },
     REFUSED => Refused(reason),

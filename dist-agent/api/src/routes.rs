@@ -198,6 +198,8 @@ routes! {
     DRAIN = POST "/v1/nodes/{node}/drain", ADMIN, cluster::drain(Force, ()) -> (), statuses: &[202];
     /// Cancels the drain of a node, so that the node gets replicas again.
     CANCEL_DRAIN = DELETE "/v1/nodes/{node}/drain", ADMIN, cluster::activate((), ()) -> (), statuses: &[204];
+    /// Pauses or resumes the balancing of replicas and leaders. Drains and repairs continue during a pause.
+    BALANCING = PUT "/v1/balancing", ADMIN, cluster::balancing((), Balancing) -> (), statuses: &[204];
     /// Lists the Raft groups, sorted by name.
     GROUPS = GET "/v1/groups", READ, cluster::groups(PageQuery, ()) -> GroupList;
     /// Returns whether you can safely stop any one node now. That is safe if every Raft group has all its replicas, and

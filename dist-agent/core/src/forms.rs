@@ -14,7 +14,10 @@ pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3, 3]);
 pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
-pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5, 5]);
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5, 6]);
+/// A sender makes its own slots for a quota without a limit. The reports of a node's shards may share a log entry.
+pub(crate) const OWN_SLOTS_FORMS: u32 = 6;
+pub(crate) const OWN_SLOTS_SINCE: u32 = QUOTAS.at(OWN_SLOTS_FORMS);
 /// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
 pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
 /// The quota group records unfinished restores.

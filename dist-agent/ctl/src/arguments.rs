@@ -93,8 +93,11 @@ pub(crate) enum CtlCommand {
     Top,
     /// Waits, without a timeout, until it is safe to restart, replace or remove any one node
     WaitSafe,
-    /// Lists the nodes
+    /// Lists the nodes with their data, room and load, and the replicas that are moving
     Nodes,
+    /// Pauses or resumes the balancing of replicas and leaders
+    #[command(subcommand)]
+    Balancing(BalancingCommand),
     /// Lists the Raft groups and their leaders
     Groups,
     /// Sends a command to an agent, and prints the reply. The command runs once, even if it is retried. If the agent
@@ -340,6 +343,15 @@ pub(crate) enum CtlCommand {
     },
     /// Prints the cluster's events as they happen, until you interrupt it
     Events,
+}
+
+/// The subcommands of `ctl balancing`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Subcommand)]
+pub(crate) enum BalancingCommand {
+    /// Begins no further moves, also after a restart. Drains and the repair of lost replicas continue
+    Pause,
+    /// Ends the pause
+    Resume,
 }
 
 /// The subcommands of `ctl upgrade`.

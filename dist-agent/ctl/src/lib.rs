@@ -295,6 +295,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Top => top::run(client),
         CtlCommand::WaitSafe => redundancy::wait(client),
         CtlCommand::Nodes => lists::nodes(client),
+        CtlCommand::Balancing(command) => lists::set_balancing(client, *command),
         CtlCommand::Groups => lists::groups(client),
         CtlCommand::Workers => lists::workers(client),
         CtlCommand::Shards { keyspace } => lists::shards(client, keyspace.as_deref()),

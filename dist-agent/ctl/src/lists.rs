@@ -1,22 +1,56 @@
 //! `ctl status`, and the commands that list nodes, groups, workers, shards and agents.
 
 use dist_agent_api::bodies::{
-    AgentListQuery, AgentRow, AllAgentsQuery, GroupRow, Health, NodeRow, ShardOfAll, ShardRow, Workers,
+    AgentListQuery, AgentRow, AllAgentsQuery, Balancing, GroupRow, Health, NodeList, NodeRow, ShardOfAll, ShardRow,
+    Workers,
 };
 use dist_agent_api::{Code, routes};
+use dist_agent_core::agents::data_limit::Size;
 use serde_json::json;
 
 use super::table::render;
 use super::{Answer, Client, CtlError, quota, redundancy, stale_note, top};
+use crate::arguments::BalancingCommand;
 use crate::backup::report;
 use crate::table::table;
 
 pub(super) fn nodes(client: &Client) -> Result<Answer, CtlError> {
-    Ok(client.list(&routes::NODES.at(&[]))?.shown(|list| node_table(&list.nodes) + stale_note(list.stale)))
+    Ok(client
+        .list(&routes::NODES.at(&[]))?
+        .shown(|list| node_table(&list.nodes) + &balancing_notes(&list) + stale_note(list.stale)))
+}
+
+pub(super) fn set_balancing(client: &Client, command: BalancingCommand) -> Result<Answer, CtlError> {
+    let paused = command == BalancingCommand::Pause;
+    client.ask(&routes::BALANCING.at(&[]).json(&Balancing { paused }))?;
+    Ok(Answer::message(if paused { PAUSED } else { "Balancing is running." }.to_owned()))
+}
+
+const PAUSED: &str = "Balancing is paused. Resume it with `ctl balancing resume`.";
+
+fn balancing_notes(list: &NodeList) -> String {
+    let incoming = list.nodes.iter().flat_map(|node| node.incoming.iter().flatten().map(move |copy| (node, copy)));
+    let rows = Vec::from_iter(
+        incoming
+            .map(|(node, copy)| vec![json!(copy.group), json!(copy.from), json!(node.name), json!(size(copy.bytes))]),
+    );
+    let moves =
+        if rows.is_empty() { String::new() } else { format!("\n{}", render(&["moving", "from", "to", "size"], rows)) };
+    if list.balancing_paused == Some(true) { format!("{moves}\n{PAUSED}\n") } else { moves }
+}
+
+fn size(bytes: u64) -> String {
+    Size(bytes).to_string().replace(' ', "")
 }
 
 fn node_table(nodes: &[NodeRow]) -> String {
-    table!(nodes; name, state, left, zone, address, http, id)
+    let row = |NodeRow { name, state, left, zone, address, http, id, bytes, room, load, .. }: &NodeRow| {
+        let (data, room, load) = (bytes.map(size), room.map(size), load.map(|load| format!("{:.0}%", load * 100.0)));
+        let cells = json!([name, state, left, zone, address, http, id, data, room, load]);
+        cells.as_array().cloned().unwrap_or_default()
+    };
+    let heads = ["name", "state", "left", "zone", "address", "http", "id", "data", "room", "load"];
+    render(&heads, nodes.iter().map(row).collect())
 }
 
 pub(super) fn groups(client: &Client) -> Result<Answer, CtlError> {

@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 36] = [
+pub const CTL_NAMES: [&str; 38] = [
     "command",
     "load",
     "query",
@@ -51,6 +51,8 @@ pub const CTL_NAMES: [&str; 36] = [
     "watch-keys",
     "keyspace",
     "quota",
+    "nodes",
+    "balancing",
     "groups",
     "agents",
     "workers",
@@ -65,8 +67,8 @@ pub const CTL_NAMES: [&str; 36] = [
 ];
 
 /// The commands that `until` can repeat. They are all read-only.
-const READ_ONLY_COMMANDS: [&str; 8] =
-    ["query", "get", "agents", "dead-letters", "groups", "workers", "quota", "keyspace"];
+const READ_ONLY_COMMANDS: [&str; 9] =
+    ["query", "get", "agents", "dead-letters", "nodes", "groups", "workers", "quota", "keyspace"];
 
 /// The text that `help` prints.
 pub const HELP: &str = "\
@@ -77,6 +79,8 @@ Nodes (kill, start, pause and resume also accept `all` as NODE):
   start NODE PROGRAM             restart the node from another executable, and keep using that executable
   pause NODE, resume NODE        suspend the node's process (SIGSTOP), or resume it (SIGCONT)
   add                            add a node to the cluster
+  nodes                          show each node's data and load, and the replicas that are moving
+  balancing pause|resume         stop moving replicas and leaders to even out the nodes, or go on
   drain NODE                     move all replicas off a node, then remove it from the cluster and stop it
   remove NODE                    remove a killed node; its replicas are rebuilt on the other nodes
 

@@ -11,6 +11,7 @@ mod assistant;
 mod backup_of_one_moment;
 mod backup_over_http;
 mod bad_starts;
+mod balancing;
 mod budgets;
 mod built_nodes;
 mod changed_types;

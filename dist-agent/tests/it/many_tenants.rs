@@ -71,6 +71,63 @@ async fn heavy_a_new_agent_logs_little_beside_15_000_tenants() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unlimited_tenants_need_no_grants_and_a_first_limit_or_a_deletion_still_takes_effect() {
+    let nodes = Site::new(3, 2).start_all(|_| registry::<Counter>()).await;
+    let (agents, other) = (&nodes[0].agents, &nodes[1].agents);
+    let names = ["a", "b", "c", "d"];
+    join_all(names.map(async |name| agents.quotas().put(name, None, TIMEOUT).await.unwrap())).await;
+    let mut times = Vec::new();
+    for (round, name) in (0..5).flat_map(|round| names.map(|name| (round, name))) {
+        sleep(Duration::from_millis(400)).await;
+        let timed = async || {
+            let began = Instant::now();
+            add(agents, name, &round.to_string()).await.unwrap();
+            began.elapsed()
+        };
+        times.push((timed().await, timed().await));
+    }
+    // The first rounds fill the cache. A grant would more than double the time of a creation.
+    assert!(times[8..].iter().all(|(creation, command)| *creation <= command.mul_f64(1.5)), "{times:?}");
+
+    other.quotas().put("a", Some(6), TIMEOUT).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    add(agents, "a", "last").await.unwrap();
+    let refused = add(agents, "a", "one more").await;
+    assert!(matches!(refused, Err(AgentError::QuotaLimitReached { used: 6, .. })), "{refused:?}");
+
+    let burst = join_all((0..60).map(async |number| {
+        sleep(Duration::from_millis(20 * number)).await;
+        add(agents, "b", &format!("late {number}")).await.is_ok()
+    }));
+    let (created, deleted) = tokio::join!(burst, other.quotas().delete("b", TIMEOUT));
+    assert!(deleted.is_ok() && created[0] && !created[59], "{created:?}");
+    let shards = async || nodes[0].kv.shards("agents").await.unwrap().into_iter().filter_map(|shard| shard.stats);
+    eventually("the agents of the other tenants", 16, async || shards().await.map(|stats| stats.keys).sum()).await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_quotas_outlast_two_of_five_nodes() {
+    let mut nodes = Site::new(5, 1).start_all(|_| registry::<Counter>()).await;
+    let members = || nodes[0].kv.fleet().groups().into_iter().find(|it| it.name == "agents.quotas").unwrap().members;
+    eventually("the replicas of the quota group", 5, async || members().len()).await;
+    let shard = nodes[0].kv.shards("agents").await.unwrap().remove(0).group;
+    let (quotas, holders) = (nodes[0].kv.fleet().places("agents.quotas", 3), nodes[0].kv.fleet().places(&shard, 3));
+    // Lose two nodes that would be a majority of three replicas. The shard must keep its majority.
+    let mut lost = quotas.clone();
+    lost.sort_by_key(|node| holders.contains(node));
+    for node in nodes.extract_if(.., |node| lost[..2].contains(&node.kv.fleet().name().to_string())).collect::<Vec<_>>()
+    {
+        node.crash().await;
+    }
+    nodes[0].agents.quotas().put("new", Some(1), TIMEOUT).await.unwrap();
+    if !holders.contains(&lost[0]) {
+        add(&nodes[0].agents, "new", "a").await.unwrap();
+    }
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn limits_hold_across_elections_and_the_release_of_an_upgrade() {
     let nodes = Site::new(3, 2).upgraded().start_all(|_| registry::<Counter>()).await;
     let agents = &nodes[0].agents;

@@ -2,7 +2,7 @@
 //! forms 4 has written. That release must also read this program's bytes, so both directions are checked.
 
 use batched_comm::Message;
-use rafted_value::{Context, EncodedValue, LogTime, PieceReader, PieceWriter, Value, Wire, decode, encode_to_vec};
+use rafted_value::{Context, LogTime, PieceReader, PieceWriter, Value, Wire, decode, encode_to_vec};
 
 use super::replica_report::{LogEnd, MemberRecord, Recovery, Survivor};
 use super::{Cluster, Command, GroupPhase, NodePhase, Registration, Reply, min_replicas, placement};
@@ -54,6 +54,11 @@ fn commands() -> Vec<Command> {
     let nodes = [("n1", "z1"), ("n2", "z0"), ("n3", "z1"), ("n4", "z0"), ("n5", "z1")];
     let places = placement::place("g", nodes, 5).into_iter().map(|name| name[1..].parse().unwrap());
     let founders = places.map(|id: u64| (name(id), id, 70 + id)).collect();
+    // Any value will do, and only the release can encode this one.
+    let initial_value = stored("command").iter().find_map(|bytes| match decode(bytes) {
+        Ok(Command::AddGroup { value, .. }) => value,
+        _ => None,
+    });
     commands.extend([
         add("g", 3, None),
         Command::Found { group: group(), incarnation, replicas: founders },
@@ -61,7 +66,7 @@ fn commands() -> Vec<Command> {
         add("removed", 1, None),
         Command::RemoveGroup { group: "removed".into() },
         Command::CleanedUp { node: name(1), groups: vec![("removed".into(), 9)] },
-        add("forming", 3, Some(EncodedValue::of(&Cluster::default()).unwrap())),
+        add("forming", 3, initial_value),
         register(6),
         register(7),
         Command::Reform { group: "forming".into(), incarnation: 12, without: vec![name(2)] },

@@ -25,7 +25,6 @@ use super::{
     CLUSTER_GROUP, Cluster, FirstMember, Forgotten, GroupPhase, GroupRecord, InitialValue, MAX_INITIAL_VALUES,
     NodePhase, Refusal, RemovedGroup,
 };
-use crate::cluster::placement;
 use crate::cluster::replica_report::{Recovery, Survivor};
 
 impl Cluster {
@@ -60,6 +59,7 @@ impl Cluster {
             recovery: None,
             changed_at: index,
         };
+        self.assign_new(index, &name, replicas);
         self.initial_values.extend(value.map(|value| (name.clone(), Arc::new(value))));
         self.groups.insert(name, Arc::new(group));
         self.changed_at = index;
@@ -247,9 +247,7 @@ impl Cluster {
     ) -> Vec<String> {
         let able = self.active().filter(|(_, node)| node.unreachable_since.is_none());
         let able = able.filter(|(name, node)| node.types.contains(type_name) && !without.contains(name));
-        let able = able.map(|(name, node)| (name.as_str(), node.zone.as_str()));
-        let count = self.effective_replicas(replicas) as usize;
-        placement::place(group, able, count).into_iter().map(str::to_owned).collect()
+        self.choose(group, able, self.effective_replicas(replicas)).into_iter().map(str::to_owned).collect()
     }
 
     fn check_founder_count(&self, group: &str, replicas: u32, able: usize) -> Result<(), Refusal> {

@@ -12,6 +12,7 @@
 //!
 //! When a node joins or leaves, at most one replica of each group moves.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Returns the `count` nodes to which a group is assigned, with the preferred leader first. If there are fewer than
@@ -31,18 +32,27 @@ use std::collections::BTreeMap;
 /// assert_eq!(raft_fleet::place("group2", nodes, 3), ["n6", "n4", "n5"]);
 /// ```
 pub fn place<'a>(group: &str, nodes: impl IntoIterator<Item = (&'a str, &'a str)>, count: usize) -> Vec<&'a str> {
-    let mut zones: BTreeMap<&str, Vec<(u64, &'a str)>> = BTreeMap::new();
+    place_ranked(group, nodes, count, |_| 0)
+}
+
+/// Like [`place`], but within each zone and each round, a lower `rank` counts more than a higher weight.
+pub(super) fn place_ranked<'a>(
+    group: &str,
+    nodes: impl IntoIterator<Item = (&'a str, &'a str)>,
+    count: usize,
+    rank: impl Fn(&str) -> usize,
+) -> Vec<&'a str> {
+    let mut zones: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for (name, zone) in nodes {
-        zones.entry(zone).or_default().push((weight(group, name), name));
+        zones.entry(zone).or_default().push((rank(name), Reverse(weight(group, name)), Reverse(name)));
     }
     let mut places = Vec::new();
     for nodes in zones.values_mut() {
-        nodes.sort_unstable_by(|a, b| b.cmp(a));
-        places
-            .extend(nodes.iter().enumerate().map(|(round, &(weight, name))| (round, std::cmp::Reverse(weight), name)));
+        nodes.sort_unstable();
+        places.extend(nodes.iter().enumerate().map(|(round, &(rank, weight, name))| (round, rank, weight, name.0)));
     }
     places.sort_unstable();
-    places.into_iter().take(count).map(|(_, _, name)| name).collect()
+    places.into_iter().take(count).map(|(.., name)| name).collect()
 }
 
 /// Returns the weight of a node for a group: the hash of `group 0xFF node`. No UTF-8 text contains 0xFF, so this byte

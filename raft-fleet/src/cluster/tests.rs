@@ -5,7 +5,7 @@ mod fifth_forms;
 
 use super::*;
 use crate::cluster::replica_report::{LogEnd, MemberRecord, Survivor};
-use rafted_value::LogTime;
+use rafted_value::{Context, LogTime, Value};
 use testkit::Random;
 
 /// A cluster state, and the log index of the last command that was applied to it.

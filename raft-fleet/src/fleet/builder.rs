@@ -29,7 +29,7 @@ use crate::error::FleetError;
 use crate::fleet::{Fleet, Types};
 use crate::fleet::{lifecycle, stored_types};
 use crate::messages::{BootstrapPlan, CLIENTS_MAILBOX, FLEET_MAILBOX, NodeStart, RAFT_MAILBOX};
-use crate::node_context::{ClusterRole, Joining, Lifecycle, Node, PreferredLeaders, Profile, Waiting};
+use crate::node_context::{ClusterRole, Joining, Lifecycle, Node, Profile, Waiting};
 use crate::node_membership::join::CLUSTER_TYPE;
 use crate::node_rpc::client_service;
 use crate::node_rpc::node_service;
@@ -465,7 +465,8 @@ impl FleetBuilder {
         let access = self.access(routes, transport, &store);
         let GroupLocator { view, leaders, contacts, .. } = locator;
         let mut tasks = JoinSet::new();
-        let router = Router { replicas: replicas.clone(), gate: gate.clone(), waking: waking.clone() };
+        let client = access.client.clone();
+        let router = Router { replicas: replicas.clone(), gate: gate.clone(), waking: waking.clone(), client };
         let [mailbox, clients] =
             open_mailboxes(&endpoint, router, &mut tasks).map_err(|error| FleetError::Setting(error.to_string()))?;
         let DirectoryStart { boot, number } = store.starts().latest();
@@ -506,7 +507,7 @@ impl FleetBuilder {
             disk_faults: DiskFaults::default(),
             purges: Purges::default(),
             imports: Default::default(),
-            preferred_leaders: PreferredLeaders::default(),
+            balancing: Default::default(),
             replicas,
             waking,
             access: Arc::new(access),

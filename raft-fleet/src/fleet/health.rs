@@ -70,6 +70,8 @@ impl Fleet {
         let draining = nodes.nodes.iter().map(|node| &node.info).filter(|node| node.state == NodeState::Draining);
         problems.extend(draining.filter_map(|node| stalled_drain(&node.name, node.drain?, now)));
         problems.extend(self.disk_faults().iter().map(DiskFault::problem));
+        let imbalance = self.balance_report().imbalance.clone();
+        problems.extend(imbalance.map(|(node, message)| Problem::warning("unbalanced", &node, message)));
         problems
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
+use crate::balancing::balance;
 use crate::disk_monitor::{avoid_hung_disks, report_failure, watch_own_disk};
 use crate::error::NodeFailure;
 use crate::failover::leader_failover::fail_over_silent_nodes;
@@ -45,6 +46,7 @@ pub(crate) fn spawn_tasks(node: &Arc<Node>, tasks: &mut JoinSet<()>) {
     supervise(tasks, &name, "recovering", node, run_recoveries);
     supervise(tasks, &name, "cleanup", node, clean_up);
     supervise(tasks, &name, "monitor", node, monitor);
+    supervise(tasks, &name, "balancing", node, balance);
     supervise(tasks, &name, "leaderless groups", node, report_leaderless_groups);
     supervise(tasks, &name, "draining", node, report_drain);
     supervise(tasks, &name, "replica restart", node, restart_stopped_replicas);

@@ -82,10 +82,10 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
             replicas = node.replicas.dirty.take() => reconciler.observe(replicas),
             Ok(()) = view.changed() => {
                 let after = view.borrow_and_update().clone();
-                // If the nodes are unchanged, check only the groups whose desired number of replicas has changed. A new
+                // If the nodes are unchanged, check only the groups whose assigned nodes have changed. A new
                 // group is checked when it gets a leader.
                 if after.has_same_nodes(&before) {
-                    after.resized_since(&before).for_each(|group| reconciler.make_due(group));
+                    after.reassigned_since(&before).for_each(|group| reconciler.make_due(group));
                 } else {
                     reconciler.schedule.all_due(Instant::now());
                 }
@@ -199,7 +199,7 @@ impl ReconcilerState {
         }
     }
 
-    /// Makes a group due because its desired number of replicas has changed.
+    /// Makes a group due because its assigned nodes have changed.
     fn make_due(&mut self, group: &str) {
         let now = Instant::now();
         for hosted in self.node.replicas.all_of_group(group) {

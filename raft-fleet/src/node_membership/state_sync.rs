@@ -148,6 +148,7 @@ async fn follow_other(node: &Node, source: Option<String>, meanwhile: impl Futur
     };
     match answer {
         Ok(Followed::Changed(delta)) => node.view.apply(delta),
+        Ok(Followed::Assigned(changes)) => node.view.apply(changes.0.with(changes.1)),
         // Ask another node next time. The current source may be cut off from its leader without knowing it, and would
         // then never report a change.
         Ok(Followed::Unchanged) => return None,
@@ -207,7 +208,8 @@ pub(crate) async fn serve(node: &Node, since: u64) -> Followed {
         return Followed::NotHere;
     }
     match tokio::time::timeout(FOLLOW_WAIT, node.view.wait(|cluster| cluster.delta(since))).await {
-        Ok(delta) => Followed::Changed(delta),
+        Ok(delta) if delta.assignments.is_unused() => Followed::Changed(delta),
+        Ok(delta) => Followed::Assigned(Box::new(delta.split())),
         Err(_) if own_voter(node).is_some() => Followed::Unchanged,
         Err(_) => Followed::NotHere,
     }

@@ -8,7 +8,8 @@ use batched_comm::{Incoming, Mailbox, Message};
 use tokio::task::JoinSet;
 
 use crate::bootstrap::ClusterKey;
-use crate::messages::{PollState, PollStateReply};
+use crate::cluster::{Cluster, Delta};
+use crate::messages::{PollAssigned, PollState, PollStateReply};
 use crate::node_context::Node;
 
 /// The maximum number of requests that wait in the mailbox.
@@ -38,12 +39,16 @@ pub(crate) async fn serve(node: Arc<Node>, mut mailbox: Mailbox) {
 
 async fn answer(node: Arc<Node>, incoming: Incoming) {
     let decoded = match incoming.type_number {
-        PollState::TYPE => incoming.decode::<PollState>().map_err(|error| error.to_string()),
+        PollState::TYPE => incoming.decode::<PollState>().map(|poll| (poll, None)).map_err(|error| error.to_string()),
+        PollAssigned::TYPE => match incoming.decode::<PollAssigned>() {
+            Ok(PollAssigned { poll, has_assignments }) => Ok((poll, Some(has_assignments))),
+            Err(error) => Err(error.to_string()),
+        },
         number => Err(format!("message type {number} is unknown")),
     };
     match decoded {
         // Ignore a failed reply: the client may have disconnected.
-        Ok(request) => drop(incoming.reply(&attend(&node, &request).await)),
+        Ok((request, has_assignments)) => drop(incoming.reply(&attend(&node, &request, has_assignments).await)),
         Err(reason) => {
             let client = &incoming.from;
             tracing::warn!(%client, reason, "could not read a client's message; it may run a different version");
@@ -52,21 +57,26 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
 }
 
 /// Answers a client's long poll with the changes in this node's copy of the cluster's state. A stale copy does no harm,
-/// because the client gets the missing changes from the next node that it asks.
-async fn attend(node: &Node, request: &PollState) -> PollStateReply {
+/// because the client gets the missing changes from the next node that it asks. `has_assignments` is `None` if the
+/// client cannot read assignments.
+async fn attend(node: &Node, request: &PollState, has_assignments: Option<bool>) -> PollStateReply {
     let tag = node.replicas.cluster().filter(|_| node.is_running());
     let Some(tag) = tag else { return PollStateReply::NotHere };
     let cluster = ClusterKey { id: tag.id, generation: tag.generation };
     let since = if request.cluster == Some(cluster) { request.since } else { 0 };
+    let lacks_assignments =
+        |view: &Cluster| has_assignments == Some(false) && !view.assignments.is_unused() && view.changed_at >= since;
     if since > 0 {
-        let changed = node.view.wait(|view| (view.changed_at > since).then_some(()));
+        let changed = node.view.wait(|view| (view.changed_at > since || lacks_assignments(view)).then_some(()));
         if tokio::time::timeout(LONG_POLL_WAIT, changed).await.is_err() {
             return PollStateReply::Unchanged;
         }
         tokio::time::sleep(BATCH_DELAY).await;
     }
-    match node.view.get().delta(since) {
-        Some(delta) => PollStateReply::Changed { cluster, delta },
+    let view = node.view.get();
+    match view.delta(if lacks_assignments(&view) { 0 } else { since }).map(Delta::split) {
+        Some((delta, _)) if has_assignments.is_none() => PollStateReply::Changed { cluster, delta },
+        Some((delta, assignments)) => PollStateReply::Assigned(Box::new((cluster, delta, assignments))),
         None => PollStateReply::Unchanged,
     }
 }

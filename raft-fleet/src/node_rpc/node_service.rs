@@ -8,10 +8,12 @@ use rafted_value::{Members, ReplicaId, Role};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::balancing::weighing::weigh;
 use crate::bootstrap::{BootstrapRole, Event};
 use crate::cluster::{CLUSTER_GROUP, NodePhase};
 use crate::groups::replica_gc;
 use crate::hibernation::{follow_to_sleep, lost_leader, not_leading};
+use crate::messages::balancing::{AskWeights, BalanceReport};
 use crate::messages::{
     AskBootstrapStatus, AskHeld, AskImport, AskMembers, AskPurge, AskReports, AskStopped, AskVerified, BootstrapPlan,
     BootstrapStatusReply, CreateReplica, Created, DiskReport, Follow, GivePromise, GroupMembers, Held, IsSilent,
@@ -78,6 +80,10 @@ async fn answer(node: Arc<Node>, incoming: Incoming) {
         DiskReport::TYPE => on_sync(incoming, |report| node.disk_faults.record(from.as_str(), report)),
         AskPurge::TYPE => on_sync(incoming, |request: AskPurge| purge::progress(&node, request.id)),
         AskVerified::TYPE => on_sync(incoming, |request| verification::answer(&node, request)),
+        AskWeights::TYPE => on(incoming, |_: AskWeights| weigh(&node)).await,
+        BalanceReport::TYPE => {
+            incoming.decode().map_err(|error| error.to_string()).map(|it| node.balancing.set_report(it))
+        }
         AskHeld::TYPE => on_sync(incoming, |request: AskHeld| held(&node, request.replicas)),
         AskImport::TYPE => serve_import(&node, incoming).await,
         AskReports::TYPE => on(incoming, |request: AskReports| own_reports(&node, request.groups)).await,

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rafted_value::{Body, BoxFuture, Handler, UntypedReplica, peek, wrong_replica};
+use rafted_value::{Body, BoxFuture, Envelope, GroupClient, Handler, UntypedReplica, peek, wrong_replica};
 
 use crate::cluster::CLUSTER_GROUP;
 use crate::replicas::Replicas;
@@ -19,11 +19,12 @@ pub(crate) struct Router {
     pub(crate) gate: Gate,
     /// The queue that wakes a hibernating (idle) group when a request for the group arrives.
     pub(crate) waking: Arc<WakeQueue>,
+    /// Answers the requests that concern many groups.
+    pub(crate) client: GroupClient,
 }
 
 impl Router {
-    fn find(&self, request: &Bytes) -> Option<UntypedReplica> {
-        let envelope = peek(request).ok()?;
+    fn find(&self, envelope: Envelope) -> Option<UntypedReplica> {
         let hosted = match envelope.to {
             Some(id) => self.replicas.get(id),
             None => self.replicas.of_group(&envelope.group),
@@ -38,14 +39,18 @@ impl Router {
 
 impl Handler for Router {
     fn handle(&self, request: Bytes) -> BoxFuture<Bytes> {
-        match self.find(&request) {
+        let envelope = peek(&request).ok();
+        if envelope.as_ref().is_some_and(|envelope| envelope.group.is_empty()) {
+            return self.client.handle_many(request);
+        }
+        match envelope.and_then(|envelope| self.find(envelope)) {
             Some(replica) => Handler::handle(&replica, request),
             None => Box::pin(async { wrong_replica() }),
         }
     }
 
     fn handle_with_body(&self, request: Bytes, body: Box<dyn Body>) -> BoxFuture<Bytes> {
-        match self.find(&request) {
+        match peek(&request).ok().and_then(|envelope| self.find(envelope)) {
             Some(replica) => Handler::handle_with_body(&replica, request, body),
             None => Box::pin(async { wrong_replica() }),
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rafted_value::{ClusterTag, Route, UntypedReplica};
+use rafted_value::{ClusterTag, ReplicaId, Route, UntypedReplica};
 
 use crate::cluster::{CLUSTER_GROUP, CLUSTER_INCARNATION};
 use crate::replicas::Replicas;
@@ -122,6 +122,11 @@ impl Route for Routes {
             self.waking.demand(hosted.id());
         }
         (hosted.incarnation() == incarnation).then_some(hosted.replica)
+    }
+
+    /// The cluster group is left out, because its replica may be behind the gate for rolled-back directories.
+    fn replica(&self, id: ReplicaId) -> Option<UntypedReplica> {
+        self.replicas.get(id).filter(|hosted| !hosted.is_cluster()).map(|hosted| hosted.replica)
     }
 
     fn nodes(&self, group: &str) -> Vec<String> {

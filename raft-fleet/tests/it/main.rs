@@ -6,6 +6,7 @@
 mod harness;
 
 mod bad_input;
+mod balancing;
 mod bootstrap;
 mod changed_code;
 mod changed_types;

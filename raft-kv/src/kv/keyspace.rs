@@ -25,6 +25,7 @@ use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::Route;
 use crate::routing::admission::Permit;
+use crate::routing::dispatcher::MAX_SHARDS_AT_ONCE;
 use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
@@ -315,13 +316,9 @@ impl<K: KeyedValue> Keyspace<K> {
     ) -> Result<BTreeMap<HashRange, T>, KvError> {
         loop {
             let route = self.route(limit).await?;
-            let ask = |group: Arc<str>, range| {
-                let query = query(range);
-                async move { self.dispatcher.query_group::<Shard<K>>(&group, &query, limit.attempt_timeout()).await }
-            };
             let uncovered = route.shards.iter().filter(|shard| !covered.contains_key(&shard.range));
-            let queries: Vec<_> = uncovered.map(|shard| ask(shard.group.clone(), shard.range)).collect();
-            let answers: Vec<_> = stream::iter(queries).buffered(MAX_SHARDS_AT_ONCE).collect().await;
+            let queries = uncovered.map(|shard| (shard.group.clone(), query(shard.range))).collect();
+            let answers = self.dispatcher.query_groups::<Shard<K>>(queries, limit).await;
             let mut reason = None;
             for answer in answers {
                 match answer.map(&take) {
@@ -411,7 +408,14 @@ impl<K: KeyedValue> CheckedRun<K> {
 /// Adds an answer that covers `range`, and removes the earlier answers that overlap it. Two answers overlap if shards
 /// were split or merged in the time between them.
 fn add_answer<T>(answers: &mut BTreeMap<HashRange, T>, range: HashRange, answer: T) {
-    answers.retain(|other, _| other.overlap(range).is_none());
+    // The ranges are sorted and disjoint, so only the neighbours can overlap.
+    let overlapping = |answers: &BTreeMap<HashRange, T>| {
+        let neighbours = answers.range(..range).next_back().into_iter().chain(answers.range(range..).next());
+        neighbours.map(|(other, _)| *other).find(|other| other.overlap(range).is_some())
+    };
+    while let Some(other) = overlapping(answers) {
+        answers.remove(&other);
+    }
     answers.insert(range, answer);
 }
 
@@ -587,8 +591,6 @@ impl<K: KeyedValue> QueryRequest<K> {
 
 awaited!(QueryRequest<K: KeyedValue> => Result<K::Answer, KvError>);
 
-/// The maximum number of shards that one request contacts concurrently.
-const MAX_SHARDS_AT_ONCE: usize = 64;
 /// The pause before a request to the shards is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// After a failed attempt, a request checks whether the keyspace still exists. This is the minimum timeout of that

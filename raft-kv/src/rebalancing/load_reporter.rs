@@ -8,8 +8,8 @@
 //! at that shard. New passes start in the meantime and skip that shard, so that all other shards can still be split and
 //! merged.
 //!
-//! With `Policy::by_load`, a keyspace's number of shards grows with the number of nodes. For such keyspaces, the
-//! reporter also chooses the node that should lead each shard.
+//! The reporter also weighs the shards for the fleet, which balances them. Until an upgrade to forms 6 is released, it
+//! chooses the leaders of keyspaces with `Policy::by_load` itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use raft_fleet::Fleet;
 use raft_fleet::info::{NodeList, NodeState};
+use raft_fleet::{Fleet, Weight};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::blocking::{BeingRead, run_blocking};
@@ -40,7 +40,11 @@ pub(crate) struct LoadReporter {
     pub(crate) fleet: Fleet,
     pub(crate) types: KeyedTypes,
     pub(crate) dispatcher: Arc<Dispatcher>,
+    weights: Arc<Mutex<Weights>>,
 }
+
+/// The last weight of each shard that this node leads, and its time.
+type Weights = HashMap<Arc<str>, (Weight, Instant)>;
 
 /// The loads of the shards that this node leads, by group name. Clones share the same data.
 #[derive(Clone, Default)]
@@ -68,6 +72,13 @@ const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl LoadReporter {
+    pub(crate) fn new(fleet: Fleet, types: KeyedTypes, dispatcher: Arc<Dispatcher>) -> Self {
+        let reporter = Self { fleet, types, dispatcher, weights: Arc::default() };
+        let weights = reporter.weights.clone();
+        reporter.fleet.balance(move |led| weights.lock().get(&*led.name).map(|(weight, _)| *weight));
+        reporter
+    }
+
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
         tokio::join!(self.report_loads(), self.begin_overdue_moves());
@@ -125,6 +136,7 @@ impl LoadReporter {
         loop {
             sleep(OVERDUE_CHECK_INTERVAL).await;
             let Some(keyspaces) = self.fleet.led::<Keyspaces>(KEYSPACES_GROUP) else { continue };
+            self.fleet.widen(KEYSPACES_GROUP).await;
             self.replace_former_defaults().await;
             let (led, now) = (keyspaces.clone(), keyspaces.latest_log_time());
             let overdue = run_blocking(move || led.read(|keyspaces, _| keyspaces.overdue(now))).await;
@@ -160,9 +172,10 @@ impl LoadReporter {
     fn sample_all(&self, loads: &ShardLoads) -> Vec<(Arc<Route>, Vec<ShardReport>)> {
         let now = Instant::now().into_std();
         loads.by_group.lock().retain(|_, load| load.time_since_sample(now) < LOAD_KEPT_FOR);
+        self.weights.lock().retain(|_, (_, at)| at.elapsed() < LOAD_KEPT_FOR);
         let mut found = Vec::new();
         for route in self.dispatcher.routing.all() {
-            let Some(keyed) = self.types.get(&route.type_name).filter(|keyed| keyed.moves()) else { continue };
+            let Some(keyed) = self.types.get(&route.type_name) else { continue };
             let reports = self.sample_keyspace(&*keyed, &route, loads);
             if !reports.is_empty() {
                 found.push((route, reports));
@@ -179,7 +192,14 @@ impl LoadReporter {
         for (shard, demand) in
             route.shards.iter().zip(demands(&route.policy, &ranges, nodes, self.replicas(&route.policy)))
         {
-            let sample = || self.sample_shard(keyed, &route.policy, shard, demand, allowed, loads);
+            let sample = || {
+                let mut weight = keyed.weigh(&self.fleet, &shard.group)?;
+                // A shard that is about to be split would be copied in vain.
+                (weight.family, weight.is_pinned) =
+                    (route.id, weight.is_pinned || keyed.moves() && demand == NodeDemand::Split);
+                self.weights.lock().insert(shard.group.clone(), (weight, Instant::now()));
+                keyed.moves().then(|| self.sample_shard(keyed, &route.policy, shard, demand, allowed, loads))?
+            };
             let report = loads.being_read.read(&shard.group, sample).flatten();
             found.extend(report.filter(|_| found.len() < MAX_REPORTS_AT_ONCE));
         }

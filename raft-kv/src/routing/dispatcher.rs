@@ -30,6 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use rafted_value::versioned_types::wire::with_encoded;
 use rafted_value::{
     BoxFuture, ClientSession, CommandError, GroupClient, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
@@ -40,6 +41,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, debug_span};
 
 use crate::error::KvError;
+use crate::forms::NODE_QUERY_FORMS;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
 use crate::routing::admission::{Admission, Permit};
@@ -66,6 +68,10 @@ pub(crate) trait Groups: Send + Sync + 'static {
         timeout: Duration,
     ) -> CommandFuture<'a>;
     fn query(&self, group: &str, query: Bytes, reading: Reading, timeout: Duration) -> AnswerFuture;
+    /// Reads many groups linearizably, with one request to each node. Some groups may get no answer.
+    fn query_many(&self, _queries: Vec<(Arc<str>, Bytes)>, _timeout: Duration) -> BoxFuture<Vec<Option<Bytes>>> {
+        Box::pin(async { Vec::new() })
+    }
     /// Whether this process knows the group, and has not learned of its removal.
     fn knows(&self, group: &str) -> bool;
     /// The current wall-clock time, from which the expiry times of commands are computed.
@@ -74,6 +80,24 @@ pub(crate) trait Groups: Send + Sync + 'static {
     fn forms(&self) -> u32;
     /// Returns a sender whose requests name the types of one value, so that a group with other types refuses them.
     fn typed(&self, value: TypeId, create: fn(&GroupClient) -> GroupClient) -> &dyn Groups;
+}
+
+/// The maximum number of shards that one request contacts concurrently.
+pub(crate) const MAX_SHARDS_AT_ONCE: usize = 64;
+
+async fn query_encoded(
+    groups: &dyn Groups,
+    mut queries: Vec<(Arc<str>, Bytes)>,
+    limit: TimeLimit,
+) -> Vec<Result<Bytes, QueryError>> {
+    let mut answers = Vec::with_capacity(queries.len());
+    if queries.len() > 1 && groups.forms() >= NODE_QUERY_FORMS {
+        let mut together = groups.query_many(queries.clone(), limit.attempt_timeout() / 2).await.into_iter();
+        queries.retain(|_| together.next().flatten().map(|answer| answers.push(Ok(answer))).is_none());
+    }
+    let ask = |(group, query): (Arc<str>, Bytes)| groups.query(&group, query, Reading::Latest, limit.attempt_timeout());
+    answers.extend(stream::iter(queries).map(ask).buffered(MAX_SHARDS_AT_ONCE).collect::<Vec<_>>().await);
+    answers
 }
 
 /// Sends requests to shards. There is one per process.
@@ -374,6 +398,22 @@ impl Dispatcher {
         timeout: Duration,
     ) -> Result<V::Answer, QueryError> {
         send_query::<V, _>(query, |query| self.groups_of::<V>().query(group, query, Reading::Latest, timeout)).await
+    }
+
+    /// Reads groups linearizably, and returns their answers in any order. The groups that their nodes do not answer
+    /// for together are asked one by one.
+    pub(crate) async fn query_groups<V: Value>(
+        &self,
+        queries: Vec<(Arc<str>, V::Query)>,
+        limit: TimeLimit,
+    ) -> Vec<Result<V::Answer, QueryError>> {
+        let malformed = |error: WireError| QueryError::from(NotHappened::Malformed(error.to_string()));
+        let encoded = queries.into_iter().map(|(group, query)| Ok((group, encode_query::<V>(&query)?)));
+        let answers = match encoded.collect() {
+            Ok(encoded) => query_encoded(self.groups_of::<V>(), encoded, limit).await,
+            Err(error) => vec![Err(malformed(error))],
+        };
+        answers.into_iter().map(|answer| decode_answer::<V>(&answer?).map_err(malformed)).collect()
     }
 
     /// Runs a command in the `keyspaces` group. Despite retries, the command runs at most once.

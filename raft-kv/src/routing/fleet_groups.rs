@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rafted_value::{Clock, GroupClient, LogTime};
+use rafted_value::{BoxFuture, Clock, GroupClient, LogTime};
 
 use crate::routing::dispatcher::{AnswerFuture, CommandFuture, Groups, Reading};
 
@@ -45,6 +45,10 @@ impl<F: Fn() -> u32 + Clone + Send + Sync + 'static> Groups for FleetGroups<F> {
                 Box::pin(async move { client.query_with_staleness(&group, query, age, timeout).await })
             }
         }
+    }
+
+    fn query_many(&self, queries: Vec<(Arc<str>, Bytes)>, timeout: Duration) -> BoxFuture<Vec<Option<Bytes>>> {
+        self.client.query_many(queries, timeout)
     }
 
     fn typed(&self, value: TypeId, create: fn(&GroupClient) -> GroupClient) -> &dyn Groups {

@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_fleet::{Fleet, FleetBuilder, FleetError, LocalReplica};
+use raft_fleet::{Fleet, FleetBuilder, FleetError, LocalReplica, Weight};
 use rafted_value::{BoxFuture, Context, Forms};
 
 use crate::error::check_name;
@@ -17,7 +17,7 @@ use crate::keyed_value::KeyedValue;
 use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
-use crate::shard::{Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
+use crate::shard::{Phase, Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
 use crate::types::saved_pages::{PagesOf, SavedPages};
@@ -44,6 +44,8 @@ pub(crate) trait KeyedType: Send + Sync {
     /// Returns the size and load of a shard; `None` if this node does not lead it. `passed` is the time since the last
     /// call. This method blocks while a command runs, so call it only where blocking is allowed.
     fn sample(&self, fleet: &Fleet, group: &str, policy: &Policy, passed: Duration) -> Option<Sample>;
+    /// Returns the weight of a shard; `None` if this node does not lead it. This method blocks while a command runs.
+    fn weigh(&self, fleet: &Fleet, group: &str) -> Option<Weight>;
     /// Whether this node leads the shard, and the shard's keys can move to another shard. During an upgrade, a shard
     /// may have values that the older program cannot read. A move would write these values to the target shard's log.
     /// After a rollback, the older program would fail to read that log. So the shard's keys stay where they are as long
@@ -179,6 +181,16 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
             Some(Sample { range: shard.served()?, keys, bytes, load, is_cpu_time })
         };
         led.read(sample).flatten()
+    }
+
+    fn weigh(&self, fleet: &Fleet, group: &str) -> Option<Weight> {
+        fleet.led::<Shard<K>>(group)?.read(|shard, _| {
+            let (ShardStats { bytes, phase, .. }, mut weight) = (shard.stats(), Weight::default());
+            (weight.bytes, weight.work) = (bytes, Duration::from_micros(shard.load().saturating_mul(CONSENSUS_MICROS)));
+            // A replica that is made from a snapshot cannot answer for a checkpoint.
+            weight.is_pinned = shard.has_checkpoints() || !matches!(phase, Phase::Serving { .. });
+            weight
+        })
     }
 
     fn can_split(&self, fleet: &Fleet, group: &str) -> bool {

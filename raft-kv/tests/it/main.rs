@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod backups;
+mod balancing;
 mod changed_code;
 mod clients;
 mod clocks;

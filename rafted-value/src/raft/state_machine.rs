@@ -61,7 +61,7 @@ use crate::value::{Context, Host as _, LogTime};
 
 pub(crate) use self::answering::Answer;
 pub(crate) use self::builder::Builder;
-pub use self::processor_time::add_processor_time;
+pub use self::processor_time::{add_processor_time, count_elapsed_time};
 pub(crate) use self::snapshot_permit::Built;
 
 /// openraft's handle to a running replica. This alias is not in `raft_types.rs` with the other aliases, because that
@@ -116,6 +116,8 @@ pub(crate) struct Shared {
     /// Whether this replica has been a member at any time since it started. Memberships from applied entries and from
     /// restored snapshots both count.
     was_member: AtomicBool,
+    /// The number of entries up to and including the last applied membership.
+    membership_count: AtomicU64,
     /// The result of [`Shared::processor_time`], in nanoseconds.
     processor_nanos: AtomicU64,
     /// The monotonic time at which the results of an entry were last sent to the task that proposes commands.
@@ -125,6 +127,10 @@ pub(crate) struct Shared {
     origin: AtomicU64,
     key_limit: key_limit::KeyLimit,
     pub(crate) guards: guards::Guards,
+}
+
+fn entries_until(membership: &StoredMembership) -> u64 {
+    membership.log_id().as_ref().map_or(0, |id| id.index + 1)
 }
 
 impl Shared {
@@ -162,6 +168,7 @@ impl Shared {
             table: OnceLock::new(),
             replica,
             was_member: AtomicBool::new(false),
+            membership_count: AtomicU64::new(0),
             processor_nanos: AtomicU64::new(0),
             last_result_at: Mutex::default(),
             commands_per_entry: AtomicU64::new(1),
@@ -186,7 +193,18 @@ impl Shared {
         self.was_member.load(Ordering::Acquire)
     }
 
+    /// Whether this is the last membership that was applied.
+    pub(crate) fn is_applied(&self, membership: &StoredMembership) -> bool {
+        self.membership_count.load(Ordering::Acquire) == entries_until(membership)
+    }
+
+    /// Whether commands are being applied.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.state.is_locked_exclusive()
+    }
+
     fn note_membership(&self, membership: &StoredMembership) {
+        self.membership_count.store(entries_until(membership), Ordering::Release);
         if membership.membership().get_node(&self.replica).is_some() {
             self.was_member.store(true, Ordering::Release);
         }

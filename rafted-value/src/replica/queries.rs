@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use super::UntypedReplica;
 use crate::config::MAX_QUERY_BYTES;
@@ -200,6 +202,30 @@ impl UntypedReplica {
             self.run_query(query, Kind::Aged(Duration::MAX)).await
         }
         .boxed()
+    }
+
+    /// Answers the queries of leaders that have proven to be current, in one job. Only a replica that is locked or
+    /// slow needs a job of its own. A query that fails or misses the deadline has no answer.
+    pub(crate) async fn read_confirmed(reads: Vec<(Self, Bytes)>, deadline: Instant) -> Vec<Option<Bytes>> {
+        let (count, Some((first, _))) = (reads.len(), reads.first()) else { return Vec::new() };
+        let (threads, id) = (first.inner.store.threads().clone(), first.spec().replica.get());
+        let start =
+            |(replica, query): (Self, Bytes)| (replica.inner.queries.ready.run_unless_locked(&query), replica, query);
+        let job = threads.run_short(id, move || Vec::from_iter(reads.into_iter().map(start)));
+        let (mut answers, mut rest) = (vec![None; count], FuturesUnordered::new());
+        let started = timeout_at(deadline, job).await.ok().and_then(Result::ok).unwrap_or_default();
+        for (at, (started, replica, query)) in started.into_iter().enumerate() {
+            match started {
+                Some(Ok(Answer::Ready(answer))) => answers[at] = Some(answer),
+                Some(Ok(answer)) => rest.push(async move { (at, replica.finish(answer).await) }.boxed()),
+                Some(Err(_)) => {}
+                None => rest.push(async move { (at, replica.run_query(query, Kind::Linearizable).await) }.boxed()),
+            }
+        }
+        while let Ok(Some((at, answer))) = timeout_at(deadline, rest.next()).await {
+            answers[at] = answer.ok();
+        }
+        answers
     }
 
     /// Runs a query that belongs to no round of linearizable reads.

@@ -128,6 +128,11 @@ impl QueryQueue {
         }
     }
 
+    /// Runs a confirmed query on this thread; `None` if it would have to wait for a command.
+    pub(super) fn run_unless_locked(self: &Arc<Self>, query: &[u8]) -> Option<Result<Answer, QueryError>> {
+        (!self.shared.is_locked()).then(|| self.run_query(query, Kind::Linearizable))
+    }
+
     fn run_job(self: &Arc<Self>) {
         while let Some(first) = self.take_if(|_| true) {
             if first.kind == Kind::Linearizable {

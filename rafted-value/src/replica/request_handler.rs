@@ -13,7 +13,6 @@ use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
 use crate::raft_types::{Types, decode_payload, entry};
 use crate::replica::bounded_staleness;
-use crate::replica::comparison::DIFFERENCE;
 use crate::replica::log_compatibility;
 use crate::replica::proposal::ProposeError;
 use crate::replica::read_index::ReadError;
@@ -130,7 +129,7 @@ impl UntypedReplica {
             RequestBody::TakesResults if exact => Answer::NotYet,
             RequestBody::Digest { index } if exact => self.inner.comparer.answer(index).await,
             RequestBody::Compare if exact => match self.inner.comparer.finds_difference().await {
-                Some(true) => Answer::Failed(DIFFERENCE.to_owned()),
+                Some(true) => Answer::Failed("the replicas differ".to_owned()),
                 Some(false) => Answer::Done,
                 None => Answer::NotYet,
             },

@@ -22,6 +22,11 @@ impl UntypedReplica {
         self.inner.shared.factory().types().is_none_or(|own| own.fingerprint == fingerprint)
     }
 
+    /// Whether the queries of a sender with this fingerprint need neither a check nor a conversion.
+    pub(crate) fn has_same_types(&self, fingerprint: Option<u64>) -> bool {
+        self.inner.shared.factory().types().map(|own| own.fingerprint) == fingerprint
+    }
+
     /// Fails if the commands or replies of `V` differ from those of this replica's value.
     #[doc(hidden)]
     pub fn check_commands_of<V: Value>(&self) -> Result<(), NotHappened> {

@@ -242,6 +242,8 @@ fn counts(body: &RequestBody) -> bool {
         | RequestBody::SendSnapshot
         | RequestBody::Compare
         | RequestBody::Introduce(_) => false,
+        // These go to a node, and `claims.rs` checks each replica itself.
+        RequestBody::QueryMany(_) | RequestBody::Confirm(_) => false,
     }
 }
 

@@ -95,6 +95,17 @@ pub struct TableStats {
     pub stalled: Vec<(ReplicaId, String)>,
 }
 
+impl TableStats {
+    /// The part of the reserve that is for the log: two of its files.
+    pub const LOG_RESERVE_BYTES: u64 = 128 << 20;
+
+    /// Returns the bytes that must stay free. Two tables may be rewritten at the same time. The copies are never larger
+    /// than all tables together, so a single table can fill almost half of a small disk.
+    pub fn reserve_bytes(&self) -> u64 {
+        (self.largest_bytes * 2).min(self.disk_bytes) + Self::LOG_RESERVE_BYTES
+    }
+}
+
 impl Tables {
     /// Opens the tables of the data directory in `disk`, and removes those whose replicas are gone.
     pub(crate) fn open(

@@ -11,7 +11,11 @@ answers! {
     }
     /// With `stale`, the list may be outdated, and may omit nodes: the answering node is cut off, or the cluster has no
     /// majority.
-    NodeList { nodes: Vec<NodeRow>, stale: bool, next?: String }
+    NodeList {
+        nodes: Vec<NodeRow>, stale: bool, next?: String,
+        /// Present while balancing is paused.
+        balancing_paused?: bool,
+    }
     /// A node is `unreachable` from about a second after a crash, and `dead` after ten minutes. `started_at` uses the
     /// node's own clock. `replicas` counts the node's replicas. Only a draining node has `left` and `drain`.
     NodeRow {
@@ -36,7 +40,17 @@ answers! {
         /// The number of replicas that remain on a draining node.
         left?: u64,
         drain?: DrainRow,
+        /// The size of the node's shards. This field and the next ones are up to ten seconds old.
+        bytes?: u64,
+        /// How many bytes the node's disk can hold in all.
+        room?: u64,
+        /// The work for the shards that the node leads, as a part of all its cores.
+        load?: f64,
+        /// The replicas that are being copied to the node.
+        incoming?: Vec<IncomingReplica>,
     }
+    /// `from` is the node that gives up its replica.
+    IncomingReplica { group: String, from: Option<String>, bytes: u64 }
     /// The progress of a draining node. `since` is when these numbers last changed.
     DrainRow { replicas: u64, leaderships: u64, since: String }
     /// With `stale`, the list may be outdated: the answering node is cut off, or the cluster has no majority.

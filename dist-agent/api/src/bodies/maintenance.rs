@@ -17,6 +17,7 @@ pub const MAX_RELEASED_AT_ONCE: usize = 500;
 
 requests! {
     Hold { hold: bool }
+    Balancing { paused: bool }
     Apply { plan: String }
     BackupQuery {
         /// The header `Next-Cursor` of the previous block. Any node accepts it. Omit it to get the first block.

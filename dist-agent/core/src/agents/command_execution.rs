@@ -23,6 +23,7 @@ use crate::error::cause::{Cause, RequestError};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
 use crate::id::AgentId;
+use crate::quotas::cache::Slots;
 use crate::quotas::cache::{Room, Terms};
 use crate::quotas::client::SlotAnswer;
 use crate::quotas::reservations::{PoolName, Slot};
@@ -30,6 +31,7 @@ use crate::stored::command::{Call, Command};
 use crate::stored::effects::outbox::EffectId;
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::message::{AgentCell, AgentReply, MAX_SENT_BYTES, Origin, Refusal, UserCommand};
+use crate::stored::message::{NO_RESERVATION, SlotGrant};
 
 /// The pauses between attempts while a quota has no slot available.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_millis(320));
@@ -250,10 +252,10 @@ impl<'a> CommandExecution<'a> {
         // The first attempt gets the full timeout, which saves reading the clock.
         let mut left = self.timeout;
         while !left.is_zero() {
-            let incarnation = {
+            let (incarnation, slots) = {
                 let terms = self.agents.quotas.terms(self.id.quota(), left).await.map_err(as_not_happened)?;
                 self.check_quota(&terms);
-                terms.incarnation
+                (terms.incarnation, terms.slots)
             };
             if self.full.is_some() && !self.lacks_disk {
                 Box::pin(self.check_lasting_key()).await?;
@@ -270,8 +272,13 @@ impl<'a> CommandExecution<'a> {
             {
                 permit = Some(Box::pin(self.admit_with_slot(self.pool(incarnation, range), &mut given)).await?);
             }
-            let slot = self.slot(incarnation, range, given.take());
-            let attempt = match self.send(incarnation, slot, permit).await {
+            let (slot, own) = match slots {
+                Slots::Own { use_by } if given.is_none() => {
+                    (None, Some(SlotGrant { reservation: NO_RESERVATION, use_by }))
+                }
+                _ => (self.slot(incarnation, range, given.take()), None),
+            };
+            let attempt = match self.send(incarnation, (slot, own), permit).await {
                 Err(error) if error.code() == Code::IdempotencyConflict && self.try_next_hash(&mut hashed_from) => {
                     continue;
                 }
@@ -405,10 +412,11 @@ impl<'a> CommandExecution<'a> {
     async fn send(
         &self,
         incarnation: u64,
-        slot: Option<Box<Slot>>,
+        (slot, own): (Option<Box<Slot>>, Option<SlotGrant>),
         permit: Option<Box<Permit>>,
     ) -> Result<Attempt, RequestError> {
-        let ran = match self.request(incarnation, slot.as_deref(), permit).versioned().await {
+        let grant = slot.as_deref().map(Slot::grant).copied().or(own);
+        let ran = match self.request(incarnation, grant, permit).versioned().await {
             Ok(ran) => ran,
             Err(error) => {
                 if !error.is_unknown() {
@@ -430,13 +438,18 @@ impl<'a> CommandExecution<'a> {
         self.interpret_reply(ran.reply)
     }
 
-    fn request(&self, incarnation: u64, slot: Option<&Slot>, permit: Option<Box<Permit>>) -> CommandRequest<AgentCell> {
+    fn request(
+        &self,
+        incarnation: u64,
+        grant: Option<SlotGrant>,
+        permit: Option<Box<Permit>>,
+    ) -> CommandRequest<AgentCell> {
         let is_final = self.answers.is_some() || self.key.as_ref().is_some_and(|key| key.keeps_refusals);
         let command = UserCommand {
             incarnation,
             version: self.version,
             tick_millis: self.tick_millis,
-            grant: slot.map(|slot| *slot.grant()),
+            grant,
             origin: self.effect.as_ref().map(|effect| effect.origin).or(is_final.then_some(Origin::FINAL)),
             command: self.command.clone(),
         };

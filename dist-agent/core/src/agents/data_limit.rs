@@ -13,6 +13,7 @@
 mod room;
 mod disk;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -24,7 +25,6 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use self::disk::FullDisk;
-pub use self::disk::disk_reserve;
 pub(crate) use self::room::Room;
 use crate::config::AgentsConfig;
 use crate::error::cause::RequestError;
@@ -59,6 +59,8 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FullNode {
     pub name: String,
+    /// The node's zone, if a replica cannot leave it.
+    needed_zone: Option<String>,
     cause: Cause,
 }
 
@@ -88,12 +90,19 @@ struct Records {
 /// A number of bytes, shown in MiB or GiB.
 pub struct Size(pub u64);
 
+/// With up to this many zones, each of them has a replica of every shard.
+const MAX_ZONES_WITH_ALL_DATA: usize = 3;
+
 /// Returns the nodes that are full. Unreachable nodes do not count, because they cannot report that they have room
 /// again.
 pub fn full_nodes(nodes: &[NodeInfo]) -> impl Iterator<Item = FullNode> {
-    nodes.iter().filter(|node| is_reachable(node)).flat_map(|node| {
+    nodes.iter().filter(|node| is_reachable(node)).flat_map(move |node| {
         let causes = [FullMemory::of(node).map(Cause::Memory), FullDisk::of(node).map(Cause::Disk)];
-        causes.into_iter().flatten().map(|cause| FullNode { name: node.name.clone(), cause })
+        causes.into_iter().flatten().map(move |cause| {
+            let zones = BTreeSet::from_iter(nodes.iter().map(|node| &node.zone));
+            let needed_zone = (2..=MAX_ZONES_WITH_ALL_DATA).contains(&zones.len()).then(|| node.zone.clone());
+            FullNode { name: node.name.clone(), needed_zone, cause }
+        })
     })
 }
 
@@ -227,11 +236,15 @@ impl fmt::Display for FullNode {
         let name = &self.name;
         match self.cause {
             Cause::Memory(memory) => write!(f, "{name} is full, so the cluster refuses writes that add data: {memory}"),
-            Cause::Disk(disk) => write!(
-                f,
-                "the disk of {name} is nearly full, so the cluster refuses writes that add data to a shard unless a \
-                 majority of the shard's replicas has room: {disk}"
-            ),
+            Cause::Disk(disk) => {
+                let place = self.needed_zone.as_ref().map(|zone| format!(" in the zone {zone:?}, or in a new zone"));
+                write!(
+                    f,
+                    "the disk of {name} is nearly full, so the cluster refuses writes that add data to a shard unless \
+                     a majority of the shard's replicas has room: {disk}. Or add a node{}: it takes over replicas",
+                    place.unwrap_or_default()
+                )
+            }
         }
     }
 }

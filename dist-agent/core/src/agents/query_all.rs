@@ -1,6 +1,6 @@
 //! Sends one query to all agents of a module (agent type) in a quota (tenant), page by page.
 //!
-//! A page is one read of one shard, and a *pass* reads all pages in turn. The keys are read in the order of their
+//! A page consists of reads of one shard after another, and a *pass* reads all pages in turn. The keys are read in the order of their
 //! hashes. A cursor is a position in that order, and refers to no shard or node. So a pass continues correctly after
 //! shards split or merge, or a leader changes.
 
@@ -26,9 +26,11 @@ use crate::forms::QUERY_ALL_FORMS;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, UserQuery};
 
-/// How long a request may search for a shard with matching agents. After this time, or after half of its timeout if
-/// that is shorter, the request returns an empty page.
-const MAX_SEARCH_TIME: Duration = Duration::from_millis(100);
+/// How long a request may go on to further shards. After this time, or after half of its timeout if that is shorter,
+/// the request returns the rows that it has.
+const MAX_SEARCH_TIME: Duration = Duration::from_millis(250);
+/// A page is full once its answers have this size.
+const FULL_PAGE_BYTES: usize = 256 << 10;
 
 /// While a page is decoded, other tasks can run after this many rows.
 pub(super) const ROWS_PER_YIELD: usize = 32;
@@ -48,7 +50,7 @@ pub struct QueryAll<A, P = Whole> {
     agent: PhantomData<fn() -> A>,
 }
 
-/// One page of answers. All its answers were read at the same moment, but other pages are read at other moments.
+/// One page of answers. They may have been read at different moments.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct AnswerPage<T> {
@@ -84,7 +86,7 @@ pub struct PageRequest<'a> {
 impl Agents {
     /// Sends a query to every agent of the type `A` in a quota. Get the answers from [`QueryAll::next_page`].
     ///
-    /// Each page is read at a different moment, so the pages together are not a snapshot. An agent that exists during
+    /// Each shard is read at a different moment, so the answers together are not a snapshot. An agent that exists during
     /// the whole pass appears exactly once. An agent that is created or ended meanwhile appears at most once. The pass
     /// takes no tokens from the agents' rate limits.
     ///
@@ -155,13 +157,21 @@ impl Agents {
             let (mut version, mut query_sent) = (module.query_version(), query.to_vec());
             // A quota gets a new *incarnation* number when it is deleted and created again. If this request finds that
             // the cached incarnation is outdated, it evicts the cache entry, and records that incarnation in `evicted`.
-            let mut evicted = None;
+            let (mut evicted, mut rows, mut bytes) = (None, Vec::new(), 0);
+            let limit = limit.clamp(1, MAX_KEYS_PER_REQUEST);
             'read: loop {
                 let incarnation = inner.quotas.incarnation(quota, left()).await?;
                 let asked = UserQuery { incarnation, version, query: query_sent.clone() }.sent_by(caller);
-                let (keys, next) =
-                    inner.keyspace.scan_prefix(&prefix, asked, from.clone(), limit).timeout(left()).await?;
-                let mut rows = Vec::with_capacity(keys.len());
+                // A shard that fails or hangs must not cost the rows of the earlier ones.
+                let timeout = if rows.is_empty() { left() } else { left().min(MAX_SEARCH_TIME) };
+                let scan = inner.keyspace.scan_prefix(&prefix, asked, from.clone(), limit - rows.len() as u32);
+                let (keys, next) = match scan.timeout(timeout).await {
+                    Err(_) if !rows.is_empty() => {
+                        return Ok(AnswerPage { rows, next: Some(write_cursor(&prefix, &from)) });
+                    }
+                    scanned => scanned?,
+                };
+                let mut part = Vec::with_capacity(keys.len());
                 for (index, (key, answer)) in keys.into_iter().enumerate() {
                     if index % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
                         tokio::task::yield_now().await;
@@ -185,10 +195,13 @@ impl Agents {
                         }
                         answer => answer.and_then(|answer| Ok(answered(&id, module, version, answer)?)),
                     };
-                    rows.push(AnswerRow { id, answer });
+                    bytes += key.len() + answer.as_ref().map_or(0, Vec::len);
+                    part.push(AnswerRow { id, answer });
                 }
+                rows.append(&mut part);
+                let has_room = rows.len() < limit as usize && bytes < FULL_PAGE_BYTES;
                 match next {
-                    Some(next) if rows.is_empty() && Instant::now() < search_until => from = next,
+                    Some(next) if has_room && Instant::now() < search_until => from = next,
                     next => return Ok(AnswerPage { rows, next: next.map(|next| write_cursor(&prefix, &next)) }),
                 }
             }

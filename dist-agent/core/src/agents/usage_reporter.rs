@@ -42,7 +42,7 @@ use crate::agents::nodes::Nodes;
 use crate::error::cause::RequestError;
 use crate::forms::QUOTA_BYTES_FORMS;
 use crate::quotas::client::{ByteForms, Quotas, Reported};
-use crate::quotas::state::{PendingWork, ShardReport};
+use crate::quotas::state::{GROUP_NAME, PendingWork, ShardReport};
 use crate::stored::command::Command;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
 
@@ -93,6 +93,8 @@ pub(crate) struct QuotaReporter {
     shards: Vec<ShardReporter>,
     next_sweep: Instant,
     next_turn: Instant,
+    /// When to check whether the cluster has grown enough for more replicas of the quota group.
+    next_widening: Instant,
 }
 
 /// The reporter's state for one shard, during one *tenure*. A tenure is the range of keys that the shard owns, with a
@@ -119,8 +121,8 @@ struct ShardReporter {
 type Cursors = HashMap<QuotaId, String>;
 
 impl ByteForms for Nodes {
-    fn are_written(&self) -> bool {
-        self.published().writes_forms(QUOTA_BYTES_FORMS)
+    fn writes(&self, forms: u32) -> bool {
+        self.published().writes_forms(forms)
     }
 
     fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), RequestError>> {
@@ -130,7 +132,8 @@ impl ByteForms for Nodes {
 
 impl QuotaReporter {
     pub(crate) fn new(kv: Kv, keyspace: Keyspace<AgentCell>, quotas: Quotas, health: ReportHealth) -> Self {
-        Self { kv, keyspace, quotas, health, shards: Vec::new(), next_sweep: Instant::now(), next_turn: Instant::now() }
+        let now = Instant::now();
+        Self { kv, keyspace, quotas, health, shards: Vec::new(), next_sweep: now, next_turn: now, next_widening: now }
     }
 
     pub(crate) async fn run(mut self) {
@@ -144,6 +147,10 @@ impl QuotaReporter {
             let is_new = self.shards.iter().any(|shard| shard.pending.is_none());
             if is_new || (!self.shards.is_empty() && now >= self.next_sweep) {
                 self.sweep().await;
+            }
+            if now >= self.next_widening {
+                self.next_widening = now + SWEEP_INTERVAL;
+                self.kv.fleet().widen(GROUP_NAME).await;
             }
             if now >= self.next_turn {
                 self.next_turn = now + TURN_INTERVAL;

@@ -43,6 +43,8 @@ struct CacheState {
     last_poll: Option<Poll>,
     /// When the cache was last used; `None` while it is idle.
     used: Option<Instant>,
+    /// The latest log time at which a shard has refused a slot, in ms.
+    refused_at: u64,
 }
 
 /// An answered poll.
@@ -52,6 +54,8 @@ struct Poll {
     revision: Revision,
     /// When the first answer with this revision arrived. A later read of a quota includes all changes up to `revision`.
     revised: Instant,
+    /// The expiry of own slots (`state/own_slots.rs`), in ms.
+    use_by: u64,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +73,18 @@ pub(crate) struct Terms {
     /// The default rate limit, for requests that do not set their own.
     pub(crate) rate: Option<Rate>,
     pub(crate) room: Room,
+    pub(crate) slots: Slots,
+}
+
+/// Where the slots for new agents come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Slots {
+    /// The quota has a limit, so the quota group grants them.
+    Limited,
+    /// The quota has no limit, but no recent poll has confirmed that.
+    Unconfirmed,
+    /// This process makes its own, which expire at this log time in ms.
+    Own { use_by: u64 },
 }
 
 /// Whether the agents of a quota may grow.
@@ -110,7 +126,17 @@ impl QuotaCache {
         let age = now.saturating_duration_since(known.confirmed(state.last_poll));
         let is_polled = known.is_tracked && state.last_poll.is_some_and(|poll| now < poll.asked + CACHE_LEASE);
         let needs_renewal = !is_polled && age >= (max_age / 2).min(CACHE_LEASE);
-        (age < max_age).then_some(Cached { terms: known.terms, needs_renewal })
+        let slots = match state.last_poll.filter(|poll| known.is_tracked && poll.use_by > state.refused_at) {
+            Some(Poll { use_by, .. }) if known.terms.slots != Slots::Limited => Slots::Own { use_by },
+            _ => known.terms.slots,
+        };
+        (age < max_age).then_some(Cached { terms: Terms { slots, ..known.terms }, needs_renewal })
+    }
+
+    /// Stops making own slots that a shard with this log time would refuse.
+    pub(crate) fn note_refusal(&self, log_time: u64) {
+        let mut state = self.state.lock();
+        state.refused_at = state.refused_at.max(log_time);
     }
 
     /// The lock to hold while fetching a quota from the quota group.
@@ -145,8 +171,8 @@ impl QuotaCache {
     }
 
     /// Applies the answer to a poll that was sent at the time `asked`. Polls must not overlap.
-    pub(crate) fn confirm(&self, ChangedTerms { revision, quotas }: ChangedTerms, asked: Instant, now: Instant) {
-        let mut state = self.state.lock();
+    pub(crate) fn confirm(&self, (changes, use_by): (ChangedTerms, u64), asked: Instant, now: Instant) {
+        let (ChangedTerms { revision, quotas }, mut state) = (changes, self.state.lock());
         let last_poll = state.last_poll;
         match quotas {
             Some(changed) => changed.iter().for_each(|quota| drop(state.entries.remove(quota))),
@@ -157,7 +183,7 @@ impl QuotaCache {
             }
         }
         let revised = last_poll.filter(|poll| poll.revision == revision).map_or(now, |poll| poll.revised);
-        state.last_poll = Some(Poll { asked, revision, revised });
+        state.last_poll = Some(Poll { asked, revision, revised, use_by });
     }
 }
 
@@ -187,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    const TERMS: Terms = Terms { incarnation: 7, rate: None, room: Room::Left };
+    const TERMS: Terms = Terms { incarnation: 7, rate: None, room: Room::Left, slots: Slots::Unconfirmed };
 
     /// A cache whose times are given in ms.
     struct Timed(QuotaCache, Instant);
@@ -206,7 +232,8 @@ mod tests {
 
         fn poll(&self, asked: u64, count: u64, quotas: Option<&[&str]>) {
             let quotas = quotas.map(|quotas| quotas.iter().map(|&quota| quota.to_owned()).collect());
-            self.0.confirm(ChangedTerms { revision: Revision::of(count), quotas }, self.at(asked), self.at(asked + 10));
+            let changes = ChangedTerms { revision: Revision::of(count), quotas };
+            self.0.confirm((changes, asked + 5_000), self.at(asked), self.at(asked + 10));
         }
 
         /// Returns `None` for an expired quota, and otherwise whether it needs a renewal.
@@ -251,6 +278,23 @@ mod tests {
         cache.poll(2_300, 9, None);
         cache.poll(2_600, 9, Some(&[]));
         assert_eq!([cache.get("a", 2_999), cache.get("a", 3_000)], [Some(true), None]);
+    }
+
+    #[test]
+    fn own_slots_need_a_poll_that_covers_the_quota_and_is_newer_than_the_last_refusal() {
+        let cache = Timed::polled();
+        let slots = |quota| cache.0.get(quota, CACHE_LEASE, cache.at(400)).unwrap().terms.slots;
+        cache.0.put("late", TERMS, cache.at(5));
+        cache.0.put("limited", Terms { slots: Slots::Limited, ..TERMS }, cache.at(20));
+        cache.0.put("a", TERMS, cache.at(20));
+        assert_eq!(
+            ["late", "limited", "a"].map(slots),
+            [Slots::Unconfirmed, Slots::Limited, Slots::Own { use_by: 5_000 }]
+        );
+        cache.0.note_refusal(5_001);
+        assert_eq!(slots("a"), Slots::Unconfirmed);
+        cache.poll(300, 0, Some(&[]));
+        assert_eq!(slots("a"), Slots::Own { use_by: 5_300 });
     }
 
     #[tokio::test(start_paused = true)]

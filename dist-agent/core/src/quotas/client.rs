@@ -31,8 +31,9 @@ pub(crate) use self::byte_limits::ByteForms;
 pub use self::byte_limits::QuotaBytes;
 use crate::error::cause::RequestError;
 use crate::error::{AgentError, COMMAND_TOKENS};
+use crate::forms::OWN_SLOTS_FORMS;
 use crate::id::check_name;
-use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Terms};
+use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Slots, Terms};
 use crate::quotas::reservations::{GrantedSlots, Grants, PoolName, RELEASE_AFTER, Slot};
 use crate::quotas::state::{
     MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
@@ -146,16 +147,18 @@ impl Quotas {
     }
 
     /// Creates a quota, or changes its limits. If the new limit is below the current number of agents, the existing
-    /// agents stay. Nodes reserve room for new agents in advance. So for up to five seconds after you lower the limit,
-    /// they may still create agents beyond it. The quota keeps its [byte limit](Self::put_with_max_bytes).
+    /// agents stay. Nodes reserve room for new agents in advance. So for up to five seconds after you first set or
+    /// lower the limit, they may still create agents beyond it. The quota keeps its [byte limit](Self::put_with_max_bytes).
     pub async fn put(&self, quota: &str, limits: impl Into<QuotaLimits>, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
         let (limit, rate) = limits.into().checked()?;
-        Ok(self.store(QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate }, timeout).await?)
+        Ok(self.store(quota, QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate }, timeout).await?)
     }
 
-    async fn store(&self, put: QuotaGroupCommand, timeout: Duration) -> Result<(), RequestError> {
-        match self.command(put, timeout).await? {
+    async fn store(&self, quota: &str, put: QuotaGroupCommand, timeout: Duration) -> Result<(), RequestError> {
+        let reply = self.command(put, timeout).await?;
+        self.forget(quota);
+        match reply {
             QuotaGroupReply::Done => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -301,8 +304,15 @@ impl Quotas {
     pub(crate) async fn follow_changes(&self) {
         loop {
             let (since, asked) = (self.inner.cache.next_poll().await.map(Box::new), Instant::now());
-            match self.inner.group.query(QuotaGroupQuery::Changes { since }).timeout(RENEWAL_TIMEOUT).await {
-                Ok(QuotaGroupAnswer::Changes(changes)) => self.inner.cache.confirm(*changes, asked, Instant::now()),
+            let poll = match self.inner.forms.writes(OWN_SLOTS_FORMS) {
+                true => QuotaGroupQuery::TimedChanges { since },
+                false => QuotaGroupQuery::Changes { since },
+            };
+            match self.inner.group.query(poll).timeout(RENEWAL_TIMEOUT).await {
+                Ok(QuotaGroupAnswer::Changes(changes)) => {
+                    self.inner.cache.confirm((*changes, 0), asked, Instant::now())
+                }
+                Ok(QuotaGroupAnswer::TimedChanges(timed)) => self.inner.cache.confirm(*timed, asked, Instant::now()),
                 Err(QueryError::Failed(_) | QueryError::NotHappened(NotHappened::Malformed(_))) => {
                     tokio::time::sleep(UNSUPPORTED_POLL_PAUSE).await;
                 }
@@ -334,6 +344,7 @@ impl Quotas {
         let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         let _waiting = self.inner.grants.wait(pool);
+        self.inner.cache.note_refusal(holder_time);
         loop {
             let one_at_a_time = in_time(left(), self.inner.grants.request_lock(pool).lock_owned()).await?;
             if let Some(slot) = self.inner.grants.take(pool, holder_time, Instant::now()) {
@@ -543,7 +554,8 @@ fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, RequestError> {
 
 fn terms_of((entry, bytes): &Entry) -> Terms {
     let room = bytes.map_or(Room::Unknown, QuotaBytes::room);
-    Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate), room }
+    let slots = if entry.limit.is_some() { Slots::Limited } else { Slots::Unconfirmed };
+    Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate), room, slots }
 }
 
 impl QuotasInner {

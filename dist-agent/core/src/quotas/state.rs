@@ -29,6 +29,8 @@
 //! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
 mod backups;
+mod own_slots;
+mod tombstones;
 mod restores;
 mod byte_limits;
 mod report_pages;
@@ -40,7 +42,7 @@ mod holders;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quota::{GrantError, Incarnation, Ledger, PutOutcome, Report, ReservationId};
+use quota::{GrantError, Incarnation, Ledger, Report, ReservationId};
 use raft_kv::{HashRange, Tenure};
 use rafted_value::rkyv::with::Skip;
 use rafted_value::{Context, LogTime, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode};
@@ -51,7 +53,7 @@ use self::holders::{holder, range_of};
 use self::report_pages::{Collected, PartialReports};
 use self::term_changes::TermChanges;
 use self::usage_by_hash::{Coverage, CoverageChange, common};
-use crate::forms::{BACKUPS_SINCE, QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
+use crate::forms::{BACKUPS_SINCE, OWN_SLOTS_SINCE, QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
 
 pub use self::backups::{BackupStep, Backups, MAX_SCHEDULES, Schedule, StoredBackup};
 pub(crate) use self::byte_limits::{AllLimits, SizedEntry};
@@ -243,6 +245,8 @@ rafted_value::messages! {
         Restores,
         /// Asks for the record of backups. This query needs forms 5, too.
         Backups,
+        /// Like `Changes`, with the expiry of own slots (`own_slots.rs`). This query needs forms 6.
+        TimedChanges { since: Option<Box<Revision>> },
     }
 
     /// The answer to a query.
@@ -257,6 +261,7 @@ rafted_value::messages! {
         Blocked(Option<Box<SizedEntry>>),
         Restores(Box<Restores>),
         Backups(Box<Backups>),
+        TimedChanges(Box<(ChangedTerms, u64)>),
     }
 
     /// One quota.
@@ -273,7 +278,7 @@ rafted_value::messages! {
 impl Value for QuotaGroup {
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
     /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes. Since
-    /// version 5, restores and backups are recorded.
+    /// version 5, restores and backups are recorded. Since version 6, a tombstone waits for own slots.
     const VERSION: u32 = QUOTAS.newest();
 
     type Command = QuotaGroupCommand;
@@ -292,7 +297,14 @@ impl Value for QuotaGroup {
 
     fn command_in(&mut self, context: &Context<'_>, command: QuotaGroupCommand) -> QuotaGroupReply {
         self.term_changes.advance(context);
-        self.run(Duration::from_millis(context.log_time().as_millis()), command)
+        let deleted = if let QuotaGroupCommand::Delete { quota } = &command { self.incarnation(quota) } else { None };
+        let reply = self.run(Duration::from_millis(context.log_time().as_millis()), command);
+        deleted.inspect(|incarnation| self.await_own_slots(incarnation.0, context));
+        reply
+    }
+
+    fn shares_entries(version: u32) -> bool {
+        version >= OWN_SLOTS_SINCE
     }
 
     fn query(&self, query: QuotaGroupQuery) -> QuotaGroupAnswer {
@@ -315,6 +327,7 @@ impl Value for QuotaGroup {
                 let pending = |shard: Tenure| (shard, self.pending(shard.range, MAX_PENDING_DELETIONS));
                 QuotaGroupAnswer::Pending(shards.into_iter().map(pending).collect())
             }
+            QuotaGroupQuery::TimedChanges { since } => self.timed_changes(since.map(|since| *since), context),
             QuotaGroupQuery::Changes { since } => {
                 QuotaGroupAnswer::Changes(Box::new(self.term_changes.since(since.map(|since| *since), context)))
             }
@@ -392,10 +405,10 @@ impl QuotaGroup {
     fn run(&mut self, now: Duration, command: QuotaGroupCommand) -> QuotaGroupReply {
         match command {
             QuotaGroupCommand::Put { quota, limit, rate } => {
-                let outcome = self.ledger.put(&quota, limit);
-                if matches!(outcome, PutOutcome::Changed(_)) && self.rates.get(&quota) != rate.as_ref() {
+                if self.entry(&quota).is_some_and(|old| old.rate != rate || old.limit.is_some() != limit.is_some()) {
                     self.term_changes.record(&quota);
                 }
+                self.ledger.put(&quota, limit);
                 match rate {
                     Some(rate) => drop(self.rates.insert(quota, rate)),
                     None => drop(self.rates.remove(&quota)),
@@ -434,18 +447,6 @@ impl QuotaGroup {
                 Collected::Gap => QuotaGroupReply::ReportRefused,
             },
         }
-    }
-
-    fn delete(&mut self, quota: &str) -> QuotaGroupReply {
-        let Some(account) = self.ledger.remove(quota) else { return QuotaGroupReply::NotFound };
-        self.rates.remove(quota);
-        self.byte_limits.remove(quota);
-        self.reserving.remove(quota);
-        self.term_changes.record(quota);
-        let use_by = account.reservations().map(|(_, reservation)| millis(reservation.use_by())).max().unwrap_or(0);
-        let tombstone = Tombstone { quota: quota.to_owned(), use_by, clean: Hashes::default() };
-        self.tombstones.insert(account.incarnation().0, tombstone);
-        QuotaGroupReply::Done
     }
 
     fn grant(&mut self, quota: &str, range: HashRange, wanted: u64, use_by: Duration) -> QuotaGroupReply {
@@ -602,18 +603,6 @@ impl QuotaGroup {
 
     fn incarnation(&self, quota: &str) -> Option<Incarnation> {
         self.ledger.account(quota).map(quota::Account::incarnation)
-    }
-
-    fn mark_clean(&mut self, range: HashRange, log_time: u64, emptied: &[u64]) {
-        for incarnation in emptied {
-            let Some(tombstone) = self.tombstones.get_mut(incarnation) else { continue };
-            if log_time > tombstone.use_by {
-                tombstone.clean.add(range);
-            }
-            if tombstone.clean.covers(HashRange::ALL) {
-                self.tombstones.remove(incarnation);
-            }
-        }
     }
 
     fn reservations(&self) -> impl Iterator<Item = OpenReservation<'_>> {

@@ -3,19 +3,20 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{Force, GroupList, MissingReplica, NodeList, Problem, Redundancy};
+use dist_agent_api::bodies::{Balancing, Force, GroupList, MissingReplica, NodeList, Problem, Redundancy};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
-use raft_fleet::{Fleet, NodeState, ReplicaProblem};
+use raft_fleet::{BALANCING_FORMS, Fleet, NodeState, ReplicaProblem};
 
 use super::Shared;
 use super::peers::{NodeQuery, ask_all};
 use super::problems::apps;
 use super::recovery::registered;
-use super::request::{ApiPath, ApiQuery, Options, Page};
+use super::request::{ApiPath, ApiQuery, Options, Page, from_json};
 use crate::node::http::answer::Answer;
 
 /// Before this node answers a request for a list, it tries for this long to catch up with the cluster group. If it does
@@ -39,7 +40,8 @@ pub(super) async fn nodes(
     let serving = shared.serving()?;
     let stale = !serving.fleet().catch_up(CATCH_UP_TIMEOUT.min(options.timeout())).await;
     let (nodes, next) = page.of(serving.nodes(), |node| &node.name)?;
-    Answer::json(&NodeList { nodes, stale, next })
+    let balancing_paused = serving.fleet().is_balancing_paused().then_some(true);
+    Answer::json(&NodeList { nodes, stale, next, balancing_paused })
 }
 
 pub(super) async fn groups(
@@ -121,6 +123,18 @@ pub(super) async fn activate(
     check_name("node name", &node)?;
     let fleet = shared.serving()?.fleet().clone();
     tokio::time::timeout(options.timeout(), fleet.activate(&node)).await.map_err(late)??;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn balancing(
+    State(shared): State<Shared>,
+    options: Options,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let serving = shared.serving()?;
+    let Balancing { paused } = from_json(&options.json(body).await?)?;
+    serving.agents.nodes().require_forms(BALANCING_FORMS, "balancing", options.timeout()).await?;
+    tokio::time::timeout(options.timeout(), serving.fleet().pause_balancing(paused)).await.map_err(late)??;
     Ok(StatusCode::NO_CONTENT)
 }
 

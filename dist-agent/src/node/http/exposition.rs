@@ -8,7 +8,6 @@ use std::time::SystemTime;
 use dist_agent_api::RefusalReason;
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_app::pool::Stats;
-use dist_agent_core::agents::data_limit::disk_reserve;
 use dist_agent_core::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::state_machine::local_state::effect_health::SinkBacklog;
@@ -188,7 +187,7 @@ fn tables(text: &mut String, tables: &TableStats, damaged_replicas: usize) {
         ("dist_agent_table_cache_hits_total", "counter", tables.cache_hits),
         ("dist_agent_table_cache_misses_total", "counter", tables.cache_misses),
         ("dist_agent_table_disk_bytes", "gauge", tables.disk_bytes),
-        ("dist_agent_disk_reserve_bytes", "gauge", disk_reserve(tables)),
+        ("dist_agent_disk_reserve_bytes", "gauge", tables.reserve_bytes()),
         ("dist_agent_stalled_tables", "gauge", tables.stalled.len() as u64),
         ("dist_agent_damaged_tables", "gauge", tables.damaged.len().max(damaged_replicas) as u64),
     ] {

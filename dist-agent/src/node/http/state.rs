@@ -10,7 +10,7 @@ use raft_fleet::{Fleet, GroupInfo, NodeInfo, ReplicaProblem};
 use raft_kv::{KeyHash, Kv, KvError, Phase, ShardInfo};
 use rafted_value::LogTime;
 
-use dist_agent_api::bodies::{DrainRow, GroupRow, NodeRow, RangeRow, ShardRow};
+use dist_agent_api::bodies::{DrainRow, GroupRow, IncomingReplica, NodeRow, RangeRow, ShardRow};
 
 /// The attribute in which a node publishes the address of its HTTP server.
 pub(crate) const HTTP_ATTRIBUTE: &str = "http";
@@ -50,11 +50,21 @@ impl Serving {
     }
 
     pub(crate) fn nodes(&self) -> Vec<NodeRow> {
-        let groups = self.fleet().groups();
+        let (groups, balance) = (self.fleet().groups(), self.fleet().balance_report());
         let count = |is_there: &dyn Fn(&GroupInfo) -> bool| groups.iter().filter(|group| is_there(group)).count();
         let row = |node: NodeInfo| {
             let started: Option<u64> = node.attributes.get(STARTED_ATTRIBUTE).and_then(|millis| millis.parse().ok());
+            let usage = balance.nodes.iter().find(|usage| usage.name == node.name);
+            let incoming = balance.moves.iter().filter(|copy| copy.to == node.name).map(|copy| IncomingReplica {
+                group: copy.group.clone(),
+                from: copy.from.clone(),
+                bytes: copy.bytes,
+            });
             NodeRow {
+                bytes: usage.map(|usage| usage.bytes),
+                room: usage.and_then(|usage| usage.room),
+                load: usage.map(|usage| (usage.load / f64::from(usage.cores.max(1)) * 1e3).round() / 1e3),
+                incoming: Some(incoming.collect::<Vec<_>>()).filter(|incoming| !incoming.is_empty()),
                 id: format!("{:016x}", node.node_id),
                 state: node.state.label().into(),
                 http: node.attributes.get(HTTP_ATTRIBUTE).cloned().unwrap_or_default(),

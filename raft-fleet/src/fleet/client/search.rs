@@ -22,8 +22,11 @@ use crate::cluster::{CLUSTER_GROUP, Delta};
 use crate::discovery::log_backoff::LogBackoff;
 use crate::discovery::seeds::{ContactAttempt, Seeds};
 use crate::error::ClientError;
+use crate::forms::BALANCING_FORMS;
+use crate::messages::PollAssigned;
 use crate::messages::{PollState, PollStateReply};
 use crate::routing::client_connections::ClientConnections;
+use crate::upgrade::Agreed;
 
 /// The timeout for one round of requests to all seeds.
 const SEED_TIMEOUT: Duration = Duration::from_secs(2);
@@ -148,9 +151,17 @@ impl Search {
     }
 
     async fn poll_node(&self, source: &str) -> PollOutcome {
-        let since = self.connections.locator.view.get().changed_at;
-        let request = PollState { cluster: self.connections.cluster(), since };
-        match self.connections.ask(source, &request, FOLLOW_TIMEOUT).await {
+        let view = self.connections.locator.view.get();
+        let poll = PollState { cluster: self.connections.cluster(), since: view.changed_at };
+        let (has_assignments, forms) = (!view.assignments.is_unused(), Agreed::of(&view).released);
+        drop(view);
+        let reply = if forms < BALANCING_FORMS {
+            self.connections.ask(source, &poll, FOLLOW_TIMEOUT).await
+        } else {
+            self.connections.ask(source, &PollAssigned { poll, has_assignments }, FOLLOW_TIMEOUT).await
+        };
+        match reply {
+            Ok(PollStateReply::Assigned(changes)) => self.apply_update((changes.0, changes.1.with(changes.2))),
             Ok(PollStateReply::Changed { cluster, delta }) => self.apply_update((cluster, delta)),
             Ok(PollStateReply::Unchanged) => PollOutcome::Unchanged,
             Ok(PollStateReply::NotHere) => PollOutcome::Failed,
@@ -245,7 +256,7 @@ impl Search {
             let request = PollState { cluster: None, since: 0 };
             let reason = match self.connections.ask(name.as_str(), &request, left()).await {
                 Ok(PollStateReply::Changed { cluster, delta }) => return Ok((cluster, delta)),
-                Ok(PollStateReply::Unchanged | PollStateReply::NotHere) => format!("{name} is in no cluster yet"),
+                Ok(_) => format!("{name} is in no cluster yet"),
                 Err(reason) => reason,
             };
             Err(SeedFailure { reason, is_untrusted: false })

@@ -22,6 +22,15 @@ pub fn add_processor_time(time: Duration) {
     }
 }
 
+/// Runs `work`, and counts at least its whole duration as with [`add_processor_time`]. Use it for work that keeps all
+/// of the group's commands waiting, even while it gets no processor.
+pub fn count_elapsed_time<T>(work: impl FnOnce() -> T) -> T {
+    let (before, began) = (ADDED.get(), tokio::time::Instant::now());
+    let done = work();
+    add_processor_time(began.elapsed().saturating_sub(ADDED.get().saturating_sub(before)));
+    done
+}
+
 impl Shared {
     /// The CPU time that this replica has spent on applying entries and on answering linearizable queries.
     pub(crate) fn processor_time(&self) -> Duration {

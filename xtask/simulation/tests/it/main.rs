@@ -8,6 +8,7 @@ extern crate dist_agent_core as dist_agent;
 
 mod replay;
 mod run;
+mod growth;
 mod changed_code;
 mod exact;
 mod prices;
@@ -202,6 +203,14 @@ fn changed_code_keeps_the_past_and_a_planted_difference_is_found() {
     assert!(runs[1].trace.contains("reached: a planted difference"), "{}", runs[1].trace);
 }
 
+#[test]
+#[ignore = "long"]
+fn a_cluster_grows_and_shrinks_amid_faults_listings_and_backups() {
+    let run = Run::of(growth::FIRST_SEED, None);
+    run.assert_passed();
+    assert!(run.trace.contains("reached: 5 even nodes"), "{}", run.trace);
+}
+
 /// Runs short seeds with effects and restores, until each of the paths was reached.
 fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Plan) -> bool) {
     const MAX_SEEDS: usize = 20;
@@ -330,6 +339,10 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             None => {}
         }
         let mut random = Random(seed);
+        if seed >= growth::FIRST_SEED as u64 {
+            growth::run(seed, random);
+            exit(0)
+        }
         if seed >= changed_code::FIRST_SEED as u64 {
             changed_code::run(seed, random);
             exit(0)

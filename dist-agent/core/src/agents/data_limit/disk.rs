@@ -19,9 +19,6 @@ use super::{MEASURE_INTERVAL, Size, numbers, own_info, publish};
 /// The attribute that a node has while its disk is nearly full, as `FREE/NEEDED`.
 const ATTRIBUTE: &str = "agents.full.disk";
 
-/// The part of the reserve that is for the log: two of its files.
-const LOG_RESERVE_BYTES: u64 = 128 << 20;
-
 /// A disk has room again when this percentage of the reserve is free.
 const ROOM_PERCENT: u64 = 125;
 
@@ -40,12 +37,6 @@ pub(super) struct FullDisk {
     needed: u64,
 }
 
-/// Returns the bytes that must stay free. Two tables may be rewritten at the same time. The copies are never larger
-/// than all tables together, so a single table can fill almost half of a small disk.
-pub fn disk_reserve(tables: &TableStats) -> u64 {
-    (tables.largest_bytes * 2).min(tables.disk_bytes) + LOG_RESERVE_BYTES
-}
-
 /// Publishes whether this node's disk is nearly full.
 pub(super) async fn follow(fleet: Fleet) {
     let mut published = own_info(&fleet).as_ref().and_then(FullDisk::of);
@@ -56,7 +47,7 @@ pub(super) async fn follow(fleet: Fleet) {
         let Some((free, tables)) = fleet.store().free_disk_bytes().await.zip(fleet.store().table_stats()) else {
             continue;
         };
-        let reserve = disk_reserve(&tables);
+        let reserve = tables.reserve_bytes();
         if published.is_none() && free < reserve && is_shortage_temporary(fleet.store(), free, reserve).await {
             continue;
         }
@@ -80,7 +71,7 @@ async fn is_shortage_temporary(store: &Store, free: u64, reserve: u64) -> bool {
     let temporary = store.temporary_disk_bytes().await;
     // The files may have been removed before they were counted.
     let free = free.max(store.free_disk_bytes().await.unwrap_or(0));
-    free > LOG_RESERVE_BYTES / 2 && free.saturating_add(temporary) >= reserve
+    free > TableStats::LOG_RESERVE_BYTES / 2 && free.saturating_add(temporary) >= reserve
 }
 
 /// Returns `None` if the disk has room. `published` is the previous result.
@@ -102,7 +93,7 @@ impl FullDisk {
 
     /// Idempotency keys of writes that grow no value may use the reserve, except for one file of the log.
     pub(super) fn has_room_for_records(self) -> bool {
-        self.free > LOG_RESERVE_BYTES / 2
+        self.free > TableStats::LOG_RESERVE_BYTES / 2
     }
 }
 
@@ -127,7 +118,7 @@ mod tests {
         for (largest, all, copies) in [(0, 0, 0), (10, 10, 10), (10, 13, 13), (10, 900, 20)] {
             let mut tables = TableStats::default();
             (tables.largest_bytes, tables.disk_bytes) = (largest, all);
-            assert_eq!(disk_reserve(&tables), LOG_RESERVE_BYTES + copies);
+            assert_eq!(tables.reserve_bytes(), TableStats::LOG_RESERVE_BYTES + copies);
         }
     }
 

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{Quota, QuotaLimits, Quotas};
 use crate::error::AgentError;
 use crate::error::cause::RequestError;
+use crate::forms::QUOTA_BYTES_FORMS;
 use crate::id::check_name;
 use crate::quotas::cache::Room;
 use crate::quotas::state::{AllLimits, QuotaGroupCommand, RateLimit};
@@ -26,8 +27,8 @@ pub struct QuotaBytes {
 
 /// Shows whether the cluster writes the data formats in which quotas have bytes.
 pub(crate) trait ByteForms: Send + Sync {
-    /// The answer may be slightly out of date.
-    fn are_written(&self) -> bool;
+    /// Whether the cluster writes these forms. The answer may be slightly out of date.
+    fn writes(&self, forms: u32) -> bool;
 
     /// Fails unless the formats are written now.
     fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), RequestError>>;
@@ -54,14 +55,14 @@ impl Quotas {
         timeout: Duration,
     ) -> Result<(), AgentError> {
         check_name("quota", quota)?;
-        let (quota, (limit, rate), began) = (quota.to_owned(), limits.into().checked()?, Instant::now());
+        let (name, quota, (limit, rate), began) = (quota, quota.to_owned(), limits.into().checked()?, Instant::now());
         let put = match self.inner.forms.require(timeout).await {
             Ok(()) => QuotaGroupCommand::PutAll(Box::new(AllLimits { quota, limit, rate, max_bytes })),
             // No quota has a limit yet, so there is none to remove.
             Err(_) if max_bytes.is_none() => QuotaGroupCommand::Put { quota, limit, rate },
             Err(error) => return Err(error.into()),
         };
-        Ok(self.store(put, timeout.saturating_sub(began.elapsed())).await?)
+        Ok(self.store(name, put, timeout.saturating_sub(began.elapsed())).await?)
     }
 
     /// Reads one quota with its bytes. In an upgraded cluster, the bytes are `None` until the upgrade is released.
@@ -79,7 +80,7 @@ impl Quotas {
 
     /// Whether the cluster counts the bytes of quotas.
     pub(crate) fn counts_bytes(&self) -> bool {
-        self.inner.forms.are_written()
+        self.inner.forms.writes(QUOTA_BYTES_FORMS)
     }
 }
 

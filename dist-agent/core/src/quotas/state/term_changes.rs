@@ -1,6 +1,6 @@
-//! Remembers which quotas have recently changed their *terms*: they were deleted, got another rate limit, or changed
-//! their size at or above their byte limit. With this list, one query confirms all quotas in a process's cache. The
-//! list is in memory only, and no command depends on it.
+//! Remembers which quotas have recently changed their *terms*: they were deleted, got another rate limit, got or lost
+//! their limit on agents, or changed their size at or above their byte limit. With this list, one query confirms all
+//! quotas in a process's cache. The list is in memory only, and no command depends on it.
 
 use std::collections::VecDeque;
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use raft_kv::Deciding;
+use rafted_value::count_elapsed_time;
 use tokio::time::Instant;
 
 use super::{Undecided, leave_to_other_replica};
@@ -70,7 +71,8 @@ pub(super) fn run<T>(
         }
         return Err(Undecided::Later);
     }
-    let result = code();
+    // The shard runs one call at a time, so it is saturated even if the runner gets only a part of a core.
+    let result = count_elapsed_time(code);
     drop(permit);
     spent.set(spent.get().saturating_add(began.elapsed()));
     if spent.get() >= limit {

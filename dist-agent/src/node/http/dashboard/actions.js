@@ -59,6 +59,18 @@ function confirm({ title, verb, fields = [], tell, act }) {
 	dialog.showModal();
 }
 
+/** @param {boolean} isPaused */
+export function balancingAction(isPaused) {
+	const verb = isPaused ? "Resume" : "Pause";
+	const line = isPaused ? "Replicas and leaders move again." : "Replicas and leaders stay. Drains and repairs go on.";
+	return action(`${verb} balancing`, async () => ({
+		title: `${verb} balancing?`,
+		verb,
+		tell: () => ({ lines: [line], same: ctl(`balancing ${verb.toLowerCase()}`) }),
+		act: () => put("v1/balancing", { paused: !isPaused }).then(() => line),
+	}));
+}
+
 export function nodeAction({ name, state: its, replicas, leads }, nodes) {
 	const what = `v1/nodes/${path(name)}`;
 	const same = ctl(`drain ${name}`);

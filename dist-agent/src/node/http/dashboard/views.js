@@ -1,6 +1,6 @@
 /** The views of the page. Each requests its data from the node. */
 
-import { effectAction, nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
+import { balancingAction, effectAction, nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
 import { budget } from "./budget.js";
 import { h } from "./dom.js";
 import { progress, searchCard } from "./indexes.js";
@@ -121,6 +121,25 @@ const storage = (only = "") => card("Memory and disk", "", known(NODES, ({ nodes
 		number("cache hits", n.percent, "hits"),
 	], shown.map(row), note("Only reachable nodes report these numbers."));
 }));
+
+const balance = () => known(NODES, ({ nodes, balancing_paused: isPaused = false }) => {
+	const moves = nodes.flatMap(({ name, incoming = [] }) => incoming.map((copy) => ({ ...copy, to: name })));
+	return card("Balance", balancingAction(isPaused), [
+		isPaused && note(sign("warning", "Balancing is paused.")),
+		table("Shares of the nodes", [
+			text("node", ({ name }) => p.nodeName(name), "name"),
+			number("data", n.bytes, "bytes"),
+			number("room", n.bytes),
+			number("load", n.percent),
+		], nodes.filter(({ bytes }) => bytes !== undefined), note("The nodes have not been measured yet.")),
+		table("Moving replicas", [
+			text("moving", ({ group }) => group, "group"),
+			text("from", ({ from }) => from && p.nodeName(from)),
+			text("to", ({ to }) => p.nodeName(to)),
+			number("size", n.bytes, "bytes"),
+		], moves, note("No replica is moving."), ({ group, to }) => `${group} ${to}`),
+	]);
+});
 
 const eventList = (most = Infinity, about = "") => known(EVENTS, ({ events }) => {
 	const its = events.filter((event) => !about || Object.values(event).includes(about));
@@ -327,7 +346,7 @@ const VIEWS = {
 	keyspaces0: spaces,
 	keyspaces1: keyspace,
 	keys2: oneKey,
-	nodes0: () => [card("Nodes", "", nodeTable()), storage()],
+	nodes0: () => [card("Nodes", "", nodeTable()), balance(), storage()],
 	nodes1: (name) => [
 		card("Node", "", nodeTable(true, name)),
 		storage(name),

@@ -1,0 +1,72 @@
+//! A node's part in balancing: how its program weighs groups, and what the planner has told it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::info::LedGroup;
+use crate::messages::balancing::BalanceReport;
+
+/// A report is dropped after this time, because its planner is gone.
+const REPORT_LIFETIME: Duration = Duration::from_secs(45);
+
+/// The cost of a group for its nodes; see [`Fleet::balance`](crate::Fleet::balance). With the default, groups count alike.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Weight {
+    /// The size of one replica.
+    pub bytes: u64,
+    /// The total time that this node has worked for the group, such as in hooks. Only its growth counts. The fleet adds
+    /// the time of commands and queries itself.
+    pub work: Duration,
+    /// The idle leaders of each family are spread evenly. Groups of different types are never one family.
+    #[doc(hidden)]
+    pub family: u64,
+    /// Whether the replicas and the leader should stay for now, unless a disk is nearly full.
+    #[doc(hidden)]
+    pub is_pinned: bool,
+}
+
+pub(crate) type Weigher = Arc<dyn Fn(&LedGroup) -> Option<Weight> + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct BalancingState {
+    pub(crate) weighers: Mutex<Vec<Weigher>>,
+    report: Mutex<Option<(Instant, Arc<BalanceReport>)>>,
+    pub(crate) preferred_leaders: PreferredLeaders,
+}
+
+impl BalancingState {
+    pub(crate) fn set_report(&self, report: BalanceReport) {
+        *self.report.lock() = Some((Instant::now(), Arc::new(report)));
+    }
+
+    pub(crate) fn report(&self) -> Arc<BalanceReport> {
+        let report = self.report.lock().clone();
+        report.filter(|(at, _)| at.elapsed() < REPORT_LIFETIME).map(|(_, report)| report).unwrap_or_default()
+    }
+}
+
+/// The leaders that the program has chosen with `Fleet::prefer_leaders`, by group. Any other group should be led by the
+/// first of the nodes that are assigned to hold its replicas.
+#[derive(Debug, Default)]
+pub(crate) struct PreferredLeaders {
+    by_group: Mutex<BTreeMap<String, String>>,
+}
+
+impl PreferredLeaders {
+    /// Replaces all preferences. Returns the groups whose preference has changed.
+    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>) -> Vec<String> {
+        let mut by_group = self.by_group.lock();
+        let before = std::mem::replace(&mut *by_group, leaders);
+        let groups: BTreeSet<&String> = before.keys().chain(by_group.keys()).collect();
+        groups.into_iter().filter(|group| before.get(*group) != by_group.get(*group)).cloned().collect()
+    }
+
+    pub(crate) fn of(&self, group: &str) -> Option<String> {
+        self.by_group.lock().get(group).cloned()
+    }
+}
