@@ -199,9 +199,13 @@ impl Agents {
                     part.push(AnswerRow { id, answer });
                 }
                 rows.append(&mut part);
-                let has_room = rows.len() < limit as usize && bytes < FULL_PAGE_BYTES;
+                // A shard that stops within its keys has used up the time or the bytes of a page.
+                let has_room = |next: &PrefixCursor| match next {
+                    PrefixCursor::AtHash(_) => rows.len() < limit as usize && bytes < FULL_PAGE_BYTES,
+                    PrefixCursor::AfterKey(_) => rows.is_empty(),
+                };
                 match next {
-                    Some(next) if has_room && Instant::now() < search_until => from = next,
+                    Some(next) if has_room(&next) && Instant::now() < search_until => from = next,
                     next => return Ok(AnswerPage { rows, next: next.map(|next| write_cursor(&prefix, &next)) }),
                 }
             }
