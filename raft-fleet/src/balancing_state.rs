@@ -1,7 +1,7 @@
 //! A node's part in balancing: how its program weighs groups, and what the planner has told it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -35,6 +35,7 @@ pub(crate) type Weigher = Arc<dyn Fn(&LedGroup) -> Option<Weight> + Send + Sync>
 #[derive(Default)]
 pub(crate) struct BalancingState {
     pub(crate) weighers: Mutex<Vec<Weigher>>,
+    pub(crate) first_weighed: OnceLock<Instant>,
     report: Mutex<Option<(Instant, Arc<BalanceReport>)>>,
     pub(crate) preferred_leaders: PreferredLeaders,
 }
@@ -54,19 +55,21 @@ impl BalancingState {
 /// first of the nodes that are assigned to hold its replicas.
 #[derive(Debug, Default)]
 pub(crate) struct PreferredLeaders {
-    by_group: Mutex<BTreeMap<String, String>>,
+    /// Each node comes with whether it overrides the planner.
+    by_group: Mutex<BTreeMap<String, (String, bool)>>,
 }
 
 impl PreferredLeaders {
     /// Replaces all preferences. Returns the groups whose preference has changed.
-    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>) -> Vec<String> {
+    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>, overrides: bool) -> Vec<String> {
+        let leaders = leaders.into_iter().map(|(group, node)| (group, (node, overrides))).collect();
         let mut by_group = self.by_group.lock();
         let before = std::mem::replace(&mut *by_group, leaders);
         let groups: BTreeSet<&String> = before.keys().chain(by_group.keys()).collect();
         groups.into_iter().filter(|group| before.get(*group) != by_group.get(*group)).cloned().collect()
     }
 
-    pub(crate) fn of(&self, group: &str) -> Option<String> {
-        self.by_group.lock().get(group).cloned()
+    pub(crate) fn of(&self, group: &str, is_planned: bool) -> Option<String> {
+        self.by_group.lock().get(group).filter(|(_, overrides)| *overrides || !is_planned).map(|(node, _)| node.clone())
     }
 }

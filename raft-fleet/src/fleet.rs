@@ -461,11 +461,21 @@ impl Fleet {
     ///
     /// Each call replaces the previous map, and the map lasts until the process ends. Set the same map on every node,
     /// or the nodes transfer leadership back and forth. The map is ignored while any node runs an older version of this
-    /// crate that lacks `prefer_leaders`, and for groups that are [balanced](Fleet::balance).
+    /// crate that lacks `prefer_leaders`.
     #[doc(hidden)]
     pub fn prefer_leaders(&self, leaders: BTreeMap<String, String>) {
+        self.set_preferred_leaders(leaders, true);
+    }
+
+    /// Like `prefer_leaders`, but for each group only until it is [balanced](Fleet::balance).
+    #[doc(hidden)]
+    pub fn prefer_leaders_until_balanced(&self, leaders: BTreeMap<String, String>) {
+        self.set_preferred_leaders(leaders, false);
+    }
+
+    fn set_preferred_leaders(&self, leaders: BTreeMap<String, String>, overrides_planner: bool) {
         let node = self.node();
-        for group in node.balancing.preferred_leaders.replace(leaders) {
+        for group in node.balancing.preferred_leaders.replace(leaders, overrides_planner) {
             for hosted in node.replicas.all_of_group(&group) {
                 node.replicas.dirty.mark(hosted.id());
             }

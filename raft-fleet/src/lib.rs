@@ -37,6 +37,9 @@ mod config;
 mod error;
 mod forms;
 
+#[doc(hidden)]
+#[cfg(feature = "test-net")]
+pub use crate::balancing::weighing::plant_endless_room;
 pub use crate::balancing_state::Weight;
 pub use crate::cluster::placement::place;
 pub use crate::config::{ConfigError, FleetConfig, FleetConfigBuilder};

@@ -213,7 +213,7 @@ impl Node {
     /// Returns the nodes to which the replicas of a group are assigned, the preferred leader first.
     pub(crate) fn places<'a>(&self, view: &'a Cluster, group: &str, replicas: u32) -> Vec<&'a str> {
         let mut places = view.places(group, replicas);
-        let preferred = self.balancing.preferred_leaders.of(group).filter(|_| view.assignments.of(group).is_none());
+        let preferred = self.balancing.preferred_leaders.of(group, view.assignments.of(group).is_some());
         let preferred = preferred.and_then(|node| places.iter().position(|place| *place == node));
         if let Some(at) = preferred.filter(|at| *at > 0 && all_prefer_leaders(view)) {
             places[..=at].rotate_right(1);

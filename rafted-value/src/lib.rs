@@ -191,8 +191,8 @@ pub use crate::{
 #[doc(hidden)]
 #[cfg(any(test, feature = "test-store"))]
 pub use crate::{
-    clock::TokioClock, disk::faulty::FaultyDisk, storage::snapshot::early_flush::plant_early_flush,
-    value::recording::record_commands,
+    clock::TokioClock, disk::faulty::FaultyDisk, replica::claims::plant_stale_terms,
+    storage::snapshot::early_flush::plant_early_flush, value::recording::record_commands,
 };
 
 // Test harnesses for other crates, such as `raft-kv`. They are used to test implementations of `Decider`, and to test

@@ -17,8 +17,8 @@ const MOVE_GAIN: f64 = 0.02;
 const MAX_COPIES: usize = 2;
 /// A step considers this many of the emptiest nodes, because the emptiest one may be too small.
 const MAX_TARGETS: usize = 4;
-/// Beside its reserve, a target must have room for this many times the group, because it may rewrite its files.
-const ROOM_FACTOR: f64 = 2.0;
+/// A target must have this many times the group's size free, because its reserve grows by two copies.
+const ROOM_FACTOR: f64 = 3.0;
 /// A node sheds leaders above this multiple of the mean load.
 const BUSIER: f64 = 1.2;
 /// The part of the mean load that a transfer must gain. Load is noisier than size.
@@ -88,8 +88,10 @@ fn move_replicas(hosts: &[Host<'_>], groups: &mut [Group]) {
     let (mut scale, mut copies) = (Scale::of_bytes(hosts, groups), vec![0; hosts.len()]);
     let mut spare = Vec::from_iter(hosts.iter().map(|host| host.spare));
     for (group, &host) in groups.iter().flat_map(|group| group.copying.iter().map(move |host| (group, host))) {
-        copies[host] += 1;
-        spare[host] -= if group.nodes.contains(&host) { group.bytes } else { 0.0 };
+        let arrives = group.nodes.contains(&host);
+        // A copy to a full node may never end, so it must not block the node's relief.
+        copies[host] += usize::from(!(arrives && hosts[host].is_full()));
+        spare[host] -= if arrives { group.bytes } else { 0.0 };
     }
     for source in scale.highest_first() {
         while copies[source] < MAX_COPIES {
@@ -120,7 +122,9 @@ fn move_replicas(hosts: &[Host<'_>], groups: &mut [Group]) {
             for step @ Step { group, from, to } in steps {
                 scale.apply(step);
                 let group = &mut groups[group];
-                group.nodes.iter_mut().filter(|host| **host == from).for_each(|host| *host = to);
+                // The new replica comes last. It may lead later, once no pin forbids that.
+                group.nodes.retain(|host| *host != from);
+                group.nodes.push(to);
                 group.copying.extend([from, to]);
                 (copies[from], copies[to], spare[to]) = (copies[from] + 1, copies[to] + 1, spare[to] - group.bytes);
             }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use rafted_value::TableStats;
 use tokio::time::Instant;
 
 use super::imbalance::Lasting;
@@ -65,7 +66,11 @@ impl Survey {
         let active = cluster.nodes().filter(|(_, record)| record.phase == NodePhase::Active);
         let names = Vec::from_iter(active.map(|(name, _)| name.as_str()));
         let hosts = self.hosts(cluster, &names, &weights);
-        let before = Vec::from_iter(self.groups.values().map(|tracked| tracked.group(cluster, &names, now)));
+        let mut before = Vec::from_iter(self.groups.values().map(|tracked| tracked.group(cluster, &names, now)));
+        // In a rolling restart, the operator waits for all copies before each node.
+        if weights.values().any(|weights| weights.has_restarted) {
+            before.iter_mut().for_each(|group| group.may_move = false);
+        }
         // A node that does not answer may come back, or be replaced. Either changes what is best.
         let is_complete = names.iter().all(|name| weights.contains_key(*name));
         let (mut after, is_paused) = (before.clone(), cluster.assignments.is_paused);
@@ -114,8 +119,11 @@ impl Survey {
 
     fn note_room(&mut self, node: &str, disk: DiskSpace, now: Instant) {
         let rooms = self.rooms.entry(node.to_owned()).or_default();
-        rooms.retain(|(at, _)| now - *at < ROOM_MEMORY && disk.free >= disk.reserve);
-        rooms.push_back((now, disk.used.saturating_add(disk.free).saturating_sub(disk.reserve)));
+        let is_full = disk.free < disk.reserve;
+        rooms.retain(|(at, _)| now - *at < ROOM_MEMORY && !is_full);
+        // The rest of the reserve depends on the node's groups, so each move would change the room.
+        let reserve = if is_full { disk.reserve } else { TableStats::LOG_RESERVE_BYTES };
+        rooms.push_back((now, disk.used.saturating_add(disk.free).saturating_sub(reserve)));
     }
 
     fn room(&self, node: &str) -> Option<u64> {
@@ -156,7 +164,9 @@ impl Survey {
                 tracked.transfers_from = now + LEADER_REST;
                 tracing::info!(group = name, leader = nodes[0], "moving a leader to balance the load");
             }
-            if cluster.assignments.of(name) != Some(&nodes[..]) {
+            // A gap is stored only once its replica exists, so that a cancelled drain takes the other replicas back.
+            let is_filling = after.nodes == before.nodes && !before.copying.is_empty();
+            if cluster.assignments.of(name).is_none_or(|stored| stored != nodes && !is_filling) {
                 placings.push(Placing { group: name.clone(), known_at: cluster.changed_at, nodes });
             }
         }

@@ -1,8 +1,10 @@
 //! Measures a node for the planner. This wakes no group.
 
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use rafted_value::{Role, Store, spawn_blocking, stable_hash};
+use tokio::time::Instant;
 
 use crate::balancing_state::Weigher;
 use crate::info::LedGroup;
@@ -12,6 +14,8 @@ use crate::replicas::Hosted;
 
 /// The maximum number of groups in one answer, which must fit into a message.
 const MAX_GROUPS: usize = 16_384;
+/// No replica moves for this long after a node has restarted.
+const PAUSE_AFTER_RESTART: Duration = Duration::from_secs(60);
 
 pub(crate) async fn weigh(node: &Node) -> Weights {
     let (weighers, mut led) = (node.balancing.weighers.lock().clone(), node.replicas.all());
@@ -22,7 +26,8 @@ pub(crate) async fn weigh(node: &Node) -> Weights {
         (std::thread::available_parallelism().map_or(1, NonZeroUsize::get) as u32, groups)
     };
     let (cores, groups) = spawn_blocking(measure).await.unwrap_or_else(|_| (1, Vec::new()));
-    Weights { cores, disk: disk_space(&node.store).await, groups }
+    let is_recent = node.balancing.first_weighed.get_or_init(Instant::now).elapsed() < PAUSE_AFTER_RESTART;
+    Weights { has_restarted: node.start.boot > 1 && is_recent, cores, disk: disk_space(&node.store).await, groups }
 }
 
 fn weigh_group(hosted: &Hosted, weighers: &[Weigher]) -> Option<GroupWeight> {
@@ -44,11 +49,26 @@ fn weigh_group(hosted: &Hosted, weighers: &[Weigher]) -> Option<GroupWeight> {
 }
 
 async fn disk_space(store: &Store) -> Option<DiskSpace> {
-    let (mut free, tables) = store.free_disk_bytes().await.zip(store.table_stats())?;
-    let reserve = tables.reserve_bytes();
+    let mut free = store.free_disk_bytes().await?;
+    let reserve = store.table_stats().unwrap_or_default().reserve_bytes();
     if free < reserve {
         // The reserve exists for temporary files, so they never make a disk nearly full.
         free += store.temporary_disk_bytes().await;
     }
-    Some(DiskSpace { used: tables.disk_bytes, free, reserve })
+    #[cfg(feature = "test-net")]
+    if HAS_ENDLESS_ROOM.get() {
+        free = u64::MAX;
+    }
+    Some(DiskSpace { used: store.data_disk_bytes().await, free, reserve })
+}
+
+#[cfg(feature = "test-net")]
+thread_local! {
+    static HAS_ENDLESS_ROOM: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Plants a bug: the planner believes that all simulated nodes of this thread have room.
+#[cfg(feature = "test-net")]
+pub fn plant_endless_room() {
+    HAS_ENDLESS_ROOM.set(true);
 }

@@ -51,6 +51,13 @@ impl Fleet {
         self.node().view.get().assignments.is_paused
     }
 
+    /// Whether one of a balanced group's nodes has a nearly full disk.
+    #[doc(hidden)]
+    pub fn lacks_room(&self, group: &str) -> bool {
+        let assignments = &self.node().view.get().assignments;
+        assignments.of(group).is_some_and(|nodes| nodes.iter().any(|node| assignments.full.contains(node)))
+    }
+
     /// The planner's last report, which is up to ten seconds old. It is empty while nothing is balanced.
     #[doc(hidden)]
     pub fn balance_report(&self) -> Arc<BalanceReport> {

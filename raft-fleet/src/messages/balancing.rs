@@ -7,6 +7,8 @@ messages! {
     pub(crate) struct AskWeights {}
 
     pub(crate) struct Weights {
+        /// Whether the node has come back from a restart a moment ago.
+        pub(crate) has_restarted: bool,
         pub(crate) cores: u32,
         /// `None` if the node keeps its data in memory.
         pub(crate) disk: Option<DiskSpace>,

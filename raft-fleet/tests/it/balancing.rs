@@ -63,6 +63,24 @@ async fn new_nodes_get_their_share_after_a_pause_and_then_nothing_moves() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cancelled_drain_keeps_the_replicas_that_have_not_moved() {
+    let world = simulated(4, 4).sleepy();
+    let fleets = start(&world, 0..4).await;
+    add_groups(&fleets[0]).await;
+    sleep(2 * PASS).await;
+    fleets[0].pause_balancing(true).await.unwrap();
+    // Without its links, n3 can take over no replica.
+    let settled = all_places(&fleets[0]);
+    let stuck = (0..GROUPS.len()).find(|&at| !settled[at].contains(&world.name(3))).unwrap();
+    world.isolate(3);
+    within("the drain begins", fleets[0].begin_drain("n2")).await.unwrap();
+    sleep(PASS).await;
+    fleets[0].activate("n2").await.unwrap();
+    assert_eq!(all_places(&fleets[0])[stuck], settled[stuck]);
+    shutdown_all(fleets).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn busy_groups_get_different_leaders() {
     let world = simulated(3, 3).sleepy();
     let (fleets, began) = (world.start_all(0..3).await, Instant::now());

@@ -120,7 +120,7 @@ impl LoadReporter {
             let led = shards.iter().zip(spread(&assigned_nodes));
             leaders.extend(led.filter_map(|(shard, leader)| Some((shard.group.to_string(), leader?.to_owned()))));
         }
-        self.fleet.prefer_leaders(leaders);
+        self.fleet.prefer_leaders_until_balanced(leaders);
     }
 
     /// Returns how many replicas each shard gets. The cluster's minimum may raise the policy's number.
@@ -198,6 +198,9 @@ impl LoadReporter {
                 (weight.family, weight.is_pinned) =
                     (route.id, weight.is_pinned || keyed.moves() && demand == NodeDemand::Split);
                 self.weights.lock().insert(shard.group.clone(), (weight, Instant::now()));
+                // A merge would copy another shard onto this one's nodes.
+                let must_stay = demand == NodeDemand::Nothing && self.fleet.lacks_room(&shard.group);
+                let demand = if must_stay { NodeDemand::Stay } else { demand };
                 keyed.moves().then(|| self.sample_shard(keyed, &route.policy, shard, demand, allowed, loads))?
             };
             let report = loads.being_read.read(&shard.group, sample).flatten();

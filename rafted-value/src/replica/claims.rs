@@ -56,7 +56,7 @@ impl UntypedReplica {
     }
 
     pub(crate) fn confirms(&self, cluster: ClusterTag, claim: Claim) -> bool {
-        #[cfg(test)]
+        #[cfg(any(test, feature = "test-store"))]
         if IGNORES_TERMS.get() {
             return true;
         }
@@ -78,8 +78,13 @@ impl UntypedReplica {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-store"))]
 thread_local! {
-    /// A planted bug: the replicas of this thread confirm a leader whose term is stale.
-    pub(crate) static IGNORES_TERMS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    static IGNORES_TERMS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Plants a bug: the replicas of this thread confirm a leader whose term is stale.
+#[cfg(any(test, feature = "test-store"))]
+pub fn plant_stale_terms() {
+    IGNORES_TERMS.set(true);
 }

@@ -444,13 +444,6 @@ impl Store {
         self.tables().map(|tables| tables.stats())
     }
 
-    /// The free space on the disk of the tables; `None` if it is unknown, or if this store keeps them in memory.
-    #[doc(hidden)]
-    pub async fn free_disk_bytes(&self) -> Option<u64> {
-        let tables = self.tables()?.clone();
-        self.threads().run(move || tables.free_disk_bytes()).await.ok()?.ok()
-    }
-
     /// Statistics of the log.
     pub fn log_stats(&self) -> WalStats {
         self.inner.wal.stats()

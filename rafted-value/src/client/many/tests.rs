@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::client::Route;
 use crate::replica::ReplicaSpec;
-use crate::replica::claims::IGNORES_TERMS;
+use crate::replica::claims::plant_stale_terms;
 use crate::transport::{Body, Transport, TransportError};
 use crate::{GroupConfig, Member, Store, Value, ValueFactory, decode, encode_query, peek};
 
@@ -167,6 +167,6 @@ async fn a_deposed_leader_answers_only_if_terms_are_ignored() {
     *net.cut_off.lock() = Some("a");
     count(&clients[1], "0").await;
     assert_eq!(read(&clients[0]).await[0], None);
-    IGNORES_TERMS.set(true);
+    plant_stale_terms();
     assert_eq!(read(&clients[0]).await[0], Some(1), "the planted bug must make the answer stale");
 }

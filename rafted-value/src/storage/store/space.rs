@@ -10,6 +10,24 @@ impl Store {
         self.wal().is_full()
     }
 
+    /// The free space on the store's disk; `None` if it is unknown, or if the store is in memory.
+    #[doc(hidden)]
+    pub async fn free_disk_bytes(&self) -> Option<u64> {
+        let (disk, dir) = self.inner.files.as_ref().map(|files| (files.disk.clone(), files.dir.clone()))?;
+        self.threads().run(move || disk.available_bytes(&dir)).await.ok()?.ok()
+    }
+
+    /// The space that the replicas' data takes on the disk: that of the tables, or else that of the snapshots.
+    #[doc(hidden)]
+    pub async fn data_disk_bytes(&self) -> u64 {
+        let Some(files) = &self.inner.files else { return 0 };
+        if let Some(tables) = &files.tables {
+            return tables.stats().disk_bytes;
+        }
+        let (disk, dir) = (files.disk.clone(), files.dir.join("snapshots"));
+        self.threads().run(move || disk.occupied_bytes(&dir)).await.unwrap_or(0)
+    }
+
     /// Keeps the data in memory that can move to tables well below this size, from now on.
     #[doc(hidden)]
     pub fn limit_movable_bytes(&self, bytes: u64) {
