@@ -1,6 +1,6 @@
 //! An operator pauses the balancing, adds a node, and watches it take its share.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Cluster, START, ctl, until};
 
@@ -11,7 +11,9 @@ fn a_new_node_takes_its_share_once_balancing_is_resumed() {
     let client = cluster.client(0);
     let run = |line: &str| Some(ctl(client, line)).filter(|(code, _)| *code == 0).map(|(_, text)| text).expect(line);
     client.put_quota("q", "null");
-    (0..200).for_each(|key| drop(client.command(&format!("counter/{key}"), r#"{"add": 1}"#).expect(200)));
+    let append = json!({"append": {"value": "x".repeat(150)}}).to_string();
+    (0..200).for_each(|key| drop(client.command(&format!("list/{key}"), &append).expect(200)));
+    client.command("counter/7", r#"{"add": 1}"#).expect(200);
     let bytes = || {
         let nodes = client.get("/v1/nodes").json()["nodes"].as_array().unwrap().clone();
         nodes.iter().map(|node: &Value| node["bytes"].as_u64()).collect::<Option<Vec<u64>>>()

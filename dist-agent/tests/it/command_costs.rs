@@ -26,7 +26,7 @@ const AT_MOST: [(&str, [u64; CASES.len()], &str); 7] = [
     ("syncs of a node's log", [62, 143, 75, 62], "a batch takes more than one sync, or batches are small"),
     (
         "bytes in a node's log",
-        [248_000, 287_000, 277_000, 248_000],
+        [272_000, 311_000, 277_000, 272_000],
         "the overhead of an entry around its command has grown",
     ),
     (

@@ -159,18 +159,24 @@ fn a_shard_without_a_leader_delays_only_its_own_commands() {
     let items: Vec<Value> = (0..AGENTS).map(add).collect();
     let has_replies = |results: &Vec<Value>| results.iter().all(|result| result["reply"].is_i64());
     until(START, "all agents exist", || Some(send(client, &[], &items)).filter(has_replies));
+    client.put("/v1/balancing", r#"{"paused": true}"#).expect(204);
+    // The internal groups get a replica on each node.
+    let is_placed = |group: &Value| {
+        let [replicas, places] = ["replicas", "places"].map(|field| group[field].as_array().unwrap());
+        let is_internal = ["kv.keyspaces", "agents.quotas"].contains(&group["name"].as_str().unwrap());
+        let count = if is_internal { 5 } else { 3 };
+        replicas.len() == count && places.iter().all(|place| replicas.contains(place))
+    };
+    let groups = || client.get("/v1/groups").json()["groups"].as_array().cloned();
+    until(START, "all replicas are placed", || groups().filter(|groups| groups.iter().all(is_placed)));
     until(START, "all replicas exist", || client.try_get("/v1/redundancy").filter(|it| it.json()["safe"] == true));
     let replicas = |key| client.get(&format!("/v1/agents/q/counter/{key}")).expect(200).json()["replicas"].take();
     let replicas: Vec<Value> = (0..AGENTS).map(replicas).collect();
     let has_both = |replicas: &Value, pair: [usize; 2]| {
         pair.iter().all(|at| replicas.as_array().unwrap().contains(&format!("n{}", at + 1).into()))
     };
-    let groups = client.get("/v1/groups").expect(200).json()["groups"].take();
-    let quotas = groups.as_array().unwrap().iter().find(|group| group["name"] == "agents.quotas").unwrap();
-    // Kill the two nodes whose loss stops the most agents. Spare the quotas, which any command may need. The
-    // other internal groups have a replica on each node.
+    // Kill the two nodes whose loss stops the most agents.
     let pairs = (1..5).flat_map(|one| (one + 1..5).map(move |other| [one, other]));
-    let pairs = pairs.filter(|pair| !has_both(&quotas["places"], *pair));
     let stopped = |pair: &[usize; 2]| replicas.iter().filter(|replicas| has_both(replicas, *pair)).count();
     let pair = pairs.filter(|pair| stopped(pair) < AGENTS).max_by_key(stopped).unwrap();
     assert!(stopped(&pair) > 0);
