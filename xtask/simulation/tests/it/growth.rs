@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -10,7 +11,7 @@ use raft_kv::{Client, KeyedTypes, KeyedValue, Keyspace, Kv, Outcome, Policy};
 use rafted_value::{StoreConfig, messages};
 use testkit::Random;
 use testkit::faults::{Fault, Faults, Nodes};
-use testkit::fleet::World;
+use testkit::fleet::{World, address};
 use testkit::machines::Machines;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +24,13 @@ const LARGE_KEYS: usize = 400;
 const LARGE_BYTES: usize = 500;
 /// So few keys make shards uneven by chance, so this is above the 1.2 of a real cluster.
 const MAX_SKEW: f64 = 1.3;
+/// So many keys are written while a leader is paused. Then each shard gets one.
+const LATE_KEYS: usize = 40;
+const MEMORY_BYTES: u64 = 64 << 20;
+/// The free space of a nearly full disk.
+const LITTLE_ROOM_BYTES: u64 = 20 << 20;
+/// For so long, the planner must leave an emptied node alone. This includes the pause after a restart.
+const WATCHED_FOR: Duration = Duration::from_secs(70);
 
 /// A node's handle, once the node serves.
 type Serving = Arc<Mutex<Option<Kv>>>;
@@ -59,8 +67,8 @@ struct Cluster<'a> {
     written: Cell<usize>,
 }
 
-/// Runs a seed on the calling thread. A finding is a panic.
-pub fn run(seed: u64, mut random: Random) {
+/// Runs a seed on the calling thread. A finding is a panic. `plants_room` plants a bug once a full node is empty.
+pub fn run(seed: u64, mut random: Random, plants_room: bool) {
     let most = [5, 7, 9][(seed as usize - FIRST_SEED) % 3];
     let machines = Machines::new(most);
     machines.run(async {
@@ -74,12 +82,12 @@ pub fn run(seed: u64, mut random: Random) {
             began: Instant::now(),
             written: Cell::new(0),
         };
-        Box::pin(cluster.test(random)).await;
+        Box::pin(cluster.test(random, plants_room)).await;
     });
 }
 
 impl Cluster<'_> {
-    async fn test(&self, mut random: Random) {
+    async fn test(&self, mut random: Random, plants_room: bool) {
         (0..3).for_each(|node| self.start(node));
         self.on(0, async |kv| drop(kv.open_keyspace::<Text>("texts", Policy::by_load()).await.unwrap())).await;
         let texts = Client::new(self.world.connect("writer").await).keyspace::<Text>("texts");
@@ -98,6 +106,12 @@ impl Cluster<'_> {
         let resizing = async {
             for size in (5..=self.world.count()).step_by(2).chain((3..self.world.count()).step_by(2).rev()) {
                 self.resize(size, &mut random).await;
+                if size == self.world.count() {
+                    for node in 0..size {
+                        self.list_at_former_leader(node, &texts).await;
+                    }
+                    self.fill_disk(size - 1, plants_room).await;
+                }
             }
             has_ended.set(true);
         };
@@ -130,6 +144,53 @@ impl Cluster<'_> {
         PATIENT.until("the nodes are even", async || self.on(0, move |kv| check_even(kv, size)).await).await;
         self.size.set(size);
         self.note(format!("reached: {size} even nodes"));
+    }
+
+    /// Pauses a node until others have written to the shards that it led. Its first deed after the pause is a listing.
+    async fn list_at_former_leader(&self, node: usize, texts: &Keyspace<Text>) {
+        let prefix = format!("late {node}");
+        let kv = self.on(node, async |kv| kv).await;
+        // Without the cut, the news of an election would await the node.
+        self.world.isolate(node);
+        self.machines.set_paused(node, true);
+        let late = async |number| append(texts, format!("{prefix} {number}"), 1).await;
+        stream::iter(0..LATE_KEYS).for_each_concurrent(LATE_KEYS, late).await;
+        // A slow disk keeps the node from catching up at once.
+        self.faults.disk(node).set_delay(Duration::from_millis(300));
+        let list = async move { kv.keyspace::<Text>("texts").list(&prefix, None, 1_000).await };
+        let listed = self.machines.handle(node).spawn(list);
+        (0..self.size.get()).for_each(|other| self.world.net().heal(address(node), address(other)));
+        self.machines.set_paused(node, false);
+        if let Ok(page) = listed.await.unwrap() {
+            assert_eq!(page.keys.len(), LATE_KEYS, "a former leader has listed too few keys");
+        }
+        self.faults.disk(node).set_delay(Duration::ZERO);
+    }
+
+    /// A node whose disk is nearly full must give up its shards, and get no others.
+    async fn fill_disk(&self, node: usize, plants_room: bool) {
+        let (disk, name) = (self.faults.disk(node), self.world.name(node));
+        disk.set_capacity(Some(disk.used_bytes() + LITTLE_ROOM_BYTES));
+        let has_no_place = async || {
+            let name = name.clone();
+            let check = async move |kv: Kv| {
+                let shards = kv.shards("texts").await.map_err(|error| error.to_string())?;
+                let is_there = |group: &str| kv.fleet().places(group, 3).iter().any(|place| **place == *name);
+                Ok::<_, String>(!shards.iter().any(|shard| is_there(&shard.group)))
+            };
+            self.on(0, check).await
+        };
+        PATIENT.until("the full node is empty", async || has_no_place().await == Ok(true)).await;
+        self.note("reached: an emptied node".into());
+        if plants_room {
+            raft_fleet::plant_endless_room();
+        }
+        let began = Instant::now();
+        while began.elapsed() < WATCHED_FOR {
+            assert_ne!(has_no_place().await, Ok(false), "a shard is planned for {name}, which has no room");
+            sleep(Duration::from_secs(1)).await;
+        }
+        disk.set_capacity(None);
     }
 
     /// Waits until a node serves, and runs a call on its machine. No fault may hit the node meanwhile.
@@ -182,7 +243,10 @@ impl Nodes for Cluster<'_> {
         }
         let serving = Arc::downgrade(self.nodes.borrow_mut()[node].insert(Arc::default()));
         std::fs::create_dir_all(self.world.directory(node)).unwrap();
-        let store = StoreConfig::default().with_faulty_disk(self.faults.disk(node), SEGMENT_BYTES);
+        // A simulated store has tables only if its memory is limited. Cover both kinds.
+        let store = StoreConfig::default();
+        let store = if node % 3 == 1 { store } else { store.with_memory_bytes(MEMORY_BYTES) };
+        let store = store.with_faulty_disk(self.faults.disk(node), SEGMENT_BYTES);
         let builder = self.world.builder(node).store_config(store);
         self.machines.handle(node).spawn(async move {
             // The power may fail during the start, or the node may have been drained. Waits notice any other failure.

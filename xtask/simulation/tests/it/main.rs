@@ -211,6 +211,20 @@ fn a_cluster_grows_and_shrinks_amid_faults_listings_and_backups() {
     assert!(run.trace.contains("reached: 5 even nodes"), "{}", run.trace);
 }
 
+#[test]
+#[ignore = "long"]
+fn a_stale_term_in_a_proof_is_found() {
+    let finding = Plant::StaleTerms.find(growth::FIRST_SEED, |_| true);
+    assert!(finding.contains("a former leader has listed"), "{finding}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_target_without_room_is_found() {
+    let finding = Plant::EndlessRoom.find(growth::FIRST_SEED, |_| true);
+    assert!(finding.contains("which has no room"), "{finding}");
+}
+
 /// Runs short seeds with effects and restores, until each of the paths was reached.
 fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Plan) -> bool) {
     const MAX_SEEDS: usize = 20;
@@ -257,11 +271,14 @@ enum Plant {
     EarlyFlush,
     Strays,
     EmptyPages,
+    StaleTerms,
+    EndlessRoom,
 }
 
 impl Plant {
     fn from_variable() -> Option<Self> {
-        let (name, all) = (std::env::var(PLANT).ok()?, [Self::EarlyFlush, Self::Strays, Self::EmptyPages]);
+        let name = std::env::var(PLANT).ok()?;
+        let all = [Self::EarlyFlush, Self::Strays, Self::EmptyPages, Self::StaleTerms, Self::EndlessRoom];
         let plant = all.into_iter().find(|plant| format!("{plant:?}") == name);
         assert!(plant.is_some(), "{PLANT} is {name:?}: set it to one of {all:?}");
         plant
@@ -277,7 +294,10 @@ impl Plant {
         let mut runs = runs.inspect(|run| println!("{self:?}, seed {}: {}", run.seed, run.verdict()));
         let (seed, finding) =
             runs.find_map(|run| Some((run.seed, run.finding?))).expect("a seed finds the planted bug");
-        Run::of(seed, None).assert_passed();
+        // Another test runs that seed without a bug.
+        if seed != growth::FIRST_SEED {
+            Run::of(seed, None).assert_passed();
+        }
         finding
     }
 }
@@ -336,11 +356,12 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             Some(Plant::EarlyFlush) => rafted_value::plant_early_flush(),
             Some(Plant::Strays) => TestSwitch::ReturnStrays.enable(),
             Some(Plant::EmptyPages) => TestSwitch::IgnoreEmptyPages.enable(),
-            None => {}
+            Some(Plant::StaleTerms) => rafted_value::plant_stale_terms(),
+            Some(Plant::EndlessRoom) | None => {}
         }
         let mut random = Random(seed);
         if seed >= growth::FIRST_SEED as u64 {
-            growth::run(seed, random);
+            growth::run(seed, random, matches!(plant, Some(Plant::EndlessRoom)));
             exit(0)
         }
         if seed >= changed_code::FIRST_SEED as u64 {
