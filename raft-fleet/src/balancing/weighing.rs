@@ -27,7 +27,8 @@ pub(crate) async fn weigh(node: &Node) -> Weights {
     };
     let (cores, groups) = spawn_blocking(measure).await.unwrap_or_else(|_| (1, Vec::new()));
     let is_recent = node.balancing.first_weighed.get_or_init(Instant::now).elapsed() < PAUSE_AFTER_RESTART;
-    Weights { has_restarted: node.start.boot > 1 && is_recent, cores, disk: disk_space(&node.store).await, groups }
+    let has_restarted = is_recent && node.store.starts().iter().len() > 1;
+    Weights { has_restarted, cores, disk: disk_space(&node.store).await, groups }
 }
 
 fn weigh_group(hosted: &Hosted, weighers: &[Weigher]) -> Option<GroupWeight> {
