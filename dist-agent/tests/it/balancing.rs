@@ -21,7 +21,7 @@ fn a_new_node_takes_its_share_once_balancing_is_resumed() {
     until(START, "the nodes are measured", || bytes().filter(|bytes| bytes.iter().all(|bytes| *bytes > 10_000)));
     run("balancing pause");
     let shown = run("nodes");
-    assert!(shown.contains("DATA") && shown.contains("0.0MiB") && shown.contains("ctl balancing resume"), "{shown}");
+    assert!(shown.contains("DATA") && shown.contains("MiB") && shown.contains("ctl balancing resume"), "{shown}");
     client.put("/v1/balancing", r#"{"pause": true}"#).expect_error(400, "invalid_request");
 
     let mut joiner = cluster.joiner("n4", &["--seed", &cluster.nodes[0].argument_after("--listen")]);

@@ -278,6 +278,8 @@ async fn commands_outlive_an_upgrade_of_their_module_and_go_in_the_form_that_all
         total += 1;
         assert_eq!(new.command(LongCommand::Add(1)).timeout(TIMEOUT).await, Ok(total));
     }
+    // A sender caches the nodes' versions for a moment, which may be longer than the restart took.
+    nodes[0].agents.nodes().latest(TIMEOUT).await;
     let refused = new.command(LongCommand::Double).await;
     assert!(matches!(refused, Err(AgentError::NotHappened { .. })), "{refused:?}");
     old.stop().await;
