@@ -13,5 +13,6 @@ pub mod stored_reply;
 pub mod rate;
 pub mod size;
 pub mod own_name;
+pub mod location;
 
 pub use rafted_value::blocks::compressed;

@@ -16,7 +16,7 @@ use dist_agent_api::headers::HIGHEST_MAX_AGE;
 use dist_agent_core::blob::LIFETIMES;
 use dist_agent_core::node_support::duration::duration;
 
-pub(crate) use self::backups::{AddArgs, BackupsCommand, Location};
+pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, Location};
 pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
 pub(crate) use self::indexes::{FindArgs, IndexCommand};
 pub(crate) use self::point::PointArgs;

@@ -70,6 +70,9 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
              s3://BUCKET/PREFIX`"
         )));
     }
+    if let Some(slip) = dist_agent_core::node_support::location::slip(file) {
+        report::warn(&slip);
+    }
     let failed = |error: io::Error| file_error(file, &error);
     let output = own_output(file).map_err(failed)?;
     let is_output = output.is_some();

@@ -5,11 +5,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dist_agent_core::agents::data_limit::Size;
+use dist_agent_core::node_support::time::duration_in_words;
 use dist_agent_dev::signals;
 use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};
 
-use crate::arguments::{AddArgs, BackupsCommand, Location, Output};
+use crate::arguments::{AddArgs, BackupsCommand, Keep, Location, Output};
 use crate::backup::report::{self, Stored};
 use crate::backup::{source, time_text};
 use crate::repository::{self, Added, Catalogue, Manifest, Name, Origin, Remover, Retention, Summary};
@@ -23,6 +24,9 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// The largest step of the repository's clock for a point without a schedule.
 const MAX_SINGLE_STEP: Duration = Duration::from_secs(600);
 
+/// Up to this number, `--keep-all` with the unit `m` could mean months.
+const MAX_LIKELY_MONTHS: u64 = 12;
+
 pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> Result<Answer, CtlError> {
     let open = |location: &Location| store::open(&location.repository).map_err(failed);
     match command {
@@ -31,7 +35,9 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
             // The first process of a container ignores SIGTERM unless it has a handler.
             signals::before_end(|| std::process::exit(0)).map_err(failed)?;
             let job = Job { client, store: &*store, args: point, cluster: None };
-            job.repeat(*every, Retention { all: *keep_all, daily: *keep_daily }, output)
+            let retention = retention(*keep_all, *keep_daily);
+            eprintln!("{}", for_terminal(&rule_in_words(&*store, *every, &retention)));
+            job.repeat(*every, retention, output)
         }
         BackupsCommand::Add { point, full, take_over, force } => {
             let take_over = match (*take_over, *force) {
@@ -53,6 +59,28 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
     }
 }
 
+/// Fails if a time could mean months. The job then still adds points, because no backups would be the worse outcome.
+fn retention(all: Keep, daily: Keep) -> Result<Retention, String> {
+    let likely = all.minutes_or_months.filter(|count| *count <= MAX_LIKELY_MONTHS).map(|count| ("--keep-all", count));
+    match daily.minutes_or_months.map(|count| ("--keep-daily", count)).or(likely) {
+        Some((flag, count)) => {
+            Err(format!("`{flag} {count}m` could mean months or minutes: write {}d, or {count}min", count * 30))
+        }
+        None => Ok(Retention { all: all.time, daily: daily.time }),
+    }
+}
+
+fn rule_in_words(store: &dyn Store, every: Duration, retention: &Result<Retention, String>) -> String {
+    let kept = match retention {
+        Ok(Retention { all, daily }) => {
+            let (all, daily) = (duration_in_words(*all), duration_in_words(*daily));
+            format!("keeping all points for {all}, and one of each day for {daily}")
+        }
+        Err(slip) => format!("removing none, because {slip}"),
+    };
+    format!("adding a point every {} to {}; {kept}", duration_in_words(every), store.in_words())
+}
+
 struct Job<'a> {
     client: &'a Client,
     store: &'a dyn Store,
@@ -62,10 +90,10 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    fn repeat(mut self, every: Duration, retention: Retention, output: Output) -> ! {
+    fn repeat(mut self, every: Duration, retention: Result<Retention, String>, output: Output) -> ! {
         let full_every = self.args.full_every;
         let wanted = Wanted { full: false, full_every, max_step: every * 2, take_over: TakeOver::Never };
-        let (mut remover, mut retry_pause) = (Remover::new(retention), Duration::ZERO);
+        let (mut remover, mut retry_pause) = (retention.map(Remover::new), Duration::ZERO);
         let warn = |what: &str, error: CtlError| eprintln!("{what}: {}", for_terminal(&error.to_string()));
         let mut failed_removals = 0;
         loop {
@@ -87,7 +115,8 @@ impl Job<'_> {
                 }
             };
             // Also after a failure, so that a shorter retention can make room in a full store.
-            match self.cluster.take().map(|cluster| remover.remove_if_owner(self.store, &cluster)) {
+            let remove = |cluster: String| remover.as_mut().map_err(failed)?.remove_if_owner(self.store, &cluster);
+            match self.cluster.take().map(remove) {
                 None => {}
                 Some(Ok(removed)) => {
                     failed_removals = 0;
@@ -186,4 +215,39 @@ fn verify(store: &dyn Store, point: Option<Name>) -> Result<Answer, CtlError> {
     }
     let failure = (!verified.damage.is_empty()).then(|| CtlError::NotRestorable(verified.damage.join("\n")));
     Ok(Answer { json: json!(verified), text, failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(subcommand)]
+        command: BackupsCommand,
+    }
+
+    fn rule(flags: &str) -> String {
+        let line = Line::parse_from(["backups", "run", "folder"].into_iter().chain(flags.split_whitespace()));
+        let BackupsCommand::Run { every, keep_all, keep_daily, .. } = line.command else { unreachable!() };
+        rule_in_words(&store::Memory::default(), every, &retention(keep_all, keep_daily))
+    }
+
+    #[test]
+    fn a_time_that_could_mean_months_removes_no_point() {
+        for (flags, end) in [
+            ("", "keeping all points for 1 day, and one of each day for 30 days"),
+            ("--keep-all 30m --keep-daily 6min", "for 30 minutes, and one of each day for 6 minutes"),
+            ("--keep-daily 6m", "none, because `--keep-daily 6m` could mean months or minutes: write 180d, or 6min"),
+            ("--keep-all 1s --keep-daily 24m", "write 720d, or 24min"),
+            ("--keep-all 1m", "`--keep-all 1m` could mean months or minutes: write 30d, or 1min"),
+        ] {
+            assert!(
+                rule(flags).starts_with("adding a point every 5 minutes to ") && rule(flags).ends_with(end),
+                "{flags}"
+            );
+        }
+    }
 }

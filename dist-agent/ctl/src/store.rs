@@ -6,11 +6,16 @@ mod folder;
 mod bucket;
 mod identity;
 mod http;
+mod own_roots;
+mod proxy;
 mod environment;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fmt, io};
+
+use dist_agent_core::node_support::location::slip;
 
 /// The maximum size of an object. Each object is in memory as a whole, so that a request can be repeated.
 pub(crate) const MAX_OBJECT_BYTES: usize = 64 << 20;
@@ -36,6 +41,11 @@ pub(crate) trait Store: Send + Sync + fmt::Display {
 
     /// Deletes an object durably, if it exists.
     fn delete(&self, name: &str) -> io::Result<()>;
+
+    /// Describes the location, including the machine.
+    fn in_words(&self) -> String {
+        format!("the folder {self} on this machine")
+    }
 }
 
 /// An entry of a listing.
@@ -49,7 +59,13 @@ pub(crate) struct Object {
 }
 
 /// Opens `s3://BUCKET/PREFIX`, or the folder with this path. Sends no request, and creates nothing.
-pub(crate) fn open(location: &str) -> io::Result<Arc<dyn Store>> {
+pub(crate) fn open(given: &str) -> io::Result<Arc<dyn Store>> {
+    // A folder that exists may have backups, however odd its name is.
+    let is_folder = |location: &str| Path::new(location).is_dir();
+    let location = if is_folder(given) { given } else { given.trim() };
+    if location != given {
+        eprintln!("warning: white space around the location is ignored; to keep it at the end, append `/`");
+    }
     match location.split_once("://") {
         Some((scheme, path)) if scheme.eq_ignore_ascii_case("s3") => {
             Ok(Arc::new(bucket::Bucket::open(path, environment::Environment::of_process())?))
@@ -59,7 +75,10 @@ pub(crate) fn open(location: &str) -> io::Result<Arc<dyn Store>> {
             "`{location}` is neither the path of a folder nor s3://BUCKET/PREFIX; the address of an S3 server belongs \
              in AWS_ENDPOINT_URL"
         ))),
-        _ => Ok(Arc::new(folder::Folder::open(location)?)),
+        _ => match slip(Path::new(location)).filter(|_| !is_folder(location)) {
+            Some(slip) => Err(io::Error::other(format!("{slip}; a bucket is written as s3://BUCKET/PREFIX"))),
+            None => Ok(Arc::new(folder::Folder::open(location)?)),
+        },
     }
 }
 

@@ -366,6 +366,7 @@ fn admission(args: &HttpArgs) -> Result<Admission, ServerError> {
 }
 
 async fn fleet_builder(args: &NodeArgs) -> Result<FleetBuilder, ServerError> {
+    args.slips().for_each(|slip| tracing::warn!("{slip}"));
     let config = FleetConfig::builder()
         .min_replicas(args.replicas)
         .erase_within(args.erase_within)

@@ -43,6 +43,10 @@ fn in_largest_unit(duration: Duration) -> Option<(u64, &'static [&'static str])>
 pub fn read_time(given: &str, now: SystemTime) -> Result<LogTime, String> {
     // The console of `dev` keeps double quotes.
     let text = given.trim_matches('"').trim().to_ascii_lowercase();
+    if given.contains("ago") && given.split(|character: char| !character.is_ascii_alphabetic()).any(|unit| unit == "M")
+    {
+        return Err(format!("in {given:?}, M could mean months or minutes: write '30d ago', or '1min ago'"));
+    }
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let millis = match text.strip_suffix("ago") {
         Some(length) => span(length).map(|span| now.saturating_sub(span)),
@@ -158,6 +162,7 @@ mod tests {
     #[test]
     fn unclear_times_are_refused() {
         assert!(read("2024-02-29T14:02:00").unwrap_err().contains("has no zone"));
+        assert!(read("1M ago").unwrap_err().contains("months or minutes"));
         let relative = ["", "ago", "10m", "10 ago", "1.5h ago", "1 month ago", "99999999999999999d ago", "14:02"];
         let dates = ["2024-02-29", "2023-02-29 1:00Z", "2024-00-01 1:00Z", "24-02-01 1:00Z", "2024-02-01 24:00Z"];
         let zones = ["CST", "pm", "01:00", "+aéa", "+-1", "+130"].map(|zone| format!("2024-02-29 2:02 {zone}"));

@@ -16,11 +16,11 @@ pub(crate) enum BackupsCommand {
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = period)]
         every: Duration,
         /// Keep all points for this long
-        #[arg(long, value_name = "TIME", default_value = "1d", value_parser = period)]
-        keep_all: Duration,
+        #[arg(long, value_name = "TIME", default_value = "1d", value_parser = keep)]
+        keep_all: Keep,
         /// Keep one point of each day for this long
-        #[arg(long, value_name = "TIME", default_value = "30d", value_parser = period)]
-        keep_daily: Duration,
+        #[arg(long, value_name = "TIME", default_value = "30d", value_parser = keep)]
+        keep_daily: Keep,
     },
     /// Adds one point, and removes nothing
     Add {
@@ -68,6 +68,19 @@ pub(crate) struct AddArgs {
     /// Leave out these keyspaces
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
     pub(crate) without: Vec<String>,
+}
+
+/// How long points are kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Keep {
+    pub(crate) time: Duration,
+    /// The number before a lone `m`. Other backup tools read that unit as months.
+    pub(crate) minutes_or_months: Option<u64>,
+}
+
+fn keep(given: &str) -> Result<Keep, String> {
+    let minutes_or_months = given.trim_end().strip_suffix('m').and_then(|count| count.trim_end().parse().ok());
+    Ok(Keep { time: period(given)?, minutes_or_months })
 }
 
 const MIN_PERIOD: Duration = Duration::from_secs(1);

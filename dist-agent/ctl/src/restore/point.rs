@@ -18,7 +18,8 @@ const START_AGAIN: &str = "To restore another point, begin again with empty node
     keeps the data so far, and lets clients write";
 
 pub(super) fn is_repository(location: &Path) -> bool {
-    location.is_dir() || store::is_url(&location.to_string_lossy())
+    let text = location.to_string_lossy();
+    location.is_dir() || store::is_url(&text) || (!location.exists() && Path::new(text.trim()).is_dir())
 }
 
 /// `unfinished` has the moments of the backups whose restore has not ended, the latest restore last.

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, io, thread};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use rafted_value::Backoff;
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use ureq::http::{Request, StatusCode, request};
 
 use super::environment::Environment;
-use super::http::{Answer, Failure, Http, amazon_endpoint, element, is_loopback};
+use super::http::{Answer, Failure, Http, amazon_endpoint, element};
 use super::identity::Identity;
-use super::{Object, Store, check_folder, check_name, check_size, failed};
+use super::{Object, Store, check_folder, check_name, check_size, failed, proxy};
 
 /// How often a request is sent. The pauses between the attempts add up to about a minute.
 pub(super) const MAX_ATTEMPTS: usize = 10;
@@ -22,7 +23,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from
 /// How long after its first failure a request is still repeated.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The failure of this attempt is printed. Single failures are normal for S3.
+/// The failure of this attempt is printed, and each that took [`STALL_TIMEOUT`]. Single quick ones are normal for S3.
 const REPORTED_ATTEMPT: usize = 3;
 
 /// How long a request may make no progress.
@@ -61,7 +62,7 @@ impl Bucket {
         }
         check_folder(&path)?;
         let address = address(name, &environment)?;
-        let http = Http::new(&environment, STALL_TIMEOUT, !is_loopback(address.base_url().as_str()))?;
+        let http = Http::new(&environment, STALL_TIMEOUT, proxy::for_url(address.base_url().as_str(), &environment))?;
         let identity = Identity::new(environment, address.region());
         Ok(Self { address, backoff: BACKOFF, prefix: prefix.to_owned(), identity, http })
     }
@@ -73,8 +74,12 @@ impl Bucket {
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         check_size(bytes.len() as u64)?;
         let key = self.key(name)?;
+        // Object Lock needs a checksum. Some servers refuse the newer kinds of checksum.
+        let checksum = BASE64_STANDARD.encode(md5::compute(bytes).0);
         let sign = |credentials: &Credentials| {
-            Request::put(self.address.put_object(Some(credentials), &key).sign(SIGNATURE_LIFETIME).as_str())
+            let mut action = self.address.put_object(Some(credentials), &key);
+            action.headers_mut().insert("content-md5", checksum.as_str());
+            Request::put(action.sign(SIGNATURE_LIFETIME).as_str()).header("content-md5", &checksum)
         };
         self.send(&sign, Some(bytes), |answer| answer.status().is_success()).map(drop)
     }
@@ -142,7 +147,7 @@ impl Bucket {
         }
         let content = text.split_once("<ListBucketResult").and_then(|(_, rest)| rest.split_once('>'));
         let (_, content) = content.ok_or_else(|| invalid_listing("its start is missing"))?;
-        let text = format!("{LISTING_START}{content}");
+        let text = format!("{LISTING_START}{}", without_owners(content));
         ListObjectsV2::parse_response(&text).map_err(|error| invalid_listing(&error.to_string()))
     }
 
@@ -156,7 +161,8 @@ impl Bucket {
         let (mut backoff, mut attempts, mut failing_since, mut is_renewed) = (self.backoff, 0, None, false);
         loop {
             attempts += 1;
-            let credentials = self.identity.credentials(Instant::now());
+            let began = Instant::now();
+            let credentials = self.identity.credentials(began);
             let failure = match credentials.and_then(|credentials| self.http.send(sign(&credentials), body)) {
                 Ok(answer) if is_expected(&answer) => return Ok(answer),
                 // Servers have different codes for expired or revoked credentials.
@@ -174,7 +180,7 @@ impl Bucket {
             if attempts == MAX_ATTEMPTS || failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
                 return Err(io::Error::other(format!("{} (after {attempts} attempts)", failure.message)));
             }
-            if attempts == REPORTED_ATTEMPT {
+            if attempts == REPORTED_ATTEMPT || began.elapsed() >= STALL_TIMEOUT {
                 eprintln!("retrying a request to {self} after this error: {}", failure.message);
             }
             thread::sleep(backoff.step());
@@ -190,6 +196,11 @@ impl Bucket {
             _ if failure.is_temporary => return failure,
             (Some(region), _) => format!("set AWS_REGION={region}"),
             (_, Some("NoSuchBucket")) => "create the bucket, or correct its name".to_owned(),
+            (_, Some("InvalidObjectState")) => {
+                "the object is archived: restore it to a storage class that can be read immediately, and remove the \
+                 bucket's rule that archives it"
+                    .to_owned()
+            }
             (_, Some("ExpiredToken")) => {
                 "renew the credentials; for a long run, use a role or AWS_SHARED_CREDENTIALS_FILE".to_owned()
             }
@@ -218,6 +229,12 @@ impl Store for Bucket {
     fn delete(&self, name: &str) -> io::Result<()> {
         self.remove(name).map_err(|error| failed("delete", self, name, &error))
     }
+
+    fn in_words(&self) -> String {
+        let url = self.address.base_url();
+        let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+        format!("{self} on the server {}{port}", url.host_str().unwrap_or_default())
+    }
 }
 
 impl fmt::Display for Bucket {
@@ -231,7 +248,9 @@ fn address(name: &str, environment: &Environment) -> io::Result<rusty_s3::Bucket
     let profile = environment.profile()?;
     let region = environment.first(&["AWS_REGION", "AWS_DEFAULT_REGION"]).or(profile.get("REGION"));
     let region = region.unwrap_or("us-east-1");
-    let endpoint = environment.first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]).or(profile.get("ENDPOINT_URL"));
+    let of_service = environment.service_endpoint(&profile)?;
+    let of_profile = of_service.as_deref().or(profile.get("ENDPOINT_URL"));
+    let endpoint = environment.first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]).or(of_profile);
     // Amazon's certificates do not cover names with dots.
     let is_host = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     let style = match environment.get("AWS_S3_ADDRESSING_STYLE").or(profile.get("ADDRESSING_STYLE")).unwrap_or("auto") {
@@ -254,6 +273,12 @@ fn address(name: &str, environment: &Environment) -> io::Result<rusty_s3::Bucket
 /// Whether the object is missing. The status alone could also stand for a missing bucket, or come from a proxy.
 fn is_missing(answer: &Answer) -> bool {
     answer.status() == StatusCode::NOT_FOUND && element(answer, "Code") == Some("NoSuchKey")
+}
+
+/// Removes the owners from a listing, because `rusty_s3` refuses an empty one. In a key, `<` is always escaped.
+fn without_owners(listing: &str) -> String {
+    let parts = listing.split("<Owner>").map(|part| part.split_once("</Owner>").map_or(part, |(_, rest)| rest));
+    String::from_iter(parts).replace("<Owner/>", "").replace("<Owner />", "")
 }
 
 fn parse_time(text: &str) -> Option<SystemTime> {

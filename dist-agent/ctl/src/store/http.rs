@@ -1,16 +1,16 @@
 //! Sends single requests to a bucket or to a source of credentials, and decides which failures are temporary.
 
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use dist_agent_client::https;
+use ureq::Proxy;
 use ureq::http::{Request, Response, request};
-use ureq::tls::RootCerts;
+use ureq::unversioned::resolver::DefaultResolver;
 
-use super::MAX_OBJECT_BYTES;
 use super::environment::Environment;
+use super::{MAX_OBJECT_BYTES, own_roots};
 use crate::credentials::certificates;
 
 /// How long one request may take while data keeps flowing.
@@ -57,15 +57,10 @@ pub(super) struct Http(ureq::Agent);
 
 impl Http {
     /// Creates a client whose requests fail after `stall_timeout` without progress.
-    pub(super) fn new(environment: &Environment, stall_timeout: Duration, use_proxy: bool) -> io::Result<Self> {
-        let mut tls = https::tls();
-        if let Some(path) = environment.get("AWS_CA_BUNDLE") {
-            let roots = certificates(Path::new(path));
-            let roots = roots.map_err(|error| io::Error::other(format!("AWS_CA_BUNDLE: {error}")))?;
-            tls = tls.root_certs(RootCerts::new_with_certs(&roots));
-        }
+    pub(super) fn new(environment: &Environment, stall_timeout: Duration, proxy: Option<Proxy>) -> io::Result<Self> {
         let config = ureq::Agent::config_builder()
-            .tls_config(tls.build())
+            .tls_config(https::tls().build())
+            .proxy(proxy)
             .http_status_as_error(false)
             // A redirect could turn a PUT into a successful GET.
             .max_redirects(0)
@@ -73,9 +68,13 @@ impl Http {
             .timeout_connect(Some(stall_timeout))
             .timeout_per_read(Some(stall_timeout))
             .timeout_per_write(Some(stall_timeout))
-            .timeout_global(Some(TRANSFER_TIMEOUT));
-        let config = if use_proxy { config } else { config.proxy(None) };
-        Ok(Self(config.build().into()))
+            .timeout_global(Some(TRANSFER_TIMEOUT))
+            .build();
+        let Some(path) = environment.get("AWS_CA_BUNDLE") else { return Ok(Self(config.into())) };
+        let roots = certificates(Path::new(path)).map_err(io::Error::other);
+        let connector = roots.and_then(|roots| own_roots::connector(&roots));
+        let connector = connector.map_err(|error| io::Error::other(format!("AWS_CA_BUNDLE: {error}")))?;
+        Ok(Self(ureq::Agent::with_parts(config, connector, DefaultResolver::default())))
     }
 
     /// Sends a request once. An error names only the host, because the query contains credentials.
@@ -84,7 +83,8 @@ impl Http {
         let host = request.uri().host().unwrap_or_default().to_owned();
         self.exchange(request, body).map_err(|error| match &error {
             ureq::Error::Io(cause) if cause.kind() == ErrorKind::InvalidData => Failure::permanent(format!(
-                "{host}: {cause}; check that the server uses TLS, and give a private authority in AWS_CA_BUNDLE"
+                "{host}: {cause}; check that the server uses TLS. Its certificate must name this host, and AWS_CA_BUNDLE \
+                 must have that certificate, or its authority if that is private"
             )),
             ureq::Error::BodyExceedsLimit(_) | ureq::Error::BadUri(_) => Failure::permanent(format!("{host}: {error}")),
             _ => Failure::temporary(format!("no complete answer from {host}: {error}")),
@@ -99,13 +99,6 @@ impl Http {
         let (head, body) = response.into_parts();
         Ok(Response::from_parts(head, body.into_with_config().limit(MAX_OBJECT_BYTES as u64 + 1).read_to_vec()?))
     }
-}
-
-/// Whether a URL names this machine, which a proxy could not reach.
-pub(super) fn is_loopback(url: &str) -> bool {
-    let Ok(url) = url.parse::<ureq::http::Uri>() else { return false };
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Returns the text of the first XML element with this name. Entities stay as they are: codes and keys have none.

@@ -11,7 +11,8 @@ use serde_json::Value;
 use ureq::http::Request;
 
 use super::environment::Environment;
-use super::http::{Answer, Failure, Http, amazon_endpoint, element, is_loopback};
+use super::http::{Answer, Failure, Http, amazon_endpoint, element};
+use super::proxy;
 
 /// How long credentials are cached. AWS offers new ones at least 5 minutes before the old ones expire. So we need no
 /// expiry times, which files do not have anyway.
@@ -111,7 +112,8 @@ impl Identity {
             .append_pair("RoleSessionName", self.environment.get("AWS_ROLE_SESSION_NAME").unwrap_or("dist-agent"))
             .append_pair("WebIdentityToken", &read_token(file)?)
             .finish();
-        let http = Http::new(&self.environment, TOKEN_SERVICE_TIMEOUT, !is_loopback(&self.token_service));
+        let http =
+            Http::new(&self.environment, TOKEN_SERVICE_TIMEOUT, proxy::for_url(&self.token_service, &self.environment));
         let request = Request::post(&self.token_service).header("content-type", "application/x-www-form-urlencoded");
         let answer = successful(http.map_err(Failure::permanent)?.send(request, Some(form.as_bytes()))?)?;
         session(["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| element(&answer, name)))
@@ -143,7 +145,7 @@ impl Identity {
     }
 
     fn local_client(&self) -> io::Result<Http> {
-        Http::new(&self.environment, LOCAL_TIMEOUT, false)
+        Http::new(&self.environment, LOCAL_TIMEOUT, None)
     }
 }
 

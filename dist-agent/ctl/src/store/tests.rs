@@ -207,6 +207,74 @@ fn locations_and_variables_select_the_address() {
 }
 
 #[test]
+fn a_location_is_trimmed_or_refused_unless_its_folder_exists() {
+    for location in ["b2:backups:shop", "backup@nas:/srv/shop", "~/backups"] {
+        assert_fails(open(location), "put `./` before it; a bucket is written as s3://BUCKET/PREFIX");
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let folder = format!("{}/shop", directory.path().display());
+    assert_eq!(open(&format!(" {folder}\r\n")).unwrap().to_string(), folder);
+    if cfg!(unix) {
+        fs::create_dir(format!("{folder}\n")).unwrap();
+        assert_eq!(open(&format!("{folder}\n")).unwrap().to_string(), format!("{folder}\n"));
+    }
+}
+
+#[test]
+fn a_profile_selects_the_server_as_for_the_tools_of_aws() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let profiles = "[default]\nendpoint_url = http://other\n[profile own]\nendpoint_url = http://own:9000\n\
+        [profile split]\nendpoint_url = http://other\nservices = mine\n\
+        [services mine]\ns3 =\n  endpoint_url = http://split\nsts =\n  endpoint_url = http://other\n";
+    fs::write(file.path(), profiles).unwrap();
+    for (variable, profile, server) in [("AWS_DEFAULT_PROFILE", "own", "own:9000"), ("AWS_PROFILE", "split", "split")] {
+        let variables = [("AWS_CONFIG_FILE", file.path().to_str().unwrap()), (variable, profile)];
+        assert_eq!(without_pauses(&variables).in_words(), format!("s3://bucket/p on the server {server}"));
+    }
+}
+
+#[test]
+fn a_write_has_the_signed_checksum_that_object_lock_needs() {
+    let (bucket, requests) = scripted(vec![answer(200, "")]);
+    bucket.put("a", b"abc").unwrap();
+    let request = requests.recv().unwrap();
+    assert!(request.contains("content-md5: kAFQmDzST7DWlj99KOF/cg==\r\n"), "{request}");
+    assert!(request.contains("SignedHeaders=content-md5%3Bhost"), "{request}");
+}
+
+/// Reads an object from a server with a self-signed authority's certificate. The bundle has it, or a namesake.
+fn get_from_self_signed(host: &str, last_year: i32, is_in_bundle: bool) -> io::Result<Option<Vec<u8>>> {
+    let mut parameters = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
+    parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    parameters.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+    let keys = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+    let [own, namesake] = keys.each_ref().map(|key| parameters.self_signed(key).unwrap());
+    let bundle = tempfile::NamedTempFile::new().unwrap();
+    fs::write(bundle.path(), if is_in_bundle { own.pem() } else { namesake.pem() }).unwrap();
+    let config = rustls::ServerConfig::builder_with_provider(dist_agent_client::https::provider());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = config.with_single_cert(vec![own.der().clone()], keys[0].serialize_der().try_into().unwrap());
+    let connection = rustls::ServerConnection::new(config.unwrap().into()).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    thread::spawn(move || -> io::Result<()> {
+        let mut stream = BufReader::new(rustls::StreamOwned::new(connection, listener.accept()?.0));
+        while stream.read_line(&mut String::new())? > "\r\n".len() {}
+        stream.get_mut().write_all(answer(200, "whole").as_bytes())
+    });
+    let address = [("AWS_ENDPOINT_URL", url.as_str()), ("AWS_CA_BUNDLE", bundle.path().to_str().unwrap())];
+    without_pauses(&[address, [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "hush")]].concat()).get("a")
+}
+
+#[test]
+fn a_self_signed_certificate_needs_the_bundle_the_right_host_and_a_valid_period() {
+    assert_eq!(get_from_self_signed("127.0.0.1", 4000, true).unwrap().unwrap(), b"whole");
+    assert_fails(get_from_self_signed("127.0.0.1", 4000, false), "invalid peer certificate");
+    assert_fails(get_from_self_signed("other.test", 4000, true), "not valid for name");
+    assert_fails(get_from_self_signed("127.0.0.1", 2001, true), "expired");
+}
+
+#[test]
 fn temporary_failures_are_retried_up_to_a_limit() {
     let (bucket, requests) = scripted(vec![refusal(503, "SlowDown"), String::new(), answer(200, "")]);
     bucket.put("a", b"body").unwrap();
@@ -221,7 +289,7 @@ fn temporary_failures_are_retried_up_to_a_limit() {
 #[test]
 fn a_silent_server_causes_a_temporary_failure() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let http = Http::new(&environment(&[]), Duration::from_millis(20), false).unwrap();
+    let http = Http::new(&environment(&[]), Duration::from_millis(20), None).unwrap();
     let request = Request::get(format!("http://{}/?hush", listener.local_addr().unwrap()));
     let Failure { message, is_temporary } = http.send(request, None).unwrap_err();
     assert!(is_temporary && message.contains("timeout") && !message.contains("hush"), "{message}");
@@ -236,6 +304,7 @@ fn a_refusal_names_its_remedy_and_is_no_missing_object() {
         (vec![answer(301, "<Region>eu-west-1</Region>")], "set AWS_REGION=eu-west-1"),
         (vec![refusal(403, "AccessDenied"); 2], "permissions"),
         (vec![refusal(400, "ExpiredToken"); 2], "renew the credentials"),
+        (vec![refusal(403, "InvalidObjectState"); 2], "storage class"),
     ] {
         assert_fails(scripted(answers).0.get("a"), remedy);
     }
@@ -271,6 +340,16 @@ fn a_listing_may_have_any_namespace() {
     for namespace in ["", " xmlns='http://doc.s3.amazonaws.com/2006-03-01'"] {
         let text = format!("<?xml version='1.0'?>\n<ListBucketResult{namespace}>{entry}</ListBucketResult>\n");
         assert_eq!(names(&scripted(vec![answer(200, &text)]).0, ""), ["a"]);
+    }
+}
+
+#[test]
+fn a_listing_may_have_any_owner() {
+    for owner in ["<Owner></Owner>", "<Owner/>", "<Owner><ID>1</ID></Owner>"] {
+        let rest = format!("<LastModified>2020-01-01T00:00:00Z</LastModified>{owner}<Size>1</Size></Contents>");
+        let entries = ["a", "b"].map(|key| format!("<Contents><Key>p/{key}</Key>{rest}")).concat();
+        let text = format!("<ListBucketResult>{entries}</ListBucketResult>");
+        assert_eq!(names(&scripted(vec![answer(200, &text)]).0, ""), ["a", "b"]);
     }
 }
 

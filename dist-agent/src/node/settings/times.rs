@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dist_agent_core::config::AgentsConfig;
 use dist_agent_core::node_support::duration::duration;
+use dist_agent_core::node_support::time::duration_in_words;
 use raft_fleet::FleetConfig;
 
 /// How long a Raft group must be without commands before it hibernates (stops sending messages). `None` means never.
@@ -23,6 +24,16 @@ pub(super) fn sleep_after(given: &str) -> Result<SleepAfter, String> {
 pub(super) fn erase_within(given: &str) -> Result<Duration, String> {
     let period = duration(given)?;
     FleetConfig::builder().erase_within(period).build().map(|_| period).map_err(|error| error.to_string())
+}
+
+/// A shorter `--release-after` may have been meant in months.
+const MIN_USUAL_RELEASE_AFTER: Duration = Duration::from_secs(3_600);
+
+pub(super) fn release_after_slip(after: Duration) -> Option<String> {
+    (Duration::from_secs(60)..MIN_USUAL_RELEASE_AFTER).contains(&after).then(|| {
+        let words = duration_in_words(after);
+        format!("--release-after lets you roll an upgrade back for only {words}; for a month, write 30d")
+    })
 }
 
 /// The maximum of `--stop-delay`. To keep a node running for longer, send the signal later.
@@ -56,5 +67,7 @@ mod tests {
         assert!(tick_interval("0s").is_err());
         assert_eq!((stop_delay("0s"), stop_delay("1h")), (Ok(Duration::ZERO), Ok(MAX_STOP_DELAY)));
         assert!(stop_delay("61m").unwrap_err().contains("at most 1h"));
+        let slips = ["1m", "0s", "24h"].map(|given| release_after_slip(duration(given).unwrap()));
+        assert!(matches!(&slips, [Some(slip), None, None] if slip.contains("only 1 minute;")), "{slips:?}");
     }
 }

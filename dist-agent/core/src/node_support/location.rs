@@ -1,0 +1,37 @@
+//! Finds slips in the paths that people type.
+
+use std::path::Path;
+
+/// If a path was probably not meant as it is written, returns the cause and the remedy.
+pub fn slip(path: &Path) -> Option<String> {
+    let text = path.to_string_lossy();
+    let first = text.split('/').next().filter(|_| path.is_relative()).unwrap_or_default();
+    let is_time = |(before, after): (&str, &str)| {
+        before.ends_with(|last: char| last.is_ascii_digit()) && after.starts_with(|next: char| next.is_ascii_digit())
+    };
+    let cause = if text.trim() != text {
+        "begins or ends with white space: remove it"
+    } else if first.starts_with('~') {
+        "begins with `~`, which only a shell replaces: write the full path, or put `./` before it"
+    } else if first.split_once(':').is_some_and(|parts| !is_time(parts)) {
+        "looks like a remote location, but is a path on this machine: if you mean that path, put `./` before it"
+    } else {
+        return None;
+    };
+    Some(format!("{text:?} {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remote_locations_homes_and_stray_line_ends_are_slips() {
+        for given in ["b2:backups:shop", "r2:backups/shop", "backup@nas:/srv", "arn:aws:s3:::shop", "~/data", "/a\n"] {
+            assert!(slip(Path::new(given)).is_some_and(|slip| slip.starts_with(&format!("{given:?} "))), "{given}");
+        }
+        for given in ["./b2:backups", "./~", "/srv/a:b", "srv/~a:b", "shop-2027-01-04T09:30:00", "my backups"] {
+            assert_eq!(slip(Path::new(given)), None);
+        }
+    }
+}
