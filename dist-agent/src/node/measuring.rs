@@ -59,6 +59,10 @@ impl Measurements {
         taken.usage = usage;
     }
 
+    pub(crate) fn set_data(&self, bytes: u64) {
+        self.taken.lock().usage.data = Some(bytes);
+    }
+
     pub(crate) fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
         self.taken.lock().certificates = certificates;
     }

@@ -23,7 +23,21 @@ const STEPS_PER_CERTIFICATES: u64 = 30;
 pub(crate) async fn run(shared: Shared, files: WatchedFiles) {
     let lasting = OptionFuture::from(shared.fleet().map(|fleet| shared.lasting.observe(fleet)));
     let orphans = shared.lasting.find_orphans(|| Some(shared.serving().ok()?.agents.clone()));
-    tokio::join!(follow_shards(&shared), sample(&shared, files), lasting, orphans);
+    tokio::join!(follow_shards(&shared), measure_first_data(&shared), sample(&shared, files), lasting, orphans);
+}
+
+/// Measures the data as soon as the node serves, so that a ready node has its metrics before the next sample.
+async fn measure_first_data(shared: &Shared) {
+    let serving = shared.serving.clone().wait_for(Option::is_some).await.ok().and_then(|serving| serving.clone());
+    if let Some(serving) = serving {
+        shared.measurements.set_data(measure_data(&DataMeter::default(), &serving).await);
+    }
+}
+
+async fn measure_data(meter: &DataMeter, serving: &Serving) -> u64 {
+    let bytes = meter.measure(&serving.kv).await;
+    metrics::gauge!("dist_agent_idempotency_bytes").set(meter.idempotency_records().0 as f64);
+    bytes
 }
 
 /// Checks for events as soon as the node serves requests, and whenever shards have changed. The periodic checks in
@@ -67,8 +81,7 @@ async fn sample(shared: &Shared, files: WatchedFiles) {
         }
         usage.tables = shared.fleet().and_then(|fleet| fleet.store().table_stats());
         if let Ok(serving) = shared.serving() {
-            usage.data = Some(meter.measure(&serving.kv).await);
-            metrics::gauge!("dist_agent_idempotency_bytes").set(meter.idempotency_records().0 as f64);
+            usage.data = Some(measure_data(&meter, &serving).await);
         }
         let measurements = &shared.measurements;
         if let Some(certificates) = certificates {
