@@ -55,7 +55,15 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
             let point = point.as_deref().map(|given| repository::resolve(&*store, given)).transpose()?;
             verify(&*store, point)
         }
-        BackupsCommand::EndSchedule(location) => report::end_schedule(client, &location.repository),
+        BackupsCommand::EndSchedule(location) => {
+            // The job has reported the full location. But the exact text comes first, because it may be an older one.
+            report::end_schedule(client, &location.repository).or_else(|error| match open(location) {
+                Ok(store) if matches!(error, CtlError::Refused { .. }) => {
+                    report::end_schedule(client, &store.to_string())
+                }
+                _ => Err(error),
+            })
+        }
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) fn open(given: &str) -> io::Result<Arc<dyn Store>> {
     let is_folder = |location: &str| Path::new(location).is_dir();
     let location = if is_folder(given) { given } else { given.trim() };
     if location != given {
-        eprintln!("warning: white space around the location is ignored; to keep it at the end, append `/`");
+        eprintln!("warning: white space around the location is ignored; if its name ends so, append `/`");
     }
     match location.split_once("://") {
         Some((scheme, path)) if scheme.eq_ignore_ascii_case("s3") => {

@@ -63,6 +63,10 @@ fn only_stored_backups_count_and_a_schedule_is_overdue_until_it_gets_one_or_ends
     schedule(client, 3_600_000);
     client.post("/v1/backup/stored", r#"{"target": "s3://b/p", "unsaved_agents": 1}"#).expect(204);
     expect_health(client, Some("s3://b/p"), &["backup_incomplete"]);
+
+    let folder = cluster.directory().display();
+    client.post("/v1/backup/schedule", json!({"target": format!("{folder}/r"), "every_ms": 1}).to_string()).expect(204);
+    assert_eq!(ctl(client, &format!("backups end-schedule {folder}/./r")).0, 0);
 }
 
 #[test]

@@ -11,8 +11,8 @@ pub fn slip(path: &Path) -> Option<String> {
     };
     let cause = if text.trim() != text {
         "begins or ends with white space: remove it"
-    } else if first.starts_with('~') {
-        "begins with `~`, which only a shell replaces: write the full path, or put `./` before it"
+    } else if first.starts_with(['~', '$', '"', '\'']) {
+        "begins with a character that only a shell interprets: write the full path, or put `./` before it"
     } else if first.split_once(':').is_some_and(|parts| !is_time(parts)) {
         "looks like a remote location, but is a path on this machine: if you mean that path, put `./` before it"
     } else {
@@ -26,8 +26,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remote_locations_homes_and_stray_line_ends_are_slips() {
-        for given in ["b2:backups:shop", "r2:backups/shop", "backup@nas:/srv", "arn:aws:s3:::shop", "~/data", "/a\n"] {
+    fn remote_locations_shell_syntax_and_stray_line_ends_are_slips() {
+        for given in ["b2:backups:shop", "r2:backups/shop", "backup@nas:/srv", "~/a", "$HOME/a", "\"a\"", "/a\n"] {
             assert!(slip(Path::new(given)).is_some_and(|slip| slip.starts_with(&format!("{given:?} "))), "{given}");
         }
         for given in ["./b2:backups", "./~", "/srv/a:b", "srv/~a:b", "shop-2027-01-04T09:30:00", "my backups"] {

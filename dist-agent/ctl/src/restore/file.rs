@@ -8,6 +8,7 @@ use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _};
 use std::path::{Path, PathBuf};
 
 use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
+use dist_agent_core::node_support::location;
 use flate2::read::MultiGzDecoder;
 
 use super::temporary::Temporary;
@@ -55,7 +56,11 @@ impl BackupFile {
             }
         }
         let failed = |error: io::Error| file_error(path, &error);
-        let mut file = File::open(path).map_err(failed)?;
+        let with_slip = |error| match location::slip(path) {
+            Some(slip) => file_error(path, &format!("{error}; {slip}")),
+            None => failed(error),
+        };
+        let mut file = File::open(path).map_err(with_slip)?;
         let found = file.metadata().map_err(failed)?;
         if !found.is_file() {
             return Self::of_pipe(path, &mut file);

@@ -62,7 +62,8 @@ fn not_removed(schedule: &Schedule) -> Problem {
     let Schedule { target, failed_removals, .. } = schedule;
     let message = format!(
         "the removal of old backups has failed {failed_removals} times in a row, so {target} grows, and keeps erased \
-         data. Read the log of `ctl backups run`, and check that the job may delete objects"
+         data. The log of `ctl backups run` has the cause, such as a missing permission, or a time that could mean \
+         months"
     );
     Problem::new(Severity::Warning, "backup_not_removed", target, message)
 }
