@@ -26,6 +26,8 @@ const MAX_SINGLE_STEP: Duration = Duration::from_secs(600);
 
 /// Up to this number, `--keep-all` with the unit `m` could mean months.
 const MAX_LIKELY_MONTHS: u64 = 12;
+/// Up to this number, `--keep-daily` with the unit `m` could mean months.
+const MAX_DAILY_MONTHS: u64 = 1_200;
 
 pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> Result<Answer, CtlError> {
     let open = |location: &Location| store::open(&location.repository).map_err(failed);
@@ -69,8 +71,8 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
 
 /// Fails if a time could mean months. The job then still adds points, because no backups would be the worse outcome.
 fn retention(all: Keep, daily: Keep) -> Result<Retention, String> {
-    let likely = all.minutes_or_months.filter(|count| *count <= MAX_LIKELY_MONTHS).map(|count| ("--keep-all", count));
-    match daily.minutes_or_months.map(|count| ("--keep-daily", count)).or(likely) {
+    let slip = |flag, keep: Keep, max| keep.minutes_or_months.filter(|count| *count <= max).map(|count| (flag, count));
+    match slip("--keep-daily", daily, MAX_DAILY_MONTHS).or(slip("--keep-all", all, MAX_LIKELY_MONTHS)) {
         Some((flag, count)) => {
             Err(format!("`{flag} {count}m` could mean months or minutes: write {}d, or {count}min", count * 30))
         }

@@ -23,7 +23,7 @@ pub fn history_duration(given: &str) -> Result<Duration, String> {
 /// Parses whole numbers with units, such as `5s`, `30 days` or `1h 30m`.
 pub fn duration(given: &str) -> Result<Duration, String> {
     let millis = span(given).ok_or_else(|| {
-        format!("{given:?} is not a whole number with ms, s, m, h or d, or is too long; write weeks and months as days")
+        format!("{given:?} is not a whole number with ms, s, m, h or d, such as 30d for a month, or is too long")
     });
     millis.map(Duration::from_millis)
 }

@@ -7,7 +7,8 @@ pub fn slip(path: &Path) -> Option<String> {
     let text = path.to_string_lossy();
     let first = text.split('/').next().filter(|_| path.is_relative()).unwrap_or_default();
     let is_time = |(before, after): (&str, &str)| {
-        before.ends_with(|last: char| last.is_ascii_digit()) && after.starts_with(|next: char| next.is_ascii_digit())
+        let minutes = after.split(|next: char| !next.is_ascii_digit()).next().unwrap_or_default();
+        before.ends_with(|last: char| last.is_ascii_digit()) && minutes.len() == 2 && minutes < "60"
     };
     let cause = if text.trim() != text {
         "begins or ends with white space: remove it"
@@ -27,7 +28,7 @@ mod tests {
 
     #[test]
     fn remote_locations_shell_syntax_and_stray_line_ends_are_slips() {
-        for given in ["b2:backups:shop", "r2:backups/shop", "backup@nas:/srv", "~/a", "$HOME/a", "\"a\"", "/a\n"] {
+        for given in ["b2:backups:shop", "10.0.0.1:9000/a", "backup@nas:/srv", "~/a", "$HOME/a", "\"a\"", "/a\n"] {
             assert!(slip(Path::new(given)).is_some_and(|slip| slip.starts_with(&format!("{given:?} "))), "{given}");
         }
         for given in ["./b2:backups", "./~", "/srv/a:b", "srv/~a:b", "shop-2027-01-04T09:30:00", "my backups"] {

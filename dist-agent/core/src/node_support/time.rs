@@ -43,7 +43,7 @@ fn in_largest_unit(duration: Duration) -> Option<(u64, &'static [&'static str])>
 pub fn read_time(given: &str, now: SystemTime) -> Result<LogTime, String> {
     // The console of `dev` keeps double quotes.
     let text = given.trim_matches('"').trim().to_ascii_lowercase();
-    if given.contains("ago") && given.split(|character: char| !character.is_ascii_alphabetic()).any(|unit| unit == "M")
+    if text.ends_with("ago") && given.split(|character: char| !character.is_ascii_alphabetic()).any(|unit| unit == "M")
     {
         return Err(format!("in {given:?}, M could mean months or minutes: write '30d ago', or '1min ago'"));
     }

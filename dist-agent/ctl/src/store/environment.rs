@@ -38,6 +38,11 @@ impl Environment {
     pub(super) fn service_endpoint(&self, profile: &Self) -> io::Result<Option<String>> {
         let Some(name) = profile.get("SERVICES") else { return Ok(None) };
         let is_named = |section: &str| section.strip_prefix("services ").is_some_and(|own| own.trim() == name);
+        if self.settings(is_named, None)?.0.is_empty() {
+            return Err(io::Error::other(format!(
+                "the profile has `services = {name}`: add the section [services {name}]"
+            )));
+        }
         Ok(self.settings(is_named, Some("S3"))?.get("ENDPOINT_URL").map(str::to_owned))
     }
 

@@ -83,8 +83,8 @@ impl Http {
         let host = request.uri().host().unwrap_or_default().to_owned();
         self.exchange(request, body).map_err(|error| match &error {
             ureq::Error::Io(cause) if cause.kind() == ErrorKind::InvalidData => Failure::permanent(format!(
-                "{host}: {cause}; check that the server uses TLS. Its certificate must name this host, and AWS_CA_BUNDLE \
-                 must have that certificate, or its authority if that is private"
+                "{host}: {cause}; check that the server uses TLS. Its certificate needs this host as a subjectAltName. \
+                 AWS_CA_BUNDLE must have a private authority, or a self-signed certificate itself"
             )),
             ureq::Error::BodyExceedsLimit(_) | ureq::Error::BadUri(_) => Failure::permanent(format!("{host}: {error}")),
             _ => Failure::temporary(format!("no complete answer from {host}: {error}")),

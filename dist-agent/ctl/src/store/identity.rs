@@ -98,7 +98,8 @@ impl Identity {
                 name.to_ascii_lowercase()
             ))));
         }
-        let is_required = self.environment.first(&["AWS_PROFILE", "AWS_SHARED_CREDENTIALS_FILE"]).is_some();
+        let is_required =
+            self.environment.first(&["AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_SHARED_CREDENTIALS_FILE"]).is_some();
         let missing = "it has no keys; add aws_access_key_id and aws_secret_access_key, or correct AWS_PROFILE";
         keys(&profile).or_else(|| is_required.then(|| Err(Failure::permanent(missing))))
     }

@@ -26,7 +26,7 @@ pub(crate) async fn run(shared: Shared, files: WatchedFiles) {
     tokio::join!(follow_shards(&shared), measure_first_data(&shared), sample(&shared, files), lasting, orphans);
 }
 
-/// Measures the data as soon as the node serves, so that a ready node has its metrics before the next sample.
+/// Measures the data as soon as the node serves, so that its metrics need not wait for the next sample.
 async fn measure_first_data(shared: &Shared) {
     let serving = shared.serving.clone().wait_for(Option::is_some).await.ok().and_then(|serving| serving.clone());
     if let Some(serving) = serving {
