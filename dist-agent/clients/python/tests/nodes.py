@@ -12,7 +12,7 @@ When stdin is closed, the script kills the nodes and deletes their data.
 With `--sink`, the nodes have the HTTP sink `refusing`, which turns each effect into a dead letter.
 
 With `--secure`, the script starts a single node, which uses HTTPS and requires authentication. The JSON then also
-contains tokens and the paths of certificates.
+contains tokens and the paths of certificates. Add `--browsers` for a node that asks for no client certificate.
 
 The arguments after `--` are passed to each node.
 """
@@ -164,9 +164,13 @@ def secure(program: str, folder: Path) -> tuple[list[Node], dict[str, str]]:
     clients.write_text(
         f'[[client]]\nname = "tests"\nrole = "admin"\ntoken = "{TOKEN}"\n'
         f'[[client]]\nname = "reader"\nrole = "read"\ntoken = "{READER}"\n'
-        '[[client]]\nname = "ann"\nrole = "write"\ncertificate = "ann"\n'
     )
-    arguments = ["--name", "n1", "--memory", "--listen", f"127.0.0.1:{free_port()}", "--http-tls", str(ca)]
+    if "--browsers" in sys.argv:
+        served = shutil.copytree(ca, folder / "served", ignore=shutil.ignore_patterns("ca.*"))
+    else:
+        served = ca
+        clients.write_text(clients.read_text() + '[[client]]\nname = "ann"\nrole = "write"\ncertificate = "ann"\n')
+    arguments = ["--name", "n1", "--memory", "--listen", f"127.0.0.1:{free_port()}", "--http-tls", str(served)]
     arguments += ["--tls-dir", str(ca), "--tokens", str(clients)]
     tls = ssl.create_default_context(cafile=ca / "ca.pem")
     proofs = {"ca": ca / "ca.pem", "certificate": ca / "ann.pem", "key": ca / "ann.key"}

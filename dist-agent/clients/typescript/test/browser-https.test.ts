@@ -47,7 +47,9 @@ void describe("a page that uses HTTPS", { skip }, () => {
     origin = `http://127.0.0.1:${site.port}`;
     const args = ["--ignore-certificate-errors", "--no-proxy-server"];
     browser = await chromium.launch({ executablePath: process.env["CHROMIUM"] ?? "", args });
-    nodes = await Nodes.start("--secure", "--", "--allowed-origins", origin);
+    // Each time that Chromium answers a request for a client certificate, it retires its HTTP/2 connections. Streams
+    // keep them open, so six of them can block all further requests.
+    nodes = await Nodes.start("--secure", "--browsers", "--", "--allowed-origins", origin);
     node = nodes.known.nodes[0] ?? "";
     proxy = proxyFor(node, nodes.known.ca);
     await once(proxy.listen(0, "127.0.0.1"), "listening");
@@ -109,8 +111,6 @@ void describe("a page that uses HTTPS", { skip }, () => {
 
   test("sends large bodies at the same time with HTTP/2", async () => {
     const page = await open(node, "large");
-    // This node asks for client certificates. When Chromium first answers that, it closes its other connections.
-    await page.evaluate(() => topic.command({ publish: 1 }));
     const url = `${node}/v1/agents/acme/topic/large/command`;
     const headers = { authorization: `Bearer ${nodes.known.token}`, "x-timeout-ms": String(timeout) };
     const statuses = await page.evaluate(
