@@ -16,6 +16,8 @@ pub const IMPORT_FORMS: u32 = 5;
 pub const INDEX_FORMS: u32 = 5;
 /// From these forms on, one request can read all shards that a node leads.
 pub(crate) const NODE_QUERY_FORMS: u32 = 6;
+/// From these forms on, a backup can compare the versions of keys.
+pub const VERSION_SCAN_FORMS: u32 = 6;
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.

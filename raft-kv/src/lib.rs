@@ -75,7 +75,7 @@ pub use crate::{limits::*, released::*, request::*};
 pub use crate::{
     blocking::{BeingRead, run_blocking, yielding},
     error::is_request_name,
-    forms::{IMPORT_FORMS, INDEX_FORMS},
+    forms::{IMPORT_FORMS, INDEX_FORMS, VERSION_SCAN_FORMS},
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
@@ -90,8 +90,8 @@ pub use crate::{
     rows::{RowChanges, RowWrite, batch::RowBatch},
     shard::{
         Accounts, CellStats, IndexReader, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM,
-        Phase, Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, keeps_counters,
-        saved_parents,
+        Phase, Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, VersionPage, VersionScan,
+        VersionedKey, keeps_counters, saved_parents,
     },
     types::led_shard::LedShard,
 };

@@ -51,6 +51,7 @@ mod prefix_scan;
 mod checkpoints;
 mod saving;
 mod saved_types;
+mod key_versions;
 mod scanning;
 mod journal;
 mod schema_upgrade;
@@ -107,6 +108,7 @@ use crate::keyed_value::KeyedValue;
 
 pub use self::activity::ShardActivity;
 pub(crate) use self::backup_messages::{Entry, Import, Imported, SaveCursor, SavePlace, SavedPage};
+pub use self::backup_messages::{VersionPage, VersionScan, VersionedKey};
 pub use self::cells::CellStats;
 pub(crate) use self::checkpoints::MAX_PAUSE;
 pub(crate) use self::commit::KeyTransition;
@@ -279,7 +281,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             ShardCommand::Install(chunk) => Ok(ShardReply::Taken(self.install(context, chunk))),
             ShardCommand::Pause { id } => {
                 let keys = KeyReader { cells: &self.cells, table: self.rows.table(), moves: &self.moves };
-                self.checkpoints.pause(id, now, &keys, &self.receipts);
+                self.checkpoints.pause(id, now, &keys, &self.receipts, self.last_version);
                 Ok(ShardReply::Paused(self.served()))
             }
             ShardCommand::Resume { id, keep_ms } => Ok(ShardReply::Resumed(self.checkpoints.resume(id, now, keep_ms))),

@@ -51,6 +51,7 @@ mod keys;
 mod cluster;
 mod monitoring;
 mod checkpoints;
+mod restores;
 mod last_backup;
 mod maintenance;
 mod error;
@@ -58,10 +59,10 @@ mod error;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use self::checkpoints::*;
 pub use self::{
     agents::*, cluster::*, error::*, history::*, keys::*, last_backup::*, maintenance::*, monitoring::*, searches::*,
 };
+pub use self::{checkpoints::*, restores::*};
 
 /// JSON whose type depends on an agent's module. It stays text, so that its numbers keep all their digits.
 pub type RawJson = Box<serde_json::value::RawValue>;

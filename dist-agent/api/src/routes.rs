@@ -235,29 +235,38 @@ routes! {
     RECOVER = POST "/v1/recovery", ADMIN, recovery::apply((), Apply) -> Recovered, is_early: true;
     /// Takes a checkpoint, unless a split or merge should finish first. It expires after 20 s without a renewal.
     TAKE_CHECKPOINT = POST "/v1/backup/checkpoint", ADMIN,
-        backup::checkpoint::take((), TakeCheckpoint) -> TakenCheckpoint;
+        backup::take((), TakeCheckpoint) -> TakenCheckpoint;
     /// Renews or deletes a checkpoint. An expired checkpoint is not an error.
-    KEEP_CHECKPOINT = POST "/v1/backup/checkpoint/keep", ADMIN, backup::checkpoint::keep((), KeepCheckpoint) -> (),
+    KEEP_CHECKPOINT = POST "/v1/backup/checkpoint/keep", ADMIN, backup::keep((), KeepCheckpoint) -> (),
         statuses: &[204];
     /// Returns one block with rows of a large agent from a checkpoint. If more rows have the same stamp, the header
     /// `Next-Cursor` has their cursor.
-    SAVED_ROWS = GET "/v1/backup/rows", ADMIN, backup::checkpoint::rows(SavedRowsQuery, ()) -> (), media: Some(BYTES),
+    SAVED_ROWS = GET "/v1/backup/rows", ADMIN, backup::rows(SavedRowsQuery, ()) -> (), media: Some(BYTES),
         errors: &[409], answer_headers: &[NEXT_CURSOR];
+    /// Returns a page of the agents or plain keys of a checkpoint, each with its version, in a format for `ctl backups`.
+    SAVED_VALUES = GET "/v1/backup/values", ADMIN, backup::values(SavedValuesQuery, ()) -> (), media: Some(BYTES),
+        errors: &[409];
     /// Returns one block of a backup, in the format of `ctl backup`. Unless the block is the last, the header
     /// `Next-Cursor` has the cursor of the next block.
     BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409],
         answer_headers: &[NEXT_CURSOR];
+    /// Compares the types in a backup with those of this node's program. It changes nothing.
+    CHECK_TYPES = POST "/v1/restore/types", ADMIN, backup::check_types((), CheckTypes) -> TypeConflicts;
     /// Records that a restore begins. Until its end, it is a problem in `GET /v1/health`. It is safe to retry.
-    BEGIN_RESTORE = POST "/v1/restore/begin", ADMIN, restore::begin((), BeginRestore) -> RestoreState;
+    BEGIN_RESTORE = POST "/v1/restore/begin", ADMIN, backup::begin((), BeginRestore) -> RestoreState, errors: &[409];
     /// Records that a restore has ended, and lifts its block on clients. It is safe to retry.
-    END_RESTORE = POST "/v1/restore/end", ADMIN, restore::end((), EndRestore) -> RestoreState;
+    END_RESTORE = POST "/v1/restore/end", ADMIN, backup::end((), EndRestore) -> RestoreState;
     /// Lists the restores that have begun and not ended.
-    UNFINISHED_RESTORES = GET "/v1/restore/unfinished", ADMIN, restore::unfinished((), ()) -> UnfinishedRestores;
+    UNFINISHED_RESTORES = GET "/v1/restore/unfinished", ADMIN, backup::unfinished((), ()) -> UnfinishedRestores;
     /// Restores one block of a backup. It is safe to retry after any error.
-    RESTORE = POST "/v1/restore", ADMIN, restore::restore(RestoreQuery, ()) -> RestoreCounts,
+    RESTORE = POST "/v1/restore", ADMIN, backup::restore(RestoreQuery, ()) -> RestoreCounts,
         takes_bytes: true, errors: &[404];
     /// Lets the timers and effects of restored agents continue. Send it after all blocks. It is safe to retry.
-    RELEASE_AGENTS = POST "/v1/restore/release", ADMIN, restore::release((), Release) -> (), statuses: &[204];
+    RELEASE_AGENTS = POST "/v1/restore/release", ADMIN, backup::release((), Release) -> (), statuses: &[204];
+    /// Lists, sends or drops the dead letters that were pending effects in a restored backup. Each request examines a
+    /// page of all agents. It is safe to retry.
+    RESTORED_LETTERS = POST "/v1/restore/letters", ADMIN, backup::letters((), HandleRestored) -> RestoredLetters,
+        errors: &[409];
     /// Records a backup for `GET /v1/health`. Send it only after the backup is durable. It is safe to retry.
     RECORD_BACKUP = POST "/v1/backup/stored", ADMIN, last_backup::stored((), RecordBackup) -> (), statuses: &[204],
         errors: &[409];

@@ -54,6 +54,8 @@ pub struct Call<'a> {
     pub method: &'a str,
     /// The time on the cluster's clock.
     pub now: u64,
+    /// The key of the run, if a timer has called the method.
+    pub timer_key: Option<&'a str>,
     /// The sender of the command or query.
     pub caller: &'a Caller,
     /// The name, the length and the next number of each collection. With these, `push` needs no read.
@@ -359,6 +361,9 @@ impl Call<'_> {
         write!(line, r#","now":{},"caller":"#, self.now)?;
         write_caller(line, self.caller)?;
         write!(line, r#","state_version":{},"version":{}"#, self.state_version, self.version)?;
+        if let Some(key) = self.timer_key {
+            write!(line, r#","timer_key":"{key}""#)?;
+        }
         if let Some(floors) = self.floors.filter(|floors| !floors.is_empty()) {
             line.extend_from_slice(br#","floors":"#);
             serde_json::to_writer(&mut *line, floors)?;
@@ -510,6 +515,7 @@ mod tests {
                 id: &id,
                 method: "say",
                 now: 5,
+                timer_key: None,
                 caller: &caller,
                 rows: &[("lines", 1, 7), ("tags", 2, 0)],
                 state: None,

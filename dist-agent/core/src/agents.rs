@@ -98,6 +98,7 @@ use crate::stored::timers::TIMEOUT_RETRY_AFTER;
 
 pub use self::backup::{
     CELL_VERSIONS, MAX_RESTORED_BYTES, cell_version, check_readable, other_cell_version, targets_of, too_large,
+    version_of_cell, waiting_in,
 };
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentEraseRequest, AgentHandle, AgentQueryRequest};

@@ -77,5 +77,7 @@ pub(crate) const CONVERSION_FORMS: u32 = 5;
 pub const INDEX_FORMS: u32 = raft_kv::INDEX_FORMS;
 /// Timers can be declared, and can have calendars.
 pub const DECLARED_TIMERS_FORMS: u32 = 5;
+/// A backup has the types of its program.
+pub const SAVED_TYPES_FORMS: u32 = 6;
 /// A leader's refusal names its cause by a code.
 pub(crate) const CAUSES_FORMS: u32 = 6;

@@ -2,6 +2,7 @@
 //! implement.
 #![allow(missing_docs, reason = "public only for the node")]
 
+pub mod quota_limits;
 pub mod http_caller;
 pub mod http_error;
 pub mod salvage;

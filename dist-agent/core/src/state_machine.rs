@@ -93,6 +93,7 @@ impl KeyedValue for AgentCell {
         is_built_in: true,
         finishes_work: |command| command.finishes_work(),
         is_failure: Self::is_failure,
+        holds_timeouts: |context| local(context).is_some_and(LocalState::is_drill),
         query_time: Self::query_time,
         query_at: Self::query_at,
         query_permit: Some(Self::query_permit),

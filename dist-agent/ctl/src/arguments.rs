@@ -1,6 +1,6 @@
 //! The command line of `ctl`. clap prints the doc comments as `--help`.
 
-mod point;
+mod restore;
 mod backups;
 mod history;
 mod indexes;
@@ -19,13 +19,13 @@ use dist_agent_core::node_support::duration::duration;
 pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, Location};
 pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
 pub(crate) use self::indexes::{FindArgs, IndexCommand};
-pub(crate) use self::point::PointArgs;
 pub(crate) use self::quota::{Limit, QuotaCommand};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
     AgentArgs, AgentName, DeadLetterArgs, EffectArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MaxAgeArgs,
     OnceArgs, QueryAllArgs, RowArgs, Unsure, ValueArgs,
 };
+pub(crate) use self::restore::RestoreArgs;
 
 /// The default addresses for `ctl`: those of the three nodes that `dev` starts. All three are listed, so that `ctl`
 /// still works when one node has been killed.
@@ -61,7 +61,7 @@ impl CtlArgs {
     /// Returns the value of `--app`, if the command needs the app's modules in the registry.
     pub fn app(&self) -> Option<&str> {
         match &self.command {
-            CtlCommand::Restore { check: true, app, .. } => app.as_deref(),
+            CtlCommand::Restore(args) if args.check => args.app.as_deref(),
             _ => None,
         }
     }
@@ -308,39 +308,7 @@ pub(crate) enum CtlCommand {
         no_pause: bool,
     },
     /// Restores a backup. If the restore is interrupted, run it again
-    Restore {
-        /// The file that `backup` wrote, which may be compressed with gzip or zstd. Or `-` for standard input, or a
-        /// repository: a folder, or s3://BUCKET/PREFIX. A pipe or a repository needs room for one backup in TMPDIR
-        #[arg(required_unless_present = "end")]
-        file: Option<PathBuf>,
-        #[command(flatten)]
-        point: PointArgs,
-        /// Refuse the writes of all clients with status 503 until the restore has ended, even if it is interrupted
-        #[arg(long, conflicts_with_all = ["check", "dry_run"])]
-        block_clients: bool,
-        /// Restore nothing. Give up all unfinished or awaited restores, and let clients write again
-        #[arg(long, conflicts_with_all = ["file", "block_clients", "replace", "check", "dry_run", "only", "only_keyspace"])]
-        end: bool,
-        /// Overwrite data that already exists in the cluster. By default, existing data is kept
-        #[arg(long)]
-        replace: bool,
-        /// Contact no node, and report which parts of the backup can be restored with the modules of this program
-        #[arg(long, conflicts_with = "replace")]
-        check: bool,
-        /// For --check: the command that starts your agents in Python, as in the nodes' --app
-        #[arg(long, env = "DIST_AGENT_APP", value_name = "COMMAND")]
-        app: Option<String>,
-        /// Write nothing, and report which parts of the backup the running cluster can restore
-        #[arg(long, conflicts_with_all = ["replace", "check"])]
-        dry_run: bool,
-        /// Restore only these agents. May be repeated. Other agents keep the results of their effects, so this can
-        /// create or destroy money
-        #[arg(long, value_name = "QUOTA[/MODULE[/KEY]]", conflicts_with = "check")]
-        only: Vec<String>,
-        /// Restore only this keyspace. May be repeated, and combined with --only
-        #[arg(long, value_name = "NAME", conflicts_with = "check")]
-        only_keyspace: Vec<String>,
-    },
+    Restore(RestoreArgs),
     /// Prints the cluster's events as they happen, until you interrupt it
     Events,
 }

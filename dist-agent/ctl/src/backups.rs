@@ -4,6 +4,11 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dist_agent_backup::nodes::Nodes;
+use dist_agent_backup::repository::{self, Added, Catalogue, Manifest, Name, Remover, Retention, Summary};
+use dist_agent_backup::repository::{TakeOver, Wanted, failed};
+use dist_agent_backup::store::{self, Store};
+use dist_agent_backup::{saving, time_text};
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::node_support::time::duration_in_words;
 use dist_agent_dev::signals;
@@ -12,10 +17,6 @@ use serde_json::{Value, json};
 
 use crate::arguments::{AddArgs, BackupsCommand, Keep, Location, Output};
 use crate::backup::report::{self, Stored};
-use crate::backup::{source, time_text};
-use crate::repository::{self, Added, Catalogue, Manifest, Name, Origin, Remover, Retention, Summary};
-use crate::repository::{TakeOver, Wanted, failed};
-use crate::store::{self, Store};
 use crate::{Answer, Client, CtlError, print_item, table};
 
 /// The pause after a failed point. It doubles with each further failure, up to the interval.
@@ -49,7 +50,8 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
             };
             let store = open(&point.location)?;
             let mut job = Job { client, store: &*store, args: point, cluster: None };
-            job.add_point(Wanted { full: *full, full_every: point.full_every, max_step: MAX_SINGLE_STEP, take_over })
+            let (full, full_every) = (*full, point.full_every);
+            job.add_point(Wanted { full, full_every, max_step: MAX_SINGLE_STEP, take_over, every: None })
         }
         BackupsCommand::List(location) => list(&*open(location)?),
         BackupsCommand::Verify { location, point } => {
@@ -102,7 +104,8 @@ struct Job<'a> {
 impl Job<'_> {
     fn repeat(mut self, every: Duration, retention: Result<Retention, String>, output: Output) -> ! {
         let full_every = self.args.full_every;
-        let wanted = Wanted { full: false, full_every, max_step: every * 2, take_over: TakeOver::Never };
+        let wanted =
+            Wanted { full: false, full_every, max_step: every * 2, take_over: TakeOver::Never, every: Some(every) };
         let (mut remover, mut retry_pause) = (retention.map(Remover::new), Duration::ZERO);
         let warn = |what: &str, error: CtlError| eprintln!("{what}: {}", for_terminal(&error.to_string()));
         let mut failed_removals = 0;
@@ -136,7 +139,7 @@ impl Job<'_> {
                 }
                 Some(Err(error)) => {
                     failed_removals += 1;
-                    warn("old points stay until a later removal succeeds", error);
+                    warn("old points stay until a later removal succeeds", error.into());
                 }
             }
             thread::sleep(next.saturating_duration_since(Instant::now()));
@@ -145,18 +148,21 @@ impl Job<'_> {
 
     fn add_point(&mut self, wanted: Wanted) -> Result<Answer, CtlError> {
         let (client, store, args) = (self.client, self.store, self.args);
-        let Added { manifest, not_restorable } = repository::add(store, wanted, &mut |write| {
-            source::read(client, &args.without, |source| {
-                let (cluster, lineage) = (source.cluster.clone(), source.lineage.clone());
-                self.cluster = Some(cluster.clone());
-                write(Origin { cluster, lineage, moment: source.moment }, source)
-            })
-        })?;
-        let Summary { name, base, moment, millis, .. } = manifest.summary;
+        let add = |nodes: &dyn Nodes| saving::add_point(nodes, store, (wanted, &args.without), &mut self.cluster);
+        let Added { manifest, not_restorable } = client.with_nodes(add)?;
+        let Summary { name, base, moment, millis, every_ms, .. } = manifest.summary;
+        let is_take_over = wanted.take_over != TakeOver::Never;
+        if is_take_over {
+            report::expect_job(client, &store.to_string(), every_ms);
+        }
         let stored = Stored { moment: Some(moment), is_full: base.is_none(), unsaved_agents: not_restorable.len() };
         report::stored(client, &store.to_string(), stored);
         let (size, took) = (Size(manifest.layer.bytes), Duration::from_millis(millis));
-        let text = format!("added {name} as of {}: {}, {size} in {took:?}\n", time_text(moment), kind(&manifest));
+        let mut text = format!("added {name} as of {}: {}, {size} in {took:?}\n", time_text(moment), kind(&manifest));
+        if is_take_over {
+            text +=
+                &format!("further points need the job: if it was lost too, start `ctl backups run {store}` again\n");
+        }
         let failure = (!not_restorable.is_empty()).then(|| CtlError::NotRestorable(not_restorable.join("; ")));
         Ok(Answer { json: row(&manifest), text, failure })
     }
@@ -178,7 +184,7 @@ fn list(store: &dyn Store) -> Result<Answer, CtlError> {
     let (catalogue, mut rows) = (Catalogue::read(store)?, Vec::new());
     // In a bucket, a mistyped prefix looks like an empty repository.
     if catalogue.points.is_empty() && catalogue.unfinished.is_empty() {
-        return Err(repository::no_points(store));
+        return Err(repository::no_points(store).into());
     }
     let stored = store.list(repository::DATA).map_err(failed)?;
     let is_missing = |name: &String| stored.binary_search_by(|object| object.name.cmp(name)).is_err();

@@ -3,12 +3,13 @@
 
 use std::path::Path;
 
+use dist_agent_backup::store::certificates;
 use dist_agent_client::https;
 use dist_agent_core::node_support::text_file::{self, FileError};
 use ureq::config::ConfigBuilder;
 use ureq::http::{HeaderValue, Request, Response, header};
 use ureq::middleware::{Middleware, MiddlewareNext};
-use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, parse_pem};
+use ureq::tls::{ClientCert, PrivateKey, RootCerts};
 use ureq::typestate::AgentScope;
 use ureq::{Body, SendBody};
 
@@ -61,19 +62,6 @@ impl Middleware for Authorization {
         request.headers_mut().insert(header::AUTHORIZATION, self.0.clone());
         next.handle(request)
     }
-}
-
-/// Reads the certificates of a PEM file.
-pub(super) fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, FileError> {
-    let text = text_file::read(path)?;
-    let items = parse_pem(text.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let items = items.map_err(|error| FileError::new(path, error))?;
-    let certificates = items.into_iter().filter_map(|item| match item {
-        PemItem::Certificate(certificate) => Some(certificate),
-        _ => None,
-    });
-    let certificates: Vec<_> = certificates.collect();
-    if certificates.is_empty() { Err(FileError::new(path, "there is no certificate in it")) } else { Ok(certificates) }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `ctl effects` and `ctl dead-letters`. An *effect* is an agent's outgoing message, and a *dead letter* is an effect
 //! that has failed permanently.
 
-use dist_agent_api::bodies::{AgentListQuery, AgentRow, Body, EffectRow};
+use dist_agent_api::bodies::{AgentListQuery, AgentRow, Body, EffectRow, HandleRestored, LetterChange};
 use dist_agent_api::{Call, Code, routes};
 use dist_agent_client::Request;
 use serde_json::json;
@@ -31,21 +31,55 @@ pub(super) fn waiting(client: &Client, args: &EffectArgs) -> Result<Answer, CtlE
 
 /// Lists dead letters, sends them again, or drops them.
 pub(super) fn dead_letters(client: &Client, args: &DeadLetterArgs) -> Result<Answer, CtlError> {
+    let Some(quota) = args.quota.as_ref().filter(|_| !args.restored) else { return restored(client, args) };
     let agents = match (args.agent_module.clone().or(args.module.clone()), args.key.clone()) {
         (Some(module), Some(key)) => vec![AgentRow { module, key, ..AgentRow::default() }],
         (module, _) => {
             let query = AgentListQuery { module, dead_letters: true, ..AgentListQuery::default() };
-            client.list(&routes::AGENTS.at(&[&args.quota]).query(&query))?.body.agents
+            client.list(&routes::AGENTS.at(&[quota]).query(&query))?.body.agents
         }
     };
     if args.send || args.drop {
-        return Ok(change(client, args, &agents));
+        return Ok(change(client, args, quota, &agents));
     }
     if let (Some(_), [agent]) = (&args.key, &agents[..]) {
-        let letters = client.ask(&routes::LETTERS.at(&[&args.quota, &agent.module, &agent.key]))?;
+        let letters = client.ask(&routes::LETTERS.at(&[quota, &agent.module, &agent.key]))?;
         return Ok(letters.shown(|letters| listed(&letters.dead_letters, &[])));
     }
     Ok(Answer::new(table!(agents; module, key, letters, last_reason), json!({"agents": agents})))
+}
+
+/// Handles the letters that restores have made from pending effects.
+fn restored(client: &Client, args: &DeadLetterArgs) -> Result<Answer, CtlError> {
+    let change = [(args.send, LetterChange::Send), (args.drop, LetterChange::Drop)];
+    let change = change.into_iter().find_map(|(is_given, change)| is_given.then_some(change));
+    let (quota, module, key) =
+        (args.quota.clone(), args.agent_module.clone().or(args.module.clone()), args.key.clone());
+    let (mut asked, mut agents, mut total) =
+        (HandleRestored { change, quota, module, key, cursor: None }, Vec::new(), 0);
+    client.reach_in_time()?;
+    let failure = loop {
+        let page = match client.ask_with_retries(&routes::RESTORED_LETTERS.at(&[]).json(&asked)) {
+            Ok(page) => page,
+            Err(error) => break Some(error),
+        };
+        total += page.agents.iter().map(|agent| agent.letters).sum::<u64>();
+        agents.extend(page.agents.into_iter().filter(|_| change.is_none()));
+        asked.cursor = page.next;
+        if asked.cursor.is_none() {
+            break None;
+        }
+    };
+    let (json, text) = match change {
+        None => (json!({"agents": agents}), table!(agents; quota, module, key, letters)),
+        Some(LetterChange::Send) => (json!({"sent": total, "left": 0}), format!("{} sent again\n", count(total))),
+        Some(_) => (json!({"dropped": total}), format!("{} dropped\n", count(total))),
+    };
+    Ok(Answer { json, text, failure })
+}
+
+fn count(letters: u64) -> String {
+    if letters == 1 { "1 dead letter is".to_owned() } else { format!("{letters} dead letters are") }
 }
 
 /// Shows the effects of one agent.
@@ -67,12 +101,12 @@ fn change_one<A: Body>(client: &Client, call: &Call<(), (), A>, names_letter: bo
 
 /// Sends or drops the letters of each agent. Stops at the first failure, and reports the letters that were handled
 /// before it.
-fn change(client: &Client, args: &DeadLetterArgs, agents: &[AgentRow]) -> Answer {
+fn change(client: &Client, args: &DeadLetterArgs, quota: &str, agents: &[AgentRow]) -> Answer {
     let (is_one, mut handled, mut left) = (args.id.is_some(), 0, 0);
     let send = if is_one { routes::SEND_LETTER } else { routes::SEND_LETTERS };
     let drop = if is_one { routes::DROP_LETTER } else { routes::DROP_LETTERS };
     let result = agents.iter().try_for_each(|AgentRow { module, key, .. }| {
-        let parts: Vec<&str> = [&args.quota, module, key].into_iter().chain(&args.id).map(String::as_str).collect();
+        let parts: Vec<&str> = [quota, module, key].into_iter().chain(args.id.as_deref()).collect();
         if args.send {
             let answer = change_one(client, &send.at(&parts), is_one)?;
             (handled, left) = (handled + answer.sent, left + answer.left.unwrap_or(0));
@@ -81,8 +115,6 @@ fn change(client: &Client, args: &DeadLetterArgs, agents: &[AgentRow]) -> Answer
         }
         Ok(())
     });
-    let count =
-        |count: u64| if count == 1 { "1 dead letter is".to_owned() } else { format!("{count} dead letters are") };
     let mut text = format!("{} {}\n", count(handled), if args.send { "sent again" } else { "dropped" });
     if left > 0 {
         text += &format!("{} left, because too many effects are waiting: repeat this command later\n", count(left));

@@ -23,11 +23,8 @@ mod orphans;
 mod lists;
 mod backups;
 mod restore;
-mod repository;
-mod points;
 mod backup;
-mod store;
-mod syncing;
+mod nodes;
 mod credentials;
 mod effects;
 mod find;
@@ -135,22 +132,12 @@ enum CtlError {
     /// The listed parts of the backup were not restored. All other parts were restored.
     #[error("not everything is restored: {0}")]
     NotRestored(String),
-    /// A restore has stopped early. Some agents may already be restored.
-    #[error(
-        "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait"
-    )]
-    Unfinished(Box<CtlError>),
-    /// A restore has written all its data, but could not report its end to the cluster.
-    #[error(
-        "{0}\nThe restore is finished, so do not repeat it. But the cluster may still wait: run `ctl restore --end`"
-    )]
-    NotEnded(Box<CtlError>),
+    /// A backup or a restore has failed.
+    #[error(transparent)]
+    Backup(dist_agent_backup::Error),
     /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
     #[error("not everything can be restored: {0}")]
     NotRestorable(String),
-    /// A repository of backups cannot be accessed, is damaged, or refuses a point.
-    #[error("{0}")]
-    Repository(String),
     /// `ctl load` has stopped, or some lines of its file have failed.
     #[error("{0}")]
     Load(String),
@@ -185,6 +172,15 @@ enum CtlError {
     Print(std::io::Error),
 }
 
+impl From<dist_agent_backup::Error> for CtlError {
+    fn from(error: dist_agent_backup::Error) -> Self {
+        match error {
+            dist_agent_backup::Error::Input(reason) => Self::Input(reason),
+            error => Self::Backup(error),
+        }
+    }
+}
+
 /// The hint that is appended to the error if no node answered.
 const OTHER_NODES: &str =
     "; is the cluster up? Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
@@ -194,13 +190,12 @@ pub fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>) -> Ex
     let node_timeout = match &args.command {
         CtlCommand::Recover { .. } => RECOVERY_TIMEOUT,
         // These commands create keyspaces, so they must wait for the new groups to elect leaders.
-        CtlCommand::Restore { .. } | CtlCommand::Keyspace(_) => RESTORE_TIMEOUT,
+        CtlCommand::Restore(_) | CtlCommand::Keyspace(_) => RESTORE_TIMEOUT,
         _ => REQUEST_TIMEOUT,
     };
     let answered = match &args.command {
-        CtlCommand::Restore { file: Some(file), point, check: true, .. } => {
-            let origin = restore::Origin { location: file, point };
-            registry.map_err(CtlError::from).and_then(|registry| restore::offline::check(&registry, origin)).map(Some)
+        CtlCommand::Restore(restore) if restore.check => {
+            registry.map_err(CtlError::from).and_then(|registry| restore::check(&registry, restore)).map(Some)
         }
         _ => Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials)
             .and_then(|client| answer(&client, args)),
@@ -322,21 +317,9 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Recover { apply: Some(file), .. } => recovery::apply(client, file),
         CtlCommand::Backups(command) => backups::run(client, command, args.output),
         CtlCommand::Backup { file, without, no_pause } => {
-            return backup::save(client, file, backup::Wanted { without, pauses: !no_pause });
+            return backup::save(client, file, dist_agent_backup::saving::Wanted { without, pauses: !no_pause });
         }
-        CtlCommand::Restore { file: None, .. } => restore::end_all(client),
-        CtlCommand::Restore {
-            file: Some(file), point, block_clients, replace, dry_run, only, only_keyspace, ..
-        } => {
-            let only = restore::Only::new(only, only_keyspace)?;
-            let origin = restore::Origin { location: file, point };
-            let how = restore::How { replace: *replace, block_clients: *block_clients };
-            if *dry_run {
-                restore::dry_run(client, origin, &only)
-            } else {
-                restore::restore(client, origin, how, &only)
-            }
-        }
+        CtlCommand::Restore(args) => restore::run(client, args),
         CtlCommand::Events => match events::print(client, args.output)? {},
     };
     answer.map(Some)

@@ -36,7 +36,8 @@ async fn report(agents: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDel
     Ok(SinkAnswer::call::<Office>(|office| office.record(period.end, cents)))
 }
 
-/// Accepts only the card `valid`. A real sink passes `delivery.id` to its provider, so that a repeat charges nothing.
+/// Accepts only the card `valid`. A real sink passes `order` to its provider as the idempotency key. An order is charged
+/// once, so then neither a retry nor a restore charges it again. A charge that recurs would send `cx.timer_key()`.
 async fn pay(_: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
     Ok(match parse::<Payment>(&delivery)? {
         Payment::Charge { card, .. } => SinkAnswer::call::<Order>(|order| order.charged(card == "valid")),

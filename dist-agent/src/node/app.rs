@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dist_agent_app::pool::{Pool, PoolConfig};
+use dist_agent_app::versions::TypeRecord;
 use dist_agent_app::{module, tasks};
 use dist_agent_core::state_machine::registry::{Registry, RegistryBuilder};
 
@@ -47,6 +48,7 @@ pub(super) fn add_modules(pool: &Arc<Pool>, registry: &mut Registry, codecs: &mu
              name, such as \"my_{name}\""
         ));
     }
+    registry.set_app_types(Arc::new(TypeRecord::of(pool.manifest())?));
     let has_tasks = !pool.manifest().tasks.is_empty();
     for added in module::modules(pool, Arc::new(codecs.clone()))? {
         added.register(registry).map_err(|error| error.to_string())?;

@@ -7,7 +7,6 @@ pub(crate) mod plain_page;
 mod about;
 mod agents;
 mod backup;
-mod restore;
 mod cluster;
 pub(crate) mod sampling;
 mod events;

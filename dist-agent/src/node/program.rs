@@ -102,6 +102,7 @@ fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error
         (Some(app), Some(directory)) => Some(TypeRecord::check(app.pool.manifest(), directory)?),
         _ => None,
     };
+    app_types.iter().for_each(|record| builder.modules.registry_mut().set_app_types(Arc::new(record.clone())));
     let registered = {
         let _in_runtime = runtime.enter();
         if let Some(app) = &app {

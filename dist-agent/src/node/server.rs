@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
+use dist_agent_backup::serving::DRILL_ATTRIBUTE;
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::agents::{Agents, NodeOwner};
 use dist_agent_core::config::ConfigError;
@@ -291,6 +292,7 @@ fn warn_of_useless_limits(args: &NodeArgs) {
 /// Adds the attributes that the node publishes about itself.
 fn with_attributes(builder: FleetBuilder, args: &NodeArgs, http: SocketAddr) -> FleetBuilder {
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    let builder = if args.others.drill { builder.attribute(DRILL_ATTRIBUTE, "1") } else { builder };
     COMMIT
         .into_iter()
         .fold(builder, |builder, commit| builder.attribute(COMMIT_ATTRIBUTE, commit))

@@ -36,6 +36,8 @@ pub struct Extension<K: KeyedValue> {
     /// that were written with this [`KeyedValue::VERSION`] or a later one. Such a type must not set
     /// [`KeyedValue::DECIDES`].
     pub expires_since: Option<u32>,
+    /// Whether this node runs no timeouts at present. They stay due.
+    pub holds_timeouts: fn(&Context<'_>) -> bool,
     /// Returns the time that a query sees if it runs now. The default is the log time of the shard's last command.
     pub query_time: fn(&Context<'_>) -> LogTime,
     /// Like [`KeyedValue::query_in`], for a value that was copied earlier. The time is the result of `query_time` at
@@ -91,6 +93,7 @@ impl<K: KeyedValue> Extension<K> {
         label: |_| Label::default(),
         hides_deleted_keys: false,
         expires_since: None,
+        holds_timeouts: |_| false,
         query_time: |context| context.log_time(),
         query_at: |value, context, _, key, query| value.query_in(context, key, query),
         query_permit: None,

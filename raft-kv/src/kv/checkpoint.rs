@@ -171,6 +171,13 @@ impl Kv {
         self.dispatcher.routing.get(keyspace).is_some_and(|route| route.id <= checkpoint.newest_keyspace)
     }
 
+    /// Returns the last hash of each shard of a keyspace, according to this node's routing table.
+    #[doc(hidden)]
+    pub fn shard_ends(&self, keyspace: &str) -> Vec<u32> {
+        let route = self.dispatcher.routing.get(keyspace);
+        route.iter().flat_map(|route| &route.shards).map(|shard| shard.range.upper().0).collect()
+    }
+
     /// Pauses and resumes all shards. Returns a checkpoint only if all shards were paused at the same time, and their
     /// ranges covered every hash.
     async fn pause_and_resume(&self, all: &[Shards], keep: Duration) -> Option<Checkpoint> {

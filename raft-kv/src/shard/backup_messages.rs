@@ -11,7 +11,7 @@
 //!
 //! The rows of a key precede its value. A large value is cut into rows, whose stamp is the fingerprint of the value.
 
-use crate::hash::KeyHash;
+use crate::hash::{HashRange, KeyHash};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::{Space, hash_of};
 
@@ -76,6 +76,50 @@ rafted_value::messages! {
         pub failed: Vec<String>,
         /// The encoded reply to each command among the entries; `None` if its precondition did not hold.
         pub(crate) replies: Vec<Option<Vec<u8>>>,
+    }
+}
+
+rafted_value::messages! {
+    /// Selects a page of keys.
+    pub struct VersionScan {
+        /// The hashes to read. A page ends with its shard at the latest.
+        pub range: HashRange,
+        /// The key after which the page begins.
+        pub after: Option<String>,
+        /// Keys up to this version get no answer, unless the leader has work for them.
+        pub known_version: u64,
+        /// If the shard still has this [`VersionPage::stamp`], it need not list its keys.
+        pub known_stamp: Option<u64>,
+    }
+
+    /// The keys in the order of their hashes.
+    pub struct VersionPage {
+        /// Empty if the shard is skipped.
+        pub keys: Vec<VersionedKey>,
+        /// The end of the range within this shard.
+        pub upper: KeyHash,
+        /// The key after which the next page begins; `None` if no more keys follow up to `upper`.
+        pub next: Option<String>,
+        /// Each change after the checkpoint has a higher version, even if its key moves to another shard.
+        pub last_version: u64,
+        /// Changes with the shard's range, and with any of its values.
+        pub stamp: u64,
+        /// If the shard is skipped, the accounts and generations of its keys.
+        pub skipped: Option<Vec<(String, u64)>>,
+    }
+
+    /// A key that has a value.
+    pub struct VersionedKey {
+        /// The key.
+        pub key: String,
+        /// The version of its value.
+        pub version: u64,
+        /// The generation in its `Label`.
+        pub generation: u64,
+        /// The deadline of its timeout in ms.
+        pub deadline: Option<u64>,
+        /// The encoded answer to the query.
+        pub answer: Option<Vec<u8>>,
     }
 }
 

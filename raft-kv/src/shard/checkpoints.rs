@@ -68,6 +68,7 @@ pub(super) struct Copied<K> {
     receipts: ReceiptRows,
     /// The hash range that the shard served.
     range: Option<HashRange>,
+    last_version: u64,
     at: LogTime,
     large_value: LargeValueCache,
 }
@@ -97,7 +98,14 @@ impl<K: KeyedValue> Checkpoints<K> {
     }
 
     /// Copies the keys, and makes commands wait.
-    pub(super) fn pause(&mut self, id: u64, at: LogTime, keys: &KeyReader<'_, K>, receipts: &ReceiptRows) {
+    pub(super) fn pause(
+        &mut self,
+        id: u64,
+        at: LogTime,
+        keys: &KeyReader<'_, K>,
+        receipts: &ReceiptRows,
+        last_version: u64,
+    ) {
         if self.kept.len() >= MAX_CHECKPOINTS {
             let oldest = self.kept[0].0.id;
             self.delete(|lease| lease.id == oldest);
@@ -105,7 +113,7 @@ impl<K: KeyedValue> Checkpoints<K> {
         let lease = Lease { id, until: at.saturating_add(MAX_PAUSE).as_millis(), is_paused: true };
         let (cells, table, receipts) = (keys.cells.clone(), keys.table.clone(), receipts.clone());
         let (range, large_value) = (keys.moves.served().ok(), LargeValueCache::default());
-        self.kept.push((lease, Some(Copied { cells, table, receipts, range, at, large_value })));
+        self.kept.push((lease, Some(Copied { cells, table, receipts, range, last_version, at, large_value })));
     }
 
     /// Ends the pause, and keeps the checkpoint for `keep_ms` from now. The value 0 deletes the checkpoint. Returns
@@ -168,6 +176,13 @@ impl<K: KeyedValue> Copied<K> {
                 ShardAnswer::SavedRequests(Box::new(save_requests(&keys, moves.serves(from.hash)?, *from, self.at)))
             }
             CheckpointRead::Saved(from) => save(context, &keys, &self.large_value, &from, self.at)?,
+            CheckpointRead::Versions(parts) => {
+                let shard = (moves.serves(parts.0.first_hash())?, self.last_version);
+                match parts.0.answer(context, &keys, shard, (&parts.1, now)) {
+                    Ok(page) => ShardAnswer::VersionPage(Box::new(page)),
+                    Err(error) => ShardAnswer::Unreadable(error.to_string()),
+                }
+            }
             CheckpointRead::Requests(requests) => {
                 let here = requests.into_iter().take_while(|(key, _)| moves.serves(KeyHash::of(key)).is_ok());
                 let remembered = |(key, once): (String, Once)| {

@@ -54,6 +54,7 @@ impl<K: KeyedValue> Shard<K> {
             done.failed.push("an entry cannot be parsed".to_owned());
             return Ok(());
         };
+        let keys_before = self.cells.totals().0;
         let value = match entry {
             Entry::Request => {
                 let mut request = RowBatch::default();
@@ -80,7 +81,7 @@ impl<K: KeyedValue> Shard<K> {
             Ok(()) => done.restored += 1,
             Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
         }
-        self.park_imported(context, key);
+        self.park_imported(context, key, keys_before);
         Ok(())
     }
 
@@ -91,6 +92,7 @@ impl<K: KeyedValue> Shard<K> {
         (schema, bytes): (u32, &[u8]),
         done: &mut Imported,
     ) -> Result<(), Moved> {
+        let keys_before = self.cells.totals().0;
         let reply = match upgrade::<K>(join(FORMAT, schema), bytes) {
             Ok(ShardCommand::Run(run)) if run.key == key => match self.run(context, run)? {
                 ShardReply::Moved { wait, to } => return Err(Moved { wait, to }),
@@ -103,16 +105,17 @@ impl<K: KeyedValue> Shard<K> {
             Ok(reply) => done.replies.push(reply),
             Err(reason) => done.failed.push(format!("the key {key:?}: {reason}")),
         }
-        self.park_imported(context, key);
+        self.park_imported(context, key, keys_before);
         Ok(())
     }
 
     /// Parks a key at once if this replica has run short of memory. Imported keys then reach the table in sorted order,
     /// and do not displace the keys that are in use.
-    fn park_imported(&mut self, context: &Context<'_>, key: &str) {
+    fn park_imported(&mut self, context: &Context<'_>, key: &str, keys_before: u64) {
         // A conversion to an older version runs the user's code, which could fail the command on this replica alone.
         if self.cells.parked.has_rows && schema_in::<K>(context) == K::VERSION {
-            self.parker().park_restored(key);
+            let is_new = self.cells.totals().0 > keys_before;
+            self.parker().park_restored(key, is_new);
         }
     }
 

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use super::backup_messages::{Import, Imported, SaveCursor, SavedPage};
+use super::backup_messages::{Import, Imported, SaveCursor, SavedPage, VersionPage, VersionScan};
 use super::change_clock::ReadAt;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
@@ -455,6 +455,8 @@ rafted_value::messages! {
         Saved(Box<SavedPage>),
         /// The answer to [`ShardQuery::Index`].
         Index(Box<IndexAnswer>),
+        /// The answer to [`CheckpointRead::Versions`].
+        VersionPage(Box<VersionPage>),
     }
 
     /// The position at which a page of saved requests begins.
@@ -531,6 +533,8 @@ rafted_value::messages! {
         SavedRequests(Box<RequestCursor>),
         /// Reads a page of a backup. Only programs that can read version 5 of the data formats support this.
         Saved(Box<SaveCursor>),
+        /// Lists versions, and sends the encoded query to the changed keys. This needs version 6 of the data formats.
+        Versions(Box<(VersionScan, Vec<u8>)>),
     }
 
     /// Whether a key remembers a named request.

@@ -6,6 +6,7 @@ use rafted_value::encode_to_vec;
 use rafted_value::versioned_types::generated::{Cursor, FieldFormat};
 use rafted_value::versioned_types::{ConversionError, Inline, Layout, Part, Reader, Versioned, Writer};
 
+use super::backup_messages::VersionPage;
 use super::message::{CheckpointQuery, CheckpointRead, DueKey, PrefixPage, PrefixScan, Run, Scanned};
 use super::message::{ShardAnswer, ShardCommand, ShardQuery, ShardReply, VersionedReply};
 use super::search_messages::{IndexAnswer, IndexQuery, KeyAnswer};
@@ -45,7 +46,7 @@ envelope! {
         Got(answer, version), NotFound(), Moved(wait, to), Keys(range, keys, more), Accounts(0), Stats(0), Exported(0),
         NotExported(0), Scanned(0), Unreadable(0), ScannedWithDeadlines(0), Room(wait_ms), PrefixPage(0 as Encoded<A>),
         Remembered(0), ChangedCells(0), Unchanged(), Journal(0), Versions(0), SavedRequests(0), Weighed(0), History(0),
-        Saved(0), Index(0 as Encoded<A>),
+        Saved(0), Index(0 as Encoded<A>), VersionPage(0 as Encoded<A>),
     }
 }
 
@@ -101,6 +102,7 @@ impl HasEncoded for Box<CheckpointQuery> {
         match &mut self.read {
             CheckpointRead::Scan { query, .. } => query.encoded(),
             CheckpointRead::Get { query, .. } => vec![query],
+            CheckpointRead::Versions(parts) => vec![&mut parts.1],
             CheckpointRead::Requests(_) | CheckpointRead::SavedRequests(_) | CheckpointRead::Saved(_) => Vec::new(),
         }
     }
@@ -111,6 +113,14 @@ impl HasEncoded for Box<PrefixPage> {
 
     fn encoded(&mut self) -> Vec<&mut Vec<u8>> {
         self.keys.iter_mut().filter_map(|(_, answer)| encoded_answer(answer)).collect()
+    }
+}
+
+impl HasEncoded for Box<VersionPage> {
+    const IS_ANSWER: bool = true;
+
+    fn encoded(&mut self) -> Vec<&mut Vec<u8>> {
+        self.keys.iter_mut().filter_map(|key| key.answer.as_mut()).collect()
     }
 }
 

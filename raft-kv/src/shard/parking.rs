@@ -16,7 +16,7 @@ use rafted_value::{LogTime, Table};
 
 use self::layout::{Index, Summary};
 pub(super) use self::layout::{ParkedRecord, copy_of, is_index, load_found, names, prefetch, with_prefix};
-pub(super) use self::reading::{Found, KeyReader};
+pub(super) use self::reading::{Found, KeyFacts, KeyReader};
 use super::archive::Key;
 use super::cells::Cells;
 use super::keys::{Record, Stored};
@@ -114,7 +114,7 @@ impl<K: KeyedValue> Parker<'_, K> {
         while self.cells.movable_bytes(with_work) > goal {
             let Some(oldest) = self.oldest_of_next_cell(with_work) else { return false };
             if oldest.iter().any(|key| {
-                self.cells.movable_bytes(with_work) > goal && self.park_key(key, schema, with_work).is_none()
+                self.cells.movable_bytes(with_work) > goal && self.park_key(key, (schema, false), with_work).is_none()
             }) {
                 return false;
             }
@@ -146,9 +146,10 @@ impl<K: KeyedValue> Parker<'_, K> {
         }
     }
 
-    /// Parks one key in the current version of its type, unless it must stay in its cell.
-    pub(super) fn park_restored(&mut self, key: &str) {
-        self.park_key(&Key::new(key), K::VERSION, false);
+    /// Parks one key in the current version of its type, unless it must stay in its cell. `is_new` saves a lookup if
+    /// the key has just got its first value.
+    pub(super) fn park_restored(&mut self, key: &str, is_new: bool) {
+        self.park_key(&Key::new(key), (K::VERSION, is_new), false);
     }
 
     /// Moves the clients of a key back to its cell, if they are parked.
@@ -232,10 +233,10 @@ impl<K: KeyedValue> Parker<'_, K> {
         Some(by_age.into_iter().map(|(_, key)| key.clone()).collect())
     }
 
-    fn park_key(&mut self, shared: &Key, schema: u32, with_work: bool) -> Option<()> {
+    fn park_key(&mut self, shared: &Key, how: (u32, bool), with_work: bool) -> Option<()> {
         let (key, hash) = (shared.as_str(), KeyHash::of(shared.as_str()));
         if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes(with_work) > 0) {
-            let summary = layout::store(self.table, (hash, key), record, schema)?;
+            let summary = layout::store(self.table, (hash, key), record, how)?;
             self.count((hash, key), &summary, 1);
             self.cells.remove(key);
         }

@@ -32,21 +32,20 @@ impl ScanPage {
         let from = self.after.as_deref().map_or(self.range.lower(), KeyHash::of);
         let upper = stored.moves.serves(from)?.upper().min(self.range.upper());
         let (&Self { max_bytes, now, .. }, limit) = (self, clamp_limit(self.limit.max(1)));
-        let walked =
-            HashRange::new(from, upper).map_or(Vec::new(), |part| stored.walk(part, self.after.as_deref(), limit));
+        let walked = HashRange::new(from, upper).map(|part| stored.walk_records(part, self.after.as_deref(), limit));
         let (mut keys, mut deadlines, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
-        for (at, key) in walked.iter().enumerate() {
-            let (key, mut has_many_rows) = (key.as_str(), false);
-            // Skip keys without a value. `walk` returns such a key if the key still has idempotency records
+        for (at, found) in walked.into_iter().flatten().enumerate() {
+            let (key, mut has_many_rows) = (found.0.1.as_str(), false);
+            // Skip keys without a value. The walk returns such a key if the key still has idempotency records
             // (`idempotency.rs`).
-            if let Some(record) = stored.record(key).filter(|record| !record.has_expired(|| now)) {
+            if let Some(record) = stored.record_in(&found).filter(|record| !record.has_expired(|| now)) {
                 let (answer, answer_bytes) = match self.ask(context, key, &record.value) {
                     Ok(found) => found,
                     Err(error) => return Ok(ShardAnswer::Unreadable(error.to_string())),
                 };
                 bytes += key.len() + answer_bytes;
-                if bytes > max_bytes && !keys.is_empty() {
-                    next = Some(walked[at - 1].as_str().to_owned());
+                if let Some((previous, _)) = keys.last().filter(|_| bytes > max_bytes) {
+                    next = Some(String::clone(previous));
                     break;
                 }
                 has_many_rows =

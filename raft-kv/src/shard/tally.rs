@@ -64,6 +64,10 @@ impl CellTally {
         self.0.iter().map(|((account, _), count)| (account.as_str(), count.all.unsigned_abs().into()))
     }
 
+    pub(super) fn generations(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.0.keys().map(|(account, generation)| (account.as_str(), *generation))
+    }
+
     pub(super) fn has(&self, name: &(Key, u64)) -> bool {
         self.0.contains_key(name)
     }

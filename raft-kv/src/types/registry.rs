@@ -219,7 +219,7 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         let shard = LedShard::new(group.into(), fleet.led::<Shard<K>>(group)?);
         let now = shard.latest_log_time();
         // An unfinished import only cleans up. The hooks of its timeouts would act on data that may be discarded.
-        if is_draft {
+        if is_draft || shard.read(|_, context| (K::EXTENSION.holds_timeouts)(context))? {
             let is_needed = shard.read(|shard, context| shard.needs_cleaning(context, now))?;
             return is_needed.then(|| Box::pin(async move { drop(shard.propose_tick(0).await) }) as BoxFuture<()>);
         }

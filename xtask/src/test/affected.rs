@@ -103,7 +103,7 @@ mod tests {
         );
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
-            "dist-agent dist-agent-app dist-agent-core dist-agent-ctl simulation"
+            "dist-agent dist-agent-app dist-agent-backup dist-agent-core dist-agent-ctl simulation"
         );
         assert!(names(&["dist-agent/clients/cases.json"]).contains("dist-agent-client"));
         assert!(names(&["batched-comm/tests/threads/mod.rs"]).contains("fleet-workers"));

@@ -76,6 +76,7 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/Cargo.toml",
     "dist-agent/api/",
     "dist-agent/app/",
+    "dist-agent/backup/",
     "dist-agent/client/",
     "dist-agent/core/src/node_support",
     "dist-agent/core/src/agent/methods",

@@ -27,6 +27,20 @@ requests! {
         /// The header `Next-Cursor` of the previous block. Omit it to get the first block.
         cursor?: String,
     }
+    SavedValuesQuery {
+        checkpoint: String,
+        keyspace: String,
+        /// The first hash to read.
+        lower: u32,
+        /// The last hash to read.
+        upper: u32,
+        /// The key after which the page begins.
+        after?: String,
+        /// Values up to this version are left out.
+        #[serde(default)] known_version: u64,
+        /// If the shard still has this stamp from an earlier page, its keys are left out, too.
+        known_stamp?: u64,
+    }
 }
 
 answers! {
@@ -44,5 +58,10 @@ answers! {
         cluster: String,
         /// If two checkpoints have different numbers under the same name, a recovery or restore may lie between them.
         epochs: BTreeMap<String, u64>,
+        /// For each keyspace that `GET /v1/backup/values` can read, the last hash of each shard. It is empty until the
+        /// upgrade to data format 6 is released.
+        shards: BTreeMap<String, Vec<u32>>,
+        /// Whether the node runs with `--drill`.
+        drill: bool,
     }
 }

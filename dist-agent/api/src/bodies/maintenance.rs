@@ -30,6 +30,8 @@ requests! {
         /// Begins a backup that contains the idempotency keys, in blocks that older programs cannot read. This has no
         /// effect before the upgrade to data format 4 is released.
         #[serde(default)] idempotency: bool,
+        /// Leaves out the agents and the plain keys, which `GET /v1/backup/values` then reads.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")] without_values: bool,
     }
     RestoreQuery {
         /// Overwrites existing data. By default, existing data is kept.
@@ -97,8 +99,12 @@ answers! {
     Recovered { groups: Vec<GroupOutcome> }
     /// `outcome` is `recovered`, `already_recovered`, `begun`, `outdated`, `not_happened` or `unknown`.
     GroupOutcome { group: String, outcome: String, message: String }
-    /// `clients_blocked` is true while any restore blocks the writes of clients.
-    RestoreState { clients_blocked: bool }
+    RestoreState {
+        /// Whether any restore blocks the writes of clients.
+        clients_blocked: bool,
+        /// Whether the node runs with `--drill`.
+        drill: bool,
+    }
     /// `names` has the name with which each restore has begun, the oldest first.
     UnfinishedRestores { names: Vec<String> }
     /// The result for the items of one block: quotas, agents, keyspaces or keys.

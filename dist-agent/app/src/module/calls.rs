@@ -170,11 +170,13 @@ impl<'a> Calls<'a> {
         let mut host = CallHost::new(self.classes, self.class, self.inputs, writing);
         host.instance = state.and_then(stored::instance);
         let (id, sizes, floors) = (self.inputs.id, host.sizes(), floors());
+        let timer_key = self.inputs.moment.timer_key();
         let call = Call {
             kind,
             id,
             method,
             now: self.inputs.moment.log_time().as_millis(),
+            timer_key: timer_key.as_deref(),
             caller,
             rows: &sizes,
             state: state.map(|state| self.class.state(state, self.inputs.rows)).transpose()?,

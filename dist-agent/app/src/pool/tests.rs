@@ -65,6 +65,7 @@ fn call_with(pool: &Pool, method: &str, host: &mut TestHost) -> Result<String, C
         id: &AgentId::of("acme", "chat", "ann").unwrap(),
         method,
         now: 0,
+        timer_key: None,
         caller: &Caller::Program,
         rows: &[],
         state: None,

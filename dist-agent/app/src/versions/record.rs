@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use dist_agent_core::state_machine::registry::AppTypes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,8 @@ use crate::manifest::Manifest;
 pub(super) const FILE: &str = "app-types";
 /// The record keeps this many programs with different types for each module.
 const MAX_PROGRAMS: usize = 32;
+/// Beyond this size, a backup leaves out the oldest programs.
+const MAX_SAVED_BYTES: usize = 1 << 20;
 /// The maximum number of differences that a refusal shows for one module.
 const MAX_REPORTED: usize = 16;
 
@@ -25,11 +28,13 @@ const MAX_REPORTED: usize = 16;
 pub(super) type Programs = BTreeMap<String, Vec<Program>>;
 
 /// The record of a data directory, together with an app that it accepts.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct TypeRecord {
     path: PathBuf,
     modules: Programs,
     is_changed: bool,
+    /// The modules that the app has.
+    own: BTreeSet<String>,
 }
 
 /// The layouts of a module in one program, from the version `oldest` on.
@@ -43,13 +48,22 @@ impl TypeRecord {
     /// Compares an app with the record in a data directory. The error has the marks to add. Writes nothing.
     pub fn check(manifest: &Manifest, directory: &Path) -> Result<Self, String> {
         let path = directory.join(FILE);
-        let mut modules: Programs = read(&path)?;
-        let (mut lines, mut is_changed) = (Vec::new(), false);
+        Self::with_app(manifest, read(&path)?, path)
+    }
+
+    /// Describes an app that runs without a data directory. Do not store the result.
+    pub fn of(manifest: &Manifest) -> Result<Self, String> {
+        Self::with_app(manifest, Programs::new(), PathBuf::new())
+    }
+
+    fn with_app(manifest: &Manifest, mut modules: Programs, path: PathBuf) -> Result<Self, String> {
+        let (mut lines, mut is_changed, mut own) = (Vec::new(), false, BTreeSet::new());
         for class in manifest.modules.iter().filter(|class| !class.versions.is_null()) {
             let name = &class.name;
             let program = Program::deserialize(&class.versions).map_err(|error| {
                 format!("the types of module {name:?} are invalid ({error}): install the node's SDK")
             })?;
+            own.insert(name.clone());
             let earlier = modules.entry(name.clone()).or_default();
             is_changed |= earlier.last() != Some(&program);
             let found = conflicts(earlier, &program).into_iter().take(MAX_REPORTED);
@@ -61,7 +75,7 @@ impl TypeRecord {
             }
         }
         if lines.is_empty() {
-            return Ok(Self { path, modules, is_changed });
+            return Ok(Self { path, modules, is_changed, own });
         }
         Err(format!(
             "the app's types do not fit the stored data:\n{}Write a mark as in `count: Annotated[int, MARK] = 0`. To \
@@ -83,6 +97,32 @@ impl TypeRecord {
                 "failed to store the types of the app; a later change to these types may go undetected"
             );
         }
+    }
+}
+
+impl AppTypes for TypeRecord {
+    fn text(&self) -> String {
+        let mut modules = self.modules.clone();
+        for kept in (1..=MAX_PROGRAMS).rev() {
+            modules.values_mut().for_each(|programs| drop(programs.drain(..programs.len().saturating_sub(kept))));
+            match serde_json::to_string(&modules).unwrap_or_default() {
+                text if text.len() <= MAX_SAVED_BYTES || kept == 1 => return text,
+                _ => {}
+            }
+        }
+        String::new()
+    }
+
+    fn conflicts_with(&self, saved: &str, modules: &[String]) -> Vec<String> {
+        let saved: Programs = match serde_json::from_str(saved) {
+            Ok(saved) => saved,
+            Err(error) => return vec![format!("the saved types of the app cannot be read: {error}")],
+        };
+        let of_module = |name: &String| {
+            let found = conflicts(saved.get(name)?, self.modules.get(name)?.last()?);
+            Some(Vec::from_iter(found.iter().take(MAX_REPORTED).map(|line| format!("module {name:?}: {line}"))))
+        };
+        modules.iter().filter(|name| self.own.contains(*name)).filter_map(of_module).flatten().collect()
     }
 }
 

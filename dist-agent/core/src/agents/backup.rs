@@ -47,7 +47,12 @@ pub fn too_large(bytes: usize) -> String {
 /// Returns the version of a block of saved agents. If an agent has rows or effects that older programs do not know,
 /// the version is higher, so that those programs refuse the block.
 pub fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
-    CELL.at(agents.iter().map(|(_, cell)| oldest_forms_of_saved(cell)).max().unwrap_or(1)).into()
+    agents.iter().map(|(_, cell)| version_of_cell(cell)).max().unwrap_or(CELL_VERSIONS[0])
+}
+
+/// Like [`cell_version`], for one agent.
+pub fn version_of_cell(cell: &[u8]) -> u64 {
+    CELL.at(oldest_forms_of_saved(cell)).into()
 }
 
 /// Explains why agents that were saved in this format version cannot be restored.
@@ -85,6 +90,14 @@ pub fn targets_of(cell: &[u8]) -> Vec<String> {
     let outbox = AgentCell::from_saved(cell).ok().and_then(|cell| cell.outbox);
     let kinds = outbox.into_iter().flat_map(|outbox| outbox.waiting).map(|effect| effect.kind);
     kinds.filter(|kind| kind.command().is_some()).map(|kind| kind.target()).collect()
+}
+
+/// Returns how many commands to other agents wait in a saved agent, and how many deliveries.
+pub fn waiting_in(cell: &[u8]) -> (u64, u64) {
+    let outbox = AgentCell::from_saved(cell).ok().and_then(|cell| cell.outbox);
+    let Some(outbox) = outbox else { return (0, 0) };
+    let commands = outbox.waiting.iter().filter(|effect| effect.kind.command().is_some()).count() as u64;
+    (commands, outbox.waiting_count() - commands)
 }
 
 impl Agents {
@@ -239,7 +252,13 @@ impl Agents {
         let id = AgentId::from_stored(&key)?;
         self.check_restorable(&key, &cell).await?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
-        let modules = modules_in(&id, &cell);
+        let mut decoded = AgentCell::from_saved(&cell).map_err(|error| malformed(&id, error.to_string()))?;
+        let modules = modules_in(&id, &decoded);
+        let letters = decoded.outbox.iter_mut().flat_map(|outbox| &mut outbox.dead);
+        let cell = match letters.fold(false, |has_changed, letter| letter.mark_as_earlier() | has_changed) {
+            true => decoded.into_saved().map_err(|error| malformed(&id, error.to_string()))?,
+            false => cell,
+        };
         for module in &modules {
             self.expect_old_data(module).await?;
         }

@@ -135,14 +135,16 @@ impl EffectSender {
             led.iter().any(|shard| shard.group() == &*group).then(|| (LaneId::new(agent, target), group))
         };
         let now = Instant::now().into_std();
-        for (lane, group) in new.iter().filter_map(of_led_shard) {
+        for (lane, group) in new.iter().filter_map(of_led_shard).filter(|(lane, _)| may_run(lane, &self.local)) {
             self.schedule.insert(lane, &group, now);
         }
     }
 
     fn add(&mut self, found: Found) {
         let now = Instant::now().into_std();
-        found.into_iter().for_each(|(lane, group)| self.schedule.insert_found(lane, &group, now));
+        for (lane, group) in found.into_iter().filter(|(lane, _)| may_run(lane, &self.local)) {
+            self.schedule.insert_found(lane, &group, now);
+        }
     }
 
     /// Begins the turns that are due. The turns of one agent share a task, so that they read its outbox only once.
@@ -189,6 +191,11 @@ impl EffectSender {
         };
         self.records.finish(&agent, over_before, self.schedule.has_agent(&agent));
     }
+}
+
+/// In a drill, deliveries stay in their outboxes.
+fn may_run(lane: &LaneId, local: &LocalState) -> bool {
+    !(lane.is_to_sink() && local.is_drill())
 }
 
 /// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`. Also counts the

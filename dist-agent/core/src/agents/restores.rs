@@ -1,14 +1,66 @@
-//! Reads and changes the cluster's record of unfinished restores.
+//! Reads and changes the cluster's record of unfinished restores, and finds the dead letters that restores have made.
 
 use std::time::Duration;
 
-use super::{Agents, left};
+use raft_kv::ScanCursor;
+
+use super::{Agents, left, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::RESTORES_FORMS;
+use crate::forms::{LOSSLESS_FORMS, RESTORES_FORMS};
+use crate::id::AgentId;
 use crate::quotas::cache::CACHE_LEASE;
 use crate::quotas::state::{RestoreStep, Restores};
+use crate::stored::command::Command;
+use crate::stored::effects::dead_letter::DeadLetter;
+use crate::stored::message::{AgentAnswer, AgentQuery, AgentReply, Repair};
+
+/// An agent with some of its dead letters.
+type Letters = (AgentId, Vec<DeadLetter>);
 
 impl Agents {
+    /// Whether this node fires no timers and calls no sinks.
+    #[doc(hidden)]
+    pub fn is_drill(&self) -> bool {
+        self.inner.registry.local.is_drill()
+    }
+
+    /// Examines a page of all agents, and returns the letters that the latest restore of each has made.
+    #[doc(hidden)]
+    pub async fn restored_letters(
+        &self,
+        from: Option<ScanCursor>,
+        timeout: Duration,
+    ) -> Result<(Vec<Letters>, Option<ScanCursor>), AgentError> {
+        let scan = self.inner.keyspace.scan(AgentQuery::Effects, from).timeout(timeout).await?;
+        let found = scan.keys.into_iter().filter_map(|(key, answer)| {
+            let AgentAnswer::Effects { outbox: Some(mut outbox), .. } = answer else { return None };
+            outbox.dead.retain(DeadLetter::is_restored);
+            Some((AgentId::from_stored(&key).ok()?, outbox.dead)).filter(|(_, letters)| !letters.is_empty())
+        });
+        Ok((found.collect(), scan.next))
+    }
+
+    /// Sends or drops the oldest letter that equals this one. Returns the number of its effects, or 0 if it is gone.
+    #[doc(hidden)]
+    pub async fn remove_letter(
+        &self,
+        id: &AgentId,
+        letter: &DeadLetter,
+        sends: bool,
+        timeout: Duration,
+    ) -> Result<u64, AgentError> {
+        let deadline = rafted_value::deadline_in(timeout);
+        self.inner.nodes.require_forms(LOSSLESS_FORMS, "sending or dropping single dead letters", timeout).await?;
+        let repair = if sends { Repair::Send } else { Repair::Drop };
+        let command = |incarnation| Command::Repair { incarnation, repair, id: Some(letter.id()) };
+        match self.change_outbox(id, command, (None, ""), deadline).await {
+            Ok(AgentReply::DeadLetters { removed, .. }) => Ok(removed),
+            Ok(_) => Err(unexpected_answer()),
+            Err(AgentError::QuotaNotFound { .. }) => Ok(0),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns the restores for which the cluster waits.
     #[doc(hidden)]
     pub async fn restores(&self, timeout: Duration) -> Result<Restores, AgentError> {

@@ -18,9 +18,8 @@ use crate::stored::message::AgentCell;
 use crate::stored::named_timers::StoredTimer;
 
 /// Returns the modules of which a saved agent has data: its own, and those to which it sends commands.
-pub(super) fn modules_in(id: &AgentId, saved: &[u8]) -> BTreeSet<String> {
-    let outbox = AgentCell::from_saved(saved).ok().and_then(|cell| cell.outbox);
-    let targets = outbox.iter().flat_map(|outbox| outbox.kinds()).filter_map(target_module);
+pub(super) fn modules_in(id: &AgentId, saved: &AgentCell) -> BTreeSet<String> {
+    let targets = saved.outbox.iter().flat_map(|outbox| outbox.kinds()).filter_map(target_module);
     targets.chain([id.module().to_owned()]).collect()
 }
 

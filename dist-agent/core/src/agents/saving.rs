@@ -6,9 +6,10 @@
 //! A backup can be read from a *checkpoint*, a copy of all shards at one moment. The checkpoint also shows which
 //! effects each target had run by that moment. The backup saves the senders without those effects.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, ScanCursor, fingerprint};
+use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, ScanCursor, VersionPage, VersionScan, fingerprint};
 use rafted_value::decode;
 
 use super::{Agents, unexpected_answer};
@@ -67,6 +68,46 @@ impl Agents {
         if is_of_all_shards { self.without_finished_effects(checkpoint, cells, timeout).await } else { Ok(Some(cells)) }
     }
 
+    /// Like [`Agents::save_at`], but lists all agents with their versions. Only the changed ones have an answer, which
+    /// is their cell. An agent with waiting effects counts as changed, because its targets may have run them.
+    #[doc(hidden)]
+    pub async fn save_changed(
+        &self,
+        checkpoint: u64,
+        mut scan: VersionScan,
+        timeout: Duration,
+    ) -> Result<Option<VersionPage>, AgentError> {
+        let (keyspace, quotas) = (&self.inner.keyspace, &self.inner.quotas);
+        let mut page = loop {
+            let page = keyspace.versions_at(checkpoint, scan.clone(), AgentQuery::Cell, timeout).await?;
+            let Some(page) = page else { return Ok(None) };
+            let Some(accounts) = &page.skipped else { break page };
+            let known =
+                quotas.incarnations(accounts.iter().map(|(quota, _)| quota.as_str()).collect(), timeout).await?;
+            if accounts.iter().all(|(quota, incarnation)| known.get(quota) == Some(incarnation)) {
+                return Ok(Some(page));
+            }
+            // The agents of a deleted quota are gone before their shard has changed.
+            scan.known_stamp = None;
+        };
+        let mut accounts = BTreeSet::new();
+        accounts.extend(page.keys.iter().filter_map(|found| AgentCell::account(&found.key)));
+        let known = quotas.incarnations(accounts, timeout).await?;
+        page.keys.retain(|found| {
+            AgentCell::account(&found.key).is_some_and(|quota| known.get(quota) == Some(&found.generation))
+        });
+        let mut cells = Cells::new();
+        for found in &page.keys {
+            let Some(answer) = &found.answer else { continue };
+            let answer = decode(answer).map_err(|_| unexpected_answer())?;
+            cells.push((found.key.clone(), saved_cell(&found.key, answer)?.1));
+        }
+        let Some(cells) = self.without_finished_effects(checkpoint, cells, timeout).await? else { return Ok(None) };
+        let answers = page.keys.iter_mut().filter_map(|found| found.answer.as_mut());
+        answers.zip(cells).for_each(|(answer, (_, cell))| *answer = cell);
+        Ok(Some(page))
+    }
+
     async fn without_finished_effects(
         &self,
         checkpoint: u64,
@@ -110,24 +151,27 @@ impl Agents {
         let mut cells = Vec::new();
         for (key, answer) in answers {
             let Ok(id) = AgentId::from_stored(&key) else { continue };
-            let (incarnation, cell) = match answer {
-                AgentAnswer::Cell { incarnation, cell } => (incarnation, cell),
-                AgentAnswer::Failed(reason) => {
-                    tracing::warn!(%id, reason, "agent left out of a backup");
-                    cells.push((key, Vec::new()));
-                    continue;
-                }
-                _ => return Err(unexpected_answer()),
-            };
-            let cell = match AgentCell::from_saved(&cell).ok().and_then(|cell| cell.without_hold()) {
-                Some(not_held) => encoded(&not_held)?,
-                None => cell,
-            };
-            if incarnations.get(id.quota()) == Some(&incarnation) {
+            let (incarnation, cell) = saved_cell(&key, answer)?;
+            if incarnation.is_none_or(|incarnation| incarnations.get(id.quota()) == Some(&incarnation)) {
                 cells.push((key, cell));
             }
         }
         Ok(cells)
+    }
+}
+
+/// Returns the incarnation of an agent's quota, and the cell for a backup. An agent that is too large has neither.
+fn saved_cell(key: &str, answer: AgentAnswer) -> Result<(Option<u64>, Vec<u8>), AgentError> {
+    match answer {
+        AgentAnswer::Cell { incarnation, cell } => {
+            let not_held = AgentCell::from_saved(&cell).ok().and_then(|cell| cell.without_hold());
+            Ok((Some(incarnation), not_held.as_ref().map_or(Ok(cell), encoded)?))
+        }
+        AgentAnswer::Failed(reason) => {
+            tracing::warn!(id = key, reason, "agent left out of a backup");
+            Ok((None, Vec::new()))
+        }
+        _ => Err(unexpected_answer()),
     }
 }
 

@@ -9,7 +9,11 @@ use std::collections::BTreeMap;
 use raft_kv::RowBatch;
 use rafted_value::blocks::{self, Format, put};
 pub use rafted_value::blocks::{BLOCK_HEAD_BYTES, FileError as FormatError, MAX_BLOCK_BYTES, block_bytes};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+
+use crate::state_machine::registry::SavedTypes;
 
 const FORMAT: Format = Format { magic: "dist-agent backup\n", version: 1 };
 
@@ -28,7 +32,8 @@ pub enum Block {
     /// the keyspace's keys.
     Keyspace {
         name: String,
-        /// The sharding policy in JSON, as in the HTTP interface. For the agents, it may also have [`Histories`].
+        /// The sharding policy in JSON, as in the HTTP interface. For the agents, it may also have [`Histories`], and
+        /// the types of the program.
         policy: Vec<u8>,
     },
     /// Keys of a keyspace, with their values.
@@ -59,6 +64,8 @@ pub type Histories = BTreeMap<String, u64>;
 
 /// The field of a policy that has the [`Histories`]. An older `ctl` copies it, but would refuse a new kind of block.
 const HISTORIES_FIELD: &str = "histories";
+/// The field of a policy that has the [`SavedTypes`].
+const TYPES_FIELD: &str = "types";
 
 /// The number that is written in place of the expiry time if a key does not expire.
 const NO_EXPIRY: u64 = u64::MAX;
@@ -84,25 +91,41 @@ impl Block {
 
     /// Adds the settings of histories to a `Keyspace`. If there are none, older nodes can still restore the block.
     pub fn put_histories(&mut self, histories: &Histories) {
-        if let Self::Keyspace { policy, .. } = self
-            && !histories.is_empty()
-            && let Ok(Value::Object(mut fields)) = serde_json::from_slice(policy)
-        {
-            fields.insert(HISTORIES_FIELD.to_owned(), json!(histories));
-            *policy = Value::Object(fields).to_string().into_bytes();
+        if !histories.is_empty() {
+            self.put_field(HISTORIES_FIELD, histories);
         }
     }
 
     /// Removes the settings of histories from the block, and returns them.
     pub fn take_histories(&mut self) -> Histories {
+        self.take_field(HISTORIES_FIELD).unwrap_or_default()
+    }
+
+    /// Adds the types of the program to a `Keyspace`.
+    pub fn put_types(&mut self, types: &SavedTypes) {
+        self.put_field(TYPES_FIELD, types);
+    }
+
+    /// Removes the types of the program from the block, and returns them.
+    pub fn take_types(&mut self) -> Option<SavedTypes> {
+        self.take_field(TYPES_FIELD)
+    }
+
+    fn put_field(&mut self, name: &str, value: &impl Serialize) {
         if let Self::Keyspace { policy, .. } = self
             && let Ok(Value::Object(mut fields)) = serde_json::from_slice(policy)
-            && let Some(Ok(histories)) = fields.remove(HISTORIES_FIELD).map(serde_json::from_value::<Histories>)
         {
+            fields.insert(name.to_owned(), json!(value));
             *policy = Value::Object(fields).to_string().into_bytes();
-            return histories;
         }
-        Histories::new()
+    }
+
+    fn take_field<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
+        let Self::Keyspace { policy, .. } = self else { return None };
+        let Ok(Value::Object(mut fields)) = serde_json::from_slice(policy) else { return None };
+        let value = serde_json::from_value(fields.remove(name)?).ok()?;
+        *policy = Value::Object(fields).to_string().into_bytes();
+        Some(value)
     }
 
     /// Encodes the block, including its header.

@@ -8,7 +8,27 @@ use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, GIVEN_UP, SAVED
 /// agent always begins with a text from this crate.
 const ROUTINE_TAG: &str = "refused: ";
 
+/// Replaces the reason of a letter that a restore has made, once a later backup of that letter is restored.
+const OF_EARLIER_RESTORE: &str = "may have run: it waited in the backup of an earlier restore";
+
 impl DeadLetter {
+    /// Whether the agent's latest restore has made this letter from a waiting effect.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.reason.starts_with(SAVED_WHILE_WAITING)
+    }
+
+    /// Changes a letter of a saved agent so that it cannot be taken for one of the effects that wait in the backup.
+    /// Returns whether it has changed.
+    pub(crate) fn mark_as_earlier(&mut self) -> bool {
+        let Some(details) = self.reason.strip_prefix(SAVED_WHILE_WAITING) else { return false };
+        self.reason = format!("{OF_EARLIER_RESTORE}{details}");
+        // Replicas do not know the new reason, so this cannot be left to `into_effect`.
+        if self.kind.follow_ups().or_else.is_some() {
+            self.kind.follow_ups_mut().into_iter().for_each(|follow_ups| follow_ups.or_else = None);
+        }
+        true
+    }
+
     /// Returns the reason for an effect that its target has refused with `reply`.
     pub(crate) fn refusal(reply: &str, is_kept: bool) -> String {
         format!("{}the target replied {reply}", if is_kept { "refused, and kept: " } else { ROUTINE_TAG })

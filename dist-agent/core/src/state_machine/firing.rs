@@ -23,7 +23,7 @@ use crate::stored::effects::{EffectKind, timer_runs};
 use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed};
-use crate::stored::timers::TIMEOUT_RETRY_AFTER;
+use crate::stored::timers::{Moment, TIMEOUT_RETRY_AFTER};
 
 /// The due timers of an agent share one outcome, up to this size and this time. The others fire at the next tick.
 const MAX_SHARED_BYTES: usize = 512 << 10;
@@ -154,8 +154,9 @@ fn fire(
     }
     let began = local.map(LocalState::monotonic_time).unwrap_or_default();
     let call = (due.command.version, &due.command.bytes[..]);
+    let moment = Moment { timer_run: Some(due.run_id(inputs.id.as_stored(), name, due_at)), ..inputs.moment };
     let mut ran = moved
-        .and_then(|()| code.run(Inputs { rows: Some(&fired), ..inputs }, Some(state), call, &caller))
+        .and_then(|()| code.run(Inputs { rows: Some(&fired), moment, ..inputs }, Some(state), call, &caller))
         .map(with_rows);
     if let Ok(HandlerOutcome { effects, .. }) = &mut ran {
         let undelivered = undelivered.iter().copied().chain(new.iter().filter_map(EffectKind::timer));

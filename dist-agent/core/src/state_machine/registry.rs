@@ -2,6 +2,7 @@
 //! replicated type of all agents, gets the registry from `Context::environment`, so no global variable is needed.
 
 mod builder;
+mod saved_types;
 pub(crate) mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
@@ -22,6 +23,7 @@ use crate::id::{IdError, check_name};
 use crate::runner_gate::RunnerGate;
 
 pub use self::builder::RegistryBuilder;
+pub use self::saved_types::{AppTypes, SavedTypes};
 
 /// The modules that a node knows. All nodes of a cluster need the same modules. They are fixed once the node starts.
 #[derive(Clone, Default)]
@@ -42,6 +44,7 @@ pub struct Registry {
     pub(crate) jobs: jobs::Jobs,
     /// For each module that is served over HTTP, the function that writes its replies as JSON.
     pub shown_replies: BTreeMap<&'static str, ShowReply>,
+    app_types: Option<Arc<dyn AppTypes>>,
     /// Everything that changes while the node runs.
     pub local: Arc<LocalState>,
 }

@@ -530,7 +530,7 @@ impl AgentCell {
     }
 
     pub(crate) fn moment(&self, context: &Context<'_>) -> Moment {
-        Moment { log_time: context.log_time(), tick_interval: self.tick_interval() }
+        Moment::new(context.log_time(), self.tick_interval())
     }
 }
 

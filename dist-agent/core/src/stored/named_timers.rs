@@ -9,7 +9,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use raft_kv::{Collection, RowBatch};
+use raft_kv::{Collection, RowBatch, fingerprint};
 use rafted_value::{LogTime, decode, encode};
 
 use crate::stored::calendar::Calendar;
@@ -243,6 +243,14 @@ impl StoredTimer {
     pub(crate) fn delay_of(&self, due: LogTime) -> Duration {
         let delay = due.as_millis().saturating_sub(self.first.as_millis());
         Duration::from_millis(delay.checked_rem(self.period).unwrap_or(delay))
+    }
+
+    /// Identifies the run at `due` by its regular time, which neither a failure nor a restore changes. Users pass the
+    /// result to other systems, so the calculation must never change.
+    pub(crate) fn run_id(&self, agent: &str, name: &str, due: LogTime) -> [u64; 2] {
+        let regular = due.as_millis().saturating_sub(self.delay_of(due).as_millis() as u64);
+        let text = format!("{regular} {} {agent} {name}", agent.len());
+        [fingerprint(text.as_bytes()), fingerprint(format!("the run of {text}").as_bytes())]
     }
 
     /// Whether this timer has replaced `before` because its command has failed.

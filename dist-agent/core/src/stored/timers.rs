@@ -124,16 +124,25 @@ impl Schedule {
 pub struct Moment {
     pub(crate) log_time: LogTime,
     pub(crate) tick_interval: Duration,
+    /// Identifies the run, if a named timer has called the handler.
+    pub(crate) timer_run: Option<[u64; 2]>,
 }
 
 impl Moment {
     /// The start of log time.
-    pub(crate) const ZERO: Self = Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1) };
+    pub(crate) const ZERO: Self =
+        Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1), timer_run: None };
 
     /// Creates a `Moment` for tests. In a running node, the runtime passes one to the handler. Log time is in
     /// milliseconds since 1970.
     pub fn new(log_time: LogTime, tick_interval: Duration) -> Self {
-        Self { log_time, tick_interval }
+        Self { log_time, tick_interval, timer_run: None }
+    }
+
+    /// See [`Context::timer_key`](crate::Context::timer_key).
+    #[doc(hidden)]
+    pub fn timer_key(&self) -> Option<String> {
+        self.timer_run.map(|[first, second]| format!("{first:016x}{second:016x}"))
     }
 
     /// The log time.
@@ -235,7 +244,7 @@ mod tests {
 
     #[test]
     fn ticks_until_rounds_up_and_is_at_least_one() {
-        let moment = Moment { log_time: LogTime::from_millis(10_400), tick_interval: Duration::from_secs(1) };
+        let moment = Moment::new(LogTime::from_millis(10_400), Duration::from_secs(1));
         assert_eq!(moment.after(3), LogTime::from_millis(13_000));
         for (time, ticks) in [(13_000, 3), (13_001, 4), (12_999, 3), (10_400, 1), (0, 1), (11_000, 1)] {
             assert_eq!(moment.ticks_until(LogTime::from_millis(time)), ticks, "until {time}");

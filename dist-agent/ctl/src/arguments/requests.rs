@@ -81,7 +81,8 @@ pub(crate) struct ListenArgs {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(crate) struct DeadLetterArgs {
     /// The quota (tenant) whose agents have sent the effects
-    pub(crate) quota: String,
+    #[arg(required_unless_present = "restored")]
+    pub(crate) quota: Option<String>,
     /// Only the agents of this module. The default is all modules
     #[arg(value_name = "MODULE")]
     pub(crate) agent_module: Option<String>,
@@ -90,6 +91,9 @@ pub(crate) struct DeadLetterArgs {
     /// The same as the argument MODULE
     #[arg(long, conflicts_with = "agent_module")]
     pub(crate) module: Option<String>,
+    /// Only the effects that were pending in a restored backup. Without QUOTA, those of all quotas
+    #[arg(long, conflicts_with = "id")]
+    pub(crate) restored: bool,
     /// Send the letters again. Each gets a new idempotency key, except for deliveries from a backup
     #[arg(long, group = "change")]
     pub(crate) send: bool,

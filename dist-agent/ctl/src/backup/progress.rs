@@ -3,10 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use dist_agent_backup::Counts;
+use dist_agent_backup::file::Meter;
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::node_support::backup::Block;
 use raft_kv::KeyHash;
-use serde::Serialize;
 
 use crate::status_line::{StatusLine, bar};
 
@@ -14,15 +15,6 @@ use crate::status_line::{StatusLine, bar};
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 const BAR_WIDTH: usize = 16;
-
-/// The number of items of each kind.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct Counts {
-    quotas: u64,
-    pub(super) keyspaces: u64,
-    keys: u64,
-    agents: u64,
-}
 
 /// The progress of one pass over the blocks of a backup.
 pub(crate) struct Progress {
@@ -46,9 +38,11 @@ impl Progress {
         Self { what, line, began, printed_at: began, bytes: 0, total_bytes: None, hash: 0, counts, rows: 0 }
     }
 
-    pub(crate) fn reading(what: &'static str, total_bytes: Option<u64>) -> Self {
-        Self { total_bytes, ..Self::new(what) }
-    }
+    /// Shows the passes of a restore.
+    pub(crate) const METER: Meter = |what, total_bytes| {
+        let mut progress = Self { total_bytes, ..Self::new(what) };
+        Box::new(move |block, bytes| progress.add(block, bytes))
+    };
 
     /// Counts a finished block of this size.
     pub(crate) fn add(&mut self, block: &Block, bytes: usize) {
@@ -91,33 +85,6 @@ impl Progress {
         let line = format!("{} so far: {} ({})", self.what, self.counts.text(), Size(self.bytes));
         let Block::Rows { agent, .. } = block else { return line };
         format!("{line}; now at row {} of {agent:?}", self.rows)
-    }
-}
-
-impl Counts {
-    /// Adds `count` to the counter for the block's kind of items. If `count` is `None`, adds the number of items in the
-    /// block.
-    pub(crate) fn add(&mut self, block: &Block, count: Option<u64>) {
-        let all = |length: usize| count.unwrap_or(length as u64);
-        match block {
-            Block::Quotas(quotas) => self.quotas += all(quotas.len()),
-            Block::Keyspace { .. } | Block::TypedKeyspace { .. } => self.keyspaces += all(1),
-            Block::TypedKeys { keys, .. } => self.keys += count.unwrap_or(*keys),
-            Block::Keys { keys, .. } => self.keys += all(keys.len()),
-            Block::ExpiringKeys { keys, .. } => self.keys += all(keys.len()),
-            Block::Agents { agents, .. } => self.agents += all(agents.len()),
-            Block::Rows { .. } | Block::Requests { .. } | Block::Moment { .. } | Block::End => {}
-        }
-    }
-
-    /// The number of keys and agents.
-    pub(crate) fn items(&self) -> u64 {
-        self.keys + self.agents
-    }
-
-    pub(crate) fn text(&self) -> String {
-        let Self { quotas, keyspaces, keys, agents } = self;
-        format!("{quotas} quotas, {keyspaces} keyspaces, {keys} keys and {agents} agents")
     }
 }
 

@@ -32,6 +32,15 @@ pub(crate) fn schedule(client: &Client, target: &str, every: Duration, failed_re
     }
 }
 
+/// Makes a restored cluster expect the backups of the job that has written `target`, unless it expects others.
+pub(crate) fn expect_job(client: &Client, target: &str, every_ms: Option<u64>) {
+    let status = client.ask(&routes::HEALTH.at(&[])).ok().and_then(|health| health.body.backups);
+    let has_own = status.is_some_and(|status| !status.schedules.is_empty());
+    if let Some(every_ms) = every_ms.filter(|_| !has_own) {
+        schedule(client, target, Duration::from_millis(every_ms), 0);
+    }
+}
+
 /// Reports a backup in the file or repository `target`.
 pub(crate) fn stored(client: &Client, target: &str, backup: Stored) {
     let body = RecordBackup {

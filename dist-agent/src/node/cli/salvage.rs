@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use dist_agent_core::node_support::backup::{self, Block};
 use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_core::node_support::quota_limits::{SizedQuota, limits_of};
 use dist_agent_core::node_support::salvage::{Output, Totals, save};
 use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::state_machine::registry::Registry;
@@ -15,8 +16,6 @@ use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::Policy;
 use rafted_value::salvage::Salvage;
 use serde_json::json;
-
-use crate::node::http::quotas::{SizedQuota, limits_of};
 
 /// The exit code if the file was written, but data is missing from it, or may be.
 const INCOMPLETE: u8 = 1;

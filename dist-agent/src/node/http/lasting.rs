@@ -67,7 +67,9 @@ impl Lasting {
         if let Ok(restores) = agents.restores(timeout).await {
             *self.restores.lock() = restores;
         }
-        restores::problems(&self.restores.lock())
+        let mut problems = restores::problems(&self.restores.lock());
+        problems.extend(agents.fleet().and_then(|fleet| restores::drill(&fleet.nodes())));
+        problems
     }
 
     /// Asks the cluster for its backups. If there is no answer in time, the previous answer counts.

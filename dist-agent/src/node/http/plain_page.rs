@@ -5,6 +5,7 @@ use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
 use dist_agent_core::error::AgentError;
+use dist_agent_core::node_support::quota_limits::read_all;
 use dist_agent_ctl::table;
 use raft_kv::{KvError, MAX_SHARDS};
 use serde_json::{Value, json};
@@ -67,7 +68,7 @@ async fn shards(serving: &Serving) -> Result<Vec<Value>, KvError> {
 
 async fn first_quotas(serving: &Serving) -> Result<Vec<Value>, AgentError> {
     let names = serving.agents.quotas().list(None, MAX_QUOTAS, TIMEOUT).await?;
-    let found = quotas::read_all(serving.agents.quotas(), &names, TIMEOUT).await?;
+    let found = read_all(serving.agents.quotas(), &names, TIMEOUT).await?;
     Ok(found.iter().map(|quota| json!(quotas::row(quota))).collect())
 }
 

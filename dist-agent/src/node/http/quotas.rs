@@ -1,51 +1,16 @@
 //! The routes for quotas. A quota is a tenant with limits on the number and the size of its agents.
 
-use std::time::Duration;
-
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::bodies::{Limits, ListedQuota, QuotaList, QuotaListQuery, QuotaRow};
-use dist_agent_core::error::AgentError;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::rate;
-use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota, QuotaBytes, QuotaLimits, Quotas};
-use futures_util::{StreamExt as _, stream};
+use dist_agent_core::node_support::quota_limits::{SizedQuota, limits_of, read_all, read_limits, store_limits};
 
 use super::Shared;
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
 use crate::node::http::answer::Answer;
-
-/// A quota, with its bytes if the cluster counts them.
-pub(crate) type SizedQuota = (Quota, Option<QuotaBytes>);
-
-/// Leaves out `max_bytes` unless there is such a limit, because earlier releases refuse a backup with this field.
-pub(crate) fn limits_of((quota, bytes): &SizedQuota) -> Limits {
-    let max_bytes = bytes.and_then(|bytes| bytes.max).map(Some);
-    Limits { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show), max_bytes }
-}
-
-/// The limits of a quota, and the new byte limit if that changes.
-pub(super) type GivenLimits = (QuotaLimits, Option<Option<u64>>);
-
-pub(super) fn read_limits(given: Limits) -> Result<GivenLimits, ApiError> {
-    let rate = given.rate_limit.map(|given| rate::read(&given)).transpose();
-    let rate = rate.map_err(|error| ApiError::invalid(format!("rate_limit {error}")))?;
-    Ok((QuotaLimits { agents: given.limit, rate }, given.max_bytes))
-}
-
-pub(super) async fn store_limits(
-    quotas: &Quotas,
-    name: &str,
-    (limits, max_bytes): GivenLimits,
-    timeout: Duration,
-) -> Result<(), AgentError> {
-    match max_bytes {
-        Some(max_bytes) => quotas.put_with_max_bytes(name, limits, max_bytes, timeout).await,
-        None => quotas.put(name, limits, timeout).await,
-    }
-}
 
 pub(super) async fn put(
     State(shared): State<Shared>,
@@ -115,19 +80,10 @@ pub(super) async fn list(
     Answer::json(&QuotaList { quotas: rows, next })
 }
 
-/// Reads the named quotas. Quotas that were deleted in the meantime are left out.
-pub(super) async fn read_all(
-    quotas: &Quotas,
-    names: &[String],
-    timeout: Duration,
-) -> Result<Vec<SizedQuota>, AgentError> {
-    let reading: Vec<_> = names.iter().map(|name| quotas.get_with_bytes(name, timeout)).collect();
-    let found: Vec<_> = stream::iter(reading).buffered(QUOTAS_AT_ONCE).collect().await;
-    found.into_iter().filter(|quota| !matches!(quota, Err(AgentError::QuotaNotFound { .. }))).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use dist_agent_core::quotas::client::QuotaLimits;
+
     use super::*;
     use crate::Rate;
 

@@ -33,6 +33,10 @@ pub(crate) struct SeedArgs {
     /// all nodes. An existing cluster ignores it
     #[arg(long, env = "DIST_AGENT_AWAIT_RESTORE", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) await_restore: bool,
+    /// Fire no timers, start no tasks and call no sinks, so that a restored copy of live data cannot act. Give this
+    /// flag to all nodes. The timers and deliveries wait until the nodes start without it
+    #[arg(long, env = "DIST_AGENT_DRILL", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) drill: bool,
 }
 
 /// The comma-separated seeds (addresses of nodes to contact) of one flag or environment variable, such as "a:1, b:1".

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use super::repository::Repository;
 use super::{TIMEOUT, put_keyspace, text};
+use testkit::Process;
+
 use crate::support::{Client, Cluster, ctl, run_command, until};
 
 const ROUNDS: usize = 4;
@@ -127,4 +130,77 @@ fn a_chain_restores_the_same_as_a_single_file() {
         (0..ROUNDS).for_each(|round| count_round(client, round));
         assert_eq!(client.query("counter/rounds", "\"get\"").json()["answer"], ROUNDS, "{source}");
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_point_has_the_changes_that_draw_no_version() {
+    let (repository, [old, new]) = (Repository::new(), [(); 2].map(|()| Cluster::start(1, true, &[])));
+    let client = old.client(0);
+    for quota in ["q", "gone"] {
+        client.put_quota(quota, "null");
+        client.post(&format!("/v1/agents/{quota}/counter/a/command"), r#"{"add": 1}"#).expect(200);
+    }
+    repository.ctl(&old, "backups add");
+    // This command has no effect on the agent, but its key must be saved.
+    let add = |client: &Client| {
+        let (path, body) = ("/v1/agents/q/counter/a/command", br#"{"add": 0}"#);
+        client.send("POST", path, &[("Idempotency-Key", "nothing")], Some(body)).expect(200).json()["reply"].clone()
+    };
+    let reply = add(client);
+    assert_eq!(repository.ctl(&old, "backups add")["kind"], "changes");
+    client.delete("/v1/quotas/gone").expect(204);
+    client.put_quota("gone", "null");
+    for _ in 0..2 {
+        assert_eq!(repository.ctl(&old, "backups add")["kind"], "changes");
+    }
+
+    assert_eq!(repository.ctl(&new, "restore")["restored"]["agents"], 1);
+    new.client(0).command("counter/a", r#"{"add": 5}"#).expect(200);
+    assert_eq!(add(new.client(0)), reply);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_point_is_exact_after_the_disk_was_rolled_back() {
+    let (repository, mut old, new) = (Repository::new(), Cluster::start(1, false, &[]), Cluster::start(1, true, &[]));
+    let (data, copy) = (old.nodes[0].argument_after("--data-dir"), old.directory().join("copy"));
+    let add = |cluster: &Cluster, key: &str, amount: u32| {
+        cluster.client(0).command(&format!("counter/{key}"), &json!({"add": amount}).to_string()).expect(200);
+    };
+    let restart = |cluster: &mut Cluster, meanwhile: &dyn Fn()| {
+        cluster.nodes[0].kill();
+        meanwhile();
+        cluster.nodes[0].start();
+        cluster.nodes[0].wait_until_ready();
+    };
+    old.client(0).put_quota("q", "null");
+    add(&old, "a", 1);
+    restart(&mut old, &|| assert!(Command::new("cp").arg("-a").arg(&data).arg(&copy).status().unwrap().success()));
+    add(&old, "a", 10);
+    repository.ctl(&old, "backups add");
+    restart(&mut old, &|| fs::remove_dir_all(&data).and_then(|()| fs::rename(&copy, &data)).unwrap());
+    // This write takes the place of the lost one.
+    add(&old, "a", 100);
+    repository.ctl(&old, "backups add");
+
+    repository.ctl(&new, "restore");
+    assert_eq!(new.client(0).query("counter/a", "\"get\"").json()["answer"], 101);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_restored_cluster_misses_its_backups_until_the_job_runs_again() {
+    let (repository, [old, new]) = (Repository::new(), [(); 2].map(|()| Cluster::start(1, true, &[])));
+    let start_job = |cluster| Process::spawn(&mut repository.command(cluster, "backups run --every 1s"));
+    let health = |cluster: &Cluster| cluster.client(0).get("/v1/health").json();
+    let job = start_job(&old);
+    until(TIMEOUT, "the first point", || repository.command(&old, "backups list").output().unwrap().status.success());
+    drop(job);
+
+    repository.ctl(&new, "restore --block-clients");
+    repository.ctl(&new, "backups add --take-over");
+    until(TIMEOUT, "the problem", || health(&new).to_string().contains("backup_overdue"));
+    let _job = start_job(&new);
+    until(TIMEOUT, "the end of the problem", || !health(&new).to_string().contains("backup_overdue"));
 }

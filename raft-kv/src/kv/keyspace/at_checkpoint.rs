@@ -14,7 +14,7 @@ use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
 use crate::shard::{
     CheckpointQuery, CheckpointRead, MAX_KEYS_PER_REQUEST, Once, Remembered, RequestCursor, RequestPage, Scanned,
-    Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, StagedRows,
+    Shard, ShardAnswer, ShardCommand, ShardQuery, ShardReply, StagedRows, VersionPage, VersionScan,
 };
 
 /// The maximum number of requests in one query.
@@ -55,6 +55,28 @@ impl<K: KeyedValue> Keyspace<K> {
             };
             Ok(Some(Scan { keys: keys.into_iter().zip(deadlines).filter_map(row).collect(), next }))
         })
+    }
+
+    /// Lists the versions of keys in the checkpoint `id`, and queries the changed ones. Returns `None` if the checkpoint
+    /// is lost. All nodes must support version 6 of the data formats.
+    #[doc(hidden)]
+    pub async fn versions_at(
+        &self,
+        id: u64,
+        scan: VersionScan,
+        query: K::Query,
+        limit: Duration,
+    ) -> Result<Option<VersionPage>, KvError> {
+        let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
+        let target = Target { hash: scan.first_hash(), ..self.target("") };
+        let read = CheckpointRead::Versions(Box::new((scan, query)));
+        let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: target.hash, read }));
+        let read = unpack! {
+            ShardAnswer::VersionPage(page) => Ok(Some(*page)),
+            ShardAnswer::NotFound => Ok(None),
+            ShardAnswer::Unreadable(reason) => Err(NotHappened::Malformed(reason)),
+        };
+        Ok(self.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(limit), read).await??)
     }
 
     /// Returns the id of the keyspace, as a `ScanCursor` needs it.

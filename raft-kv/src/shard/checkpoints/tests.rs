@@ -6,7 +6,7 @@ use super::*;
 use crate::keyed_value::Outcome;
 use crate::shard::{
     CheckpointQuery, Precondition, Remembered, Run, Shard, ShardCommand, ShardId, ShardQuery, ShardReply, Step,
-    StepRefused, Ticked, Transfer,
+    StepRefused, Ticked, Transfer, VersionPage, VersionScan,
 };
 
 rafted_value::messages! {
@@ -167,4 +167,35 @@ fn a_deleted_copy_is_freed_without_waiting_for_later_ones() {
     let mut checkpoints = Checkpoints { kept: Vec::new(), garbage: vec![paused().cells.clone(); 3] };
     checkpoints.clean(LogTime::default(), true);
     assert!(checkpoints.garbage.is_empty());
+}
+
+fn versions(shard: &Shard<Count>, id: u64, known: Option<&VersionPage>) -> VersionPage {
+    let (known_version, known_stamp) = (known.map_or(0, |page| page.last_version), known.map(|page| page.stamp));
+    let scan = VersionScan { range: HashRange::ALL, after: None, known_version, known_stamp };
+    match read(shard, id, CheckpointRead::Versions(Box::new((scan, encode_to_vec(&()).unwrap())))) {
+        ShardAnswer::VersionPage(page) => *page,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_scan_of_versions_skips_an_unchanged_shard_and_reads_only_changed_values() {
+    let mut shard = paused();
+    at(&mut shard, 1_000, ShardCommand::Resume { id: 9, keep_ms: 0 });
+    let mut scan = |id, changed: Option<&str>, known: Option<&VersionPage>| {
+        if let Some(key) = changed {
+            let run = Run { key: key.into(), precondition: Precondition::None, once: None, command: () };
+            at(&mut shard, 1_000, ShardCommand::Run(run));
+        }
+        at(&mut shard, 1_000, ShardCommand::Pause { id });
+        at(&mut shard, 1_000, ShardCommand::Resume { id, keep_ms: 500 });
+        versions(&shard, id, known)
+    };
+    let first = scan(10, Some("b"), None);
+    assert_eq!(first.keys.iter().filter(|key| key.answer.is_some()).count(), 2);
+    let unchanged = scan(11, None, Some(&first));
+    assert!(unchanged.skipped.is_some() && unchanged.keys.is_empty());
+    let changed = scan(12, Some("b"), Some(&first));
+    assert_eq!((changed.skipped, changed.keys.len()), (None, 2));
+    assert!(changed.keys.iter().all(|key| key.answer.is_some() == (key.key == "b")));
 }

@@ -71,7 +71,7 @@ pub(super) struct Summary {
     pub(super) weight: u64,
     pub(super) deadline: Option<LogTime>,
     pub(super) label: Label,
-    has_work: bool,
+    pub(super) has_work: bool,
     /// The length of the encoded record.
     size: u32,
     schema: u16,
@@ -135,7 +135,7 @@ impl Summary {
         }
     }
 
-    fn read(table: &Table, row: &[u8]) -> Option<Self> {
+    pub(super) fn read(table: &Table, row: &[u8]) -> Option<Self> {
         valid(table, Self::parse(row).ok_or("its summary is cut short"))
     }
 
@@ -161,12 +161,13 @@ impl Summary {
     }
 }
 
-/// Writes a record with the version `schema` of its type. Writes nothing if that version cannot express the value.
+/// Writes a record with the version `schema` of its type. Writes nothing if that version cannot express the value. A
+/// key that `is_new` has no rows yet.
 pub(super) fn store<K: KeyedValue>(
     table: &mut Table,
     (hash, key): (KeyHash, &str),
     record: &Record<K>,
-    schema: u32,
+    (schema, is_new): (u32, bool),
 ) -> Option<Summary> {
     let bytes = match declared::<K, Record<K>>(schema) {
         Some(part) => part.write(schema, record).ok()?,
@@ -178,6 +179,7 @@ pub(super) fn store<K: KeyedValue>(
     let (label, has_work) = (record.label(), (K::EXTENSION.stays_in_memory)(&record.value));
     let summary = Summary { version: record.version, weight: record.weight(), deadline, label, has_work, size, schema };
     let before = match record.stored {
+        Stored::Unknown if is_new => None,
         Stored::Unknown => Summary::find(table, hash, key).map(|before| before.is_large()),
         known => Some(known == Stored::Large),
     };
@@ -241,7 +243,7 @@ pub(crate) fn load_found<K: KeyedValue>(table: &Table, (hash, key, row): &FoundK
     read_record(table, *hash, key.as_str(), row).map(|(_, record)| record)
 }
 
-fn read_record<K: KeyedValue>(
+pub(super) fn read_record<K: KeyedValue>(
     table: &Table,
     hash: KeyHash,
     key: &str,
@@ -378,13 +380,29 @@ pub(super) fn walk<'a>(
     range: HashRange,
     after: Option<&str>,
 ) -> impl Iterator<Item = KeyWithRow> + use<'a> {
-    let [records, clients] = [RECORDS, CLIENTS].map(|space| {
-        let (start, end) = bounds(space, range);
-        let start = after.map_or(start, |after| [by_hash(space, KeyHash::of(after), after), vec![0]].concat());
-        table.range(&start, &end).map(move |(row, value)| (place(&row), (space == RECORDS).then_some(value)))
-    });
+    let [records, clients] = [RECORDS, CLIENTS].map(|space| walk_space(table, space, range, after));
     // `None` sorts first, so it replaces the row.
     records.merge(clients).dedup_by(|one, other| one.0 == other.0)
+}
+
+/// Like [`walk`], but leaves out the clients. So each key comes with its row.
+pub(super) fn walk_records<'a>(
+    table: &'a Table,
+    range: HashRange,
+    after: Option<&str>,
+) -> impl Iterator<Item = KeyWithRow> + use<'a> {
+    walk_space(table, RECORDS, range, after)
+}
+
+fn walk_space<'a>(
+    table: &'a Table,
+    space: u8,
+    range: HashRange,
+    after: Option<&str>,
+) -> impl Iterator<Item = KeyWithRow> + use<'a> {
+    let (start, end) = bounds(space, range);
+    let start = after.map_or(start, |after| [by_hash(space, KeyHash::of(after), after), vec![0]].concat());
+    table.range(&start, &end).map(move |(row, value)| (place(&row), (space == RECORDS).then_some(value)))
 }
 
 /// Returns the keys that have clients, sorted by hash and then by name.

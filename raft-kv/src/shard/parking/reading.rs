@@ -33,6 +33,15 @@ impl<K: KeyedValue> Found<K> {
     }
 }
 
+/// The facts about a key that need no decoded value.
+pub(crate) struct KeyFacts {
+    pub(crate) version: u64,
+    pub(crate) generation: u64,
+    pub(crate) deadline: Option<LogTime>,
+    /// The result of `Extension::stays_in_memory`.
+    pub(crate) has_work: bool,
+}
+
 /// The keys of a shard or of a checkpoint.
 pub(crate) struct KeyReader<'a, K> {
     pub(crate) cells: &'a Cells<K>,
@@ -133,10 +142,42 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
         after: Option<&str>,
         limit: usize,
     ) -> impl Iterator<Item = KeyWithRow> + use<'t, K> {
-        let in_cells = self.cells.walk(range, after, limit).into_iter();
-        let in_cells = in_cells.map(|key| -> KeyWithRow { ((KeyHash::of(key.as_str()), key), None) });
-        // `None` sorts first, so it replaces the outdated row of a key that has woken.
-        in_cells.merge(layout::walk(self.table, range, after)).dedup_by(|one, other| one.0 == other.0).take(limit)
+        merge_with_cells(layout::walk(self.table, range, after), self.cells.walk(range, after, limit), limit)
+    }
+
+    /// Like [`Self::walk_rows`], but may leave out keys without a value. So each parked key comes with its row.
+    pub(crate) fn walk_records(
+        &self,
+        range: HashRange,
+        after: Option<&str>,
+        limit: usize,
+    ) -> impl Iterator<Item = KeyWithRow> + use<'t, K> {
+        let parked = self.has_parked().then(|| layout::walk_records(self.table, range, after));
+        merge_with_cells(parked.into_iter().flatten(), self.cells.walk(range, after, limit), limit)
+    }
+
+    /// Returns the record of a key that a walk has found.
+    pub(crate) fn record_in(&self, ((hash, key), row): &KeyWithRow) -> Option<Arc<Record<K>>> {
+        let Some(row) = row else { return self.record(key.as_str()) };
+        layout::read_record(self.table, *hash, key.as_str(), row).map(|(_, record)| record)
+    }
+
+    /// Describes a key that a walk has found.
+    pub(crate) fn facts(&self, ((_, key), row): &KeyWithRow) -> Option<KeyFacts> {
+        let summary = match row {
+            Some(row) => Summary::read(self.table, row)?,
+            None => match self.find(key.as_str()) {
+                Found::MaybeParked => self.summary(key.as_str())?,
+                Found::Known(record) => {
+                    let record = record?;
+                    let (version, generation) = (record.version, record.label().generation);
+                    let has_work = (K::EXTENSION.stays_in_memory)(&record.value);
+                    return Some(KeyFacts { version, generation, deadline: record.value.deadline(), has_work });
+                }
+            },
+        };
+        let Summary { version, deadline, label, has_work, .. } = summary;
+        Some(KeyFacts { version, generation: label.generation, deadline, has_work })
     }
 
     /// Like `Cells::list`.
@@ -231,4 +272,14 @@ impl<'t, K: KeyedValue> KeyReader<'t, K> {
         let due = self.has_parked().then(|| Index::Deadlines.due(self.table, now));
         due.into_iter().flatten().filter(move |(_, key)| range.contains(KeyHash::of(key.as_str())))
     }
+}
+
+fn merge_with_cells(
+    parked: impl Iterator<Item = KeyWithRow>,
+    in_cells: Vec<Key>,
+    limit: usize,
+) -> impl Iterator<Item = KeyWithRow> {
+    let in_cells = in_cells.into_iter().map(|key| -> KeyWithRow { ((KeyHash::of(key.as_str()), key), None) });
+    // `None` sorts first, so it replaces the outdated row of a key that has woken.
+    in_cells.merge(parked).dedup_by(|one, other| one.0 == other.0).take(limit)
 }

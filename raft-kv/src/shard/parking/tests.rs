@@ -164,7 +164,9 @@ fn a_rare_prefix_is_found_without_reading_the_records_of_other_keys() {
     let (mut table, mut wanted) = (Table::default(), Vec::new());
     for key in (0..2_100).map(|number| format!("a{number}")) {
         let (hash, record) = (KeyHash::of(&key), Record::new(&key, Item::default(), 1));
-        assert!(layout::store(&mut table, (hash, key.as_str()), &record, <Item as KeyedValue>::VERSION).is_some());
+        assert!(
+            layout::store(&mut table, (hash, key.as_str()), &record, (<Item as KeyedValue>::VERSION, false)).is_some()
+        );
         wanted.push((hash, Key::new(&key), None));
     }
     wanted.sort();

@@ -35,7 +35,7 @@ const CALM_AFTER: Duration = Duration::from_secs(2);
 type Serving = Arc<Mutex<Option<Agents>>>;
 
 /// Returns the modules of a starting node, and adds to its settings.
-type Program<'a> = &'a dyn Fn(usize, AgentsConfig) -> (Registry, AgentsConfig);
+pub type Program<'a> = &'a dyn Fn(usize, AgentsConfig) -> (Registry, AgentsConfig);
 
 pub struct Cluster<'a> {
     pub plan: &'a Plan,

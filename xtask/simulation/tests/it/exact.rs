@@ -11,7 +11,6 @@ mod app;
 mod backlogs;
 mod cards;
 mod driver;
-mod unfinished;
 mod backups;
 mod listening;
 mod searching;
@@ -33,10 +32,12 @@ use testkit::faults::Nodes as _;
 
 pub use self::app::App;
 pub use self::backlogs::{Backlogs, Tray};
+pub use self::backups::Backup;
 pub use self::cards::{Card, Cards};
 pub use self::deploys::Deploys;
 pub use self::diary::Diary;
 pub use self::errands::run_errands;
+pub use self::requests::{Requests, TIMEOUT};
 pub use self::subject::{HOUR, SINK, Subject};
 use crate::cluster::{Cluster, PATIENT};
 

@@ -7,10 +7,13 @@
 extern crate dist_agent_core as dist_agent;
 
 mod replay;
+mod disaster;
 mod run;
 mod growth;
 mod changed_code;
 mod exact;
+mod points;
+mod job;
 mod prices;
 mod accounts;
 mod ledger;
@@ -30,6 +33,7 @@ use testkit::{Random, number_from};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
+use crate::disaster::{Bug, Change};
 use crate::plan::{Feature, Plan};
 
 /// If this variable is set, the process is the child that runs a seed.
@@ -225,6 +229,33 @@ fn a_target_without_room_is_found() {
     assert!(finding.contains("which has no room"), "{finding}");
 }
 
+#[test]
+#[ignore = "long"]
+fn killed_backups_and_restores_survive_a_disaster() {
+    // The second seed restores a file.
+    let runs = [0, 3].map(|offset| Run::of(disaster::FIRST_SEED + offset, None));
+    runs.iter().for_each(Run::assert_passed);
+    for path in ["a killed point", "a checked point of changes", "a repeated restore"] {
+        assert!(runs.iter().any(|run| run.trace.contains(&format!("reached: {path}\n"))), "{path}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn an_early_release_of_timers_is_found() {
+    let finding = Plant::InBackups(Bug::EarlyRelease).find(disaster::FIRST_SEED, |_| true);
+    assert!(finding.contains("a timer has created a purse before its restore"), "{finding}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_change_that_a_point_misses_is_found() {
+    for change in Change::ALL {
+        let finding = Plant::InBackups(Bug::Missed(change)).find(disaster::FIRST_SEED, |_| true);
+        assert!(finding.contains("misses a change of") && finding.contains("note0"), "{change:?}: {finding}");
+    }
+}
+
 /// Runs short seeds with effects and restores, until each of the paths was reached.
 fn assert_reached(mut paths: Vec<&str>, first_seeds: &[usize], may_reach: fn(&Plan) -> bool) {
     const MAX_SEEDS: usize = 20;
@@ -273,13 +304,15 @@ enum Plant {
     EmptyPages,
     StaleTerms,
     EndlessRoom,
+    InBackups(Bug),
 }
 
 impl Plant {
     fn from_variable() -> Option<Self> {
         let name = std::env::var(PLANT).ok()?;
-        let all = [Self::EarlyFlush, Self::Strays, Self::EmptyPages, Self::StaleTerms, Self::EndlessRoom];
-        let plant = all.into_iter().find(|plant| format!("{plant:?}") == name);
+        let mut all = vec![Self::EarlyFlush, Self::Strays, Self::EmptyPages, Self::StaleTerms, Self::EndlessRoom];
+        all.extend(Change::ALL.map(Bug::Missed).into_iter().chain([Bug::EarlyRelease]).map(Self::InBackups));
+        let plant = all.iter().copied().find(|plant| format!("{plant:?}") == name);
         assert!(plant.is_some(), "{PLANT} is {name:?}: set it to one of {all:?}");
         plant
     }
@@ -295,7 +328,7 @@ impl Plant {
         let (seed, finding) =
             runs.find_map(|run| Some((run.seed, run.finding?))).expect("a seed finds the planted bug");
         // Another test runs that seed without a bug.
-        if seed != growth::FIRST_SEED {
+        if seed != growth::FIRST_SEED && seed != disaster::FIRST_SEED {
             Run::of(seed, None).assert_passed();
         }
         finding
@@ -327,7 +360,7 @@ impl Run {
 
     fn verdict(&self) -> String {
         let Some(finding) = &self.finding else { return "no finding".into() };
-        let plant = self.plant.map(|plant| format!("{PLANT}={plant:?} ")).unwrap_or_default();
+        let plant = self.plant.map(|plant| format!("{PLANT}='{plant:?}' ")).unwrap_or_default();
         let profile = if cfg!(debug_assertions) { "" } else { " --release" };
         let command = format!("{plant}SIMULATION_SEED={} cargo test{profile} -p simulation one_seed", self.seed);
         format!("{finding}\nTo repeat this run, with its trace:\n    {command}")
@@ -357,9 +390,13 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             Some(Plant::Strays) => TestSwitch::ReturnStrays.enable(),
             Some(Plant::EmptyPages) => TestSwitch::IgnoreEmptyPages.enable(),
             Some(Plant::StaleTerms) => rafted_value::plant_stale_terms(),
-            Some(Plant::EndlessRoom) | None => {}
+            Some(Plant::EndlessRoom | Plant::InBackups(_)) | None => {}
         }
         let mut random = Random(seed);
+        if seed >= disaster::FIRST_SEED as u64 {
+            disaster::run(seed, random, if let Some(Plant::InBackups(bug)) = plant { Some(bug) } else { None });
+            exit(0)
+        }
         if seed >= growth::FIRST_SEED as u64 {
             growth::run(seed, random, matches!(plant, Some(Plant::EndlessRoom)));
             exit(0)

@@ -26,6 +26,8 @@ pub enum Feature {
     Restore,
     /// Shards split and merge.
     Moves,
+    /// The number of replicas changes with each split or merge.
+    Replicas,
     /// The workloads in `accounts.rs`, `ledger.rs` and `prices.rs`.
     Bystanders,
     /// Some splits and merges are aborted.

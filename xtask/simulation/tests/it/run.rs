@@ -14,7 +14,7 @@ use testkit::fleet::World;
 use testkit::machines::Machines;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, PATIENT, explained};
+use crate::cluster::{Cluster, PATIENT, Program, explained};
 use crate::plan::{Feature, Plan};
 use crate::{accounts, damage, exact, ledger, moves, prices, replicas};
 
@@ -34,10 +34,7 @@ pub fn run(plan: &Plan, mut random: Random) {
     }
     let machines = Machines::new(plan.memory_bytes.len());
     machines.run(async {
-        let group = FleetConfig::default().group().clone().with_snapshot_after_entries(plan.snapshot_after_entries);
-        let world = World::seeded(plan.memory_bytes.len(), random.number()).numbered_from_one().on_disk();
-        let world = world.with_config(|_| FleetConfig::builder().verify_every(VERIFY_EVERY).build());
-        let world = world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after));
+        let world = new_world(plan, random.number());
         let world = if plan.has(Feature::Upgrade) { world.upgraded() } else { world };
         let (deliveries, tray) = (exact::Deliveries::default(), exact::Tray::default());
         let app = plan.has(Feature::App).then(exact::App::start);
@@ -59,6 +56,28 @@ pub fn run(plan: &Plan, mut random: Random) {
             cluster.note(format!("the {} files of {} have the hash {hash:x}", files.len(), world.name(node)));
         }
     });
+}
+
+/// Runs a test on a new cluster, which starts after `delay`. The cluster is lost afterwards.
+pub fn with_cluster<T>(
+    plan: &Plan,
+    (seed, delay): (u64, Duration),
+    program: Program<'_>,
+    test: impl AsyncFnOnce(&Cluster<'_>) -> T,
+) -> T {
+    let machines = Machines::new(plan.memory_bytes.len());
+    machines.run(async {
+        let world = new_world(plan, seed);
+        sleep(delay).await;
+        test(&Cluster::new(plan, (&world, &machines), program).await).await
+    })
+}
+
+fn new_world(plan: &Plan, seed: u64) -> World {
+    let group = FleetConfig::default().group().clone().with_snapshot_after_entries(plan.snapshot_after_entries);
+    let world = World::seeded(plan.memory_bytes.len(), seed).numbered_from_one().on_disk();
+    let world = world.with_config(|_| FleetConfig::builder().verify_every(VERIFY_EVERY).build());
+    world.with_config(|config| config.with_group(group.unwrap()).with_sleep_after(plan.sleep_after))
 }
 
 pub fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray) -> Registry {
@@ -172,9 +191,9 @@ async fn watch_replicas(cluster: &Cluster<'_>) {
 }
 
 /// Each round may begin a split, a merge or a purge, which must finish despite the faults.
-async fn inject_faults(cluster: &Cluster<'_>, mut random: Random) {
+pub async fn inject_faults(cluster: &Cluster<'_>, mut random: Random) {
     let (plan, mut shards) = (cluster.plan, 1);
-    for _ in (0..MAX_ROUNDS).take_while(|round| *round < plan.rounds || cluster.wants_more_faults.get()) {
+    for round in (0..MAX_ROUNDS).take_while(|round| *round < plan.rounds || cluster.wants_more_faults.get()) {
         sleep(random.ms(0..2_000)).await;
         let may_begin = async || cluster.waiting_for_calm.get() == 0 && !cluster.awaits_purge.get();
         PATIENT.until("no workload needs calm", may_begin).await;
@@ -182,6 +201,8 @@ async fn inject_faults(cluster: &Cluster<'_>, mut random: Random) {
             shards = 1 + (shards + random.below(2) as u32) % 3;
             cluster.note(format!("the agents get {shards} shards"));
             let policy = Policy::new().with_shards(shards..=shards).unwrap();
+            let replicas = if plan.has(Feature::Replicas) && round % 2 == 0 { 4 } else { policy.replicas() };
+            let policy = policy.with_replicas(replicas).unwrap();
             let set = async |agents: dist_agent::Agents, policy| {
                 Ok(agents.kv().unwrap().set_policy(AGENTS_KEYSPACE, policy).await?)
             };

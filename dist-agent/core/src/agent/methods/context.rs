@@ -114,6 +114,14 @@ impl<'a, A: Agent> Context<'a, A> {
         self.moment.log_time()
     }
 
+    /// If a timer has called this method, returns a key for this run. Pass it on as the idempotency key of a payment.
+    ///
+    /// A restore fires the timers of its backup again, and their deliveries get new ids. But this key stays the same,
+    /// because it depends only on the agent's address, the timer's name, and the time for which the timer was set.
+    pub fn timer_key(&self) -> Option<String> {
+        self.moment.timer_key()
+    }
+
     /// Selects a timer by its name: `cx.timer("trial").after(time).end_trial()`. Setting a timer replaces an earlier one
     /// of the same name, unless it is [declared](Timer::declared).
     pub fn timer(&mut self, name: impl Into<String>) -> Timer<'a, A> {

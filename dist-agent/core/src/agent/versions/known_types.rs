@@ -58,6 +58,14 @@ impl KnownTypes {
         states.map(|(_, version, ..)| version).collect()
     }
 
+    /// Keeps only the types of these modules that a backup has data of: states, and the commands in timers and effects.
+    pub(crate) fn keep_stored(&mut self, modules: &[String]) {
+        for record in [&mut self.released, &mut self.full] {
+            record
+                .retain(|module, _, part| matches!(part, "state" | "command") && modules.iter().any(|it| it == module));
+        }
+    }
+
     /// Whether `others` contains every released description of `self`.
     pub(crate) fn are_in(&self, others: &Self) -> bool {
         self.released.is_in(&others.released)
@@ -105,7 +113,7 @@ impl KnownTypes {
     }
 
     /// A full description is written as an extra part. That part is empty if both descriptions are equal.
-    fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let mut all = self.released.clone();
         for (module, version, part, released) in self.released.iter() {
             let Some(full) = self.full.get(module, version, part) else { continue };
@@ -115,7 +123,7 @@ impl KnownTypes {
         HEAD.to_owned() + &all.text()
     }
 
-    fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let (all, mut known) = (Record::parse(text), Self::default());
         for (module, version, part, released) in all.iter().filter(|(_, _, part, _)| !part.contains(EXTRA)) {
             known.insert(module, version, part, released.clone());

@@ -89,7 +89,7 @@ fn context() -> rafted_value::Context<'static> {
 }
 
 fn moment() -> Moment {
-    Moment { log_time: LogTime::from_millis(1), tick_interval: std::time::Duration::from_secs(1) }
+    Moment::new(LogTime::from_millis(1), std::time::Duration::from_secs(1))
 }
 
 fn id() -> AgentId {

@@ -1,7 +1,9 @@
-//! Describes the restores for which the cluster waits.
+//! Describes the restores for which the cluster waits, and drills.
 
 use dist_agent_api::bodies::{Problem, Severity};
+use dist_agent_backup::serving::drilling;
 use dist_agent_core::quotas::state::{Restores, UnfinishedRestore};
+use raft_fleet::NodeInfo;
 use rafted_value::LogTime;
 
 use crate::node::http::problems::BuildProblem as _;
@@ -27,6 +29,18 @@ fn unfinished(UnfinishedRestore { name, since, blocks_clients }: &UnfinishedRest
     problem(severity, message).since(LogTime::from_millis(*since).into())
 }
 
+/// A forgotten `--drill` would stop timers and deliveries for ever.
+pub(super) fn drill(nodes: &[NodeInfo]) -> Option<Problem> {
+    let names = drilling(nodes).0.join(", ");
+    let message = format!(
+        "--drill is set on {names}, so the shards that they lead fire no timers, start no tasks and call no sinks. \
+         Only if this cluster replaces the original one, restart its nodes without the flag"
+    );
+    (!names.is_empty()).then(|| Problem::new(Severity::Warning, "drill", "cluster", message))
+}
+
+/// Only a restore that blocks the clients is critical.
 fn problem(severity: Severity, message: String) -> Problem {
-    Problem::new(severity, "restore_unfinished", "cluster", message).command("ctl restore FILE".to_owned())
+    let flag = if severity == Severity::Critical { " --block-clients" } else { "" };
+    Problem::new(severity, "restore_unfinished", "cluster", message).command(format!("ctl restore SOURCE{flag}"))
 }

@@ -92,7 +92,8 @@ fn deleting_strays_in_steps_equals_erasing_each_key() {
     let (own, mut table) = (HashRange::divide(3)[1], parked([5, 2_000].repeat(30)).table().clone());
     for key in (0..9).map(|number| format!("heavy{number}")) {
         let record = Record { size: 5 << 20, ..Record::new(&key, Item::default(), 1) };
-        layout::store(&mut table, (KeyHash::of(&key), key.as_str()), &record, <Item as KeyedValue>::VERSION).unwrap();
+        layout::store(&mut table, (KeyHash::of(&key), key.as_str()), &record, (<Item as KeyedValue>::VERSION, false))
+            .unwrap();
     }
     let mut expected = table.clone();
     layout::outside(&table, own).for_each(|(hash, key)| layout::erase(&mut expected, hash, key.as_str()));

@@ -17,7 +17,7 @@ use testkit::Random;
 use testkit::faults::Nodes as _;
 use tokio::time::sleep;
 
-use super::backups;
+use super::backups::Backup;
 use super::requests::{Requests, TIMEOUT};
 use super::subject::{NUMBERS_PER_AGENT, text};
 use crate::cluster::{Cluster, PATIENT};
@@ -256,13 +256,12 @@ impl<'a> Backlogs<'a> {
     /// The restore either replaces a backlog, or brings back items whose ids the sink knows.
     async fn restore(&mut self) {
         let (cluster, ids) = (self.requests.cluster, vec![self.id.clone()]);
-        let backup = self.requests.operate("a backup", |agents| backups::save(agents, ids.clone())).await;
+        let backup = Backup::take(&mut self.requests, &Default::default(), &ids).await;
         let saved = self.items.lock().awaited.clone();
         if self.requests.random.percent(70) {
             self.drain().await;
         }
-        self.requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
-        self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.clone())).await;
+        backup.restore(&mut self.requests).await;
         self.pause().await;
         let (waiting, letters) = self.requests.outbox(&self.id).await;
         assert!(waiting == 0 && letters > 0, "{waiting} deliveries and {letters} dead letters were restored");

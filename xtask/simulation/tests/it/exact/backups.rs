@@ -1,105 +1,139 @@
-//! Saves and restores some agents, with the steps of `ctl backup` and of `ctl restore --replace --only`.
+//! Saves and restores some agents, as `ctl backups add` and `ctl restore --replace --only` do.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::rc::Rc;
 
-use dist_agent::agents::saved_rows::missing_rows;
-use dist_agent::stored::message::{AGENTS_KEYSPACE, AgentCell};
-use dist_agent::{AgentError, AgentId, Agents};
-use raft_kv::{KeyHash, RowBatch};
+use dist_agent::agents::Cost;
+use dist_agent::node_support::backup::Block;
+use dist_agent::quotas::state::RestoreStep;
+use dist_agent::{AgentId, Agents};
+use dist_agent_backup::Error;
+use dist_agent_backup::nodes::Request;
+use dist_agent_backup::repository::Name;
+use dist_agent_backup::restore::{self, Only, Options, Report};
 
-use super::requests::TIMEOUT;
+use super::requests::{Requests, TIMEOUT};
+use crate::cluster::PATIENT;
+use crate::job::{Call, Job, Link, Tamper};
+use crate::points::{Repository, explained, fetch};
 
-/// Splits and merges wait this long for a backup whose node has died.
-const CHECKPOINT_KEPT_FOR: Duration = Duration::from_secs(15);
+/// A block also stops the other workloads, which must retry.
+const BLOCKING_PERCENT: usize = 25;
 
-/// The bytes of an entry in a [`RowBatch`], besides its key and value.
-const ENTRY_HEAD_BYTES: usize = 6;
-
-#[derive(Default)]
+/// A point, and the agents that will be restored from it.
+#[derive(Clone)]
 pub struct Backup {
-    /// The agents' keys and cells.
-    cells: Vec<(String, Vec<u8>)>,
-    /// The pages of large agents, each with the agent's key and the stamp of its rows.
-    rows: Vec<(String, u64, RowBatch)>,
-    /// The pages of idempotency keys.
-    requests: Vec<RowBatch>,
+    repository: Repository,
+    point: Name,
+    ids: Vec<AgentId>,
+}
+
+/// A restore that has replaced its agents. Their timers and effects still wait.
+pub struct Restoring<'a> {
+    job: Job<'a, Result<Report, Error>>,
+}
+
+/// The agents call only each other, and go back to one moment. So their pending calls must run exactly once, as in a
+/// new cluster, although `ctl` cannot know that.
+struct SendsCalls;
+
+impl Tamper for SendsCalls {
+    fn request(&self, request: &mut Request) {
+        if let Request::Release(release) = request {
+            release.send_effects = true;
+        }
+    }
 }
 
 impl Backup {
+    pub async fn take(requests: &mut Requests<'_>, repository: &Repository, ids: &[AgentId]) -> Self {
+        let point = repository.add(requests.cluster, &mut requests.random, Rc::new(())).await;
+        Self { repository: repository.clone(), point, ids: ids.to_vec() }
+    }
+
     pub fn has_pages(&self) -> bool {
-        !self.rows.is_empty()
+        let is_own = |agent: &str| self.ids.iter().any(|id| id.as_stored() == agent);
+        self.repository
+            .blocks(self.point)
+            .iter()
+            .any(|block| matches!(block, Block::Rows { agent, .. } if is_own(agent)))
     }
-}
 
-/// Takes a backup of all agents, and keeps these.
-pub async fn save(agents: Agents, ids: Vec<AgentId>) -> Result<Arc<Backup>, AgentError> {
-    let lost = || AgentError::NotHappened { reason: "the checkpoint is lost".into() };
-    let (kv, keys, mut backup) =
-        (agents.kv().unwrap(), Vec::from_iter(ids.iter().map(AgentId::to_string)), Backup::default());
-    let checkpoint = kv.take_checkpoint(Vec::new(), CHECKPOINT_KEPT_FOR).await?.ok_or_else(lost)?;
-    let mut from = Some(None);
-    while let Some(cursor) = from {
-        let (cells, next) = agents.save_at(checkpoint.id, cursor, TIMEOUT).await?.ok_or_else(lost)?;
-        backup.cells.extend(cells.into_iter().filter(|(key, _)| keys.contains(key)));
-        from = next.map(Some);
+    pub async fn restore(&self, requests: &mut Requests<'_>) {
+        self.write(requests, false).await.finish().await;
     }
-    assert_eq!(backup.cells.len(), keys.len(), "the backup must have {keys:?}");
-    for (key, cell) in &backup.cells {
-        let mut from = missing_rows(cell).map(|_| Vec::new());
-        while let Some(position) = from {
-            let (stamp, page, next) =
-                agents.save_rows(checkpoint.id, (key, position), TIMEOUT).await?.ok_or_else(lost)?;
-            backup.rows.push((key.clone(), stamp, page));
-            from = next;
+
+    /// Also checks that the cluster's record of the restore, and its block, have survived the faults.
+    pub async fn begin_restore<'a>(&self, requests: &mut Requests<'a>) -> Restoring<'a> {
+        let blocks_clients = requests.random.percent(BLOCKING_PERCENT);
+        let (name, restoring) = self.run(requests, blocks_clients, is_after_writing).await;
+        let read = async |agents: Agents| agents.restores(TIMEOUT).await;
+        let restores = requests.operate("a read of the restores", read).await;
+        let own = restores.unfinished.iter().find(|restore| restore.name == name);
+        assert_eq!(own.map(|restore| restore.blocks_clients), Some(blocks_clients), "{name}: {restores:?}");
+        if blocks_clients {
+            let admit = async |agents: Agents, id: AgentId| agents.admit(&id, None, Cost::Command, TIMEOUT).await;
+            let request = |agents| admit(agents, self.ids[0].clone());
+            let admitted = requests.cluster.anywhere(&mut requests.random, request).await;
+            assert!(admitted.is_err(), "a command has passed the block of {name}");
         }
+        restoring
     }
-    let (keyspace, mut from) = (kv.keyspace::<AgentCell>(AGENTS_KEYSPACE), Some(Vec::new()));
-    while let Some(position) = from {
-        let (page, next) = keyspace.save_requests(Some(checkpoint.id), &position, TIMEOUT).await?.ok_or_else(lost)?;
-        backup.requests.push(entries_of(&keys, &page));
-        from = next;
+
+    /// Kills a restore before its first agent, and gives it up. Rows may be back on the disks.
+    pub async fn abandon_restore(&self, requests: &mut Requests<'_>) {
+        let has_agents = |bytes: &[u8]| matches!(Block::from_bytes(bytes), Ok(Block::Agents { .. }));
+        let stops = |request: &Request| matches!(request, Request::Restore { block, .. } if has_agents(block));
+        let (name, _) = self.run(requests, false, stops).await;
+        let end = async |agents: Agents, name| agents.change_restores(RestoreStep::End(name), TIMEOUT).await;
+        requests.operate("the end of a restore", |agents| end(agents, name.clone())).await;
     }
-    kv.keep_checkpoint(checkpoint, Duration::ZERO).await?;
-    Ok(Arc::new(backup))
+
+    async fn write<'a>(&self, requests: &mut Requests<'a>, block_clients: bool) -> Restoring<'a> {
+        self.run(requests, block_clients, is_after_writing).await.1
+    }
+
+    /// Runs the restore until it is about to send a certain request. Also returns its name.
+    async fn run<'a>(
+        &self,
+        requests: &mut Requests<'a>,
+        block_clients: bool,
+        stops: impl Fn(&Request) -> bool,
+    ) -> (String, Restoring<'a>) {
+        let only = Only::new(&Vec::from_iter(self.ids.iter().map(AgentId::to_string)), &[]).unwrap();
+        let options = Options { only, replace: true, block_clients, timeout: PATIENT.timeout, ..Options::default() };
+        let (cluster, mut name) = (requests.cluster, String::new());
+        let attempt = async || {
+            let (options, point) = (options.clone(), self.point);
+            let restore = move |link: &Link| restore::run(link, &fetch(link, point)?, options);
+            let mut job =
+                Job::new((cluster, &mut requests.random), &self.repository.store, Rc::new(SendsCalls), restore);
+            let is_stop = |call: &Call| {
+                if let Some(Request::BeginRestore(begin)) = call.request() {
+                    name.clone_from(&begin.name);
+                }
+                call.request().is_some_and(&stops)
+            };
+            let result = job.run_until(is_stop).await;
+            job.settle().await;
+            match result {
+                None => Ok(Restoring { job }),
+                Some(Ok(report)) => panic!("the restore has ended early: {report:?}"),
+                Some(Err(error)) => Err(explained(cluster, &error)),
+            }
+        };
+        let restoring = PATIENT.until("a restore", attempt).await;
+        (name, restoring)
+    }
 }
 
-/// Selects the idempotency keys of some agents. The key of each entry has its agent's hash after the first byte.
-fn entries_of(keys: &[String], page: &RowBatch) -> RowBatch {
-    let (mut selected, mut rest) = (Vec::new(), &page.0[..]);
-    for (key, value) in page.iter() {
-        let entry = rest.split_off(..ENTRY_HEAD_BYTES + key.len() + value.map_or(0, <[u8]>::len)).unwrap();
-        if keys.iter().any(|agent| key[1..].starts_with(&KeyHash::of(agent).0.to_be_bytes())) {
-            selected.extend_from_slice(entry);
-        }
+impl Restoring<'_> {
+    pub async fn finish(mut self) {
+        let report = self.job.run_until(|_| false).await.unwrap().unwrap();
+        assert_eq!(report.failed.count, 0, "{report:?}");
+        self.job.settle().await;
     }
-    RowBatch(selected)
 }
 
-/// The first step of a restore. It changes no agent yet.
-pub async fn stage_rows(agents: Agents, backup: Arc<Backup>) -> Result<(), AgentError> {
-    for (key, stamp, page) in &backup.rows {
-        agents.restore_rows((key, *stamp), page.clone(), true, TIMEOUT).await?;
-    }
-    Ok(())
-}
-
-/// Replaces the agents. Their timers and effects wait until [`release`].
-pub async fn restore(agents: Agents, backup: Arc<Backup>) -> Result<(), AgentError> {
-    stage_rows(agents.clone(), backup.clone()).await?;
-    for restored in agents.restore_block(backup.cells.clone(), (true, true), TIMEOUT).await {
-        restored?;
-    }
-    for page in &backup.requests {
-        agents.kv().unwrap().keyspace::<AgentCell>(AGENTS_KEYSPACE).restore_requests(page, TIMEOUT).await?;
-    }
-    Ok(())
-}
-
-/// The agents are back at one moment, so their pending calls must run exactly once, as in a new cluster.
-pub async fn release(agents: Agents, ids: Vec<AgentId>) -> Result<(), AgentError> {
-    for id in &ids {
-        agents.release(id, true, TIMEOUT).await?;
-    }
-    Ok(())
+fn is_after_writing(request: &Request) -> bool {
+    matches!(request, Request::Release(_) | Request::EndRestore(_))
 }

@@ -8,7 +8,6 @@
 //! old version until a conversion, and is rewound or restored.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dist_agent::agents::finding::Selection;
@@ -23,7 +22,7 @@ use testkit::faults::Nodes as _;
 use super::app::till::{Release, TILL};
 use super::app::{App, query_view, search, send};
 use super::backlogs::moving_id;
-use super::backups::{self, Backup};
+use super::backups::Backup;
 use super::cards::hold_upgrade;
 use super::requests::{Requests, TIMEOUT};
 use crate::cluster::{Cluster, PATIENT};
@@ -52,7 +51,7 @@ pub struct Deploys<'a> {
     /// The idle till after its first write, and the ways back to it.
     first: Till,
     first_time: Option<LogTime>,
-    first_backup: Option<Arc<Backup>>,
+    first_backup: Option<Backup>,
 }
 
 impl<'a> Deploys<'a> {
@@ -71,8 +70,7 @@ impl<'a> Deploys<'a> {
             this.first_time = this.requests.history(id).await.last().map(|change| change.time);
         }
         if cluster.plan.has(Feature::Restore) {
-            let save = |agents| backups::save(agents, vec![id.clone()]);
-            this.first_backup = Some(this.requests.operate("a backup", save).await);
+            this.first_backup = Some(Backup::take(&mut this.requests, &Default::default(), &[id.clone()]).await);
         }
         this.write(BUSY, ("euros", 7), Some("task")).await;
         cluster.wants_more_faults.set(true);
@@ -205,9 +203,7 @@ impl<'a> Deploys<'a> {
                 requests.rewind(id, to, newest).await;
                 "a rewind"
             } else {
-                let backup = self.first_backup.as_ref()?;
-                requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
-                requests.operate("the end of a restore", |agents| backups::release(agents, vec![id.clone()])).await;
+                self.first_backup.as_ref()?.restore(requests).await;
                 "a restore"
             };
         self.tills[IDLE] = self.first.clone();

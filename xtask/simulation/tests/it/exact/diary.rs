@@ -13,7 +13,7 @@ use testkit::faults::Nodes as _;
 
 use super::app::{App, MODULE, PARTNER, Relay, key, query_view, search, send};
 use super::backlogs::{is_parked, moving_id};
-use super::backups;
+use super::backups::Backup;
 use super::requests::{Requests, TIMEOUT};
 use super::subject::{NUMBERS_PER_AGENT, text};
 use crate::cluster::{Cluster, PATIENT};
@@ -166,10 +166,9 @@ impl<'a> Diary<'a> {
     /// Erases the diary after the backup, so that all its data must come from there.
     async fn restore(&mut self) {
         let ids = vec![self.id.clone()];
-        let backup = self.requests.operate("a backup", |agents| backups::save(agents, ids.clone())).await;
+        let backup = Backup::take(&mut self.requests, &Default::default(), &ids).await;
         self.erase().await;
-        self.requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
-        self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.clone())).await;
+        backup.restore(&mut self.requests).await;
         assert_eq!(self.requests.outbox(&self.id).await, (0, self.tasks.len()), "restored tasks are dead letters");
         let repeat = async |agents: Agents, id: AgentId| agents.send_dead_letters(&id, TIMEOUT).await;
         self.requests.operate("a repeat of dead letters", |agents| repeat(agents, self.id.clone())).await;

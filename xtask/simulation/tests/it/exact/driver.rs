@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
 
 use dist_agent::agents::history::Change;
 use dist_agent::stored::history::{Cause, Rewound};
@@ -13,7 +12,7 @@ use testkit::Random;
 use testkit::faults::Nodes as _;
 
 use super::Deliveries;
-use super::backups::{self, Backup};
+use super::backups::Backup;
 use super::listening::Messages;
 use super::model::{Command, Kind, Model, Saved};
 use super::requests::{Outcome, Requests, TIMEOUT, handle};
@@ -22,9 +21,9 @@ use super::subject::{
     ANSWER, ARRIVAL, Action, BEAT, IDS_PER_COMMAND, NOT_FOUND, NUMBERS_PER_AGENT, REFUSAL, Reply, Subject, YEARLY,
     is_refused,
 };
-use super::unfinished::Unfinished;
 use crate::cluster::{Cluster, PATIENT};
 use crate::plan::Feature;
+use crate::points::Repository;
 
 /// An agent remembers this many numbered idempotency keys of a client.
 const WINDOW: u64 = 64;
@@ -94,7 +93,8 @@ struct Driver<'a> {
     next_id: u64,
     deliveries: &'a Deliveries,
     awaited_deliveries: BTreeSet<u64>,
-    backup: Option<(Arc<Backup>, [InBackup; 2])>,
+    repository: Repository,
+    backup: Option<(Backup, [InBackup; 2])>,
     /// A restore turns pending deliveries into dead letters.
     may_have_dead_letters: bool,
     /// Whether a run of [`BEAT`] may be among those letters. If it was sent again, it would wait for ever.
@@ -127,6 +127,7 @@ pub async fn drive(cluster: &Cluster<'_>, deliveries: &Deliveries, pair: usize, 
         next_id: pair as u64 * NUMBERS_PER_AGENT,
         deliveries,
         awaited_deliveries: BTreeSet::new(),
+        repository: Repository::default(),
         backup: None,
         may_have_dead_letters: false,
         may_have_dead_beat: false,
@@ -443,17 +444,16 @@ impl Driver<'_> {
         let [Some(first), Some(second)] = saved else { return };
         self.note(0, "and its partner are saved".into());
         let ids = self.ids();
-        let backup = self.requests.operate("a backup", |agents| backups::save(agents, ids.to_vec())).await;
+        let backup = Backup::take(&mut self.requests, &self.repository, &ids).await;
         self.backup = Some((backup, [first, second]));
     }
 
     async fn restore(&mut self) {
         let Some((backup, saved)) = self.backup.clone() else { return };
         self.settle().await;
-        let unfinished = Unfinished::begin(&mut self.requests, self.agents[0].id.clone()).await;
         self.note(0, "and its partner are restored".into());
         self.agents.iter().for_each(|agent| agent.messages.end_era());
-        self.requests.operate("a restore", |agents| backups::restore(agents, backup.clone())).await;
+        let restoring = backup.begin_restore(&mut self.requests).await;
         for (Agent { id, model, erased_secrets, .. }, (saved, secrets)) in self.agents.iter_mut().zip(saved) {
             let found = self.requests.read(id).await;
             self.may_have_dead_beat |= saved.state.has_beat();
@@ -463,9 +463,7 @@ impl Driver<'_> {
             model.restore(&saved, found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
             erased_secrets.retain(|secret| *secret > secrets.end);
         }
-        let ids = self.ids();
-        self.requests.operate("the end of a restore", |agents| backups::release(agents, ids.to_vec())).await;
-        unfinished.end(&mut self.requests).await;
+        restoring.finish().await;
         self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);
         if self.may_have_dead_letters && !self.may_have_dead_beat && self.requests.random.percent(70) {
             self.send_letters().await;
@@ -488,7 +486,7 @@ impl Driver<'_> {
     async fn abandon_restore(&mut self) {
         let Some((backup, saved)) = self.backup.clone() else { return };
         self.note(0, "and its partner get the first step of a restore".into());
-        self.requests.operate("a restore", |agents| backups::stage_rows(agents, backup.clone())).await;
+        backup.abandon_restore(&mut self.requests).await;
         for (agent, (_, secrets)) in self.agents.iter_mut().zip(saved) {
             agent.erased_secrets.retain(|secret| *secret > secrets.end);
         }

@@ -55,6 +55,16 @@ class Context(Generic[A_co]):
         return _time(self._of_call("now"))
 
     @property
+    def timer_key(self) -> str | None:
+        """If a timer has called this method, a key for this run. Pass it on as the idempotency key of a payment.
+
+        A restore fires the timers of its backup again, and their tasks get new ids. But this key stays the same,
+        because it depends only on the agent's address, the timer's name, and the time for which the timer was set.
+        """
+        key: str | None = self._transaction.head.get("timer_key")
+        return key
+
+    @property
     def caller(self) -> Caller:
         """The sender of this call. To keep a caller out, raise a `Refusal`."""
         match self._of_call("caller"):

@@ -1,0 +1,99 @@
+//! Saves all user data of a cluster: to a file, or as a point of a repository.
+
+use std::io::Write;
+use std::path::Path;
+
+use dist_agent_api::Code;
+use dist_agent_api::bodies::BackupQuery;
+use dist_agent_core::agents::{self, MAX_RESTORED_BYTES};
+use dist_agent_core::node_support::backup::{self, Block};
+
+use crate::nodes::{Nodes, RETRY_TIMEOUT, Request, missing_cursor};
+use crate::repository::{self, Added, Origin};
+use crate::store::Store;
+use crate::{Counts, Error, file_error, source};
+
+/// The options of a backup file.
+#[derive(Debug, Clone, Copy)]
+pub struct Wanted<'a> {
+    /// The keyspaces to leave out.
+    pub without: &'a [String],
+    /// Whether the shards may be paused, so that all of them are saved as of the same moment.
+    pub pauses: bool,
+}
+
+/// The content of a finished file.
+#[derive(Debug, Default)]
+pub struct Saved {
+    /// The time of the backup in ms since 1970, if all shards were saved as of the same moment.
+    pub moment: Option<u64>,
+    pub counts: Counts,
+    /// The number of idempotency keys, if the cluster can save them. All numbered keys of one client count as one.
+    pub requests: Option<u64>,
+    /// The agents that are too large to be restored, each with the reason.
+    pub too_large: Vec<String>,
+}
+
+/// Writes a backup file to `out`, which has the name `path`. `progress` gets each block with its size.
+pub fn write_file(
+    nodes: &dyn Nodes,
+    (path, out): (&Path, &mut dyn Write),
+    wanted: Wanted<'_>,
+    progress: &mut dyn FnMut(&Block, usize),
+) -> Result<Saved, Error> {
+    let mut write = |bytes: &[u8]| out.write_all(bytes).map_err(|error| file_error(path, &error));
+    write(&backup::head())?;
+    let get = |cursor: Option<String>, (moment, idempotency): (bool, bool)| {
+        let without = Some(wanted.without.join(",")).filter(|names| !names.is_empty());
+        let query = BackupQuery { cursor, without, moment, idempotency, ..BackupQuery::default() };
+        nodes.ask(&Request::Block(query), RETRY_TIMEOUT)
+    };
+    let mut first = get(None, (wanted.pauses, true));
+    // Older nodes refuse the parameters that they do not know.
+    for fewer in [(wanted.pauses, false), (false, false)] {
+        if first.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidRequest)) {
+            first = get(None, fewer);
+        }
+    }
+    let (mut saved, mut reply) = (Saved::default(), first?);
+    loop {
+        let (block, mut bytes, next) = reply.into_block()?;
+        match &block {
+            Block::Moment { time } => saved.moment = Some(*time),
+            Block::Agents { agents, .. } => {
+                let large = agents.iter().filter(|(_, cell)| cell.is_empty() || cell.len() > MAX_RESTORED_BYTES);
+                saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
+            }
+            Block::Requests { requests, .. } => {
+                *saved.requests.get_or_insert(0) += requests.iter().count() as u64;
+                // Leave out an empty block, so that older programs can read a backup without idempotency keys.
+                if requests.0.is_empty() {
+                    bytes.clear();
+                }
+            }
+            _ => {}
+        }
+        saved.counts.add(&block, None);
+        progress(&block, bytes.len());
+        write(&bytes)?;
+        if block == Block::End {
+            return Ok(saved);
+        }
+        reply = get(Some(next.ok_or_else(missing_cursor)?), (false, false))?;
+    }
+}
+
+/// Adds a point without these keyspaces. `cluster` gets the cluster's id as soon as that is known.
+pub fn add_point(
+    nodes: &dyn Nodes,
+    store: &dyn Store,
+    (wanted, without): (repository::Wanted, &[String]),
+    cluster: &mut Option<String>,
+) -> Result<Added, Error> {
+    repository::add(store, wanted, &mut |write| {
+        source::read(nodes, without, |origin: Origin, source| {
+            *cluster = Some(origin.cluster.clone());
+            write(origin, source)
+        })
+    })
+}

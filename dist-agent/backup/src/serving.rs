@@ -1,0 +1,85 @@
+//! The node's side of backups and restores. Each function answers one route, and keeps no state.
+
+pub mod letters;
+pub mod writing;
+pub mod reading;
+
+use std::time::Duration;
+
+use dist_agent_api::Code;
+use dist_agent_core::agents::Agents;
+use dist_agent_core::node_support::http_error::ApiError;
+use raft_fleet::{Fleet, NodeInfo, NodeState};
+use raft_kv::{KeyHash, Kv, ScanCursor};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+/// The attribute that a node publishes while it runs a drill.
+pub const DRILL_ATTRIBUTE: &str = "drill";
+
+/// Returns the names of the nodes that run a drill, and those of the others that are not dead.
+pub fn drilling(nodes: &[NodeInfo]) -> (Vec<&str>, Vec<&str>) {
+    let names = |is_drill: bool| {
+        let alive = nodes.iter().filter(|node| node.state != NodeState::Dead);
+        alive.filter(|node| node.attributes.contains_key(DRILL_ATTRIBUTE) == is_drill).map(|node| &*node.name).collect()
+    };
+    (names(true), names(false))
+}
+
+/// A node that answers one request.
+pub struct Node {
+    kv: Kv,
+    agents: Agents,
+    deadline: Instant,
+}
+
+impl Node {
+    pub fn new(kv: Kv, agents: Agents, timeout: Duration) -> Self {
+        Self { kv, agents, deadline: rafted_value::deadline_in(timeout) }
+    }
+
+    fn fleet(&self) -> &Fleet {
+        self.kv.fleet()
+    }
+
+    /// The time that the request has left.
+    fn timeout(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+}
+
+/// A serializable [`ScanCursor`]: the keyspace's id, the lowest hash that remains to be scanned, and the last key that
+/// was read, if any.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct KeyPosition(u64, u32, Option<String>);
+
+impl KeyPosition {
+    fn new(position: ScanCursor) -> Self {
+        Self(position.keyspace_id, position.lower.0, position.after)
+    }
+
+    fn into_cursor(self) -> ScanCursor {
+        let Self(keyspace_id, lower, after) = self;
+        ScanCursor { keyspace_id, lower: KeyHash(lower), after }
+    }
+}
+
+/// Encodes a position for a header or a URL.
+fn encoded(position: &impl Serialize) -> Result<String, ApiError> {
+    Ok(to_json(position)?.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+fn decoded<T: DeserializeOwned>(text: String) -> Result<T, ApiError> {
+    let bytes = (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
+    let json = bytes.collect::<Option<Vec<u8>>>();
+    json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(ApiError::wrong_cursor)
+}
+
+fn to_json(settings: &impl Serialize) -> Result<Vec<u8>, ApiError> {
+    serde_json::to_vec(settings).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+}
+
+fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(json).map_err(|error| ApiError::invalid(format!("the block has invalid JSON: {error}")))
+}

@@ -1,0 +1,50 @@
+//! Lists, sends or drops the dead letters that restores have made from pending effects.
+
+use dist_agent_api::bodies::{HandleRestored, LetterChange, RestoredAgent, RestoredLetters};
+use dist_agent_core::id::AgentId;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::effects::dead_letter::DeadLetter;
+use futures_util::{StreamExt as _, stream};
+
+use super::{KeyPosition, Node, decoded, encoded};
+
+/// The number of agents whose letters are changed concurrently.
+const AGENTS_AT_ONCE: usize = 128;
+
+/// Handles one page of all agents. If the time is not enough, the answer's cursor names the same page again.
+pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetters, ApiError> {
+    let from = asked.cursor.map(decoded::<Option<KeyPosition>>).transpose()?.flatten();
+    let last_start = node.timeout() / 2;
+    let (mut found, next) =
+        node.agents.restored_letters(from.clone().map(KeyPosition::into_cursor), node.timeout()).await?;
+    found.retain(|(id, _)| {
+        let parts = [(&asked.quota, id.quota()), (&asked.module, id.module()), (&asked.key, id.key())];
+        parts.iter().all(|(wanted, own)| wanted.as_ref().is_none_or(|wanted| wanted == own))
+    });
+    let change = async |(id, letters): (AgentId, Vec<DeadLetter>)| {
+        let (mut count, mut is_finished) = (0, true);
+        for letter in &letters {
+            count += match asked.change {
+                None => letter.kind.count(),
+                Some(_) if node.timeout() < last_start => {
+                    is_finished = false;
+                    break;
+                }
+                Some(change) => {
+                    node.agents.remove_letter(&id, letter, change == LetterChange::Send, node.timeout()).await?
+                }
+            };
+        }
+        let (quota, module, key) = (id.quota().to_owned(), id.module().to_owned(), id.key().to_owned());
+        Ok::<_, ApiError>((RestoredAgent { quota, module, key, letters: count }, is_finished))
+    };
+    let changes = Vec::from_iter(found.into_iter().map(change));
+    let results: Vec<_> = stream::iter(changes).buffered(AGENTS_AT_ONCE).collect().await;
+    let results = results.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| {
+        ApiError::new(dist_agent_api::Code::UnknownOutcome, format!("send the request again: {}", error.message))
+    })?;
+    let is_finished = results.iter().all(|(_, is_finished)| *is_finished);
+    let next = if is_finished { next.map(|next| Some(KeyPosition::new(next))) } else { Some(from) };
+    let agents = results.into_iter().map(|(agent, _)| agent).filter(|agent| agent.letters > 0).collect();
+    Ok(RestoredLetters { agents, next: next.as_ref().map(encoded).transpose()? })
+}

@@ -1,0 +1,395 @@
+//! Reads all user data. A backup is a sequence of *blocks*, and each request transfers one block. The
+//! data consists of quotas (tenants) and keyspaces (sharded key-value maps). One of the keyspaces stores the agents.
+//! Each request has a *cursor* that says which block comes next. So any node can answer the request, even if the node
+//! that sent the previous block has failed.
+//!
+//! ```text
+//!   moment --> quotas --> for each keyspace: its policy --> its keys or agents --> its idempotency keys --> end
+//! ```
+//!
+//! A *backup of one moment* saves all data as of the same point in time. For such a backup, the first request takes a
+//! *checkpoint*: each shard keeps a copy of its keys. The cursor names this checkpoint, and later requests read the
+//! copies. Without a checkpoint, each block is read at a different time.
+
+pub mod checkpoint;
+pub mod values;
+mod large_agent;
+mod requests;
+mod typed;
+
+use std::time::Duration;
+
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{BackupQuery, Detail};
+use dist_agent_core::agents::cell_version;
+use dist_agent_core::agents::saved_rows::missing_rows;
+use dist_agent_core::blob::Blob;
+use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS, LASTING_KEYS_FORMS, RESTORES_FORMS, SAVED_TYPES_FORMS};
+use dist_agent_core::node_support::backup::{Block, SavedKey};
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::node_support::quota_limits::{limits_of, read_all};
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
+use raft_kv::{
+    CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyedValue as _, KvError, ScanCursor, final_name,
+};
+use rafted_value::LogTime;
+use serde::{Deserialize, Serialize};
+
+use self::large_agent::LargeAgent;
+use self::requests::Requests;
+use self::typed::Typed;
+use super::{KeyPosition, Node, decoded, encoded, to_json};
+
+/// The time limit for renewing or deleting a checkpoint.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of quotas in one block.
+const QUOTAS_PER_BLOCK: u32 = 200;
+
+/// A scheduled backup would otherwise replace the very file that the cluster waits for.
+const RESTORING: &str = "the cluster waits for a restore, so a backup would be incomplete: finish the restore first. \
+                         See `ctl status`";
+
+const LOST: &str = "a shard has lost its copy for this backup, because a node has restarted, the backup has stalled, \
+                    or too many other backups have begun";
+
+/// The cursor of a backup.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Cursor {
+    /// The client renews the checkpoint, and asks for the rows of large agents separately (`checkpoint.rs`).
+    WithoutRows {
+        without_rows: NextBlock,
+        moment: Moment,
+    },
+    /// The backup contains idempotency keys. Older nodes cannot read this cursor.
+    WithRequests {
+        with_requests: NextBlock,
+        moment: Option<Moment>,
+    },
+    AtMoment {
+        next: NextBlock,
+        moment: Moment,
+    },
+    Plain(NextBlock),
+}
+
+impl Cursor {
+    fn new(next: NextBlock, moment: Option<Moment>, has_requests: bool) -> Self {
+        match moment {
+            _ if has_requests => Self::WithRequests { with_requests: next, moment },
+            Some(moment) => Self::AtMoment { next, moment },
+            None => Self::Plain(next),
+        }
+    }
+}
+
+/// A serializable [`Checkpoint`], and the time of its last renewal. Times are in ms since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Moment {
+    id: u64,
+    time: u64,
+    newest_keyspace: u64,
+    renewed: u64,
+}
+
+impl Moment {
+    fn checkpoint(self) -> Checkpoint {
+        Checkpoint { id: self.id, time: LogTime::from_millis(self.time), newest_keyspace: self.newest_keyspace }
+    }
+}
+
+/// The block that comes next.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum NextBlock {
+    Quotas {
+        after: Option<String>,
+    },
+    /// The first keyspace after this name.
+    Keyspace {
+        after: Option<String>,
+    },
+    Keys {
+        keyspace: String,
+        from: Option<KeyPosition>,
+    },
+    Agents {
+        from: Option<KeyPosition>,
+    },
+    LargeAgent(LargeAgent),
+    Requests(Requests),
+    Typed(Typed),
+}
+
+/// Returns a block, and the cursor of the next one.
+pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<String>), ApiError> {
+    let without: Vec<String> =
+        asked.without.unwrap_or_default().split(',').map(|name| name.trim().to_owned()).collect();
+    let position = asked.cursor.map(decoded::<Cursor>).transpose()?;
+    let reading = async {
+        if position.is_none() && node.agents.restores(node.timeout()).await?.blocks_clients() {
+            return Err(ApiError::new(Code::WrongState, RESTORING));
+        }
+        let has_rows = !matches!(position, Some(Cursor::WithoutRows { .. }));
+        let (next, moment, has_requests) = match position {
+            Some(Cursor::WithoutRows { without_rows, moment }) => (Some(without_rows), Some(moment), true),
+            Some(Cursor::WithRequests { with_requests, moment }) => (Some(with_requests), moment, true),
+            Some(Cursor::AtMoment { next, moment }) => (Some(next), Some(moment), false),
+            Some(Cursor::Plain(next)) => (Some(next), None, false),
+            None => (None, None, asked.idempotency && writes_forms(node, LASTING_KEYS_FORMS).await),
+        };
+        let first = NextBlock::Quotas { after: None };
+        if next.is_none() && asked.moment && writes_forms(node, CHECKPOINT_FORMS).await {
+            let moment = begin(node, &without).await?;
+            return Ok((Block::Moment { time: moment.time }, Some(Cursor::new(first, Some(moment), has_requests))));
+        }
+        let moment = match moment {
+            Some(moment) if has_rows => Some(renewed(node, moment).await?),
+            other => other,
+        };
+        let checkpoint = moment.map(Moment::checkpoint);
+        let (block, next) = block(node, (next.unwrap_or(first), checkpoint), (&without, has_rows)).await?;
+        if let (Some(checkpoint), None) = (checkpoint, &next) {
+            delete(node, checkpoint).await;
+        }
+        let next = match &block {
+            Block::Keyspace { name, .. } if asked.without_values => {
+                Some(NextBlock::Keyspace { after: Some(name.clone()) })
+            }
+            _ => next,
+        };
+        let next = next.map(|next| if has_requests { Requests::between(&block, next) } else { next });
+        let next = next.map(|next| match moment {
+            Some(moment) if !has_rows => Cursor::WithoutRows { without_rows: next, moment },
+            _ => Cursor::new(next, moment, has_requests),
+        });
+        Ok::<_, ApiError>((block, next))
+    };
+    let late = |_| ApiError::new(Code::NoLeader, "the shards did not answer before the request's deadline");
+    let (block, next) = tokio::time::timeout(node.timeout(), reading).await.map_err(late)??;
+    Ok((block, next.as_ref().map(encoded).transpose()?))
+}
+
+/// Whether the cluster writes these data formats. It does unless it is being upgraded from an older release.
+async fn writes_forms(node: &Node, forms: u32) -> bool {
+    node.agents.nodes().require_forms(forms, "this backup", node.timeout() / 3).await.is_ok()
+}
+
+/// Takes a checkpoint.
+async fn begin(node: &Node, without: &[String]) -> Result<Moment, ApiError> {
+    begin_for(node, without, CHECKPOINT_KEPT_FOR).await
+}
+
+/// Takes a checkpoint that expires after `keep`.
+async fn begin_for(node: &Node, without: &[String], keep: Duration) -> Result<Moment, ApiError> {
+    let taken = node.kv.take_checkpoint(without.to_vec(), keep).timeout(node.timeout()).await?;
+    let Some(Checkpoint { id, time, newest_keyspace }) = taken else {
+        let message = "the shards could not be paused at the same time, because they are overloaded or moving: back \
+                       up later, or back up to a file with --no-pause, which reads each shard at a different moment";
+        return Err(ApiError { detail: Some(Detail::NotPaused), ..ApiError::new(Code::WrongState, message) });
+    };
+    Ok(Moment { id, time: time.as_millis(), newest_keyspace, renewed: time.as_millis() })
+}
+
+/// Renews the checkpoint if that is due.
+async fn renewed(node: &Node, moment: Moment) -> Result<Moment, ApiError> {
+    let now = node.fleet().store().clock().wall().as_millis();
+    if Duration::from_millis(now.abs_diff(moment.renewed)) < CHECKPOINT_RENEWAL_INTERVAL {
+        return Ok(moment);
+    }
+    node.kv.keep_checkpoint(moment.checkpoint(), CHECKPOINT_KEPT_FOR).timeout(RENEWAL_TIMEOUT).await?;
+    Ok(Moment { renewed: now, ..moment })
+}
+
+async fn delete(node: &Node, checkpoint: Checkpoint) {
+    // Ignore a failure: the checkpoint then expires.
+    let _ = node.kv.keep_checkpoint(checkpoint, Duration::ZERO).timeout(RENEWAL_TIMEOUT).await;
+}
+
+/// Deletes a checkpoint that cannot be read completely, and returns the error for its backup.
+async fn give_up(node: &Node, checkpoint: Option<Checkpoint>, reason: &str) -> ApiError {
+    if let Some(checkpoint) = checkpoint {
+        delete(node, checkpoint).await;
+    }
+    let error = ApiError::new(Code::WrongState, format!("{reason}: back up again"));
+    ApiError { detail: Some(Detail::BackUpAgain), ..error }
+}
+
+/// Checks whether a backup can continue with the next keyspace, after this one was deleted.
+async fn check_deleted(node: &Node, checkpoint: Option<Checkpoint>, name: &str) -> Result<(), ApiError> {
+    if checkpoint.is_some() || node.kv.keyspace_info(name).await.is_ok() {
+        let reason = format!("the keyspace {name:?} was deleted during the backup");
+        return Err(give_up(node, checkpoint, &reason).await);
+    }
+    Ok(())
+}
+
+/// Reads a block, and returns the position of the next one.
+async fn block(
+    node: &Node,
+    (position, checkpoint): (NextBlock, Option<Checkpoint>),
+    (without, has_rows): (&[String], bool),
+) -> Result<(Block, Option<NextBlock>), ApiError> {
+    let lost = || give_up(node, checkpoint, LOST);
+    match position {
+        NextBlock::Quotas { after } => quotas(node, after).await,
+        NextBlock::Keyspace { after } => {
+            let is_saved = |name: &String| {
+                !without.contains(name)
+                    && final_name(name).is_none()
+                    && checkpoint.is_none_or(|at| node.kv.is_in_checkpoint(name, at))
+            };
+            let found = node.kv.keyspaces_after(after.as_deref(), usize::MAX).await?;
+            let Some(keyspace) = found.into_iter().find(|keyspace| is_saved(&keyspace.name)) else {
+                return Ok((Block::End, None));
+            };
+            let name = keyspace.name;
+            let policy = to_json(&keyspace.policy)?;
+            let Some(next) = first_block(&name, &keyspace.type_name) else {
+                return Typed::new(name).block(node, checkpoint).await;
+            };
+            let is_agents = name == AGENTS_KEYSPACE;
+            let has_histories = is_agents && writes_forms(node, RESTORES_FORMS).await;
+            let mut block = Block::Keyspace { name, policy };
+            if has_histories {
+                let settings = node.agents.history_settings(node.timeout()).await?.into_iter();
+                block.put_histories(&settings.map(|one| (one.module, one.keep.as_millis() as u64)).collect());
+            }
+            if is_agents && node.agents.nodes().published().writes_forms(SAVED_TYPES_FORMS) {
+                block.put_types(&node.agents.registry().saved_types());
+            }
+            Ok((block, Some(next)))
+        }
+        NextBlock::Keys { keyspace: name, from } => {
+            let from = from.map(KeyPosition::into_cursor);
+            let behind = NextBlock::Keyspace { after: Some(name.clone()) };
+            let scan = match checkpoint {
+                Some(checkpoint) => scan_checkpoint(node, &name, (checkpoint, from)).await,
+                None => scan_keys(node, &name, from).await.map(Some),
+            };
+            let (keys, next) = match scan {
+                Ok(Some(scan)) => scan,
+                Ok(None) => return Err(lost().await),
+                Err(KvError::KeyspaceNotFound { .. }) => {
+                    check_deleted(node, checkpoint, &name).await?;
+                    return Ok((Block::Keys { keyspace: name, keys: Vec::new() }, Some(behind)));
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let next = match next {
+                Some(position) => NextBlock::Keys { keyspace: name.clone(), from: Some(KeyPosition::new(position)) },
+                None => behind,
+            };
+            Ok((Block::of_keys(name, keys), Some(next)))
+        }
+        NextBlock::Typed(position) => position.block(node, checkpoint).await,
+        NextBlock::LargeAgent(position) => match position.block(node, checkpoint).await? {
+            Some((block, next)) => Ok((block, Some(next))),
+            None => Err(lost().await),
+        },
+        NextBlock::Requests(position) => match position.block(node, checkpoint).await? {
+            Some((block, next)) => Ok((block, Some(next))),
+            None => Err(lost().await),
+        },
+        NextBlock::Agents { from } => {
+            let from = from.map(KeyPosition::into_cursor);
+            let saved = match checkpoint {
+                Some(checkpoint) => node.agents.save_at(checkpoint.id, from, node.timeout()).await?,
+                None => Some(node.agents.save(from, node.timeout()).await?),
+            };
+            let Some((mut agents, next)) = saved else { return Err(lost().await) };
+            let large = agents.iter().position(|(_, cell)| has_rows && missing_rows(cell).is_some());
+            let next = match (large.and_then(|at| agents.drain(at..).next()), next) {
+                (Some((agent, _)), _) => NextBlock::LargeAgent(LargeAgent::new(agent)),
+                (None, Some(position)) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
+                (None, None) => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
+            };
+            Ok((Block::Agents { version: cell_version(&agents), agents }, Some(next)))
+        }
+    }
+}
+
+/// Like [`scan_keys`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
+async fn scan_checkpoint(
+    node: &Node,
+    keyspace: &str,
+    (checkpoint, from): (Checkpoint, Option<ScanCursor>),
+) -> Result<Option<(Vec<SavedKey>, Option<ScanCursor>)>, KvError> {
+    let scan = node.kv.keyspace::<Blob>(keyspace).scan_at(checkpoint.id, (), from).timeout(node.timeout()).await?;
+    Ok(scan.map(|scan| (scan.keys.into_iter().map(saved_key).collect(), scan.next)))
+}
+
+fn saved_key((key, (value, deadline)): (String, (Vec<u8>, Option<LogTime>))) -> SavedKey {
+    (key, value, deadline.map(LogTime::as_millis))
+}
+
+/// Reads the next keys of a keyspace. Also returns the position of the keys that follow them.
+async fn scan_keys(
+    node: &Node,
+    keyspace: &str,
+    from: Option<ScanCursor>,
+) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
+    let (keyspace, nodes) = (node.kv.keyspace::<Blob>(keyspace), node.agents.nodes());
+    // During an upgrade, the cluster may still use older data formats, in which keys cannot expire. In that case, do
+    // not ask for expiry times (*deadlines*), because the shard's leader may be too old to report them.
+    if !nodes.published().writes_forms(EXPIRY_FORMS) {
+        let scan = keyspace.scan((), from.clone()).timeout(node.timeout()).await?;
+        // Check again, because the cluster may have switched to the newer formats a moment ago. In that case, some of
+        // the scanned keys may have an expiry time, so the scan is repeated below.
+        if !nodes.latest(node.timeout() / 2).await.writes_forms(EXPIRY_FORMS) {
+            return Ok((scan.keys.into_iter().map(|(key, value)| (key, value, None)).collect(), scan.next));
+        }
+    }
+    let scan = keyspace.scan_with_deadlines((), from).timeout(node.timeout()).await?;
+    Ok((scan.keys.into_iter().map(saved_key).collect(), scan.next))
+}
+
+/// Returns the cursor of a keyspace's first block of keys or agents; `None` if its values have a type of the user.
+fn first_block(keyspace: &str, type_name: &str) -> Option<NextBlock> {
+    match (keyspace, type_name) {
+        (_, Blob::NAME) => Some(NextBlock::Keys { keyspace: keyspace.to_owned(), from: None }),
+        (AGENTS_KEYSPACE, _) => Some(NextBlock::Agents { from: None }),
+        _ => None,
+    }
+}
+
+async fn quotas(node: &Node, after: Option<String>) -> Result<(Block, Option<NextBlock>), ApiError> {
+    let quotas = node.agents.quotas();
+    let names = quotas.list(after.as_deref(), QUOTAS_PER_BLOCK, node.timeout()).await?;
+    let next = match names.last().filter(|_| names.len() >= QUOTAS_PER_BLOCK as usize) {
+        Some(last) => NextBlock::Quotas { after: Some(last.clone()) },
+        None => NextBlock::Keyspace { after: None },
+    };
+    let found = read_all(quotas, &names, node.timeout()).await?;
+    let limits = found.into_iter().map(|quota| Ok((quota.0.name.clone(), to_json(&limits_of(&quota))?)));
+    Ok((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), Some(next)))
+}
+
+#[cfg(test)]
+mod tests {
+    use dist_agent_core::stored::message::AgentCell;
+
+    use super::*;
+
+    #[test]
+    fn positions_round_trip_through_cursors() {
+        let positions = [
+            NextBlock::Quotas { after: Some("q".into()) },
+            NextBlock::Keyspace { after: None },
+            NextBlock::Keys { keyspace: "k".into(), from: Some(KeyPosition(u64::MAX, 7, Some("é".into()))) },
+            NextBlock::Agents { from: None },
+        ];
+        for position in positions {
+            let text = encoded(&position).unwrap();
+            assert_eq!(decoded::<NextBlock>(text.clone()).unwrap(), position);
+            assert!(matches!(decoded(text), Ok(Cursor::Plain(next)) if next == position));
+        }
+    }
+
+    #[test]
+    fn the_type_of_a_keyspace_selects_its_blocks() {
+        assert_eq!(first_block("k", Blob::NAME).unwrap(), NextBlock::Keys { keyspace: "k".into(), from: None });
+        assert_eq!(first_block(AGENTS_KEYSPACE, AgentCell::NAME).unwrap(), NextBlock::Agents { from: None });
+        assert_eq!(first_block("orders", "order"), None);
+    }
+}

@@ -1,0 +1,62 @@
+//! Saves an agent whose rows need blocks of their own: first the rows, and then the agent. All these blocks must show
+//! the same moment. So if the backup has no checkpoint, the agent's shard takes one of its own.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use dist_agent_core::agents::cell_version;
+use dist_agent_core::node_support::backup::Block;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
+use raft_kv::{Checkpoint, KeyHash, fingerprint};
+use serde::{Deserialize, Serialize};
+
+use super::{CHECKPOINT_KEPT_FOR, NextBlock};
+use crate::serving::KeyPosition;
+use crate::serving::Node;
+
+/// The position of a backup within one agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LargeAgent {
+    agent: String,
+    /// The id of the checkpoint, once the first page is read.
+    checkpoint: Option<u64>,
+    /// The position of the next page in base64; `None` after the last page.
+    from: Option<String>,
+}
+
+impl LargeAgent {
+    pub(super) fn new(agent: String) -> Self {
+        Self { agent, checkpoint: None, from: Some(String::new()) }
+    }
+
+    /// Reads the next block. Returns `None` if the checkpoint is lost.
+    pub(super) async fn block(
+        self,
+        node: &Node,
+        of_all: Option<Checkpoint>,
+    ) -> Result<Option<(Block, NextBlock)>, ApiError> {
+        let (Self { agent, checkpoint, from }, keyspace) = (self, node.kv.keyspace::<AgentCell>(AGENTS_KEYSPACE));
+        let new_id = || fingerprint(agent.as_bytes()) ^ node.fleet().store().clock().wall().as_millis();
+        let id = of_all.map(|all| all.id).or(checkpoint).unwrap_or_else(new_id);
+        if of_all.is_none() {
+            keyspace.keep_shard((id, checkpoint.is_none()), &agent, CHECKPOINT_KEPT_FOR, node.timeout()).await?;
+        }
+        if let Some(from) = from {
+            let from = STANDARD.decode(from).map_err(|_| ApiError::wrong_cursor())?;
+            let page = node.agents.save_rows(id, (&agent, from), node.timeout()).await?;
+            return Ok(page.map(|(stamp, rows, next)| {
+                let next =
+                    Self { agent: agent.clone(), checkpoint: Some(id), from: next.map(|next| STANDARD.encode(next)) };
+                (Block::Rows { agent, stamp, rows }, NextBlock::LargeAgent(next))
+            }));
+        }
+        let keyspace_id = keyspace.id(node.timeout()).await?;
+        let saved = node.agents.save_one((id, of_all.is_some()), &agent, node.timeout()).await?;
+        if of_all.is_none() {
+            // Ignore a failure: the checkpoint then expires.
+            let _ = keyspace.keep_shard((id, false), &agent, Default::default(), node.timeout()).await;
+        }
+        let next = NextBlock::Agents { from: Some(KeyPosition(keyspace_id, KeyHash::of(&agent).0, Some(agent))) };
+        Ok(saved.map(|agents| (Block::Agents { version: cell_version(&agents), agents }, next)))
+    }
+}

@@ -1,0 +1,92 @@
+//! Saves a keyspace whose values have a type of the user's program. `raft-kv` reads its pages from a checkpoint. So if
+//! the backup has no checkpoint, the keyspace takes one of its own.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use dist_agent_api::Code;
+use dist_agent_core::forms::CHECKPOINT_FORMS;
+use dist_agent_core::node_support::backup::Block;
+use dist_agent_core::node_support::http_error::ApiError;
+use raft_kv::{BackupError, Checkpoint, KvError};
+use serde::{Deserialize, Serialize};
+
+use super::{LOST, Moment, NextBlock, begin, delete, give_up, renewed, writes_forms};
+use crate::serving::Node;
+
+/// The position of a backup within such a keyspace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Typed {
+    keyspace: String,
+    /// The keyspace's own checkpoint.
+    own: Option<Moment>,
+    /// The position of the next page in base64.
+    from: String,
+}
+
+impl Typed {
+    pub(super) fn new(keyspace: String) -> Self {
+        Self { keyspace, own: None, from: String::new() }
+    }
+
+    /// Reads the next block, and returns the position of the block after it.
+    pub(super) async fn block(
+        self,
+        node: &Node,
+        of_all: Option<Checkpoint>,
+    ) -> Result<(Block, Option<NextBlock>), ApiError> {
+        let Self { keyspace, mut own, from } = self;
+        let from = STANDARD.decode(from).map_err(|_| ApiError::wrong_cursor())?;
+        let checkpoint = match (of_all, own) {
+            (Some(checkpoint), _) => checkpoint,
+            (None, Some(moment)) => own.insert(renewed(node, moment).await?).checkpoint(),
+            (None, None) => own.insert(begin_own(node, &keyspace).await?).checkpoint(),
+        };
+        let read = node.kv.export_page(&keyspace, checkpoint.id, &from, node.timeout()).await;
+        let (page, keys, next) = match read {
+            Ok(read) => read,
+            Err(error) => return Err(failed(node, &keyspace, checkpoint, error).await),
+        };
+        if own.is_some() && next.is_none() {
+            delete(node, checkpoint).await;
+        }
+        let next = match next {
+            Some(next) => NextBlock::Typed(Self { keyspace: keyspace.clone(), own, from: STANDARD.encode(next) }),
+            None => NextBlock::Keyspace { after: Some(keyspace.clone()) },
+        };
+        let block = match from.is_empty() {
+            true => Block::TypedKeyspace { name: keyspace, page },
+            false => Block::TypedKeys { keyspace, keys, page },
+        };
+        Ok((block, Some(next)))
+    }
+}
+
+async fn begin_own(node: &Node, keyspace: &str) -> Result<Moment, ApiError> {
+    if !writes_forms(node, CHECKPOINT_FORMS).await {
+        return Err(not_saved(keyspace, &BackupError::UpgradePending));
+    }
+    let all = node.kv.keyspaces().await?;
+    let others = Vec::from_iter(all.into_iter().map(|other| other.name).filter(|name| name != keyspace));
+    begin(node, &others).await
+}
+
+/// Converts an error. Deletes the checkpoint unless a retry may help.
+async fn failed(node: &Node, keyspace: &str, checkpoint: Checkpoint, error: BackupError) -> ApiError {
+    match error {
+        BackupError::CopyLost => give_up(node, Some(checkpoint), LOST).await,
+        BackupError::Kv(KvError::KeyspaceNotFound { .. }) => {
+            let reason = format!("the keyspace {keyspace:?} was deleted during the backup");
+            give_up(node, Some(checkpoint), &reason).await
+        }
+        BackupError::Kv(error) => error.into(),
+        error => {
+            delete(node, checkpoint).await;
+            not_saved(keyspace, &error)
+        }
+    }
+}
+
+fn not_saved(keyspace: &str, error: &BackupError) -> ApiError {
+    let message = format!("{keyspace}: {error}. To save all other data, run `ctl backup FILE --without {keyspace}`");
+    ApiError::new(Code::WrongState, message)
+}

@@ -1,0 +1,47 @@
+//! Lists the agents or plain keys of a checkpoint with their versions, and sends only the values that may have changed.
+
+use dist_agent_api::Code;
+use dist_agent_api::bodies::SavedValuesQuery;
+use dist_agent_core::agents::{CELL_VERSIONS, version_of_cell};
+use dist_agent_core::blob::Blob;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
+use raft_kv::{HashRange, KeyHash, KvError, VERSION_SCAN_FORMS, VersionPage, VersionScan, VersionedKey};
+use rafted_value::{WireError, decode};
+
+use super::{LOST, Moment, check_deleted, give_up};
+use crate::serving::{Node, decoded};
+use crate::value_page::{Item, ValuePage};
+
+pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiError> {
+    let SavedValuesQuery { checkpoint, keyspace, lower, upper, after, known_version, known_stamp } = asked;
+    let (checkpoint, is_agents) = (decoded::<Moment>(checkpoint)?.checkpoint(), keyspace == AGENTS_KEYSPACE);
+    let range = HashRange::new(KeyHash(lower), KeyHash(upper))
+        .ok_or_else(|| ApiError::invalid(format!("lower is {lower}: it must not be above upper, which is {upper}")))?;
+    node.agents.nodes().require_forms(VERSION_SCAN_FORMS, "comparing versions", node.timeout() / 3).await?;
+    let scan = VersionScan { range, after, known_version, known_stamp };
+    let page = match is_agents {
+        true => node.agents.save_changed(checkpoint.id, scan, node.timeout()).await?,
+        false => {
+            let page = node.kv.keyspace::<Blob>(&keyspace).versions_at(checkpoint.id, scan, (), node.timeout()).await;
+            if let Err(KvError::KeyspaceNotFound { .. }) = page {
+                check_deleted(node, Some(checkpoint), &keyspace).await?;
+            }
+            page?
+        }
+    };
+    let Some(VersionPage { keys, upper, next, last_version, stamp, skipped }) = page else {
+        return Err(give_up(node, Some(checkpoint), LOST).await);
+    };
+    let cells = keys.iter().filter_map(|found| found.answer.as_deref());
+    let cell_version = is_agents.then(|| cells.map(version_of_cell).max().unwrap_or(CELL_VERSIONS[0]));
+    let item = |VersionedKey { key, version, deadline, answer, .. }| match is_agents {
+        true => Ok(Item { key, version, value: answer, expiry: None }),
+        false => Ok(Item { key, version, value: answer.as_deref().map(decode).transpose()?, expiry: deadline }),
+    };
+    let (upper, is_skipped) = (upper.0, skipped.is_some());
+    let items = keys.into_iter().map(item).collect::<Result<_, WireError>>();
+    let page =
+        items.map(|items| ValuePage { items, lower, upper, next, last_version, stamp, is_skipped, cell_version });
+    page.and_then(|page| page.to_bytes()).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+}

@@ -1,0 +1,66 @@
+//! Waits for starting nodes before a restore, and for the indexes after it. Neither wait can make a restore fail.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use dist_agent_api::bodies::IndexState;
+use dist_agent_api::routes;
+use dist_agent_dev::table::for_terminal;
+
+use crate::{Client, CtlError};
+
+/// Each wait lasts at most this many times `--timeout`, which is five minutes by default.
+const MAX_TIMEOUTS: u32 = 10;
+
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// A shorter wait for the indexes is not announced.
+const QUIET_FOR: Duration = Duration::from_secs(3);
+
+/// Waits while the nodes answer, but do not serve yet.
+pub(super) fn for_nodes(client: &Client) {
+    let (began, limit, mut is_announced) = (Instant::now(), client.timeout.saturating_mul(MAX_TIMEOUTS), false);
+    while let Err(error @ CtlError::NoNode { answered: true, .. }) = client.ask(&routes::UNFINISHED_RESTORES.at(&[]))
+        && began.elapsed() < limit
+    {
+        if !std::mem::replace(&mut is_announced, true) {
+            eprintln!("waiting for up to {limit:?} until the nodes serve: {}", for_terminal(&error.to_string()));
+        }
+        sleep(MAX_PAUSE);
+    }
+}
+
+/// Returns the indexes that are not ready at the limit, or whose build has stood still for `--timeout`. A long wait
+/// first shows `result`, so that the operator can go on.
+pub(super) fn for_indexes(client: &Client, result: &str) -> Vec<String> {
+    let (began, limit) = (Instant::now(), client.timeout.saturating_mul(MAX_TIMEOUTS));
+    let (mut building, mut advanced, mut pause, mut is_announced) =
+        (Vec::<IndexState>::new(), began, FIRST_PAUSE, false);
+    let indexed = |indexes: &[IndexState]| indexes.iter().map(|index| index.indexed).sum::<u64>();
+    loop {
+        match client.ask(&routes::INDEXES.at(&[])) {
+            Ok(list) => {
+                let before = indexed(&building);
+                building = list.body.indexes.into_iter().filter(|index| !index.ready).collect();
+                advanced = if indexed(&building) == before { advanced } else { Instant::now() };
+                if building.is_empty() {
+                    break;
+                }
+            }
+            Err(CtlError::NoNode { .. }) => {}
+            // The cluster is too old for indexes.
+            Err(_) => break,
+        }
+        if began.elapsed() >= limit || advanced.elapsed() >= client.timeout {
+            break;
+        }
+        if began.elapsed() >= QUIET_FOR && !std::mem::replace(&mut is_announced, true) {
+            let result = for_terminal(result);
+            eprintln!("{result}the restore is finished. Waiting for up to {limit:?} until the indexes are built");
+        }
+        sleep(pause);
+        pause = MAX_PAUSE.min(pause * 2);
+    }
+    building.iter().map(|index| format!("{}.{}", index.module, index.name)).collect()
+}
