@@ -226,3 +226,34 @@ fn an_agent_without_a_command_handler_compiles_and_its_first_command_names_the_r
                   handle_command_at or handle_command_from";
     assert_eq!(result, Err(failed(reason)));
 }
+
+rafted_value::messages! { struct Narrow { total: u32 } }
+
+/// [`Sum`] with an unmarked change.
+impl Agent for Narrow {
+    const MODULE: &'static str = "sum";
+    type Command = SumCommand;
+    type Reply = i64;
+    type Query = ();
+    type Answer = i64;
+
+    fn handle_command(_: &AgentId, _: Option<&Self>, _: SumCommand) -> Outcome<Self, i64> {
+        Outcome::keep(0)
+    }
+
+    fn handle_query(&self, _: &AgentId, (): ()) -> i64 {
+        self.total.into()
+    }
+}
+
+#[test]
+fn only_an_unmarked_change_of_a_restored_module_conflicts_with_a_backup() {
+    let (saved, [mut narrow, mut wide]) = (registry().saved_types(), [(); 2].map(|()| Registry::new()));
+    narrow.register::<Narrow>().unwrap();
+    wide.register::<Wide>().unwrap();
+    let conflicts = narrow.conflicts_with(&saved, &["sum".into()]);
+    assert!(conflicts.len() == 1 && conflicts[0].contains("\"sum\""), "{conflicts:?}");
+    for (program, module) in [(&narrow, "other"), (&wide, "sum"), (&registry(), "sum"), (&Registry::new(), "sum")] {
+        assert_eq!(program.conflicts_with(&saved, &[module.into()]), [""; 0]);
+    }
+}
