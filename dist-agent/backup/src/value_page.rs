@@ -13,6 +13,7 @@ rafted_value::messages! {
         pub upper: u32,
         pub next: Option<String>,
         pub last_version: u64,
+        pub live_version: u64,
         pub stamp: u64,
         /// Whether nothing has changed from `lower` to `upper`. The page then has no items.
         pub is_skipped: bool,

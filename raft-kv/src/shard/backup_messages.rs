@@ -102,6 +102,8 @@ rafted_value::messages! {
         pub next: Option<String>,
         /// Each change after the checkpoint has a higher version, even if its key moves to another shard.
         pub last_version: u64,
+        /// The shard's last version outside the checkpoint. While it grows, users are writing.
+        pub live_version: u64,
         /// Changes with the shard's range, and with any of its values.
         pub stamp: u64,
         /// If the shard is skipped, the accounts and generations of its keys.

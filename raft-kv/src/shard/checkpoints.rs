@@ -153,8 +153,14 @@ impl<K: KeyedValue> Checkpoints<K> {
 }
 
 impl<K: KeyedValue> Copied<K> {
-    /// Answers a query. `moves` are those of the shard, and `now` is the time that the query sees.
-    pub(super) fn read(&self, context: &Context<'_>, moves: &Moves, read: CheckpointRead, now: LogTime) -> Answer<K> {
+    /// Answers a query. `moves` and `live_version` are those of the shard, and `now` is the time that the query sees.
+    pub(super) fn read(
+        &self,
+        context: &Context<'_>,
+        (moves, live_version): (&Moves, u64),
+        read: CheckpointRead,
+        now: LogTime,
+    ) -> Answer<K> {
         let (context, keys) =
             (&context.with_table(&self.table, 0), KeyReader { cells: &self.cells, table: &self.table, moves });
         Ok(match read {
@@ -177,7 +183,7 @@ impl<K: KeyedValue> Copied<K> {
             }
             CheckpointRead::Saved(from) => save(context, &keys, &self.large_value, &from, self.at)?,
             CheckpointRead::Versions(parts) => {
-                let shard = (moves.serves(parts.0.first_hash())?, self.last_version);
+                let shard = (moves.serves(parts.0.first_hash())?, self.last_version, live_version);
                 match parts.0.answer(context, &keys, shard, (&parts.1, now)) {
                     Ok(page) => ShardAnswer::VersionPage(Box::new(page)),
                     Err(error) => ShardAnswer::Unreadable(error.to_string()),

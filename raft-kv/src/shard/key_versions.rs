@@ -24,7 +24,7 @@ impl VersionScan {
         &self,
         context: &Context<'_>,
         stored: &KeyReader<'_, K>,
-        (served, last_version): (HashRange, u64),
+        (served, last_version, live_version): (HashRange, u64, u64),
         (query, now): (&[u8], LogTime),
     ) -> Result<VersionPage, WireError> {
         // A bulk removal draws no version, but changes the number of keys.
@@ -32,7 +32,7 @@ impl VersionScan {
         let stamp = fingerprint(words.map(u64::to_le_bytes).as_flattened());
         let skipped = (self.known_stamp == Some(stamp)).then(|| accounts_at_rest(stored, served, now)).flatten();
         let (from, upper) = (self.first_hash(), served.upper().min(self.range.upper()));
-        let mut page = VersionPage { keys: Vec::new(), upper, next: None, last_version, stamp, skipped };
+        let mut page = VersionPage { keys: Vec::new(), upper, next: None, last_version, live_version, stamp, skipped };
         let Some(range) = HashRange::new(from, upper).filter(|_| page.skipped.is_none()) else { return Ok(page) };
         let (mut answers, mut bytes) = (0, 0);
         for (at, found) in stored.walk_records(range, self.after.as_deref(), MAX_KEYS).enumerate() {

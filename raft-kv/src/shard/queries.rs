@@ -220,9 +220,10 @@ impl<K: KeyedValue> Shard<K> {
     ) -> LongQuery<ShardAnswer<K::Answer>> {
         let copy = self.moves.serves(query.from).map(|served| self.checkpoints.copy(query.id, served).cloned());
         let (moves, now) = (Moves::new(self.moves.ownership().clone()), (K::EXTENSION.query_time)(context));
+        let version = self.last_version;
         Box::new(move |context| {
             let answer = copy.and_then(|copy| {
-                copy.map_or(Ok(ShardAnswer::NotFound), |copy| copy.read(context, &moves, query.read, now))
+                copy.map_or(Ok(ShardAnswer::NotFound), |copy| copy.read(context, (&moves, version), query.read, now))
             });
             answer.unwrap_or_else(Moved::into)
         })

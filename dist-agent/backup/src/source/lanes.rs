@@ -1,5 +1,6 @@
 //! Reads the agents or keys of one keyspace from several shards at once, and returns them in the order of their
-//! hashes. Each shard has a *lane*, with at most one request in flight.
+//! hashes. Each shard has a *lane*, with at most one request in flight. While users write to a shard, its lane rests
+//! after each page for as long as that page has taken.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,6 +17,9 @@ const LANES_AT_ONCE: usize = 4;
 /// A lane reads ahead until its pages have this size.
 const MAX_WAITING_BYTES: usize = 8 << 20;
 
+/// A page that has taken longer has mostly waited, such as for an election.
+const MAX_REST: Duration = Duration::from_millis(100);
+
 pub(super) struct Lanes<'a> {
     nodes: &'a dyn Nodes,
     keyspace: String,
@@ -24,10 +28,16 @@ pub(super) struct Lanes<'a> {
     current: usize,
 }
 
+#[derive(Default)]
 struct Lane {
     /// The request for the next page; `None` after the last one.
     next: Option<SavedValuesQuery>,
-    is_in_flight: bool,
+    /// When the request in flight was due to begin.
+    began: Option<Duration>,
+    /// The earliest time for the next request.
+    rests_until: Duration,
+    /// The shard's last version when the previous page was read.
+    live_version: Option<u64>,
     /// The pages that wait, each with its size.
     pages: VecDeque<(ValuePage, usize)>,
     /// The mark for the next point, once a page has arrived.
@@ -47,7 +57,7 @@ impl<'a> Lanes<'a> {
             let (known_version, known_stamp) = known_in(known, lower, upper);
             let (checkpoint, keyspace) = (checkpoint.to_owned(), keyspace.to_owned());
             let next = SavedValuesQuery { checkpoint, keyspace, lower, upper, after: None, known_version, known_stamp };
-            lanes.push(Lane { next: Some(next), is_in_flight: false, pages: VecDeque::new(), mark: None });
+            lanes.push(Lane { next: Some(next), ..Lane::default() });
             lower = upper.saturating_add(1);
         }
         Self { nodes, keyspace: keyspace.to_owned(), lanes, current: 0 }
@@ -75,9 +85,10 @@ impl<'a> Lanes<'a> {
     fn start_requests(&mut self) {
         for (at, lane) in self.lanes.iter_mut().enumerate().skip(self.current).take(LANES_AT_ONCE) {
             let has_room = lane.pages.iter().map(|(_, bytes)| bytes).sum::<usize>() < MAX_WAITING_BYTES;
-            if let Some(query) = lane.next.as_ref().filter(|_| has_room && !lane.is_in_flight) {
-                self.nodes.start(at as u64, Request::Values(query.clone()), Duration::ZERO);
-                lane.is_in_flight = true;
+            if let Some(query) = lane.next.as_ref().filter(|_| has_room && lane.began.is_none()) {
+                let now = self.nodes.now();
+                self.nodes.start(at as u64, Request::Values(query.clone()), lane.rests_until.saturating_sub(now));
+                lane.began = Some(lane.rests_until.max(now));
             }
         }
     }
@@ -85,7 +96,8 @@ impl<'a> Lanes<'a> {
     fn receive(&mut self) -> Result<(), Error> {
         let (at, reply) = self.nodes.wait();
         let lane = self.lanes.get_mut(at as usize).ok_or_else(unexpected)?;
-        lane.is_in_flight = false;
+        let now = self.nodes.now();
+        let took = now.saturating_sub(lane.began.take().unwrap_or(now));
         let mut query = lane.next.take().ok_or_else(unexpected)?;
         let reply = match reply {
             Err(error) if error.is_temporary() => self.nodes.ask(&Request::Values(query.clone()), RETRY_TIMEOUT),
@@ -93,6 +105,9 @@ impl<'a> Lanes<'a> {
         };
         let Reply::Bytes(bytes, _) = reply? else { return Err(unexpected()) };
         let page = ValuePage::from_bytes(&bytes)?;
+        if lane.live_version.replace(page.live_version).is_some_and(|before| before != page.live_version) {
+            lane.rests_until = now + took.min(MAX_REST);
+        }
         // If the node had an outdated list of shards, a lane covers several of them.
         let mark = lane.mark.get_or_insert(Mark { upper: query.upper, version: page.last_version, stamp: page.stamp });
         mark.version = mark.version.min(page.last_version);
@@ -110,7 +125,7 @@ impl<'a> Lanes<'a> {
 /// A later reader must not get the answers to these requests.
 impl Drop for Lanes<'_> {
     fn drop(&mut self) {
-        self.lanes.iter().filter(|lane| lane.is_in_flight).for_each(|_| drop(self.nodes.wait()));
+        self.lanes.iter().filter(|lane| lane.began.is_some()).for_each(|_| drop(self.nodes.wait()));
     }
 }
 

@@ -30,7 +30,7 @@ pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiEr
             page?
         }
     };
-    let Some(VersionPage { keys, upper, next, last_version, stamp, skipped }) = page else {
+    let Some(VersionPage { keys, upper, next, last_version, live_version, stamp, skipped }) = page else {
         return Err(give_up(node, Some(checkpoint), LOST).await);
     };
     let cells = keys.iter().filter_map(|found| found.answer.as_deref());
@@ -41,7 +41,16 @@ pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiEr
     };
     let (upper, is_skipped) = (upper.0, skipped.is_some());
     let items = keys.into_iter().map(item).collect::<Result<_, WireError>>();
-    let page =
-        items.map(|items| ValuePage { items, lower, upper, next, last_version, stamp, is_skipped, cell_version });
+    let page = items.map(|items| ValuePage {
+        items,
+        lower,
+        upper,
+        next,
+        last_version,
+        live_version,
+        stamp,
+        is_skipped,
+        cell_version,
+    });
     page.and_then(|page| page.to_bytes()).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
 }
