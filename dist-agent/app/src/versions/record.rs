@@ -19,8 +19,8 @@ use crate::manifest::Manifest;
 pub(super) const FILE: &str = "app-types";
 /// The record keeps this many programs with different types for each module.
 const MAX_PROGRAMS: usize = 32;
-/// Beyond this size, a backup leaves out the oldest programs.
-const MAX_SAVED_BYTES: usize = 1 << 20;
+/// Beyond this size, a backup leaves out the oldest programs. A restore must fit the text into one request.
+const MAX_SAVED_BYTES: usize = 256 << 10;
 /// The maximum number of differences that a refusal shows for one module.
 const MAX_REPORTED: usize = 16;
 

@@ -354,6 +354,11 @@ impl Restore {
             (Purpose::Types, _) if is_too_old => {
                 self.notes.push_back("warning: the node is too old to compare its types with the backup's".to_owned());
             }
+            (Purpose::Types, _) if code == Some(Code::TooLarge) => {
+                let text = "the backup's types are too large to compare: check them with `ctl restore --check`, and \
+                            then restore with --ignore-types";
+                return Err(Error::Input(text.to_owned()));
+            }
             (Purpose::Begin(name), Ok(Reply::State(state))) => {
                 self.record = Some(Record { name, blocks_clients: state.clients_blocked });
                 self.report.is_drill = state.drill;

@@ -1,5 +1,6 @@
 //! Lists, sends or drops the dead letters that restores have made from pending effects.
 
+use dist_agent_api::Code;
 use dist_agent_api::bodies::{HandleRestored, LetterChange, RestoredAgent, RestoredLetters};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -21,12 +22,13 @@ pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetter
         let parts = [(&asked.quota, id.quota()), (&asked.module, id.module()), (&asked.key, id.key())];
         parts.iter().all(|(wanted, own)| wanted.as_ref().is_none_or(|wanted| wanted == own))
     });
-    let change = async |(id, letters): (AgentId, Vec<DeadLetter>)| {
+    let change = async |(position, (id, letters)): (usize, (AgentId, Vec<DeadLetter>))| {
         let (mut count, mut is_finished) = (0, true);
-        for letter in &letters {
+        for (at, letter) in letters.iter().enumerate() {
             count += match asked.change {
                 None => letter.kind.count(),
-                Some(_) if node.timeout() < last_start => {
+                // Each request handles at least one letter, so that a slow cluster still makes progress.
+                Some(_) if (position, at) != (0, 0) && node.timeout() < last_start => {
                     is_finished = false;
                     break;
                 }
@@ -38,10 +40,12 @@ pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetter
         let (quota, module, key) = (id.quota().to_owned(), id.module().to_owned(), id.key().to_owned());
         Ok::<_, ApiError>((RestoredAgent { quota, module, key, letters: count }, is_finished))
     };
-    let changes = Vec::from_iter(found.into_iter().map(change));
+    let changes = Vec::from_iter(found.into_iter().enumerate().map(change));
     let results: Vec<_> = stream::iter(changes).buffered(AGENTS_AT_ONCE).collect().await;
-    let results = results.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| {
-        ApiError::new(dist_agent_api::Code::UnknownOutcome, format!("send the request again: {}", error.message))
+    let results = results.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| match error.code.status() {
+        // Other letters of the page may have been changed.
+        429 | 500.. => ApiError::new(Code::UnknownOutcome, format!("send the request again: {}", error.message)),
+        _ => error,
     })?;
     let is_finished = results.iter().all(|(_, is_finished)| *is_finished);
     let next = if is_finished { next.map(|next| Some(KeyPosition::new(next))) } else { Some(from) };

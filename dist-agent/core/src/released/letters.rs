@@ -9,7 +9,7 @@ use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, GIVEN_UP, SAVED
 const ROUTINE_TAG: &str = "refused: ";
 
 /// Replaces the reason of a letter that a restore has made, once a later backup of that letter is restored.
-const OF_EARLIER_RESTORE: &str = "may have run: it waited in the backup of an earlier restore";
+const OF_EARLIER_RESTORE: &str = "may have run: it waited in an earlier backup, or in salvaged data";
 
 impl DeadLetter {
     /// Whether the agent's latest restore has made this letter from a waiting effect.

@@ -16,6 +16,9 @@ const INCOMPLETE: &str = "clients are still blocked, and the restored timers and
     the cause, and restore again. To do without the failed items, run `ctl restore --end`, and then restore again \
     without --block-clients\n";
 
+const EARLIER_LETTERS: &str = "if an earlier restore has left letters in agents that this one has not written, that \
+    command sends them, too. To list them first, omit --send\n";
+
 const DRILL: &str = "this is a drill: timers, tasks and sinks wait until the nodes start without --drill\n";
 
 const NO_DRILL: &str = "the restored timers now fire, and may start tasks and call sinks again. If this is only a \
@@ -44,7 +47,8 @@ pub(super) fn restored(report: Report, only: &Only) -> Answer {
     if kept != Counts::default() {
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
-    text += &effects_text(&effects, only);
+    let was_new = kept == Counts::default() && effects.reason.is_none() && matches!(ending, Ending::Unblocked);
+    text += &effects_text(&effects, only, was_new);
     text += match (is_drill, effects.were_released && only.is_whole()) {
         (true, _) => DRILL,
         (false, true) => NO_DRILL,
@@ -61,7 +65,7 @@ pub(super) fn restored(report: Report, only: &Only) -> Answer {
     Answer { json, text, failure }
 }
 
-fn effects_text(effects: &Effects, only: &Only) -> String {
+fn effects_text(effects: &Effects, only: &Only, was_new: bool) -> String {
     let mut text = match (effects.reason, effects.are_commands_sent) {
         (Some(reason), _) => format!(
             "{reason}, so the pending commands of restored agents are now dead letters: see `ctl dead-letters QUOTA`\n"
@@ -78,6 +82,9 @@ fn effects_text(effects: &Effects, only: &Only) -> String {
         );
     } else if effects.may_have_more_letters {
         text += &format!("if pending effects from this backup wait as dead letters, send them with {commands}\n");
+    }
+    if !was_new && (effects.letters > 0 || effects.may_have_more_letters) {
+        text += EARLIER_LETTERS;
     }
     text
 }

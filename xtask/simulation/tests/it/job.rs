@@ -38,6 +38,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 type Answered = (Ticket, Result<Reply, Error>);
 
+/// The time, and the answer to a call; `None` kills the job.
+type Turn = (Duration, Option<Answered>);
+
 /// A step of a job.
 #[derive(Debug)]
 pub enum Call {
@@ -54,7 +57,7 @@ pub enum Call {
 
 /// The job's end of its connection.
 pub struct Link {
-    channels: Mutex<(Sender<Call>, Receiver<(Duration, Option<Answered>)>)>,
+    channels: Mutex<(Sender<Call>, Receiver<Turn>)>,
     store: Arc<Memory>,
 }
 
@@ -76,7 +79,7 @@ pub struct Job<'a, T> {
     cluster: &'a Cluster<'a>,
     random: Random,
     thread: Option<JoinHandle<T>>,
-    channels: Option<(Receiver<Call>, Sender<(Duration, Option<Answered>)>)>,
+    channels: Option<(Receiver<Call>, Sender<Turn>)>,
     /// The call at which the job has been stopped.
     pub next: Option<Call>,
     tamper: Rc<dyn Tamper>,
@@ -284,7 +287,7 @@ async fn answer(agents: Agents, request: Request) -> Result<Reply, ApiError> {
 }
 
 impl Link {
-    fn call(&self, call: Call) -> (Duration, Option<Answered>) {
+    fn call(&self, call: Call) -> Turn {
         let channels = self.channels.lock();
         match channels.0.send(call).ok().and_then(|()| channels.1.recv().ok()) {
             Some(answer) => answer,

@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from apps import Cluster, run_app, wait_for
@@ -46,12 +47,12 @@ QUICK = ["--tick-interval", "10ms"]
 NEW = [*QUICK, "--await-restore"]
 
 
-def lines(cluster, name):
+def lines(cluster: Cluster, name: str) -> list[str]:
     path = cluster.folder / name
     return path.read_text().splitlines() if path.exists() else []
 
 
-def letters(cluster, *words):
+def letters(cluster: Cluster, *words: str) -> Any:
     return json.loads(cluster.ctl("--output", "json", "dead-letters", *words).stdout)["agents"]
 
 
@@ -97,7 +98,8 @@ def test_a_drill_holds_timers_and_tasks_until_the_nodes_start_without_it(origina
         wait_for(lambda: lines(drill, "charged") and len(lines(drill, "paid")) == 2, "the held work")
         wait_for(lambda: "drill" not in node.problems(), "the end of the problem")
         [(key, task)], [(first_key, first_task)] = (map(str.split, lines(it, "charged")) for it in (drill, original))
-        assert key == first_key != "None" and task != first_task
+        assert key == first_key != "None"
+        assert task != first_task
 
 
 def test_the_printed_command_sends_exactly_the_pending_tasks(repository: Path) -> None:
@@ -121,7 +123,8 @@ def test_a_program_that_would_misread_the_point_is_refused_before_the_first_writ
         (node,) = new.nodes
         for flags in [["--check", "--app", node.app], ["--dry-run"], []]:
             refused = new.ctl("restore", repository, *flags, check=False)
-            assert refused.returncode == 1 and "notes" in refused.stderr and "--ignore-types" in refused.stderr
+            assert refused.returncode == 1
+            assert re.search("notes.*--ignore-types", refused.stderr, re.DOTALL), refused.stderr
         assert node.request("GET", "/v1/quotas/other").status == 404
         assert node.request("GET", "/v1/restore/unfinished").json()["names"] == []
         new.ctl("restore", repository, "--ignore-types")

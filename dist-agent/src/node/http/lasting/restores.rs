@@ -31,11 +31,15 @@ fn unfinished(UnfinishedRestore { name, since, blocks_clients }: &UnfinishedRest
 
 /// A forgotten `--drill` would stop timers and deliveries for ever.
 pub(super) fn drill(nodes: &[NodeInfo]) -> Option<Problem> {
-    let names = drilling(nodes).0.join(", ");
-    let message = format!(
+    let (names, others) = drilling(nodes);
+    let (names, others) = (names.join(", "), others.join(", "));
+    let mut message = format!(
         "--drill is set on {names}, so the shards that they lead fire no timers, start no tasks and call no sinks. \
          Only if this cluster replaces the original one, restart its nodes without the flag"
     );
+    if !others.is_empty() {
+        message += &format!(". The flag is missing on {others}, so the shards there do call your services");
+    }
     (!names.is_empty()).then(|| Problem::new(Severity::Warning, "drill", "cluster", message))
 }
 

@@ -70,7 +70,8 @@ impl<'a> Deploys<'a> {
             this.first_time = this.requests.history(id).await.last().map(|change| change.time);
         }
         if cluster.plan.has(Feature::Restore) {
-            this.first_backup = Some(Backup::take(&mut this.requests, &Default::default(), &[id.clone()]).await);
+            this.first_backup =
+                Some(Backup::take(&mut this.requests, &Default::default(), std::slice::from_ref(id)).await);
         }
         this.write(BUSY, ("euros", 7), Some("task")).await;
         cluster.wants_more_faults.set(true);
