@@ -58,6 +58,21 @@ rafted_value::messages! {
     }
 }
 
+/// Derived rows that were just deleted, each with its prefix.
+#[derive(Default)]
+pub(super) struct Deleted(Vec<(Vec<u8>, Vec<u8>)>);
+
+impl Deleted {
+    /// Lets later scans skip these rows. If they are neighbours, the first search finds the gap of all.
+    pub(super) fn find_gaps(self, table: &Table) {
+        for (row, prefix) in self.0 {
+            if fingerprint(&row).is_multiple_of(DELETIONS_PER_PROBE) || table.borders_long_gap(&row) {
+                table.find_gap(&row, &prefix, &after_prefix(&prefix));
+            }
+        }
+    }
+}
+
 /// A key that belongs to a group.
 #[derive(Clone, Copy)]
 pub(super) struct Member<'a> {
@@ -188,6 +203,7 @@ impl Indexes {
         member: Member<'_>,
         (read, current): (u64, u64),
         terms: Terms,
+        deleted: &mut Deleted,
     ) -> bool {
         let old = table.get(&member.row());
         let stored = old.as_deref().map(TermsRow::read);
@@ -199,13 +215,25 @@ impl Indexes {
             }
             _ => return false,
         };
-        self.replace(table, tracker, member, old.as_deref(), Some(next));
+        self.replace_in_batch(table, tracker, member, (old.as_deref(), Some(next)), deleted);
         holds
     }
 
     /// Changes a key's row of terms from `old` to `new`, with everything that is derived from it. A move does not learn
     /// of this write.
     pub(super) fn write(&mut self, table: &mut Table, member: Member<'_>, old: Option<&[u8]>, new: Option<&[u8]>) {
+        let mut deleted = Deleted::default();
+        self.write_in_batch(table, member, (old, new), &mut deleted);
+        deleted.find_gaps(table);
+    }
+
+    fn write_in_batch(
+        &mut self,
+        table: &mut Table,
+        member: Member<'_>,
+        (old, new): (Option<&[u8]>, Option<&[u8]>),
+        deleted: &mut Deleted,
+    ) {
         let (state, row, key_length) = (Arc::make_mut(&mut self.0), member.row(), length(member.key.len()));
         let [before, after] = [old, new].map(|value| value.map(|value| TermsRow::read(value).terms));
         let mut derived = Vec::new();
@@ -237,11 +265,7 @@ impl Indexes {
         let writes = derived.iter().map(|one| (&one.row[..], one.is_added.then_some(one.value)));
         if table.write_all(&mut writes.chain([(&row[..], new)]).map(|(row, value)| (Arc::<[u8]>::from(row), value))) {
             table.note_freed(old.map_or(0, <[u8]>::len) as u64);
-            for one in derived.iter().filter(|one| !one.is_added) {
-                if fingerprint(&one.row).is_multiple_of(DELETIONS_PER_PROBE) || table.borders_long_gap(&one.row) {
-                    table.find_gap(&one.row, &one.prefix, &after_prefix(&one.prefix));
-                }
-            }
+            deleted.0.extend(derived.into_iter().filter(|one| !one.is_added).map(|one| (one.row, one.prefix)));
         }
     }
 
@@ -254,9 +278,22 @@ impl Indexes {
         old: Option<&[u8]>,
         new: Option<TermsRow>,
     ) {
+        let mut deleted = Deleted::default();
+        self.replace_in_batch(table, tracker, member, (old, new), &mut deleted);
+        deleted.find_gaps(table);
+    }
+
+    fn replace_in_batch(
+        &mut self,
+        table: &mut Table,
+        tracker: &mut Tracker<'_>,
+        member: Member<'_>,
+        (old, new): (Option<&[u8]>, Option<TermsRow>),
+        deleted: &mut Deleted,
+    ) {
         let new = new.as_ref().map(TermsRow::to_bytes);
         if old != new.as_deref() {
-            self.write(table, member, old, new.as_deref());
+            self.write_in_batch(table, member, (old, new.as_deref()), deleted);
             tracker.mark_row(&member.row(), Some(new.as_ref().map_or(0, Vec::len)));
         }
     }

@@ -11,7 +11,7 @@ use rafted_value::{Context, LogTime};
 
 use super::Shard;
 use super::archive::Key;
-use super::indexes::{IndexReader, Member, WALKED};
+use super::indexes::{Deleted, IndexReader, Member, WALKED};
 use super::message::{Reply, ShardReply};
 use super::moves::{Moved, Phase, Tracker};
 use super::version::has_format;
@@ -91,7 +91,7 @@ impl<K: KeyedValue> Shard<K> {
 
     /// Returns for how many keys the terms were stored.
     pub(super) fn set_terms(&mut self, now: LogTime, keys: Vec<KeyTerms>) -> u32 {
-        let mut stored = 0;
+        let (mut stored, mut deleted) = (0, Deleted::default());
         for KeyTerms { key, version, terms } in keys {
             let hash = KeyHash::of(&key);
             if self.tracker(now).check_rate(hash).is_err() {
@@ -100,9 +100,11 @@ impl<K: KeyedValue> Shard<K> {
             let Some((current, _)) = self.keys().version_and_deadline(&key) else { continue };
             let Some((member, terms)) = Member::of::<K>(hash, &key).zip(terms.checked()) else { continue };
             let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
+            let table = self.rows.table_mut();
             stored +=
-                u32::from(self.indexes.fill(self.rows.table_mut(), &mut tracker, member, (version, current), terms));
+                u32::from(self.indexes.fill(table, &mut tracker, member, (version, current), terms, &mut deleted));
         }
+        deleted.find_gaps(self.table());
         stored
     }
 

@@ -169,7 +169,15 @@ impl Table {
     /// search stays between `start` and `end`, and may read the disk. If the row exists, nothing happens.
     #[doc(hidden)]
     pub fn find_gap(&self, key: &[u8], start: &[u8], end: &[u8]) {
-        if self.complete_base().is_none() || key < start || key >= end || self.get(key).is_some() {
+        if self.complete_base().is_none() || key < start || key >= end {
+            return;
+        }
+        let (after_key, mut gaps) = ([key, &[0]].concat(), self.gaps.lock());
+        if let Some(first) = gaps.long.start_of(&after_key).filter(|_| gaps.long.covers(key, &after_key)) {
+            return gaps.note_deletion(&first, key);
+        }
+        drop(gaps);
+        if self.get(key).is_some() {
             return;
         }
         let rows = |start: &[u8], end: &[u8]| {
