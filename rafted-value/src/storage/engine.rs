@@ -96,6 +96,10 @@ pub(crate) trait Files: Send + Sync {
 /// The rows of a table at one moment. A view keeps only the files of that moment on the disk.
 pub(crate) trait View: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Arc<[u8]>>>;
+    /// Returns how many blocks of this table have missed the cache so far; `None` if there is no cache.
+    fn cache_misses(&self) -> Option<usize> {
+        None
+    }
     /// Returns the rows from `start` up to, but not including, `end`. The iterator ends after an error.
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = io::Result<Row>>>;
 }

@@ -181,7 +181,11 @@ impl ReceiptRows {
             if after.is_none_or(|(next, _)| next != expiry) {
                 table.write(&slot.entry_key(expiry), None);
             }
-            self.subtract(table, length);
+            // A replaced row is left to ordinary compactions. Most versions of a window's head never reach a file.
+            if after.is_none() {
+                note_deleted(table, length);
+            }
+            self.subtract(length);
         }
         if let Some((expiry, length)) = after {
             let entry = slot.entry_key(expiry);
@@ -212,7 +216,8 @@ impl ReceiptRows {
             }
             table.write(&entry[TIME_END..], None);
             table.write(&entry, None);
-            self.subtract(table, length);
+            note_deleted(table, length);
+            self.subtract(length);
         }
         // Look for the blocks only now, because some may have been due themselves.
         for head in heads {
@@ -230,14 +235,17 @@ impl ReceiptRows {
     }
 
     /// Removes a row from the totals. `length` is the value of its entry in the index.
-    fn subtract(&mut self, table: &mut Table, length: u16) {
+    fn subtract(&mut self, length: u16) {
         let length = length & !HAS_BLOCKS;
-        table.note_freed(length.into());
         (self.count, self.value_bytes) = (self.count - 1, self.value_bytes - u64::from(length));
         if self.count == 0 {
             self.first = None;
         }
     }
+}
+
+fn note_deleted(table: &mut Table, length: u16) {
+    table.note_freed((length & !HAS_BLOCKS).into());
 }
 
 /// Returns the key of the row for a name. Its id is a hash of both the name and the key, so its length is fixed.

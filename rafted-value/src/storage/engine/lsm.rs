@@ -290,6 +290,7 @@ impl OpenTree {
         let sizes = Vec::from_iter(levels.iter_levels().map(|level| bytes_of(level.iter().flat_map(|run| run.iter()))));
         let version = Arc::new(Version {
             runs: levels.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect(),
+            metrics: self.tree.metrics().clone(),
             scan: Box::new(move |bounds| {
                 Box::new(Tree::create_internal_range::<Arc<[u8]>, _>(scannable.clone(), bounds, NEWEST, None))
             }),
@@ -517,6 +518,7 @@ type Bounds = (Bound<Arc<[u8]>>, Bound<Arc<[u8]>>);
 struct Version {
     /// The files, newest first. The files of one run are sorted, and their ranges of keys do not overlap.
     runs: Vec<Vec<DataFile>>,
+    metrics: Arc<Metrics>,
     /// Starts to read a range. This is a closure, because the type that it holds has no public name.
     scan: Box<dyn Fn(&Bounds) -> BoxedIterator<'static> + Send + Sync>,
     stats: FileStats,
@@ -538,6 +540,10 @@ impl View for LsmView {
             }
         }
         Ok(None)
+    }
+
+    fn cache_misses(&self) -> Option<usize> {
+        Some(self.0.metrics.block_load_io_count())
     }
 
     fn range(&self, start: &[u8], end: &[u8]) -> Box<dyn DoubleEndedIterator<Item = io::Result<Row>>> {

@@ -91,7 +91,7 @@ impl SnapshotStore {
     /// that names this tree.
     pub(super) fn receive_table(&self, mut frames: Frames, source: &mut Source) -> io::Result<Table> {
         let has_rows = frames.peek()? == Kind::Rows;
-        let Some(table) = self.table().filter(|table| has_rows && source.length() >= table.min_flush_bytes()) else {
+        let Some(table) = self.table().filter(|table| has_rows && source.length() >= table.min_tree_bytes()) else {
             return rows::read(frames, |_| Err(damaged("it names files of its sender")));
         };
         let id = runtime::random();

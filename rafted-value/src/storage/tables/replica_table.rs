@@ -212,7 +212,7 @@ impl ReplicaTable {
         let _compacting = self.state.compacting.lock();
         let Some(tree) = self.working_tree() else { return Ok(false) };
         let (disk, dir) = &self.tables.disk;
-        let is_rewrite_due = tree.bytes_until_rewrite(self.min_flush_bytes()) == 0;
+        let is_rewrite_due = tree.bytes_until_rewrite(self.min_tree_bytes()) == 0;
         let (needed, room) = (tree.live_bytes(), disk.available_bytes(dir).unwrap_or(u64::MAX));
         let compacted =
             if is_rewrite_due && needed < room { tree.compact_all().map(|()| true) } else { tree.compact() };
@@ -273,8 +273,8 @@ impl ReplicaTable {
         if is_largest { (excess + limit / 64).min(STEP_BYTES).min(most) } else { 0 }
     }
 
-    pub(crate) fn min_flush_bytes(&self) -> u64 {
-        self.tables.shares.min_flush()
+    pub(crate) fn min_tree_bytes(&self) -> u64 {
+        self.tables.shares.min_tree()
     }
 
     /// Whether a snapshot that is taken anyway should flush these changes.
@@ -282,7 +282,10 @@ impl ReplicaTable {
         let has_failed = self.has_failed_flush();
         table.memory_bytes() > 0
             && self.may_flush()
-            && (table.memory_bytes() >= self.min_flush_bytes() || has_failed || self.is_short() || self.frees_disk())
+            && (table.memory_bytes() >= self.tables.shares.min_flush()
+                || has_failed
+                || self.is_short()
+                || self.frees_disk())
     }
 
     /// Whether the replica should flush, or name its draft, even if its log needs no snapshot.
@@ -324,7 +327,7 @@ impl ReplicaTable {
     /// Whether a flush would make a rewrite of the tree due.
     fn frees_disk(&self) -> bool {
         let freed = self.freed_bytes.load(Relaxed);
-        let is_enough = |tree: Arc<Tree>| (1..=freed).contains(&tree.bytes_until_rewrite(self.min_flush_bytes()));
+        let is_enough = |tree: Arc<Tree>| (1..=freed).contains(&tree.bytes_until_rewrite(self.min_tree_bytes()));
         freed > 0 && self.working_tree().is_some_and(is_enough)
     }
 

@@ -10,8 +10,11 @@ const THREAD_CACHE_BYTES: u64 = 128 << 20;
 /// The minimum of each cache, and of the limit on changes.
 const MIN_SHARE_BYTES: u64 = 256 << 10;
 
-/// Unless memory is short, fewer changes than this stay inside the snapshot. This avoids many small files.
-const MIN_FLUSH_BYTES: u64 = 4 << 20;
+/// A table with this many changes flushes them, even if memory is plentiful. Otherwise each snapshot would repeat them.
+const MAX_UNFLUSHED_BYTES: u64 = 64 << 20;
+
+/// Unless memory is short, fewer bytes than this are not worth a new tree, or a rewrite.
+const MIN_TREE_BYTES: u64 = 4 << 20;
 
 /// Writing fewer changes than this twice is cheaper than the syncs of a fork.
 const MIN_FORK_BYTES: u64 = 1 << 20;
@@ -57,8 +60,13 @@ impl Shares {
         self.cache / 4
     }
 
-    /// Returns the size from which a table's changes are worth a file.
+    /// Returns the size from which a table's changes are worth a file. Rows that change often would be read back.
     pub(super) fn min_flush(self) -> u64 {
-        MIN_FLUSH_BYTES.min(self.changes / 8)
+        MAX_UNFLUSHED_BYTES.min(self.changes / 8)
+    }
+
+    /// Returns the size from which received rows are worth a tree, and deleted rows a rewrite.
+    pub(super) fn min_tree(self) -> u64 {
+        MIN_TREE_BYTES.min(self.min_flush())
     }
 }

@@ -345,9 +345,12 @@ impl Base for TreeBase {
         if (self.generation.lookups.fetch_add(1, Relaxed) + 1).is_multiple_of(LOOKUPS_PER_SCAN) {
             self.count_scan();
         }
-        let began = tokio::time::Instant::now();
-        let row = self.view().get(key);
-        self.tree.alarm.read_times.add(began.elapsed());
+        let view = self.view();
+        let (began, misses) = (tokio::time::Instant::now(), view.cache_misses());
+        let row = view.get(key);
+        if misses.is_none() || misses != view.cache_misses() {
+            self.tree.alarm.read_times.add(began.elapsed());
+        }
         row.inspect_err(|error| self.fail(error)).ok()?
     }
 
