@@ -2,6 +2,7 @@
 
 mod indexes;
 mod calls;
+mod returned;
 mod host;
 mod rows;
 mod classes;
@@ -29,6 +30,7 @@ use raft_kv::Rows;
 use self::calls::{Calls, Converting};
 use self::classes::{Class, Classes, Request};
 use self::indexes::IndexCalls;
+use self::returned::ReturnedIndexes;
 use crate::manifest::{IndexManifest, ModuleManifest};
 use crate::pool::Pool;
 use crate::stored::{self, Invocation};
@@ -43,8 +45,14 @@ const APP_FORMS: u32 = 5;
 pub fn modules(pool: &Arc<Pool>, rust: Arc<dyn RustModules>) -> Result<Vec<&'static AppModule>, String> {
     let classes: &'static Classes = Box::leak(Box::new(Classes::new(pool.manifest(), rust)?));
     let module = |class: &'static Class| {
-        let module =
-            AppModule { class, classes, pool: pool.clone(), indexes: IndexCalls::default(), this: OnceLock::new() };
+        let module = AppModule {
+            class,
+            classes,
+            pool: pool.clone(),
+            indexes: IndexCalls::default(),
+            returned: ReturnedIndexes::default(),
+            this: OnceLock::new(),
+        };
         let module: &'static AppModule = Box::leak(Box::new(module));
         *module.this.get_or_init(|| module)
     };
@@ -62,6 +70,7 @@ pub struct AppModule {
     classes: &'static Classes,
     pool: Arc<Pool>,
     indexes: IndexCalls,
+    returned: ReturnedIndexes,
     /// The result of [`Module::code_for`], which outlives `&self`.
     this: OnceLock<&'static AppModule>,
 }
@@ -90,7 +99,14 @@ impl AppModule {
     }
 
     fn calls<'a>(&'a self, inputs: Inputs<'a>) -> Calls<'a> {
-        Calls { pool: &self.pool, classes: self.classes, class: self.class, inputs }
+        Calls {
+            pool: &self.pool,
+            classes: self.classes,
+            class: self.class,
+            returned: &self.returned,
+            inputs,
+            indexes: 0,
+        }
     }
 }
 
@@ -180,7 +196,10 @@ impl Module for AppModule {
     fn run(&self, inputs: Inputs<'_>, state: Option<StoredState<'_>>, command: (u32, &[u8]), caller: &Caller) -> Ran {
         match stored::streamed(command.1) {
             Some(_) => self.calls(inputs).stream(state, command),
-            None => self.calls(inputs).command(state, command, caller),
+            None => {
+                let indexes = self.indexes.wanted_with_command(inputs.id.as_stored());
+                Calls { indexes, ..self.calls(inputs) }.command(state, command, caller)
+            }
         }
     }
 

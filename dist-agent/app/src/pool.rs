@@ -40,6 +40,8 @@ pub const DEFAULT_RUNNERS: usize = 3;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A call fails once this many runners have died in it.
 const MAX_DEATHS: usize = 2;
+/// After a command with indexes has lost its runner, all indexes get calls of their own for this long.
+const SEPARATE_INDEXES_FOR: Duration = Duration::from_secs(600);
 
 /// The settings of a pool.
 #[derive(Debug, Clone)]
@@ -61,6 +63,8 @@ pub struct Pool {
     roster: Arc<Roster>,
     /// `None` if the node has not started the runner.
     supervision: Option<Supervision>,
+    /// When a command that also computes indexes has last lost its runner.
+    joint_loss: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -147,7 +151,7 @@ impl Pool {
         let manifest = Manifest::parse(&line)?;
         let roster = Arc::new(Roster::new(line, wanted, max_growth_bytes));
         roster.add(runner);
-        Ok(Self { manifest, roster, supervision: None })
+        Ok(Self { manifest, roster, supervision: None, joint_loss: Mutex::default() })
     }
 
     /// The manifest that all runners have sent.
@@ -193,8 +197,12 @@ impl Pool {
 
     fn attempts(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
         let max_wait = self.timeout().map(|timeout| timeout.saturating_add(OUTAGE_AFTER));
-        let (mut deaths, mut idle_deaths) = (0, 0);
+        let (mut deaths, mut idle_deaths, mut call) = (0, 0, *call);
         loop {
+            if call.indexes > 0 && self.joint_loss.lock().is_some_and(|lost| lost.elapsed() < SEPARATE_INDEXES_FOR) {
+                call.indexes = 0;
+            }
+            let call = &call;
             let runner = self.roster.take(max_wait).map_err(CallError::Unavailable)?;
             let (fault, cause) = match self.attempt(runner, call, host) {
                 Ok(finished) => return finished.map(|finished| report(call, finished)).map_err(CallError::Aborted),
@@ -204,6 +212,8 @@ impl Pool {
                 _ if self.is_closed() => return Err(CallError::Unavailable(cause)),
                 Fault::DiedIdle if idle_deaths > self.roster.wanted => return Err(CallError::Unavailable(cause)),
                 Fault::DiedIdle => idle_deaths += 1,
+                // Only separate calls can show whether the method or an index is to blame.
+                _ if call.indexes > 0 => *self.joint_loss.lock() = Some(Instant::now()),
                 Fault::Died if deaths + 1 < MAX_DEATHS && !self.is_repeated_by_caller(call) => deaths += 1,
                 Fault::Died | Fault::TimedOut | Fault::Protocol(_) => return Err(CallError::Failed(cause)),
             }
@@ -256,7 +266,8 @@ impl Pool {
     /// Kills a runner, and describes why.
     fn discard(&self, runner: MethodRunner, fault: &Fault, call: &Call<'_>) -> String {
         let status = self.roster.remove(runner, matches!(fault, Fault::Died | Fault::DiedIdle));
-        let (name, timeout) = (call.name(), self.timeout().unwrap_or_default());
+        let name = call.name() + if call.indexes > 0 { "` or `<indexes>" } else { "" };
+        let timeout = self.timeout().unwrap_or_default();
         let (label, cause) = match fault {
             Fault::DiedIdle => ("died", idle_death(&status)),
             Fault::Died => (

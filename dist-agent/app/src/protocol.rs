@@ -56,6 +56,8 @@ pub struct Call<'a> {
     pub now: u64,
     /// The key of the run, if a timer has called the method.
     pub timer_key: Option<&'a str>,
+    /// If a command changes its agent, the runner may compute this many indexes, too ([`Done::indexes`]).
+    pub indexes: usize,
     /// The sender of the command or query.
     pub caller: &'a Caller,
     /// The name, the length and the next number of each collection. With these, `push` needs no read.
@@ -279,6 +281,8 @@ pub struct Done {
     pub version: Option<u32>,
     /// The field or collection that needs this version, if the call has asked for an older one.
     pub newer_item: Option<String>,
+    /// The results of [`Call::indexes`], from the state as it is stored. They are missing if an index needs rows.
+    pub indexes: Option<Vec<IndexResult>>,
     /// The returned value, as JSON.
     pub value: Vec<u8>,
 }
@@ -318,6 +322,7 @@ struct Head {
     actions: Vec<Action>,
     version: Option<u32>,
     newer_item: Option<String>,
+    indexes: Option<Vec<IndexResult>>,
     cpu_us: u64,
     message: String,
     traceback: String,
@@ -363,6 +368,9 @@ impl Call<'_> {
         write!(line, r#","state_version":{},"version":{}"#, self.state_version, self.version)?;
         if let Some(key) = self.timer_key {
             write!(line, r#","timer_key":"{key}""#)?;
+        }
+        if self.indexes > 0 {
+            write!(line, r#","indexes":{}"#, self.indexes)?;
         }
         if let Some(floors) = self.floors.filter(|floors| !floors.is_empty()) {
             line.extend_from_slice(br#","floors":"#);
@@ -462,7 +470,8 @@ impl Message {
         let newer_item = head.newer_item.map(|item| cut(item, MAX_FAILURE_CHARS));
         let ending = match head.end.as_deref() {
             Some("done") => {
-                Ending::Done(Done { actions: head.actions, state, version: head.version, newer_item, value })
+                let Head { actions, version, indexes, .. } = head;
+                Ending::Done(Done { actions, state, version, newer_item, indexes, value })
             }
             Some("refused") => Ending::Refused(value),
             Some("invalid") => Ending::Invalid(message),
@@ -516,6 +525,7 @@ mod tests {
                 method: "say",
                 now: 5,
                 timer_key: None,
+                indexes: 0,
                 caller: &caller,
                 rows: &[("lines", 1, 7), ("tags", 2, 0)],
                 state: None,

@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 
 use super::classes::{Class, Classes, Request};
 use super::host::{CallHost, failed};
+use super::returned::ReturnedIndexes;
 use super::rows;
 use crate::keys;
 use crate::manifest::{IndexManifest, MethodKind};
@@ -24,7 +25,10 @@ pub(super) struct Calls<'a> {
     pub(super) pool: &'a Pool,
     pub(super) classes: &'a Classes,
     pub(super) class: &'a Class,
+    pub(super) returned: &'a ReturnedIndexes,
     pub(super) inputs: Inputs<'a>,
+    /// The number of indexes that a command should compute, too.
+    pub(super) indexes: usize,
 }
 
 /// The end of a call that has not failed.
@@ -113,8 +117,17 @@ impl<'a> Calls<'a> {
         if results.len() != count {
             return Err(failed(format!("the runner has computed {} indexes instead of {count}", results.len())));
         }
+        Ok(self.encode_results(results, start))
+    }
+
+    /// Leaves out the results before `start`.
+    pub(super) fn encode_results(
+        &self,
+        results: Vec<IndexResult>,
+        start: usize,
+    ) -> Vec<Result<IndexValues, HandlerError>> {
         let all = self.class.manifest.indexes.iter().zip(results).skip(start);
-        Ok(all.map(|(index, result)| encode_values(index, result).map_err(HandlerError::Failed)).collect())
+        all.map(|(index, result)| encode_values(index, result).map_err(HandlerError::Failed)).collect()
     }
 
     pub(super) fn convert_state(&self, state: StoredState<'_>) -> Ran {
@@ -137,6 +150,9 @@ impl<'a> Calls<'a> {
         };
         let marked = stored::write_state(bytes, &self.class.collections_after(before), host.instance);
         let next = StoredState { version, form: JSON_FORM, bytes: &marked };
+        if let Some(results) = done.indexes.filter(|_| !host.changes.is_ending()) {
+            self.returned.keep(self.inputs.id.as_stored(), next, results);
+        }
         let (mut outcome, rows) =
             host.changes.commit(before, next, writing, done.value, self.class.max_collection_bytes())?;
         outcome.newer_item = done.newer_item.map(String::into_boxed_str);
@@ -177,6 +193,7 @@ impl<'a> Calls<'a> {
             method,
             now: self.inputs.moment.log_time().as_millis(),
             timer_key: timer_key.as_deref(),
+            indexes: self.indexes,
             caller,
             rows: &sizes,
             state: state.map(|state| self.class.state(state, self.inputs.rows)).transpose()?,

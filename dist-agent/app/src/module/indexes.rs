@@ -1,7 +1,10 @@
-//! Keeps an index that hangs or ends its runner from failing the agent's other indexes. All indexes share one call.
-//! If that call fails as a whole, each index gets a call of its own.
+//! Computes an agent's indexes with few calls, but keeps one that hangs or ends its runner from failing the others.
+//! Usually a command has returned the values already. Otherwise all indexes share one call. If that call fails as a
+//! whole, each index gets a call of its own.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dist_agent_core::agent::indexes::IndexValues;
@@ -19,9 +22,14 @@ const MAX_REMEMBERED: usize = 1_024;
 
 const CANNOT_SKIP: &str = "an earlier index has failed, and this SDK cannot skip it: fix that index, or update the SDK";
 
-/// The failed calls of one class, by the hash of the agent's id, the index's position, and the hash of its data.
+/// The calls for the indexes of one class.
 #[derive(Default)]
-pub(super) struct IndexCalls(Mutex<BTreeMap<(u64, usize, u64), FailedCall>>);
+pub(super) struct IndexCalls {
+    /// By the hash of the agent's id, the index's position, and the hash of its data.
+    failed: Mutex<BTreeMap<(u64, usize, u64), FailedCall>>,
+    /// The number of indexes that the shards have last asked for.
+    wanted: AtomicUsize,
+}
 
 struct FailedCall {
     reason: String,
@@ -29,6 +37,16 @@ struct FailedCall {
 }
 
 impl IndexCalls {
+    /// Returns how many indexes a command of this agent should compute.
+    pub(super) fn wanted_with_command(&self, agent: &str) -> usize {
+        let count = self.wanted.load(Relaxed);
+        if count == 0 || self.has_failed(fingerprint(agent.as_bytes()), count) { 0 } else { count }
+    }
+
+    fn has_failed(&self, agent: u64, count: usize) -> bool {
+        self.failed.lock().range((agent, 0, 0)..(agent, count, 0)).next().is_some()
+    }
+
     /// Computes the first `count` indexes.
     pub(super) fn values(
         &self,
@@ -36,9 +54,13 @@ impl IndexCalls {
         state: StoredState<'_>,
         count: usize,
     ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError> {
-        let agent = fingerprint(calls.inputs.id.as_stored().as_bytes());
-        let has_failed = self.0.lock().range((agent, 0, 0)..(agent, count, 0)).next().is_some();
-        if !has_failed && count > 1 {
+        let id = calls.inputs.id.as_stored();
+        let agent = fingerprint(id.as_bytes());
+        self.wanted.store(count, Relaxed);
+        if let Some(results) = calls.returned.take(id, state).filter(|results| results.len() == count) {
+            return Ok(calls.encode_results(results, 0));
+        }
+        if !self.has_failed(agent, count) && count > 1 {
             match calls.index_values(state, 0..count) {
                 Err(HandlerError::Failed(_)) => {}
                 result => return result,
@@ -55,12 +77,12 @@ impl IndexCalls {
         (agent, position): (u64, usize),
     ) -> Result<Result<IndexValues, HandlerError>, HandlerError> {
         let key = (agent, position, fingerprint(state.bytes) ^ calls.inputs.rows.map_or(0, Rows::stamp));
-        if let Some(failed) = self.0.lock().get(&key).filter(|failed| failed.is_recent()) {
+        if let Some(failed) = self.failed.lock().get(&key).filter(|failed| failed.is_recent()) {
             return Err(HandlerError::Failed(failed.reason.clone()));
         }
         let result = calls.index_values(state, position..position + 1);
         let Err(HandlerError::Failed(reason)) = result else { return result.map(|mut results| results.remove(0)) };
-        let mut all = self.0.lock();
+        let mut all = self.failed.lock();
         all.retain(|_, failed| failed.is_recent());
         if all.len() < MAX_REMEMBERED {
             all.insert(key, FailedCall { reason: reason.clone(), at: Instant::now() });

@@ -66,6 +66,7 @@ fn call_with(pool: &Pool, method: &str, host: &mut TestHost) -> Result<String, C
         method,
         now: 0,
         timer_key: None,
+        indexes: 0,
         caller: &Caller::Program,
         rows: &[],
         state: None,

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from importlib import metadata
 from time import process_time_ns
 from typing import Any
@@ -19,6 +20,9 @@ from ._transaction import Aborted, Exchange, Transaction, checked
 from ._values import DefinitionError, Refusal, explain, summary_of, traceback_of
 
 PROTOCOL = 1
+
+MAX_RETURNED_INDEX_BYTES = 64 << 10
+"""Larger results of indexes get a call of their own."""
 
 OnException = Callable[[BaseException], object]
 
@@ -41,6 +45,7 @@ class App:
         self.tasks: list[Callable[..., Any]] = []
         self._task_methods: dict[object, Method] = {}
         self._accepts_any_task = accepts_any_task
+        self._indexes_need_rows: set[str] = set()
         for part in dict.fromkeys(parts):
             if isinstance(part, type) and issubclass(part, Agent):
                 definition = definition_of(part)
@@ -72,11 +77,14 @@ class App:
         try:
             try:
                 with Writing(head) as writing:
-                    actions, state, value = self._run(transaction, writing, state, arguments)
+                    actions, new_state, value = self._run(transaction, writing, state, arguments)
                 end = b'"done","version":%d,"actions":[%b]' % (writing.needed, actions)
+                if "indexes" in head and (new_state or actions):
+                    transaction.close()
+                    end += self._indexes_after(head, new_state or state, writing.needed)
                 if writing.needed in writing.newer_items:
                     end += b',"newer_item":%b' % to_json(writing.newer_items[writing.needed])
-                return _ending(head, began, end, state, value)
+                return _ending(head, began, end, new_state, value)
             except Refusal as refusal:
                 return _ending(head, began, b'"refused"', b"", refusal_json(refusal.value, _is_internal(head)))
         except _Invalid as error:
@@ -90,6 +98,28 @@ class App:
         finally:
             transaction.close()
             IS_STRICT.reset(strictness)
+
+    def _indexes_after(self, command: dict[str, Any], state: bytes, version: int) -> bytes:
+        """Returns a member for a command's ending that saves the node a call, or nothing. The state is loaded again,
+        because a value may come back changed. The node does not have the command's rows yet."""
+        module = command["module"]
+        if module in self._indexes_need_rows:
+            return b""
+
+        def refuse(_: bytes) -> bytes:
+            self._indexes_need_rows.add(module)
+            raise Aborted("the index needs rows")
+
+        head = {"kind": "index", "module": module, "id": command["id"], "state_version": version, "version": version}
+        transaction, results = Transaction(head, refuse), b""
+        # The node's own call reports any failure.
+        with suppress(Exception, SystemExit, Aborted), Writing(head) as writing:
+            results = self._run(transaction, writing, state, b'{"count":%d}' % command["indexes"])[2]
+        if transaction.collections:
+            self._indexes_need_rows.add(module)
+        transaction.close()
+        is_usable = 0 < len(results) <= MAX_RETURNED_INDEX_BYTES and module not in self._indexes_need_rows
+        return b',"indexes":%b' % results if is_usable else b""
 
     def _run(
         self, transaction: Transaction, writing: Writing, state: bytes, arguments: bytes
