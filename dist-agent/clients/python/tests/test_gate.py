@@ -226,7 +226,7 @@ def test_streams_take_no_request_and_stay_out_of_the_pool() -> None:
             agent = client.agent("acme", "topic", "t")
             listeners = [await agent.listen() for _ in range(count)]
             assert await agent.command(7) == 7
-            assert len((await client._connections()).transport._pool.connections) == 1
+            assert len((await client._connections())._pools[0]._open) == 1
         await asyncio.to_thread(until, lambda: all(one.closed.is_set() for one in servers.asked[:count]))
         for listener in listeners:
             await listener.aclose()

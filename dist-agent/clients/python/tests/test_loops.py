@@ -48,14 +48,14 @@ def test_each_event_loop_has_its_own_connections_and_closes_them(backend: str) -
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(one)
                 tasks.start_soon(one)
-            opened.append((await client._connections()).http)
+            opened.append(await client._connections())
             return replies
 
         replies = [reply for _ in range(30) for reply in anyio.run(two, backend=backend)]
         assert sorted(replies) == list(range(60))
         assert len({*keys(servers)}) == 60
         assert len({*map(id, opened)}) == 30
-        assert all(http.is_closed for http in opened)
+        assert all(connections.is_closed for connections in opened)
         assert len(client._own.connections) == 1
 
 

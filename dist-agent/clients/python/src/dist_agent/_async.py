@@ -230,10 +230,10 @@ class AsyncClient(AsyncSender):
             await anyio.sleep(step.pause)
             sending.request = events.resume(request)
             connections, timeouts, response = await self._open(), AttemptTimeouts(step.timeout), None
-            transport = connections.transport.for_stream()
+            transport = connections.for_stream()
             got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
             try:
-                response = await transport.handle_async_request(self._build(connections.http, sending, step, timeouts))
+                response = await transport.handle_async_request(self._stream_request(sending, step, timeouts))
                 if is_stream(response):
                     timeouts.wait_for_events(end)
                     events.connect()

@@ -13,11 +13,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+import httpcore2
 import httpx2
 
 from ._core import MAX_TIMEOUT, Answer, Call, FirstNodes, Kind, Lost, Names, Problem, Send, Serial
 from ._errors import DistAgentError, HoldEnded, error_of
 from ._network import AttemptTimeouts
+from ._pool import Origin
 from ._requests import Request
 
 T = TypeVar("T")
@@ -35,7 +37,7 @@ KEPT_MARGIN = 60.0
 ahead. If the key is kept for less than twice this margin, the client stops halfway through the key's lifetime."""
 
 # The errors that can occur only before the request is sent.
-_UNSENT = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout)
+_UNSENT = (httpcore2.ConnectError, httpcore2.ConnectTimeout, httpx2.ConnectError, httpx2.ConnectTimeout)
 
 BROKEN = (httpx2.NetworkError, httpx2.TimeoutException, httpx2.RemoteProtocolError)
 """The connection errors after which a watch or a listener reconnects to another node."""
@@ -47,8 +49,8 @@ CLOSED = Lost("the client was closed", was_sent=False, is_permanent=True)
 def lost(error: Exception) -> Lost:
     """Classifies an exception that occurred while a request was sent or its response was read."""
     reason = f"{type(error).__name__} {error}".strip()
-    is_permanent = isinstance(error, httpx2.ConnectError) and "CERTIFICATE_VERIFY_FAILED" in reason
-    return Lost(reason, was_sent=not isinstance(error, _UNSENT), is_permanent=is_permanent)
+    was_sent = not isinstance(error, _UNSENT)
+    return Lost(reason, was_sent=was_sent, is_permanent=not was_sent and "CERTIFICATE_VERIFY_FAILED" in reason)
 
 
 def is_stream(response: httpx2.Response) -> bool:
@@ -172,9 +174,10 @@ class Cluster(Generic[H]):
             raise TypeError("`token` is a function, but must be a string: only the TypeScript client renews tokens")
         if token is not None and not (token.isascii() and token.isprintable()):
             raise ValueError("the token is not a valid header value: check it for a line break")
-        self._headers = {"Accept-Encoding": "identity"}
+        headers = {"Accept-Encoding": "identity"}
         if token is not None:
-            self._headers["Authorization"] = f"Bearer {token}"
+            headers["Authorization"] = f"Bearer {token}"
+        self._origins = [Origin(node, headers) for node in self._nodes]
         self._tls = _tls(ca) if any(node.startswith("https:") for node in self._nodes) else _no_tls()
         if certificate is not None:
             self._tls.load_cert_chain(*certificate)
@@ -229,9 +232,16 @@ class Cluster(Generic[H]):
             is_keyless=sending.request.is_keyless,
         )
 
-    def _build(
-        self, http: httpx2.Client | httpx2.AsyncClient, sending: Sending[Any], send: Send, timeouts: AttemptTimeouts
-    ) -> httpx2.Request:
+    def _encode(self, sending: Sending[Any], send: Send) -> bytes:
+        request, headers = sending.request, self._own_headers(sending, send)
+        return self._origins[send.node].request(request.method, request.path, headers, request.body)
+
+    def _stream_request(self, sending: Sending[Any], send: Send, timeouts: AttemptTimeouts) -> httpx2.Request:
+        url = self._nodes[send.node] + sending.request.path
+        headers = self._origins[send.node].headers | self._own_headers(sending, send)
+        return httpx2.Request(sending.request.method, url, headers=headers, extensions={"timeout": timeouts})
+
+    def _own_headers(self, sending: Sending[Any], send: Send) -> dict[str, str]:
         request = sending.request
         headers = {"X-Timeout-Ms": str(send.node_timeout_ms), **request.headers}
         if send.is_last_of_connection:
@@ -243,9 +253,7 @@ class Cluster(Generic[H]):
             headers["Idempotency-Key"] = request.key
             if request.keep_ms is not None:
                 headers["Idempotency-Keep-Ms"] = str(request.keep_ms)
-        url = self._nodes[send.node] + request.path
-        extensions = {"timeout": timeouts}
-        return http.build_request(request.method, url, content=request.body, headers=headers, extensions=extensions)
+        return headers
 
     def _not_from_node(self, sending: Sending[Any], call: Call, status: int, reason: str) -> Problem:
         """Returns the `Problem` for a 2xx response that a node would not send, such as a proxy's login page."""

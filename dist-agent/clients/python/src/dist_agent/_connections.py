@@ -7,15 +7,16 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any
+from weakref import WeakSet
 
 import anyio
-import httpx2
 
-from ._cluster import CLOSED, Cluster, Sending, answer_of, lost
+from ._cluster import CLOSED, Cluster, Sending, lost
 from ._core import Answer, Lost, Send
 from ._gate import Flight, Gate, Ticket
 from ._hold import BACKGROUND_TIMEOUT, CLEANUP_TIMEOUT
-from ._network import AsyncTransport, AttemptTimeouts, Transport, no_cookies
+from ._network import AsyncNetwork, AsyncTransport, Network, Transport
+from ._pool import AsyncPool, Pool
 
 
 class Connections:
@@ -23,10 +24,11 @@ class Connections:
 
     def __init__(self, cluster: Cluster[Any]) -> None:
         self._cluster = cluster
-        self.transport = Transport(cluster._tls)
-        self.http = httpx2.Client(
-            transport=self.transport, headers=cluster._headers, cookies=no_cookies(), trust_env=False
-        )
+        self.is_closed = False
+        self._network = Network()
+        self._pools = [Pool(origin, cluster._tls, self._network) for origin in cluster._origins]
+        self._streams: WeakSet[Transport] = WeakSet()
+        self._streams_lock = threading.RLock()
         self._gates = [Gate(cluster._first) for _ in cluster._nodes]
         self._lock = threading.Lock()
         self._threads: set[int] = set()
@@ -61,12 +63,28 @@ class Connections:
                 gate.leave(ticket, time.monotonic())
             self._threads.discard(thread)
 
+    def for_stream(self) -> Transport:
+        """Returns a transport for one stream, which is closed with these connections at the latest."""
+        stream = Transport(self._cluster._tls, self._network)
+        with self._streams_lock:
+            self._streams.add(stream)
+        return stream
+
+    def close(self) -> None:
+        self.is_closed = True
+        with self._streams_lock:
+            streams = list(self._streams)
+        for stream in streams:
+            stream.close()
+        for pool in self._pools:
+            pool.close()
+
     def _send(self, sending: Sending[Any], send: Send) -> Answer | Lost:
-        if self.http.is_closed:
+        if self.is_closed:
             return CLOSED
-        request = self._cluster._build(self.http, sending, send, AttemptTimeouts(send.timeout))
+        request = self._cluster._encode(sending, send)
         try:
-            return answer_of(self.http.send(request))
+            return self._pools[send.node].send(request, send.timeout, is_last=send.is_last_of_connection)
         except Exception as error:
             return lost(error)
 
@@ -76,10 +94,10 @@ class AsyncConnections:
 
     def __init__(self, cluster: Cluster[Any], loop: object) -> None:
         self._cluster, self._loop = cluster, loop
-        self.transport = AsyncTransport(cluster._tls)
-        self.http = httpx2.AsyncClient(
-            transport=self.transport, headers=cluster._headers, cookies=no_cookies(), trust_env=False
-        )
+        self.is_closed = False
+        self._network = AsyncNetwork()
+        self._pools = [AsyncPool(origin, cluster._tls, self._network) for origin in cluster._origins]
+        self._streams: WeakSet[AsyncTransport] = WeakSet()
         self._gates = [Gate(cluster._first, self._start_batch) for _ in cluster._nodes]
         self._batches: set[asyncio.Future[None]] = set()
         self._cleanups: set[asyncio.Future[None]] = set()
@@ -92,7 +110,7 @@ class AsyncConnections:
     def are_closed(self) -> bool:
         """Whether the connections or their loop are closed. The loop is checked, too, because some programs close a
         loop without finalizing its async generators."""
-        return self.http.is_closed or self._is_loop_closed()
+        return self.is_closed or self._is_loop_closed()
 
     async def attempt(self, sending: Sending[Any], send: Send, deadline: float) -> Answer | Lost:
         """Waits for the turn of an attempt, and returns its result."""
@@ -129,7 +147,16 @@ class AsyncConnections:
         finally:
             for task in self._cleanups | self._batches:
                 task.cancel()
-            await self.http.aclose()
+            self.is_closed = True
+            for stream in list(self._streams):
+                await stream.aclose()
+            for pool in self._pools:
+                await pool.close()
+
+    def for_stream(self) -> AsyncTransport:
+        """Returns a transport for one stream, which is closed with these connections at the latest."""
+        self._streams.add(stream := AsyncTransport(self._cluster._tls, self._network))
+        return stream
 
     def _is_loop_closed(self) -> bool:
         return isinstance(self._loop, asyncio.AbstractEventLoop) and self._loop.is_closed()
@@ -180,11 +207,11 @@ class AsyncConnections:
             spawn_system_task(send_and_land)
 
     async def _send(self, sending: Sending[Any], send: Send) -> Answer | Lost:
-        if self.http.is_closed:
+        if self.is_closed:
             return CLOSED
-        request = self._cluster._build(self.http, sending, send, AttemptTimeouts(send.timeout))
+        request = self._cluster._encode(sending, send)
         try:
-            return answer_of(await self.http.send(request))
+            return await self._pools[send.node].send(request, send.timeout, is_last=send.is_last_of_connection)
         except Exception as error:
             return lost(error)
 

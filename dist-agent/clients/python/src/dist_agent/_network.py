@@ -1,4 +1,4 @@
-"""HTTP transports that enforce one deadline for a whole attempt.
+"""Connections that enforce one deadline for a whole attempt, and the transports of streams.
 
 By default, httpx restarts its timeout for each address of a host, for the TLS handshake, and for each read and write.
 Python's DNS lookups have no timeout at all.
@@ -14,9 +14,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from http.cookiejar import CookieJar, DefaultCookiePolicy
 from typing import Any, Self
-from weakref import WeakSet
 
 import anyio
 import httpcore2
@@ -43,7 +41,7 @@ NEXT_ADDRESS = 0.25
 _Options = Iterable[tuple[int, int, int] | tuple[int, int, bytes | bytearray] | tuple[int, int, None, int]]
 
 
-class _TimeLeft(float):
+class TimeLeft(float):
     """A timeout in seconds that also carries its deadline. httpx passes it on like any `float`. The network backends
     below use the deadline to recompute the remaining time before each operation."""
 
@@ -58,9 +56,9 @@ class _TimeLeft(float):
 
 
 def _left(timeout: float | None, error: type[Exception]) -> float | None:
-    """Returns the remaining time of a `_TimeLeft`, or raises `error` if its deadline has passed. Returns any other
+    """Returns the remaining time of a `TimeLeft`, or raises `error` if its deadline has passed. Returns any other
     timeout unchanged."""
-    if not isinstance(timeout, _TimeLeft):
+    if not isinstance(timeout, TimeLeft):
         return timeout
     left = timeout.end - time.monotonic()
     if left <= 0:
@@ -75,7 +73,7 @@ class AttemptTimeouts(Mapping[str, float]):
         self._end, self._longest = time.monotonic() + seconds, math.inf
 
     def __getitem__(self, _: str) -> float:
-        return _TimeLeft(self._end, self._longest)
+        return TimeLeft(self._end, self._longest)
 
     def __iter__(self) -> Iterator[str]:
         return iter(("connect", "read", "write", "pool"))
@@ -88,64 +86,21 @@ class AttemptTimeouts(Mapping[str, float]):
         self._end, self._longest = end, WATCH_IDLE_TIMEOUT
 
 
-def no_cookies() -> CookieJar:
-    """Returns a cookie jar that rejects all cookies. With a cookie, a load balancer could keep sending the client to
-    the same node, even after that node has reported that it is cut off from the cluster."""
-    return CookieJar(DefaultCookiePolicy(allowed_domains=()))
-
-
 class Transport(httpx2.HTTPTransport):
-    """httpx's transport with the network backend `_Network`. httpx has no argument for a custom backend, so this class
-    replaces the connection pool."""
+    """httpx's transport for one stream, with the network backend `Network`. httpx has no argument for a custom backend,
+    so this class replaces the connection pool."""
 
-    def __init__(self, tls: ssl.SSLContext, network: _Network | None = None) -> None:
+    def __init__(self, tls: ssl.SSLContext, network: Network) -> None:
         super().__init__(verify=tls, trust_env=False)
-        self._tls, self._network = tls, network or _Network()
-        self._pool = httpcore2.ConnectionPool(
-            tls, max_connections=None, keepalive_expiry=IDLE_CONNECTION, network_backend=self._network
-        )
-        self._streams: WeakSet[Transport] = WeakSet()
-        self._lock = threading.RLock()
-
-    def for_stream(self) -> Transport:
-        """Returns a transport for one stream, which is closed with this transport at the latest. Streams must stay out
-        of the shared pool, because a pool examines all of its connections for each request."""
-        stream = Transport(self._tls, self._network)
-        with self._lock:
-            self._streams.add(stream)
-        return stream
-
-    def close(self) -> None:
-        """Closes the pool, and the connections of all streams."""
-        with self._lock:
-            streams = list(self._streams)
-        for stream in streams:
-            stream.close()
-        super().close()
+        self._pool = httpcore2.ConnectionPool(tls, network_backend=network)
 
 
 class AsyncTransport(httpx2.AsyncHTTPTransport):
     """The async version of `Transport`."""
 
-    def __init__(self, tls: ssl.SSLContext, network: _AsyncNetwork | None = None) -> None:
+    def __init__(self, tls: ssl.SSLContext, network: AsyncNetwork) -> None:
         super().__init__(verify=tls, trust_env=False)
-        self._tls, self._network = tls, network or _AsyncNetwork()
-        self._pool = httpcore2.AsyncConnectionPool(
-            tls, max_connections=None, keepalive_expiry=IDLE_CONNECTION, network_backend=self._network
-        )
-        self._streams: WeakSet[AsyncTransport] = WeakSet()
-
-    def for_stream(self) -> AsyncTransport:
-        """Returns a transport for one stream, which is closed with this transport at the latest."""
-        stream = AsyncTransport(self._tls, self._network)
-        self._streams.add(stream)
-        return stream
-
-    async def aclose(self) -> None:
-        """Closes the pool, and the connections of all streams."""
-        for stream in list(self._streams):
-            await stream.aclose()
-        await super().aclose()
+        self._pool = httpcore2.AsyncConnectionPool(tls, network_backend=network)
 
 
 class _LookUps:
@@ -193,7 +148,9 @@ def _unanswered(host: str) -> httpcore2.ConnectTimeout:
     return httpcore2.ConnectTimeout(f"the DNS lookup of {host} timed out")
 
 
-class _Network(httpcore2.SyncBackend):
+class Network(httpcore2.SyncBackend):
+    """Opens connections."""
+
     def __init__(self) -> None:
         self._look_ups = _LookUps()
 
@@ -252,7 +209,9 @@ class _Stream(httpcore2.NetworkStream):
         return self._stream.get_extra_info(info)
 
 
-class _AsyncNetwork(httpcore2.AnyIOBackend):
+class AsyncNetwork(httpcore2.AnyIOBackend):
+    """The async version of `Network`."""
+
     def __init__(self) -> None:
         self._look_ups = _LookUps()
 
@@ -277,9 +236,7 @@ class _AsyncNetwork(httpcore2.AnyIOBackend):
         async def connect(address: str, ended: anyio.Event) -> None:
             try:
                 left = _left(timeout, httpcore2.ConnectTimeout)
-                stream = await super(_AsyncNetwork, self).connect_tcp(
-                    address, port, left, local_address, socket_options
-                )
+                stream = await super(AsyncNetwork, self).connect_tcp(address, port, left, local_address, socket_options)
             except (httpcore2.ConnectError, httpcore2.ConnectTimeout) as error:
                 failures.append(error)
                 ended.set()

@@ -25,7 +25,7 @@ class Sender(Cluster[Connections]):
     def _open(self) -> Connections:
         """Returns the connections for a new call."""
         connections = self._own.connections
-        if connections.http.is_closed:
+        if connections.is_closed:
             raise RuntimeError("the client is closed: create a new client")
         return connections
 
@@ -44,7 +44,8 @@ class Sender(Cluster[Connections]):
             call = self._call(sending, timeout)
             step: Step = call.begin(time.monotonic())
             while isinstance(step, Send):
-                time.sleep(step.pause)
+                if step.pause:
+                    time.sleep(step.pause)
                 got = connections.attempt(sending, step, call.deadline)
                 step = call.after(time.monotonic(), got)
         except BaseException:
@@ -63,7 +64,7 @@ class AsyncSender(Cluster[dict[object, AsyncConnections]]):
     async def _open(self) -> AsyncConnections:
         """Returns the connections for a new call."""
         connections = await self._connections()
-        if connections.http.is_closed:
+        if connections.is_closed:
             raise RuntimeError("the client is closed: create a new client")
         return connections
 
@@ -96,7 +97,8 @@ class AsyncSender(Cluster[dict[object, AsyncConnections]]):
             call = self._call(sending, timeout)
             step: Step = call.begin(time.monotonic())
             while isinstance(step, Send):
-                await anyio.sleep(step.pause)
+                if step.pause:
+                    await anyio.sleep(step.pause)
                 got = await connections.attempt(sending, step, call.deadline)
                 step = call.after(time.monotonic(), got)
         except BaseException:

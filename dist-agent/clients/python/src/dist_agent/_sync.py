@@ -202,7 +202,7 @@ class Client(Sender):
     def close(self) -> None:
         """Closes the client's connections. Calls in flight fail with an error that shows whether their request may have
         taken effect."""
-        self._own.connections.http.close()
+        self._own.connections.close()
 
     def __enter__(self) -> Self:
         return self
@@ -223,10 +223,10 @@ class Client(Sender):
                 return
             sending.request = events.resume(request)
             connections, timeouts, response = self._open(), AttemptTimeouts(step.timeout), None
-            transport = connections.transport.for_stream()
+            transport = connections.for_stream()
             got: Answer | Lost | Problem = Lost("the stream ended", was_sent=True)
             try:
-                response = transport.handle_request(self._build(connections.http, sending, step, timeouts))
+                response = transport.handle_request(self._stream_request(sending, step, timeouts))
                 if is_stream(response):
                     stop.connection = response.extensions["network_stream"].get_extra_info("socket")
                     timeouts.wait_for_events(end)

@@ -1,0 +1,257 @@
+"""Sends requests that are not streams, over connections that are kept open. httptools parses the responses.
+
+httpx would cost several times as much CPU as the rest of a call. It still carries the streams, and both use the same
+code to connect.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import re
+import select
+import socket
+import ssl
+import time
+from collections import deque
+from collections.abc import Mapping
+from typing import Generic, TypeVar
+
+import anyio
+import httpcore2
+import httptools
+import httpx2
+
+from ._core import Answer
+from ._network import IDLE_CONNECTION, AsyncNetwork, Network, TimeLeft
+
+S = TypeVar("S", httpcore2.NetworkStream, httpcore2.AsyncNetworkStream)
+
+READ_BYTES = 64 * 1024
+
+MAX_HEAD_BYTES = 128 * 1024
+"""The maximum size of a response before its body."""
+
+_INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e]")
+
+
+class Origin:
+    """The address of a node, with the parts of a request that never change."""
+
+    def __init__(self, address: str, headers: Mapping[str, str]) -> None:
+        url = httpx2.URL(address)
+        self.is_secure = url.scheme == "https"
+        self.host, self.port = url.raw_host.decode(), url.port or (443 if self.is_secure else 80)
+        self._prefix = url.raw_path.decode().rstrip("/")
+        self.headers = {"Host": url.netloc.decode(), "User-Agent": "dist-agent-python", **headers}
+        if url.username or url.password:
+            credentials = base64.b64encode(f"{url.username}:{url.password}".encode())
+            self.headers["Authorization"] = f"Basic {credentials.decode()}"
+        self._lines = _lines(self.headers)
+
+    def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes | None) -> bytes:
+        """Encodes a request. `path` must be quoted."""
+        length = "" if body is None and method == "GET" else f"Content-Length: {len(body or b'')}\r\n"
+        head = f"{method} {self._prefix}{path} HTTP/1.1\r\n{self._lines}{_lines(headers)}{length}\r\n"
+        return head.encode() + (body or b"")
+
+
+def _lines(headers: Mapping[str, str]) -> str:
+    if _INVALID_IN_HEADER.search("".join(headers.values())):
+        name = next(name for name, value in headers.items() if _INVALID_IN_HEADER.search(value))
+        raise ValueError(f"the value for {name} is {headers[name]!r}, but may have only printable ASCII characters")
+    return "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+
+
+class _Response:
+    """Collects one response. The parser calls the methods `on_…`."""
+
+    def __init__(self) -> None:
+        self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
+        self._headers: dict[bytes, bytes] = {}
+        self._body: list[bytes] = []
+        self._status, self._bytes, self._keeps_alive = 0, 0, False
+        self.is_complete = self.is_reusable = False
+
+    def feed(self, data: bytes) -> None:
+        """Takes the next bytes of the connection. Empty bytes mean its end."""
+        assert self._parser is not None  # noqa: S101
+        if not data:
+            if not self._status or b"content-length" in self._headers or b"transfer-encoding" in self._headers:
+                raise httpcore2.RemoteProtocolError("the connection was closed before the response was complete")
+            self.is_complete = True
+            return
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self.is_reusable = False
+            if not self.is_complete:
+                raise httpcore2.RemoteProtocolError(f"the response is not valid HTTP: {error}") from None
+        self._bytes += len(data)
+        if not self._status and self._bytes > MAX_HEAD_BYTES:
+            raise httpcore2.RemoteProtocolError(f"the headers of the response exceed {MAX_HEAD_BYTES} bytes")
+
+    def answer(self) -> Answer:
+        # The parser refers to this object. Without the cycle, the body is freed with the answer.
+        self._parser = None
+        headers, body = self._headers, b"".join(self._body)
+        if encoding := headers.get(b"content-encoding"):
+            # A proxy may ignore `Accept-Encoding`.
+            body = httpx2.Response(self._status, headers=[(b"content-encoding", encoding)], content=body).content
+        etag, leader = headers.get(b"etag"), headers.get(b"x-leader")
+        return Answer(
+            self._status,
+            body,
+            None if etag is None else etag.decode("latin-1"),
+            b"x-expires-in-ms" in headers,
+            None if leader is None else leader.decode("latin-1"),
+        )
+
+    def on_message_begin(self) -> None:
+        if self.is_complete:
+            raise ValueError("a second response to one request")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.lower()] = value
+
+    def on_headers_complete(self) -> None:
+        assert self._parser is not None  # noqa: S101
+        if (status := self._parser.get_status_code()) < 200:
+            self._headers.clear()
+        else:
+            self._status, self._keeps_alive = status, self._parser.should_keep_alive()
+
+    def on_body(self, body: bytes) -> None:
+        self._body.append(body)
+
+    def on_message_complete(self) -> None:
+        self.is_complete, self.is_reusable = self._status != 0, self._keeps_alive
+
+
+class _Connection(Generic[S]):
+    def __init__(self, stream: S) -> None:
+        self.stream: S = stream
+        self.socket: socket.socket = stream.get_extra_info("socket")
+        self.idle_until = 0.0
+
+    def is_usable(self) -> bool:
+        """Whether an idle connection is still open. A request into a closed one has an unknown outcome."""
+        if time.monotonic() >= self.idle_until or self.socket.fileno() < 0:
+            return False
+        if not hasattr(select, "poll"):
+            return not select.select([self.socket], [], [], 0)[0]
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN)
+        return not poll.poll(0)
+
+
+class _Pool(Generic[S]):
+    """It needs no lock, because each change of its collections is atomic."""
+
+    def __init__(self, origin: Origin, tls: ssl.SSLContext) -> None:
+        self._origin, self._tls = origin, tls
+        self._idle: deque[_Connection[S]] = deque()
+        self._open: set[_Connection[S]] = set()
+        self._is_closed = False
+
+    def _take_idle(self) -> _Connection[S] | None:
+        """Returns the connection that was used last, unless the oldest one has expired and must be closed."""
+        try:
+            return self._idle.popleft() if self._idle[0].idle_until <= time.monotonic() else self._idle.pop()
+        except IndexError:
+            return None
+
+    def _put_back(self, connection: _Connection[S]) -> None:
+        connection.idle_until = time.monotonic() + IDLE_CONNECTION
+        self._idle.append(connection)
+
+
+class Pool(_Pool[httpcore2.NetworkStream]):
+    """The connections to one node. Any number of threads can share them."""
+
+    def __init__(self, origin: Origin, tls: ssl.SSLContext, network: Network) -> None:
+        super().__init__(origin, tls)
+        self._network = network
+
+    def send(self, request: bytes, seconds: float, *, is_last: bool) -> Answer:
+        """Returns the response. Only `ConnectError` and `ConnectTimeout` mean that nothing was sent."""
+        timeout, response = TimeLeft(time.monotonic() + seconds), _Response()
+        while (connection := self._take_idle()) is not None and not connection.is_usable():
+            self._discard(connection)
+        connection = connection or self._connect(timeout)
+        try:
+            # A server may refuse a request, and close the connection before it has read the whole body.
+            with contextlib.suppress(httpcore2.WriteError):
+                connection.stream.write(request, timeout)
+            while not response.is_complete:
+                response.feed(connection.stream.read(READ_BYTES, timeout))
+        finally:
+            if response.is_reusable and not is_last and not self._is_closed:
+                self._put_back(connection)
+            else:
+                self._discard(connection)
+        return response.answer()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for connection in self._open.copy():
+            self._discard(connection)
+
+    def _connect(self, timeout: TimeLeft) -> _Connection[httpcore2.NetworkStream]:
+        stream = self._network.connect_tcp(self._origin.host, self._origin.port, timeout)
+        if self._origin.is_secure:
+            stream = stream.start_tls(self._tls, self._origin.host, timeout)
+        self._open.add(connection := _Connection(stream))
+        return connection
+
+    def _discard(self, connection: _Connection[httpcore2.NetworkStream]) -> None:
+        self._open.discard(connection)
+        connection.stream.close()
+
+
+class AsyncPool(_Pool[httpcore2.AsyncNetworkStream]):
+    """The async version of `Pool`, for one event loop."""
+
+    def __init__(self, origin: Origin, tls: ssl.SSLContext, network: AsyncNetwork) -> None:
+        super().__init__(origin, tls)
+        self._network = network
+
+    async def send(self, request: bytes, seconds: float, *, is_last: bool) -> Answer:
+        """Returns the response. Only `ConnectError` and `ConnectTimeout` mean that nothing was sent."""
+        timeout, response = TimeLeft(time.monotonic() + seconds), _Response()
+        while (connection := self._take_idle()) is not None and not connection.is_usable():
+            await self._discard(connection)
+        connection = connection or await self._connect(timeout)
+        try:
+            with contextlib.suppress(httpcore2.WriteError):
+                await connection.stream.write(request, timeout)
+            while not response.is_complete:
+                response.feed(await connection.stream.read(READ_BYTES, timeout))
+        finally:
+            if response.is_reusable and not is_last and not self._is_closed:
+                self._put_back(connection)
+            else:
+                await self._discard(connection)
+        return response.answer()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        for connection in self._open.copy():
+            await self._discard(connection)
+
+    async def _connect(self, timeout: TimeLeft) -> _Connection[httpcore2.AsyncNetworkStream]:
+        stream = await self._network.connect_tcp(self._origin.host, self._origin.port, timeout)
+        if self._origin.is_secure:
+            try:
+                stream = await stream.start_tls(self._tls, self._origin.host, timeout)
+            except BaseException:
+                with anyio.CancelScope(shield=True):
+                    await stream.aclose()
+                raise
+        self._open.add(connection := _Connection(stream))
+        return connection
+
+    async def _discard(self, connection: _Connection[httpcore2.AsyncNetworkStream]) -> None:
+        self._open.discard(connection)
+        with anyio.CancelScope(shield=True):
+            await connection.stream.aclose()
