@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 type Answered = (Ticket, Result<Reply, Error>);
 
-/// The time, and the answer to a call; `None` kills the job.
+/// The time after a call, and its answer if it has one.
 type Turn = (Duration, Option<Answered>);
 
 /// A step of a job.
