@@ -195,7 +195,7 @@ fn a_restored_cluster_misses_its_backups_until_the_job_runs_again() {
     let start_job = |cluster| Process::spawn(&mut repository.command(cluster, "backups run --every 1s"));
     let health = |cluster: &Cluster| cluster.client(0).get("/v1/health").json();
     let job = start_job(&old);
-    until(TIMEOUT, "the first point", || repository.command(&old, "backups list").output().unwrap().status.success());
+    until(TIMEOUT, "the first point", || health(&old)["backups"]["last"].is_object());
     drop(job);
 
     repository.ctl(&new, "restore --block-clients");

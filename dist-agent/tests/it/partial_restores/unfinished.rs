@@ -52,8 +52,11 @@ pub(super) fn kill_restore(client: &Client, arguments: &[&str]) {
 
 /// Waits until the health report has exactly these severities of unfinished restores.
 fn expect_problems(client: &Client, severities: &[&str]) {
-    let expected: Vec<_> =
-        severities.iter().map(|severity| json!([severity, "dist-agent ctl restore FILE", true])).collect();
+    let command = |severity| match severity {
+        "critical" => "dist-agent ctl restore SOURCE --block-clients",
+        _ => "dist-agent ctl restore SOURCE",
+    };
+    let expected: Vec<_> = severities.iter().map(|severity| json!([severity, command(*severity), true])).collect();
     until(START, &format!("the problems are {severities:?}"), || {
         let health = client.get("/v1/health").expect(200).json();
         let found = health["problems"].as_array().unwrap().iter().filter(|one| one["code"] == "restore_unfinished");

@@ -264,7 +264,7 @@ fn a_row_that_returns_below_deleted_rows_does_not_uncover_them() {
         base.1.store(0, Ordering::Relaxed);
         assert_eq!((table.rows().count(), base.1.swap(0, Ordering::Relaxed)), (5, 5));
         table.find_gap(&dense_key(999), &[], END);
-        assert_eq!(base.1.load(Ordering::Relaxed), 1);
+        assert_eq!(base.1.load(Ordering::Relaxed), 0, "the gap is known");
     }
 }
 

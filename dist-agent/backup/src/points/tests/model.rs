@@ -11,7 +11,7 @@ use raft_kv::rafted_value::blocks::put;
 use raft_kv::{KeyHash, RowBatch};
 
 use crate::Error;
-use crate::points::layout::{entry_name, push_row, split_page, typed_page};
+use crate::points::layout::{VERSION_PART, entry_name, push_row, split_page, typed_page};
 use crate::points::{Blocks, Pages};
 
 type Pair = (Vec<u8>, Vec<u8>);
@@ -141,7 +141,9 @@ impl Item {
         let mut cell = vec![0_u8];
         for (number, part) in self.parts.iter().filter(|(_, part)| !part.rows.is_empty()) {
             cell[0] += 1;
-            cell.extend_from_slice([*number, part.stamp, part.rows.len() as u64].map(u64::to_le_bytes).as_flattened());
+            // Real numbers are random, and never that of the version.
+            let number = VERSION_PART + 1 + number;
+            cell.extend_from_slice([number, part.stamp, part.rows.len() as u64].map(u64::to_le_bytes).as_flattened());
         }
         cell.extend_from_slice(&self.value);
         blocks.push(Block::Agents { version: CELL_VERSIONS[0], agents: vec![(key.to_owned(), cell)] });
