@@ -160,6 +160,12 @@ async fn running_replicas_and_groups_with_a_majority_are_not_recovered() {
         site.start(name, |builder, _| builder.join_through("n3", known)).await;
     }
     site.replica("n2").command(crate::cluster::Command::Add(2)).timeout(TIMEOUT).await.unwrap();
+    // The other two members may have committed the command alone.
+    let has_command = |journal: &crate::cluster::Journal| journal.added.contains(&2);
+    let replica = site.replica("n2").clone();
+    eventually("n2 has the command", || replica.untyped().read_local(|journal, _| has_command(journal)) == Some(true))
+        .await;
+    drop(replica);
     site.stop("n2").await;
     let store = site.store("n2").await;
     assert!(matches!(store.recover(&old).await, Err(RecoveryError::Changed { .. })));
