@@ -455,7 +455,7 @@ rafted_value::messages! {
         Saved(Box<SavedPage>),
         /// The answer to [`ShardQuery::Index`].
         Index(Box<IndexAnswer>),
-        /// The answer to [`CheckpointRead::Versions`].
+        /// The answer to a scan of versions.
         VersionPage(Box<VersionPage>),
     }
 
