@@ -7,8 +7,10 @@ use std::time::Duration;
 use dist_agent::modules::{Counter, CounterCommand};
 use dist_agent::{AGENTS_KEYSPACE, Agents};
 use raft_kv::Policy;
+use serde_json::json;
 
 use crate::in_process::{Node, Site, eventually, registry, stop_all};
+use crate::support::Cluster;
 
 /// The limits for 1,000 commands. Each tuple contains the name of a counter, its maximum in each of the [`CASES`], and
 /// the probable cause if a maximum is exceeded.
@@ -208,4 +210,29 @@ fn a_command_needs_no_more_memory_than_it_did() {
     runtime.block_on(stop(agents, nodes));
     assert!(count <= MAX_ALLOCATIONS.0 && bytes <= MAX_ALLOCATIONS.1, "{count} allocations, {bytes} bytes");
     assert!(future_bytes <= MAX_FUTURE_BYTES, "{future_bytes} bytes: box the steps that are rarely needed");
+}
+
+/// Each command changes the row with its client's receipts. If those rows went to files, commands would read them back.
+#[test]
+#[ignore = "long"]
+fn commands_with_keys_read_no_files_while_memory_is_plentiful() {
+    const SENDERS: usize = 16;
+    const ROUNDS: usize = 3;
+    const AGENTS: usize = 1_000;
+    let cluster = Cluster::start(1, false, &["--max-memory", "4GiB"]);
+    let client = cluster.client(0);
+    client.put_quota("q", "null");
+    for (round, sender) in (0..ROUNDS).flat_map(|round| (0..SENDERS).map(move |sender| (round, sender))) {
+        let commands = Vec::from_iter((0..AGENTS).map(|agent| {
+            let key = format!("sender{sender}:{}", 1 + round * AGENTS + agent);
+            json!({"module": "counter", "key": agent.to_string(), "command": {"add": 1}, "idempotency_key": key})
+        }));
+        client.post("/v1/agents/q", json!({"ordered": false, "commands": commands}).to_string()).expect(200);
+    }
+    assert_eq!(client.query("counter/0", "\"get\"").json()["answer"], SENDERS * ROUNDS);
+    let metrics = String::from_utf8(client.get("/metrics").expect(200).body).unwrap();
+    for name in ["dist_agent_table_cache_hits_total", "dist_agent_table_cache_misses_total"] {
+        let count = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<usize>().ok());
+        assert!(count.is_some_and(|count| count < AGENTS), "{name} is {count:?}");
+    }
 }
