@@ -24,6 +24,8 @@ pub struct Manifest {
     pub retired: Vec<String>,
     /// Whether a runner skips the indexes before `from` in a call for indexes. Earlier SDKs compute them, too.
     pub skips_indexes: bool,
+    /// Whether a runner accepts several queries in one message.
+    pub answers_pages: bool,
 }
 
 /// An agent type.

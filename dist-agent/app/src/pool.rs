@@ -40,8 +40,8 @@ pub const DEFAULT_RUNNERS: usize = 3;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A call fails once this many runners have died in it.
 const MAX_DEATHS: usize = 2;
-/// After a command with indexes has lost its runner, all indexes get calls of their own for this long.
-const SEPARATE_INDEXES_FOR: Duration = Duration::from_secs(600);
+/// After a page, or a command with indexes, has lost its runner, no calls are combined for this long.
+const SEPARATE_CALLS_FOR: Duration = Duration::from_secs(600);
 
 /// The settings of a pool.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ pub struct Pool {
     roster: Arc<Roster>,
     /// `None` if the node has not started the runner.
     supervision: Option<Supervision>,
-    /// When a command that also computes indexes has last lost its runner.
+    /// When a page, or a command with indexes, has last lost its runner.
     joint_loss: Mutex<Option<Instant>>,
 }
 
@@ -195,16 +195,44 @@ impl Pool {
         result
     }
 
+    /// Runs queries with one message, and returns the endings of the first ones. After a fault there are none, and the
+    /// callers' single calls find the agent that is to blame.
+    pub fn page(&self, calls: &[Call<'_>], hosts: &mut [&mut dyn Host]) -> Vec<Ending> {
+        let [first, _, ..] = calls else { return Vec::new() };
+        let is_paused = || self.roster.state.lock().failing.is_paused(|| first.name(), Instant::now());
+        if !self.manifest.answers_pages || !self.may_combine() || is_paused() {
+            return Vec::new();
+        }
+        let Ok(runner) = self.roster.take(self.timeout()) else { return Vec::new() };
+        match self.attempt(runner, first, |runner, deadline| runner.page(calls, hosts, deadline)) {
+            Ok(all) => {
+                add_processor_time(all.iter().map(|finished| finished.processor_time).sum());
+                all.into_iter().map(|finished| finished.ending).collect()
+            }
+            Err((fault, _)) => {
+                if fault != Fault::DiedIdle {
+                    *self.joint_loss.lock() = Some(Instant::now());
+                }
+                Vec::new()
+            }
+        }
+    }
+
+    fn may_combine(&self) -> bool {
+        self.joint_loss.lock().is_none_or(|lost| lost.elapsed() >= SEPARATE_CALLS_FOR)
+    }
+
     fn attempts(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
         let max_wait = self.timeout().map(|timeout| timeout.saturating_add(OUTAGE_AFTER));
         let (mut deaths, mut idle_deaths, mut call) = (0, 0, *call);
         loop {
-            if call.indexes > 0 && self.joint_loss.lock().is_some_and(|lost| lost.elapsed() < SEPARATE_INDEXES_FOR) {
+            if call.indexes > 0 && !self.may_combine() {
                 call.indexes = 0;
             }
             let call = &call;
             let runner = self.roster.take(max_wait).map_err(CallError::Unavailable)?;
-            let (fault, cause) = match self.attempt(runner, call, host) {
+            let (fault, cause) = match self.attempt(runner, call, |runner, deadline| runner.call(call, host, deadline))
+            {
                 Ok(finished) => return finished.map(|finished| report(call, finished)).map_err(CallError::Aborted),
                 Err(lost) => lost,
             };
@@ -228,15 +256,15 @@ impl Pool {
     }
 
     /// Runs a call on one runner, and then returns the runner to the roster, or removes it.
-    fn attempt(
+    fn attempt<T>(
         &self,
         mut runner: MethodRunner,
         call: &Call<'_>,
-        host: &mut dyn Host,
-    ) -> Result<Result<Finished, HandlerError>, (Fault, String)> {
+        run: impl FnOnce(&mut MethodRunner, Option<Instant>) -> Result<T, Fault>,
+    ) -> Result<T, (Fault, String)> {
         let (waited, start) = (runner.processor_wait(), Instant::now());
         let deadline = self.timeout().and_then(|timeout| start.checked_add(timeout));
-        let result = catch_unwind(AssertUnwindSafe(|| runner.call(call, host, deadline)));
+        let result = catch_unwind(AssertUnwindSafe(|| run(&mut runner, deadline)));
         let time = start.elapsed();
         metrics::histogram!("dist_agent_app_call_seconds").record(time.as_secs_f64());
         if time >= SLOW_CALL

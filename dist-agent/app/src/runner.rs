@@ -161,15 +161,59 @@ impl MethodRunner {
             Err(PipeError::Closed) => return Err(Fault::DiedIdle),
             sent => sent?,
         }
+        self.finish(self.number, host, deadline)?.ok_or_else(|| Fault::Protocol("the line is empty".to_owned()))
+    }
+
+    /// Runs queries with one message. Returns the endings before the first one that the node has aborted.
+    pub(crate) fn page(
+        &mut self,
+        calls: &[Call<'_>],
+        hosts: &mut [&mut dyn Host],
+        deadline: Option<Instant>,
+    ) -> Result<Vec<Finished>, Fault> {
+        let (first, mut lines) = (self.number + 1, Vec::new());
+        for call in calls {
+            if call.write(self.number + 1, &mut self.line).is_err() {
+                break;
+            }
+            self.number += 1;
+            lines.extend_from_slice(&self.line);
+        }
+        self.line = [format!("{}\n", self.number + 1 - first).into_bytes(), lines].concat();
+        match self.send(deadline) {
+            Err(PipeError::Closed) => return Err(Fault::DiedIdle),
+            sent => sent?,
+        }
+        let mut results = Vec::new();
+        for (number, host) in (first..=self.number).zip(hosts) {
+            match self.finish(number, *host, deadline)? {
+                Some(result) => results.push(result),
+                None => return Ok(results.into_iter().map_while(Result::ok).collect()),
+            }
+        }
+        match self.runner.receiver.receive(deadline)? {
+            [] => Ok(results.into_iter().map_while(Result::ok).collect()),
+            _ => Err(Fault::Protocol("a page has more endings than calls".to_owned())),
+        }
+    }
+
+    /// Serves the reads of a call until it ends. Returns `None` for the empty line that ends a page.
+    fn finish(
+        &mut self,
+        number: u64,
+        host: &mut dyn Host,
+        deadline: Option<Instant>,
+    ) -> Result<Option<Result<Finished, HandlerError>>, Fault> {
         let mut aborted: Option<HandlerError> = None;
         loop {
             let line = match self.runner.receiver.receive(deadline) {
                 // A runner that leaves a message unread was waiting when it died.
                 Err(PipeError::Closed) if self.runner.sender.has_unread_bytes() => return Err(Fault::DiedIdle),
+                Ok([]) => return Ok(None),
                 received => received?,
             };
-            let (actions, read) = match Message::parse(line, self.number).map_err(Fault::Protocol)? {
-                Message::Finished(finished) => return Ok(aborted.map_or(Ok(finished), Err)),
+            let (actions, read) = match Message::parse(line, number).map_err(Fault::Protocol)? {
+                Message::Finished(finished) => return Ok(Some(aborted.map_or(Ok(finished), Err))),
                 Message::Read(actions, read) => (actions, read),
             };
             if has_passed(deadline) {

@@ -39,6 +39,7 @@
 #![allow(missing_docs, reason = "public only for the node")]
 
 pub(crate) mod hook_adapter;
+mod page_queries;
 mod row_queries;
 mod decision;
 pub(crate) mod converting;
@@ -96,6 +97,7 @@ impl KeyedValue for AgentCell {
         holds_timeouts: |context| local(context).is_some_and(LocalState::is_drill),
         query_time: Self::query_time,
         query_at: Self::query_at,
+        query_page: Some(page_queries::answer),
         query_permit: Some(Self::query_permit),
         scan_clock: Self::scan_clock,
         side_rows: Self::side_rows,

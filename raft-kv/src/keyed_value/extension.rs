@@ -8,6 +8,9 @@ use super::{KeyedValue, Outcome};
 use crate::history::{HistoryEntry, Recorder};
 use crate::rows::Rows;
 
+/// The keys of a page, with their values.
+type PageValues<'a, K> = &'a mut dyn Iterator<Item = (String, K)>;
+
 /// Further functions of the value type `K`. A type sets some of them, and takes the rest from [`Extension::NONE`].
 #[derive(Debug)]
 #[allow(clippy::type_complexity, reason = "each field is the signature of a function")]
@@ -43,6 +46,9 @@ pub struct Extension<K: KeyedValue> {
     /// Like [`KeyedValue::query_in`], for a value that was copied earlier. The time is the result of `query_time` at
     /// the moment of the copy.
     pub query_at: fn(&K, &Context<'_>, LogTime, &str, K::Query) -> K::Answer,
+    /// Answers one query for several keys of a `history_group`, where that is cheaper than `query_at` for each. It takes
+    /// as many keys as it likes, and returns the answers for the first of them.
+    pub query_page: Option<fn(&Context<'_>, LogTime, &str, K::Query, PageValues<'_, K>) -> Vec<(String, K::Answer)>>,
     /// Returns the permit that a query needs, if any. The string is the `history_group` of the keys. Such a query runs
     /// on a copy, and waits without a thread. This covers single keys, prefix scans and pages of indexes.
     pub query_permit: Option<fn(&Context<'_>, &str, &K::Query) -> Option<PendingPermit>>,
@@ -96,6 +102,7 @@ impl<K: KeyedValue> Extension<K> {
         holds_timeouts: |_| false,
         query_time: |context| context.log_time(),
         query_at: |value, context, _, key, query| value.query_in(context, key, query),
+        query_page: None,
         query_permit: None,
         scan_clock: |_| Duration::ZERO,
         side_rows: |_| None,

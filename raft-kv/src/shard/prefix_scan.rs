@@ -6,6 +6,8 @@
 //! Commands do not wait for a page. The shard only clones the pointers to some *cells* (groups of keys with adjacent
 //! hashes), and a background thread reads these cells. If a command changes such a cell meanwhile, it changes a copy.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,29 +92,37 @@ impl<K: KeyedValue> PageCells<K> {
             (HashRange::new(self.range.lower(), upper).unwrap_or(self.range), (K::EXTENSION.scan_clock)(context));
         let is_late = || (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME;
         let start = scan.after.as_deref().map(|after| (range.lower(), after));
-        let in_cells = self.cells.iter().flat_map(|cell| {
-            let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))
-                .map(|(key, record)| ((KeyHash::of(key.as_str()), key.as_str()), record))
-                .filter(|(place, _)| range.contains(place.0) && start.is_none_or(|start| *place > start))
-                .collect();
-            found.sort_unstable_by_key(|(place, _)| *place);
-            found
-        });
-        let parked =
-            parked.iter().map(|found| ((found.0, found.1.as_str()), found)).filter(|(place, _)| Some(*place) > start);
-        let all =
-            in_cells.merge_join_by(parked, |(one, _), (other, _)| one.cmp(other)).filter_map(|found| match found {
+        let in_cells = || {
+            self.cells.iter().flat_map(|cell| {
+                let mut found: Vec<_> = (cell.keys.records(&scan.prefix, None))
+                    .map(|(key, record)| ((KeyHash::of(key.as_str()), key.as_str()), record))
+                    .filter(|(place, _)| range.contains(place.0) && start.is_none_or(|start| *place > start))
+                    .collect();
+                found.sort_unstable_by_key(|(place, _)| *place);
+                found
+            })
+        };
+        let parked = || {
+            parked.iter().map(|found| ((found.0, found.1.as_str()), found)).filter(|(place, _)| Some(*place) > start)
+        };
+        let all = || {
+            in_cells().merge_join_by(parked(), |(one, _), (other, _)| one.cmp(other)).filter_map(|found| match found {
                 EitherOrBoth::Left(((_, key), record)) | EitherOrBoth::Both(((_, key), record), _) => {
                     Some((key, record.clone()))
                 }
                 EitherOrBoth::Right(((_, key), found)) => Some((key, load_found(&self.table, found)?)),
-            });
-        let (mut keys, mut bytes) = (Vec::new(), 0);
-        for (key, record) in yielding(all).filter(|(_, record)| !record.has_expired(|| self.copied_at)) {
-            let answer = answer_of(context, self.copied_at, key, &record.value, &scan.query);
+            })
+        };
+        let live = || all().filter(|(_, record)| !record.has_expired(|| self.copied_at));
+        let (mut keys, mut bytes, early) = (Vec::new(), 0, EarlyAnswers::default());
+        let values = live().take(limit).map(|(key, record)| (key.to_owned(), record.value.clone()));
+        early.ask(context, self.copied_at, (&scan.prefix, &scan.query), values);
+        for (key, record) in yielding(live()) {
+            let answer = early.take(key);
+            let answer = answer.unwrap_or_else(|| answer_of(context, self.copied_at, key, &record.value, &scan.query));
             bytes += key.len() + answer.bytes();
             keys.push((key.to_owned(), answer));
-            if keys.len() == limit || bytes >= PAGE_BYTES || is_late() {
+            if keys.len() == limit || bytes >= PAGE_BYTES || (early.is_empty() && is_late()) {
                 return PrefixPage { keys, upper: range.upper(), next: Some(key.to_owned()) };
             }
         }
@@ -122,6 +132,36 @@ impl<K: KeyedValue> PageCells<K> {
 
 fn page_limit(scan: &PrefixScan) -> usize {
     scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize
+}
+
+/// The answers for the first keys of a page, if their type computes them together.
+#[derive(Default)]
+pub(super) struct EarlyAnswers(RefCell<BTreeMap<String, KeyAnswer>>);
+
+impl EarlyAnswers {
+    /// A key that gets no answer here is asked alone, which also reports its failure.
+    pub(super) fn ask<K: KeyedValue>(
+        &self,
+        context: &Context<'_>,
+        at: LogTime,
+        (key_prefix, query): (&str, &[u8]),
+        mut values: impl Iterator<Item = (String, K)>,
+    ) {
+        let Some((ask, group)) = K::EXTENSION.query_page.zip((K::EXTENSION.history_group)(key_prefix)) else { return };
+        let Ok(query) = decode(query) else { return };
+        let answers =
+            catch_unwind(AssertUnwindSafe(|| ask(context, at, group, query, &mut values))).unwrap_or_default();
+        let encoded = |(key, answer)| Some((key, limited(KeyAnswer::Encoded(encode_to_vec(&answer).ok()?))));
+        self.0.borrow_mut().extend(answers.into_iter().filter_map(encoded));
+    }
+
+    pub(super) fn take(&self, key: &str) -> Option<KeyAnswer> {
+        self.0.borrow_mut().remove(key)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
 }
 
 /// Runs an encoded query on one value. A failure affects only this key.
@@ -141,6 +181,10 @@ pub(super) fn answer_of<K: KeyedValue>(
             KeyAnswer::Failed(format!("the query panicked: {}", text.unwrap_or("no message")))
         }
     };
+    limited(answer)
+}
+
+fn limited(answer: KeyAnswer) -> KeyAnswer {
     match answer.bytes() {
         bytes if bytes > MAX_SCANNED_ANSWER_BYTES => KeyAnswer::TooLarge { bytes: bytes as u64 },
         _ => answer,

@@ -8,7 +8,7 @@ use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::message::{Answer, ShardAnswer, clamp_limit};
-use super::prefix_scan::{PAGE_BYTES, PAGE_TIME, answer_of};
+use super::prefix_scan::{EarlyAnswers, PAGE_BYTES, PAGE_TIME, answer_of};
 use super::search_messages::{
     EntryPage, GroupProgress, Hit, IndexAnswer, IndexQuery, IndexedKey, IndexedKeys, KeyAnswer, KeySet, Search,
 };
@@ -33,22 +33,29 @@ impl<K: KeyedValue> Shard<K> {
     /// `now` is the time at which the shard was copied.
     pub(super) fn answer_index(&self, context: &Context<'_>, now: LogTime, query: IndexQuery) -> Answer<K> {
         let (range, keys, indexes) = (self.moves.served()?, self.keys(), self.indexes());
-        let began = (K::EXTENSION.scan_clock)(context);
+        let (began, early) = ((K::EXTENSION.scan_clock)(context), EarlyAnswers::default());
+        let live_record = |key: &str| keys.record(key).filter(|record| !record.has_expired(|| now));
         let reader = Reader {
             table: self.table(),
             served: range,
             is_live: &|key| K::EXTENSION.expires_since.is_none() || keys.live_version(key, now).is_some(),
             ask: &|key, query| {
-                let record = keys.record(key).filter(|record| !record.has_expired(|| now))?;
-                Some((record.version, answer_of(context, now, key, &record.value, query)))
+                let record = live_record(key)?;
+                let answer = early.take(key).unwrap_or_else(|| answer_of(context, now, key, &record.value, query));
+                Some((record.version, answer))
             },
-            is_late: &|| (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME,
+            is_late: &|| early.is_empty() && (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME,
         };
         let entries = |search: &Search, limit: usize, wanted: Wanted<'_>| {
             let group = (K::EXTENSION.history_group)(&search.key_prefix).unwrap_or_default();
             let account = K::account(&search.key_prefix).unwrap_or_default();
             let may_answer = search.allows_incomplete || indexes.is_complete(group, account, search.index);
             let prefix = entries_prefix(group, account, search.index);
+            if may_answer && let Wanted::Answers(query) = wanted {
+                let hits = std::iter::once_with(|| reader.entries(&prefix, search, limit, Wanted::Hits).hits).flatten();
+                let values = hits.filter_map(|hit| Some((hit.key().to_owned(), live_record(hit.key())?.value.clone())));
+                early.ask(context, now, (&search.key_prefix, query), values);
+            }
             IndexAnswer::Entries { range, page: may_answer.then(|| reader.entries(&prefix, search, limit, wanted)) }
         };
         let answer = match query {

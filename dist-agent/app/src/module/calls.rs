@@ -17,7 +17,7 @@ use super::rows;
 use crate::keys;
 use crate::manifest::{IndexManifest, MethodKind};
 use crate::pool::Pool;
-use crate::protocol::{Call, CallKind, Done, Ending, IndexResult};
+use crate::protocol::{Call, CallKind, Done, Ending, Host, IndexResult};
 use crate::stored::{self, Invocation, JSON_FORM};
 
 /// The code of one agent.
@@ -103,6 +103,32 @@ impl<'a> Calls<'a> {
         }
     }
 
+    /// Runs a query on several agents with one message. Returns the answers before the first failure.
+    pub(super) fn query_page(
+        agents: &[(Self, StoredState<'_>)],
+        query: &[u8],
+        caller: &Caller,
+    ) -> Option<Vec<Vec<u8>>> {
+        let (first, invocation) = (&agents.first()?.0, Invocation::parse(query).ok()?);
+        if invocation.has(stored::INSTANCE) {
+            return None;
+        }
+        let (method, arguments) = (first.class.method(Request::Query, &invocation).ok()?, invocation.arguments_json());
+        let mut hosts = Vec::from_iter(agents.iter().map(|(calls, state)| calls.host(Some(*state), None)));
+        let (sizes, floors) = (Vec::from_iter(hosts.iter_mut().map(CallHost::sizes)), floors());
+        let calls = Vec::from_iter(agents.iter().zip(&sizes).map_while(|((calls, state), rows)| {
+            let call = calls.message((CallKind::Query, &method.name, &arguments), Some(*state), caller, state.version);
+            Some(Call { rows, floors: floors.as_deref(), ..call.ok()? })
+        }));
+        let mut hosts = Vec::from_iter(hosts.iter_mut().map(|host| host as &mut dyn Host));
+        let answers = first.pool.page(&calls, &mut hosts).into_iter().map_while(|ending| match ending {
+            Ending::Done(done) if done.actions.is_empty() => Some(done.value),
+            Ending::Refused(json) => Some(stored::write_refusal(&json)),
+            _ => None,
+        });
+        Some(answers.collect())
+    }
+
     pub(super) fn index_values(
         &self,
         state: StoredState<'_>,
@@ -182,26 +208,10 @@ impl<'a> Calls<'a> {
         caller: &Caller,
         version: u32,
     ) -> Result<(Returned, CallHost<'a>), HandlerError> {
-        let writing = matches!(kind, CallKind::Command).then_some(version);
-        let mut host = CallHost::new(self.classes, self.class, self.inputs, writing);
-        host.instance = state.and_then(stored::instance);
-        let (id, sizes, floors) = (self.inputs.id, host.sizes(), floors());
-        let timer_key = self.inputs.moment.timer_key();
-        let call = Call {
-            kind,
-            id,
-            method,
-            now: self.inputs.moment.log_time().as_millis(),
-            timer_key: timer_key.as_deref(),
-            indexes: self.indexes,
-            caller,
-            rows: &sizes,
-            state: state.map(|state| self.class.state(state, self.inputs.rows)).transpose()?,
-            arguments: arguments.as_bytes(),
-            state_version: state.map_or(version, |state| state.version),
-            version,
-            floors: floors.as_deref(),
-        };
+        let mut host = self.host(state, matches!(kind, CallKind::Command).then_some(version));
+        let (id, sizes, floors, timer_key) = (self.inputs.id, host.sizes(), floors(), self.inputs.moment.timer_key());
+        let call = self.message((kind, method, arguments), state, caller, version)?;
+        let call = Call { rows: &sizes, floors: floors.as_deref(), timer_key: timer_key.as_deref(), ..call };
         match self.pool.call(&call, &mut host)? {
             Ending::Done(mut done) => {
                 host.apply(std::mem::take(&mut done.actions))?;
@@ -212,6 +222,37 @@ impl<'a> Calls<'a> {
             Ending::Failed(reason) => Err(failed(format!("the code of agent {id} failed: {reason}"))),
             Ending::Unable(reason) => Err(HandlerError::Unable(reason)),
         }
+    }
+
+    fn host(&self, state: Option<StoredState<'_>>, writing: Option<u32>) -> CallHost<'a> {
+        let mut host = CallHost::new(self.classes, self.class, self.inputs, writing);
+        host.instance = state.and_then(stored::instance);
+        host
+    }
+
+    /// Returns a call without the parts that need storage of their own.
+    fn message<'c>(
+        &'c self,
+        (kind, method, arguments): (CallKind, &'c str, &'c str),
+        state: Option<StoredState<'c>>,
+        caller: &'c Caller,
+        version: u32,
+    ) -> Result<Call<'c>, HandlerError> {
+        Ok(Call {
+            kind,
+            id: self.inputs.id,
+            method,
+            now: self.inputs.moment.log_time().as_millis(),
+            timer_key: None,
+            indexes: self.indexes,
+            caller,
+            rows: &[],
+            state: state.map(|state| self.class.state(state, self.inputs.rows)).transpose()?,
+            arguments: arguments.as_bytes(),
+            state_version: state.map_or(version, |state| state.version),
+            version,
+            floors: None,
+        })
     }
 }
 

@@ -108,6 +108,10 @@ pub trait Module: Send + Sync {
         query: (u32, &[u8]),
         caller: &Caller,
     ) -> Result<Vec<u8>, HandlerError>;
+    /// Like [`Module::query`] for the first of these agents, up to any failure. The others are then asked alone.
+    fn query_page(&self, _agents: &[(Inputs<'_>, StoredState<'_>)], _query: &[u8], _caller: &Caller) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
     fn queries_have_caller(&self) -> bool;
     /// Whether a query in the newest format is `#[internal]`.
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError>;

@@ -1,4 +1,4 @@
-"""Tests that a command returns its index values, and that they equal those of the stored agent."""
+"""Tests the calls that are combined: a command with its indexes, and the queries of a page."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from apps import Cluster, run_app
 PROGRAM = """
 import os
 from typing import Any
-from dist_agent.app import Agent, List, index, serve
+from dist_agent.app import Agent, List, index, query, serve
 
 class Plain(Agent, name="plain"):
     value: Any = None
@@ -26,13 +26,28 @@ class Rows(Agent, name="rows"):
     @index
     def length(self) -> int: return len(self.lines)
 
-serve(Plain, Rows)
+class Paged(Agent, name="paged"):
+    number: int = 0
+    lines: List[int]
+
+    def set(self, number: int) -> None:
+        self.number = number
+        self.lines.push(-number)
+    @index
+    def by(self) -> int: return self.number
+    @query
+    def read(self, fails: int = -1, dies: int = -1) -> int:
+        assert self.number != fails
+        if self.number == dies: os._exit(1)
+        return self.lines[0] if self.number % 3 == 0 else -self.number
+
+serve(Plain, Rows, Paged)
 """
 
-COMMANDS = 50
+COMMANDS, AGENTS = 50, 20
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with run_app(PROGRAM) as cluster:
         yield cluster
@@ -65,3 +80,22 @@ def test_an_index_that_ends_its_runner_is_blamed_instead_of_the_method(cluster: 
     assert failed.status == 500
     assert "the index `shape` cannot be computed" in failed.text
     assert count(cluster, "plain", "shape", "[1]") == 1
+
+
+def test_a_page_is_one_message_and_a_failure_concerns_one_agent(cluster: Cluster) -> None:
+    (node,) = cluster.nodes
+    for number in range(AGENTS):
+        cluster.agent("paged", str(number)).command({"set": {"number": number}})
+    assert count(cluster, "paged", "by", 0) == 1
+
+    def answers(path: str, body: object) -> dict[int, object]:
+        rows = node.request("POST", f"/v1/{path}", body).json()["agents"]
+        return {int(row["key"]): row.get("answer") for row in rows}
+
+    before = node.metric("dist_agent_app_call_seconds_count")
+    expected: dict[int, object] = {number: -number for number in range(AGENTS)}
+    assert answers("find/default/paged/by", {"query": {"read": {}}}) == expected
+    assert answers("query_all/default/paged", {"read": {}}) == expected
+    assert node.metric("dist_agent_app_call_seconds_count") - before < AGENTS
+    for fault in ["fails", "dies"]:
+        assert answers("find/default/paged/by", {"query": {"read": {fault: 7}}}) == expected | {7: None}

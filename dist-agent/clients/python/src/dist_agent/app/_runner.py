@@ -21,6 +21,12 @@ from ._values import DefinitionError, any_json
 EXIT_GRACE_SECONDS = 0.5
 """How long a runner may outlive its pipes, for example in a stuck method or in `atexit`."""
 
+PAGE_SECONDS = 0.02
+"""After this time, a runner begins no further query of a page."""
+
+PAGE_BYTES = 256 << 10
+"""A runner also ends a page once its endings have this size."""
+
 _BUFFER_BYTES = 64 << 10
 
 
@@ -48,7 +54,7 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
         threading.Thread(target=_exit_after_node, args=(os.dup(calls),), daemon=True).start()
         try:
             app = App(parts, retired=retired)
-            manifest = any_json(app.manifest() | {"skips_indexes": True})
+            manifest = any_json(app.manifest() | {"skips_indexes": True, "answers_pages": True})
         except DefinitionError as error:
             _write(results, to_json({"protocol": PROTOCOL, "error": str(error)}) + b"\n")
             sys.exit(1)
@@ -76,18 +82,37 @@ def _pipes(folder: str | os.PathLike[str]) -> Iterator[list[int]]:
 
 def _answer_calls(app: App, calls: int, results: int) -> None:
     with open(calls, "rb", _BUFFER_BYTES, closefd=False) as lines:
-        thread = threading.get_ident()
+        thread, unsent = threading.get_ident(), bytearray()
+
+        def send(line: bytes) -> None:
+            if unsent:
+                line = bytes(unsent) + line
+                unsent.clear()
+            _write(results, line)
 
         def exchange(request: bytes) -> bytes:
             if threading.get_ident() != thread:
                 raise RuntimeError("another thread has used an agent: read rows and timers in the method's own thread")
-            _write(results, request)
+            send(request)
             if not (answer := lines.readline()).endswith(b"\n"):
                 raise Aborted("the node has stopped")
             return answer
 
         while (line := lines.readline()).endswith(b"\n"):
-            _write(results, app.answer(line, exchange))
+            if line.startswith(b"{"):
+                send(app.answer(line, exchange))
+                continue
+            page, end, size = [lines.readline() for _ in range(int(line))], time.monotonic() + PAGE_SECONDS, 0
+            for query in page:
+                if not query.endswith(b"\n"):
+                    return
+                unsent.extend(ending := app.answer(query, exchange))
+                size += len(ending)
+                # The node repeats a failed query alone, and then all later ones.
+                has_failed = not ending.startswith((b'{"end":"done"', b'{"end":"refused"'))
+                if has_failed or size >= PAGE_BYTES or time.monotonic() >= end:
+                    break
+            send(b"\n")
 
 
 def _write(pipe: int, line: bytes) -> None:
