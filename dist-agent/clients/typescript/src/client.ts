@@ -1,4 +1,4 @@
-/** The client, and its handles for agents and keyspaces. All requests are sent with `fetch`. */
+/** The client, and its handles for agents and keyspaces. */
 
 import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
 import { hostOf, IS_BROWSER, type Host } from "./browser.js";
@@ -6,12 +6,14 @@ import { Budget } from "./budget.js";
 import { checkedAddress, checkedTimeout } from "./checks.js";
 import { Call, FirstNodes, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js";
+import { dispatch, dispatcherOf, isFetchOfNode, type Incoming } from "./dispatching.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
 import { countPage, findPage, MAX_PAGE_ROWS } from "./find.js";
 import type { CountOptions, FindOptions, Found, FoundPage } from "./find.js";
 import { Gate } from "./gate.js";
 import { historyPage, type Change, type HistoryOptions, type HistoryPage } from "./history.js";
+import { answerOf, outgoing, read } from "./http.js";
 import { KeyChanges, type KeyChange } from "./key-changes.js";
 import { Listener, type ListenOptions } from "./listener.js";
 import * as requests from "./requests.js";
@@ -305,7 +307,7 @@ export class Client {
             yield* found;
           }
         } else {
-          got = this.#tokens.after(token, node, await answerOf(response));
+          got = this.#tokens.after(token, node, answerOf(await read(response)));
         }
       } catch (error) {
         signal?.throwIfAborted();
@@ -399,7 +401,7 @@ export class Client {
     const timer = new AttemptTimer(send.timeout, signal);
     const token = this.#tokens.latest;
     try {
-      return this.#tokens.after(token, send.node, await answerOf(await this.#fetch(sending, send, timer)));
+      return this.#tokens.after(token, send.node, answerOf(await this.#exchange(sending, send, timer)));
     } catch (error) {
       signal?.throwIfAborted();
       return this.#lost(send.node, error, timer);
@@ -434,30 +436,20 @@ export class Client {
     return new Call({ nodes: this.#nodes.length, first, trial, deadline, mayHaveHappened, ...kind });
   }
 
-  async #fetch({ request, serial, kept }: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
-    const [token, host] = [this.#tokens.latest, this.#hosts[send.node]];
-    const headers = new Headers({
-      "X-Timeout-Ms": String(send.nodeTimeout),
-      // Disable compression, because a compressing proxy would change the ETags of values. Browsers drop this header.
-      "Accept-Encoding": "identity",
-      ...(token === undefined ? {} : { Authorization: `Bearer ${token.text}` }),
-      ...request.headers,
-      // Browsers drop the `Connection` header.
-      ...(send.isLastOfConnection ? { Connection: "close" } : {}),
-      ...(request.key === undefined ? {} : { "Idempotency-Key": request.key }),
-      ...(request.keep === undefined ? {} : { "Idempotency-Keep-Ms": String(request.keep) }),
-      ...(serial === undefined
-        ? {}
-        : { "Idempotency-Key": serial.key, "Idempotency-Keep-Ms": String(Math.ceil(kept)) }),
-    });
-    const body = request.body ?? null;
-    const { method } = request;
-    const { signal } = timer;
+  async #exchange(sending: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Incoming> {
+    const dispatcher = !IS_BROWSER && isFetchOfNode() ? dispatcherOf(this.#dispatcher) : undefined;
+    if (dispatcher === undefined) return await read(await this.#fetch(sending, send, timer));
+    const url = `${this.#nodes[send.node]}${sending.request.path}`;
+    return await dispatch(dispatcher, url, outgoing(sending, send, this.#tokens.latest?.text), timer);
+  }
+
+  async #fetch(sending: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
+    const [request, host] = [outgoing(sending, send, this.#tokens.latest?.text), this.#hosts[send.node]];
     // Browsers cache only responses to GET. With `no-store`, Chromium would repeat the preflight for each command.
-    const cache = IS_BROWSER && method !== "GET" ? "default" : "no-store";
-    const settings = { method, headers, body, signal, cache, redirect: "manual" } as const;
-    const url = `${this.#nodes[send.node]}${request.path}`;
-    const response = await fetch(url, { ...settings, ...trackSending(this.#dispatcher, timer) });
+    const cache = IS_BROWSER && request.method !== "GET" ? "default" : "no-store";
+    const settings = { ...request, headers: new Headers(request.headers), signal: timer.signal, cache } as const;
+    const url = `${this.#nodes[send.node]}${sending.request.path}`;
+    const response = await fetch(url, { ...settings, redirect: "manual", ...trackSending(this.#dispatcher, timer) });
     if (host !== undefined) host.hasAnswered = true;
     return response;
   }
@@ -666,13 +658,6 @@ export class Keyspace {
 /** Whether the response is a stream of server-sent events. */
 function isStream({ status, headers }: Response): boolean {
   return status === 200 && (headers.get("Content-Type") ?? "").startsWith("text/event-stream");
-}
-
-async function answerOf(response: Response): Promise<NodeAnswer> {
-  const body = new Uint8Array(await response.arrayBuffer());
-  const { status, headers } = response;
-  const leader = headers.get("x-leader") ?? undefined;
-  return { status, body, leader, etag: headers.get("etag"), confirmsExpiry: headers.has("x-expires-in-ms") };
 }
 
 function shuffled<T>(given: readonly T[]): T[] {

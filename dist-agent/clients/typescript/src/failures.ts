@@ -1,6 +1,7 @@
 /** Determines whether a failed request may have reached its node. */
 
 import type { Lost } from "./core.js";
+import { dispatcherOf, type Dispatcher } from "./dispatching.js";
 
 /** Classifies an error from `fetch`. `hasBegun` is false if the request was certainly not sent. */
 export function lost(error: unknown, hasBegun: boolean): Lost {
@@ -28,16 +29,8 @@ function isUnsent({ syscall, code, errors }: Failure): boolean {
   return syscall === "connect" || syscall === "getaddrinfo" || code === "UND_ERR_CONNECT_TIMEOUT";
 }
 
-/** An `Agent` of undici, the HTTP library behind `fetch` in Node.js. */
-interface Dispatcher {
-  dispatch(options: unknown, handler: Record<string, unknown>): unknown;
-}
-
 /** The methods of a handler that undici calls just before it sends the request. */
 const BEFORE_SEND_METHODS = ["onConnect", "onRequestStart"];
-
-/** The key in `globalThis` of the dispatcher that `fetch` uses by default in Node.js. */
-const GLOBAL_DISPATCHER = Symbol.for("undici.globalDispatcher.1");
 
 /**
  * Returns options for `fetch` that record in `call.hasBegun` whether undici has started to send the request. If an
@@ -47,7 +40,7 @@ const GLOBAL_DISPATCHER = Symbol.for("undici.globalDispatcher.1");
  * while a dispatcher has the request and has not started to send it.
  */
 export function trackSending(given: object | undefined, call: { hasBegun: boolean }): { readonly dispatcher?: object } {
-  const dispatcher = (given ?? Reflect.get(globalThis, GLOBAL_DISPATCHER)) as Dispatcher | undefined;
+  const dispatcher = dispatcherOf(given);
   if (dispatcher === undefined) return {};
   let isFirst = true;
   const dispatch: Dispatcher["dispatch"] = (options, handler) => {

@@ -4,6 +4,8 @@
 export class AttemptTimer {
   /** Whether the node may have received any part of the request. */
   hasBegun = true;
+  /** Is called when the attempt is aborted. This costs less than a listener on `signal`. */
+  onAbort: ((reason: Error) => void) | undefined;
   readonly #controller = new AbortController();
   readonly #forget: () => void;
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -33,7 +35,9 @@ export class AttemptTimer {
 
   abort(): void {
     this.end();
-    this.#controller.abort(new Error("the attempt timed out"));
+    const reason = new Error("the attempt timed out");
+    this.#controller.abort(reason);
+    this.onAbort?.(reason);
   }
 }
 
