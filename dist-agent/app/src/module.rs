@@ -352,6 +352,16 @@ impl Module for AppModule {
         self.indexes.values(&self.calls(inputs), state, count)
     }
 
+    fn index_page(
+        &self,
+        agents: &[(Inputs<'_>, StoredState<'_>)],
+        count: usize,
+    ) -> Vec<Vec<Result<IndexValues, HandlerError>>> {
+        let healthy =
+            agents.iter().take_while(|(inputs, _)| !self.indexes.has_failed_for(inputs.id.as_stored(), count));
+        Calls::index_page(&Vec::from_iter(healthy.map(|(inputs, state)| (self.calls(*inputs), *state))), count)
+    }
+
     fn convert_state(&self, inputs: Inputs<'_>, state: StoredState<'_>) -> Ran {
         self.calls(inputs).convert_state(state)
     }

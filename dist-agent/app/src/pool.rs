@@ -21,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use dist_agent_core::Caller;
-use dist_agent_core::runner_gate::{RunnerGate, add_processor_time};
+use dist_agent_core::runner_gate::{RunnerGate, add_processor_time, add_processor_wait};
 use dist_agent_core::stored::state::HandlerError;
 use parking_lot::Mutex;
 
@@ -42,6 +42,8 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_DEATHS: usize = 2;
 /// After a page, or a command with indexes, has lost its runner, no calls are combined for this long.
 const SEPARATE_CALLS_FOR: Duration = Duration::from_secs(600);
+/// A shorter call is not worth asking the system how long it has waited for a processor.
+const MAY_HAVE_WAITED: Duration = Duration::from_micros(500);
 
 /// The settings of a pool.
 #[derive(Debug, Clone)]
@@ -267,11 +269,12 @@ impl Pool {
         let result = catch_unwind(AssertUnwindSafe(|| run(&mut runner, deadline)));
         let time = start.elapsed();
         metrics::histogram!("dist_agent_app_call_seconds").record(time.as_secs_f64());
-        if time >= SLOW_CALL
-            && let own_time = time.saturating_sub(runner.processor_wait().saturating_sub(waited))
-            && own_time >= SLOW_CALL
-        {
-            self.roster.state.lock().incidents.record_slow_call(call.name(), own_time, start + time);
+        if time >= MAY_HAVE_WAITED {
+            let wait = runner.processor_wait().saturating_sub(waited).min(time);
+            add_processor_wait(wait);
+            if time - wait >= SLOW_CALL {
+                self.roster.state.lock().incidents.record_slow_call(call.name(), time - wait, start + time);
+            }
         }
         match result {
             Ok(Ok(finished)) => {

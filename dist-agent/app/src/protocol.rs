@@ -18,8 +18,8 @@
 //! - The runner sends each [`Action`] once, with the next read or with the ending.
 //! - If a read fails, its answer is `{"abort":REASON}`. The runner must still send an ending, which the node discards.
 //! - The ending repeats the call's number. Otherwise a method that forks could answer another agent's call.
-//! - A *page* is the line `N`, followed by N queries. The runner answers them in order, and may stop after any ending.
-//!   It then sends an empty line. It keeps the endings until then, or until a read.
+//! - A *page* is the line `N`, followed by N queries or calls for indexes. The runner answers them in order, and may
+//!   stop after any ending. It then sends an empty line. It keeps the endings until then, or until a read.
 //! - A row is `[VERSION,JSON]`, except in an [`Answer`].
 //! - Collections have their stored names. Times are in ms since 1970, and durations in ms.
 //! - Both sides ignore unknown members of objects.

@@ -1,6 +1,7 @@
 //! Admits calls of modules whose code runs in other processes, called *runners*. Such a call blocks its thread, and all
 //! shards share their threads. So a call needs a permit, and there is one permit for each runner.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,6 +28,20 @@ const PAUSE_AFTER_LOSS: Duration = Duration::from_secs(2);
 const MAX_PROVEN_AGENTS: usize = 65_536;
 /// The assumed time to replace a runner.
 const RESTART_TIME: Duration = Duration::from_secs(1);
+
+thread_local! {
+    static PROCESSOR_WAIT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// Reports that this thread's call of a runner has waited this long for a processor.
+pub fn add_processor_wait(time: Duration) {
+    PROCESSOR_WAIT.set(PROCESSOR_WAIT.get().saturating_add(time));
+}
+
+/// Returns the time that was reported since the last call.
+pub(crate) fn take_processor_wait() -> Duration {
+    PROCESSOR_WAIT.take()
+}
 
 /// The permits for the runners of one node. Waiting callers get them in the order of their arrival.
 pub struct RunnerGate {

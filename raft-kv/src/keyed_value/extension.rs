@@ -46,12 +46,8 @@ pub struct Extension<K: KeyedValue> {
     /// Like [`KeyedValue::query_in`], for a value that was copied earlier. The time is the result of `query_time` at
     /// the moment of the copy.
     pub query_at: fn(&K, &Context<'_>, LogTime, &str, K::Query) -> K::Answer,
-    /// Answers one query for several keys of a `history_group`, where that is cheaper than `query_at` for each. It takes
-    /// as many keys as it likes, and returns the answers for the first of them.
-    pub query_page: Option<fn(&Context<'_>, LogTime, &str, K::Query, PageValues<'_, K>) -> Vec<(String, K::Answer)>>,
-    /// Returns the permit that a query needs, if any. The string is the `history_group` of the keys. Such a query runs
-    /// on a copy, and waits without a thread. This covers single keys, prefix scans and pages of indexes.
-    pub query_permit: Option<fn(&Context<'_>, &str, &K::Query) -> Option<PendingPermit>>,
+    /// Set this if another process answers some queries.
+    pub remote_queries: Option<RemoteQueries<K>>,
     /// Reads a monotonic clock. [`Keyspace::scan_prefix`](crate::Keyspace::scan_prefix) uses this clock to limit how
     /// long a shard reads one page of keys. The default always returns zero. Pages then have a size limit, but no time
     /// limit.
@@ -88,6 +84,18 @@ pub struct Extension<K: KeyedValue> {
     pub on_unindexed: fn(&Context<'_>),
 }
 
+/// The functions for queries that wait for another process. Each string is the `history_group` of the keys.
+#[derive(Debug)]
+#[allow(clippy::type_complexity, reason = "each field is the signature of a function")]
+pub struct RemoteQueries<K: KeyedValue> {
+    /// Returns the permit that a query needs, if any. Such a query runs on a copy, and waits without a thread. This
+    /// covers single keys, prefix scans and pages of indexes.
+    pub permit: fn(&Context<'_>, &str, &K::Query) -> Option<PendingPermit>,
+    /// Answers one query for several keys, where that is cheaper than `query_at` for each. It takes as many keys as it
+    /// likes, and returns the answers for the first of them.
+    pub page: fn(&Context<'_>, LogTime, &str, K::Query, PageValues<'_, K>) -> Vec<(String, K::Answer)>,
+}
+
 impl<K: KeyedValue> Extension<K> {
     /// The extension of a type that uses none of these features.
     pub const NONE: Self = Self {
@@ -102,8 +110,7 @@ impl<K: KeyedValue> Extension<K> {
         holds_timeouts: |_| false,
         query_time: |context| context.log_time(),
         query_at: |value, context, _, key, query| value.query_in(context, key, query),
-        query_page: None,
-        query_permit: None,
+        remote_queries: None,
         scan_clock: |_| Duration::ZERO,
         side_rows: |_| None,
         side_rows_mut: |_| None,

@@ -116,7 +116,7 @@ impl<K: KeyedValue> PageCells<K> {
         let live = || all().filter(|(_, record)| !record.has_expired(|| self.copied_at));
         let (mut keys, mut bytes, early) = (Vec::new(), 0, EarlyAnswers::default());
         let values = live().take(limit).map(|(key, record)| (key.to_owned(), record.value.clone()));
-        early.ask(context, self.copied_at, (&scan.prefix, &scan.query), values);
+        early.ask(context, self.copied_at, ((K::EXTENSION.history_group)(&scan.prefix), &scan.query), values);
         for (key, record) in yielding(live()) {
             let answer = early.take(key);
             let answer = answer.unwrap_or_else(|| answer_of(context, self.copied_at, key, &record.value, &scan.query));
@@ -144,10 +144,10 @@ impl EarlyAnswers {
         &self,
         context: &Context<'_>,
         at: LogTime,
-        (key_prefix, query): (&str, &[u8]),
+        (group, query): (Option<&str>, &[u8]),
         mut values: impl Iterator<Item = (String, K)>,
     ) {
-        let Some((ask, group)) = K::EXTENSION.query_page.zip((K::EXTENSION.history_group)(key_prefix)) else { return };
+        let Some((ask, group)) = K::EXTENSION.remote_queries.map(|remote| remote.page).zip(group) else { return };
         let Ok(query) = decode(query) else { return };
         let answers =
             catch_unwind(AssertUnwindSafe(|| ask(context, at, group, query, &mut values))).unwrap_or_default();
@@ -213,7 +213,7 @@ mod tests {
             query_at: Self::query_at,
             scan_clock: Self::scan_clock,
             history_group: |key| key.split('/').next(),
-            query_permit: Some(Self::query_permit),
+            remote_queries: Some(crate::RemoteQueries { permit: Self::query_permit, page: |_, _, _, _, _| Vec::new() }),
             ..Extension::NONE
         };
         type Command = ();

@@ -144,7 +144,7 @@ impl<K: KeyedValue> Shard<K> {
 
     /// If an encoded query needs a permit for the keys of `group`, requires one permit for the whole page.
     pub(super) fn require_page_permit(context: &Context<'_>, group: Option<&str>, query: &[u8]) {
-        if let Some(permit_for) = K::EXTENSION.query_permit
+        if let Some(permit_for) = K::EXTENSION.remote_queries.map(|remote| remote.permit)
             && let Ok(query) = decode::<K::Query>(query)
             && let Some(permit) = permit_for(context, group.unwrap_or_default(), &query)
         {
@@ -175,7 +175,7 @@ impl<K: KeyedValue> Shard<K> {
         let ShardQuery::Get { key, query } = query else { return Err(query) };
         let hash = KeyHash::of(&key);
         let group = || (K::EXTENSION.history_group)(&key).unwrap_or_default();
-        let permit = K::EXTENSION.query_permit.and_then(|permit_for| permit_for(context, group(), &query));
+        let permit = K::EXTENSION.remote_queries.and_then(|remote| (remote.permit)(context, group(), &query));
         let may_be_slow = permit.is_some() || self.table().has_files();
         let found = (may_be_slow && self.moves.serves(hash).is_ok()).then(|| self.keys().find(&key));
         let (load, found) = match found {

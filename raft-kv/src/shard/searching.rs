@@ -54,7 +54,7 @@ impl<K: KeyedValue> Shard<K> {
             if may_answer && let Wanted::Answers(query) = wanted {
                 let hits = std::iter::once_with(|| reader.entries(&prefix, search, limit, Wanted::Hits).hits).flatten();
                 let values = hits.filter_map(|hit| Some((hit.key().to_owned(), live_record(hit.key())?.value.clone())));
-                early.ask(context, now, (&search.key_prefix, query), values);
+                early.ask(context, now, (Some(group), query), values);
             }
             IndexAnswer::Entries { range, page: may_answer.then(|| reader.entries(&prefix, search, limit, wanted)) }
         };
@@ -64,20 +64,29 @@ impl<K: KeyedValue> Shard<K> {
             }
             IndexQuery::Count(search) => entries(&search, COUNTED_PER_PAGE, Wanted::Count),
             IndexQuery::Keys { of, after, limit, query } => {
-                let after = after.as_deref();
-                let found: Box<dyn Iterator<Item = String> + '_> = match &of {
-                    KeySet::Prefix(prefix) => {
-                        Box::new(keys.sorted_keys(range, prefix, after, None).map(|key| key.as_str().to_owned()))
-                    }
-                    KeySet::Edition { group, edition } if edition.is_empty() => {
-                        Box::new(indexes.unindexed(group, after.and_then(K::account).unwrap_or_default()))
-                    }
-                    KeySet::Edition { group, edition } => {
-                        let after = after.map(|key| (K::account(key).unwrap_or_default(), key));
-                        Box::new(indexes.keys(group, edition, None, after))
+                let (after, limit) = (after.as_deref(), clamp_limit(limit));
+                let found = || -> Box<dyn Iterator<Item = String> + '_> {
+                    match &of {
+                        KeySet::Prefix(prefix) => {
+                            Box::new(keys.sorted_keys(range, prefix, after, None).map(|key| key.as_str().to_owned()))
+                        }
+                        KeySet::Edition { group, edition } if edition.is_empty() => {
+                            Box::new(indexes.unindexed(group, after.and_then(K::account).unwrap_or_default()))
+                        }
+                        KeySet::Edition { group, edition } => {
+                            let after = after.map(|key| (K::account(key).unwrap_or_default(), key));
+                            Box::new(indexes.keys(group, edition, None, after))
+                        }
                     }
                 };
-                let page = reader.keys(found, clamp_limit(limit), &query, &|key| indexes.terms(key));
+                let group = match &of {
+                    KeySet::Prefix(prefix) => (K::EXTENSION.history_group)(prefix),
+                    KeySet::Edition { group, .. } => Some(group.as_str()),
+                };
+                let with_value = |key: String| live_record(&key).map(|record| record.value.clone()).map(|it| (key, it));
+                let values = std::iter::once_with(found).flatten().take(limit).filter_map(with_value);
+                early.ask(context, now, (group, &query), values);
+                let page = reader.keys(found(), limit, &query, &|key| indexes.terms(key));
                 IndexAnswer::Keys { range, page }
             }
             IndexQuery::Progress { group } => {

@@ -114,14 +114,8 @@ impl<'a> Calls<'a> {
             return None;
         }
         let (method, arguments) = (first.class.method(Request::Query, &invocation).ok()?, invocation.arguments_json());
-        let mut hosts = Vec::from_iter(agents.iter().map(|(calls, state)| calls.host(Some(*state), None)));
-        let (sizes, floors) = (Vec::from_iter(hosts.iter_mut().map(CallHost::sizes)), floors());
-        let calls = Vec::from_iter(agents.iter().zip(&sizes).map_while(|((calls, state), rows)| {
-            let call = calls.message((CallKind::Query, &method.name, &arguments), Some(*state), caller, state.version);
-            Some(Call { rows, floors: floors.as_deref(), ..call.ok()? })
-        }));
-        let mut hosts = Vec::from_iter(hosts.iter_mut().map(|host| host as &mut dyn Host));
-        let answers = first.pool.page(&calls, &mut hosts).into_iter().map_while(|ending| match ending {
+        let endings = Self::page(agents, (CallKind::Query, &method.name, &arguments), caller);
+        let answers = endings.into_iter().map_while(|ending| match ending {
             Ending::Done(done) if done.actions.is_empty() => Some(done.value),
             Ending::Refused(json) => Some(stored::write_refusal(&json)),
             _ => None,
@@ -129,17 +123,53 @@ impl<'a> Calls<'a> {
         Some(answers.collect())
     }
 
+    /// Like [`Calls::query_page`], for the first `count` indexes.
+    pub(super) fn index_page(
+        agents: &[(Self, StoredState<'_>)],
+        count: usize,
+    ) -> Vec<Vec<Result<IndexValues, HandlerError>>> {
+        if count == 0 {
+            return Vec::new();
+        }
+        let endings = Self::page(agents, (CallKind::Index, "", &index_arguments(0..count)), &Caller::Program);
+        let results = endings.into_iter().zip(agents).map_while(|(ending, (calls, _))| match ending {
+            Ending::Done(done) if done.actions.is_empty() => calls.read_results(&done.value, 0..count).ok(),
+            _ => None,
+        });
+        results.collect()
+    }
+
+    /// Makes the same call on each agent, and returns the endings of the first ones.
+    fn page(agents: &[(Self, StoredState<'_>)], call: (CallKind, &str, &str), caller: &Caller) -> Vec<Ending> {
+        let Some((first, _)) = agents.first() else { return Vec::new() };
+        let mut hosts = Vec::from_iter(agents.iter().map(|(calls, state)| calls.host(Some(*state), None)));
+        let (sizes, floors) = (Vec::from_iter(hosts.iter_mut().map(CallHost::sizes)), floors());
+        let calls = Vec::from_iter(agents.iter().zip(&sizes).map_while(|((calls, state), rows)| {
+            let version = if call.0 == CallKind::Query { state.version } else { calls.class.manifest.version };
+            let call = calls.message(call, Some(*state), caller, version);
+            Some(Call { rows, floors: floors.as_deref(), ..call.ok()? })
+        }));
+        first.pool.page(&calls, &mut Vec::from_iter(hosts.iter_mut().map(|host| host as &mut dyn Host)))
+    }
+
     pub(super) fn index_values(
         &self,
         state: StoredState<'_>,
-        Range { start, end: count }: Range<usize>,
+        positions: Range<usize>,
     ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError> {
-        if count == 0 {
+        if positions.end == 0 {
             return Ok(Vec::new());
         }
-        let (done, _) =
-            self.compute(CallKind::Index, "", &format!(r#"{{"from":{start},"count":{count}}}"#), Some(state))?;
-        let results: Vec<IndexResult> = serde_json::from_slice(&done.value).map_err(failed)?;
+        let (done, _) = self.compute(CallKind::Index, "", &index_arguments(positions.clone()), Some(state))?;
+        self.read_results(&done.value, positions)
+    }
+
+    fn read_results(
+        &self,
+        json: &[u8],
+        Range { start, end: count }: Range<usize>,
+    ) -> Result<Vec<Result<IndexValues, HandlerError>>, HandlerError> {
+        let results: Vec<IndexResult> = serde_json::from_slice(json).map_err(failed)?;
         if results.len() != count {
             return Err(failed(format!("the runner has computed {} indexes instead of {count}", results.len())));
         }
@@ -290,6 +320,10 @@ impl Converter for Converting<'_> {
 
 fn agent_ended() -> Vec<u8> {
     stored::write_refusal(stored::AGENT_ENDED.as_bytes())
+}
+
+fn index_arguments(Range { start, end: count }: Range<usize>) -> String {
+    format!(r#"{{"from":{start},"count":{count}}}"#)
 }
 
 fn encode_values(index: &IndexManifest, result: IndexResult) -> Result<IndexValues, String> {

@@ -40,7 +40,12 @@ impl IndexCalls {
     /// Returns how many indexes a command of this agent should compute.
     pub(super) fn wanted_with_command(&self, agent: &str) -> usize {
         let count = self.wanted.load(Relaxed);
-        if count == 0 || self.has_failed(fingerprint(agent.as_bytes()), count) { 0 } else { count }
+        if count == 0 || self.has_failed_for(agent, count) { 0 } else { count }
+    }
+
+    /// Whether a call for one of the agent's first `count` indexes has failed. It then shares no message with others.
+    pub(super) fn has_failed_for(&self, agent: &str, count: usize) -> bool {
+        self.has_failed(fingerprint(agent.as_bytes()), count)
     }
 
     fn has_failed(&self, agent: u64, count: usize) -> bool {

@@ -112,6 +112,14 @@ pub trait Module: Send + Sync {
     fn query_page(&self, _agents: &[(Inputs<'_>, StoredState<'_>)], _query: &[u8], _caller: &Caller) -> Vec<Vec<u8>> {
         Vec::new()
     }
+    /// Like [`Module::query_page`], for [`Module::index_values`].
+    fn index_page(
+        &self,
+        _agents: &[(Inputs<'_>, StoredState<'_>)],
+        _count: usize,
+    ) -> Vec<Vec<Result<IndexValues, HandlerError>>> {
+        Vec::new()
+    }
     fn queries_have_caller(&self) -> bool;
     /// Whether a query in the newest format is `#[internal]`.
     fn is_internal_query(&self, query: &[u8]) -> Result<bool, HandlerError>;

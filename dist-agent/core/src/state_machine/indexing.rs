@@ -32,7 +32,7 @@ rafted_value::messages! {
 
 impl Computed {
     /// `results` has one item for each index. The terms do not have the incarnation yet.
-    fn new(indexes: &[Index], results: Vec<Result<IndexValues, HandlerError>>) -> Self {
+    pub(super) fn new(indexes: &[Index], results: Vec<Result<IndexValues, HandlerError>>) -> Self {
         let (mut edition, mut terms, mut failures) = (Vec::new(), Vec::<Term>::new(), Vec::new());
         let mut results = Vec::from_iter(indexes.iter().zip(results));
         // If the agent has too many values in all, the index with the most must fail.
@@ -69,6 +69,11 @@ impl Computed {
         let (id, module) = find_module(context, key)?;
         let inputs = Inputs { id: &id, moment: cell.moment(context), context, rows: Some(&cell.rows) };
         Some(Self::of_state(module, context.environment::<Registry>()?.indexes(id.module()), inputs, cell.stored()))
+    }
+
+    pub(super) fn into_answer(self, cell: &AgentCell) -> AgentAnswer {
+        let computed = Self { terms: with_incarnation(self.terms, cell), ..self };
+        encode_to_vec(&computed).map_or_else(|error| AgentAnswer::Failed(error.to_string()), AgentAnswer::Answer)
     }
 
     fn check(&self) -> Result<(), HandlerError> {
@@ -120,9 +125,7 @@ pub(super) fn add_terms(
 
 /// Answers `AgentQuery::Terms`.
 pub(super) fn answer(context: &Context<'_>, key: &str, cell: &AgentCell) -> AgentAnswer {
-    let Some(computed) = Computed::of_cell(context, key, cell) else { return AgentAnswer::UnknownModule };
-    let computed = Computed { terms: with_incarnation(computed.terms, cell), ..computed };
-    encode_to_vec(&computed).map_or_else(|error| AgentAnswer::Failed(error.to_string()), AgentAnswer::Answer)
+    Computed::of_cell(context, key, cell).map_or(AgentAnswer::UnknownModule, |computed| computed.into_answer(cell))
 }
 
 /// Computes an agent's encoded values in the index `id`, in order.

@@ -1,7 +1,8 @@
-//! Runs a user's query on the agents of a page together, if their code is in another process.
+//! Runs a user's query, or the index methods, on the agents of a page together, if their code is in another process.
 
 use rafted_value::{Context, LogTime};
 
+use super::indexing::Computed;
 use super::registry::Registry;
 use crate::agent::module::Inputs;
 use crate::caller::Caller;
@@ -21,18 +22,48 @@ pub(super) fn answer(
     query: AgentQuery,
     cells: &mut dyn Iterator<Item = (String, AgentCell)>,
 ) -> Vec<(String, AgentAnswer)> {
-    let module = context.environment::<Registry>().and_then(|registry| registry.module(name));
-    let Some(module) = module.filter(|module| module.runner_gate().is_some()) else { return Vec::new() };
-    let (query, caller) = match query {
-        AgentQuery::User(query) => (query, Caller::Unknown),
-        AgentQuery::From(parts) => (parts.0, parts.1.map_or(Caller::Program, Caller::from)),
+    let Some(registry) = context.environment::<Registry>() else { return Vec::new() };
+    let Some(module) = registry.module(name).filter(|module| module.runner_gate().is_some()) else { return Vec::new() };
+    let asked = match query {
+        AgentQuery::User(query) => Some((query, Caller::Unknown)),
+        AgentQuery::From(parts) => Some((parts.0, parts.1.map_or(Caller::Program, Caller::from))),
+        AgentQuery::Terms => None,
         _ => return Vec::new(),
     };
+    let agents = first_agents(name, cells, |cell| {
+        asked.as_ref().is_none_or(|(query, _)| {
+            cell.activation.incarnation == query.incarnation && module.answers(query.version, cell.version)
+        })
+    });
+    let calls = Vec::from_iter(agents.iter().map_while(|(id, cell)| {
+        let mut moment = cell.moment(context);
+        if asked.is_some() {
+            moment.log_time = moment.log_time.max(now);
+        }
+        Some((Inputs { id, moment, context, rows: Some(&cell.rows) }, cell.stored()?))
+    }));
+    let answers: Vec<AgentAnswer> = match asked {
+        Some((query, caller)) => {
+            module.query_page(&calls, &query.query, &caller).into_iter().map(AgentAnswer::Answer).collect()
+        }
+        None => {
+            let indexes = registry.indexes(name);
+            let results = module.index_page(&calls, indexes.len()).into_iter().zip(&agents);
+            results.map(|(results, (_, cell))| Computed::new(indexes, results).into_answer(cell)).collect()
+        }
+    };
+    agents.iter().map(|(id, _)| id.as_stored().to_owned()).zip(answers).collect()
+}
+
+/// Takes the agents for one message. It ends before an agent that has no state, or cannot be read.
+fn first_agents(
+    module: &str,
+    cells: &mut dyn Iterator<Item = (String, AgentCell)>,
+    is_readable: impl Fn(&AgentCell) -> bool,
+) -> Vec<(AgentId, AgentCell)> {
     let (mut agents, mut bytes) = (Vec::new(), 0);
     for (key, cell) in cells.take(MAX_AGENTS) {
-        let is_readable =
-            cell.activation.incarnation == query.incarnation && module.answers(query.version, cell.version);
-        let id = AgentId::from_stored(&key).ok().filter(|id| is_readable && id.module() == name);
+        let id = AgentId::from_stored(&key).ok().filter(|id| is_readable(&cell) && id.module() == module);
         let Some((id, state)) = id.zip(cell.stored()) else { break };
         bytes += state.bytes.len();
         agents.push((id, cell));
@@ -40,11 +71,5 @@ pub(super) fn answer(
             break;
         }
     }
-    let calls = Vec::from_iter(agents.iter().map_while(|(id, cell)| {
-        let mut moment = cell.moment(context);
-        moment.log_time = moment.log_time.max(now);
-        Some((Inputs { id, moment, context, rows: Some(&cell.rows) }, cell.stored()?))
-    }));
-    let answers = module.query_page(&calls, &query.query, &caller).into_iter().map(AgentAnswer::Answer);
-    agents.iter().map(|(id, _)| id.as_stored().to_owned()).zip(answers).collect()
+    agents
 }

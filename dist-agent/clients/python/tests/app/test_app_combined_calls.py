@@ -1,9 +1,9 @@
-"""Tests the calls that are combined: a command with its indexes, and the queries of a page."""
+"""Tests the calls that are combined: a command with its indexes, and the calls for a page of agents."""
 
 from collections.abc import Iterator
 
 import pytest
-from apps import Cluster, run_app
+from apps import TIMEOUT, Cluster, run_app, wait_for
 
 PROGRAM = """
 import os
@@ -99,3 +99,22 @@ def test_a_page_is_one_message_and_a_failure_concerns_one_agent(cluster: Cluster
     assert node.metric("dist_agent_app_call_seconds_count") - before < AGENTS
     for fault in ["fails", "dies"]:
         assert answers("find/default/paged/by", {"query": {"read": {fault: 7}}}) == expected | {7: None}
+
+
+def test_a_backfill_sends_pages_and_a_crash_concerns_one_agent() -> None:
+    with run_app(PROGRAM.replace("    @index\n    def shape", "    @query\n    def shape")) as cluster:
+        (node,) = cluster.nodes
+        for number in range(100, 100 + COMMANDS):
+            cluster.agent("plain", str(number)).command({"set": {"number": number}})
+        cluster.roll(PROGRAM)
+        assert cluster.client.count("default", "plain", "shape", timeout=TIMEOUT) == COMMANDS
+        assert node.metric("dist_agent_app_call_seconds_count") < COMMANDS / 2
+    with run_app(PROGRAM.replace("    @index\n    def shape", "    @query\n    def shape")) as cluster:
+        for number in range(AGENTS):
+            cluster.agent("plain", str(number)).command({"set": {"number": number}})
+        cluster.roll(PROGRAM)
+
+        def has_all_others() -> bool | None:
+            return cluster.client.count("default", "plain", "shape", allow_incomplete=True) == AGENTS - 1 or None
+
+        wait_for(has_all_others, "the entries of the healthy agents")

@@ -9,14 +9,15 @@ use tokio::time::Instant;
 
 use super::{Undecided, leave_to_other_replica};
 use crate::id::AgentId;
-use crate::runner_gate::{RunnerGate, add_processor_time};
+use crate::runner_gate::{RunnerGate, add_processor_time, take_processor_wait};
 use crate::stored::message::AgentCell;
 
 /// How long a command waits for a runner before it is postponed to the next round.
 const COMMAND_WAIT: Duration = Duration::from_millis(2);
 /// A timeout waits longer than a command, because its next chance is a whole tick away.
 const TIMEOUT_WAIT: Duration = Duration::from_millis(25);
-/// Once the commands of a round have spent this long on runners, the remaining ones are postponed.
+/// Once the commands of a round have spent this long on runners, the remaining ones are postponed. Waits for a
+/// processor do not count: on busy cores, rounds would shrink, and each command would cost even more.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(20);
 /// After such a round, the replica pauses for up to this time. The pause counts as load, because a saturated shard
 /// could otherwise stay below the load at which it is split.
@@ -71,10 +72,11 @@ pub(super) fn run<T>(
         }
         return Err(Undecided::Later);
     }
+    take_processor_wait();
     // The shard runs one call at a time, so it is saturated even if the runner gets only a part of a core.
     let result = count_elapsed_time(code);
     drop(permit);
-    spent.set(spent.get().saturating_add(began.elapsed()));
+    spent.set(spent.get().saturating_add(began.elapsed().saturating_sub(take_processor_wait())));
     if spent.get() >= limit {
         add_processor_time(ROUND_PAUSE);
     }
@@ -124,6 +126,23 @@ mod tests {
         };
         assert_eq!(all(RunnerGate::new(1, || None)), ["later", "ran", "ran"]);
         assert_eq!(all(RunnerGate::new(1, || Some("planned".into()))), ["transferred", "transferred", "ran"]);
+    }
+
+    #[test]
+    fn waits_for_a_processor_do_not_end_a_round() {
+        let (gate, hands_over) = (RunnerGate::new(1, || None), Cell::new(false));
+        let next_after = |reported: Duration| {
+            let spent = Cell::default();
+            let mut deciding = Deciding::new(Basis::Unknown, Context::new(LogTime::default(), 1, None), &hands_over);
+            deciding.spent = Some(&spent);
+            let code = || {
+                std::thread::sleep(MAX_ROUND_TIME);
+                crate::runner_gate::add_processor_wait(reported);
+            };
+            assert!(run(&deciding, (&gate, &id("m", "a")), Purpose::Command, code).is_ok());
+            attempt(&gate, &spent, Purpose::Command)
+        };
+        assert_eq!([Duration::MAX, Duration::ZERO].map(next_after), ["ran", "later"]);
     }
 
     #[tokio::test(start_paused = true)]
