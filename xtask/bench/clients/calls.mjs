@@ -20,8 +20,11 @@ async function run(seconds) {
   let calls = 0;
   await Promise.all(numbers.map(async (number) => {
     const counter = cluster.agent(QUOTA, "counter", `agent-${String(number).padStart(7, "0")}`);
+    let exists = false;
     do {
-      await counter.command({ add: 1 }, { timeout: 60_000 });
+      if (load === "queries" && exists) await counter.query("get", { timeout: 60_000 });
+      else await counter.command({ add: 1 }, { timeout: 60_000 });
+      exists = true;
       calls += 1;
     } while (performance.now() < end);
   }));
@@ -67,4 +70,5 @@ async function gather() {
   return { seconds, failed: errors.length, error: errors[0] ?? null };
 }
 
-console.log(JSON.stringify(await (load === "callers" ? callers(Number(secondsText)) : gather())));
+const isTimed = load === "callers" || load === "queries";
+console.log(JSON.stringify(await (isTimed ? callers(Number(secondsText)) : gather())));

@@ -2,8 +2,9 @@
 
     calls.py CLIENT_FOLDER LOAD COUNT SECONDS NODE...
 
-The load `callers` runs COUNT callers for SECONDS, and measures the CPU time per call. The loads `spread` and `budget`
-gather COUNT calls: each to a new counter, or all to one budget. `calls.mjs` does the same with the TypeScript client.
+The loads `callers` and `queries` run COUNT callers for SECONDS, and measure the CPU time per command or query. `sync`
+is one caller with the sync client. The loads `spread` and `budget` gather COUNT calls: each to a new counter, or all to
+one budget. `calls.mjs` does the same with the TypeScript client.
 """
 
 from __future__ import annotations
@@ -17,18 +18,32 @@ from typing import Any
 sys.dont_write_bytecode = True
 sys.path.insert(0, sys.argv[1])
 
-from dist_agent import AsyncClient  # noqa: E402
+from dist_agent import AsyncClient, Client  # noqa: E402
 
 QUOTA = "bench"
 
 
-async def callers(cluster: AsyncClient, count: int, seconds: float) -> dict[str, Any]:
+def sync_caller(cluster: Client, seconds: float) -> dict[str, Any]:
+    """Like `callers`, for one thread."""
+    counter = cluster.agent(QUOTA, "counter", "sync")
+    for duration in (seconds / 2, seconds):
+        cpu, end, calls = time.process_time(), time.monotonic() + duration, 0
+        while calls == 0 or time.monotonic() < end:
+            counter.command({"add": 1}, timeout=60)
+            calls += 1
+    return {"calls": calls, "cpu_us": (time.process_time() - cpu) * 1e6 / calls}
+
+
+async def callers(cluster: AsyncClient, load: str, count: int, seconds: float) -> dict[str, Any]:
     """Runs callers that each wait for their replies. The first third of the time is a warm-up."""
 
     async def caller(number: int, end: float) -> int:
         counter, calls = cluster.agent(QUOTA, "counter", f"agent-{number:07}"), 0
         while calls == 0 or time.monotonic() < end:
-            await counter.command({"add": 1}, timeout=60)
+            if load == "queries" and calls > 0:
+                await counter.query("get", timeout=60)
+            else:
+                await counter.command({"add": 1}, timeout=60)
             calls += 1
         return calls
 
@@ -64,9 +79,13 @@ async def gather(cluster: AsyncClient, load: str, count: int) -> dict[str, Any]:
 async def main() -> None:
     """Runs the load that the command line names."""
     load, count, seconds, *nodes = sys.argv[2:]
+    if load == "sync":
+        with Client(nodes) as client:
+            print(json.dumps(sync_caller(client, float(seconds))), flush=True)
+        return
     async with AsyncClient(nodes) as cluster:
-        if load == "callers":
-            print(json.dumps(await callers(cluster, int(count), float(seconds))), flush=True)
+        if load in ("callers", "queries"):
+            print(json.dumps(await callers(cluster, load, int(count), float(seconds))), flush=True)
         else:
             print(json.dumps(await gather(cluster, load, int(count))), flush=True)
 

@@ -111,13 +111,30 @@ pub struct Cluster {
     _data: TempDir,
 }
 
-/// Whether etcd can be started.
+/// Older versions of etcd are no longer supported, and much slower.
+const OLDEST_ETCD: [u32; 2] = [3, 5];
+
+/// Whether etcd can be started. Fails if it is too old.
 pub fn has_etcd() -> Result<bool> {
-    match Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status() {
-        Ok(status) => Ok(status.success()),
+    match Command::new("etcd").arg("--version").stderr(Stdio::null()).output() {
+        Ok(output) if output.status.success() => check_etcd(&String::from_utf8_lossy(&output.stdout)).map(|()| true),
+        Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error).context("etcd cannot be started"),
     }
+}
+
+/// Checks the output of `etcd --version`.
+fn check_etcd(output: &str) -> Result<()> {
+    let version =
+        output.lines().find_map(|line| line.strip_prefix("etcd Version: ")).unwrap_or("of an unknown version");
+    let ([major, minor], found) = (OLDEST_ETCD, Vec::from_iter(version.split('.').map_while(|part| part.parse().ok())));
+    anyhow::ensure!(
+        found[..] >= OLDEST_ETCD[..],
+        "the PATH has etcd {version}, but a fair comparison needs {major}.{minor} or newer: install `etcd-server` of \
+         Debian 13, or take this etcd off the PATH"
+    );
+    Ok(())
 }
 
 /// Returns the shell command that runs the agents in Python. With `exec`, each runner is a direct child of its node, so
@@ -487,4 +504,15 @@ fn etcd_node(data: &Path, name: &str, [listen, advertised, client]: [SocketAddr;
     let cluster = ["--initial-cluster", all, "--initial-cluster-state", "new", "--logger", "zap"];
     arguments.extend(cluster.map(Into::into));
     watch("etcd".as_ref(), &arguments, client, "KILL")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unsupported_etcd_is_refused() {
+        let is_accepted = |version| check_etcd(&format!("etcd Version: {version}\nGo Version: go1.24.0\n")).is_ok();
+        assert_eq!(["3.4.23", "3.5.16", "3.10.0-rc.1", "4.0.0", ""].map(is_accepted), [false, true, true, true, false]);
+    }
 }

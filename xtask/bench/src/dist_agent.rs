@@ -168,7 +168,7 @@ fn start_etcd(side: Side, tls: &Path) -> Result<Option<Cluster>> {
 fn finds_etcd() -> Result<bool> {
     let is_installed = has_etcd()?;
     if !is_installed {
-        println!("etcd is not on the PATH (Debian: etcd-server), so the rows have no comparison with etcd");
+        println!("etcd is not on the PATH (Debian 13: etcd-server), so the rows have no comparison with etcd");
     }
     Ok(is_installed)
 }

@@ -82,7 +82,7 @@ fn get(options: &Options, tls: &Path) -> Result<Row> {
     if has_etcd()? {
         clusters.push(Cluster::start(Side::Etcd, tls)?);
     } else {
-        println!("etcd is not on the PATH (Debian: etcd-server): the row will have no ratio");
+        println!("etcd is not on the PATH (Debian 13: etcd-server): the row will have no ratio");
     }
     let measured = interleave(options, &mut clusters, Kind::Read, CLIENTS)?;
     Ok(match &measured[..] {

@@ -54,7 +54,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
     protocols::make_certificates(tls.path(), &names)?;
     let has_etcd = has_etcd()?;
     if !has_etcd {
-        println!("etcd is not on the PATH (Debian: etcd-server): rows that compare with it have no ratio");
+        println!("etcd is not on the PATH (Debian 13: etcd-server): rows that compare with it have no ratio");
     }
     Bench { options, tls: tls.path(), has_etcd, clusters: HashMap::new() }.rows()
 }

@@ -47,7 +47,7 @@ const LOADS: [(&str, &[Aim], Load); 13] = [
     ("large-keys", large_values::AIMS, |run| large_values::measure(run, Store::Keys).boxed_local()),
     ("large-agents", large_values::AIMS, |run| large_values::measure(run, Store::Agents).boxed_local()),
     ("clients-python", clients::AIMS, |run| clients::measure(run, Language::Python).boxed_local()),
-    ("clients-typescript", clients::AIMS, |run| clients::measure(run, Language::TypeScript).boxed_local()),
+    ("clients-typescript", clients::TYPESCRIPT_AIMS, |run| clients::measure(run, Language::TypeScript).boxed_local()),
     ("distance", distance::AIMS, |run| distance::measure(run).boxed_local()),
 ];
 

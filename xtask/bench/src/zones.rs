@@ -171,7 +171,7 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
     } else if has_etcd()? {
         systems.push(System::start(options, "etcd", Side::EtcdZones, tls.path())?);
     } else {
-        println!("etcd is not on the PATH (Debian: etcd-server), so the rows have no comparison with etcd");
+        println!("etcd is not on the PATH (Debian 13: etcd-server), so the rows have no comparison with etcd");
     }
     for _ in 0..options.rounds {
         systems.iter_mut().try_for_each(|system| system.rounds(options))?;

@@ -1,5 +1,5 @@
-//! Many concurrent calls in one process that uses the Python or the TypeScript client. The programs that make the calls
-//! are in the folder `clients` of the benchmarks.
+//! Few or many calls at once in one process that uses the Python or the TypeScript client. The programs that make the
+//! calls are in the folder `clients` of the benchmarks.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,17 +16,32 @@ const CALLERS: u64 = 250;
 /// The folder of the clients in the repository.
 const CLIENTS: &str = "dist-agent/clients";
 
-const EARLIER: &str = "the earlier client";
+/// The loads whose CPU time is compared: the row, the name of the earlier client's figure, the load, and its callers.
+const COMPARED: [(&str, &str, &str, u64); 4] = [
+    ("sync-cpu", "the earlier sync client", "sync", 1),
+    ("alone-cpu", "the earlier client alone", "callers", 1),
+    ("queries-cpu", "the earlier client's queries", "queries", 8),
+    ("cpu", "the earlier client", "callers", CALLERS),
+];
 
+const fn compared(at: usize, at_most: f64) -> Aim {
+    Aim::new(COMPARED[at].0, "us per call").against(Baseline::Figure(COMPARED[at].1)).at_most(at_most)
+}
+
+/// Only Python has a sync client.
+pub const TYPESCRIPT_AIMS: &[Aim] = AIMS.split_at(1).1;
 pub const AIMS: &[Aim] = &[
-    Aim::new("cpu", "us per call").against(Baseline::Figure(EARLIER)).at_most(0.2),
+    compared(0, 0.45),
+    compared(1, 0.45),
+    compared(2, 0.45),
+    compared(3, 0.2),
     Aim::new("spread", "s"),
     Aim::new("spread-failed", "calls").at_most(0.0),
     Aim::new("budget", "s"),
     Aim::new("budget-failed", "calls").at_most(0.0),
 ];
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub enum Language {
     Python,
     TypeScript,
@@ -45,7 +60,7 @@ pub async fn measure(run: &mut Run, language: Language) -> Result<()> {
 
     let (cluster, _) = run.start(Side::HttpDurable)?;
     let nodes: Vec<_> = cluster.client_addresses().iter().map(|address| format!("http://{address}")).collect();
-    let (callers, calls, seconds) = (run.count(CALLERS), run.count(CALLS), run.options.seconds);
+    let (calls, seconds) = (run.count(CALLS), run.options.seconds);
     let call = |client: &Path, load: &str, count: u64| {
         let mut command = language.command(client);
         command.args([load, &count.to_string(), &seconds.to_string()]).args(&nodes);
@@ -53,8 +68,11 @@ pub async fn measure(run: &mut Run, language: Language) -> Result<()> {
         println!("  {load}, {count} at once: {answer}");
         anyhow::Ok(answer)
     };
-    for (name, client) in [(EARLIER, &earlier), ("cpu", &current)] {
-        run.figures.set(name, number(&call(client, "callers", callers)?, "cpu_us")?);
+    for (row, baseline, load, callers) in COMPARED.into_iter().skip(usize::from(language == Language::TypeScript)) {
+        let callers = if callers == CALLERS { run.count(callers) } else { callers };
+        for (name, client) in [(baseline, &earlier), (row, &current)] {
+            run.figures.set(name, number(&call(client, load, callers)?, "cpu_us")?);
+        }
     }
     for (load, failed) in [("spread", "spread-failed"), ("budget", "budget-failed")] {
         let answer = call(&current, load, calls)?;

@@ -29,7 +29,7 @@ pub async fn measure(run: &mut Run) -> Result<()> {
     run.figures.set("256", many.per_second);
     run.figures.set(MEDIAN, one.p50_us / 1e3);
     run.figures.set("one-p99", one.p99_us / 1e3);
-    ensure!(has_etcd()?, "etcd is not on the PATH (Debian: etcd-server), so the rate has no baseline");
+    ensure!(has_etcd()?, "etcd is not on the PATH (Debian 13: etcd-server), so the rate has no baseline");
     run.figures.set(ETCD, many_and_one(&options, ETCD, Side::EtcdZones, &run.tls)?.0.per_second);
     Ok(())
 }
