@@ -21,7 +21,7 @@ pub const VERSION_SCAN_FORMS: u32 = 6;
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.
-pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7, 8, 8]);
+pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7, 8, 9]);
 pub(crate) const FIRST_FORMAT: u32 = SHARD.at(1);
 pub(crate) const FORMAT: u32 = SHARD.newest();
 /// Requests without a serial number have compact records, and `Tick` removes expired records (`receipts.rs`).
@@ -62,3 +62,5 @@ pub(crate) const VERSIONED_REPLIES_SINCE: u32 = SHARD.at(5);
 pub(crate) const CHECKED_SIZES_SINCE: u32 = SHARD.at(5);
 /// A command fails if its value refers to rows that its key does not have (`origin.rs`).
 pub(crate) const CHECKED_ROWS_SINCE: u32 = SHARD.at(5);
+/// A window drops the receipts that its client has finished with (`requests/id.rs`).
+pub(crate) const FINISHED_SERIALS_SINCE: u32 = SHARD.at(6);

@@ -299,7 +299,8 @@ impl<'a> Counting<'a> {
             return;
         }
         let path = format!("/v1/agents/{QUOTA}/{MODULE}/{}-{at}/command", self.name);
-        let request = Request::post(path, ADD_ONE).once(self.next_id());
+        // As in the libraries' keys, the last two digits say that no earlier request is open.
+        let request = Request::post(path, ADD_ONE).once(format!("_auto7_{}00", self.next_id()));
         let Some(answer) = self.tally.send_until_known(self.client, "an increment", &request) else { return };
         let expected = self.counts[at] + 1;
         let reply = reply(&answer);

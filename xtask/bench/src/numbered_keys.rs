@@ -33,6 +33,8 @@ pub struct NumberedKey<'a> {
     keys: &'a NumberedKeys,
     name: usize,
     serial: u64,
+    /// The distance to the oldest serial that was open when this key was taken.
+    distance: u64,
 }
 
 impl NumberedKeys {
@@ -48,7 +50,9 @@ impl NumberedKeys {
         let window = &mut windows[*latest];
         window.highest += 1;
         window.open |= bit(window.highest);
-        NumberedKey { keys: self, name: *latest, serial: window.highest }
+        // After the rotation, the lowest bit is that of the oldest serial in the window.
+        let oldest = window.open.rotate_right(((window.highest + 1) % WINDOW) as u32).trailing_zeros();
+        NumberedKey { keys: self, name: *latest, serial: window.highest, distance: WINDOW - 1 - u64::from(oldest) }
     }
 }
 
@@ -73,7 +77,7 @@ impl fmt::Display for NumberedKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The libraries' names are 16 random hex digits. Leading zeros would compress better than those.
         let name = (self.name as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        write!(f, "{name:016x}:{}", self.serial)
+        write!(f, "_auto7_{name:016x}:{}{:02}", self.serial, self.distance)
     }
 }
 
@@ -104,9 +108,11 @@ mod tests {
         };
         let slow = keys.take();
         (2..=WINDOW).for_each(|serial| assert_eq!(next(), (0, serial)));
-        let _also_slow = keys.take();
+        let also_slow = keys.take();
         drop(slow);
         (2..=WINDOW).for_each(|serial| assert_eq!(next(), (1, serial)));
         assert_eq!(next(), (0, WINDOW + 1));
+        let keys = [also_slow, keys.take(), keys.take()].map(|key| key.to_string());
+        assert_eq!(keys.each_ref().map(|key| key.split_once(':').unwrap().1), ["100", "6600", "6701"]);
     }
 }

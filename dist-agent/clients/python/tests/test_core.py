@@ -94,9 +94,11 @@ def test_every_open_serial_stays_within_the_window_of_its_client_name(seed: int)
         if len(open_serials) < 200 and chance.random() < 0.6:
             serial = names.take()
             name, number = serial.key.split(":")
-            assert int(number) == highest.get(name, 0) + 1
-            highest[name] = int(number)
+            assert int(number) // 100 == highest.get(name, 0) + 1
+            highest[name] = int(number) // 100
             open_serials.append(serial)
+            keys = [other.key.split(":") for other in open_serials + abandoned]
+            assert highest[name] - int(number) % 100 == min(int(own) // 100 for other, own in keys if other == name)
         elif open_serials:
             serial = open_serials.pop(chance.randrange(len(open_serials)))
             if chance.random() < 0.02:
@@ -106,7 +108,7 @@ def test_every_open_serial_stays_within_the_window_of_its_client_name(seed: int)
                 serial.close()
         for serial in open_serials + abandoned:
             name, number = serial.key.split(":")
-            assert highest[name] - int(number) < WINDOW, "a node would have forgotten this serial"
+            assert highest[name] - int(number) // 100 < WINDOW, "a node would have forgotten this serial"
 
 
 def test_callers_use_as_few_client_names_as_possible() -> None:
@@ -114,8 +116,8 @@ def test_callers_use_as_few_client_names_as_possible() -> None:
     for _ in range(1_000):
         serial = names.take()
         serial.close()
-    assert serial.key == "a:1000"
-    assert {names.take().key[0] for _ in range(200)} == {"a", "b", "c", "d"}
+    assert serial.key == "_auto7_a:100000"
+    assert {names.take().key[7] for _ in range(200)} == {"a", "b", "c", "d"}
 
 
 def test_an_abandoned_serial_forces_a_new_name_only_when_the_window_is_full() -> None:
@@ -126,7 +128,16 @@ def test_an_abandoned_serial_forces_a_new_name_only_when_the_window_is_full() ->
         serial = names.take()
         serial.close()
         keys.append(serial.key)
-    assert keys[-2:] == ["a:64", "b:1"]
+    assert keys[-2:] == ["_auto7_a:6463", "_auto7_b:100"]
+
+
+def test_a_cancelled_write_stays_open_only_if_a_cleanup_resumes_it() -> None:
+    names = Names(iter("a").__next__)
+    plain, resumed = names.take(), names.take()
+    resumed.is_resumed = True
+    plain.interrupt()
+    resumed.interrupt()
+    assert names.take().key == "_auto7_a:301"
 
 
 def test_events_are_parsed_with_any_chunk_size() -> None:

@@ -206,7 +206,7 @@ def test_commands_may_end_and_start_while_the_same_thread_generates_a_key() -> N
     taking = threading.Thread(target=lambda: keys.append(prepare().key), daemon=True)
     taking.start()
     taking.join(10)
-    assert keys == ["inner:1", "outer:1"]
+    assert keys == ["_auto7_inner:100", "_auto7_outer:100"]
 
 
 RESERVED: dict[str, Any] = {"reply": {"reserved": {"left": {}}}}

@@ -226,7 +226,7 @@ export class Hold {
   async reserve(request: Request<Units>, options: CallOptions & ReserveOptions): Promise<Hold> {
     const reserving = this.#client.prepare(requests.converted(request, (left) => this.#withLeft(left)), options);
     try {
-      return await this.#client.runAgain(reserving, options);
+      return await this.#client.runAgain(resumed(reserving), options);
     } catch (error) {
       // After `UnknownOutcome`, the error's `retry` returns the hold.
       const isOrphaned = reserving.attempts > 0 && (error instanceof HoldEnded || !(error instanceof DistAgentError));
@@ -253,7 +253,7 @@ export class Hold {
 
   async #close(request: Request<Units>, options: CallOptions): Promise<Units> {
     this.#closing = this.#client.prepare(requests.converted(request, (left) => this.#withLeft(left).left), options);
-    return await this.#client.runAgain(this.#closing, options);
+    return await this.#client.runAgain(resumed(this.#closing), options);
   }
 
   /**
@@ -271,4 +271,10 @@ export class Hold {
     if (!this.#isClosed) await (this.#recorded ? this.settle(undefined, options) : this.release(options));
     else if (this.#closing?.isFinished === false) await this.#client.runAgain(this.#closing, options);
   }
+}
+
+/** Keeps the idempotency key valid for a cleanup, even if the call is aborted. */
+function resumed<T>(sending: Sending<T>): Sending<T> {
+  if (sending.serial !== undefined) sending.serial.isResumed = true;
+  return sending;
 }

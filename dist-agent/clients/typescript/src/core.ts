@@ -25,8 +25,9 @@
  * If a reused connection breaks, a browser sends the request again, and the page sees only the second response. So in a
  * browser, a refusal whose cause may have arisen in between does not prove that a write had no effect.
  *
- * A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
- * each write. A serial is *open* until the outcome of its write is known.
+ * A generated idempotency key has a random client name, and a serial number that increases with each write. A serial is
+ * *open* until the outcome of its write is known. Two further digits give the distance to the oldest open serial, so
+ * that agents can drop the replies before that one.
  *
  * All times are in milliseconds.
  */
@@ -419,12 +420,14 @@ class Lane {
 /** The generated idempotency key of one write. */
 export class Serial {
   readonly key: string;
+  /** Whether a cleanup sends the write again if its call is aborted. */
+  isResumed = false;
 
   constructor(
     readonly lane: Lane,
     readonly number: number,
   ) {
-    this.key = `${lane.name}:${number}`;
+    this.key = `_auto7_${lane.name}:${100 * number + number - (lane.oldest ?? number)}`;
   }
 
   /** Closes the serial. Call this when the outcome of the write is known. */
@@ -438,7 +441,8 @@ export class Serial {
    * `UnknownOutcome` and may call its `retry`.
    */
   interrupt(): void {
-    if (!this.lane.abandoned.has(this.number)) this.close();
+    if (this.isResumed && this.lane.open.has(this.number)) this.abandon();
+    else if (!this.lane.abandoned.has(this.number)) this.close();
   }
 
   /**

@@ -80,6 +80,8 @@ test("every open serial stays within the window of its client name", () => {
       assert.equal(serial.number, (highest.get(name) ?? 0) + 1);
       highest.set(name, serial.number);
       open.push(serial);
+      const distance = String(serial.number - Math.min(...serial.lane.open)).padStart(2, "0");
+      assert.equal(serial.key, `_auto7_${name}:${serial.number}${distance}`);
       for (const { lane, number } of open) assert.ok((highest.get(lane.name) ?? 0) - number < WINDOW);
     } else {
       const [serial] = open.splice(Math.floor(chance() * open.length), 1);
@@ -88,6 +90,15 @@ test("every open serial stays within the window of its client name", () => {
     }
   }
   assert.ok(count > 4);
+});
+
+test("an aborted write stays open only if a cleanup resumes it", () => {
+  const names = new Names(() => "a");
+  const [plain, resumed] = [names.take(), names.take()];
+  resumed.isResumed = true;
+  plain.interrupt();
+  resumed.interrupt();
+  assert.equal(names.take().key, "_auto7_a:301");
 });
 
 test("events are parsed with any chunk size", () => {

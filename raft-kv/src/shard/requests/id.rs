@@ -1,11 +1,12 @@
-//! Decodes the id of a request. Its stored form, [`Once`], is a public type that cannot get new fields. So the first
-//! character of the client's name says what the fields mean:
+//! Decodes the id of a request. Its stored form, [`Once`], is a public type that cannot get new fields. So the
+//! beginning of the client's name says what the fields mean:
 //!
 //! ```text
 //!   \1 millis \1 name      the key keeps the request for that time; the name may begin with one of the next two
 //!   ~name                  a client that asks the key to forget it when it is done
 //!   =text                  a single request with a free-form name
 //!   >epoch epoch sender    a request of a sequence; `fingerprint` is a time
+//!   _auto7_name            a client whose serials say which of its earlier requests it has finished
 //! ```
 
 use std::time::Duration;
@@ -26,6 +27,11 @@ pub const TEXT: char = '=';
 /// No client's name contains one of these two characters.
 const SEQUENCE: char = '>';
 const RETENTION_DELIMITER: char = '\u{1}';
+
+/// The name prefix of the clients that the libraries generate. It is valid in all releases, and no user would choose it.
+/// Their serial is `100 * NUMBER + OPEN`: the client will retry no request with a number below `NUMBER - OPEN`.
+const GENERATED: &str = "_auto7_";
+const SERIALS_PER_NUMBER: u64 = 100;
 
 /// The meaning of a [`Once`].
 pub(crate) enum RequestId {
@@ -54,6 +60,15 @@ pub struct Position {
     pub serial: u64,
     /// The request was not sent before this time.
     pub since: LogTime,
+}
+
+impl Named {
+    /// Returns the serial up to which the client will retry no request, if its own serial says so.
+    pub(super) fn finished_up_to(&self) -> Option<u64> {
+        let (number, open) = (self.serial / SERIALS_PER_NUMBER, self.serial % SERIALS_PER_NUMBER);
+        let oldest = number.checked_sub(open).filter(|_| self.client.starts_with(GENERATED))?;
+        (oldest * SERIALS_PER_NUMBER).checked_sub(1)
+    }
 }
 
 impl From<Once> for RequestId {

@@ -41,13 +41,22 @@ pub(crate) struct Rules {
     pub(super) always_checks_erasure: bool,
     /// Whether new windows are rows (`window_rows.rs`).
     pub(super) has_window_rows: bool,
+    /// Whether such a window drops the receipts up to [`Named::finished_up_to`].
+    pub(super) drops_finished: bool,
 }
 
 impl Rules {
     pub(crate) fn new(retention: Retention, has_receipts: bool) -> Self {
         let has_receipts = has_receipts && retention != Retention::FirstRelease;
         let max_receipts = if has_receipts { MAX_REQUEST_NAMES_PER_KEY } else { 0 };
-        Self { retention, max_receipts, has_rows: false, always_checks_erasure: true, has_window_rows: true }
+        Self {
+            retention,
+            max_receipts,
+            has_rows: false,
+            always_checks_erasure: true,
+            has_window_rows: true,
+            drops_finished: true,
+        }
     }
 
     /// Whether the client's window belongs in rows. As with receipts, the clients of earlier protocols stay in cells.

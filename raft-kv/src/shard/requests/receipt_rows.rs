@@ -15,7 +15,7 @@ use super::named_requests::Rules;
 use super::receipts::{NAME_BYTES, NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
 use super::window_layout::{Part, Window, has_blocks, timestamp};
-use crate::forms::{FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
+use crate::forms::{FINISHED_SERIALS_SINCE, FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::{HashRange, KeyHash};
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 use crate::shard::version::{format_of, has_format};
@@ -126,6 +126,7 @@ impl ReceiptRows {
             has_rows,
             always_checks_erasure,
             has_window_rows,
+            drops_finished: has_format(context, FINISHED_SERIALS_SINCE),
             ..Rules::new(retention, has_format(context, RECEIPTS_SINCE))
         }
     }

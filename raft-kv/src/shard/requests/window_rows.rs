@@ -7,6 +7,9 @@
 //! Blocks are deleted with their head. Their own expiry is never earlier, because an active client renews them once a
 //! day. The head keeps a summary of each block, so the requests of a missing block are refused as too old.
 //!
+//! If a client says which requests it has finished (`id.rs`), their receipts are dropped, and the head's *floor* refuses
+//! their late duplicates. Such a head usually has one receipt, and no blocks.
+//!
 //! Only a command of forms 5 creates a head. From then on, all replicas can read it, so commands in any format use it.
 
 use std::collections::BTreeMap;
@@ -108,6 +111,18 @@ impl Window {
         self.newest.extend_from_slice(receipt);
         self.highest = self.highest.max(serial);
         changes
+    }
+
+    /// Replaces the receipts up to this serial with the floor.
+    pub(super) fn drop_up_to(&mut self, finished: u64) -> BlockChanges {
+        self.floor = self.floor.max(Some(finished));
+        let mut open = Vec::new();
+        for receipt in Receipt::all(&self.newest).filter(|receipt| serial_of(*receipt) > finished) {
+            receipt.write(&mut open);
+        }
+        self.newest.clear();
+        self.newest.extend(open);
+        self.blocks.extract_if(.., |block| block.highest <= finished).map(|block| (block, None)).collect()
     }
 
     /// Encodes the head that replaces the content of `slot`. If possible, the row keeps its time and its length, and

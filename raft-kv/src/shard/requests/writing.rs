@@ -11,7 +11,7 @@ use super::retention::has_expired;
 use super::saved_requests::window_of;
 use super::sequences::Mark;
 use super::window_layout::{Part, Window, parents_of, timestamp};
-use super::window_rows::{block_time, renewed, serial_of, without_expired_replies};
+use super::window_rows::{BlockChanges, block_time, renewed, serial_of, without_expired_replies};
 use crate::hash::KeyHash;
 use crate::rows::layout::{Space, hash_of};
 use crate::shard::archive::Key;
@@ -48,6 +48,9 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
                 let (mut window, time) = (self.open_window(&slot), rules.retention.timestamp(now));
                 if is_in_cell && let Some(earlier) = self.take_window(hash, key, &named.client) {
                     self.join(&slot, &mut window, &earlier);
+                }
+                if let Some(finished) = named.finished_up_to().filter(|_| rules.drops_finished) {
+                    self.write_blocks(&slot, window.drop_up_to(finished));
                 }
                 (window.used, window.parents) = (window.used.max(time), parents_of(key));
                 let receipt = Receipt::encode(named.serial.into(), named.fingerprint, time.max(now), &reply);
@@ -212,7 +215,11 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     }
 
     fn add_receipt(&mut self, head: &Slot, window: &mut Window, serial: u64, receipt: &[u8]) {
-        for (block, next) in window.add(&head.row, serial, receipt, self.tracker.now) {
+        self.write_blocks(head, window.add(&head.row, serial, receipt, self.tracker.now));
+    }
+
+    fn write_blocks(&mut self, head: &Slot, changes: BlockChanges) {
+        for (block, next) in changes {
             let slot = self.rows.find(self.table, block.row(&head.row));
             self.put(slot, next.as_deref().map(value_of));
         }

@@ -188,7 +188,7 @@ class AsyncHold(BaseHold[AsyncSender]):
     async def _reserve(self, request: Request[dict[str, int]], timeout: float | None, *, is_named: bool) -> Self:
         reserving = await self._client._begin(then(request, self._reserved), timeout)
         try:
-            return await self._client._run_again(reserving, timeout)
+            return await self._client._run_again(reserving.resumed(), timeout)
         except BaseException as error:
             if not is_named and is_orphaned(reserving, error):
                 connections = await self._client._connections()

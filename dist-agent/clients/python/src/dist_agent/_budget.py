@@ -183,7 +183,7 @@ class Hold(BaseHold[Sender]):
     def _reserve(self, request: Request[dict[str, int]], timeout: float | None, *, is_named: bool) -> Self:
         reserving = self._client._begin(then(request, self._reserved), timeout)
         try:
-            return self._client._run_again(reserving, timeout)
+            return self._client._run_again(reserving.resumed(), timeout)
         except BaseException as error:
             if not is_named and is_orphaned(reserving, error):
                 self._abandon(reserving, CLEANUP_TIMEOUT / 2)

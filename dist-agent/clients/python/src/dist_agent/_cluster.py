@@ -123,6 +123,12 @@ class Sending(Generic[T]):
     attempts: int = 0
     """The number of attempts so far, including those of `retry`."""
 
+    def resumed(self) -> Sending[T]:
+        """Keeps the idempotency key valid for a cleanup, even if the call is cancelled."""
+        if self.serial is not None:
+            self.serial.is_resumed = True
+        return self
+
     def age(self) -> float:
         """Returns the seconds since the first call started."""
         return max(time.time() - self.wall_start, time.monotonic() - self.monotonic_start)

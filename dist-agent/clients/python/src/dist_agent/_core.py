@@ -20,8 +20,9 @@ fails with `NotHappened`. For a request that ends an agent, 404 `agent_not_found
 An erase is *keyless*: it has no idempotency key, so a second attempt could erase an agent that was created after the
 first one. Each attempt therefore gets all the time that is left, and the first unknown outcome ends the call.
 
-A generated idempotency key has the form `NAME:SERIAL`: a random client name, and a serial number that increases with
-each write. A serial is *open* until the outcome of its write is known.
+A generated idempotency key has a random client name, and a serial number that increases with each write. A serial is
+*open* until the outcome of its write is known. Two further digits give the distance to the oldest open serial, so that
+agents can drop the replies before that one.
 """
 
 from __future__ import annotations
@@ -398,7 +399,9 @@ class Serial:
 
     def __init__(self, lane: _Lane, number: int) -> None:
         self._lane, self._number = lane, number
-        self.key = f"{lane.name}:{number}"
+        self.key = f"_auto7_{lane.name}:{number}{number - lane.oldest_open():02}"
+        self.is_resumed = False
+        """Whether a cleanup sends the write again if its call is cancelled."""
 
     def close(self) -> None:
         """Closes the serial. Call this when the outcome of the write is known."""
@@ -408,7 +411,9 @@ class Serial:
     def interrupt(self) -> None:
         """Closes the serial of a cancelled call. An abandoned serial stays open, because the caller still has an
         earlier `UnknownOutcome` and may call its `retry`."""
-        if self._number not in self._lane.abandoned:
+        if self.is_resumed and self._number in self._lane.open:
+            self.abandon()
+        elif self._number not in self._lane.abandoned:
             self.close()
 
     def abandon(self) -> None:
@@ -423,9 +428,17 @@ class _Lane:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.next = 1
+        self.next = self._oldest = 1
         self.open: set[int] = set()
         self.abandoned: set[int] = set()
+
+    def oldest_open(self) -> int:
+        """Call this only while a serial is open."""
+        oldest = self._oldest
+        while oldest not in self.open:
+            oldest += 1
+        self._oldest = oldest
+        return oldest
 
     def has_room(self) -> bool:
         # No open serial is older than this one, because a full lane gives out no serial.

@@ -74,7 +74,7 @@ class BaseHold(Generic[C]):
 
     def _prepare(self, request: Request[dict[str, int]], timeout: float | None) -> Sending[dict[str, int]]:
         self._closing = self._client._prepare(then(request, lambda left: self._reserved(left).left), timeout)
-        return self._closing
+        return self._closing.resumed()
 
     def _cleanup(self) -> tuple[Sending[dict[str, int]], float] | None:
         """Returns the request to send when the caller leaves the `with` block, if any, and its timeout.

@@ -1,6 +1,6 @@
 //! Compares windows in rows with the windows in cells of forms 4, and counts the rows that a request changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
 
@@ -8,11 +8,17 @@ use super::{DAY, MINUTE, World, request};
 use crate::hash::{HashRange, KeyHash};
 use crate::shard::{Refused, SavedReply, ShardCommand, ShardReply, Transfer, WINDOW};
 
+const GENERATED: &str = "_auto7_web";
+
 impl World {
     /// Sends a request whose reply has this size. Returns the size of the actual reply, and whether it was repeated.
     fn numbered(&mut self, serial: u64, bytes: usize) -> Result<(usize, bool), Refused> {
+        self.of_client("web", serial, bytes)
+    }
+
+    fn of_client(&mut self, client: &str, serial: u64, bytes: usize) -> Result<(usize, bool), Refused> {
         let at = self.owner(KeyHash::of("k")).unwrap();
-        match self.send(at, request(("k".into(), "web".into(), serial), 600 * MINUTE, "x".repeat(bytes))) {
+        match self.send(at, request(("k".into(), client.into(), serial), 600 * MINUTE, "x".repeat(bytes))) {
             ShardReply::Ran(ran) => Ok((ran.reply.len(), ran.repeated)),
             ShardReply::Refused(refused) => Err(refused),
             other => panic!("{other:?}"),
@@ -123,4 +129,58 @@ fn the_outdated_head_of_a_moving_window_expires_without_its_blocks() {
     let now = rafted_value::LogTime::from_millis(world.now + 600 * MINUTE + 1);
     shard.receipts.delete_expired(shard.rows.table_mut(), None, now, 100);
     assert!(before > 2 && world.rows().len() == before - 2, "only the head and its entry in the index are deleted");
+}
+
+#[test]
+fn a_generated_key_changes_one_small_row_from_forms_6_on() {
+    for (client, forms, is_small) in [(GENERATED, 6, true), (GENERATED, 5, false), ("web", 6, false)] {
+        let mut world = World::new(0, forms);
+        // At first the client has 64 requests in flight, and later one.
+        for number in 1..=200 {
+            let serial = 100 * number + if number <= 64 { number - 1 } else { 0 };
+            assert_eq!(world.of_client(client, serial, 8), Ok((8, false)));
+        }
+        assert_eq!(world.rows().len() == 2, is_small, "a head and its entry in the index of expiries");
+        let finished = if is_small { Err(Refused::SerialTooOld) } else { Ok((8, true)) };
+        assert_eq!([19_900, 20_000].map(|serial| world.of_client(client, serial, 0)), [finished, Ok((8, true))]);
+    }
+}
+
+#[test]
+fn a_generated_key_runs_once_and_keeps_its_reply_while_it_is_open() {
+    for seed in 0..6 {
+        let mut world = World::new(seed, 4);
+        let (mut serials, mut open, mut replies) = (vec![0], BTreeSet::<usize>::new(), BTreeMap::new());
+        for round in 0..1_500_u64 {
+            if round % 400 == 399 {
+                let mut restored = World::new(seed + round, 6);
+                restored.restore_from(&mut world);
+                world = restored;
+            }
+            // Nodes with the older format still forward some requests after the upgrade.
+            world.forms = if round < 50 { 4 } else { 5 + u32::from(round >= 150 && round % 7 != 1) };
+            let (next, oldest) = (serials.len(), open.first().copied().unwrap_or(serials.len()));
+            if next - oldest < [2, 12, WINDOW][seed as usize % 3] && world.random.random_bool(0.7) {
+                open.insert(next);
+                serials.push((100 * next + next - oldest) as u64);
+                continue;
+            }
+            // The request is open, or a late duplicate of one that is finished or cancelled.
+            let number = world.random.random_range(oldest.saturating_sub(3).max(1)..=next).min(next - 1);
+            if number == 0 {
+                continue;
+            }
+            let bytes = [0, 8, 200, 2_000][world.random.random_range(0..4_usize)];
+            match (world.of_client(GENERATED, serials[number], bytes), replies.get(&number)) {
+                (Ok((reply, false)), None) => drop(replies.insert(number, reply)),
+                (Ok((reply, true)), Some(first)) if reply == *first => {}
+                (Err(Refused::SerialTooOld), _) if !open.contains(&number) => {}
+                other => panic!("seed {seed}, round {round}, number {number}: {other:?}"),
+            }
+            if world.random.random_bool(0.6) {
+                open.remove(&if round % 2 == 0 { number } else { oldest });
+            }
+        }
+        assert!(replies.len() > 100, "seed {seed}: {}", replies.len());
+    }
 }

@@ -27,6 +27,9 @@ use crate::points::Repository;
 
 /// An agent remembers this many numbered idempotency keys of a client.
 const WINDOW: u64 = 64;
+/// A client as the libraries name it. It may still retry this many earlier numbers.
+const GENERATED: &str = "_auto7_web";
+const OPEN: u64 = 3;
 /// A query may read 10,000 items of a list.
 const MAX_ITEMS: u64 = 9_000;
 
@@ -81,6 +84,11 @@ struct Sent {
     command: Command,
     key: IdempotencyKey,
     outcome: Outcome,
+}
+
+fn numbered_key(number: u64) -> IdempotencyKey {
+    let (client, serial) = if number.is_multiple_of(3) { ("web", number) } else { (GENERATED, 100 * number + OPEN) };
+    IdempotencyKey::new(client, serial).unwrap()
 }
 
 /// The content that a backup must have of an agent, and the secrets that it may have.
@@ -229,7 +237,7 @@ impl Driver<'_> {
         self.next_id += IDS_PER_COMMAND;
         let (id, is_numbered, agent) = (self.next_id, self.requests.random.percent(60), &mut self.agents[at]);
         agent.serial += u64::from(is_numbered);
-        let key = if is_numbered { format!("web:{}", agent.serial) } else { format!("order/{id}") }.parse().unwrap();
+        let key = if is_numbered { numbered_key(agent.serial) } else { format!("order/{id}").parse().unwrap() };
         if action != Action::Fail {
             agent.messages.expect(id);
         }
@@ -284,7 +292,10 @@ impl Driver<'_> {
         let Some(Sent { command, key, outcome }) = agent.sent.iter().rev().take(age + 1).next_back() else { return };
         let repeated = self.requests.send(&agent.id, command, key).await;
         self.note(at, format!("repeats {key}: {repeated:?}"));
-        let has_left_window = key.serial() > 0 && key.serial() + WINDOW <= agent.serial;
+        let has_left_window = match key.client() {
+            GENERATED => key.serial() / 100 + OPEN < agent.serial,
+            _ => key.serial() > 0 && key.serial() + WINDOW <= agent.serial,
+        };
         let is_right = match repeated {
             Outcome::Forgotten => has_left_window || command.secret < agent.secrets.end,
             _ => repeated == *outcome && !agent.erased_secrets.contains(&command.secret),
