@@ -14,6 +14,7 @@
 mod tests;
 mod roster;
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Weak};
@@ -65,8 +66,8 @@ pub struct Pool {
     roster: Arc<Roster>,
     /// `None` if the node has not started the runner.
     supervision: Option<Supervision>,
-    /// When a page, or a command with indexes, has last lost its runner.
-    joint_loss: Mutex<Option<Instant>>,
+    /// When a page, or a command with indexes, has last lost its runner, by class.
+    joint_loss: Mutex<BTreeMap<String, Instant>>,
 }
 
 #[derive(Debug)]
@@ -202,33 +203,40 @@ impl Pool {
     pub fn page(&self, calls: &[Call<'_>], hosts: &mut [&mut dyn Host]) -> Vec<Ending> {
         let [first, _, ..] = calls else { return Vec::new() };
         let is_paused = || self.roster.state.lock().failing.is_paused(|| first.name(), Instant::now());
-        if !self.manifest.answers_pages || !self.may_combine() || is_paused() {
+        if !self.manifest.answers_pages || !self.may_combine(first) || is_paused() {
             return Vec::new();
         }
         let Ok(runner) = self.roster.take(self.timeout()) else { return Vec::new() };
         match self.attempt(runner, first, |runner, deadline| runner.page(calls, hosts, deadline)) {
             Ok(all) => {
+                if all.iter().any(|finished| matches!(finished.ending, Ending::Done(_) | Ending::Refused(_))) {
+                    self.roster.state.lock().failing.record_success(|| first.name());
+                }
                 add_processor_time(all.iter().map(|finished| finished.processor_time).sum());
                 all.into_iter().map(|finished| finished.ending).collect()
             }
             Err((fault, _)) => {
                 if fault != Fault::DiedIdle {
-                    *self.joint_loss.lock() = Some(Instant::now());
+                    self.note_joint_loss(first);
                 }
                 Vec::new()
             }
         }
     }
 
-    fn may_combine(&self) -> bool {
-        self.joint_loss.lock().is_none_or(|lost| lost.elapsed() >= SEPARATE_CALLS_FOR)
+    fn may_combine(&self, call: &Call<'_>) -> bool {
+        self.joint_loss.lock().get(call.id.module()).is_none_or(|lost| lost.elapsed() >= SEPARATE_CALLS_FOR)
+    }
+
+    fn note_joint_loss(&self, call: &Call<'_>) {
+        self.joint_loss.lock().insert(call.id.module().to_owned(), Instant::now());
     }
 
     fn attempts(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
         let max_wait = self.timeout().map(|timeout| timeout.saturating_add(OUTAGE_AFTER));
         let (mut deaths, mut idle_deaths, mut call) = (0, 0, *call);
         loop {
-            if call.indexes > 0 && !self.may_combine() {
+            if call.indexes > 0 && !self.may_combine(&call) {
                 call.indexes = 0;
             }
             let call = &call;
@@ -243,7 +251,10 @@ impl Pool {
                 Fault::DiedIdle if idle_deaths > self.roster.wanted => return Err(CallError::Unavailable(cause)),
                 Fault::DiedIdle => idle_deaths += 1,
                 // Only separate calls can show whether the method or an index is to blame.
-                _ if call.indexes > 0 => *self.joint_loss.lock() = Some(Instant::now()),
+                _ if call.indexes > 0 => {
+                    self.note_joint_loss(call);
+                    deaths += 1;
+                }
                 Fault::Died if deaths + 1 < MAX_DEATHS && !self.is_repeated_by_caller(call) => deaths += 1,
                 Fault::Died | Fault::TimedOut | Fault::Protocol(_) => return Err(CallError::Failed(cause)),
             }

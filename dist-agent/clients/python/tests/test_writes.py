@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from both import BOTH, UNKNOWN, connected, done
 
-from dist_agent import ExpiryIgnored, NotFound, NotHappened, UnknownOutcome
+from dist_agent import ExpiryIgnored, NotFound, NotHappened, Refused, UnknownOutcome
 
 pytestmark = BOTH
 
@@ -89,3 +89,13 @@ async def test_a_delay_of_hours_ends_the_call_immediately_and_is_reported(kind: 
                 await done(client.agent("acme", "counter", "c1").command({"add": 1}, timeout=60))
             assert getattr(raised.value, "retry_after", None) == 7200
         assert time.monotonic() - began < 30
+
+
+async def test_a_retry_after_a_refusal_sends_nothing(kind: Any) -> None:
+    async with connected(kind, [*UNKNOWN, [409, "refused"]]) as (client, asked):
+        with pytest.raises(UnknownOutcome) as unknown:
+            await done(client.agent("acme", "counter", "c1").command(1))
+        for _ in range(2):
+            with pytest.raises(Refused):
+                await done(unknown.value.retry(timeout=5))
+        assert len(asked) == 3

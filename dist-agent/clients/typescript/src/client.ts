@@ -89,6 +89,8 @@ export class Client {
   readonly #names = new Names(() => requests.randomName(8));
   readonly #first: FirstNodes;
   readonly #gates: Gate[] = [];
+  /** Only `fetch` decodes compressed responses. */
+  #needsFetch = IS_BROWSER;
 
   /**
    * Creates a client. `nodes` is one or more node addresses, such as `https://n1:8101`. In a browser, pass `""` to use
@@ -336,6 +338,7 @@ export class Client {
   /** @internal */
   async runAgain<T>(sending: Sending<T>, options: CallOptions): Promise<T> {
     if (sending.answer !== undefined) return resultOf(sending, sending.answer);
+    if (sending.refusal !== undefined) throw sending.refusal;
     let call: Call;
     let step: Step;
     try {
@@ -376,6 +379,9 @@ export class Client {
       end = problem.kind === "unknown" ? "abandon" : "close";
       sending.mayHaveHappened ||= problem.kind === "unknown";
       throw errorOf(problem, (again = {}) => this.runAgain(sending, again));
+    } catch (error) {
+      if (end === "close") sending.refusal = error;
+      throw error;
     } finally {
       sending.isFinished ||= end === "close";
       sending.serial?.[end]();
@@ -437,10 +443,13 @@ export class Client {
   }
 
   async #exchange(sending: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Incoming> {
-    const dispatcher = !IS_BROWSER && isFetchOfNode() ? dispatcherOf(this.#dispatcher) : undefined;
+    const dispatcher = !this.#needsFetch && isFetchOfNode() ? dispatcherOf(this.#dispatcher) : undefined;
     if (dispatcher === undefined) return await read(await this.#fetch(sending, send, timer));
     const url = `${this.#nodes[send.node]}${sending.request.path}`;
-    return await dispatch(dispatcher, url, outgoing(sending, send, this.#tokens.latest?.text), timer);
+    const got = await dispatch(dispatcher, url, outgoing(sending, send, this.#tokens.latest?.text), timer);
+    if ((got.headers.get("content-encoding") ?? "identity") === "identity" || got.body.length === 0) return got;
+    this.#needsFetch = true;
+    throw new TypeError("a proxy has compressed the response, although the request forbids that");
   }
 
   async #fetch(sending: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {

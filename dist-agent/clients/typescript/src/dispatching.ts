@@ -79,11 +79,7 @@ export async function dispatch(to: Dispatcher, url: string, sent: Outgoing, time
       onResponseError: (_: unknown, cause: unknown) => fail(cause),
     });
   });
-  const [body, encoding] = [joined(chunks), headers.get("content-encoding")];
-  if ((encoding !== "gzip" && encoding !== "deflate") || body.length === 0) return { status, headers, body };
-  // Some proxies compress although the request forbids that.
-  const plain = new Response(new Blob([body]).stream().pipeThrough(new DecompressionStream(encoding)));
-  return { status, headers, body: new Uint8Array(await plain.arrayBuffer()) };
+  return { status, headers, body: joined(chunks) };
 }
 
 /** Copies even a single chunk, because it shares its memory with other responses. */

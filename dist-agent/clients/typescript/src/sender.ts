@@ -30,6 +30,8 @@ export interface Sending<T> {
    * hold has sent the request again before the caller calls `retry`.
    */
   answer?: NodeAnswer;
+  /** The error that has finished the request, if there was one. A later `retry` throws it again. */
+  refusal?: unknown;
   /** The number of attempts so far, including those of `retry`. */
   attempts: number;
 }

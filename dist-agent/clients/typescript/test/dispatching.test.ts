@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
 import { test, type TestContext } from "node:test";
-import { gzipSync } from "node:zlib";
+import { brotliCompressSync } from "node:zlib";
 import { dispatch, dispatcherOf, isFetchOfNode } from "../src/dispatching.js";
 import { Client } from "../src/index.js";
 import { AttemptTimer } from "../src/timers.js";
@@ -29,23 +29,31 @@ test("a replaced fetch sees all requests", async (context) => {
   assert.deepEqual([await agent.command(1), await agent.command(2), spy.mock.callCount()], [1, 1, 2]);
 });
 
+test("a compressed response is asked for again with fetch", async (context) => {
+  const [body, keys] = [brotliCompressSync('{"reply":7}'), new Array<unknown>()];
+  const address = await serve(context, (asked, out) => {
+    keys.push(asked.headers["idempotency-key"]);
+    out.writeHead(200, { "Content-Encoding": "br" }).end(body);
+  });
+  const agent = new Client(address).agent("q", "m", "k");
+  assert.deepEqual([await agent.command(1), await agent.command(2)], [7, 7]);
+  assert.deepEqual([keys.length, keys[0]], [3, keys[1]]);
+});
+
 for (const [name, dispatcher] of [["Node.js", builtIn], ["the package", dispatcherOf(new Agent())]] as const) {
-  test(`the dispatcher of ${name} reads chunks, compressed bodies and headers`, async (context) => {
+  test(`the dispatcher of ${name} reads chunks and headers`, async (context) => {
     const text = "é".repeat(300_000);
     const address = await serve(context, (asked, out) => {
-      const body = asked.url === "/a/zip?b" ? gzipSync(text) : Buffer.from(text);
-      out.writeHead(201, { "X-Leader": "n1", ...(asked.url === "/a/zip?b" ? { "Content-Encoding": "gzip" } : {}) });
-      out.write(body.subarray(0, 7));
-      out.end(body.subarray(7));
+      out.writeHead(201, { "X-Leader": asked.url });
+      out.write(Buffer.from(text).subarray(0, 7));
+      out.end(Buffer.from(text).subarray(7));
     });
     assert.ok(dispatcher !== undefined);
-    for (const path of ["/a/plain", "/a/zip?b"]) {
-      const timer = new AttemptTimer(10_000, undefined);
-      const got = await dispatch(dispatcher, address + path, { method: "POST", headers: {}, body: "1" }, timer);
-      timer.end();
-      assert.deepEqual([got.status, got.headers.get("x-leader"), timer.hasBegun], [201, "n1", true]);
-      assert.ok(new TextDecoder().decode(got.body) === text);
-    }
+    const timer = new AttemptTimer(10_000, undefined);
+    const got = await dispatch(dispatcher, `${address}/a?b`, { method: "POST", headers: {}, body: "1" }, timer);
+    timer.end();
+    assert.deepEqual([got.status, got.headers.get("x-leader"), timer.hasBegun], [201, "/a?b", true]);
+    assert.ok(new TextDecoder().decode(got.body) === text);
   });
 
   test(`the dispatcher of ${name} closes the connection of an aborted call`, async (context) => {

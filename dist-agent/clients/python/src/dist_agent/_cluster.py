@@ -120,6 +120,8 @@ class Sending(Generic[T]):
     """The successful response, if there was one. A later `retry` uses this response and sends nothing, because the
     nodes may forget a generated idempotency key once its request has finished. This matters if the cleanup of a
     budget's hold has sent the request again before the caller calls `retry`."""
+    refusal: DistAgentError | None = None
+    """The error that has finished the request, if there was one. A later `retry` raises it again."""
     attempts: int = 0
     """The number of attempts so far, including those of `retry`."""
 
@@ -142,8 +144,10 @@ class Sending(Generic[T]):
             raise HoldEnded(hold.name)
         return found
 
-    def finish(self) -> None:
+    def finish(self, refusal: DistAgentError | None = None) -> None:
         """Records that the outcome of the request is known."""
+        # Only a caller that has got `UnknownOutcome` can retry. Others would keep a cycle through the traceback.
+        self.refusal = refusal if self.may_have_happened else None
         self.is_finished = True
         if self.serial is not None:
             self.serial.close()
@@ -274,8 +278,8 @@ class Cluster(Generic[H]):
         if isinstance(end, Answer):
             try:
                 found = sending.read(end)
-            except DistAgentError:
-                sending.finish()
+            except DistAgentError as refusal:
+                sending.finish(refusal)
                 raise
             except Exception as error:
                 end = self._not_from_node(sending, call, end.status, repr(error))
@@ -283,11 +287,11 @@ class Cluster(Generic[H]):
                 sending.answer = end
                 sending.finish()
                 return found
-        sending.may_have_happened = end.kind is Kind.UNKNOWN
-        if not sending.may_have_happened:
-            sending.finish()
+        if end.kind is not Kind.UNKNOWN:
+            sending.finish(error_of(end, retry))
         elif sending.serial is not None:
             sending.serial.abandon()
+        sending.may_have_happened = end.kind is Kind.UNKNOWN
         raise error_of(end, retry)
 
 

@@ -39,6 +39,8 @@ class Sender(Cluster[Connections]):
     def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
             return sending.read(sending.answer)
+        if sending.refusal is not None:
+            raise sending.refusal
         connections = self._own.connections
         try:
             call = self._call(sending, timeout)
@@ -92,6 +94,8 @@ class AsyncSender(Cluster[dict[object, AsyncConnections]]):
     async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
         if sending.answer is not None:
             return sending.read(sending.answer)
+        if sending.refusal is not None:
+            raise sending.refusal
         connections = await self._connections()
         try:
             call = self._call(sending, timeout)

@@ -1,5 +1,6 @@
 """Tests the calls that are combined: a command with its indexes, and the calls for a page of agents."""
 
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -118,3 +119,13 @@ def test_a_backfill_sends_pages_and_a_crash_concerns_one_agent() -> None:
             return cluster.client.count("default", "plain", "shape", allow_incomplete=True) == AGENTS - 1 or None
 
         wait_for(has_all_others, "the entries of the healthy agents")
+
+
+def test_the_answers_in_a_page_keep_one_bad_agent_from_blaming_its_node(cluster: Cluster) -> None:
+    for number in range(3):
+        cluster.agent("paged", str(number)).command({"set": {"number": number}})
+    end = time.monotonic() + 5
+    while time.monotonic() < end:
+        cluster.nodes[0].request("POST", "/v1/find/default/paged/by", {"query": {"read": {"fails": 2}}})
+        assert not [code for code in cluster.nodes[0].problems() if code.startswith("app_") and "slow" not in code]
+        time.sleep(0.2)
