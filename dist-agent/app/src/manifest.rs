@@ -145,6 +145,9 @@ pub struct IndexManifest {
     /// The author raises this number to rebuild the index.
     #[serde(default = "first")]
     pub revision: u32,
+    /// The author raises this number to replace the entries while they are searched.
+    #[serde(default = "first")]
+    pub refresh: u32,
     /// Whether an agent can have several values.
     #[serde(default)]
     pub each: bool,

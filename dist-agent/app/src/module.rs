@@ -339,7 +339,9 @@ impl Module for AppModule {
     }
 
     fn indexes(&self) -> Vec<Index> {
-        let index = |index: &IndexManifest| Index::new(&index.name, &value_type(index), index.revision);
+        let index = |index: &IndexManifest| {
+            Index::new(&index.name, &value_type(index), index.revision).refreshed(index.refresh)
+        };
         self.manifest().indexes.iter().map(index).collect()
     }
 

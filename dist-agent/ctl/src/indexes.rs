@@ -21,6 +21,10 @@ fn list_text(IndexList { indexes }: IndexList) -> String {
         return "No module has an index. To add one, mark a method of an agent with #[index].\n".to_owned();
     }
     let mut text = table!(indexes; module, name, value_type, revision, ready, indexed, missing, unfinished_shards);
+    for index in indexes.iter().filter(|index| index.outdated > 0) {
+        let (module, name, agents) = (&index.module, &index.name, index.outdated);
+        text += &format!("{module}.{name} is being refreshed, and searches continue. Agents left: {agents}.\n");
+    }
     for index in indexes.iter().filter(|index| !index.on_all_nodes) {
         text +=
             &format!("Only some nodes have this revision of {}.{}: finish the upgrade.\n", index.module, index.name);

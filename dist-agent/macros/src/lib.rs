@@ -26,6 +26,7 @@ use crate::attributes::{refuse_removed_variants, serde_options};
 /// | `#[changed(2, from = OLD)]`, `#[removed(2)]` | another type, and a removal |
 /// | `#[index]` on a `fn` with only `&self` | `Agents::find` finds the agent by the result; `None` omits the agent |
 /// | `#[index(each)]` | the method returns a `Vec`, a set or an array, and each item finds the agent |
+/// | `#[index(refresh = 2)]` | like `revision`, but searches continue, and find each agent by its old or its new values |
 /// | `#[index(revision = 2)]` | rebuilds the index; raise the number whenever the results change for existing agents |
 ///
 /// The macro cannot read other files. So write the module with braces, and keep all commands and queries inside it. An

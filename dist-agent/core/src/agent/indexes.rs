@@ -3,7 +3,7 @@
 use crate::agent::collections::key::{Key, encode};
 
 /// The maximum number of indexes of one module.
-pub const MAX_INDEXES: usize = 8;
+pub const MAX_INDEXES: usize = 16;
 /// The maximum number of values that one agent has in all its indexes together.
 pub const MAX_INDEX_ENTRIES: usize = 1_000;
 /// The maximum size of an encoded value.
@@ -19,7 +19,9 @@ pub struct Index {
     pub key_type: String,
     /// The author raises this number when the meaning of the values changes.
     pub revision: u32,
-    /// A hash of the other fields, with a highest bit of 0. **It is a stored form.**
+    /// The author raises this number to replace the entries while they are searched.
+    pub refresh: u32,
+    /// A hash of the name, the type and the revision, with a highest bit of 0. **It is a stored form.**
     pub id: u64,
 }
 
@@ -27,7 +29,25 @@ impl Index {
     /// Declares an index whose type is known only at run time.
     pub fn new(name: &str, key_type: &str, revision: u32) -> Self {
         let id = raft_kv::fingerprint(format!("{name}\n{key_type}\n{revision}").as_bytes()) >> 1;
-        Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, id }
+        Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, refresh: 1, id }
+    }
+
+    /// Sets [`Index::refresh`], which begins at 1.
+    #[must_use]
+    pub fn refreshed(self, refresh: u32) -> Self {
+        Self { refresh, ..self }
+    }
+
+    /// Returns the ids in the edition of an agent whose entries are up to date. A refresh adds a second id, which has
+    /// no entries. **It is a stored form.**
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u64> + use<> {
+        let refreshed = || raft_kv::fingerprint(format!("{}\n{}", self.id, self.refresh).as_bytes()) >> 1;
+        [Some(self.id), (self.refresh > 1).then(refreshed)].into_iter().flatten()
+    }
+
+    /// Whether an agent with this edition has the entries of this program.
+    pub(crate) fn is_fresh_in(&self, edition: &[u64]) -> bool {
+        self.ids().all(|id| edition.contains(&id))
     }
 
     /// Declares an index with values of the type `K`.

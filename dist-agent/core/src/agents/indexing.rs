@@ -29,6 +29,8 @@ pub struct IndexProgress {
     pub indexed: u64,
     /// The number of agents that are known to be missing from the index.
     pub missing: u64,
+    /// The number of indexed agents whose entries are from another refresh.
+    pub outdated: u64,
     /// The number of shards that are still looking for missing agents.
     pub unfinished_shards: u64,
     /// Whether the programs of all nodes declare the index.
@@ -69,7 +71,14 @@ impl Agents {
                         let editions = progress.editions.iter();
                         editions.filter(|(ids, _)| ids.contains(&index.id) == is_indexed).map(|(_, count)| count).sum()
                     };
+                    let is_own =
+                        |id: &u64| indexes.iter().any(|one| one.ids().chain([one.failure_id()]).any(|it| it == *id));
+                    // An unknown id may be the mark of another refresh.
+                    let is_outdated = |ids: &[u64]| !index.is_fresh_in(ids) || !ids.iter().all(is_own);
+                    let outdated =
+                        progress.editions.iter().filter(|(ids, _)| ids.contains(&index.id) && is_outdated(ids));
                     all.push(IndexProgress {
+                        outdated: outdated.map(|(_, count)| count).sum(),
                         module: module.clone(),
                         index: index.clone(),
                         indexed: count(true),
@@ -120,8 +129,9 @@ fn differences(agent: &IndexedKey, indexes: &[Index]) -> Vec<IndexFailure> {
         if entries(&agent.terms, index).zip(entries(&computed, index)).is_some_and(|(stored, now)| stored != now) {
             let reason = format!(
                 "the stored values differ from those that the method returns now: make the method depend only on its \
-                 agent, and write `#[index(revision = {})]`",
-                index.revision.saturating_add(1)
+                 agent, and write `#[index(revision = {})]`, or `refresh = {}` if searches may continue meanwhile",
+                index.revision.saturating_add(1),
+                index.refresh.saturating_add(1)
             );
             wrong.push(IndexFailure { agent: agent.key.clone(), index: index.name.clone(), reason });
         }
@@ -130,7 +140,7 @@ fn differences(agent: &IndexedKey, indexes: &[Index]) -> Vec<IndexFailure> {
 }
 
 fn entries<'a>(terms: &'a Terms, index: &Index) -> Option<Vec<&'a Term>> {
-    terms.edition.contains(&index.id).then(|| terms.terms.iter().filter(|term| term.index == index.id).collect())
+    index.is_fresh_in(&terms.edition).then(|| terms.terms.iter().filter(|term| term.index == index.id).collect())
 }
 
 #[cfg(test)]

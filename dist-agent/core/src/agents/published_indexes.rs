@@ -51,7 +51,7 @@ fn short_id(id: u64) -> String {
 }
 
 fn short_ids(indexes: &[Index]) -> String {
-    let mut ids = Vec::from_iter(indexes.iter().map(|index| short_id(index.id)));
+    let mut ids = Vec::from_iter(indexes.iter().flat_map(Index::ids).map(short_id));
     ids.sort_unstable();
     ids.join(".")
 }

@@ -40,7 +40,7 @@ impl Computed {
         for (index, values) in results {
             match values.map_err(|error| error.to_string()).and_then(|values| values.checked(terms.len())) {
                 Ok(values) => {
-                    edition.push(index.id);
+                    edition.extend(index.ids());
                     terms.extend(values.into_iter().map(|value| Term { index: index.id, value }));
                 }
                 Err(reason) => {

@@ -15,6 +15,7 @@ const NOT_UNIQUE: &str = "an index cannot keep values unique, because each shard
 pub struct Index {
     pub ident: Ident,
     pub revision: u32,
+    pub refresh: u32,
     /// The type of one value, without the `Option` or list around it.
     pub value: Type,
     pub values: Values,
@@ -35,7 +36,7 @@ impl Index {
         let ident = function.sig.ident.clone();
         let refuse = |message: &str| Error::new(ident.span(), message);
         let marks = take(&mut function.attrs, "index");
-        let (is_each, revision) = match &marks[..] {
+        let (is_each, [revision, refresh]) = match &marks[..] {
             [] => return Ok(None),
             [mark] => options(mark)?,
             _ => return Err(refuse("a method is one index: join the options, as in `#[index(each, revision = 2)]`")),
@@ -46,7 +47,7 @@ impl Index {
         };
         let (values, value) = split(scope.expanded(returned), is_each).map_err(refuse)?;
         let docs = function.attrs.iter().filter(|attribute| attribute.path().is_ident("doc")).cloned().collect();
-        Ok(Some(Self { ident, revision, value, values, docs }))
+        Ok(Some(Self { ident, revision, refresh, value, values, docs }))
     }
 
     pub fn name(&self) -> String {
@@ -62,28 +63,30 @@ impl Index {
     }
 }
 
-/// Returns whether the attribute has `each`, and its revision.
-fn options(mark: &Attribute) -> syn::Result<(bool, u32)> {
-    let (mut is_each, mut revision) = (false, FIRST_REVISION);
+/// Returns whether the attribute has `each`, and its revision and refresh.
+fn options(mark: &Attribute) -> syn::Result<(bool, [u32; 2])> {
+    const NUMBERS: [&str; 2] = ["revision", "refresh"];
+    let (mut is_each, mut numbers) = (false, [FIRST_REVISION; 2]);
     if matches!(mark.meta, Meta::Path(_)) {
-        return Ok((is_each, revision));
+        return Ok((is_each, numbers));
     }
     mark.parse_nested_meta(|option| {
         if option.path.is_ident("each") {
             is_each = true;
-        } else if option.path.is_ident("revision") {
-            let number = option.value().and_then(|value| value.parse::<LitInt>()?.base10_parse::<u32>());
+        } else if let Some(at) = NUMBERS.iter().position(|name| option.path.is_ident(name)) {
+            let (name, number) =
+                (NUMBERS[at], option.value().and_then(|it| it.parse::<LitInt>()?.base10_parse::<u32>()));
             // A user who writes `revision = 1` after the first change would get no rebuild.
-            let invalid = "an index begins with revision 1: write `revision = 2` or higher, or leave it out";
-            revision = number.ok().filter(|number| *number > FIRST_REVISION).ok_or_else(|| option.error(invalid))?;
+            let invalid = format!("an index begins with {name} 1: write `{name} = 2` or higher, or leave it out");
+            numbers[at] = number.ok().filter(|number| *number > FIRST_REVISION).ok_or_else(|| option.error(invalid))?;
         } else if option.path.is_ident("unique") {
             return Err(option.error(NOT_UNIQUE));
         } else {
-            return Err(option.error("unknown option: use `each` or `revision = N`"));
+            return Err(option.error("unknown option: use `each`, `revision = N` or `refresh = N`"));
         }
         Ok(())
     })?;
-    Ok((is_each, revision))
+    Ok((is_each, numbers))
 }
 
 fn check(ImplItemFn { attrs, vis, sig, .. }: &ImplItemFn, of_impl: &[Attribute]) -> Result<(), &'static str> {

@@ -49,7 +49,7 @@ impl Agent {
             }
         });
         let message =
-            format!("this agent has {count} indexes, but at most 8 are allowed: remove some, or join them in a tuple");
+            format!("this agent has {count} indexes, but at most 16 are allowed: remove some, or join them in a tuple");
         let limit = quote_spanned!(last.ident.span()=> ::core::assert!(#count <= #path::MAX_INDEXES, #message));
         Some(quote! {
             #[allow(clippy::all)]
@@ -99,7 +99,7 @@ impl Agent {
 
 impl Index {
     fn declared(&self) -> TokenStream {
-        let (Self { value, revision, .. }, name, path) = (self, self.name(), quote!(::dist_agent::generated));
-        quote!(#path::Index::new(#name, &<#value as #path::IndexValue>::value_type(), #revision))
+        let (Self { value, revision, refresh, .. }, name, path) = (self, self.name(), quote!(::dist_agent::generated));
+        quote!(#path::Index::new(#name, &<#value as #path::IndexValue>::value_type(), #revision).refreshed(#refresh))
     }
 }

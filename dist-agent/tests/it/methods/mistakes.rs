@@ -91,9 +91,9 @@ fn the_first_error_is_at_the_mistake_and_says_what_to_do() {
     assert!(first_error(&stuck).is_some_and(|error| error.contains("becomes = ")));
     let indexes =
         |count: u8| Vec::from_iter((0..count).map(|at| format!("#[index] fn by{at}(&self) -> f64 {{ 0.5 }}")));
-    let [eight, nine] = [8, 9].map(|count| first_error(&AGENT.replace("METHOD", &indexes(count).concat())));
-    assert_eq!(eight, None);
-    assert!(nine.as_ref().is_some_and(|error| error.contains("9 indexes, but at most 8")), "{nine:?}");
+    let [most, more] = [16, 17].map(|count| first_error(&AGENT.replace("METHOD", &indexes(count).concat())));
+    assert_eq!(most, None);
+    assert!(more.as_ref().is_some_and(|error| error.contains("17 indexes, but at most 16")), "{more:?}");
     let unhelpful = MISTAKES.iter().filter_map(|(place, mistake, advice)| {
         let line = AGENT[..AGENT.find(place).unwrap()].matches('\n').count() + 1;
         let error = first_error(&AGENT.replacen(place, mistake, 1)).unwrap_or_default();

@@ -246,8 +246,8 @@ fn survey(shard: &LedShard<AgentCell>, registry: &Registry) -> Vec<Survey> {
 /// Whether a leader with these indexes must compute an edition again. Until all nodes have the same indexes, it only
 /// adds indexes. Otherwise, each change of the leader would undo the work of the previous one.
 fn is_outdated(edition: &[u64], indexes: &[Index], is_agreed: bool) -> bool {
-    let is_own = |id: &u64| indexes.iter().any(|index| [index.id, index.failure_id()].contains(id));
-    if edition.iter().all(is_own) { !has_all(edition, indexes) } else { is_agreed }
+    let is_own = |id: &u64| indexes.iter().any(|index| index.ids().chain([index.failure_id()]).any(|own| own == *id));
+    if edition.iter().all(is_own) { !indexes.iter().all(|index| index.is_fresh_in(edition)) } else { is_agreed }
 }
 
 fn has_all(edition: &[u64], indexes: &[Index]) -> bool {
@@ -270,5 +270,17 @@ mod tests {
         assert_eq!(outdated(&[a, b]), [false, false]);
         assert_eq!([outdated(&[]), outdated(&[a]), outdated(&[a, !b])], [[true, true]; 3]);
         assert_eq!([outdated(&[a, other]), outdated(&[a, b, other])], [[false, true]; 2]);
+    }
+
+    #[test]
+    fn a_refresh_begins_at_once_and_is_undone_only_when_all_nodes_agree() {
+        let [first, second, third] = [1, 2, 3].map(|refresh| [Index::new("a", "u8", 1).refreshed(refresh)]);
+        let outdated = |stored: &[Index; 1], own: &[Index]| {
+            let edition = Vec::from_iter(stored[0].ids());
+            assert!(has_all(&edition, own), "searches continue");
+            [false, true].map(|is_agreed| is_outdated(&edition, own, is_agreed))
+        };
+        assert_eq!([outdated(&first, &second), outdated(&second, &second)], [[true, true], [false, false]]);
+        assert_eq!([outdated(&second, &first), outdated(&second, &third)], [[false, true]; 2]);
     }
 }

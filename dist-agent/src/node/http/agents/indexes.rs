@@ -96,6 +96,7 @@ pub(in crate::node::http) async fn list(
         revision: progress.index.revision,
         indexed: progress.indexed,
         missing: progress.missing,
+        outdated: progress.outdated,
         unfinished_shards: progress.unfinished_shards,
         on_all_nodes: progress.is_on_all_nodes,
     };

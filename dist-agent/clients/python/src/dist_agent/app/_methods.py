@@ -37,17 +37,19 @@ def internal(method: F) -> F:
 @overload
 def index(method: F, /) -> F: ...
 @overload
-def index(*, each: bool = False, revision: int = 1) -> Callable[[F], F]: ...
-def index(method: F | None = None, /, *, each: bool = False, revision: int = 1) -> F | Callable[[F], F]:
+def index(*, each: bool = False, revision: int = 1, refresh: int = 1) -> Callable[[F], F]: ...
+def index(method: F | None = None, /, *, each: bool = False, revision: int = 1, refresh: int = 1) -> F | Callable[[F], F]:
     """Marks a method by whose result clients can search for agents. The result must depend only on the agent.
 
     The result is a key of a `Map`, a `float`, a `Decimal`, or a tuple of these. `None` omits the agent. Clients see a
     `datetime` as milliseconds since 1970. With `each`, the method returns a list or set, and each item is an entry.
-    Raise `revision` whenever the results change for existing agents.
+
+    Raise `refresh` or `revision` whenever the results change for existing agents. After a refresh, searches continue,
+    and find each agent by its old or its new values. After a revision, they wait until all values are new.
     """
 
     def mark(method: F) -> F:
-        vars(_mark(method, "index"))["_agent_index"] = (each, revision)
+        vars(_mark(method, "index"))["_agent_index"] = (each, revision, refresh)
         return method
 
     return mark if method is None else mark(method)
@@ -140,7 +142,7 @@ class Index:
 
     def __init__(self, function: Callable[..., Any], scope: Scope, name: str) -> None:
         self.function, self.name = function, name
-        self._each, self._revision = vars(function)["_agent_index"]
+        self._each, self._revision, self._refresh = vars(function)["_agent_index"]
         hints = scope.hints(function)
         if "return" not in hints or len(parameters_of(function)) != 1:
             raise DefinitionError(
@@ -166,7 +168,8 @@ class Index:
     def manifest(self) -> dict[str, Any]:
         members = [{"type": each.kind + "?" * each.is_optional, "schema": each.schema()} for each in self._key.members]
         docs = docs_of(self.function)
-        return {"name": self.name, "docs": docs, "revision": self._revision, "each": self._each, "members": members}
+        numbers = {"revision": self._revision} | ({"refresh": self._refresh} if self._refresh != 1 else {})
+        return {"name": self.name, "docs": docs, **numbers, "each": self._each, "members": members}
 
 
 def docs_of(item: object) -> str:
