@@ -79,5 +79,11 @@ pub const INDEX_FORMS: u32 = raft_kv::INDEX_FORMS;
 pub const DECLARED_TIMERS_FORMS: u32 = 5;
 /// A backup has the types of its program.
 pub const SAVED_TYPES_FORMS: u32 = 6;
+/// A client's command can be limited to an agent that exists.
+pub(crate) const CLIENT_IF_EXISTS_FORMS: u32 = 6;
+/// Agents can be searched by their fields.
+pub const SELECT_FORMS: u32 = 6;
+/// An expired slot is refused before the handler of a new agent runs.
+pub(crate) const EARLY_SLOT_CHECK_FORMS: u32 = 6;
 /// A leader's refusal names its cause by a code.
 pub(crate) const CAUSES_FORMS: u32 = 6;

@@ -5,8 +5,8 @@ use raft_kv::written_version;
 use rafted_value::Context;
 
 use crate::forms::{
-    CAUSES_FORMS, CELL, DECLARED_TIMERS_FORMS, HISTORY_FORMS, IF_EXISTS_FORMS, INDEX_FORMS, KEPT_DELIVERY_IDS_FORMS,
-    LOSSLESS_FORMS, OUTGOING_FORMS, ROWS_FORMS,
+    CAUSES_FORMS, CELL, DECLARED_TIMERS_FORMS, EARLY_SLOT_CHECK_FORMS, HISTORY_FORMS, IF_EXISTS_FORMS, INDEX_FORMS,
+    KEPT_DELIVERY_IDS_FORMS, LOSSLESS_FORMS, OUTGOING_FORMS, ROWS_FORMS,
 };
 
 /// The rules under which a command or timeout runs.
@@ -43,6 +43,8 @@ pub(crate) struct Rules {
     pub(crate) has_indexes: bool,
     /// A refusal carries the code of its cause, because the sender can read it.
     pub(crate) sends_causes: bool,
+    /// A command for a missing agent is refused if its slot has expired, whatever its handler would do.
+    pub(crate) checks_slots_early: bool,
 }
 
 impl Rules {
@@ -67,6 +69,7 @@ impl Rules {
             has_backlogs: since(5),
             has_indexes: since(INDEX_FORMS),
             sends_causes: since(CAUSES_FORMS),
+            checks_slots_early: since(EARLY_SLOT_CHECK_FORMS),
         }
     }
 }

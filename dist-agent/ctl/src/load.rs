@@ -70,7 +70,7 @@ pub(super) fn run(client: &Client, args: &LoadArgs) -> Result<Answer, CtlError> 
     let contents = lines::check(path, &file, &args.quota)?;
     let progress_file = args.progress.clone().unwrap_or_else(|| with_suffix(path, ".progress"));
     let progress = Progress::read_or_begin(&progress_file, args, &contents)?;
-    let earlier = progress.ran + progress.failed;
+    let earlier = progress.finished();
     signals::install().map_err(|error| CtlError::Load(format!("signals cannot be handled: {error}")))?;
     let bar = Bar::new(earlier, contents.commands);
     let mut load = Load { client, args, progress_file, progress, bar, request_timeout: FIRST_REQUEST_TIMEOUT };
@@ -224,6 +224,10 @@ impl Load<'_> {
                     chunk.finish(row);
                     self.progress.ran += 1;
                 }
+                (_, Some(Code::AgentNotFound)) if chunk.is_conditional(row) => {
+                    chunk.finish(row);
+                    self.progress.skipped += 1;
+                }
                 (429 | 500.., _) | (_, Some(Code::QuotaNotFound)) if code != Some(Code::AgentFailed) => {
                     if is_new && matches!(status, 404 | 429 | 503) {
                         chunk.mark_unsent(row);
@@ -261,7 +265,7 @@ impl Load<'_> {
     }
 
     fn finished(&self) -> u64 {
-        self.progress.ran + self.progress.failed
+        self.progress.finished()
     }
 
     fn stopped(&self, reason: &str) -> CtlError {
@@ -271,9 +275,12 @@ impl Load<'_> {
 
     /// `earlier` is the number of lines that earlier runs have finished.
     fn summary(&self, contents: &Contents, earlier: u64) -> Answer {
-        let Progress { ran, failed, .. } = self.progress;
+        let Progress { ran, failed, skipped, .. } = self.progress;
         let mut text =
             format!("{} run, and {} failed\n", counted(ran, "line has", "lines have"), counted(failed, "has", "have"));
+        if skipped > 0 {
+            text += &format!("{} skipped, because the agent is missing\n", counted(skipped, "line was", "lines were"));
+        }
         if earlier > 0 && earlier == contents.commands {
             let file = self.progress_file.display();
             text += &format!("nothing was sent, because the load had finished: to load again, delete {file}\n");
@@ -282,7 +289,11 @@ impl Load<'_> {
             let lines = counted(failed, "line has failed: correct it", "lines have failed: correct them");
             CtlError::Load(format!("{lines} in a new file, and load that file"))
         });
-        Answer { json: json!({"ran": ran, "failed": failed, "finished_earlier": earlier}), text, failure }
+        let mut json = json!({"ran": ran, "failed": failed, "finished_earlier": earlier});
+        if skipped > 0 {
+            json["skipped"] = skipped.into();
+        }
+        Answer { json, text, failure }
     }
 }
 

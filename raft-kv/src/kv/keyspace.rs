@@ -124,7 +124,14 @@ impl<K: KeyedValue> Keyspace<K> {
     #[doc(hidden)]
     pub async fn admit(&self, key: &str, bytes: usize, timeout: Duration) -> Result<Box<Permit>, KvError> {
         let account = K::account(key).unwrap_or_default();
-        self.dispatcher.admit(self.target(key), account, bytes, TimeLimit::new(timeout)).await.map(Box::new)
+        self.dispatcher.admit(self.target(key), (account, false), bytes, TimeLimit::new(timeout)).await.map(Box::new)
+    }
+
+    /// Like [`Keyspace::admit`], for one of many commands for which no user waits. They yield to all others.
+    #[doc(hidden)]
+    pub async fn admit_bulk(&self, key: &str, bytes: usize, timeout: Duration) -> Result<Box<Permit>, KvError> {
+        let account = K::account(key).unwrap_or_default();
+        self.dispatcher.admit(self.target(key), (account, true), bytes, TimeLimit::new(timeout)).await.map(Box::new)
     }
 
     /// Fetches the locations of the keyspace's shards, unless this process already knows them. Every request does this

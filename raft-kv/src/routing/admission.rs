@@ -3,7 +3,7 @@
 //! shard spends its time on commands that can succeed, and a refused caller knows that its command has not run.
 //!
 //! Large commands have their own limit and queue, so that small commands do not wait for them here.
-//! The same holds for keys that are declared as *slow*.
+//! The same holds for keys that are declared as *slow*, and for *bulk* commands, for which no user waits.
 
 mod gate;
 mod overload;
@@ -19,7 +19,7 @@ use rafted_value::{NotHappened, UnknownOutcome};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use self::gate::{Demand, End, Entered, Gate, UNIT_BYTES};
+use self::gate::{Demand, End, Entered, Gate, Traffic, UNIT_BYTES};
 use self::pace::Mark;
 use crate::error::KvError;
 use crate::hash::KeyHash;
@@ -27,6 +27,18 @@ use crate::routing::request::TimeLimit;
 
 /// The minimum time between two removals of unused gates, such as those of deleted shards.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The first windows of bulk commands, for ordinary keys and for slow ones.
+const FIRST_BULK_WINDOW: u32 = 128;
+const FIRST_SLOW_BULK_WINDOW: u32 = 4;
+
+/// The gates of a group.
+#[derive(Clone, Copy)]
+enum Lane {
+    Small,
+    Large,
+    Bulk,
+}
 
 /// The limits and queues of one process.
 #[derive(Default)]
@@ -40,8 +52,9 @@ type IsSlow = Box<dyn Fn(&str, &str) -> bool + Send + Sync>;
 
 #[derive(Default)]
 struct Gates {
-    /// The gate for the small commands of each group, and the gate for its large commands.
-    by_group: HashMap<String, [SharedGate; 2]>,
+    /// The gates of each group, in the order of [`Lane`].
+    by_group: HashMap<String, [SharedGate; 3]>,
+    is_slow: bool,
     last_cleanup: Option<Instant>,
 }
 
@@ -68,7 +81,8 @@ struct Waiting<'a> {
 impl Admission {
     /// Gives some keys their own limits and queues. Only the first call has an effect.
     pub(crate) fn declare_slow(&self, is_slow: IsSlow) {
-        self.slow.get_or_init(|| (is_slow, Box::default()));
+        let gates = Mutex::new(Gates { is_slow: true, ..Gates::default() });
+        self.slow.get_or_init(|| (is_slow, Box::new(Self { gates, slow: OnceLock::new() })));
     }
 
     /// Returns the limits and queues that apply to a key.
@@ -80,8 +94,20 @@ impl Admission {
     }
 
     /// Waits until a command of `bytes` bytes may be sent to `group`.
-    pub(crate) async fn admit(
+    pub(crate) fn admit<'a>(
+        &'a self,
+        group: &'a str,
+        party: (&'a str, KeyHash),
+        bytes: usize,
+        limit: TimeLimit,
+    ) -> impl Future<Output = Result<Permit, NotHappened>> + 'a {
+        self.admit_as(false, group, party, bytes, limit)
+    }
+
+    /// Like [`Admission::admit`], also for bulk commands.
+    pub(crate) async fn admit_as(
         &self,
+        is_bulk: bool,
         group: &str,
         (account, key): (&str, KeyHash),
         bytes: usize,
@@ -89,7 +115,8 @@ impl Admission {
     ) -> Result<Permit, NotHappened> {
         let units = u16::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u16::MAX).max(1).into();
         let (demand, now) = (Demand { key, units, limit }, Instant::now());
-        let gate = self.gates.lock().get(group, units > 1, now);
+        let ordinary = if units > 1 { Lane::Large } else { Lane::Small };
+        let gate = self.gates.lock().get(group, if is_bulk { Lane::Bulk } else { ordinary }, now);
         let entered = gate.lock().enter(account, demand, now);
         let admitted = match entered {
             Entered::Sent(mark) => Some((mark, false)),
@@ -114,7 +141,7 @@ impl Admission {
     ) -> Result<(), NotHappened> {
         let (now, mut last) = (Instant::now(), None);
         for group in groups {
-            let gate = self.gates.lock().get(group, false, now);
+            let gate = self.gates.lock().get(group, Lane::Small, now);
             if !gate.lock().sheds(account, limit, now) {
                 return Ok(());
             }
@@ -127,16 +154,18 @@ impl Admission {
 }
 
 impl Gates {
-    fn get(&mut self, group: &str, is_large: bool, now: Instant) -> SharedGate {
+    fn get(&mut self, group: &str, lane: Lane, now: Instant) -> SharedGate {
         if let Some(gates) = self.by_group.get(group) {
-            return gates[usize::from(is_large)].clone();
+            return gates[lane as usize].clone();
         }
         if self.last_cleanup.is_none_or(|at| now.saturating_duration_since(at) > CLEANUP_INTERVAL) {
             self.by_group.retain(|_, gates| gates.iter().any(|gate| Arc::strong_count(gate) > 1));
             self.last_cleanup = Some(now);
         }
-        let gates = [(); 2].map(|()| Arc::new(Mutex::new(Gate::new(now))));
-        self.by_group.entry(group.to_owned()).or_insert(gates)[usize::from(is_large)].clone()
+        let first_window = if self.is_slow { FIRST_SLOW_BULK_WINDOW } else { FIRST_BULK_WINDOW };
+        let gates = [Traffic::Ordinary, Traffic::Ordinary, Traffic::Bulk { first_window }];
+        let gates = gates.map(|traffic| Arc::new(Mutex::new(Gate::new(traffic, now))));
+        self.by_group.entry(group.to_owned()).or_insert(gates)[lane as usize].clone()
     }
 }
 

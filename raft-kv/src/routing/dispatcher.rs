@@ -263,13 +263,13 @@ impl Dispatcher {
     pub(crate) async fn admit(
         &self,
         target: Target<'_>,
-        account: &str,
+        (account, is_bulk): (&str, bool),
         bytes: usize,
         limit: TimeLimit,
     ) -> Result<Permit, KvError> {
         let route = self.route_to(target, limit).await?;
         let admission = self.admission.of_key(target.keyspace, target.key);
-        Ok(admission.admit(group_of(&route, target), (account, target.hash), bytes, limit).await?)
+        Ok(admission.admit_as(is_bulk, group_of(&route, target), (account, target.hash), bytes, limit).await?)
     }
 
     /// Sends a command that was admitted, and retries it until its outcome is known. The arguments are references, to

@@ -19,6 +19,8 @@ requests! {
     CommandItem {
         module: String, key: String, command: RawJson,
         idempotency_key?: String, idempotency_keep_ms?: u64, idempotency_refusals?: String,
+        /// With `true`, the command creates no agent, but fails with `agent_not_found`.
+        if_exists?: bool,
     }
     WatchQuery {
         /// A query for the agent, in JSON. Without a query, events have no `answer`.

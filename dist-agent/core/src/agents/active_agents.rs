@@ -3,9 +3,14 @@
 //! wrong guess never changes a command's outcome. If a needed slot is missing, the command is sent again, which costs
 //! an extra log entry. If a command carries a slot that it does not need, the slot is given back.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// After a quota has denied a slot, none is requested on a guess for this long. Each request is a log entry.
+const DENIED_FOR: Duration = Duration::from_secs(2);
 
 /// The maximum number of keys in each of the two generations.
 const GENERATION: usize = 32_768;
@@ -15,6 +20,8 @@ const GENERATION: usize = 32_768;
 #[derive(Debug, Default)]
 pub(crate) struct ActiveAgents {
     generations: Mutex<Generations>,
+    /// When each quota has last denied a slot.
+    denials: Mutex<HashMap<String, Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -24,6 +31,16 @@ struct Generations {
 }
 
 impl ActiveAgents {
+    pub(crate) fn note_denial(&self, quota: &str) {
+        let mut denials = self.denials.lock();
+        denials.retain(|_, at| at.elapsed() < DENIED_FOR);
+        denials.insert(quota.to_owned(), Instant::now());
+    }
+
+    pub(crate) fn was_denied(&self, quota: &str) -> bool {
+        self.denials.lock().get(quota).is_some_and(|at| at.elapsed() < DENIED_FOR)
+    }
+
     pub(crate) fn insert(&self, hash: u64) {
         let mut generations = self.generations.lock();
         if generations.young.len() >= GENERATION {

@@ -1,6 +1,7 @@
 //! Sends one command to an agent, and retries until the outcome is known or the deadline passes. A command that creates
 //! an agent must carry a *slot*, which is room for one agent in the tenant's *quota*. A *module* is an agent type.
 
+mod turn;
 mod versions;
 mod former_hashes;
 
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
 use self::former_hashes::FormerHashes;
+use self::turn::Pacing;
 use super::replies::replied;
 use super::{Inner, as_not_happened};
 use crate::agent::module::Module;
@@ -40,10 +42,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_
 /// agents it has, and a deleted agent counts against the limit until the next report. The retries leave time for that
 /// report to arrive.
 const SETTLED_AFTER: Duration = Duration::from_millis(600);
-/// A larger command gets a slot before its first attempt. Without one, a command that creates an agent is logged twice.
-const LARGE_COMMAND_BYTES: usize = 8 << 10;
-/// How long a command waits for a slot once its turn at the shard has come. It may not need one.
-const ADVANCE_SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct CommandExecution<'a> {
     agents: &'a Inner,
@@ -72,6 +70,7 @@ pub(crate) struct CommandExecution<'a> {
     /// If the command is a sink's answer, the effect that it answers.
     answers: Option<EffectId>,
     if_exists: bool,
+    pacing: Pacing,
     began: Instant,
     timeout: Duration,
     deadline: Instant,
@@ -157,6 +156,7 @@ impl<'a> CommandExecution<'a> {
             lacks_disk: false,
             answers: None,
             if_exists: false,
+            pacing: Pacing::Ordinary,
             began,
             timeout,
             deadline,
@@ -209,7 +209,9 @@ impl<'a> CommandExecution<'a> {
         let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
         // Pin the future before `instrument` wraps it. Otherwise the wrapper would copy this large future.
         let reply = pin!(self.execute()).instrument(span).await;
-        agents.counts.count(module, kind, began.elapsed(), &reply);
+        if self.pacing != Pacing::HadNoTurn {
+            agents.counts.count(module, kind, began.elapsed(), &reply);
+        }
         reply
     }
 
@@ -252,7 +254,7 @@ impl<'a> CommandExecution<'a> {
         // The first attempt gets the full timeout, which saves reading the clock.
         let mut left = self.timeout;
         while !left.is_zero() {
-            let (incarnation, slots) = {
+            let (incarnation, mut slots) = {
                 let terms = self.agents.quotas.terms(self.id.quota(), left).await.map_err(as_not_happened)?;
                 self.check_quota(&terms);
                 (terms.incarnation, terms.slots)
@@ -268,9 +270,9 @@ impl<'a> CommandExecution<'a> {
                 Box::pin(self.check_state(incarnation, oldest)).await?;
             }
             let mut permit = None;
-            if given.is_some() || (self.command.len() > LARGE_COMMAND_BYTES && !self.agents.recent.contains(self.hash))
-            {
-                permit = Some(Box::pin(self.admit_with_slot(self.pool(incarnation, range), &mut given)).await?);
+            if given.is_some() || self.pacing == Pacing::Bulk || self.may_create() {
+                let turn = Box::pin(self.take_turn((incarnation, range), &mut given)).await?;
+                (permit, slots) = (Some(turn.0), turn.1);
             }
             let (slot, own) = match slots {
                 Slots::Own { use_by } if given.is_none() => {
@@ -319,20 +321,6 @@ impl<'a> CommandExecution<'a> {
         let Some(next) = next else { return false };
         (*floor, self.fingerprint) = next;
         true
-    }
-
-    /// Waits for the command's turn at its shard, and only then ensures that `slot` is fresh. In the opposite order,
-    /// each slot would expire in a long queue. If the quota grants no slot, the command is sent without one.
-    async fn admit_with_slot(&self, pool: PoolName, slot: &mut Option<Box<Slot>>) -> Result<Box<Permit>, RequestError> {
-        let permit = self.agents.keyspace.admit(self.id.as_stored(), self.command.len(), self.left()).await;
-        put_back(slot.take_if(|slot| permit.is_err() || !slot.is_fresh(Instant::now())));
-        let (permit, timeout) = (permit?, ADVANCE_SLOT_TIMEOUT.min(self.left() / 4));
-        if slot.is_none()
-            && let Ok(SlotAnswer::Slot(fresh)) = self.agents.quotas.request_slot(&pool, 0, timeout).await
-        {
-            *slot = Some(Box::new(fresh));
-        }
-        Ok(permit)
     }
 
     /// Requests a slot for the next attempt. If the quota has no free slot, pauses, and stores the reason in `why`.

@@ -363,7 +363,9 @@ impl Step<'_> {
         if pending.effects || id.module() != self.module.name() {
             return self.convert_effects(&id).await;
         }
-        Ok(match inner.keyspace.command(key, Command::Convert(batch).into()).timeout(self.timeout).await? {
+        let permit = inner.keyspace.admit_bulk(key, 0, self.timeout).await?;
+        let command = inner.keyspace.command(key, Command::Convert(batch).into()).admitted(permit);
+        Ok(match command.timeout(self.timeout).await? {
             AgentReply::Ran { reply, .. } => counted(AgentAnswer::Answer(reply)),
             AgentReply::Refused(Refusal::NotFound) => Ok(OldData::default()),
             other => Err(super::replies::replied(&id, self.module, other)

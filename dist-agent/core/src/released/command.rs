@@ -59,6 +59,8 @@ rafted_value::messages! {
         OrElseWith(Box<(EffectId, VersionedCommand)>),
         /// A settlement with at least one owner.
         SettleOwned(Box<Settlement>),
+        /// A client's call that creates no agent. The box has its sender, and whether it may add data.
+        ForExisting { sender: Box<(Option<Sender>, bool)>, command: UserCommand },
     }
 }
 
@@ -78,6 +80,7 @@ impl AgentCommand {
             Rewind(_) | Erase { .. } => 4,
             RewindAndRefire(_) | Convert(_) | Converted(_) | ReplaceEffects(_) | CallWithTerms { .. } => 5,
             TimeoutWithTerms(_) | OrElseWith(_) | SettleOwned(_) => 5,
+            ForExisting { .. } => 6,
         }
     }
 
@@ -97,7 +100,8 @@ impl AgentCommand {
     /// large because JSON grows when it is encoded.
     pub(crate) fn may_be_large(&self) -> bool {
         use AgentCommand::*;
-        let is_undecided_call = matches!(self, User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. });
+        let is_undecided_call =
+            matches!(self, User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. } | ForExisting { .. });
         is_undecided_call || matches!(self, Restore(_) | RestoreHeld(_) | ReplaceEffects(_))
     }
 
@@ -115,7 +119,7 @@ impl AgentCommand {
                 Some(command)
             }
             Decided { command, .. } | DecidedWithRows { command, .. } => Some(command),
-            Recorded { command, .. } | CallWithTerms { command, .. } => Some(command),
+            Recorded { command, .. } | CallWithTerms { command, .. } | ForExisting { command, .. } => Some(command),
             _ => None,
         }
     }
@@ -142,6 +146,9 @@ impl From<AgentCommand> for Command {
             FromProgram(command) => Self::Call(sent_call(None, command)),
             From { sender, command } => Self::Call(sent_call(Some(*sender), command)),
             WithoutGrowth { sender, command } => Self::Call(Call { may_grow: false, ..sent_call(*sender, command) }),
+            ForExisting { sender, command } => {
+                Self::Call(Call { if_exists: true, may_grow: sender.1, ..sent_call(sender.0, command) })
+            }
             Decided { decision, command } => decided_call(*decision, None, command),
             DecidedWithRows { decision, command } => {
                 decided_call(join(decision.0, Some(decision.1), None), None, command)
@@ -260,6 +267,9 @@ fn encode_call(Call { command, caller, answers, then, if_exists, may_grow, decis
     let sender = match caller {
         Caller::Agent(id) if if_exists => Some(Sender::IfExists { agent: id.stored(), then }),
         Caller::Sink(name) if if_exists => Some(Sender::SinkIfExists { name, answers }),
+        caller if if_exists => {
+            return ForExisting { sender: Box::new((Sender::new(caller, answers, then), may_grow)), command };
+        }
         caller => Sender::new(caller, answers, then),
     };
     match sender {

@@ -96,8 +96,13 @@ pub(crate) fn find_refusal(
     if current.and_then(AgentCell::rewinding).is_some() {
         return Some(Refusal::Rewinding);
     }
-    let is_late = command.origin.is_some_and(|origin| context.log_time().as_millis() > origin.use_by);
-    is_late.then_some(Refusal::TooLate)
+    let log_time = context.log_time().as_millis();
+    if command.origin.is_some_and(|origin| log_time > origin.use_by) {
+        return Some(Refusal::TooLate);
+    }
+    // In a long queue, the handlers of all new agents would otherwise run in vain, and so keep the queue long.
+    let is_expired = current.is_none() && command.grant.is_some_and(|grant| log_time > grant.use_by);
+    (is_expired && Rules::of(context).checks_slots_early).then_some(Refusal::SlotExpired { log_time })
 }
 
 /// Stores the outcome of a handler. The next state gets the name `name`.

@@ -75,7 +75,7 @@ pub struct Call {
     pub(crate) answers: Option<EffectId>,
     /// The command in which the calling agent gets the reply.
     pub(crate) then: Option<VersionedCommand>,
-    /// Whether the calling agent or sink has limited the command to an agent that exists.
+    /// Whether the caller has limited the command to an agent that exists.
     pub(crate) if_exists: bool,
     /// If this is `false`, an outcome that adds data is refused.
     pub(crate) may_grow: bool,

@@ -1,5 +1,6 @@
-//! The progress bar of `ctl load`. It is drawn on standard error, but only if standard error is a terminal.
+//! The progress bar of `ctl load`. It is drawn on standard error. Without a terminal, it is a line now and then.
 
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use crate::status_line::{StatusLine, bar};
@@ -7,22 +8,30 @@ use crate::status_line::{StatusLine, bar};
 /// The width of the bar in characters. With the figures, the line fits into 80 columns.
 const WIDTH: usize = 20;
 
+/// The time between two lines in a file or pipe.
+const PRINT_AFTER: Duration = Duration::from_secs(10);
+
 pub(super) struct Bar {
     line: StatusLine,
     /// The number of lines that were finished when this run began.
     earlier: u64,
     total: u64,
     began: Instant,
+    printed: Instant,
 }
 
 impl Bar {
     pub(super) fn new(earlier: u64, total: u64) -> Self {
-        Self { line: StatusLine::new(), earlier, total, began: Instant::now() }
+        Self { line: StatusLine::new(), earlier, total, began: Instant::now(), printed: Instant::now() }
     }
 
     pub(super) fn draw(&mut self, finished: u64) {
         if self.line.is_due() {
             self.line.draw(&self.text(finished, self.began.elapsed()));
+        } else if !self.line.is_shown && self.printed.elapsed() >= PRINT_AFTER {
+            self.printed = Instant::now();
+            // A closed pipe must not stop the load.
+            let _ = writeln!(std::io::stderr(), "{}", self.text(finished, self.began.elapsed()));
         }
     }
 

@@ -45,6 +45,7 @@ struct Row {
     line: u64,
     /// The command as an item of a request.
     item: String,
+    if_exists: bool,
     /// The time until which the row can safely be repeated, in seconds since 1970. Used only while the row is *unsure*,
     /// which means that it may or may not have run.
     safe_until: u64,
@@ -72,11 +73,12 @@ impl Chunk {
                 // Once the agent has refused a line, it must refuse each retry too. Otherwise, a retry could succeed
                 // after the agent has run later lines, which would break the order of the file.
                 idempotency_refusals: Some("keep".to_owned()),
+                if_exists: parsed.if_exists.then_some(true),
             };
             let item = serde_json::to_string(&item).map_err(|error| lines.error(error))?;
             let row = chunk.rows.len();
             bytes += item.len();
-            chunk.rows.push(Row { line, item, safe_until: progress.safe_until });
+            chunk.rows.push(Row { line, item, if_exists: parsed.if_exists, safe_until: progress.safe_until });
             chunk.marks.push(marks.get(row).copied().unwrap_or(UNFINISHED));
             if chunk.marks[row] == FINISHED {
                 continue;
@@ -110,6 +112,11 @@ impl Chunk {
 
     pub(super) fn is_finished(&self) -> bool {
         self.unfinished == 0
+    }
+
+    /// Whether the row's agent may be missing.
+    pub(super) fn is_conditional(&self, row: usize) -> bool {
+        self.rows[row].if_exists
     }
 
     pub(super) fn line(&self, row: usize) -> u64 {

@@ -44,6 +44,7 @@ pub(super) struct Line<'a> {
     pub(super) agent: AgentId,
     pub(super) command: &'a RawValue,
     pub(super) idempotency_key: Option<String>,
+    pub(super) if_exists: bool,
 }
 
 #[derive(Deserialize)]
@@ -55,6 +56,8 @@ struct Fields<'a> {
     #[serde(borrow)]
     command: &'a RawValue,
     idempotency_key: Option<String>,
+    #[serde(default)]
+    if_exists: bool,
 }
 
 pub(super) struct Lines<'a> {
@@ -117,7 +120,7 @@ pub(super) fn parse<'a>(text: &'a str, quota: &str) -> Result<Line<'a>, String> 
     if text.starts_with('[') {
         return Err(IS_ARRAY.to_owned());
     }
-    let Fields { module, key, command, idempotency_key } = serde_json::from_str(text).map_err(|error| {
+    let Fields { module, key, command, idempotency_key, if_exists } = serde_json::from_str(text).map_err(|error| {
         let hint = match error.classify() {
             Category::Eof => Some("an object must end in the line in which it begins"),
             Category::Syntax => input::cause(text),
@@ -135,7 +138,7 @@ pub(super) fn parse<'a>(text: &'a str, quota: &str) -> Result<Line<'a>, String> 
         given.parse::<IdempotencyKey>().map_err(|error| error.to_string())?;
     }
     let agent = AgentId::of(quota, &module, &key).map_err(|error| error.to_string())?;
-    Ok(Line { agent, command, idempotency_key })
+    Ok(Line { agent, command, idempotency_key, if_exists })
 }
 
 impl<'a> Lines<'a> {

@@ -23,6 +23,9 @@ pub(super) struct Progress {
     digest: String,
     pub(super) ran: u64,
     pub(super) failed: u64,
+    /// The lines with `if_exists` whose agents were missing.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) skipped: u64,
     /// All lines up to this one have an outcome.
     pub(super) finished_through: u64,
     /// One character for each non-empty line of the current *chunk*, the batch of lines that follows
@@ -34,7 +37,17 @@ pub(super) struct Progress {
     pub(super) safe_until: u64,
 }
 
+/// An earlier `ctl` refuses a file with further fields.
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
 impl Progress {
+    /// The number of lines that have an outcome.
+    pub(super) fn finished(&self) -> u64 {
+        self.ran + self.failed + self.skipped
+    }
+
     /// Reads the progress of an earlier run. If there was none, begins a new load.
     pub(super) fn read_or_begin(path: &Path, args: &LoadArgs, contents: &Contents) -> Result<Self, FileError> {
         let (quota, digest) = (args.quota.clone(), contents.digest.clone());
@@ -48,7 +61,7 @@ impl Progress {
             FileError::new(path, format!("it is not the progress of a load ({error}): name another with --progress"))
         })?;
         // The earlier run has changed nothing, perhaps because its quota was misspelled.
-        if saved.ran == 0 && saved.failed == 0 && saved.unsure.is_empty() {
+        if saved.finished() == 0 && saved.unsure.is_empty() {
             return Ok(begin());
         }
         let reason = if saved.digest != digest {

@@ -10,6 +10,9 @@
 //!
 //! The *window* limits the commands in flight, so that the shard answers them long before their deadlines. Its size is
 //! counted in *units*. A small command is one unit.
+//!
+//! The window of *bulk* commands holds only [`BULK_TIME`] of work, so other commands never wait long behind them. If
+//! those take more of the shard, the measured rate falls, and the window with it. Bulk commands cause no overload.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -47,6 +50,19 @@ const FEW_LARGE_KEYS: usize = 3;
 /// After this time without commands, the estimate is dropped.
 const ESTIMATE_KEPT_FOR: Duration = Duration::from_secs(1);
 
+/// The window of bulk commands holds the work that the shard does in this time.
+const BULK_TIME: Duration = Duration::from_millis(50);
+
+/// The commands that a gate admits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    Ordinary,
+    /// The window has this size until the shard's speed is known.
+    Bulk {
+        first_window: u32,
+    },
+}
+
 /// The properties of a command that matter for its admission.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Demand {
@@ -72,8 +88,9 @@ pub(super) enum End {
     Unmeasured,
 }
 
-/// The small or the large commands of this process for one shard.
+/// The small, the large or the bulk commands of this process for one shard.
 pub(super) struct Gate {
+    traffic: Traffic,
     units_in_flight: u32,
     /// The number of commands in flight for each key.
     keys: HashMap<KeyHash, u32>,
@@ -84,9 +101,9 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(traffic: Traffic, now: Instant) -> Self {
         let (keys, pace, overload) = Default::default();
-        Self { units_in_flight: 0, keys, waiting: FairQueue::new(), pace, overload, last_end: now }
+        Self { traffic, units_in_flight: 0, keys, waiting: FairQueue::new(), pace, overload, last_end: now }
     }
 
     /// The number of commands that are in flight or wait.
@@ -122,7 +139,7 @@ impl Gate {
 
     /// Whether an overload forbids a command that is not exempt. If so, the command counts as refused.
     fn refuses(&mut self, party: &str, demand: Demand, now: Instant) -> bool {
-        if !self.overload.is_present(now) {
+        if self.traffic != Traffic::Ordinary || !self.overload.is_present(now) {
             return false;
         }
         let has_room = self.has_room(demand);
@@ -153,7 +170,7 @@ impl Gate {
         self.last_end = now;
         if end != End::Unmeasured {
             let answered = if end == End::Answered { demand.units } else { 0 };
-            self.pace.record(mark, answered, self.units_in_flight < MIN_WINDOW, now);
+            self.pace.record(mark, answered, self.is_alone(self.units_in_flight), now);
         }
         while let Some(&(next, _)) = self.waiting.peek() {
             let is_late = self.is_late(next, now);
@@ -178,7 +195,12 @@ impl Gate {
 
     /// Begins to measure a command that already counts as in flight.
     pub(super) fn mark(&self, demand: Demand, now: Instant) -> Mark {
-        self.pace.mark(self.units_in_flight - demand.units < MIN_WINDOW, now)
+        self.pace.mark(self.is_alone(self.units_in_flight - demand.units), now)
+    }
+
+    /// Whether a command's reply time counts as the round trip, if so many other units are in flight.
+    fn is_alone(&self, others: u32) -> bool {
+        others < if self.traffic == Traffic::Ordinary { MIN_WINDOW } else { 1 }
     }
 
     fn remove(&mut self, demand: Demand) {
@@ -199,17 +221,22 @@ impl Gate {
                 && !self.keys.contains_key(&key)
                 && self.units_in_flight + units <= MAX_WINDOW
         };
-        self.units_in_flight == 0 || if units == 1 { is_rare() } else { is_rare_large() }
+        self.units_in_flight == 0
+            || (self.traffic == Traffic::Ordinary && if units == 1 { is_rare() } else { is_rare_large() })
     }
 
     /// Whether the window has room for a command.
     fn fits(&self, demand: Demand) -> bool {
-        let window = self.pace.speed().map_or(MAX_WINDOW, |speed| {
+        let (first, time, smallest) = match self.traffic {
+            Traffic::Ordinary => (MAX_WINDOW, demand.limit.timeout / WINDOW_DIVISOR, MIN_WINDOW),
+            Traffic::Bulk { first_window } => (first_window, BULK_TIME, 1),
+        };
+        let window = self.pace.speed().map_or(first, |speed| {
             // A window below the round trip would lower the measured rate, and so shrink further in each round.
-            let units_in = |time: Duration| (speed.units_per_second * time.as_secs_f64()) as u32;
+            let units_in = |time: Duration| (speed.units_per_second * time.as_secs_f64()).round() as u32;
             let largest = if demand.units == 1 { MAX_DISTANT_WINDOW } else { MAX_WINDOW };
             let least = units_in(self.pace.shortest_reply_time() * REPLY_MARGIN).min(largest);
-            units_in(demand.limit.timeout / WINDOW_DIVISOR).clamp(MIN_WINDOW, MAX_WINDOW).max(least)
+            units_in(time).clamp(smallest, MAX_WINDOW).max(least)
         });
         self.units_in_flight + demand.units <= window
     }

@@ -51,10 +51,14 @@ impl Shard {
 
     /// Sends a command to a new key. The task returns the outcome, and how long the caller has waited for it.
     fn send(self: &Arc<Self>, account: &'static str, bytes: usize, timeout: Duration) -> Sent {
+        self.send_as(false, account, bytes, timeout)
+    }
+
+    fn send_as(self: &Arc<Self>, is_bulk: bool, account: &'static str, bytes: usize, timeout: Duration) -> Sent {
         let (shard, key) = (self.clone(), KeyHash(self.last_key.fetch_add(1, Ordering::Relaxed)));
         tokio::spawn(async move {
             let (began, limit) = (Instant::now(), TimeLimit::new(timeout));
-            let Ok(permit) = shard.admission.admit("g", (account, key), bytes, limit).await else {
+            let Ok(permit) = shard.admission.admit_as(is_bulk, "g", (account, key), bytes, limit).await else {
                 return (Outcome::Refused, began.elapsed());
             };
             let answered = shard.work(shard.cost * bytes.div_ceil(UNIT_BYTES) as u32) + shard.round_trip;
@@ -160,7 +164,7 @@ async fn a_stuck_key_does_not_shut_out_other_keys_and_cancelled_commands_leave_n
     drop(waiting);
     assert!(last.now_or_never().unwrap().is_ok());
     drop(permits);
-    assert_eq!(admission.gates.lock().get("g", false, Instant::now()).lock().commands(), 0);
+    assert_eq!(admission.gates.lock().get("g", Lane::Small, Instant::now()).lock().commands(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -228,4 +232,26 @@ async fn slow_keys_that_fill_their_window_do_not_delay_other_keys() {
     let in_flight: Vec<_> = (0..).map_while(|hash| admit("slow", hash)?.ok()).collect();
     assert_eq!(in_flight.len(), MAX_WINDOW as usize);
     assert!(admit("quick", u32::MAX).is_some_and(|admitted| admitted.is_ok()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_commands_use_the_whole_shard_but_delay_others_only_briefly() {
+    for (units_per_second, round_trip, is_slow) in
+        [(20, 2, true), (500, 2, true), (1_000, 2, false), (1_000, 40, false)]
+    {
+        let shard = Shard::new(units_per_second, ms(round_trip));
+        shard.admission.gates.lock().is_slow = is_slow;
+        let (began, timeout) = (Instant::now(), 60 * SECOND);
+        let bulk = Vec::from_iter((0..20 * units_per_second).map(|_| shard.send_as(true, "a", SMALL, timeout)));
+        let mut slowest = Duration::ZERO;
+        for _ in 0..10 {
+            sleep(SECOND).await;
+            let (outcome, took) = shard.send("a", SMALL, DEFAULT).await.unwrap();
+            assert_eq!(outcome, Outcome::Done);
+            slowest = slowest.max(took);
+        }
+        assert_eq!(count(&outcomes(bulk).await, Outcome::Done), 20 * units_per_second as usize);
+        let seen = format!("{units_per_second}/s: {slowest:?} for a user, {:?} in all", began.elapsed());
+        assert!(slowest <= ms(200) && began.elapsed() < 22 * SECOND, "{seen}");
+    }
 }

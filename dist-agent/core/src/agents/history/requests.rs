@@ -159,8 +159,9 @@ impl Agents {
         }
         self.expect_data_of(id.module(), to).await?;
         loop {
+            let permit = self.inner.keyspace.admit_bulk(id.as_stored(), 0, left(deadline)).await?;
             let command = self.inner.keyspace.command(id.as_stored(), Command::Rewind { request, refires }.into());
-            match command.timeout(left(deadline)).await? {
+            match command.admitted(permit).timeout(left(deadline)).await? {
                 AgentReply::Rewound(Rewound::Running) if left(deadline) > timeout / 2 => {}
                 AgentReply::Rewound(rewound) => return self.expect_data_of(id.module(), to).await.map(|()| rewound),
                 AgentReply::Refused(Refusal::Rewinding) => return Ok(Rewound::Changed),

@@ -5,11 +5,13 @@
 //! commands are skipped. The client then sends the failed command and the skipped commands again, so they still run in
 //! their original order.
 //!
+//! Such a batch is *bulk* work: its commands yield to those of other requests.
+//!
 //! With `"ordered": false`, the commands are independent, like concurrent single requests. Commands for one agent can
 //! then share a log entry. The client libraries send concurrent calls in this way.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use axum::body::Body;
 use axum::extract::State;
@@ -53,7 +55,10 @@ struct Waiting {
     index: usize,
     command: RawJson,
     key: Option<IdempotencyKey>,
+    if_exists: bool,
 }
+
+const NO_TURN: &str = "the request's deadline passed before the command's turn";
 
 /// The data that all commands of a request share.
 struct Batch<'a> {
@@ -64,6 +69,8 @@ struct Batch<'a> {
     is_ordered: bool,
     /// The total size of the large replies so far, including those that did not fit into the answer.
     large_replies_bytes: AtomicUsize,
+    /// Whether a command has waited until it was too late. A later one would only get an unknown outcome.
+    is_too_late: AtomicBool,
 }
 
 pub(in crate::node::http) async fn commands(
@@ -88,8 +95,9 @@ pub(in crate::node::http) async fn commands(
         );
         return Err(ApiError::new(Code::TooLarge, message));
     }
-    let (is_ordered, large_replies_bytes) = (ordered.unwrap_or(true), AtomicUsize::new(0));
-    let batch = Batch { shared: &shared, agents: &serving.agents, caller, options, is_ordered, large_replies_bytes };
+    let (is_ordered, (large_replies_bytes, is_too_late)) = (ordered.unwrap_or(true), Default::default());
+    let (shared, agents) = (&shared, &serving.agents);
+    let batch = Batch { shared, agents, caller, options, is_ordered, large_replies_bytes, is_too_late };
     let (results, hint) = batch.run(&serving.kv, &quota, &commands).await;
     Ok(Answer::json(&Results { results })?.with_hint(hint))
 }
@@ -143,11 +151,11 @@ impl Batch<'_> {
         // If a command fails because its quota (tenant) is missing, give all later commands the same error. Do not try
         // to run them: if the quota were created meanwhile, they would succeed, and so overtake the failed command.
         let mut no_quota = None;
-        for Waiting { index, command, key } in commands {
+        for Waiting { index, command, key, if_exists } in commands {
             let reply = match (no_quota, self.reason_not_to_run(is_held_back)) {
                 (Some(error), _) => Err(error),
-                (None, Some(reason)) => Err(ApiError::new(Code::NotRun, format!("{reason}: send this command again"))),
-                (None, None) => self.run_one(&id, &command, key).await,
+                (None, Some(reason)) => Err(not_run(reason)),
+                (None, None) => self.run_one(&id, &command, key, if_exists).await,
             };
             no_quota = reply.as_ref().err().filter(|error| error.code == Code::QuotaNotFound).cloned();
             is_held_back = reply.as_ref().is_err_and(asks_for_retry);
@@ -162,8 +170,8 @@ impl Batch<'_> {
     fn reason_not_to_run(&self, is_held_back: bool) -> Option<&'static str> {
         if is_held_back {
             Some("an earlier command for the same agent has no outcome yet")
-        } else if self.options.timeout().is_zero() {
-            Some("the request's deadline passed before the command's turn")
+        } else if self.options.timeout().is_zero() || self.is_too_late.load(Ordering::Relaxed) {
+            Some(NO_TURN)
         } else if self.large_replies_bytes.load(Ordering::Relaxed) > MAX_LARGE_REPLIES_BYTES {
             Some("the answer has no room for more replies")
         } else {
@@ -177,6 +185,7 @@ impl Batch<'_> {
         id: &AgentId,
         command: &RawValue,
         key: Option<IdempotencyKey>,
+        if_exists: bool,
     ) -> Result<RawJson, ApiError> {
         let Self { shared, agents, caller, options, .. } = self;
         options.user.iter().try_for_each(|user| user.count_in_batch())?;
@@ -187,8 +196,12 @@ impl Batch<'_> {
         })?;
         agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let bytes = command.len();
-        let reply = agents.command_from(caller.clone(), id, command, key, options.timeout()).await;
-        let reply = reply.map_err(|error| ApiError::of_command(error, json.len(), bytes))?;
+        let how = (self.is_ordered, if_exists);
+        let reply = agents.command_in_batch((caller.clone(), id), (command, key), how, options.timeout()).await;
+        let Some(reply) = reply.map_err(|error| ApiError::of_command(error, json.len(), bytes))? else {
+            self.is_too_late.store(true, Ordering::Relaxed);
+            return Err(not_run(NO_TURN));
+        };
         let reply = codec.reply(&reply).map_err(super::reply_without_json)?;
         let bytes = reply
             .as_ref()
@@ -221,7 +234,11 @@ fn read(options: &Options, quota: &str, index: usize, item: &RawValue) -> Result
     let key = idempotency(options.user.as_deref(), key, keep.as_deref(), item.idempotency_refusals.as_deref())?;
     let id = AgentId::of(quota, &item.module, &item.key)?;
     options.check_user(&id, Action::Command(item.command.get().as_bytes()))?;
-    Ok((id, Waiting { index, command: item.command, key }))
+    Ok((id, Waiting { index, command: item.command, key, if_exists: item.if_exists == Some(true) }))
+}
+
+fn not_run(reason: &str) -> ApiError {
+    ApiError::new(Code::NotRun, format!("{reason}: send this command again"))
 }
 
 /// Whether a command may still run after this error, either because it is still in progress or because the client will

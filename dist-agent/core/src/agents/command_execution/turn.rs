@@ -1,0 +1,86 @@
+//! Waits for a command's turn at its shard, and only then takes its slot. In the opposite order, each slot would expire
+//! in a long queue.
+
+use std::time::Duration;
+
+use raft_kv::{HashRange, KvError, Permit};
+use rafted_value::NotHappened;
+use tokio::time::Instant;
+
+use super::{CommandExecution, put_back};
+use crate::agents::as_not_happened;
+use crate::error::cause::RequestError;
+use crate::forms::CLIENT_IF_EXISTS_FORMS;
+use crate::quotas::cache::Slots;
+use crate::quotas::client::SlotAnswer;
+use crate::quotas::reservations::Slot;
+
+/// A larger command gets a slot before its first attempt. Without one, a command that creates an agent is logged twice.
+const LARGE_COMMAND_BYTES: usize = 8 << 10;
+/// How long a command waits for a slot once its turn at the shard has come. It may not need one.
+const ADVANCE_SLOT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a command shares its shard with others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pacing {
+    Ordinary,
+    /// The command yields to ordinary ones.
+    Bulk,
+    /// A bulk command has waited until its deadline. That is how its sender is paced, so it counts as no failure.
+    HadNoTurn,
+}
+
+impl CommandExecution<'_> {
+    /// Runs one command of a batch. Returns `None` if it is a bulk command whose turn has not come in time.
+    pub(crate) async fn run_in_batch(
+        &mut self,
+        is_bulk: bool,
+        if_exists: bool,
+    ) -> Result<Option<Vec<u8>>, RequestError> {
+        if if_exists {
+            Box::pin(self.agents.nodes.require_forms(CLIENT_IF_EXISTS_FORMS, "`if_exists`", self.timeout)).await?;
+        }
+        (self.pacing, self.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
+        let reply = self.run().await;
+        if self.pacing == Pacing::HadNoTurn { Ok(None) } else { reply.map(Some) }
+    }
+
+    /// Whether the command may create its agent, and is too expensive to be run or logged twice.
+    pub(super) fn may_create(&self) -> bool {
+        let is_expensive = self.command.len() > LARGE_COMMAND_BYTES
+            || self.pacing == Pacing::Bulk
+            || (self.module.runner_gate().is_some() && !self.is_from_effect());
+        is_expensive && !self.if_exists && !self.agents.recent.contains(self.hash)
+    }
+
+    /// Returns the command's permit, and where slots come from now. Afterwards `slot` is fresh or `None`: if the quota
+    /// grants no slot, the command is sent without one.
+    pub(super) async fn take_turn(
+        &mut self,
+        (incarnation, range): (u64, HashRange),
+        slot: &mut Option<Box<Slot>>,
+    ) -> Result<(Box<Permit>, Slots), RequestError> {
+        let (agents, id, had_slot) = (self.agents, self.id, slot.is_some());
+        let permit = match self.pacing {
+            Pacing::Ordinary => agents.keyspace.admit(id.as_stored(), self.command.len(), self.left()).await,
+            _ => agents.keyspace.admit_bulk(id.as_stored(), self.command.len(), self.left()).await,
+        };
+        if self.pacing == Pacing::Bulk && matches!(permit, Err(KvError::NotHappened(NotHappened::Overloaded { .. }))) {
+            self.pacing = Pacing::HadNoTurn;
+        }
+        put_back(slot.take_if(|slot| permit.is_err() || !slot.is_fresh(Instant::now())));
+        let permit = permit?;
+        let terms = agents.quotas.terms(id.quota(), self.left()).await.map_err(as_not_happened)?;
+        let slots = if terms.incarnation == incarnation { terms.slots } else { Slots::Limited };
+        let guesses =
+            || self.may_create() && !matches!(slots, Slots::Own { .. }) && !agents.recent.was_denied(id.quota());
+        if slot.is_none() && (had_slot || guesses()) {
+            let (pool, timeout) = (self.pool(incarnation, range), ADVANCE_SLOT_TIMEOUT.min(self.left() / 4));
+            match agents.quotas.request_slot(&pool, 0, timeout).await {
+                Ok(SlotAnswer::Slot(fresh)) => *slot = Some(Box::new(fresh)),
+                _ => agents.recent.note_denial(id.quota()),
+            }
+        }
+        Ok((permit, slots))
+    }
+}
