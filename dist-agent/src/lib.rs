@@ -129,6 +129,7 @@ struct RepositoryPages;
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/build/own-server.md")]
+#[doc = include_str!("../../docs/build/lists.md")]
 #[doc = include_str!("../../docs/build/searching.md")]
 #[doc = include_str!("../../docs/reference/calendar.md")]
 #[doc = include_str!("../../docs/start.md")]

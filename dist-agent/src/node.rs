@@ -43,6 +43,8 @@ use dist_agent_core::agent::hook::AgentHook;
 use dist_agent_core::agent::listeners::Tells;
 use dist_agent_core::agent::methods::{Methods, Unsent};
 use dist_agent_core::agents::Agents;
+use dist_agent_core::budget::WideBudget;
+use dist_agent_core::generated::show_state;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry, RegistryBuilder};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -137,7 +139,7 @@ impl NodeBuilder {
     /// Makes the state of each agent of this type visible to HTTP clients that have the role `read`. The state is shown
     /// as JSON in `GET /v1/agents/{quota}/{module}/{key}`, and on the web page. The type must implement serde's
     /// `Serialize`, which [`messages!`](crate::messages) derives. Do not call this method for a type whose states hold
-    /// secrets. Clients with the role `admin` also see the commands, replies and states in the agents' histories.
+    /// secrets. Searches may then name its fields. Clients with the role `admin` also see the commands, replies and states in the agents' histories.
     ///
     /// ```no_run
     /// # use dist_agent::{Node, modules::Counter};
@@ -145,6 +147,12 @@ impl NodeBuilder {
     /// ```
     pub fn show_state<A: HttpAgent + Serialize>(mut self) -> Self {
         self.codecs.show::<A>();
+        // A node runs another type in place of a budget.
+        let show = if json::codec::is_budget::<A>() { show_state::<WideBudget> } else { show_state::<A> };
+        self.modules.add(|registry| {
+            registry.add_view(A::MODULE, show);
+            Ok(())
+        });
         self
     }
 

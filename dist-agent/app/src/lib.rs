@@ -15,6 +15,7 @@ pub mod process;
 mod vitals;
 mod system;
 pub mod manifest;
+pub mod fields;
 pub mod protocol;
 // The stored formats.
 pub mod task_call;

@@ -8,6 +8,7 @@ use dist_agent_core::id::check_name;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::fields::ShapeManifest;
 use crate::protocol::VERSION;
 
 /// The description of an app.
@@ -45,6 +46,9 @@ pub struct ModuleManifest {
     /// The JSON schema of the state.
     #[serde(default)]
     pub state: Value,
+    /// The types in the state, for searches. The first one is the state.
+    #[serde(default)]
+    pub fields: Vec<ShapeManifest>,
     /// The schema of the messages for listeners.
     pub message: Option<Value>,
     /// Whether HTTP clients may listen. By default, they may if the module has messages.

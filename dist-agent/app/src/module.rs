@@ -338,6 +338,10 @@ impl Module for AppModule {
         Some(dynamic::with_header(self.version(), dynamic::without_header(reply).to_vec()))
     }
 
+    fn view(&self) -> Option<dist_agent_core::selecting::View> {
+        crate::fields::view(&self.manifest().fields)
+    }
+
     fn indexes(&self) -> Vec<Index> {
         let index = |index: &IndexManifest| {
             Index::new(&index.name, &value_type(index), index.revision).refreshed(index.refresh)

@@ -7,7 +7,7 @@ use std::{
 
 use dist_agent_api::{
     Call, Code,
-    bodies::{Body, Count, CursorQuery, Find, FoundAgent, FoundAgents, PageQuery, RawJson},
+    bodies::{Body, Count, CountedGroup, CursorQuery, Find, FoundAgent, FoundAgents, PageQuery, RawJson},
     routes,
 };
 use serde::Serialize;
@@ -39,7 +39,7 @@ pub struct Search<'a> {
 
 impl Client {
     /// Begins a search among a quota's agents of one module. By default, it finds all entries of the index, sorted by
-    /// value and then by the agent's key.
+    /// value and then by the agent's key. The index `-` stands for all agents.
     pub fn find<'a>(&'a self, quota: &'a str, module: &'a str, index: &'a str) -> Search<'a> {
         let (path, body) = ([quota, module, index], Find::default());
         Search { client: self, path, body, page_size: None, headers: Vec::new(), deadline: None, mistake: None }
@@ -83,7 +83,32 @@ impl<'a> Search<'a> {
         self
     }
 
-    /// Searches even while the index is being built. Agents may then be missing from the result.
+    /// Keeps only the agents whose field meets a condition, such as `("status", "==", "open")`.
+    pub fn filter(mut self, field: &str, operator: &str, operand: impl Serialize) -> Self {
+        let condition = self.json("operand", &operand).map(|json| (field.to_owned(), operator.to_owned(), json));
+        self.body.r#where.get_or_insert_default().extend(condition);
+        self
+    }
+
+    /// Examines only these agents. The index must be `-`.
+    pub fn keys(mut self, keys: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        self.body.keys = Some(texts(keys));
+        self
+    }
+
+    /// Adds these fields of each agent to its row.
+    pub fn fields(mut self, names: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        self.body.fields = Some(texts(names));
+        self
+    }
+
+    /// Sorts by fields, such as `"-priority,created"`. A `-` reverses a field.
+    pub fn order(mut self, fields: &str) -> Self {
+        self.body.order = Some(fields.to_owned());
+        self
+    }
+
+    /// Omits the agents that are not indexed yet, or whose fields cannot be read, instead of failing.
     pub fn allow_incomplete(mut self) -> Self {
         self.body.allow_incomplete = Some(true);
         self
@@ -126,10 +151,25 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Counts the rows, without reading the agents.
+    /// Groups the agents by the fields in `by`, and computes the totals of those in `of`. A time may have a period, as
+    /// in `closed:week`, which begins in `zone` or in UTC.
+    pub fn groups(&self, by: &[&str], of: &[&str], zone: Option<&str>) -> Result<Vec<CountedGroup>, Problem> {
+        let body = Count { by: Some(texts(by)), of: Some(texts(of)), zone: zone.map(str::to_owned), ..self.counted() };
+        let page = self.send(&routes::COUNT.at(&self.path).query(&CursorQuery { cursor: None }).json(&body))?;
+        let groups = page.groups.and_then(|json| serde_json::from_str(json.get()).ok());
+        groups.ok_or_else(|| {
+            Problem::new(Kind::Refused, "the cluster", "http_200", "the answer has no groups".to_owned())
+        })
+    }
+
+    fn counted(&self) -> Count {
+        let Find { prefix, from, after, to, before, allow_incomplete, keys, r#where, .. } = self.body.clone();
+        Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, ..Count::default() }
+    }
+
+    /// Counts the rows. Only a filter reads the agents.
     pub fn count(&self) -> Result<u64, Problem> {
-        let Find { prefix, from, after, to, before, allow_incomplete, .. } = self.body.clone();
-        let body = Count { prefix, from, after, to, before, allow_incomplete };
+        let body = self.counted();
         let (mut total, mut cursor) = (0, None);
         loop {
             let page = self.send(&routes::COUNT.at(&self.path).query(&CursorQuery { cursor }).json(&body))?;
@@ -161,4 +201,8 @@ impl<'a> Search<'a> {
             Problem::new(Kind::Refused, "the cluster", "http_200", message)
         })
     }
+}
+
+fn texts(all: impl IntoIterator<Item: AsRef<str>>) -> Vec<String> {
+    all.into_iter().map(|text| text.as_ref().to_owned()).collect()
 }

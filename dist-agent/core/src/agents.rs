@@ -538,21 +538,6 @@ impl Agents {
         CommandExecution::new(&self.inner, (id, module), command, key, timeout).sent_by(caller).run().await
     }
 
-    /// Like [`Agents::command_from`], for one command of a batch. A bulk command yields to all others, and returns
-    /// `None` if its turn has not come in time. With `if_exists`, the command creates no agent.
-    #[doc(hidden)]
-    pub async fn command_in_batch(
-        &self,
-        (caller, id): (Caller, &AgentId),
-        (command, key): (Vec<u8>, Option<IdempotencyKey>),
-        (is_bulk, if_exists): (bool, bool),
-        timeout: Duration,
-    ) -> Result<Option<Vec<u8>>, RequestError> {
-        let mut execution = CommandExecution::new(&self.inner, (id, self.inner.registered(id)?), command, key, timeout);
-        execution = execution.sent_by(caller);
-        execution.run_in_batch(is_bulk, if_exists).await
-    }
-
     /// Reads the incarnation of a quota, which must exist. Also returns how much of `timeout` is left.
     pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<(u64, Duration), RequestError> {
         let deadline = rafted_value::deadline_in(timeout);

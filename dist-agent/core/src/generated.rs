@@ -1,6 +1,8 @@
 //! The items that the code from `#[agent]` and `#[data]` uses.
 
 mod once_foreign;
+#[cfg(feature = "node")]
+mod view;
 
 use std::marker::PhantomData;
 
@@ -12,6 +14,8 @@ pub use rafted_value::UpgradeError;
 pub use {crate::agent::methods::description::*, schemars, serde_json::Value as AnyJson};
 
 pub use self::once_foreign::OnceForeign;
+#[cfg(feature = "node")]
+pub use self::view::{show_state, view_of};
 pub use crate::agent::collections::Field;
 pub use crate::agent::collections::key::Key;
 pub use crate::agent::collections::row::{Declared, Native, RowForms, Via};

@@ -24,6 +24,8 @@ pub mod blob;
 // The other three layers.
 pub mod state_machine;
 pub mod agent;
+#[doc(hidden)]
+pub mod selecting;
 pub mod stored;
 // All layers use these modules.
 #[doc(hidden)]

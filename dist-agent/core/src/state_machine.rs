@@ -40,6 +40,8 @@
 
 pub(crate) mod hook_adapter;
 mod page_queries;
+#[cfg(feature = "node")]
+mod selecting;
 mod row_queries;
 mod decision;
 pub(crate) mod converting;
@@ -223,7 +225,9 @@ impl AgentCell {
     }
 
     fn query_permit(context: &Context<'_>, module: &str, query: &AgentQuery) -> Option<PendingPermit> {
-        runner_gate(context, || module, query).map(RunnerGate::enter_query)
+        let is_scan = matches!(query, AgentQuery::Select(select) if select.is_for_page);
+        let for_scan = || local(context).filter(|_| is_scan).map(|local| local.scans.enter());
+        runner_gate(context, || module, query).map(RunnerGate::enter_query).or_else(for_scan)
     }
 
     fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
@@ -242,6 +246,13 @@ impl AgentCell {
             AgentQuery::From(parts) => (parts.0, parts.1.map_or(Caller::Program, Caller::from)),
             AgentQuery::CountOld(batch) => return converting::count(context, key, self, &batch),
             AgentQuery::Terms => return indexing::answer(context, key, self),
+            #[cfg(feature = "node")]
+            AgentQuery::Select(query) => {
+                let (Ok(answer) | Err(answer)) = selecting::answer(context, now, (key, self), &query);
+                return answer;
+            }
+            #[cfg(not(feature = "node"))]
+            AgentQuery::Select(_) => return AgentAnswer::Malformed(crate::selecting::WHOLE_STATE.to_owned()),
             AgentQuery::Cell => return self.saved(context, key),
             AgentQuery::SavedRows { from } => return self.saved_rows(context, key, &from),
             AgentQuery::Rows { incarnation, .. }
@@ -436,6 +447,7 @@ fn runner_gate<'a>(
     match query {
         _ if gates.is_empty() => None,
         AgentQuery::User(_) | AgentQuery::From(_) | AgentQuery::Terms => gates.get(module()).copied(),
+        AgentQuery::Select(select) if select.needs_code => gates.get(module()).copied(),
         AgentQuery::CountOld(batch) => gates.get(batch.module.as_str()).copied(),
         _ => None,
     }

@@ -59,6 +59,8 @@
 #[doc(hidden)]
 pub mod encoded;
 mod finding;
+#[cfg(feature = "node")]
+mod selecting;
 mod shard;
 
 use std::cell::RefCell;

@@ -120,8 +120,8 @@ pub(crate) enum CtlCommand {
     /// Sends a query to all agents of one module in a quota, and prints one line for each agent. The agents are read in
     /// pages, each at a different moment
     QueryAll(QueryAllArgs),
-    /// Finds agents by an index, and prints their keys and values, sorted by value. The rows are read in pages, each at
-    /// a different moment
+    /// Finds agents by an index or by their fields, and prints or groups them. The rows are read in pages, each at a
+    /// different moment
     Find(FindArgs),
     /// Lists the indexes, and shows how far they are built
     Indexes {

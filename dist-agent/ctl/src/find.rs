@@ -1,9 +1,11 @@
-//! `ctl find`: prints or counts the agents that have certain values in an index. Memory holds only one page.
+//! `ctl find`: prints, counts or groups agents, or writes a plan with a command for each. Memory holds only one page,
+//! and a plan's keys.
 
+use std::collections::HashSet;
 use std::ops::Bound;
 
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{FoundAgent, MAX_PAGE, RawJson};
+use dist_agent_api::bodies::{CountedGroup, FoundAgent, MAX_PAGE, RawJson};
 use dist_agent_client::Search;
 use serde_json::{json, value::to_raw_value};
 
@@ -15,9 +17,17 @@ use crate::arguments::{FindArgs, Output};
 
 pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<(), CtlError> {
     let mut search = search(client, args)?;
+    let command = args.command.as_ref().map(|command| input::json_of("--command", command)).transpose()?;
+    // JSON has line breaks only between its tokens.
+    let command = command.map(|json| String::from_utf8_lossy(&json).replace(['\r', '\n'], " "));
+    let mut planned = HashSet::new();
     exit_when_pipe_closes();
     client.reach_in_time()?;
-    if args.count {
+    if !args.by.is_empty() || !args.of.is_empty() {
+        let [by, of] = [&args.by, &args.of].map(|names| Vec::from_iter(names.iter().map(|name| name.trim())));
+        let groups = search.groups(&by, &of, args.zone.as_deref());
+        return print_groups(&groups.map_err(|problem| with_hint(failed(problem, None), args))?, (&by, &of), output);
+    } else if args.count {
         let count = search.count().map_err(|problem| with_hint(failed(problem, None), args))?;
         return print_item(output, &json!({"count": count}), || format!("{count}\n"));
     }
@@ -30,7 +40,12 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
             failures += 1;
             first_failure.get_or_insert_with(|| format!("{:?}: {}", row.key, message(row)));
         }
-        print_text(&String::from_iter(page.agents.iter().map(|row| line(row, output))))?;
+        let lines = page.agents.iter().filter_map(|row| match &command {
+            // An agent may have several entries, or move within the index during the search.
+            Some(command) => planned.insert(row.key.clone()).then(|| plan_line(&args.module, &row.key, command)),
+            None => Some(line(row, output, args.index != "-")),
+        });
+        print_text(&String::from_iter(lines))?;
         (cursor, left) = (page.next, left.saturating_sub(page.agents.len() as u64));
         if cursor.is_none() || left == 0 {
             return first_failure.map_or(Ok(()), |first| Err(CtlError::NotAllAnswered { failures, first }));
@@ -45,6 +60,10 @@ fn with_hint(mut error: CtlError, args: &FindArgs) -> CtlError {
         args.query.is_none() && matches!(error, CtlError::Refused { code: Some(Code::InvalidRequest), .. });
     if let CtlError::Refused { message, .. } | CtlError::NoNode { message, .. } = &mut error {
         *message = message.replace("set `allow_incomplete`", "add --allow-incomplete");
+        let is_no_text = |given: &String| condition(given).is_ok_and(|(.., json)| !json.get().starts_with(['"', '[']));
+        if is_invalid && args.conditions.iter().any(is_no_text) {
+            message.push_str(r#". A text that looks like other JSON needs quotes: --where 'zip == "42"'"#);
+        }
         let mut members =
             args.prefix.iter().chain([&args.from, &args.after, &args.to, &args.before].into_iter().flatten());
         if is_invalid && members.clone().any(|given| given.starts_with('[')) {
@@ -65,10 +84,60 @@ fn search<'a>(client: &'a Client, args: &'a FindArgs) -> Result<Search<'a>, CtlE
     if let Some(query) = &args.query {
         search = search.query(serde_json::from_slice::<RawJson>(&input::json_of("--query", query)?)?);
     }
+    for given in &args.conditions {
+        let (field, operator, operand) = condition(given)?;
+        search = search.filter(field, operator, operand);
+    }
+    if !args.keys.is_empty() {
+        search = search.keys(&args.keys);
+    }
+    if !args.fields.is_empty() {
+        search = search.fields(args.fields.iter().map(|name| name.trim()));
+    }
+    if let Some(order) = &args.order {
+        search = search.order(order);
+    }
     if args.reverse {
         search = search.reverse();
     }
     Ok(if args.allow_incomplete { search.allow_incomplete() } else { search })
+}
+
+/// Splits a condition. An operator that is a sign needs no spaces around it.
+fn condition(given: &str) -> Result<(&str, &str, RawJson), CtlError> {
+    let is_sign = |next: char| "=!<>".contains(next);
+    let (field, rest) = given.trim().split_at(given.trim().find(|next| is_sign(next) || next == ' ').unwrap_or(0));
+    let rest = rest.trim_start();
+    let end = if rest.starts_with(is_sign) { rest.find(|next| !is_sign(next)) } else { rest.find(' ') };
+    let (operator, operand) = rest.split_at(end.unwrap_or(rest.len()));
+    match operand.trim() {
+        operand if operand.is_empty() || field.is_empty() => Err(CtlError::Input(format!(
+            "--where {given:?} is not a field, an operator and a value: write, for example, --where 'status == open'"
+        ))),
+        operand if operator == "words" && !operand.starts_with('"') => Ok((field, operator, to_raw_value(operand)?)),
+        operand => Ok((field, operator, member(operand)?)),
+    }
+}
+
+/// A line for `ctl load`. It must not bring back an agent that is erased before the load.
+fn plan_line(module: &str, key: &str, command: &str) -> String {
+    format!("{{\"module\": {}, \"key\": {}, \"command\": {command}, \"if_exists\": true}}\n", json!(module), json!(key))
+}
+
+fn print_groups(groups: &[CountedGroup], (by, of): (&[&str], &[&str]), output: Output) -> Result<(), CtlError> {
+    if output == Output::Table {
+        let totals = of.iter().flat_map(|name| ["sum", "min", "max", "mean"].map(|total| format!("{total}({name})")));
+        let head = by.iter().map(|name| (*name).to_owned()).chain(["count".to_owned()]).chain(totals);
+        print_text(&(Vec::from_iter(head).join("\t") + "\n"))?;
+    }
+    groups.iter().try_for_each(|group| {
+        print_item(output, group, || {
+            let totals = of.iter().filter_map(|name| group.of.get(*name));
+            let totals = totals.flat_map(|all| [&all.sum, &all.min, &all.max, &all.mean]).map(ToString::to_string);
+            let cells = group.by.iter().map(ToString::to_string).chain([group.count.to_string()]).chain(totals);
+            Vec::from_iter(cells).join("\t") + "\n"
+        })
+    })
 }
 
 fn bound(included: Option<&str>, excluded: Option<&str>) -> Result<Bound<RawJson>, CtlError> {
@@ -88,14 +157,15 @@ fn member(given: &str) -> Result<RawJson, CtlError> {
     Ok(serde_json::from_str::<RawJson>(given).or_else(|_| to_raw_value(given))?)
 }
 
-fn line(row: &FoundAgent, output: Output) -> String {
+fn line(row: &FoundAgent, output: Output, has_index: bool) -> String {
     let answer = match (output, &row.error, &row.answer) {
         (Output::Json, ..) => return serde_json::to_string(row).unwrap_or_default() + "\n",
         (Output::Table, Some(code), _) => format!("\terror {code}: {}", message(row)),
         (Output::Table, None, Some(answer)) => format!("\t{answer}"),
         (Output::Table, None, None) => String::new(),
     };
-    format!("{}\t{}{answer}\n", printable(&row.key), row.value)
+    let json = has_index.then_some(&row.value).into_iter().chain(&row.fields).map(|json| format!("\t{json}"));
+    format!("{}{}{answer}\n", printable(&row.key), String::from_iter(json))
 }
 
 fn message(row: &FoundAgent) -> String {

@@ -1,6 +1,7 @@
 //! [`Json`]: any JSON value as a type that can be replicated. It is stored as a tree, not as text.
 
 pub(crate) mod changes;
+pub(crate) mod searches;
 pub(crate) mod indexes;
 pub(crate) mod codec;
 mod app_description;

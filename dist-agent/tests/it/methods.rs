@@ -12,4 +12,6 @@ mod steps;
 mod timers;
 mod types;
 mod unique_values;
+#[cfg(feature = "node")]
+mod lists;
 mod versions;

@@ -80,6 +80,8 @@ const HTTP_AND_JSON: &[&str] = &[
     "dist-agent/client/",
     "dist-agent/core/src/node_support",
     "dist-agent/core/src/agent/methods",
+    "dist-agent/core/src/agents/finding/by_fields",
+    "dist-agent/core/src/selecting",
     "dist-agent/core/src/generated",
     "dist-agent/core/src/budget/description",
     "dist-agent/core/Cargo.toml",

@@ -1,9 +1,11 @@
 //! The bodies for searches, and for the state of indexes.
 
+use std::collections::BTreeMap;
+
 use super::{RawJson, even_null};
 
 requests! {
-    /// Selects entries of an index. Send the same body for each page.
+    /// Selects entries of an index. The index `-` stands for all agents. Send the same body for each page.
     Find {
         /// The members with which a value must begin. A value that is not a tuple has one member.
         prefix?: Vec<RawJson>,
@@ -19,8 +21,17 @@ requests! {
         reverse?: bool,
         /// A query that each found agent answers.
         query?: RawJson,
-        /// Searches even while the index is being built. Agents may then be missing from the result.
+        /// Omits the agents that are not indexed yet, or whose fields cannot be read, instead of failing.
         allow_incomplete?: bool,
+        /// With the index `-`: examines only these agents, up to 1,000.
+        keys?: Vec<String>,
+        /// Conditions that an agent must all meet. Each has a field, an operator and a value. The operators are `==`,
+        /// `!=`, `<`, `<=`, `>`, `>=`, `in`, `contains` and `words`.
+        r#where?: Vec<(String, String, RawJson)>,
+        /// The fields that each row gets. `*` stands for all.
+        fields?: Vec<String>,
+        /// Sorts by these fields, with commas between them. A `-` in front reverses a field.
+        order?: String,
     }
     /// Selects the entries to count. The fields have the same meanings as in a search.
     Count {
@@ -30,6 +41,14 @@ requests! {
         #[serde(default, deserialize_with = "even_null")] to?: RawJson,
         #[serde(default, deserialize_with = "even_null")] before?: RawJson,
         allow_incomplete?: bool,
+        keys?: Vec<String>,
+        r#where?: Vec<(String, String, RawJson)>,
+        /// Groups the agents by these fields. A time may have a period: `closed:hour`, `day`, `week`, `month` or `year`.
+        by?: Vec<String>,
+        /// The fields for which each group gets totals.
+        of?: Vec<String>,
+        /// The time zone of the periods, such as `Europe/Berlin`. The default is UTC.
+        zone?: String,
     }
     CursorQuery {
         /// The value of `next` from the previous page.
@@ -42,15 +61,25 @@ answers! {
     /// An entry of an index. If the search has a query, the row has either `answer`, or `error` and `message`.
     FoundAgent {
         key: String,
-        /// The agent's value in the index. A tuple is an array.
+        /// The agent's value in the index. A tuple is an array. It is null for the index `-`.
         value: RawJson,
+        /// An object with the fields that the search has named.
+        fields?: RawJson,
         #[serde(deserialize_with = "even_null")] answer?: RawJson,
         error?: String, message?: String,
         /// With the code `refused`, the error that the agent's method has returned.
         #[serde(deserialize_with = "even_null")] refusal?: RawJson,
     }
     /// The number of entries in one page. Add up the pages to get the total.
-    Counted { count: u64, next?: String }
+    Counted {
+        count: u64, next?: String,
+        /// With `by` or `of`: all groups, sorted by their values. There is then no further page.
+        #[schemars(with = "Option<Vec<CountedGroup>>")] groups?: RawJson,
+    }
+    /// The agents that have the same values in the fields of `by`.
+    CountedGroup { by: Vec<RawJson>, count: u64, of: BTreeMap<String, FieldTotals> }
+    /// The totals of the values that are not null. Times are in RFC 3339, and have no sum.
+    FieldTotals { count: u64, sum: RawJson, min: RawJson, max: RawJson, mean: RawJson }
     IndexList { indexes: Vec<IndexState> }
     /// The state of an index, summed over all quotas.
     IndexState {

@@ -9,8 +9,8 @@ import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js"
 import { dispatch, dispatcherOf, isFetchOfNode, type Incoming } from "./dispatching.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
 import { lost, trackSending } from "./failures.js";
-import { countPage, findPage, MAX_PAGE_ROWS } from "./find.js";
-import type { CountOptions, FindOptions, Found, FoundPage } from "./find.js";
+import { countPage, findPage, groups, MAX_PAGE_ROWS } from "./find.js";
+import type { CountOptions, FindOptions, Found, FoundPage, Group, GroupOptions } from "./find.js";
 import { Gate } from "./gate.js";
 import { historyPage, type Change, type HistoryOptions, type HistoryPage } from "./history.js";
 import { answerOf, outgoing, read } from "./http.js";
@@ -224,7 +224,7 @@ export class Client {
   }
 
   /**
-   * Returns the number of rows that `find` would yield, without loading agents. A large count is the sum of pages that
+   * Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of pages that
    * are read at different moments, and `timeout` applies to each page.
    */
   async count(quota: string, module: string, index: string, options: CountOptions = {}): Promise<number> {
@@ -236,6 +236,11 @@ export class Client {
       cursor = page.next;
     } while (cursor !== undefined);
     return total;
+  }
+
+  /** Groups the agents of a search by some fields, and computes totals. The index `"-"` stands for all agents. */
+  groups(quota: string, module: string, index: string, options: GroupOptions = {}): Promise<readonly Group[]> {
+    return this.run(groups([quota, module, index], options), options);
   }
 
   /**

@@ -20,9 +20,36 @@ export interface CountOptions<Bound = unknown> extends CallOptions {
   readonly before?: Bound | undefined;
   /** The inclusive upper bound. */
   readonly to?: Bound | undefined;
-  /** Do not wait for an index that is being built. The result may then miss agents. */
+  /** Omit the agents that are not indexed yet, or whose fields cannot be read, instead of waiting or failing. */
   readonly allowIncomplete?: boolean | undefined;
+  /** With the index `"-"`: examine only these agents, up to 1,000. */
+  readonly keys?: readonly string[] | undefined;
+  /** Conditions on fields that an agent must all meet, such as `[["status", "==", "open"]]`. */
+  readonly where?: readonly (readonly [field: string, operator: Operator, operand: unknown])[] | undefined;
 }
+
+type Operator = "==" | "!=" | "<" | "<=" | ">" | ">=" | "in" | "contains" | "words";
+
+/** The options of a search that returns groups. */
+export interface GroupOptions extends CountOptions {
+  /** The fields by which agents are grouped. A time may have a period: `closed:hour`, `day`, `week`, `month`, `year`. */
+  readonly by?: readonly string[] | undefined;
+  /** The fields for which each group gets totals. */
+  readonly of?: readonly string[] | undefined;
+  /** The time zone of the periods, such as `Europe/Berlin`. The default is UTC. */
+  readonly zone?: string | undefined;
+}
+
+/** The agents that have the same values in the fields by which they were grouped. */
+export interface Group {
+  /** One value for each of these fields. A period is named by its first day, or by its first instant for `hour`. */
+  readonly by: readonly unknown[];
+  readonly count: number;
+  /** The totals of the values that are not null. Times and decimals are texts, and times have no sum. */
+  readonly of: Readonly<Record<string, { readonly count: number } & Readonly<Record<Total, unknown>>>>;
+}
+
+type Total = "sum" | "min" | "max" | "mean";
 
 /** The options of a search that returns rows. */
 export interface FindOptions<Bound = unknown> extends CountOptions<Bound> {
@@ -30,6 +57,10 @@ export interface FindOptions<Bound = unknown> extends CountOptions<Bound> {
   readonly reverse?: boolean | undefined;
   /** A query that each agent in the result answers. */
   readonly query?: unknown;
+  /** The fields that each row gets. `"*"` stands for all. */
+  readonly fields?: readonly string[] | undefined;
+  /** Sort by fields, such as `"-priority,created"`. A `-` reverses a field. */
+  readonly order?: string | undefined;
   /** The maximum number of rows that the call returns. For `findPage`, it is 1 to 1,000. */
   readonly limit?: number | undefined;
   /** The `next` of a page of the same search. The call continues after that page. */
@@ -37,7 +68,11 @@ export interface FindOptions<Bound = unknown> extends CountOptions<Bound> {
 }
 
 /** One entry of an index. Its value and its answer come from the same state. Without a query, it has no `answer`. */
-export type Found<Value = unknown, Answer = unknown> = AgentAnswer<Answer> & { readonly value: Value };
+export type Found<Value = unknown, Answer = unknown> = AgentAnswer<Answer> & {
+  readonly value: Value;
+  /** The fields that the search has named. */
+  readonly fields?: Readonly<Record<string, unknown>>;
+};
 
 /** A part of a search's result. It may be short or empty although more pages follow. */
 export interface FoundPage<Value = unknown, Answer = unknown> {
@@ -58,9 +93,19 @@ export function findPage<V, A>(names: readonly string[], options: FindOptions): 
 
 /** Builds the request for one part of a count. */
 export function countPage(names: readonly string[], options: CountOptions, cursor?: string): Request<CountPage> {
-  // `FindOptions` are valid `CountOptions` for the compiler, so drop the options that only concern rows.
-  const counted = { ...options, reverse: undefined, query: undefined, limit: undefined, cursor };
-  return request([...names, "count"], counted, readCount);
+  return request([...names, "count"], { ...withoutRows(options), cursor }, readCount);
+}
+
+/** Builds the request for all groups. */
+export function groups(names: readonly string[], options: GroupOptions): Request<readonly Group[]> {
+  const grouped = { ...withoutRows(options), by: options.by ?? [] };
+  return request([...names, "count"], grouped, readGroups);
+}
+
+/** `FindOptions` are valid `CountOptions` for the compiler, so this drops the options that only concern rows. */
+function withoutRows(options: CountOptions): FindOptions {
+  const ofRows = { reverse: undefined, query: undefined, fields: undefined, order: undefined };
+  return { ...options, ...ofRows, limit: undefined, cursor: undefined };
 }
 
 function request<T>(names: readonly string[], options: FindOptions, read: Request<T>["read"]): Request<T> {
@@ -83,4 +128,10 @@ function readCount(answer: NodeAnswer): CountPage {
   const { count, next } = parse(textOf(answer)) as CountPage;
   if (!Number.isInteger(count)) throw new TypeError("the response has no count");
   return { count, next: next ?? undefined };
+}
+
+function readGroups(answer: NodeAnswer): readonly Group[] {
+  const found = (parse(textOf(answer)) as { groups?: readonly Group[] }).groups;
+  if (found === undefined) throw new TypeError("the response has no groups");
+  return found;
 }

@@ -19,7 +19,7 @@ export {
   UnknownOutcome,
 } from "./errors.js";
 export type { CallOptions } from "./errors.js";
-export type { CountOptions, FindOptions, Found, FoundPage } from "./find.js";
+export type { CountOptions, FindOptions, Found, FoundPage, Group, GroupOptions } from "./find.js";
 export type { Change, HistoryOptions, HistoryPage } from "./history.js";
 export type { KeyChange } from "./key-changes.js";
 export type { Listener, ListenOptions } from "./listener.js";

@@ -32,6 +32,12 @@ impl Index {
         Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, refresh: 1, id }
     }
 
+    /// Takes the place of the index in a search that uses none.
+    #[doc(hidden)]
+    pub fn none() -> Self {
+        Self::new("-", "()", 1)
+    }
+
     /// Sets [`Index::refresh`], which begins at 1.
     #[must_use]
     pub fn refreshed(self, refresh: u32) -> Self {

@@ -24,6 +24,7 @@ use crate::error::AgentError;
 use crate::error::cause::{Cause, RequestError};
 use crate::id::{AgentId, MAX_NAME_BYTES};
 use crate::runner_gate::RunnerGate;
+use crate::selecting::View;
 use crate::stored::conversion::{OldData, RowPlace};
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::outcome::HandlerOutcome;
@@ -142,6 +143,8 @@ pub trait Module: Send + Sync {
     fn form_from(&self, first: u32, command: &[u8]) -> Option<Vec<u8>>;
     /// Converts a stored reply to the newest version, if attributes can do that.
     fn raised_reply(&self, reply: &[u8]) -> Option<Vec<u8>>;
+    /// Describes the fields of the module's states, if it can.
+    fn view(&self) -> Option<View>;
     /// The module's indexes.
     fn indexes(&self) -> Vec<Index>;
     /// Runs the methods of the first `count` indexes. The state may have any version that the module reads.
@@ -557,6 +560,13 @@ impl<A: Agent> Module for TypedModule<A> {
     fn raised_reply(&self, reply: &[u8]) -> Option<Vec<u8>> {
         A::versions().filter(|versions| versions.cover(conversions::split_reply(reply).0))?;
         Some(conversions::with_version(A::VERSION, &self.read_reply(reply.to_vec()).ok()?))
+    }
+
+    fn view(&self) -> Option<View> {
+        #[cfg(feature = "node")]
+        return A::METHODS_DESCRIBED?.view.map(|view| view());
+        #[cfg(not(feature = "node"))]
+        None
     }
 
     fn indexes(&self) -> Vec<Index> {

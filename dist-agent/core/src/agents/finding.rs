@@ -1,7 +1,13 @@
 //! Finds agents by their indexes. Each page is read from all shards. A shard refuses a search while it has agents that
 //! are not indexed, and this file retries until the timeout.
 
+#[cfg(feature = "node")]
+mod by_fields;
+#[cfg(feature = "node")]
+mod cluster;
 mod typed;
+#[cfg(feature = "node")]
+pub(crate) mod selected;
 mod selection;
 
 use std::time::Duration;
@@ -22,6 +28,8 @@ use crate::stored::message::{AgentAnswer, UserQuery};
 
 pub use self::selection::{EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection, unknown_value};
 pub use self::typed::{Finder, Indexed, Search, SearchPages};
+#[cfg(feature = "node")]
+pub use crate::selecting::groups::{FieldValue, Group, Totals};
 
 /// The pauses while an index is incomplete. The first ones are short, because one rewound agent is repaired quickly.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
@@ -35,6 +43,10 @@ impl Agents {
         query: Option<EncodedQuery<'a>>,
     ) -> impl Future<Output = Result<EncodedPage, AgentError>> + Send {
         async move {
+            #[cfg(feature = "node")]
+            if !selection.select.is_plain() {
+                return Box::pin(self.selected_page(selection, query)).await;
+            }
             let deadline = deadline_in(selection.timeout);
             let incarnation = self.searched_incarnation(selection, deadline).await?;
             let search = selection.positions(incarnation)?;
@@ -65,7 +77,7 @@ impl Agents {
                             Some(answer.and_then(|one| Ok(answered(&id, module, version, one)?)))
                         }
                     };
-                    rows.push(FoundRow { id, value, answer });
+                    rows.push(FoundRow { id, value, answer, fields: None });
                     if rows.len().is_multiple_of(ROWS_PER_YIELD) {
                         tokio::task::yield_now().await;
                     }
@@ -83,6 +95,10 @@ impl Agents {
         selection: &'a Selection,
     ) -> impl Future<Output = Result<(u64, Option<String>), AgentError>> + Send {
         async move {
+            #[cfg(feature = "node")]
+            if !selection.select.is_plain() {
+                return Box::pin(self.selected_count(selection)).await;
+            }
             let deadline = deadline_in(selection.timeout);
             let incarnation = self.searched_incarnation(selection, deadline).await?;
             let search = selection.positions(incarnation)?;

@@ -14,6 +14,7 @@ pub(super) const BUDGET: Description = Description {
     queries: &BudgetQuery::json_schema,
     message: None,
     indexes: &[],
+    view: None,
     methods: &[
         command("set", &|generator| variants::<BudgetReply>(generator, &["changed"])),
         command("take", &|generator| variants::<BudgetReply>(generator, &["taken", "refused"])),

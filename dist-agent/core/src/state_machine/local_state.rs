@@ -1,5 +1,6 @@
 //! The running state of one node. It is not replicated.
 
+mod scan_gate;
 pub(crate) mod new_effects;
 pub mod effect_health;
 pub(crate) mod evicted_messages;
@@ -25,6 +26,7 @@ use self::module_events::ModuleEvents;
 use self::new_effects::NewEffects;
 use self::retirements::Retirements;
 use self::running_handlers::RunningHandlers;
+use self::scan_gate::ScanGate;
 use self::timer_retries::TimerRetries;
 use crate::config::{AgentsConfig, DEFAULT_HANDLER_LIMIT};
 
@@ -50,6 +52,7 @@ pub struct LocalState {
     pub newer_states: ModuleEvents,
     pub(crate) retirements: Retirements,
     pub backfills: Backfills,
+    pub(super) scans: ScanGate,
     in_use: RwLock<Option<VersionInUse>>,
     common_jobs: RwLock<Option<HasCommonJobs>>,
     disk_room: RwLock<Option<RoomOfKey>>,

@@ -21,6 +21,7 @@ use crate::agent::versions::conversions::ModuleType;
 use crate::agent::versions::known_types::KnownTypes;
 use crate::id::{IdError, check_name};
 use crate::runner_gate::RunnerGate;
+use crate::selecting::{Shape, ShowState, View};
 
 pub use self::builder::RegistryBuilder;
 pub use self::saved_types::{AppTypes, SavedTypes};
@@ -33,6 +34,8 @@ pub struct Registry {
     oldest_states: BTreeMap<&'static str, u32>,
     /// The indexes of the modules that have any.
     indexes: BTreeMap<String, Vec<Index>>,
+    /// The ways to read states as JSON.
+    views: BTreeMap<&'static str, Arc<View>>,
     /// The gates of the modules whose code runs in other processes.
     pub(crate) runner_gates: BTreeMap<&'static str, &'static RunnerGate>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
@@ -99,6 +102,7 @@ impl Registry {
         self.modules.insert(module, code);
         self.oldest_states.insert(module, code.oldest_state());
         self.runner_gates.extend(code.runner_gate().map(|gate| (module, gate)));
+        self.views.extend(code.view().map(|view| (module, Arc::new(view))));
         let indexes = code.indexes();
         if !indexes.is_empty() {
             self.indexes.insert(module.to_owned(), indexes);
@@ -225,6 +229,18 @@ impl Registry {
     #[doc(hidden)]
     pub fn indexes(&self, module: &str) -> &[Index] {
         self.indexes.get(module).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns the way to read the states of a module as JSON.
+    #[doc(hidden)]
+    pub fn view(&self, module: &str) -> Option<&Arc<View>> {
+        self.views.get(module)
+    }
+
+    /// Gives a view to a module that does not describe its states.
+    #[doc(hidden)]
+    pub fn add_view(&mut self, module: &'static str, show: ShowState) {
+        self.views.entry(module).or_insert_with(|| View { shapes: vec![Shape::Any], show, is_stored: false }.into());
     }
 
     pub(crate) fn indexed_modules(&self) -> btree_map::Iter<'_, String, Vec<Index>> {

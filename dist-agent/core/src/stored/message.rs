@@ -272,6 +272,29 @@ rafted_value::messages! {
         Terms,
         /// Like `User`, with the sender, which is `None` for Rust code. The box keeps the size of this enum unchanged.
         From(Box<(UserQuery, Option<Sender>)>),
+        /// Tests and returns fields. The answer is `Answer` with the encoded `Selected`, or `NotFound` for a mismatch.
+        Select(Box<SelectQuery>),
+    }
+
+    /// The arguments of [`AgentQuery::Select`].
+    pub struct SelectQuery {
+        pub(crate) incarnation: u64,
+        /// The encoded `Plan`.
+        pub(crate) plan: Vec<u8>,
+        /// The encoded `AgentQuery` that a matching agent answers, too.
+        pub(crate) asked: Option<Vec<u8>>,
+        /// Whether the module's code may have to run.
+        pub(crate) needs_code: bool,
+        /// Whether many agents answer this query in turn.
+        pub(crate) is_for_page: bool,
+    }
+
+    /// The answer of an agent that matches an [`AgentQuery::Select`].
+    pub struct Selected {
+        /// The JSON of each returned field.
+        pub(crate) fields: Vec<String>,
+        /// The encoded `AgentAnswer` to `asked`.
+        pub(crate) answer: Option<Vec<u8>>,
     }
 
     /// The arguments of [`AgentQuery::Rows`].

@@ -17,8 +17,7 @@ impl<A, V, M> Search<A, V, M, &TestAgents> {
     /// Counts the entries. With `#[index(each)]`, an agent has one entry for each of its values.
     #[track_caller]
     pub fn count(self) -> Result<u64, AgentError> {
-        let entries = self.destination.shard.borrow().entries(&self.selection)?;
-        Ok(entries.len() as u64)
+        self.destination.shard.borrow().count(&self.selection)
     }
 }
 

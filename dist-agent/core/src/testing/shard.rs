@@ -28,7 +28,7 @@ use crate::stored::effects::FollowUps;
 use crate::stored::effects::outbox::{EffectId, PendingEffect, check_hops};
 use crate::stored::listeners::feed::{Position, Told};
 use crate::stored::message::{
-    AgentAnswer, AgentCell, AgentReply, Origin, Refusal, Settlement, SlotGrant, UserCommand, UserQuery,
+    AgentAnswer, AgentCell, AgentQuery, AgentReply, Origin, Refusal, Settlement, SlotGrant, UserCommand, UserQuery,
 };
 use crate::stored::state::StoredState;
 
@@ -37,7 +37,7 @@ const START: LogTime = LogTime::from_millis(1_767_225_600_000);
 
 /// The incarnation of all quotas. An incarnation is a number that distinguishes a quota from deleted ones with the same
 /// name. It is constant here, because a test never deletes a quota.
-const INCARNATION: u64 = 1;
+pub(super) const INCARNATION: u64 = 1;
 
 /// The slot (the permission to create an agent in a quota) that each new agent gets. One constant is enough, because
 /// quotas have no limits in a test.
@@ -48,9 +48,9 @@ const TERM: u64 = 1;
 
 /// An entry of an index.
 pub(super) struct Entry {
-    position: Vec<u8>,
+    pub(super) position: Vec<u8>,
     pub(super) id: AgentId,
-    value: Vec<u8>,
+    pub(super) value: Vec<u8>,
 }
 
 pub(super) struct TestShard {
@@ -172,11 +172,40 @@ impl TestShard {
         module.check_query(&query, caller)?;
         let version = module.query_version();
         let query = UserQuery { incarnation: INCARNATION, version, query }.sent_by(caller);
-        let answer = match self.agents.get(id.as_stored()) {
+        Ok(answered(id, module, version, self.answer(id, query))?)
+    }
+
+    pub(super) fn answer(&self, id: &AgentId, query: AgentQuery) -> AgentAnswer {
+        match self.agents.get(id.as_stored()) {
             Some(agent) => agent.query_in(&self.context(id.as_stored()), id.as_stored(), query),
             None => AgentAnswer::NotFound { newer: false },
-        };
-        Ok(answered(id, module, version, answer)?)
+        }
+    }
+
+    #[cfg(feature = "node")]
+    pub(super) fn ids(&self, prefix: &str) -> Vec<AgentId> {
+        self.agents
+            .keys()
+            .filter(|key| key.starts_with(prefix))
+            .filter_map(|key| AgentId::from_stored(key).ok())
+            .collect()
+    }
+
+    /// Counts the agents of a search.
+    #[track_caller]
+    pub(super) fn count(&self, selection: &Selection) -> Result<u64, AgentError> {
+        #[cfg(feature = "node")]
+        if !selection.select.is_plain() {
+            let (mut selection, mut total) = (selection.clone(), 0);
+            loop {
+                let (count, next) = self.selected_count(&selection)?;
+                (total, selection.cursor) = (total + count, next);
+                if selection.cursor.is_none() {
+                    return Ok(total);
+                }
+            }
+        }
+        Ok(self.entries(selection)?.len() as u64)
     }
 
     /// Returns all selected entries after the cursor, in the order of the search.
@@ -185,7 +214,9 @@ impl TestShard {
         let Selection { module, index, .. } = selection;
         let name = &index.name;
         assert!(
-            self.modules.get(module.as_str()).is_some_and(|registry| registry.indexes(module).contains(index)),
+            self.modules
+                .get(module.as_str())
+                .is_some_and(|registry| registry.indexes(module).iter().any(|it| it.id == index.id)),
             "this test has no module {module:?} with the index {name:?}: add its type with `with` or `upgrade`"
         );
         let (search, mut entries) = (selection.positions(INCARNATION)?, Vec::new());
@@ -215,11 +246,15 @@ impl TestShard {
         if let Some((module, query)) = query {
             module.check_query(query, &selection.caller)?;
         }
+        #[cfg(feature = "node")]
+        if !selection.select.is_plain() {
+            return self.selected_page(selection, query);
+        }
         let (entries, limit) = (self.entries(selection)?, selection.limit as usize);
         let next = (entries.len() > limit).then(|| selection.write_cursor(INCARNATION, &entries[limit - 1].position));
         let rows = entries.into_iter().take(limit).map(|Entry { id, value, .. }| {
             let answer = query.map(|(module, query)| self.query(&id, module, query.to_vec(), &selection.caller));
-            FoundRow { id, value, answer }
+            FoundRow { id, value, answer, fields: None }
         });
         Ok(FoundPage { rows: rows.collect(), next })
     }

@@ -9,7 +9,8 @@ pub(crate) struct FindArgs {
     pub(crate) quota: String,
     /// The agents' module (their type)
     pub(crate) module: String,
-    /// The name of the index, as `ctl indexes` lists it
+    /// The name of the index, as `ctl indexes` lists it. `-` stands for all agents
+    #[arg(default_value = "-")]
     pub(crate) index: String,
     /// The value to find, or the first members of a tuple, one in each argument. Values are JSON, but a text needs
     /// quotes only if it looks like other JSON, as '"42"' does
@@ -37,11 +38,36 @@ pub(crate) struct FindArgs {
     #[arg(long, value_name = "JSON")]
     pub(crate) query: Option<String>,
     /// Print only the number of rows
-    #[arg(long, conflicts_with_all = ["reverse", "limit", "query"])]
+    #[arg(long, conflicts_with_all = ROW_FLAGS)]
     pub(crate) count: bool,
-    /// Search even while the index is being built. Agents may then be missing from the result
+    /// Omit the agents that are not indexed yet, or whose fields cannot be read, instead of failing
     #[arg(long)]
     pub(crate) allow_incomplete: bool,
+    /// A field, an operator and a value, such as 'status == open'. The operators are == != < <= > >= in contains words.
+    /// Repeat the flag for further conditions
+    #[arg(long = "where", value_name = "CONDITION")]
+    pub(crate) conditions: Vec<String>,
+    /// Examine only the agent with this key. Repeat the flag for further agents
+    #[arg(long = "key", value_name = "KEY")]
+    pub(crate) keys: Vec<String>,
+    /// Also print these fields of each agent. '*' stands for all
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',')]
+    pub(crate) fields: Vec<String>,
+    /// Sort by these fields, such as -priority,created. A `-` reverses a field
+    #[arg(long, value_name = "FIELDS", allow_hyphen_values = true)]
+    pub(crate) order: Option<String>,
+    /// Count the agents by the values of these fields. A time may have a period, as in closed:week
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_FLAGS)]
+    pub(crate) by: Vec<String>,
+    /// Print the sum, the lowest and highest value, and the mean of these fields, for each group
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_FLAGS)]
+    pub(crate) of: Vec<String>,
+    /// The time zone of the periods, such as Europe/Berlin. The default is UTC
+    #[arg(long, value_name = "NAME", requires = "by")]
+    pub(crate) zone: Option<String>,
+    /// Print a plan for `ctl load` that sends this command to each found agent. Nothing is sent
+    #[arg(long, value_name = "JSON", conflicts_with_all = ["query", "fields"])]
+    pub(crate) command: Option<String>,
 }
 
 /// The subcommands of `ctl indexes`.
@@ -56,3 +82,6 @@ pub(crate) enum IndexCommand {
         module: Option<String>,
     },
 }
+
+/// The flags of `ctl find` that concern rows.
+const ROW_FLAGS: [&str; 6] = ["reverse", "limit", "query", "fields", "order", "command"];

@@ -193,12 +193,19 @@ impl<'a> Declarations<'a> {
             return Ok(Some(quote!(#[derive(#serialize)] #options)));
         }
         refuse_removed_variants(ty);
+        let schema = self.schema_derive(ty)?;
+        Ok(Some(quote!(#[derive(#serialize, #deserialize)] #options #schema)))
+    }
+
+    /// Returns the attributes that give a type its JSON schema. They must follow the derives of serde.
+    pub fn schema_derive(&self, ty: &mut DeriveInput) -> syn::Result<TokenStream> {
         if let Data::Enum(data) = &mut ty.data {
             data.variants.iter_mut().for_each(|variant| hide_removed(&mut variant.attrs));
         }
         for field in fields(ty) {
             hide_removed(&mut field.attrs);
-            if has_word(&field.attrs, "schemars", "with") || has_word(&field.attrs, "schemars", "schema_with") {
+            let has_own_schema = ["with", "schema_with"].iter().any(|name| has_word(&field.attrs, "schemars", name));
+            if has_own_schema || has_serde_option(&field.attrs, "skip") {
                 continue;
             }
             let is_custom =
@@ -213,11 +220,7 @@ impl<'a> Declarations<'a> {
         }
         let schema = remove_derives(&mut ty.attrs, &["JsonSchema"])?.pop();
         let schema = schema.unwrap_or_else(|| parse_quote!(::dist_agent::generated::schemars::JsonSchema));
-        Ok(Some(quote! {
-            #[derive(#serialize, #deserialize, #schema)]
-            #options
-            #[schemars(crate = "::dist_agent::generated::schemars")]
-        }))
+        Ok(quote!(#[derive(#schema)] #[schemars(crate = "::dist_agent::generated::schemars")]))
     }
 
     pub fn finish(self) -> TokenStream {

@@ -276,7 +276,7 @@ impl Agent {
         });
         let (commands, queries) = (self.generated("Command"), self.generated("Query"));
         let indexes = self.indexes.iter().map(|index| self.describe_index(index));
-        let message = optional(&self.options.tells);
+        let (message, former) = (optional(&self.options.tells), self.state.former_names());
         quote! {
             const METHODS_DESCRIBED: Option<&'static __generated::Description> = Some(&__generated::Description {
                 commands: &<#commands as __generated::schemars::JsonSchema>::json_schema,
@@ -285,6 +285,7 @@ impl Agent {
                 methods: &[#(#methods),*],
                 collections: &[#(#collections),*],
                 indexes: &[#(#indexes),*],
+                view: Some(|| __generated::view_of::<Self>(&[#(#former),*])),
             });
         }
     }

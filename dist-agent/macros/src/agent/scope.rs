@@ -235,8 +235,9 @@ impl Scope {
         self.walk_imported(ty, &mut |ty| {
             let has_schema = probe(ty, "HAS_SCHEMA");
             *ty = match last_name(ty).map(Ident::to_string).as_deref() {
-                Some("Uuid" | "AgentId") => parse_quote!(::std::string::String),
-                Some("LogTime") => parse_quote!(u64),
+                Some("AgentId") => parse_quote!(::std::string::String),
+                Some("Uuid") => parse_quote!(::dist_agent::generated::Formatted<true>),
+                Some("LogTime") => parse_quote!(::dist_agent::generated::Formatted<false>),
                 // schemars takes the type as a string, in which `$crate` does not work.
                 _ if has_schema.to_string().contains('$') => parse_quote!(::dist_agent::generated::AnyJson),
                 _ => parse_quote!(::dist_agent::generated::Shown<#ty, #has_schema>),

@@ -1,10 +1,11 @@
-//! Generates the code for an agent's indexes. An agent without indexes gets none.
+//! Generates the code for an agent's indexes and searches.
 
 use proc_macro2::TokenStream;
 use quote::{ToTokens as _, format_ident, quote, quote_spanned};
 use syn::spanned::Spanned as _;
 
 use super::Agent;
+use super::declaring::IS_JSON;
 use super::index::{Index, Values};
 
 impl Agent {
@@ -35,8 +36,8 @@ impl Agent {
     }
 
     /// The type that `find` returns, with one method for each index.
-    pub(super) fn finder(&self) -> Option<TokenStream> {
-        let (last, count) = (self.indexes.last()?, self.indexes.len());
+    pub(super) fn finder(&self) -> TokenStream {
+        let count = self.indexes.len();
         let (name, visibility, path) = (self.name(), &self.state.written.vis, quote!(::dist_agent::generated));
         let finder = format_ident!("__{}Indexes", name);
         let methods = self.indexes.iter().map(|index| {
@@ -50,23 +51,44 @@ impl Agent {
         });
         let message =
             format!("this agent has {count} indexes, but at most 16 are allowed: remove some, or join them in a tuple");
-        let limit = quote_spanned!(last.ident.span()=> ::core::assert!(#count <= #path::MAX_INDEXES, #message));
-        Some(quote! {
-            #[allow(clippy::all)]
-            const _: () = #limit;
+        let limit = self.indexes.last().map(|last| {
+            let check = quote_spanned!(last.ident.span()=> ::core::assert!(#count <= #path::MAX_INDEXES, #message));
+            quote!(#[allow(clippy::all)] const _: () = #check;)
+        });
+        // An index may have one of these names.
+        let is_free = |name: &str| IS_JSON && self.indexes.iter().all(|index| index.name() != name);
+        let all = is_free("all").then(|| {
+            quote! {
+                /// Selects all agents, in no particular order.
+                pub fn all(&self) -> #path::Search<#name, (), (), __D> { self.0.search_all(None) }
+            }
+        });
+        let keys = is_free("keys").then(|| {
+            quote! {
+                /// Selects the existing agents among up to 1,000 keys, in the order of their keys.
+                pub fn keys(&self, keys: impl ::core::iter::IntoIterator<Item: ::core::convert::AsRef<str>>)
+                    -> #path::Search<#name, (), (), __D>
+                {
+                    self.0.search_all(Some(keys.into_iter().map(|key| key.as_ref().into()).collect()))
+                }
+            }
+        });
+        quote! {
+            #limit
 
             #[doc(hidden)]
             #[derive(Debug, Clone)]
+            #[allow(dead_code)]
             #visibility struct #finder<__D>(#path::Finder<__D>);
 
             #[allow(dead_code, missing_docs, private_interfaces, clippy::all)]
-            impl<__D: ::core::clone::Clone> #finder<__D> { #(#methods)* }
+            impl<__D: ::core::clone::Clone> #finder<__D> { #(#methods)* #all #keys }
 
             impl #path::Indexed for #name {
                 type Indexes<__D> = #finder<__D>;
                 fn wrap_finder<__D>(__finder: #path::Finder<__D>) -> #finder<__D> { #finder(__finder) }
             }
-        })
+        }
     }
 
     /// Describes an index for the HTTP interface.

@@ -174,6 +174,16 @@ impl State {
         })
     }
 
+    /// Returns pairs of a field and one of its former names.
+    pub fn former_names(&self) -> Vec<TokenStream> {
+        let pairs = self.written.fields.iter().filter_map(|field| {
+            let (name, former) =
+                (field.ident.as_ref()?.unraw().to_string(), take_former_names(&mut field.attrs.clone()));
+            Some(former.ok()?.into_iter().map(move |former| quote!((#name, #former))))
+        });
+        pairs.flatten().collect()
+    }
+
     /// The name of the type that implements `Versioned`.
     pub fn twin(&self) -> Ident {
         if self.collections.is_empty() { self.written.ident.clone() } else { format_ident!("__{}", self.written.ident) }
@@ -213,7 +223,10 @@ impl State {
         remove_attributes(&mut state, &["since", "changed", "was"]);
         state.attrs.push(parse_quote!(#[unversioned]));
         remove_derives(&mut state.attrs, &["Debug"])?;
-        let json = declarations.json_derives(&mut state, false)?;
+        let mut json = declarations.json_derives(&mut state, false)?;
+        if let Some(derives) = &mut json {
+            derives.extend(declarations.schema_derive(&mut state)?);
+        }
         let Data::Struct(data) = &state.data else { return Ok(()) };
         let plain = Vec::from_iter(
             data.fields.iter().filter(|field| self.collection(field).is_none()).map(|field| &field.ident),

@@ -150,7 +150,7 @@ pub(crate) fn not_shown(module: &str) -> String {
 }
 
 /// Whether `A` is [`Budget`], in whose place a node runs [`WideBudget`].
-fn is_budget<A: Agent>() -> bool {
+pub(crate) fn is_budget<A: Agent>() -> bool {
     TypeId::of::<A>() == TypeId::of::<Budget>()
 }
 

@@ -25,7 +25,7 @@ impl JsonIndex {
         let all = codec.description().map(|description| description.indexes).unwrap_or_default();
         all.iter().find(|index| index.name == name).map(Self).ok_or_else(|| {
             let advice = match all {
-                [] => "it has no indexes, so use query_all; only your own modules can have an `#[index]`".to_owned(),
+                [] => "it has no indexes, so search all agents with the index `-`; only your own modules can have an `#[index]`".to_owned(),
                 _ => format!("use one of {}", Vec::from_iter(all.iter().map(|index| index.name)).join(", ")),
             };
             ApiError::new(Code::NotFound, format!("the module {module:?} has no index {:?}: {advice}", quoted(name)))

@@ -19,6 +19,7 @@ pub(crate) const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
         methods,
         collections: &[],
         indexes: &[],
+        view: None,
     }
 }
 

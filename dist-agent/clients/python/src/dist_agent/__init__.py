@@ -21,7 +21,7 @@ from ._errors import (
     ReplyLost,
     UnknownOutcome,
 )
-from ._find import Found, FoundPage
+from ._find import Found, FoundPage, Group, Totals
 from ._history import Change, CollectionChange, HistoryPage, RowChange, SentEffect, TimerChange
 from ._key_changes import KeyChange
 from ._listener import AsyncListener, Listener
@@ -51,6 +51,7 @@ __all__ = [
     "Found",
     "FoundPage",
     "Grant",
+    "Group",
     "HistoryPage",
     "Hold",
     "HoldEnded",
@@ -73,6 +74,7 @@ __all__ = [
     "SentEffect",
     "SentLetters",
     "TimerChange",
+    "Totals",
     "UnknownOutcome",
     "Usage",
     "Value",

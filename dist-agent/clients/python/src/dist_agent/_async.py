@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, closing
 from types import EllipsisType, TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack
@@ -17,7 +17,7 @@ from ._batch import Batch, Command
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError, NotHappened
-from ._find import MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, count_page, find_page
+from ._find import ALL, MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, Group, count_page, find_page, groups
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
@@ -134,7 +134,7 @@ class AsyncClient(AsyncSender):
         self,
         quota: str,
         module: str,
-        index: str,
+        index: str = ALL,
         *,
         limit: int | None = None,
         cursor: str | None = None,
@@ -146,6 +146,9 @@ class AsyncClient(AsyncSender):
         - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
         - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
           because `None` is a value: the lowest one of an `Option`.
+        - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
+        - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
+        - `fields` names those that each row gets. `order` sorts by fields, as in `"-priority,created"`.
         - With `reverse`, the highest value comes first.
         - With `query`, each row has the agent's `answer`, or an `error`.
         - With `cursor`, the search continues after a page of `find_page`.
@@ -170,7 +173,7 @@ class AsyncClient(AsyncSender):
         self,
         quota: str,
         module: str,
-        index: str,
+        index: str = ALL,
         *,
         limit: int | None = None,
         cursor: str | None = None,
@@ -182,9 +185,9 @@ class AsyncClient(AsyncSender):
         return await self._run(find_page((quota, module, index), search, cursor, limit), timeout)
 
     async def count(
-        self, quota: str, module: str, index: str, *, timeout: float | None = None, **search: Unpack[CountOptions]
+        self, quota: str, module: str, index: str = ALL, *, timeout: float | None = None, **search: Unpack[CountOptions]
     ) -> int:
-        """Returns the number of rows that `find` would yield, without loading agents. A large count is the sum of
+        """Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of
         pages that are read at different moments, and `timeout` applies to each page."""
         total, cursor = 0, None
         while True:
@@ -192,6 +195,25 @@ class AsyncClient(AsyncSender):
             total += part
             if cursor is None:
                 return total
+
+    async def groups(
+        self,
+        quota: str,
+        module: str,
+        index: str = ALL,
+        *,
+        by: Sequence[str] = (),
+        of: Sequence[str] = (),
+        zone: str | None = None,
+        timeout: float | None = None,
+        **search: Unpack[CountOptions],
+    ) -> list[Group]:
+        """Counts the agents of a search by the values of the fields in `by`, and computes the totals of those in `of`.
+
+        A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
+        such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
+        """
+        return await self._run(groups((quota, module, index), search, by, of, zone), timeout)
 
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar
 from urllib.parse import urlencode
 
 from ._core import Answer
@@ -21,6 +21,11 @@ else:
 MAX_PAGE_ROWS = 1000
 """The largest `limit` that a node accepts."""
 
+ALL = "-"
+"""The index that stands for all agents."""
+
+Operator = Literal["==", "!=", "<", "<=", ">", ">=", "in", "contains", "words"]
+
 
 class CountOptions(TypedDict, total=False):
     """The arguments that select entries of an index. `Client.find` describes them."""
@@ -31,6 +36,8 @@ class CountOptions(TypedDict, total=False):
     before: Any
     to: Any
     allow_incomplete: bool
+    keys: Collection[str]
+    where: Sequence[tuple[str, Operator, Any]]
 
 
 class FindOptions(CountOptions, total=False):
@@ -38,6 +45,8 @@ class FindOptions(CountOptions, total=False):
 
     reverse: bool
     query: Any
+    fields: Sequence[str]
+    order: str
 
 
 @dataclass(frozen=True)
@@ -56,6 +65,30 @@ class Found(Generic[V, A]):
     """The human-readable description of the error."""
     refusal: Any = None
     """With the error `refused`, the error that the agent's method has returned."""
+    fields: Any = None
+    """A dict with the fields that the search has named."""
+
+
+@dataclass(frozen=True)
+class Totals:
+    """The totals of one field in one group. `None` values do not count. Times and decimals are texts."""
+
+    count: int
+    sum: Any
+    """It is exact for integers and decimals, and `None` for times."""
+    min: Any
+    max: Any
+    mean: Any
+
+
+@dataclass(frozen=True)
+class Group:
+    """The agents that have the same values in the fields by which they were grouped."""
+
+    by: tuple[Any, ...]
+    """One value for each of these fields. A period is named by its first day, or by its first instant for `hour`."""
+    count: int
+    of: dict[str, Totals]
 
 
 @dataclass(frozen=True)
@@ -77,6 +110,13 @@ def count_page(names: Sequence[str], search: CountOptions, cursor: str | None) -
     return _request([*names, "count"], search, _count, cursor=cursor)
 
 
+def groups(
+    names: Sequence[str], search: CountOptions, by: Sequence[str], of: Sequence[str], zone: str | None
+) -> Request[list[Group]]:
+    """Builds the request for all groups."""
+    return _request([*names, "count"], {**search, "by": by, "of": of, "zone": zone}, _groups)
+
+
 def searched(value: object) -> object:
     """Prepares a bound or a prefix for `to_json`. Bytes become numbers, so that no index takes them for a text."""
     return [searched(item) for item in value] if isinstance(value, bytes | bytearray | list | tuple) else value
@@ -89,6 +129,8 @@ def _request(
     # Send unknown arguments too, so that the node refuses a misspelled bound.
     body = {"from" if name == "from_" else name: value for name, value in search.items()}
     body |= {name: searched(value) for name, value in body.items() if name != "query"}
+    if isinstance(keys := body.get("keys"), Collection) and not isinstance(keys, str):
+        body["keys"] = list(keys)
     return Request(
         "POST", f"/v1/find/{'/'.join(map(_quoted, names))}{asked and '?'}{asked}", read, to_json(body), _JSON
     )
@@ -96,13 +138,21 @@ def _request(
 
 def _page(answer: Answer) -> FoundPage:
     found = _parsed(answer.body)
-    rows = [
-        Found(row["key"], row["value"], row.get("answer"), row.get("error"), row.get("message"), row.get("refusal"))
-        for row in found["agents"]
-    ]
+    optional = ("answer", "error", "message", "refusal", "fields")
+    rows = [Found(row["key"], row["value"], *map(row.get, optional)) for row in found["agents"]]
     return FoundPage(rows, found.get("next"))
 
 
 def _count(answer: Answer) -> tuple[int, str | None]:
     found = _parsed(answer.body)
     return int(found["count"]), found.get("next")
+
+
+def _groups(answer: Answer) -> list[Group]:
+    def totals(found: dict[str, Any]) -> Totals:
+        return Totals(*(found[name] for name in ("count", "sum", "min", "max", "mean")))
+
+    return [
+        Group(tuple(group["by"]), group["count"], {name: totals(one) for name, one in group["of"].items()})
+        for group in _parsed(answer.body)["groups"]
+    ]

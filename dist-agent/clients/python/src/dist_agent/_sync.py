@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from types import EllipsisType, TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack
@@ -15,7 +15,7 @@ from ._budget import Budget
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError, NotHappened
-from ._find import MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, count_page, find_page
+from ._find import ALL, MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, Group, count_page, find_page, groups
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
@@ -128,7 +128,7 @@ class Client(Sender):
         self,
         quota: str,
         module: str,
-        index: str,
+        index: str = ALL,
         *,
         limit: int | None = None,
         cursor: str | None = None,
@@ -141,6 +141,9 @@ class Client(Sender):
         - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
           because `None` is a value: the lowest one of an `Option`. So `after=None` skips the entries with `None`.
         - Pass the index's own types, such as a `datetime` with a zone, a `date`, `Decimal`, `UUID` or `bytes`.
+        - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
+        - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
+        - `fields` names those that each row gets. `order` sorts by fields, as in `"-priority,created"`.
         - With `reverse`, the highest value comes first.
         - With `query`, each row has the agent's `answer`, or an `error`.
         - With `cursor`, the search continues after a page of `find_page`.
@@ -164,7 +167,7 @@ class Client(Sender):
         self,
         quota: str,
         module: str,
-        index: str,
+        index: str = ALL,
         *,
         limit: int | None = None,
         cursor: str | None = None,
@@ -176,9 +179,9 @@ class Client(Sender):
         return self._run(find_page((quota, module, index), search, cursor, limit), timeout)
 
     def count(
-        self, quota: str, module: str, index: str, *, timeout: float | None = None, **search: Unpack[CountOptions]
+        self, quota: str, module: str, index: str = ALL, *, timeout: float | None = None, **search: Unpack[CountOptions]
     ) -> int:
-        """Returns the number of rows that `find` would yield, without loading agents. A large count is the sum of
+        """Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of
         pages that are read at different moments, and `timeout` applies to each page."""
         total, cursor = 0, None
         while True:
@@ -186,6 +189,25 @@ class Client(Sender):
             total += part
             if cursor is None:
                 return total
+
+    def groups(
+        self,
+        quota: str,
+        module: str,
+        index: str = ALL,
+        *,
+        by: Sequence[str] = (),
+        of: Sequence[str] = (),
+        zone: str | None = None,
+        timeout: float | None = None,
+        **search: Unpack[CountOptions],
+    ) -> list[Group]:
+        """Counts the agents of a search by the values of the fields in `by`, and computes the totals of those in `of`.
+
+        A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
+        such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
+        """
+        return self._run(groups((quota, module, index), search, by, of, zone), timeout)
 
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

@@ -8,7 +8,10 @@ use serde_json::Value;
 use super::index_value::IndexValue;
 use crate::agent::collections::key::{self, Key};
 use crate::agent::collections::row::RowFormat;
+use crate::selecting::View;
 use crate::stored::state::HandlerError;
+
+pub use crate::selecting::schema::Formatted;
 
 /// Generates the JSON schema of a type. For a module that is defined at run time, this is a closure.
 pub type SchemaOf = &'static (dyn Fn(&mut SchemaGenerator) -> Schema + Sync);
@@ -33,6 +36,8 @@ pub struct Description {
     pub indexes: &'static [DescribedIndex],
     /// The type of the messages for listeners, if the agent has any.
     pub message: Option<SchemaOf>,
+    /// The fields of the state, if a search can name them.
+    pub view: Option<fn() -> View>,
 }
 
 /// One method.

@@ -33,6 +33,21 @@ pub trait IndexValue: Sized {
     fn value_type() -> String;
 }
 
+/// The value of a row in a search without an index.
+impl IndexValue for () {
+    type Members = ();
+
+    fn write_value(&self, _: &mut Vec<u8>) {}
+
+    fn read_value(_: &mut &[u8]) -> Option<Self> {
+        Some(())
+    }
+
+    fn value_type() -> String {
+        "()".to_owned()
+    }
+}
+
 /// An argument of a search that stands for a member of the type `M`.
 #[diagnostic::on_unimplemented(message = "this member of the index is a `{M}`, but the search has a `{Self}`")]
 pub trait AsMember<M> {

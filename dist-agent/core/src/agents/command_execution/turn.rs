@@ -8,9 +8,12 @@ use rafted_value::NotHappened;
 use tokio::time::Instant;
 
 use super::{CommandExecution, put_back};
-use crate::agents::as_not_happened;
+use crate::agents::{Agents, as_not_happened};
+use crate::caller::Caller;
+use crate::error::IdempotencyKey;
 use crate::error::cause::RequestError;
 use crate::forms::CLIENT_IF_EXISTS_FORMS;
+use crate::id::AgentId;
 use crate::quotas::cache::Slots;
 use crate::quotas::client::SlotAnswer;
 use crate::quotas::reservations::Slot;
@@ -30,21 +33,29 @@ pub(super) enum Pacing {
     HadNoTurn,
 }
 
-impl CommandExecution<'_> {
-    /// Runs one command of a batch. Returns `None` if it is a bulk command whose turn has not come in time.
-    pub(crate) async fn run_in_batch(
-        &mut self,
-        is_bulk: bool,
-        if_exists: bool,
+impl Agents {
+    /// Like [`Agents::command_from`], for one command of a batch. A bulk command yields to all others, and returns
+    /// `None` if its turn has not come in time. With `if_exists`, the command creates no agent.
+    #[doc(hidden)]
+    pub async fn command_in_batch(
+        &self,
+        (caller, id): (Caller, &AgentId),
+        (command, key): (Vec<u8>, Option<IdempotencyKey>),
+        (is_bulk, if_exists): (bool, bool),
+        timeout: Duration,
     ) -> Result<Option<Vec<u8>>, RequestError> {
+        let agent = (id, self.inner.registered(id)?);
+        let mut execution = CommandExecution::new(&self.inner, agent, command, key, timeout).sent_by(caller);
         if if_exists {
-            Box::pin(self.agents.nodes.require_forms(CLIENT_IF_EXISTS_FORMS, "`if_exists`", self.timeout)).await?;
+            Box::pin(self.inner.nodes.require_forms(CLIENT_IF_EXISTS_FORMS, "`if_exists`", timeout)).await?;
         }
-        (self.pacing, self.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
-        let reply = self.run().await;
-        if self.pacing == Pacing::HadNoTurn { Ok(None) } else { reply.map(Some) }
+        (execution.pacing, execution.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
+        let reply = execution.run().await;
+        if execution.pacing == Pacing::HadNoTurn { Ok(None) } else { reply.map(Some) }
     }
+}
 
+impl CommandExecution<'_> {
     /// Whether the command may create its agent, and is too expensive to be run or logged twice.
     pub(super) fn may_create(&self) -> bool {
         let is_expensive = self.command.len() > LARGE_COMMAND_BYTES

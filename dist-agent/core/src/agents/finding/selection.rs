@@ -17,9 +17,10 @@ use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::error::cause::RequestError;
 use crate::id::AgentId;
+use crate::selecting::{Select, Source};
 
 const WRONG_CURSOR: &str = "the cursor is not valid for this search: pass `next` from the previous page unchanged, \
-    with the same quota, index, prefix and direction. If the index has changed since, begin without a cursor";
+    with the same quota, index, prefix, order and direction. If the index has changed since, begin without a cursor";
 
 /// A query in the newest format of its module.
 pub type EncodedQuery<'a> = (&'a dyn Module, &'a [u8]);
@@ -50,6 +51,9 @@ pub struct FoundRow<V, T> {
     pub value: V,
     /// After `ask`, the agent's answer, or an error if its code panicked or its answer has more than 1 MiB.
     pub answer: T,
+    /// The JSON of the selected fields.
+    #[doc(hidden)]
+    pub fields: Option<Box<str>>,
 }
 
 /// The request for one page, with encoded members. The bounds apply to the member after the prefix.
@@ -69,6 +73,7 @@ pub struct Selection {
     pub timeout: Duration,
     /// The caller of the query, if the search has one.
     pub caller: Caller,
+    pub select: Select,
 }
 
 /// The error for a value that a newer program has stored, such as a new variant of an enum.
@@ -93,16 +98,37 @@ impl Selection {
             limit: MAX_KEYS_PER_REQUEST,
             timeout: DEFAULT_TIMEOUT,
             caller: Caller::Program,
+            select: Select::default(),
         }
     }
 
     /// Checks the request, and converts it to a range of positions.
     pub(crate) fn positions(&self, incarnation: u64) -> Result<raft_kv::Search, AgentError> {
+        self.check_limit()?;
+        Ok(raft_kv::Search { after: self.start(incarnation)?, ..self.range(incarnation)? })
+    }
+
+    /// Returns the position in the cursor, if there is one.
+    pub(super) fn start(&self, incarnation: u64) -> Result<Option<Vec<u8>>, AgentError> {
+        let read = |cursor| self.read_cursor(incarnation, cursor).ok_or_else(|| self.wrong_cursor());
+        self.cursor.as_deref().map(read).transpose()
+    }
+
+    pub(super) fn wrong_cursor(&self) -> AgentError {
+        invalid(&self.module, WRONG_CURSOR.to_owned())
+    }
+
+    pub(super) fn check_limit(&self) -> Result<(), AgentError> {
         let limit = self.limit;
         if !(1..=MAX_KEYS_PER_REQUEST).contains(&limit) {
             let reason = format!("a page of {limit} rows was requested, but 1 to {MAX_KEYS_PER_REQUEST} are allowed");
             return Err(invalid(&self.module, reason));
         }
+        Ok(())
+    }
+
+    /// Like [`Selection::positions`], without the cursor.
+    pub(super) fn range(&self, incarnation: u64) -> Result<raft_kv::Search, AgentError> {
         let start = match &self.lower {
             Bound::Included(member) => self.first_with(incarnation, member)?,
             Bound::Excluded(member) => past(self.first_with(incarnation, member)?),
@@ -113,14 +139,12 @@ impl Selection {
             Bound::Excluded(member) => self.first_with(incarnation, member)?,
             Bound::Unbounded => past(self.first_with(incarnation, &[])?),
         };
-        let wrong = || invalid(&self.module, WRONG_CURSOR.to_owned());
-        let after = self.cursor.as_deref().map(|cursor| self.read_cursor(incarnation, cursor).ok_or_else(wrong));
         Ok(raft_kv::Search {
             key_prefix: AgentId::prefix(&self.quota, Some(&self.module))?,
             index: self.index.id,
             end: end.max(start.clone()),
             start,
-            after: after.transpose()?,
+            after: None,
             is_reverse: self.is_reverse,
             allows_incomplete: self.allows_incomplete,
         })
@@ -129,7 +153,9 @@ impl Selection {
     /// The checksum omits the bounds, because a bound such as "yesterday" may move between two pages.
     pub(crate) fn write_cursor(&self, incarnation: u64, position: &[u8]) -> String {
         let Self { quota, module, index, prefix, is_reverse, .. } = self;
-        let search = format!("{quota}/{module}/{incarnation}/{}/{is_reverse}/{}/", index.id, prefix.len());
+        let mut search = format!("{quota}/{module}/{incarnation}/{}/{is_reverse}/{}/", index.id, prefix.len());
+        search.extend(self.select.order.iter().flat_map(|order| ["by ", order]));
+        search.extend(matches!(self.select.source, Source::Keys(_)).then_some("keys"));
         let checksum = raft_kv::fingerprint(&[search.as_bytes(), prefix.as_slice(), position].concat()).to_be_bytes();
         let digits = checksum.iter().chain(position).flat_map(|&byte| [byte >> 4, byte & 15]);
         digits.filter_map(|digit| char::from_digit(u32::from(digit), 16)).collect()

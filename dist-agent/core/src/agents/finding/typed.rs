@@ -20,10 +20,8 @@ use crate::agents::{Agents, invalid, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
 
-/// An agent with at least one index.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` has no index: add a method with `#[index]` to its `#[agent]` module"
-)]
+/// An agent that can be searched.
+#[diagnostic::on_unimplemented(message = "`{Self}` cannot be searched: write it as an `#[agent]` module")]
 pub trait Indexed: Methods {
     /// The type with one method for each index.
     type Indexes<D>;
@@ -41,7 +39,7 @@ pub struct Finder<D> {
 
 /// A search for agents of the type `A`, in an index with values of the type `V`; see [`Agents::find`]. `M` lists the
 /// members of `V` that the search can still restrict.
-#[must_use = "end the search with `ids`, `ask` or `count`"]
+#[must_use = "end the search with `ids`, `ask`, `fields`, `count` or `groups`"]
 pub struct Search<A, V, M, D = Agents> {
     pub(crate) destination: D,
     pub(crate) selection: Selection,
@@ -69,7 +67,7 @@ pub struct SearchPages<V, T, D = Agents> {
 
 impl Agents {
     /// Finds the agents of a quota by their indexes. The result has one method for each `#[index]` of `A`, which begins
-    /// a [`Search`].
+    /// a [`Search`]. With the feature `node`, it also has `all()` and `keys(..)`, which need no index.
     ///
     /// Rows are sorted by value, and then by key. A page reflects every command that was acknowledged before its
     /// request. The pages together are not a snapshot: an unchanged entry appears exactly once, but an entry that
@@ -167,15 +165,12 @@ impl<A: Methods, V, M, D> Search<A, V, M, D> {
 
     /// Returns pages with only ids and values. No agent is loaded for them.
     pub fn ids(self) -> SearchPages<V, (), D> {
+        self.pages(drop::<EncodedAnswer>)
+    }
+
+    pub(super) fn pages<T>(self, read: impl Fn(EncodedAnswer) -> T + Send + Sync + 'static) -> SearchPages<V, T, D> {
         let Self { destination, selection, .. } = self;
-        SearchPages {
-            destination,
-            selection,
-            has_ended: false,
-            query: None,
-            read: Box::new(drop::<EncodedAnswer>),
-            value: PhantomData,
-        }
+        SearchPages { destination, selection, has_ended: false, query: None, read: Box::new(read), value: PhantomData }
     }
 
     /// Sends a query to each agent that is found: `.ask().summary()?` returns the [`SearchPages`].
@@ -257,10 +252,11 @@ impl<V: IndexValue, T, D> SearchPages<V, T, D> {
     /// Decodes a page, and moves the cursor past it.
     pub(crate) fn advance(&mut self, page: EncodedPage) -> Result<FoundPage<V, T>, AgentError> {
         let mut rows = Vec::with_capacity(page.rows.len());
-        for FoundRow { id, value, answer } in page.rows {
+        for FoundRow { id, value, answer, fields } in page.rows {
             let value =
                 V::read_value(&mut value.as_slice()).ok_or_else(|| unknown_value(&self.selection.index.name))?;
-            rows.push(FoundRow { id, value, answer: (self.read)(answer) });
+            let answer = answer.or_else(|| fields.map(|json| Ok(json.into_string().into_bytes())));
+            rows.push(FoundRow { id, value, answer: (self.read)(answer), fields: None });
         }
         (self.has_ended, self.selection.cursor) = (page.next.is_none(), page.next.clone());
         Ok(FoundPage { rows, next: page.next })

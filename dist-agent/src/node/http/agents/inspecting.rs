@@ -73,6 +73,10 @@ fn state(shared: &Shared, module: &str, stored: StoredState<'_>, max_json: Optio
     }
     let state = shared.codecs.state(module, stored).ok_or_else(|| not_shown(module))?;
     let state = state.map_err(|error| format!("the state cannot be shown: {error}"))?;
+    // An app's stored JSON has former names.
+    let view = shared.serving().ok().and_then(|serving| serving.agents.registry().view(module).cloned());
+    let renamed = view.filter(|view| view.is_stored).and_then(|view| view.whole(stored));
+    let state = renamed.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or(state);
     match max_json.map(|max| (state.to_string().len(), max)) {
         Some((bytes, max)) if bytes > max => {
             Err(format!("the state has {bytes} bytes of JSON; at most {max} were requested"))

@@ -12,6 +12,7 @@ from pydantic import BaseModel, PydanticSchemaGenerationError, PydanticUserError
 from pydantic.fields import FieldInfo
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, NoDefault
 
+from . import _fields
 from ._collections import CollectionType, List, Map
 from ._hints import Scope, scopes_of
 from ._keys import bare
@@ -79,6 +80,7 @@ class Definition:
             "docs": docs_of(self.cls),
             **versions,
             "state": schemas["state"],
+            "fields": _fields.describe(self.state.record),
             "message": schemas.get("message"),
             "definitions": definitions,
             "listeners": self.options.get("listeners", self.message is not None),

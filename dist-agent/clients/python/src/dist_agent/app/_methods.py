@@ -38,7 +38,9 @@ def internal(method: F) -> F:
 def index(method: F, /) -> F: ...
 @overload
 def index(*, each: bool = False, revision: int = 1, refresh: int = 1) -> Callable[[F], F]: ...
-def index(method: F | None = None, /, *, each: bool = False, revision: int = 1, refresh: int = 1) -> F | Callable[[F], F]:
+def index(
+    method: F | None = None, /, *, each: bool = False, revision: int = 1, refresh: int = 1
+) -> F | Callable[[F], F]:
     """Marks a method by whose result clients can search for agents. The result must depend only on the agent.
 
     The result is a key of a `Map`, a `float`, a `Decimal`, or a tuple of these. `None` omits the agent. Clients see a

@@ -1,0 +1,85 @@
+//! Turns the fields in a manifest into the view with which the node searches an app's states.
+
+use dist_agent_core::selecting::{Field, Missing, Shape, ShowState, View};
+use serde::Deserialize;
+
+use crate::stored;
+
+/// A type in a state. Types refer to each other by their positions.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[allow(missing_docs, reason = "each variant is that of `Shape`")]
+pub enum ShapeManifest {
+    Any,
+    Bool,
+    Integer,
+    Float,
+    Decimal,
+    Text,
+    Uuid,
+    Time,
+    Date,
+    Enum {
+        variants: Vec<String>,
+    },
+    Optional {
+        of: usize,
+    },
+    List {
+        of: usize,
+    },
+    Map {
+        of: usize,
+    },
+    Record {
+        fields: Vec<FieldManifest>,
+    },
+    #[serde(other)]
+    Unordered,
+}
+
+/// A field of a record.
+#[derive(Debug, Clone, Deserialize)]
+pub struct FieldManifest {
+    name: String,
+    former: Vec<String>,
+    stored: String,
+    shape: usize,
+    /// The version of its latest `Changed`.
+    changed: u32,
+    is_required: bool,
+    /// The JSON of its default, if that is the same in each call.
+    default: Option<String>,
+}
+
+/// Returns `None` if the SDK describes no fields.
+pub(crate) fn view(shapes: &[ShapeManifest]) -> Option<View> {
+    let show: ShowState = |state| stored::state(state).map(|json| Some(json.into())).map_err(|error| error.to_string());
+    let view = View { shapes: shapes.iter().cloned().map(shape).collect(), show, is_stored: true };
+    (!shapes.is_empty()).then_some(view)
+}
+
+fn shape(described: ShapeManifest) -> Shape {
+    match described {
+        ShapeManifest::Any => Shape::Any,
+        ShapeManifest::Bool => Shape::Bool,
+        ShapeManifest::Integer => Shape::Integer,
+        ShapeManifest::Float => Shape::Float,
+        ShapeManifest::Decimal => Shape::Decimal,
+        ShapeManifest::Text => Shape::Text,
+        ShapeManifest::Uuid => Shape::Uuid,
+        ShapeManifest::Time => Shape::Time,
+        ShapeManifest::Date => Shape::Date,
+        ShapeManifest::Enum { variants } => Shape::Enum(variants),
+        ShapeManifest::Optional { of } => Shape::Optional(of),
+        ShapeManifest::List { of } => Shape::List(of),
+        ShapeManifest::Map { of } => Shape::Map(of),
+        ShapeManifest::Record { fields } => Shape::Record(fields.into_iter().map(field).collect()),
+        ShapeManifest::Unordered => Shape::Unordered,
+    }
+}
+
+fn field(FieldManifest { name, former, stored, shape, changed, is_required, default }: FieldManifest) -> Field {
+    let missing = default.map_or(if is_required { Missing::Invalid } else { Missing::Computed }, Missing::Constant);
+    Field { name, former, stored, shape, readable_since: changed, missing }
+}

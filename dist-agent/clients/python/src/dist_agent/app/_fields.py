@@ -1,0 +1,111 @@
+"""Describes the fields of a state, so that the node can search its stored JSON without a runner."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+
+from pydantic_core import to_json
+
+from ._marks import former_names
+from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Shape, Wrapper
+
+_KINDS = {
+    **dict.fromkeys(["str", "AgentId", "EmailStr"], "text"),
+    **dict.fromkeys(["datetime", "AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"], "time"),
+    **dict.fromkeys(["date", "PastDate", "FutureDate"], "date"),
+    "ZonedDatetime": "time",
+    "any": "any",
+    "bool": "bool",
+    "int": "integer",
+    "float": "float",
+    "Decimal": "decimal",
+    "UUID": "uuid",
+}
+
+
+def describe(state: Record) -> list[dict[str, Any]]:
+    """Returns the types in a state, which refer to each other by position. The first one is the state."""
+    types = _Types()
+    types.add(state)
+    return types.all
+
+
+class _Types:
+    def __init__(self) -> None:
+        self.all: list[dict[str, Any]] = []
+        self._records: dict[Shape, int] = {}
+
+    def add(self, shape: Shape) -> int:
+        if shape in self._records:
+            return self._records[shape]
+        position = self._records[shape] = len(self.all)
+        self.all.append({})
+        options = _options(shape)
+        others = [option for option in options if option.name != "null"]
+        self.all[position] = self._describe(others)
+        if 0 < len(others) < len(options):
+            self.all.append(self.all[position])
+            self.all[position] = {"kind": "optional", "of": len(self.all) - 1}
+        return position
+
+    def _describe(self, options: list[Shape]) -> dict[str, Any]:
+        kinds = {option.kind for option in options}
+        if kinds <= {"constant"}:
+            return {"kind": "enum", "variants": [option.name for option in options] or ["null"]}
+        if len(options) > 1:
+            # The JSON of a union does not show which of its types a value has.
+            if kinds <= {"int", "float"}:
+                return {"kind": "float"}
+            return {"kind": "any" if kinds <= {"int", "float", "bool", "str", "constant", "object"} else "unordered"}
+        (shape,) = options
+        if isinstance(shape, Record):
+            return {"kind": "record", "fields": [self._field(one) for one in shape.members if one.until == DECLARED]}
+        if isinstance(shape, Items):
+            if shape.kind == "tuple":
+                return {"kind": "any"}
+            return {"kind": "map" if shape.kind == "dict" else "list", "of": self.add(shape.parts[-1])}
+        return {"kind": "unordered" if isinstance(shape, Opaque) else _KINDS.get(shape.kind, "unordered")}
+
+    def _field(self, member: Member) -> dict[str, Any]:
+        # The node does not look into unions and tuples, so their changes count for the whole field.
+        hidden = (one for shape in member.shape.reachable() if _hides_members(shape) for one in shape.all_members())
+        return {
+            "name": member.name,
+            "former": former_names(member.marks),
+            "stored": member.keys[-1],
+            "shape": self.add(member.shape),
+            "changed": max((change.version for one in (member, *hidden) for change in one.changes), default=0),
+            "is_required": member.is_required,
+            "default": _constant_default(member),
+        }
+
+
+def _options(shape: Shape) -> list[Shape]:
+    """Like `Shape.options`, but a type with its own serializer stays as it is."""
+    if isinstance(shape, Choice | Wrapper):
+        return [option for part in shape.parts for option in _options(part)]
+    return [shape]
+
+
+def _hides_members(shape: Shape) -> bool:
+    return shape.kind == "tuple" or sum(option.name != "null" for option in _options(shape)) > 1
+
+
+def _constant_default(member: Member) -> str | None:
+    """Returns the JSON of a default, unless it may differ between runners or calls."""
+    info = member.info
+    if info.is_required():
+        # A `TypedDict` may lack an optional key.
+        return None if member.is_required else "null"
+    if info.validate_default or info.default_factory not in (None, list, dict, set, frozenset, tuple):
+        return None
+    value = member.default()
+    is_empty = isinstance(value, list | dict | set | frozenset | tuple) and not value
+    if value is None or is_empty or isinstance(value, int | float | str | Decimal | Enum):
+        try:
+            return to_json(member.shape.encode(value, DECLARED), inf_nan_mode="null").decode()
+        except ValueError:
+            pass  # The runner reports this when an agent needs the default.
+    return None

@@ -1,0 +1,165 @@
+//! Filters, selects, sorts and groups agents by their fields, without running the user's code.
+//!
+//! ```text
+//!   Select --> plan --> each shard: read the named fields, and test them --> the asking node: sort or group
+//! ```
+//!
+//! A module's [`View`] says how to read its states as JSON, with the names and types of today's program. Shards only
+//! filter and project, so no partial result has to survive a split.
+#![allow(missing_docs, reason = "public only for the node")]
+
+#[cfg(feature = "node")]
+pub mod groups;
+#[cfg(feature = "node")]
+pub(crate) mod plan;
+#[cfg(feature = "node")]
+pub mod schema;
+#[cfg(feature = "node")]
+pub(crate) mod scalar;
+#[cfg(feature = "node")]
+pub(crate) mod reading;
+#[cfg(feature = "node")]
+mod number;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use crate::stored::state::StoredState;
+
+/// The maximum number of keys that one search may name.
+pub const MAX_SEARCHED_KEYS: usize = 1_000;
+/// The maximum number of conditions, and of the fields in each other part of a search.
+pub const MAX_SEARCHED_FIELDS: usize = 64;
+/// The maximum number of values for `in`, and of words for `words`.
+pub const MAX_OPERANDS: usize = 1_000;
+/// The maximum size of all operands together.
+pub const MAX_OPERAND_BYTES: usize = 64 << 10;
+/// The maximum number of groups in a result.
+pub const MAX_GROUPS: usize = 10_000;
+/// A search that sorts or groups fails once it has examined more agents.
+pub const MAX_EXAMINED_AGENTS: u64 = 1_000_000;
+
+/// The name of a field that stands for the whole state.
+pub const WHOLE_STATE: &str = "*";
+
+/// Writes a state as JSON. Returns `None` if the module's code must convert the state first.
+pub type ShowState = for<'a> fn(StoredState<'a>) -> Result<Option<Cow<'a, str>>, String>;
+
+/// The way to read the states of one module.
+#[derive(Debug)]
+pub struct View {
+    /// The types, which refer to each other by their positions. The first one is the state.
+    pub shapes: Vec<Shape>,
+    pub show: ShowState,
+    /// Whether `show` returns stored data, which may have former names and lack fields.
+    pub is_stored: bool,
+}
+
+/// A type, as far as a search must know it.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Shape {
+    /// Any JSON. Numbers are compared with numbers, and texts with texts.
+    Any,
+    /// A type whose JSON is not in the order of its values.
+    Unordered,
+    Bool,
+    Integer,
+    Float,
+    Decimal,
+    Text,
+    Uuid,
+    Time,
+    Date,
+    /// The JSON of each variant.
+    Enum(Vec<String>),
+    Optional(usize),
+    List(usize),
+    /// An object with any keys.
+    Map(usize),
+    Record(Vec<Field>),
+}
+
+/// A field of a record.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Field {
+    pub name: String,
+    /// The former names, oldest first.
+    pub former: Vec<String>,
+    /// The name in the JSON of [`View::show`].
+    pub stored: String,
+    pub shape: usize,
+    /// Only the module's code can read this field in a state before this version.
+    pub readable_since: u32,
+    pub missing: Missing,
+}
+
+/// The meaning of a field that a state lacks.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Missing {
+    Invalid,
+    /// The module's code computes its default.
+    Computed,
+    /// It has this JSON as its default.
+    Constant(String),
+}
+
+/// The agents that a search examines.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub enum Source {
+    #[default]
+    Index,
+    All,
+    Keys(Vec<String>),
+}
+
+/// The parts of a search beyond the range of an index, as the caller has given them.
+#[derive(Debug, Clone, Default)]
+pub struct Select {
+    pub source: Source,
+    /// `None` if the caller may not see the module's states.
+    pub view: Option<Arc<View>>,
+    /// Each has a field, an operator, and the JSON of an operand.
+    pub conditions: Vec<(String, String, String)>,
+    pub fields: Vec<String>,
+    /// Fields with commas between them. A `-` in front reverses one.
+    pub order: Option<String>,
+    pub by: Vec<String>,
+    pub of: Vec<String>,
+    pub zone: Option<String>,
+    /// An error in building the request, which is reported when it is sent.
+    pub mistake: Option<String>,
+}
+
+impl Select {
+    /// Whether the search is only a range of an index.
+    pub fn is_plain(&self) -> bool {
+        self.source == Source::Index && self.mistake.is_none() && !self.names_fields()
+    }
+
+    pub fn names_fields(&self) -> bool {
+        self.order.is_some() || self.conditions.len() + self.fields.len() + self.by.len() + self.of.len() > 0
+    }
+}
+
+impl Shape {
+    /// The name of the type in errors. Nodes also compare it, so **it must not change**.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Any => "any JSON",
+            Self::Unordered => "an unordered type",
+            Self::Bool => "a boolean",
+            Self::Integer => "an integer",
+            Self::Float => "a float",
+            Self::Decimal => "a decimal",
+            Self::Text => "a text",
+            Self::Uuid => "a UUID",
+            Self::Time => "a time",
+            Self::Date => "a date",
+            Self::Enum(_) => "an enum",
+            Self::Optional(_) => "optional",
+            Self::List(_) => "a list",
+            Self::Map(_) => "a map",
+            Self::Record(_) => "a record",
+        }
+    }
+}

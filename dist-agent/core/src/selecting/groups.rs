@@ -1,0 +1,278 @@
+//! Counts and sums the fields that shards have returned, by group.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp, ToSpan as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+
+use super::number::Sum;
+use super::plan::{Planner, is_composite};
+use super::reading::quoted;
+use super::scalar::{EPOCH, Scalar};
+use super::{MAX_GROUPS, Select, Shape};
+
+/// The maximum size of the values that name one group.
+const MAX_GROUP_NAME_BYTES: usize = 1_024;
+const PERIODS: [&str; 5] = ["hour", "day", "week", "month", "year"];
+
+/// The agents that have the same values in the fields by which they were grouped.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Group {
+    /// One value for each of these fields. A period is named by its first day, or by its first instant for `hour`.
+    pub by: Vec<FieldValue>,
+    /// The number of agents.
+    pub count: u64,
+    /// The totals of each field that was given to `of`.
+    pub of: BTreeMap<String, Totals>,
+}
+
+/// The totals of one field in one group. Null values do not count. Times are texts in RFC 3339.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Totals {
+    /// The number of values.
+    pub count: u64,
+    /// The sum, which is exact for integers and decimals. It is null for times.
+    pub sum: FieldValue,
+    /// The lowest value.
+    pub min: FieldValue,
+    /// The highest value.
+    pub max: FieldValue,
+    /// The mean, as a float or a time.
+    pub mean: FieldValue,
+}
+
+/// A value in JSON, with all its digits. `Display` shows that JSON.
+#[derive(Debug, Clone, Serialize)]
+#[serde(transparent)]
+pub struct FieldValue(Box<RawValue>);
+
+impl FieldValue {
+    /// Converts the value. Use an `Option` if it may be null.
+    pub fn read<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
+        serde_json::from_str(self.0.get())
+    }
+
+    fn new(json: Option<String>) -> Self {
+        Self(json.and_then(|json| RawValue::from_string(json).ok()).unwrap_or_else(|| RawValue::NULL.to_owned()))
+    }
+}
+
+impl fmt::Display for FieldValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A returned field.
+struct Input<'a> {
+    name: &'a str,
+    position: usize,
+    shape: &'a Shape,
+    period: Option<&'a str>,
+}
+
+/// The groups so far.
+pub(crate) struct Grouping<'a> {
+    by: Vec<Input<'a>>,
+    of: Vec<Input<'a>>,
+    zone: TimeZone,
+    groups: BTreeMap<Vec<Scalar>, (Group, Vec<Running>)>,
+}
+
+/// The totals so far.
+#[derive(Default, Clone)]
+struct Running {
+    count: u64,
+    exact: Sum,
+    float: f64,
+    nanos: i128,
+    /// The lowest and the highest value, each with its JSON.
+    ends: Option<[(Scalar, String); 2]>,
+}
+
+impl<'a> Grouping<'a> {
+    pub(crate) fn new(select: &'a Select, planner: &mut Planner<'a>) -> Result<Self, String> {
+        let (mut by, mut of) = (Vec::new(), Vec::new());
+        for given in &select.by {
+            let (name, period) = given.split_once(':').map_or((&**given, None), |(name, period)| (name, Some(period)));
+            let (position, shape) = planner.returning(name)?;
+            let fits = |period| {
+                PERIODS.contains(&period) && (*shape == Shape::Time || (*shape == Shape::Date && period != "hour"))
+            };
+            if period.is_some_and(|period| !fits(period)) {
+                let (kind, all) = (shape.name(), PERIODS.join(", "));
+                return Err(format!("{given:.100} is no period of {kind}: a time has the periods {all}"));
+            } else if is_composite(shape) {
+                return Err(format!("{name:.100} is {}: group by a field with a single value", shape.name()));
+            }
+            by.push(Input { name, position, shape, period });
+        }
+        for name in &select.of {
+            let (position, shape) = planner.returning(name)?;
+            if !matches!(shape, Shape::Integer | Shape::Float | Shape::Decimal | Shape::Time | Shape::Date | Shape::Any)
+            {
+                return Err(format!("{name:.100} is {}: only numbers and times have totals", shape.name()));
+            }
+            of.push(Input { name, position, shape, period: None });
+        }
+        let zone = select.zone.as_deref().map_or(Ok(TimeZone::UTC), |name| {
+            TimeZone::get(name).map_err(|_| format!("the zone {name:.100} is not known: use one such as Europe/Berlin"))
+        })?;
+        let mut grouping = Self { by, of, zone, groups: BTreeMap::new() };
+        if grouping.by.is_empty() {
+            grouping.groups.insert(Vec::new(), grouping.empty(Vec::new()));
+        }
+        Ok(grouping)
+    }
+
+    fn empty(&self, by: Vec<FieldValue>) -> (Group, Vec<Running>) {
+        (Group { by, count: 0, of: BTreeMap::new() }, vec![Running::default(); self.of.len()])
+    }
+
+    /// Reads the fields of one agent. This changes nothing, so a caller may skip an agent that fails here.
+    pub(crate) fn read(&self, returned: &[String]) -> Result<[Vec<(Scalar, String)>; 2], String> {
+        let read = |input: &Input<'_>| {
+            let json = returned.get(input.position).map_or("", String::as_str);
+            let invalid = || format!("its field {} has {json:.100}, which is not {}", input.name, input.shape.name());
+            match (Scalar::read(input.shape, json).ok_or_else(invalid)?, input.period) {
+                (Scalar::Time(seconds, nanos), Some(period)) => {
+                    let zone = if *input.shape == Shape::Date { &TimeZone::UTC } else { &self.zone };
+                    start_of(period, SignedDuration::new(seconds, nanos), zone).ok_or_else(invalid)
+                }
+                (Scalar::Text(variant), _) if json.starts_with('{') => {
+                    Ok((Scalar::Text(variant.clone()), quoted(&variant)))
+                }
+                (value, _) => Ok((value, json.to_owned())),
+            }
+        };
+        let [by, of] = [&self.by, &self.of].map(|inputs| inputs.iter().map(read).collect::<Result<Vec<_>, _>>());
+        let (by, of) = (by?, of?);
+        match of.iter().position(|(value, _)| !matches!(value, Scalar::Number(_) | Scalar::Time(..) | Scalar::Null)) {
+            Some(at) => Err(format!("its field {} has {:.100}, which is no number", self.of[at].name, of[at].1)),
+            None => Ok([by, of]),
+        }
+    }
+
+    /// Adds the result of [`Grouping::read`].
+    pub(crate) fn add(&mut self, [by, of]: [Vec<(Scalar, String)>; 2]) -> Result<(), String> {
+        let (key, shown): (Vec<_>, Vec<_>) = by.into_iter().unzip();
+        if !self.groups.contains_key(&key) {
+            if self.groups.len() == MAX_GROUPS {
+                return Err(format!("there are over {MAX_GROUPS} groups: add a condition, or group by fewer fields"));
+            } else if shown.iter().map(String::len).sum::<usize>() > MAX_GROUP_NAME_BYTES {
+                return Err(format!(
+                    "a group's values have over {MAX_GROUP_NAME_BYTES} bytes: group by shorter fields"
+                ));
+            }
+            self.groups.insert(key.clone(), self.empty(shown.into_iter().map(Some).map(FieldValue::new).collect()));
+        }
+        let Some((group, totals)) = self.groups.get_mut(&key) else { return Ok(()) };
+        group.count += 1;
+        for ((input, running), value) in self.of.iter().zip(totals).zip(of) {
+            let overflow = || format!("the sum of {} has too many digits: at most 38 are allowed", input.name);
+            running.add(input.shape, value).ok_or_else(overflow)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the groups, sorted by their values.
+    pub(crate) fn finish(self) -> Vec<Group> {
+        let complete = |(group, totals): (Group, Vec<Running>)| {
+            let of =
+                self.of.iter().zip(totals).map(|(input, running)| (input.name.to_owned(), running.finish(input.shape)));
+            Group { of: of.collect(), ..group }
+        };
+        self.groups.into_values().map(complete).collect()
+    }
+}
+
+impl Running {
+    fn add(&mut self, shape: &Shape, value: (Scalar, String)) -> Option<()> {
+        match &value.0 {
+            Scalar::Number(number) => {
+                self.float = Some(self.float + number.to_float()).filter(|sum| sum.is_finite())?;
+                if matches!(shape, Shape::Integer | Shape::Decimal) {
+                    self.exact = self.exact.plus(number)?;
+                }
+            }
+            Scalar::Time(seconds, nanos) => self.nanos += SignedDuration::new(*seconds, *nanos).as_nanos(),
+            _ => return Some(()),
+        }
+        self.count += 1;
+        let [lowest, highest] = self.ends.get_or_insert_with(|| [value.clone(), value.clone()]);
+        if value.0 < lowest.0 {
+            *lowest = value;
+        } else if value.0 > highest.0 {
+            *highest = value;
+        }
+        Some(())
+    }
+
+    fn finish(self, shape: &Shape) -> Totals {
+        let Self { count, exact, float, nanos, ends } = self;
+        let number = |number: f64| serde_json::Number::from_f64(number).map(|number| number.to_string());
+        let micros = nanos.checked_div(i128::from(count) * 1_000).and_then(|micros| micros.try_into().ok());
+        let (sum, mean) = match shape {
+            Shape::Time | Shape::Date => (None, micros.map(SignedDuration::from_micros).and_then(in_utc)),
+            Shape::Integer => (Some(exact.to_string()), number(float / count as f64)),
+            Shape::Decimal => (Some(quoted(&exact.to_string())), number(float / count as f64)),
+            _ => (number(float), number(float / count as f64)),
+        };
+        let shown = |(value, json): (Scalar, String)| match value {
+            Scalar::Time(seconds, nanos) if *shape == Shape::Time => in_utc(SignedDuration::new(seconds, nanos)),
+            _ => Some(json),
+        };
+        let [min, max] = ends.map(|ends| ends.map(shown)).unwrap_or_default();
+        let [sum, min, max, mean] = [sum, min, max, mean].map(FieldValue::new);
+        Totals { count, sum, min, max, mean }
+    }
+}
+
+fn in_utc(since_epoch: SignedDuration) -> Option<String> {
+    Some(format!("\"{}Z\"", EPOCH.checked_add(since_epoch).ok()?))
+}
+
+/// Returns the period that contains a time, for sorting and as JSON.
+fn start_of(period: &str, since_epoch: SignedDuration, zone: &TimeZone) -> Option<(Scalar, String)> {
+    let offset = zone.to_offset(Timestamp::from_duration(since_epoch).unwrap_or(Timestamp::MAX));
+    let ahead = SignedDuration::from_secs(offset.seconds().into());
+    let local = EPOCH.checked_add(since_epoch.checked_add(ahead)?).ok()?;
+    let day: Date = match period {
+        "hour" => {
+            let start = local.date().at(local.hour(), 0, 0, 0);
+            let seconds = (start.duration_since(EPOCH) - ahead).as_secs();
+            let text = Timestamp::from_second(seconds).ok()?.display_with_offset(offset).to_string();
+            return Some((Scalar::Time(seconds, 0), quoted(&text)));
+        }
+        "week" => local.date().checked_sub(i64::from(local.weekday().to_monday_zero_offset()).days()).ok()?,
+        "month" => local.date().first_of_month(),
+        "year" => local.date().first_of_year(),
+        _ => local.date(),
+    };
+    Some((Scalar::Time(day.duration_since(EPOCH.date()).as_secs(), 0), quoted(&day.to_string())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periods_begin_in_their_zone() {
+        let zone = TimeZone::get("Europe/Berlin").unwrap();
+        let start = |period, time: &str| {
+            start_of(period, time.parse::<Timestamp>().unwrap().as_duration(), &zone).unwrap().1.replace('"', "")
+        };
+        let expected = ["2026-01-01T00:00:00+01:00", "2026-01-01", "2025-12-29", "2026-01-01", "2026-01-01"];
+        assert_eq!(PERIODS.map(|period| start(period, "2025-12-31T23:30:00Z")), expected);
+        // The clocks go back, so the hour after 2 occurs twice.
+        let twice = ["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z"].map(|time| start("hour", time));
+        assert_eq!(twice, ["2026-10-25T02:00:00+02:00", "2026-10-25T02:00:00+01:00"]);
+    }
+}

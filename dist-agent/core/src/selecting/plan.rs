@@ -1,0 +1,220 @@
+//! Checks a search against a module's fields, and applies it to one state.
+
+use std::cmp::Ordering;
+
+use serde_json::value::RawValue;
+
+use super::reading::{State, Target, Unread};
+use super::scalar::{Scalar, words};
+use super::{MAX_OPERAND_BYTES, MAX_OPERANDS, MAX_SEARCHED_FIELDS, Select, Shape, View, WHOLE_STATE};
+
+const OPERATORS: [(&str, Operator); 9] = [
+    ("==", Operator::In),
+    ("!=", Operator::NotEqual),
+    ("<", Operator::Below),
+    ("<=", Operator::AtMost),
+    (">", Operator::Above),
+    (">=", Operator::AtLeast),
+    ("in", Operator::In),
+    ("contains", Operator::Contains),
+    ("words", Operator::Words),
+];
+
+/// As milliseconds, these seconds are between 1970 and 1973. So the caller has probably sent seconds.
+const SUSPICIOUS_SECONDS: std::ops::Range<i64> = 100_000..100_000_000;
+
+rafted_value::messages! {
+    /// The work of a shard for each agent.
+    #[derive(Default)]
+    pub(crate) struct Plan {
+        tests: Vec<Test>,
+        /// The fields whose JSON a matching agent returns.
+        returned: Vec<Column>,
+    }
+
+    /// A field, with the type that the asking program has for it.
+    struct Column { path: Vec<String>, kind: String, changed: u32 }
+
+    struct Test { column: Column, operator: Operator, operands: Vec<Scalar> }
+
+    #[derive(Copy, Eq)]
+    enum Operator { In, NotEqual, Below, AtMost, Above, AtLeast, Contains, Words }
+}
+
+/// Builds a plan.
+pub(crate) struct Planner<'a> {
+    view: Option<&'a View>,
+    pub(crate) plan: Plan,
+    /// Whether a state may have to be converted by the module's code.
+    pub(crate) may_need_code: bool,
+}
+
+impl<'a> Planner<'a> {
+    /// Begins with the conditions.
+    pub(crate) fn new(select: &'a Select) -> Result<Self, String> {
+        select.mistake.clone().map_or(Ok(()), Err)?;
+        let order = select.order.as_deref().map_or(0, |order| order.split(',').count());
+        let count = [select.conditions.len(), select.fields.len(), select.by.len(), select.of.len(), order];
+        if let Some(count) = count.into_iter().find(|count| *count > MAX_SEARCHED_FIELDS) {
+            return Err(format!(
+                "a list has {count} fields, and at most {MAX_SEARCHED_FIELDS} are allowed: name fewer"
+            ));
+        }
+        let bytes: usize = select.conditions.iter().map(|(field, _, operand)| field.len() + operand.len()).sum();
+        if bytes > MAX_OPERAND_BYTES {
+            return Err(format!("the conditions have {bytes} bytes, and at most {MAX_OPERAND_BYTES} are allowed"));
+        }
+        let mut planner = Self { view: select.view.as_deref(), plan: Plan::default(), may_need_code: false };
+        for (field, operator, operand) in &select.conditions {
+            let test = planner.test(field, operator, operand.trim());
+            planner.plan.tests.push(test.map_err(|reason| format!("in the condition on {field:.100}: {reason}"))?);
+        }
+        Ok(planner)
+    }
+
+    /// Makes each matching agent return a field. Returns its position among the returned ones, and its type.
+    pub(crate) fn returning(&mut self, name: &'a str) -> Result<(usize, &'a Shape), String> {
+        let (column, target) = self.column(name)?;
+        self.plan.returned.push(column);
+        Ok((self.plan.returned.len() - 1, target.shape))
+    }
+
+    fn column(&mut self, name: &'a str) -> Result<(Column, Target<'a>), String> {
+        let view = self.view.ok_or("the fields of this module are not known: in Python, update the SDK")?;
+        let target = view.target(name.split('.').filter(|_| name != WHOLE_STATE))?;
+        self.may_need_code |= target.may_need_code || view.may_need_code(target.shape);
+        let path = target.path.iter().map(|step| (*step).to_owned()).collect();
+        Ok((Column { path, kind: item_of(view, target.shape).name().to_owned(), changed: target.changed }, target))
+    }
+
+    fn test(&mut self, field: &'a str, given: &str, json: &str) -> Result<Test, String> {
+        let (column, Target { shape, may_be_null, .. }) = self.column(field)?;
+        let Some(&(_, operator)) = OPERATORS.iter().find(|(name, _)| *name == given) else {
+            let all = OPERATORS.map(|(name, _)| name).join(" ");
+            return Err(format!("the operator {given:.100} is not known: use one of {all}"));
+        };
+        let unfit = |advice: &str| Err(format!("`{given}` does not apply to {}: {advice}", shape.name()));
+        let operands = match (operator, shape) {
+            (Operator::In, _) if given == "in" => {
+                let all: Vec<&RawValue> =
+                    serde_json::from_str(json).map_err(|_| format!("`in` needs a list, but got {json:.100}"))?;
+                all.into_iter().map(|one| operand(shape, may_be_null, one.get())).collect::<Result<_, _>>()?
+            }
+            (Operator::In | Operator::NotEqual, _) => vec![operand(shape, may_be_null, json)?],
+            (Operator::Contains, Shape::Any) => vec![operand(shape, true, json)?],
+            (Operator::Contains, Shape::List(item)) => {
+                let (item, may_be_null) = self.view.map_or((&Shape::Any, true), |view| view.required(*item));
+                vec![operand(item, may_be_null, json)?]
+            }
+            (Operator::Contains, _) => return unfit("it finds an item of a list; for a text, use `words`"),
+            (Operator::Words, Shape::Text | Shape::Any) => {
+                let text: String = serde_json::from_str(json).map_err(|_| format!("{json:.100} is not a text"))?;
+                Vec::from_iter(words(&text).map(Scalar::Text))
+            }
+            (Operator::Words, _) => return unfit("it searches a text"),
+            _ if !is_ordered(shape) => return unfit("use `==`, `!=` or `in`"),
+            _ => vec![operand(shape, false, json)?],
+        };
+        if operands.len() > MAX_OPERANDS {
+            return Err(format!("there are {} values, and at most {MAX_OPERANDS} are allowed", operands.len()));
+        }
+        Ok(Test { column, operator, operands })
+    }
+}
+
+/// Whether the values of a shape can be sorted.
+pub(crate) fn is_ordered(shape: &Shape) -> bool {
+    !is_composite(shape) && !matches!(shape, Shape::Unordered | Shape::Enum(_))
+}
+
+pub(super) fn is_composite(shape: &Shape) -> bool {
+    matches!(shape, Shape::List(_) | Shape::Map(_) | Shape::Record(_))
+}
+
+/// Returns the shape of a list's items, or any other shape itself.
+fn item_of<'a>(view: &'a View, shape: &'a Shape) -> &'a Shape {
+    if let Shape::List(item) = shape { view.required(*item).0 } else { shape }
+}
+
+fn operand(shape: &Shape, may_be_null: bool, json: &str) -> Result<Scalar, String> {
+    let wrong = |advice: &str| Err(format!("{json:.100} does not fit {}{advice}", shape.name()));
+    match (Scalar::read(shape, json), shape) {
+        (Some(Scalar::Null), _) if may_be_null || *shape == Shape::Any => Ok(Scalar::Null),
+        (Some(Scalar::Null), _) => wrong(": only `==`, `!=` and `in` take null, and only for an optional field"),
+        (_, Shape::List(_)) => wrong(": use `contains` for one of its items"),
+        (_, Shape::Map(_) | Shape::Record(_)) => wrong(": name one of its fields, as in `address.city`"),
+        (Some(Scalar::Composite(_)), _) => wrong(": compare a number, a text or a boolean"),
+        (found, Shape::Enum(variants)) => {
+            let is_known = |found: &Scalar| variants.iter().any(|one| Scalar::read(shape, one).as_ref() == Some(found));
+            found.filter(is_known).map_or_else(|| wrong(&format!(": use one of {:.1000}", variants.join(", "))), Ok)
+        }
+        (Some(Scalar::Time(seconds, _)), _) if json.parse::<i64>().is_ok() && SUSPICIOUS_SECONDS.contains(&seconds) => {
+            wrong(r#": it looks like seconds, so send milliseconds, or a text such as "2026-01-05T14:30:00Z""#)
+        }
+        (Some(found), _) => Ok(found),
+        (None, Shape::Time) => wrong(r#": send a text such as "2026-01-05T14:30:00Z", or whole milliseconds"#),
+        (None, Shape::Date) => wrong(r#": send a text such as "2026-01-05""#),
+        (None, _) => wrong(""),
+    }
+}
+
+impl Plan {
+    /// Whether no state has to be read.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tests.is_empty() && self.returned.is_empty()
+    }
+
+    /// Returns a field that has another type in this program. Comparing it could give wrong results.
+    pub(crate) fn foreign_field(&self, view: &View) -> Option<String> {
+        let is_foreign = |column: &&Column| {
+            let target = view.target(column.path.iter().map(String::as_str));
+            !target.is_ok_and(|it| item_of(view, it.shape).name() == column.kind && it.changed == column.changed)
+        };
+        let foreign = self.tests.iter().map(|test| &test.column).chain(&self.returned).find(is_foreign);
+        foreign.map(|column| column.path.join("."))
+    }
+
+    /// Returns the JSON of the returned fields, or `None` if the state does not match.
+    pub(crate) fn apply(&self, state: &State<'_>) -> Result<Option<Vec<String>>, Unread> {
+        for test in &self.tests {
+            if !test.holds(state)? {
+                return Ok(None);
+            }
+        }
+        self.returned.iter().map(|column| Ok(state.get(&column.path)?.into_owned())).collect::<Result<_, _>>().map(Some)
+    }
+}
+
+impl Test {
+    fn holds(&self, state: &State<'_>) -> Result<bool, Unread> {
+        let (json, path) = (state.get(&self.column.path)?, self.column.path.iter().map(String::as_str));
+        let shape = state.view.target(path).map_err(Unread::Invalid)?.shape;
+        let read = |shape: &Shape, json: &str| {
+            let invalid =
+                || format!("its field {} has {json:.100}, which is not {}", self.column.path.join("."), shape.name());
+            Scalar::read(shape, json).ok_or_else(|| Unread::Invalid(invalid()))
+        };
+        let is = |accepts: fn(Ordering) -> bool| {
+            let value = read(shape, &json)?;
+            Ok(self.operands.iter().all(|operand| value.compare(operand).is_some_and(accepts)))
+        };
+        match self.operator {
+            Operator::In => Ok(self.operands.contains(&read(shape, &json)?)),
+            Operator::NotEqual => Ok(!self.operands.contains(&read(shape, &json)?)),
+            Operator::Below => is(Ordering::is_lt),
+            Operator::AtMost => is(Ordering::is_le),
+            Operator::Above => is(Ordering::is_gt),
+            Operator::AtLeast => is(Ordering::is_ge),
+            Operator::Contains => {
+                let items: Vec<&RawValue> = serde_json::from_str(&json).unwrap_or_default();
+                let items = items.into_iter().map(|item| read(item_of(state.view, shape), item.get()));
+                Ok(items.collect::<Result<Vec<_>, _>>()?.iter().any(|item| self.operands.contains(item)))
+            }
+            Operator::Words => {
+                let text = if let Scalar::Text(text) = read(shape, &json)? { text } else { String::new() };
+                let found = std::collections::BTreeSet::from_iter(words(&text).map(Scalar::Text));
+                Ok(self.operands.iter().all(|word| found.contains(word)))
+            }
+        }
+    }
+}

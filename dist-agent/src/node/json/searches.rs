@@ -1,0 +1,211 @@
+//! Turns the body of a search into its selection, and writes its pages. The routes and `TestAgents` share this code.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{Count, Counted, Find};
+use dist_agent_core::agent::indexes::Index;
+use dist_agent_core::agents::finding::{EncodedPage, Group, Selection};
+use dist_agent_core::error::AgentError;
+use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::selecting::{Select, Source, View};
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::value::RawValue;
+
+use super::codec::{Codec, Codecs, Integers, Returned, not_shown};
+use super::indexes::JsonIndex;
+
+/// The index that stands for all agents.
+const NO_INDEX: &str = "-";
+
+/// The address of a search.
+pub(crate) struct Searched<'a> {
+    pub(crate) codecs: &'a Codecs,
+    pub(crate) codec: &'a dyn Codec,
+    pub(crate) view: Option<&'a Arc<View>>,
+    pub(crate) quota: &'a str,
+    pub(crate) module: &'a str,
+    pub(crate) index: &'a str,
+}
+
+impl Searched<'_> {
+    /// Returns `None` if the search uses no index.
+    pub(crate) fn index(&self) -> Result<Option<JsonIndex>, ApiError> {
+        (self.index != NO_INDEX).then(|| JsonIndex::named(self.codec, self.module, self.index)).transpose()
+    }
+
+    /// Returns the selection of a search, and its encoded query.
+    pub(crate) fn find(&self, body: Find, integers: Integers) -> Result<(Selection, Option<Vec<u8>>), ApiError> {
+        let Find { prefix, from, after, to, before, reverse, query, allow_incomplete, keys, r#where, fields, order } =
+            body;
+        if reverse == Some(true) && (self.index == NO_INDEX || order.is_some()) {
+            return Err(ApiError::invalid("`reverse` applies to the order of an index: use `order`, with a `-`"));
+        }
+        let entries = Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, ..Count::default() };
+        let mut selection =
+            self.select(entries, Select { fields: fields.unwrap_or_default(), order, ..Select::default() })?;
+        selection.is_reverse = reverse.unwrap_or_default();
+        let query = query.map(|json| self.codec.query(json.get().as_bytes(), integers)).transpose();
+        let wrong =
+            |error| ApiError::invalid(format!("`query` is not a query of the module {:?}: {error}", self.module));
+        Ok((selection, query.map_err(wrong)?))
+    }
+
+    /// Returns the selection of a count, and whether it asks for groups.
+    pub(crate) fn count(&self, mut body: Count) -> Result<(Selection, bool), ApiError> {
+        let has_groups = body.by.is_some() || body.of.is_some();
+        let (by, of) = (body.by.take().unwrap_or_default(), body.of.take().unwrap_or_default());
+        let select = Select { by, of, zone: body.zone.take(), ..Select::default() };
+        Ok((self.select(body, select)?, has_groups))
+    }
+
+    fn select(&self, entries: Count, mut select: Select) -> Result<Selection, ApiError> {
+        let prefix = Vec::from_iter(entries.prefix.iter().flatten().map(|member| member.get()));
+        let lower = bound("`from` and `after`", entries.from.as_deref(), entries.after.as_deref())?;
+        let upper = bound("`to` and `before`", entries.to.as_deref(), entries.before.as_deref())?;
+        let mut selection = match (self.index()?, entries.keys) {
+            (Some(index), None) => index.selection(self.quota, self.module, &prefix, lower, upper)?,
+            (Some(_), Some(_)) => return Err(ApiError::invalid("`keys` replaces an index: search the index `-`")),
+            (None, keys) if prefix.is_empty() && (lower, upper) == (Bound::Unbounded, Bound::Unbounded) => {
+                select.source = keys.map_or(Source::All, Source::Keys);
+                Selection::new(self.quota, self.module, Index::none())
+            }
+            (None, _) => return Err(ApiError::invalid("a prefix and bounds need an index: name one, or use `where`")),
+        };
+        let conditions = entries.r#where.into_iter().flatten();
+        select.conditions.extend(conditions.map(|(field, operator, json)| (field, operator, json.get().to_owned())));
+        // Even a condition reveals values.
+        if select.names_fields() && !self.codecs.shows(self.module) {
+            return Err(ApiError::new(
+                Code::Forbidden,
+                format!("a search names a field, but {}", not_shown(self.module)),
+            ));
+        }
+        selection.select = Select { view: self.view.cloned(), ..select };
+        selection.allows_incomplete = entries.allow_incomplete.unwrap_or_default();
+        Ok(selection)
+    }
+}
+
+/// Reads the body of a search or count. An empty body selects all entries.
+pub(crate) fn read<T: DeserializeOwned + Default>(
+    json: &[u8],
+    parse: impl FnOnce(&[u8]) -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
+    let example = r#"send an object such as {"prefix": ["ann"], "from": 7}"#;
+    match json.trim_ascii().first() {
+        None => Ok(T::default()),
+        Some(b'{') => parse(json).map_err(|error| {
+            let fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
+            let advice = if fields.contains_key("limit") || fields.contains_key("cursor") {
+                "`cursor` and a search's `limit` belong in the URL: ?limit=10"
+            } else if fields.contains_key("where") {
+                r#"send an object such as {"where": [["status", "==", "open"]], "fields": ["subject"]}"#
+            } else {
+                example
+            };
+            ApiError::invalid(format!("{}; {advice}", error.message))
+        }),
+        Some(_) => Err(ApiError::invalid(format!("the body is not a JSON object: {example}"))),
+    }
+}
+
+fn bound<'a>(
+    names: &str,
+    included: Option<&'a RawValue>,
+    excluded: Option<&'a RawValue>,
+) -> Result<Bound<&'a str>, ApiError> {
+    match (included, excluded) {
+        (None, None) => Ok(Bound::Unbounded),
+        (Some(json), None) => Ok(Bound::Included(json.get())),
+        (None, Some(json)) => Ok(Bound::Excluded(json.get())),
+        (Some(_), Some(_)) => Err(ApiError::invalid(format!(
+            "{names} are both set: send the first to include the value, or the second to exclude it"
+        ))),
+    }
+}
+
+/// Returns the answer to a count that asks for groups.
+pub(crate) fn grouped(groups: &[Group]) -> Result<Counted, ApiError> {
+    let json =
+        serde_json::value::to_raw_value(groups).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
+    Ok(Counted { count: groups.iter().map(|group| group.count).sum(), next: None, groups: Some(json) })
+}
+
+/// Writes the JSON of `FoundAgents`. Building that type would allocate, parse and copy each value again.
+pub(crate) fn write_page(
+    json: &mut Vec<u8>,
+    index: Option<JsonIndex>,
+    page: EncodedPage,
+    show_answer: impl Fn(Result<Vec<u8>, AgentError>) -> Returned,
+) -> Result<(), ApiError> {
+    json.extend_from_slice(br#"{"agents":["#);
+    for (position, row) in page.rows.into_iter().enumerate() {
+        json.extend((position > 0).then_some(b','));
+        write_after(json, r#"{"key":"#, row.id.key())?;
+        json.extend_from_slice(br#","value":"#);
+        match index {
+            Some(index) => index.write_value(&row.value, json)?,
+            None => json.extend_from_slice(b"null"),
+        }
+        if let Some(fields) = row.fields {
+            json.extend_from_slice(br#","fields":"#);
+            json.extend_from_slice(fields.as_bytes());
+        }
+        if let Some(answer) = row.answer {
+            write_answer(json, show_answer(answer))?;
+        }
+        json.push(b'}');
+    }
+    json.push(b']');
+    if let Some(next) = page.next {
+        write_after(json, r#","next":"#, next.as_str())?;
+    }
+    json.push(b'}');
+    Ok(())
+}
+
+fn write_answer(json: &mut Vec<u8>, answer: Returned) -> Result<(), ApiError> {
+    match answer {
+        Ok(answer) => write_after(json, r#","answer":"#, &answer),
+        Err(error) => {
+            write_after(json, r#","error":"#, error.code.name())?;
+            write_after(json, r#","message":"#, error.message.as_str())?;
+            error.body().refusal.map_or(Ok(()), |refusal| write_after(json, r#","refusal":"#, &refusal))
+        }
+    }
+}
+
+/// Appends `text` unchanged, and then `value` as JSON.
+fn write_after<T: Serialize + ?Sized>(json: &mut Vec<u8>, text: &str, value: &T) -> Result<(), ApiError> {
+    json.extend_from_slice(text.as_bytes());
+    serde_json::to_writer(json, value).map_err(|error| ApiError::new(Code::Internal, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use dist_agent_api::bodies::FoundAgent;
+
+    use super::*;
+
+    #[test]
+    fn a_written_answer_equals_the_json_of_the_declared_type() {
+        let null = RawValue::from_string("null".to_owned()).unwrap();
+        let cases: [(Returned, _); 3] = [
+            (Ok(null), [true, false, false]),
+            (Err(ApiError::invalid("a \"b\"\n".to_owned())), [false, true, false]),
+            (Err(ApiError::refused("7")), [false, true, true]),
+        ];
+        for (answer, fields) in cases {
+            let mut json = br#"{"key":"k","value":1"#.to_vec();
+            write_answer(&mut json, answer).unwrap();
+            json.push(b'}');
+            let row: FoundAgent = serde_json::from_slice(&json).unwrap();
+            assert_eq!([row.answer.is_some(), row.error.is_some(), row.refusal.is_some()], fields);
+            assert_eq!(serde_json::to_vec(&row).unwrap(), json);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Compares searches by the fields of Rust agents with a plain model.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dist_agent::testing::TestAgents;
+use dist_agent::{AgentError, LogTime};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use self::ticket::{Address, Status, Ticket};
+
+#[dist_agent::agent("ticket")]
+mod ticket {
+    use dist_agent::{Context, List, LogTime};
+
+    pub struct Ticket {
+        #[was("title")]
+        subject: String,
+        status: Status,
+        wide: u128,
+        tags: Vec<u8>,
+        address: Option<Address>,
+        opened: LogTime,
+        comments: List<String>,
+    }
+
+    pub enum Status {
+        Open,
+        Closed { by: String },
+    }
+
+    pub struct Address {
+        pub floor: i8,
+    }
+
+    impl Ticket {
+        pub fn open(
+            cx: &mut Context<Self>,
+            status: Status,
+            wide: u128,
+            tags: Vec<u8>,
+            address: Option<Address>,
+        ) -> Self {
+            let subject = format!("Ticket {}", cx.id().key());
+            Self { subject, status, wide, tags, address, opened: cx.now(), comments: List::default() }
+        }
+
+        pub fn size(&self) -> u64 {
+            self.comments.len() + self.tags.len() as u64
+        }
+
+        #[index(each)]
+        fn by_tag(&self) -> Vec<u8> {
+            self.tags.clone()
+        }
+    }
+}
+
+const WIDE: u128 = 1 << 100;
+
+struct Model {
+    is_open: bool,
+    wide: u128,
+    tags: Vec<u8>,
+    floor: Option<i8>,
+    opened: LogTime,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+struct Line {
+    subject: String,
+    wide: u128,
+}
+
+fn desk(random: &mut StdRng) -> (TestAgents, BTreeMap<String, Model>) {
+    let (agents, mut model) = (TestAgents::new().with::<Ticket>(), BTreeMap::new());
+    for key in (0..60).map(|number: u8| number.to_string()) {
+        agents.pass(Duration::from_secs(random.random_range(0..20_000)));
+        let (is_open, wide) = (random.random_bool(0.5), WIDE + random.random_range(0..4));
+        let tags = Vec::from_iter((0..3).filter(|_| random.random_bool(0.5)));
+        let floor = random.random_bool(0.7).then(|| random.random_range(-2..3));
+        let status = if is_open { Status::Open } else { Status::Closed { by: key.clone() } };
+        agents
+            .get::<Ticket>("acme", &key)
+            .open(status, wide, tags.clone(), floor.map(|floor| Address { floor }))
+            .unwrap();
+        model.insert(key, Model { is_open, wide, tags, floor, opened: agents.now() });
+    }
+    agents.get::<Ticket>("other", "1").open(Status::Open, 0, vec![0], None).unwrap();
+    (agents, model)
+}
+
+#[test]
+fn random_filters_orders_and_groups_agree_with_a_model() {
+    let mut random = StdRng::seed_from_u64(1);
+    let (agents, model) = desk(&mut random);
+    for round in 0..100 {
+        let (like, mask) = (&model[&random.random_range(0..60_u8).to_string()], random.random_range(0..32_u8));
+        let has = |bit: u8| mask & (1 << bit) != 0;
+        let search = || {
+            let mut search = agents.find::<Ticket>("acme").all();
+            search = if has(0) { search.filter("status", "!=", "closed") } else { search };
+            search = if has(1) { search.filter("wide", ">=", like.wide) } else { search };
+            search = if has(2) { search.filter("tags", "contains", 1) } else { search };
+            search = if has(3) { search.filter("address.floor", "in", [like.floor, Some(0)]) } else { search };
+            if has(4) { search.filter("opened", "<", like.opened) } else { search }
+        };
+        let matches = |one: &Model| {
+            let is_near = [like.floor, Some(0)].contains(&one.floor);
+            let holds = [one.is_open, one.wide >= like.wide, one.tags.contains(&1), is_near, one.opened < like.opened];
+            (0..5).all(|bit| !has(bit) || holds[usize::from(bit)])
+        };
+        let mut expected = Vec::from_iter(model.iter().filter(|(_, one)| matches(one)));
+        assert_eq!(search().count(), Ok(expected.len() as u64), "round {round}");
+
+        let (mut pages, mut rows) = (search().order("-address.floor").limit(9).fields::<Line>(), Vec::new());
+        while let Some(page) = pages.next_page().unwrap() {
+            rows.extend(page.rows.into_iter().map(|row| row.answer.unwrap()));
+        }
+        expected.sort_by_key(|(_, one)| std::cmp::Reverse(one.floor));
+        let line = |(key, one): &(&String, &Model)| Line { subject: format!("Ticket {key}"), wide: one.wide };
+        assert_eq!(rows, Vec::from_iter(expected.iter().map(line)), "round {round}");
+
+        let mut sums = BTreeMap::<_, u128>::new();
+        for (_, one) in expected {
+            *sums.entry(if one.is_open { "open" } else { "closed" }.to_owned()).or_default() += one.wide;
+        }
+        let groups = search().of(["wide"]).groups(["status"]).unwrap();
+        let found = groups.iter().map(|group| (group.by[0].read().unwrap(), group.of["wide"].sum.read().unwrap()));
+        assert_eq!(BTreeMap::from_iter(found), sums, "round {round}");
+    }
+}
+
+#[test]
+fn an_index_and_given_keys_take_filters_and_queries() {
+    let (agents, model) = desk(&mut StdRng::seed_from_u64(2));
+    let tickets = agents.find::<Ticket>("acme");
+    let open = tickets.by_tag().prefix((2,)).reverse().filter("status", "==", Status::Open).limit(4);
+    let (mut pages, mut rows) = (open.ask().size().unwrap(), Vec::new());
+    while let Some(page) = pages.next_page().unwrap() {
+        rows.extend(page.rows.into_iter().map(|row| (row.id.key().to_owned(), row.answer.unwrap())));
+    }
+    let expected = model.iter().rev().filter(|(_, one)| one.is_open && one.tags.contains(&2));
+    assert_eq!(rows, Vec::from_iter(expected.map(|(key, one)| (key.clone(), one.tags.len() as u64))));
+
+    let page = tickets.keys(["7", "missing", "11", "7"]).fields::<Value>().next_page().unwrap().unwrap();
+    let subjects = Vec::from_iter(page.rows.into_iter().map(|row| row.answer.unwrap()["subject"].take()));
+    assert_eq!(subjects, [json!("Ticket 11"), json!("Ticket 7")]);
+    assert_eq!(tickets.all().filter("title", "words", "7 TICKET").count(), Ok(1));
+    let days = tickets.all().of(["opened"]).groups(["opened:day"]).unwrap();
+    assert_eq!(days[0].by[0].to_string(), r#""2026-01-01""#);
+    assert!(days[0].of["opened"].mean.to_string().starts_with("\"2026-01-01T"));
+}
+
+#[test]
+fn a_wrong_field_or_operand_fails_the_search() {
+    let (agents, _) = desk(&mut StdRng::seed_from_u64(3));
+    let mistakes = [
+        ("comments", json!("a"), "collections cannot be searched"),
+        ("status", json!("Open"), r#"use one of "open", "closed""#),
+        ("opened", json!("soon"), "does not fit a time"),
+        ("wide", json!(null), "only for an optional field"),
+    ];
+    for (field, operand, advice) in mistakes {
+        let error = agents.find::<Ticket>("acme").all().filter(field, "==", operand).count().unwrap_err();
+        assert!(matches!(error, AgentError::Malformed { .. }) && error.to_string().contains(advice), "{error}");
+    }
+}
