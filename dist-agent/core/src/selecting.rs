@@ -30,6 +30,8 @@ use crate::stored::state::StoredState;
 pub const MAX_SEARCHED_KEYS: usize = 1_000;
 /// The maximum number of conditions, and of the fields in each other part of a search.
 pub const MAX_SEARCHED_FIELDS: usize = 64;
+/// The maximum size of the name of a field.
+pub const MAX_FIELD_NAME_BYTES: usize = 256;
 /// The maximum number of values for `in`, and of words for `words`.
 pub const MAX_OPERANDS: usize = 1_000;
 /// The maximum size of all operands together.

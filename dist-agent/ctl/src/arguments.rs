@@ -122,7 +122,7 @@ pub(crate) enum CtlCommand {
     QueryAll(QueryAllArgs),
     /// Finds agents by an index or by their fields, and prints or groups them. The rows are read in pages, each at a
     /// different moment
-    Find(FindArgs),
+    Find(Box<FindArgs>),
     /// Lists the indexes, and shows how far they are built
     Indexes {
         #[command(subcommand)]

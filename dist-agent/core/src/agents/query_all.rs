@@ -315,12 +315,16 @@ pub(super) fn read(answer: KeyAnswer) -> Result<AgentAnswer, AgentError> {
     match answer {
         KeyAnswer::Encoded(bytes) => decode(&bytes).map_err(unreadable),
         KeyAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
-        KeyAnswer::TooLarge { bytes } => Err(AgentError::TooLarge {
-            reason: format!(
-                "the answer has {bytes} bytes, but a page of answers allows at most {MAX_SCANNED_ANSWER_BYTES} for \
-                 each agent: query this agent alone"
-            ),
-        }),
+        KeyAnswer::TooLarge { bytes } => Err(too_large_for_page(bytes)),
+    }
+}
+
+pub(super) fn too_large_for_page(bytes: u64) -> AgentError {
+    AgentError::TooLarge {
+        reason: format!(
+            "the answer has {bytes} bytes, but a page of answers allows at most {MAX_SCANNED_ANSWER_BYTES} for each \
+             agent: query this agent alone"
+        ),
     }
 }
 

@@ -92,6 +92,8 @@ struct Running {
     count: u64,
     exact: Sum,
     float: f64,
+    /// Whether `exact` lacks some values.
+    has_floats: bool,
     nanos: i128,
     /// The lowest and the highest value, each with its JSON.
     ends: Option<[(Scalar, String); 2]>,
@@ -198,7 +200,9 @@ impl Running {
         match &value.0 {
             Scalar::Number(number) => {
                 self.float = Some(self.float + number.to_float()).filter(|sum| sum.is_finite())?;
-                if matches!(shape, Shape::Integer | Shape::Decimal) {
+                self.has_floats |=
+                    *shape == Shape::Float || (*shape == Shape::Any && value.1.contains(['.', 'e', 'E']));
+                if !self.has_floats {
                     self.exact = self.exact.plus(number)?;
                 }
             }
@@ -216,12 +220,12 @@ impl Running {
     }
 
     fn finish(self, shape: &Shape) -> Totals {
-        let Self { count, exact, float, nanos, ends } = self;
+        let Self { count, exact, float, has_floats, nanos, ends } = self;
         let number = |number: f64| serde_json::Number::from_f64(number).map(|number| number.to_string());
         let micros = nanos.checked_div(i128::from(count) * 1_000).and_then(|micros| micros.try_into().ok());
         let (sum, mean) = match shape {
             Shape::Time | Shape::Date => (None, micros.map(SignedDuration::from_micros).and_then(in_utc)),
-            Shape::Integer => (Some(exact.to_string()), number(float / count as f64)),
+            Shape::Integer | Shape::Any if !has_floats => (Some(exact.to_string()), number(float / count as f64)),
             Shape::Decimal => (Some(quoted(&exact.to_string())), number(float / count as f64)),
             _ => (number(float), number(float / count as f64)),
         };

@@ -6,7 +6,9 @@ use serde_json::value::RawValue;
 
 use super::reading::{State, Target, Unread};
 use super::scalar::{Scalar, words};
-use super::{MAX_OPERAND_BYTES, MAX_OPERANDS, MAX_SEARCHED_FIELDS, Select, Shape, View, WHOLE_STATE};
+use super::{
+    MAX_FIELD_NAME_BYTES, MAX_OPERAND_BYTES, MAX_OPERANDS, MAX_SEARCHED_FIELDS, Select, Shape, View, WHOLE_STATE,
+};
 
 const OPERATORS: [(&str, Operator); 9] = [
     ("==", Operator::In),
@@ -81,8 +83,14 @@ impl<'a> Planner<'a> {
 
     fn column(&mut self, name: &'a str) -> Result<(Column, Target<'a>), String> {
         let view = self.view.ok_or("the fields of this module are not known: in Python, update the SDK")?;
-        let target = view.target(name.split('.').filter(|_| name != WHOLE_STATE))?;
-        self.may_need_code |= target.may_need_code || view.may_need_code(target.shape);
+        if name.len() > MAX_FIELD_NAME_BYTES {
+            return Err(format!(
+                "a field's name has {} bytes, and at most {MAX_FIELD_NAME_BYTES} are allowed",
+                name.len()
+            ));
+        }
+        let target = view.whole_target(name.split('.').filter(|_| name != WHOLE_STATE))?;
+        self.may_need_code |= target.may_need_code;
         let path = target.path.iter().map(|step| (*step).to_owned()).collect();
         Ok((Column { path, kind: item_of(view, target.shape).name().to_owned(), changed: target.changed }, target))
     }
@@ -109,6 +117,9 @@ impl<'a> Planner<'a> {
             (Operator::Contains, _) => return unfit("it finds an item of a list; for a text, use `words`"),
             (Operator::Words, Shape::Text | Shape::Any) => {
                 let text: String = serde_json::from_str(json).map_err(|_| format!("{json:.100} is not a text"))?;
+                if words(&text).next().is_none() {
+                    return Err(format!("{json:.100} has no word: give letters or digits, or omit the condition"));
+                }
                 Vec::from_iter(words(&text).map(Scalar::Text))
             }
             (Operator::Words, _) => return unfit("it searches a text"),
@@ -136,6 +147,12 @@ fn item_of<'a>(view: &'a View, shape: &'a Shape) -> &'a Shape {
     if let Shape::List(item) = shape { view.required(*item).0 } else { shape }
 }
 
+/// Whether a value is null or a variant of this enum. Any value passes for other shapes.
+fn is_known(shape: &Shape, value: &Scalar) -> bool {
+    let Shape::Enum(variants) = shape else { return true };
+    *value == Scalar::Null || variants.iter().any(|one| Scalar::read(shape, one).as_ref() == Some(value))
+}
+
 fn operand(shape: &Shape, may_be_null: bool, json: &str) -> Result<Scalar, String> {
     let wrong = |advice: &str| Err(format!("{json:.100} does not fit {}{advice}", shape.name()));
     match (Scalar::read(shape, json), shape) {
@@ -144,10 +161,9 @@ fn operand(shape: &Shape, may_be_null: bool, json: &str) -> Result<Scalar, Strin
         (_, Shape::List(_)) => wrong(": use `contains` for one of its items"),
         (_, Shape::Map(_) | Shape::Record(_)) => wrong(": name one of its fields, as in `address.city`"),
         (Some(Scalar::Composite(_)), _) => wrong(": compare a number, a text or a boolean"),
-        (found, Shape::Enum(variants)) => {
-            let is_known = |found: &Scalar| variants.iter().any(|one| Scalar::read(shape, one).as_ref() == Some(found));
-            found.filter(is_known).map_or_else(|| wrong(&format!(": use one of {:.1000}", variants.join(", "))), Ok)
-        }
+        (found, Shape::Enum(variants)) => found
+            .filter(|found| is_known(shape, found))
+            .map_or_else(|| wrong(&format!(": use one of {:.1000}", variants.join(", "))), Ok),
         (Some(Scalar::Time(seconds, _)), _) if json.parse::<i64>().is_ok() && SUSPICIOUS_SECONDS.contains(&seconds) => {
             wrong(r#": it looks like seconds, so send milliseconds, or a text such as "2026-01-05T14:30:00Z""#)
         }
@@ -166,12 +182,16 @@ impl Plan {
 
     /// Returns a field that has another type in this program. Comparing it could give wrong results.
     pub(crate) fn foreign_field(&self, view: &View) -> Option<String> {
-        let is_foreign = |column: &&Column| {
-            let target = view.target(column.path.iter().map(String::as_str));
-            !target.is_ok_and(|it| item_of(view, it.shape).name() == column.kind && it.changed == column.changed)
+        let is_foreign = |(column, operands): &(&Column, &[Scalar])| {
+            !view.whole_target(column.path.iter().map(String::as_str)).is_ok_and(|target| {
+                let shape = item_of(view, target.shape);
+                let is_same = shape.name() == column.kind && target.changed == column.changed;
+                is_same && operands.iter().all(|operand| is_known(shape, operand))
+            })
         };
-        let foreign = self.tests.iter().map(|test| &test.column).chain(&self.returned).find(is_foreign);
-        foreign.map(|column| column.path.join("."))
+        let tested = self.tests.iter().map(|test| (&test.column, &test.operands[..]));
+        let foreign = tested.chain(self.returned.iter().map(|column| (column, &[][..]))).find(is_foreign);
+        foreign.map(|(column, _)| column.path.join("."))
     }
 
     /// Returns the JSON of the returned fields, or `None` if the state does not match.
@@ -196,7 +216,13 @@ impl Test {
         };
         let is = |accepts: fn(Ordering) -> bool| {
             let value = read(shape, &json)?;
-            Ok(self.operands.iter().all(|operand| value.compare(operand).is_some_and(accepts)))
+            match self.operands.first().and_then(|operand| value.compare(operand)) {
+                None if value != Scalar::Null => Err(Unread::Invalid(format!(
+                    "its field {} has {json:.100}, which is of another kind than the condition's value",
+                    self.column.path.join(".")
+                ))),
+                order => Ok(order.is_some_and(accepts)),
+            }
         };
         match self.operator {
             Operator::In => Ok(self.operands.contains(&read(shape, &json)?)),

@@ -1,6 +1,7 @@
 //! Finds fields in the JSON of a state, and gives them today's names. Numbers keep their text, and so all their digits.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Deserialize;
@@ -105,20 +106,32 @@ impl View {
         Ok(target)
     }
 
-    /// Whether the module's code may have to run for a field somewhere inside this shape.
-    pub(super) fn may_need_code(&self, shape: &Shape) -> bool {
-        let (mut seen, mut next) = (vec![false; self.shapes.len()], vec![shape]);
-        while let Some(shape) = next.pop() {
-            let inner = match shape {
-                Shape::Record(fields) if fields.iter().any(Field::may_need_code) => return true,
-                Shape::Record(fields) => fields.iter().map(|field| field.shape).collect(),
-                Shape::Optional(at) | Shape::List(at) | Shape::Map(at) => vec![*at],
-                _ => Vec::new(),
-            };
-            let is_new = |at: &usize| seen.get_mut(*at).is_some_and(|is_seen| !std::mem::replace(is_seen, true));
-            next.extend(inner.into_iter().filter(is_new).map(|at| &self.shapes[at]));
+    /// Returns the fields at any depth inside this shape.
+    fn fields_within<'a>(&'a self, shape: &'a Shape) -> Vec<&'a Field> {
+        let (mut seen, mut found, mut next) = (BTreeSet::new(), Vec::new(), Some(shape));
+        let mut waiting = Vec::new();
+        while let Some(shape) = next {
+            match shape {
+                Shape::Record(fields) => {
+                    found.extend(fields);
+                    waiting.extend(fields.iter().map(|field| field.shape).filter(|at| seen.insert(*at)));
+                }
+                Shape::Optional(at) | Shape::List(at) | Shape::Map(at) if seen.insert(*at) => waiting.push(*at),
+                _ => {}
+            }
+            next = waiting.pop().map(|at| self.shapes.get(at).unwrap_or(&Shape::Any));
         }
-        false
+        found
+    }
+
+    /// Like [`Self::target`], but the fields inside the target count, too.
+    pub(super) fn whole_target<'a>(&'a self, path: impl IntoIterator<Item = &'a str>) -> Result<Target<'a>, String> {
+        let mut target = self.target(path)?;
+        for field in self.fields_within(target.shape) {
+            target.changed = target.changed.max(field.readable_since);
+            target.may_need_code |= field.may_need_code();
+        }
+        Ok(target)
     }
 }
 

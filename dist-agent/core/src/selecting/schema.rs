@@ -12,25 +12,29 @@ use super::{Field, Missing, Shape};
 /// Marks the generator of this file. All other generators describe a time as the number that it is in JSON.
 const META_SCHEMA: &str = "fields";
 
-/// Stands for a `LogTime`, or with `IS_UUID` for a `Uuid`, in a schema.
-pub struct Formatted<const IS_UUID: bool>;
+/// Has the schema of `T`. Searches compare it as a UUID (`u`), a time (`t`), a date (`d`) or a decimal number (`n`).
+pub struct Formatted<T, const FORMAT: char>(T);
 
-impl<const IS_UUID: bool> JsonSchema for Formatted<IS_UUID> {
+impl<T: JsonSchema, const FORMAT: char> JsonSchema for Formatted<T, FORMAT> {
     fn inline_schema() -> bool {
         true
     }
 
     fn schema_name() -> Cow<'static, str> {
-        if IS_UUID { String::schema_name() } else { u64::schema_name() }
+        T::schema_name()
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        match (generator.settings().meta_schema.as_deref() == Some(META_SCHEMA), IS_UUID) {
-            (true, true) => json_schema!({"type": "string", "format": "uuid"}),
-            (true, false) => json_schema!({"type": "string", "format": "date-time"}),
-            (false, true) => String::json_schema(generator),
-            (false, false) => u64::json_schema(generator),
-        }
+        let format = match FORMAT {
+            _ if generator.settings().meta_schema.as_deref() != Some(META_SCHEMA) => {
+                return generator.subschema_for::<T>();
+            }
+            'u' => "uuid",
+            't' => "date-time",
+            'd' => "date",
+            _ => "decimal",
+        };
+        json_schema!({"type": "string", "format": format})
     }
 }
 
@@ -104,18 +108,23 @@ impl<'a> Shapes<'a> {
             (Some("string"), Some("date-time" | "partial-date-time"), _) => Shape::Time,
             (Some("string"), Some("date"), _) => Shape::Date,
             (Some("string"), Some("uuid"), _) => Shape::Uuid,
+            (Some("string"), Some("decimal"), _) => Shape::Decimal,
             (Some("string"), Some(_), _) => Shape::Unordered,
             (Some("string"), ..) => Shape::Text,
             (Some("array"), ..) => Shape::List(self.add(&schema["items"])),
             // A flattened enum or map adds fields that the schema does not list.
             (Some("object"), _, Some(fields)) if !schema["oneOf"].is_array() && !schema["anyOf"].is_array() => {
-                let field = |(name, schema): (&String, &'a Value)| Field {
-                    name: name.clone(),
-                    former: Vec::new(),
-                    stored: name.clone(),
-                    shape: self.add(schema),
-                    readable_since: 0,
-                    missing: Missing::Constant(schema["default"].to_string()),
+                let field = |(name, schema): (&String, &'a Value)| {
+                    let shape = self.add(schema);
+                    let missing = missing(schema, &self.all[shape]);
+                    Field {
+                        name: name.clone(),
+                        former: Vec::new(),
+                        stored: name.clone(),
+                        shape,
+                        readable_since: 0,
+                        missing,
+                    }
                 };
                 Shape::Record(fields.iter().map(field).collect())
             }
@@ -125,6 +134,17 @@ impl<'a> Shapes<'a> {
             }
             _ => Shape::Any,
         }
+    }
+}
+
+/// Returns the value of a field that serde has skipped. A schema omits a default that would be skipped.
+fn missing(schema: &Value, shape: &Shape) -> Missing {
+    match (schema.get("default"), shape) {
+        (Some(default), _) => Missing::Constant(default.to_string()),
+        (None, Shape::Optional(_) | Shape::Any) => Missing::Constant("null".to_owned()),
+        (None, Shape::List(_)) => Missing::Constant("[]".to_owned()),
+        (None, Shape::Map(_)) => Missing::Constant("{}".to_owned()),
+        (None, _) => Missing::Invalid,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Answers `AgentQuery::Select` for one agent: tests its fields, and returns the selected ones.
 
+use raft_kv::MAX_SCANNED_ANSWER_BYTES;
 use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::registry::Registry;
@@ -10,6 +11,9 @@ use crate::selecting::reading::{State, Unread};
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, SelectQuery, Selected};
 use crate::stored::outcome::StateChange;
 use crate::stored::state::StoredState;
+
+/// The limit for the fields and the answer of one agent. The rest of a page's limit is for their encoding.
+const MAX_ROW_BYTES: usize = MAX_SCANNED_ANSWER_BYTES - (8 << 10);
 
 /// An agent that does not match counts as missing. `Malformed` names a field that this program reads differently.
 pub(super) fn answer(
@@ -30,7 +34,13 @@ pub(super) fn answer(
         _ => Err(failed(&"the query of a search is malformed")),
     };
     let answer = query.asked.as_deref().map(ask).transpose()?;
-    encode_to_vec(&Selected { fields, answer }).map(AgentAnswer::Answer).map_err(|error| failed(&error))
+    let bytes: usize = fields.iter().map(String::len).sum();
+    let room = MAX_ROW_BYTES.checked_sub(bytes).ok_or_else(|| {
+        failed(&format_args!("its named fields have {bytes} bytes, and at most {MAX_ROW_BYTES} are allowed"))
+    })?;
+    let omitted_bytes = answer.as_ref().map(Vec::len).filter(|bytes| *bytes > room).map(|bytes| bytes as u64);
+    let answer = answer.filter(|_| omitted_bytes.is_none());
+    encode_to_vec(&Selected { fields, answer, omitted_bytes }).map(AgentAnswer::Answer).map_err(|error| failed(&error))
 }
 
 fn fields(

@@ -295,6 +295,8 @@ rafted_value::messages! {
         pub(crate) fields: Vec<String>,
         /// The encoded `AgentAnswer` to `asked`.
         pub(crate) answer: Option<Vec<u8>>,
+        /// The size of an answer that is missing because it is too large.
+        pub(crate) omitted_bytes: Option<u64>,
     }
 
     /// The arguments of [`AgentQuery::Rows`].

@@ -234,14 +234,22 @@ impl Scope {
     pub fn for_schema(&self, ty: &Type) -> Type {
         self.walk_imported(ty, &mut |ty| {
             let has_schema = probe(ty, "HAS_SCHEMA");
-            *ty = match last_name(ty).map(Ident::to_string).as_deref() {
-                Some("AgentId") => parse_quote!(::std::string::String),
-                Some("Uuid") => parse_quote!(::dist_agent::generated::Formatted<true>),
-                Some("LogTime") => parse_quote!(::dist_agent::generated::Formatted<false>),
+            let name = last_name(ty).map(Ident::to_string).unwrap_or_default();
+            let shown: Type = match name.as_str() {
+                "Uuid" | "AgentId" => parse_quote!(::std::string::String),
+                "LogTime" => parse_quote!(u64),
                 // schemars takes the type as a string, in which `$crate` does not work.
                 _ if has_schema.to_string().contains('$') => parse_quote!(::dist_agent::generated::AnyJson),
                 _ => parse_quote!(::dist_agent::generated::Shown<#ty, #has_schema>),
             };
+            let format = match name.as_str() {
+                "Uuid" => 'u',
+                "LogTime" | "DateTime" | "NaiveDateTime" => 't',
+                "NaiveDate" => 'd',
+                "Decimal" | "BigDecimal" => 'n',
+                _ => ' ',
+            };
+            *ty = if format == ' ' { shown } else { parse_quote!(::dist_agent::generated::Formatted<#shown, #format>) };
         })
     }
 

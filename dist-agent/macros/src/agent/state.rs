@@ -174,9 +174,10 @@ impl State {
         })
     }
 
-    /// Returns pairs of a field and one of its former names.
+    /// Returns pairs of a field and one of its former names. A changed field has none, because its meaning may be new.
     pub fn former_names(&self) -> Vec<TokenStream> {
-        let pairs = self.written.fields.iter().filter_map(|field| {
+        let is_unchanged = |field: &&syn::Field| take(&mut field.attrs.clone(), "changed").is_empty();
+        let pairs = self.written.fields.iter().filter(is_unchanged).filter_map(|field| {
             let (name, former) =
                 (field.ident.as_ref()?.unraw().to_string(), take_former_names(&mut field.attrs.clone()));
             Some(former.ok()?.into_iter().map(move |former| quote!((#name, #former))))
@@ -224,7 +225,7 @@ impl State {
         state.attrs.push(parse_quote!(#[unversioned]));
         remove_derives(&mut state.attrs, &["Debug"])?;
         let mut json = declarations.json_derives(&mut state, false)?;
-        if let Some(derives) = &mut json {
+        if let Some(derives) = json.as_mut().filter(|_| !declarations.scope.implements(name, "JsonSchema")) {
             derives.extend(declarations.schema_derive(&mut state)?);
         }
         let Data::Struct(data) = &state.data else { return Ok(()) };

@@ -59,6 +59,40 @@ mod ticket {
     }
 }
 
+/// Like the usual type for money, this has no schema, and is a text in JSON.
+#[derive(Debug, Clone, Default, PartialEq, serde::Serialize, Deserialize)]
+pub struct Decimal(String);
+
+#[dist_agent::agent("item")]
+mod item {
+    #[foreign]
+    use serde_json::Value;
+
+    #[foreign]
+    use super::Decimal;
+
+    #[derive(Default)]
+    pub struct Item {
+        price: Decimal,
+        #[was("euros")]
+        #[changed(2, from = u64, with = |euros| euros * 100, back = |cents| Some(cents / 100))]
+        cents: u64,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        note: String,
+        extra: Value,
+    }
+
+    impl Item {
+        pub fn set(&mut self, price: Decimal, extra: Value) {
+            (self.price, self.extra) = (price, extra);
+        }
+
+        pub fn text(&self, bytes: u32) -> String {
+            "x".repeat(bytes as usize)
+        }
+    }
+}
+
 const WIDE: u128 = 1 << 100;
 
 struct Model {
@@ -167,5 +201,59 @@ fn a_wrong_field_or_operand_fails_the_search() {
     for (field, operand, advice) in mistakes {
         let error = agents.find::<Ticket>("acme").all().filter(field, "==", operand).count().unwrap_err();
         assert!(matches!(error, AgentError::Malformed { .. }) && error.to_string().contains(advice), "{error}");
+    }
+}
+
+fn shop() -> TestAgents {
+    let agents = TestAgents::new().with::<item::Item>();
+    for number in 0..20_u64 {
+        let price = Decimal(format!("{}.50", number * 10));
+        agents.get::<item::Item>("acme", &format!("{number:02}")).set(price, json!((1 << 53) + number)).unwrap();
+    }
+    agents
+}
+
+#[test]
+fn foreign_values_are_compared_and_summed_as_numbers() {
+    let agents = shop();
+    let all = || agents.find::<item::Item>("acme").all();
+    assert_eq!(all().filter("price", ">", 100).count(), Ok(10));
+    assert_eq!(all().filter("price", "==", "10.5").count(), Ok(1));
+    let totals = all().of(["price", "extra"]).groups([]).unwrap().remove(0).of;
+    assert_eq!(totals["price"].sum.read::<String>().unwrap().parse(), Ok(1910.0));
+    assert_eq!(totals["extra"].sum.read::<u64>().unwrap(), 20 * (1 << 53) + 190);
+}
+
+#[test]
+fn a_search_that_would_be_wrong_in_silence_fails() {
+    let agents = shop();
+    let all = || agents.find::<item::Item>("acme").all();
+    let searches = [
+        (all().filter("euros", ">", 5), "there is no field euros"),
+        (all().filter("note", "==", ""), "it lacks the field note"),
+        (all().filter("note", "words", "?!"), "has no word"),
+        (all().filter("extra", ">", "5"), "of another kind"),
+        (all().filter(&format!("extra.{}", "x".repeat(300)), "==", 1), "at most 256"),
+        (all().order("price").reverse(), "use `order`"),
+    ];
+    for (search, advice) in searches {
+        let error = search.count().unwrap_err();
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+}
+
+#[test]
+fn large_answers_fail_only_their_rows_and_short_pages_lose_none() {
+    let agents = shop();
+    let (items, keys) = (agents.find::<item::Item>("acme"), Vec::from_iter((0..20).map(|key| format!("{key:02}"))));
+    for (search, bytes) in [(items.all().order("price"), 1), (items.keys(&keys), 1), (items.keys(&keys), 1 << 20)] {
+        let (mut pages, mut found) = (search.ask().text(bytes).unwrap(), Vec::new());
+        while let Some(page) = pages.next_page().unwrap() {
+            for row in page.rows {
+                assert_eq!(matches!(row.answer, Err(AgentError::TooLarge { .. })), bytes > 1);
+                found.push(row.id.key().to_owned());
+            }
+        }
+        assert_eq!(found, keys);
     }
 }

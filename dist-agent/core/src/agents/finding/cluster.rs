@@ -7,7 +7,7 @@ use raft_kv::{Hits, KeyHash, KvError, PrefixCursor};
 use rafted_value::deadline_in;
 use tokio::time::Instant;
 
-use super::selected::{Examined, Round, Run, Shards};
+use super::selected::{Examined, MAX_PAGE_BYTES, Round, Run, Shards};
 use super::selection::{EncodedPage, EncodedQuery, Selection};
 use crate::agents::query_all::read;
 use crate::agents::{Agents, left, unexpected_answer};
@@ -129,7 +129,15 @@ impl Shards for Cluster<'_> {
                 }
             }
         };
-        stream::iter(ids).map(ask).buffered(CONCURRENT_READS).try_collect().boxed().await
+        let mut asked = stream::iter(ids).map(ask).buffered(CONCURRENT_READS).boxed();
+        let (mut answers, mut bytes) = (Vec::new(), 0);
+        while bytes < MAX_PAGE_BYTES
+            && let Some(answer) = asked.try_next().await?
+        {
+            bytes += if let AgentAnswer::Answer(row) = &answer { row.len() } else { 0 };
+            answers.push(answer);
+        }
+        Ok(answers)
     }
 
     fn is_page_due(&self) -> bool {

@@ -10,6 +10,7 @@ use raft_kv::limits::MAX_KEYS_PER_REQUEST;
 use rafted_value::{decode, encode_to_vec};
 
 use super::selection::{EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection};
+use crate::agents::query_all::too_large_for_page;
 use crate::agents::replies::answered;
 use crate::agents::{invalid, other_version, unexpected_answer};
 use crate::caller::Caller;
@@ -24,7 +25,7 @@ use crate::selecting::{MAX_EXAMINED_AGENTS, MAX_SEARCHED_KEYS, Shape, Source, WH
 use crate::stored::message::{AgentAnswer, AgentQuery, SelectQuery, Selected, UserQuery};
 
 /// A page ends once its rows have this size.
-const MAX_PAGE_BYTES: usize = 4 << 20;
+pub(super) const MAX_PAGE_BYTES: usize = 4 << 20;
 /// Texts are sorted by this many bytes at their beginning, so that a cursor fits into a URL.
 const SORTED_TEXT_BYTES: usize = 256;
 
@@ -44,7 +45,7 @@ pub(crate) type Round = (Vec<Examined>, Option<Vec<u8>>);
 pub(crate) trait Shards {
     /// Sends the query to at most `count` agents of the index, or of all agents, that follow the position `after`.
     async fn examine(&self, after: Option<&[u8]>, count: u32, query: AgentQuery) -> Result<Round, AgentError>;
-    /// Sends the query to each of these agents.
+    /// Sends the query to these agents in turn. May stop early, but not before the first answer.
     async fn ask(&self, ids: Vec<AgentId>, query: AgentQuery) -> Result<Vec<AgentAnswer>, AgentError>;
     /// Whether a page should end with the rows that it has.
     fn is_page_due(&self) -> bool;
@@ -64,14 +65,16 @@ struct Match {
 /// The values by which a row is sorted, and then its key and its value in the index.
 type Place = (Vec<Scalar>, String, Vec<u8>);
 
+/// The user's query, with its caller, and with the version and the bytes that are sent.
+type Asked<'a> = (EncodedQuery<'a>, &'a Caller, (u32, Vec<u8>));
+
 /// One request.
 pub(crate) struct Run<'a, S> {
     shards: &'a S,
     selection: &'a Selection,
     incarnation: u64,
     planner: Planner<'a>,
-    /// The user's query, with its caller, and with the version and the bytes that are sent.
-    query: Option<(EncodedQuery<'a>, &'a Caller, (u32, Vec<u8>))>,
+    query: Option<Asked<'a>>,
     examined: u64,
 }
 
@@ -83,6 +86,10 @@ impl<'a, S: Shards> Run<'a, S> {
         {
             let reason = format!("{} keys were given, and at most {MAX_SEARCHED_KEYS} are allowed", keys.len());
             return Err(invalid(&selection.module, reason));
+        }
+        if selection.is_reverse && (selection.select.source != Source::Index || selection.select.order.is_some()) {
+            let reason = "`reverse` applies to the order of an index: use `order`, with a `-`";
+            return Err(invalid(&selection.module, reason.to_owned()));
         }
         let planner = Planner::new(&selection.select).map_err(|reason| invalid(&selection.module, reason))?;
         Ok(Self { shards, selection, incarnation, planner, query: None, examined: 0 })
@@ -102,7 +109,7 @@ impl<'a, S: Shards> Run<'a, S> {
             Some(order) => {
                 let (rows, next) = self.top(order).await?;
                 self.query = query;
-                (if self.query.is_some() { self.with_answers(rows).await? } else { rows }, next)
+                if self.query.is_some() { self.with_answers(rows, next).await? } else { (rows, next) }
             }
             None => {
                 self.query = query;
@@ -216,16 +223,25 @@ impl<'a, S: Shards> Run<'a, S> {
             }
             after = next;
             if after.is_none() {
-                let last = rows.last().filter(|_| end.is_some()).map(|(place, _)| encode_to_vec(place)).transpose();
-                return Ok((rows.into_iter().map(|(_, row)| row).collect(), last.map_err(|_| unexpected_answer())?));
+                let placed = |(place, row)| encode_to_vec(&place).map(|position| Match { position, ..row });
+                let rows =
+                    rows.into_iter().map(placed).collect::<Result<Vec<_>, _>>().map_err(|_| unexpected_answer())?;
+                let next = rows.last().filter(|_| end.is_some()).map(|row| row.position.clone());
+                return Ok((rows, next));
             }
         }
     }
 
-    /// Reads these rows again, with their answers. Those that no longer match are dropped.
-    async fn with_answers(&mut self, rows: Vec<Match>) -> Result<Vec<Match>, AgentError> {
+    /// Reads these rows again, with their answers. Those that no longer match are dropped. Large answers end the
+    /// page early.
+    async fn with_answers(
+        &mut self,
+        rows: Vec<Match>,
+        next: Option<Vec<u8>>,
+    ) -> Result<(Vec<Match>, Option<Vec<u8>>), AgentError> {
         loop {
             let answers = self.shards.ask(rows.iter().map(|row| row.id.clone()).collect(), self.sent(false)?).await?;
+            let last = rows.iter().take(answers.len()).next_back().filter(|_| answers.len() < rows.len());
             let again = rows.iter().zip(answers).map(|(row, answer)| Examined {
                 id: row.id.clone(),
                 position: Vec::new(),
@@ -233,7 +249,7 @@ impl<'a, S: Shards> Run<'a, S> {
                 answer: Ok(answer),
             });
             if let Some(found) = self.matches(again.collect())? {
-                return Ok(found);
+                return Ok((found, last.map(|row| row.position.clone()).or(next)));
             }
         }
     }
@@ -270,10 +286,11 @@ impl<'a, S: Shards> Run<'a, S> {
         let Selection { quota, module, .. } = self.selection;
         let sorted = std::collections::BTreeSet::from_iter(keys.iter().filter(|key| Some(key.as_bytes()) > after));
         let ids = sorted.iter().take(count as usize).map(|key| AgentId::of(quota, module, key));
-        let ids = ids.collect::<Result<Vec<_>, _>>()?;
+        let mut ids = ids.collect::<Result<Vec<_>, _>>()?;
+        let answers = self.shards.ask(ids.clone(), self.sent(false)?).await?;
+        ids.truncate(answers.len());
         let position = |id: &AgentId| id.key().as_bytes().to_vec();
         let next = ids.last().filter(|_| sorted.len() > ids.len()).map(position);
-        let answers = self.shards.ask(ids.clone(), self.sent(false)?).await?;
         let examined = |(id, answer)| Examined { position: position(&id), id, value: Vec::new(), answer: Ok(answer) };
         Ok((ids.into_iter().zip(answers).map(examined).collect(), next))
     }
@@ -293,7 +310,7 @@ impl<'a, S: Shards> Run<'a, S> {
     fn matches(&mut self, examined: Vec<Examined>) -> Result<Option<Vec<Match>>, AgentError> {
         let mut found = Vec::new();
         for Examined { id, position, value, answer } in examined {
-            let Selected { fields, answer } = match answer {
+            let Selected { fields, answer, omitted_bytes } = match answer {
                 Ok(AgentAnswer::NotFound { .. }) => continue,
                 Ok(AgentAnswer::Answer(bytes)) => decode(&bytes).map_err(|_| unexpected_answer())?,
                 Ok(AgentAnswer::Malformed(field)) => return Err(differs(&format!("the field {field:.100}"))),
@@ -318,7 +335,7 @@ impl<'a, S: Shards> Run<'a, S> {
                 Some((((module, _), _, sent), answer)) => {
                     Some(answered(&id, *module, sent.0, answer).map_err(Into::into))
                 }
-                None => None,
+                None => omitted_bytes.map(|bytes| Err(too_large_for_page(bytes))),
             };
             found.push(Match { id, position, value, fields, answer });
         }
@@ -359,7 +376,7 @@ fn object(names: &[String], mut values: Vec<String>) -> Option<String> {
 
 fn shortened(mut value: Scalar) -> Scalar {
     if let Scalar::Text(text) | Scalar::Composite(text) = &mut value {
-        text.truncate(text.floor_char_boundary(SORTED_TEXT_BYTES));
+        text.truncate((0..=SORTED_TEXT_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0));
     }
     value
 }
