@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent_api::Code;
+use dist_agent_api::bodies::Counted;
 use dist_agent_app::pipes::Pipes;
 use dist_agent_app::pool::Pool;
 use dist_agent_app::stored;
@@ -22,11 +23,13 @@ use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::testing::encoded::EncodedAgents;
 use dist_agent_core::{AgentId, Caller, Failure, Role};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::app;
 use super::json::codec::{Codec, Codecs, Integers};
 use super::json::indexes::JsonIndex;
+use super::json::searches::{Searched, grouped, read, write_page};
 
 /// Separates a response from the text that agents in Rust may have printed.
 const RESPONSE_MARK: char = '\x1e';
@@ -51,6 +54,8 @@ enum Request {
         prefix: Vec<String>,
         range: [Bound<String>; 2],
     },
+    /// Returns the JSON with which a node answers a search or a count over HTTP.
+    Search(Search),
     /// Lets this many milliseconds pass.
     Advance(u64),
     Now,
@@ -59,6 +64,17 @@ enum Request {
     TakeEffects,
     /// Acts as the task that an agent has started with this payload.
     Task(String, String, TaskEvent),
+}
+
+#[derive(Deserialize)]
+struct Search {
+    /// The quota, the module and the index.
+    names: [String; 3],
+    is_count: bool,
+    body: String,
+    cursor: Option<String>,
+    limit: Option<u32>,
+    caller: TestCaller,
 }
 
 #[derive(Deserialize)]
@@ -95,7 +111,7 @@ pub(super) fn run(program: Result<(Arc<Registry>, Codecs), String>) -> ExitCode 
 fn serve(program: (Arc<Registry>, Codecs)) -> io::Result<()> {
     // The test shard fails a test with a panic, whose message goes into the response.
     std::panic::set_hook(Box::new(|_| {}));
-    let mut test = Test { program, codecs: Codecs::default(), pipes: None, agents: EncodedAgents::default() };
+    let mut test = Test { loaded: program.clone(), program, pipes: None, agents: EncodedAgents::default() };
     for line in io::stdin().lines() {
         let line = line?;
         let handled = catch_unwind(AssertUnwindSafe(|| test.handle(&line))).unwrap_or_else(|panic| {
@@ -115,15 +131,15 @@ fn serve(program: (Arc<Registry>, Codecs)) -> io::Result<()> {
 
 struct Test {
     program: (Arc<Registry>, Codecs),
-    /// The codecs of the program and of the loaded classes.
-    codecs: Codecs,
+    /// The modules of the program, and the loaded classes.
+    loaded: (Arc<Registry>, Codecs),
     pipes: Option<Pipes>,
     agents: EncodedAgents,
 }
 
 impl Test {
     fn handle(&mut self, line: &str) -> Result<Value, ApiError> {
-        Ok(match serde_json::from_str::<Request>(line).map_err(invalid)? {
+        Ok(match parse::<Request>(line.as_bytes())? {
             Request::Pipes => self.pipes.insert(Pipes::create().map_err(failed)?).folder().to_string_lossy().into(),
             Request::Load(directory) => self.load(&directory)?.into(),
             Request::Command(id, caller, json) => {
@@ -150,6 +166,7 @@ impl Test {
                 let [lower, upper] = range.each_ref().map(|bound| bound.as_ref().map(String::as_str));
                 self.agents.find(&index.selection(&quota, &module, &prefix, lower, upper)?)?.into()
             }
+            Request::Search(search) => self.search(search)?.into(),
             Request::Advance(millis) => {
                 self.agents.pass(Duration::from_millis(millis));
                 Value::Null
@@ -172,9 +189,32 @@ impl Test {
         let (mut registry, mut codecs) = (Registry::clone(&self.program.0), self.program.1.clone());
         app::add_modules(&pool, &mut registry, &mut codecs).map_err(invalid)?;
         record.store();
-        self.codecs = codecs;
         self.agents.load(&registry);
+        self.loaded = (Arc::new(registry), codecs);
         Ok(())
+    }
+
+    fn search(&self, search: Search) -> Result<String, ApiError> {
+        let ([quota, module, index], (registry, codecs)) = (&search.names, &self.loaded);
+        let (codec, body) = (&*self.codec(module)?, search.body.as_bytes());
+        let searched = Searched { codecs, codec, view: registry.view(module), quota, module, index };
+        let index = searched.index()?;
+        if search.is_count {
+            let (selection, has_groups) = searched.count(read(body, parse)?)?;
+            let counted = if has_groups {
+                grouped(&self.agents.groups(&selection)?)?
+            } else {
+                Counted { count: self.agents.count(&selection)?, next: None, groups: None }
+            };
+            return serde_json::to_string(&counted).map_err(failed);
+        }
+        let (mut selection, query) = searched.find(read(body, parse)?, Integers::Exact)?;
+        selection.limit = search.limit.unwrap_or(selection.limit);
+        (selection.caller, selection.cursor) = (search.caller.parse()?, search.cursor);
+        let page = self.agents.find_page(&selection, registry.module(module).zip(query.as_deref()))?;
+        let mut json = Vec::new();
+        write_page(&mut json, index, page, codec)?;
+        String::from_utf8(json).map_err(failed)
     }
 
     fn act_as_task(&mut self, id: &AgentId, payload: &str, event: TaskEvent) -> Result<(), ApiError> {
@@ -199,8 +239,8 @@ impl Test {
     }
 
     fn codec(&self, module: &str) -> Result<Arc<dyn Codec>, ApiError> {
-        self.codecs.get(module).ok_or_else(|| {
-            let known = self.codecs.names().join(", ");
+        self.loaded.1.get(module).ok_or_else(|| {
+            let known = self.loaded.1.names().join(", ");
             ApiError::new(Code::UnknownModule, format!("this test has no module {module:?}: use one of {known}"))
         })
     }
@@ -217,6 +257,10 @@ impl TestCaller {
             Self::Client(name, role) => Caller::Client { name, role },
         })
     }
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(json).map_err(invalid)
 }
 
 fn invalid(error: impl ToString) -> ApiError {

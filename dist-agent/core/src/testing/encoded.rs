@@ -7,7 +7,7 @@ use rafted_value::LogTime;
 
 use super::shard::TestShard;
 use crate::agent::module::Module;
-use crate::agents::finding::Selection;
+use crate::agents::finding::{EncodedPage, EncodedQuery, Selection};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::id::AgentId;
@@ -58,6 +58,19 @@ impl EncodedAgents {
     /// Returns the agent's key for each selected entry.
     pub fn find(&self, selection: &Selection) -> Result<Vec<String>, AgentError> {
         Ok(self.0.entries(selection)?.iter().map(|entry| entry.id.key().to_owned()).collect())
+    }
+
+    pub fn find_page(&self, selection: &Selection, query: Option<EncodedQuery<'_>>) -> Result<EncodedPage, AgentError> {
+        self.0.find_page(selection, query)
+    }
+
+    pub fn count(&self, selection: &Selection) -> Result<u64, AgentError> {
+        self.0.count(selection)
+    }
+
+    #[cfg(feature = "node")]
+    pub fn groups(&self, selection: &Selection) -> Result<Vec<crate::selecting::groups::Group>, AgentError> {
+        self.0.groups(selection)
     }
 
     pub fn pass(&mut self, time: Duration) {

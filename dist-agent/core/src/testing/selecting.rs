@@ -36,7 +36,7 @@ impl Shards for OneShard<'_> {
             }
             all.sort_by(|one, other| one.0.cmp(&other.0));
         }
-        let is_reverse = selection.is_reverse && selection.select.source == Source::Index;
+        let is_reverse = selection.is_reverse;
         all.retain(|(at, ..)| after.is_none_or(|after| if is_reverse { at[..] < *after } else { at[..] > *after }));
         let count = EXAMINED_PER_PAGE.min(count as usize);
         let next = (all.len() > count).then(|| all[count - 1].0.clone());
@@ -46,7 +46,7 @@ impl Shards for OneShard<'_> {
     }
 
     async fn ask(&self, ids: Vec<AgentId>, query: AgentQuery) -> Result<Vec<AgentAnswer>, AgentError> {
-        Ok(ids.iter().map(|id| self.0.answer(id, query.clone())).collect())
+        Ok(ids.iter().take(EXAMINED_PER_PAGE).map(|id| self.0.answer(id, query.clone())).collect())
     }
 
     fn is_page_due(&self) -> bool {

@@ -41,9 +41,6 @@ impl Searched<'_> {
     pub(crate) fn find(&self, body: Find, integers: Integers) -> Result<(Selection, Option<Vec<u8>>), ApiError> {
         let Find { prefix, from, after, to, before, reverse, query, allow_incomplete, keys, r#where, fields, order } =
             body;
-        if reverse == Some(true) && (self.index == NO_INDEX || order.is_some()) {
-            return Err(ApiError::invalid("`reverse` applies to the order of an index: use `order`, with a `-`"));
-        }
         let entries = Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, ..Count::default() };
         let mut selection =
             self.select(entries, Select { fields: fields.unwrap_or_default(), order, ..Select::default() })?;
@@ -135,12 +132,16 @@ pub(crate) fn grouped(groups: &[Group]) -> Result<Counted, ApiError> {
     Ok(Counted { count: groups.iter().map(|group| group.count).sum(), next: None, groups: Some(json) })
 }
 
+pub(crate) fn answer_as_json(codec: &dyn Codec, answer: Result<Vec<u8>, AgentError>) -> Returned {
+    codec.answer(&answer?).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
+}
+
 /// Writes the JSON of `FoundAgents`. Building that type would allocate, parse and copy each value again.
 pub(crate) fn write_page(
     json: &mut Vec<u8>,
     index: Option<JsonIndex>,
     page: EncodedPage,
-    show_answer: impl Fn(Result<Vec<u8>, AgentError>) -> Returned,
+    codec: &dyn Codec,
 ) -> Result<(), ApiError> {
     json.extend_from_slice(br#"{"agents":["#);
     for (position, row) in page.rows.into_iter().enumerate() {
@@ -156,7 +157,7 @@ pub(crate) fn write_page(
             json.extend_from_slice(fields.as_bytes());
         }
         if let Some(answer) = row.answer {
-            write_answer(json, show_answer(answer))?;
+            write_answer(json, answer_as_json(codec, answer))?;
         }
         json.push(b'}');
     }

@@ -7,17 +7,18 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, closing
 from types import EllipsisType, TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
 import anyio
 
 from . import _requests as requests
 from ._async_budget import AsyncBudget
-from ._batch import Batch, Command
+from ._batch import Batch, Command, request_of
+from ._classes import call_of, fix_of, name_of, search_of
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError, NotHappened
-from ._find import ALL, MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, Group, count_page, find_page, groups
+from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import AsyncListener
@@ -37,7 +38,11 @@ from ._requests import (
 )
 from ._sender import AsyncSender
 
+if TYPE_CHECKING:
+    from .app import Refusal
+
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class AsyncClient(AsyncSender):
@@ -47,10 +52,10 @@ class AsyncClient(AsyncSender):
     `aclose` or use `async with` in that loop. If you cancel a command, the command may still run.
     """
 
-    def agent(self, quota: str, module: str, key: str) -> AsyncAgent:
+    def agent(self, quota: str, module: str | type, key: str) -> AsyncAgent:
         """Returns a handle to the agent with this quota (tenant), module (agent type) and key. Sends no request, and
-        the agent need not exist yet."""
-        return AsyncAgent(self, requests.agent_path(quota, module, key))
+        the agent need not exist yet. The class of a Python agent can stand for its module."""
+        return AsyncAgent(self, requests.agent_path(quota, name_of(module), key))
 
     def budget(self, quota: str, key: str) -> AsyncBudget:
         """Returns a handle to the budget with this quota (tenant) and key. Sends no request, and the budget need not
@@ -99,20 +104,31 @@ class AsyncClient(AsyncSender):
         `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
         request has up to 1,000 commands, and `timeout` applies to each request with its retries.
         """
-        connections = await self._open()
-        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
-            while (request := batch.next_request()) is not None:
-                sending, send = request
-                if send is not None:
-                    await anyio.sleep(send.pause)
-                    batch.after(await connections.attempt(sending, send, time.monotonic() + send.timeout))
-                    continue
-                try:
-                    result = await self._run_again(sending, timeout)
-                except DistAgentError as error:
-                    result = error
-                batch.after_single(result)
-            return batch.results
+        return await self._run_batch(quota, [request_of(quota, command) for command in commands], timeout)
+
+    async def call_all(
+        self,
+        quota: str,
+        method: Callable[..., T],
+        *,
+        key: str,
+        arguments: Mapping[str, object] | None = None,
+        index: str | Callable[..., Any] = ALL,
+        keep: float | None = None,
+        timeout: float | None = None,
+        **search: Unpack[CountOptions],
+    ) -> dict[str, T | Refusal]:
+        """Runs a command of a Python class once for each agent of a search. Returns their results or refusals by key.
+
+        The commands yield to those of users, and skip agents that have ended meanwhile. The conditions are not tested
+        again, so the method must do that. After an interruption or an error, repeat the call with the same idempotency
+        `key` within `keep` seconds (by default a day). The method then runs only where it has not succeeded yet.
+        """
+        fix = fix_of(quota, method, arguments or {}, key, keep)
+        fix.begin([row.key async for row in self._rows(fix.search(index, search), None, None, timeout)])
+        while commands := fix.next_round():
+            fix.after(await self._run_batch(quota, commands, timeout))
+        return fix.results()
 
     async def query_all(
         self, quota: str, module: str, query: Any = None, *, timeout: float | None = None
@@ -133,24 +149,27 @@ class AsyncClient(AsyncSender):
     async def find(
         self,
         quota: str,
-        module: str,
+        module: Module,
         index: str = ALL,
         *,
+        fields: Sequence[str] | type[F] | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         timeout: float | None = None,
         **search: Unpack[FindOptions],
-    ) -> AsyncIterator[Found]:
+    ) -> AsyncIterator[Found[Any, Any, F]]:
         """Yields the entries of an index, sorted by value and then by key. Stops after `limit` rows.
 
+        - `module` may be a Python class, or its `@index` method. Values and fields then arrive with their own types.
         - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
         - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
           because `None` is a value: the lowest one of an `Option`.
         - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
         - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
-        - `fields` names those that each row gets. `order` sorts by fields, as in `"-priority,created"`.
+        - `fields` has the names of those that each row gets, or is a model with these fields.
+        - `order` sorts by fields, as in `"-priority,created"`.
         - With `reverse`, the highest value comes first.
-        - With `query`, each row has the agent's `answer`, or an `error`.
+        - With `query`, each row has the agent's `answer`, or an `error`. It may be a method without arguments.
         - With `cursor`, the search continues after a page of `find_page`.
 
         The rows are fetched in pages, and `timeout` applies to each page. A page reflects every command that was
@@ -159,39 +178,39 @@ class AsyncClient(AsyncSender):
         While the index is being built, the call waits, and then raises `NotHappened` with the code `index_building`.
         With `allow_incomplete`, it does not wait, and may miss agents.
         """
-        while limit != 0:
-            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
-            page = await self._run(find_page((quota, module, index), search, cursor, size), timeout)
-            for row in page.agents:
-                yield row
-            if (cursor := page.next) is None:
-                return
-            if limit is not None:
-                limit -= len(page.agents)
+        async for row in self._rows(search_of(quota, module, index, search, fields), limit, cursor, timeout):
+            yield row
 
     async def find_page(
         self,
         quota: str,
-        module: str,
+        module: Module,
         index: str = ALL,
         *,
+        fields: Sequence[str] | type[F] | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         timeout: float | None = None,
         **search: Unpack[FindOptions],
-    ) -> FoundPage:
+    ) -> FoundPage[Any, Any, F]:
         """Returns one page of `find`, with at most `limit` rows (1 to 1,000). To get more rows, repeat the call with
         the page's `next` as `cursor`."""
-        return await self._run(find_page((quota, module, index), search, cursor, limit), timeout)
+        return await self._run(search_of(quota, module, index, search, fields).page(cursor, limit), timeout)
 
     async def count(
-        self, quota: str, module: str, index: str = ALL, *, timeout: float | None = None, **search: Unpack[CountOptions]
+        self,
+        quota: str,
+        module: Module,
+        index: str = ALL,
+        *,
+        timeout: float | None = None,
+        **search: Unpack[CountOptions],
     ) -> int:
         """Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of
         pages that are read at different moments, and `timeout` applies to each page."""
-        total, cursor = 0, None
+        prepared, total, cursor = search_of(quota, module, index, search), 0, None
         while True:
-            part, cursor = await self._run(count_page((quota, module, index), search, cursor), timeout)
+            part, cursor = await self._run(prepared.count(cursor), timeout)
             total += part
             if cursor is None:
                 return total
@@ -199,7 +218,7 @@ class AsyncClient(AsyncSender):
     async def groups(
         self,
         quota: str,
-        module: str,
+        module: Module,
         index: str = ALL,
         *,
         by: Sequence[str] = (),
@@ -213,7 +232,7 @@ class AsyncClient(AsyncSender):
         A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
         such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
         """
-        return await self._run(groups((quota, module, index), search, by, of, zone), timeout)
+        return await self._run(search_of(quota, module, index, search).groups(by, of, zone), timeout)
 
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None
@@ -241,6 +260,35 @@ class AsyncClient(AsyncSender):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.aclose()
+
+    async def _run_batch(self, quota: str, commands: list[Request[Any]], timeout: float | None) -> list[Any]:
+        connections = await self._open()
+        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
+            while (request := batch.next_request()) is not None:
+                sending, send = request
+                if send is not None:
+                    await anyio.sleep(send.pause)
+                    batch.after(await connections.attempt(sending, send, time.monotonic() + send.timeout))
+                    continue
+                try:
+                    result = await self._run_again(sending, timeout)
+                except DistAgentError as error:
+                    result = error
+                batch.after_single(result)
+            return batch.results
+
+    async def _rows(
+        self, search: Search, limit: int | None, cursor: str | None, timeout: float | None
+    ) -> AsyncIterator[Found]:
+        while limit != 0:
+            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
+            page = await self._run(search.page(cursor, size), timeout)
+            for row in page.agents:
+                yield row
+            if (cursor := page.next) is None:
+                return
+            if limit is not None:
+                limit -= len(page.agents)
 
     async def _stream(
         self, request: Request[None], events: Events[T], timeout: float | None, end: float = math.inf
@@ -282,11 +330,44 @@ class AsyncClient(AsyncSender):
         self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout))
 
 
-class AsyncAgent:
+class _AsyncCalls:
+    """Calls the methods of one agent's Python class."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        path: str,
+        key: str | None = None,
+        keep: float | None = None,
+        max_age: float | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        self._client, self._path, self._options, self._timeout = client, path, (key, keep, max_age), timeout
+
+    async def call(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls a command or query of the agent's Python class, as in `call(Ticket.assign, "ann")`.
+
+        The arguments are checked before they are sent, and the result has its declared type. Raises the method's
+        `Refusal`, which is also a `Refused`. For an idempotency key or a timeout, see `with_options`.
+        """
+        request = call_of(method, args, kwargs).request_for(self._path, *self._options)
+        result: T = await self._client._run(request, self._timeout)
+        return result
+
+
+class AsyncAgent(_AsyncCalls):
     """A handle to one agent. Commands and queries are sent as JSON, in the format that the agent's module defines."""
 
-    def __init__(self, client: AsyncClient, path: str) -> None:
-        self._client, self._path = client, path
+    def with_options(
+        self,
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        max_age: float | None = None,
+        timeout: float | None = None,
+    ) -> _AsyncCalls:
+        """Returns a handle whose `call` has these options. They work as in `command` and `query`."""
+        return _AsyncCalls(self._client, self._path, key, keep, max_age, timeout)
 
     async def command(
         self, command: Any, *, key: str | None = None, keep: float | None = None, timeout: float | None = None

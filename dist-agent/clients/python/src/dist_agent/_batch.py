@@ -68,13 +68,13 @@ class Batch:
         self,
         cluster: Cluster[Any],
         quota: str,
-        commands: Iterable[Command | tuple[str, str, Any]],
+        commands: Iterable[requests.Request[Any]],
         timeout: float | None,
         run_again: Callable[[Sending[Any], float | None], Any],
     ) -> None:
         self._cluster, self._timeout, self._run_again = cluster, timeout, run_again
         self._path = requests.quota_path(quota)
-        checked = [_checked(position, quota, Command(*command)) for position, command in enumerate(commands)]
+        checked = [_Checked(position, command) for position, command in enumerate(commands)]
         self._parts = _split(checked)
         self._open: list[_Open] = []
         self._stuck: set[str] = set()
@@ -106,7 +106,7 @@ class Batch:
 
     def after(self, got: Answer | Lost) -> None:
         """Records the result of an attempt."""
-        if isinstance(got, Answer) and got.status == 405:
+        if isinstance(got, Answer) and got.status == 405 and not self._open[0].checked.request.if_exists:
             self._is_node_old = True
             return
         sent, self._open, now = self._open, [], time.monotonic()
@@ -155,7 +155,7 @@ class Batch:
         self._finish(one, step)
 
     def _finish(self, one: _Open, end: Answer | Problem) -> None:
-        sending, run_again = one.sending, self._run_again
+        sending, run_again = one.sending, _cannot_retry if one.sending.request.if_exists else self._run_again
         try:
             result = self._cluster._settle(sending, one.call, end, lambda timeout: run_again(sending, timeout))
         except DistAgentError as error:
@@ -168,9 +168,15 @@ class Batch:
             self._stuck.add(one.checked.request.path)
 
 
-def _checked(position: int, quota: str, given: Command) -> _Checked:
+def request_of(quota: str, command: Command | tuple[str, str, Any]) -> requests.Request[Any]:
+    """Returns the request that would send a command alone."""
+    given = Command(*command)
     path = requests.agent_path(quota, given.module, given.key)
-    return _Checked(position, requests.command(path, given.command, given.idempotency_key, given.keep))
+    return requests.command(path, given.command, given.idempotency_key, given.keep)
+
+
+def _cannot_retry(_sending: Sending[Any], _timeout: float | None) -> Any:
+    raise ValueError("this command could create its agent if it were sent alone: repeat the whole call with its `key`")
 
 
 def _split(commands: list[_Checked]) -> Iterator[list[_Checked]]:
@@ -197,8 +203,10 @@ def item_of(sending: Sending[Any]) -> bytes:
     request, serial = sending.request, sending.serial
     key = json.dumps(request.key if serial is None else serial.key).encode()
     keep_ms = request.keep_ms or math.ceil(sending.kept * 1000)
-    refusals = b"" if serial is None else b',"idempotency_refusals":"keep"'
-    return b'{%b,"idempotency_key":%b,"idempotency_keep_ms":%d%b}' % (_fields(request), key, keep_ms, refusals)
+    options = b"" if serial is None else b',"idempotency_refusals":"keep"'
+    if request.if_exists:
+        options += b',"if_exists":true'
+    return b'{%b,"idempotency_key":%b,"idempotency_keep_ms":%d%b}' % (_fields(request), key, keep_ms, options)
 
 
 def answers_of(got: Answer | Lost, count: int) -> list[Answer | Lost]:

@@ -288,11 +288,11 @@ class Cluster(Generic[H]):
                 sending.finish()
                 return found
         if end.kind is not Kind.UNKNOWN:
-            sending.finish(error_of(end, retry))
+            sending.finish(sending.request.as_error(error_of(end, retry)))
         elif sending.serial is not None:
             sending.serial.abandon()
         sending.may_have_happened = end.kind is Kind.UNKNOWN
-        raise error_of(end, retry)
+        raise sending.request.as_error(error_of(end, retry))
 
 
 def _tls(ca: str | os.PathLike[str] | None) -> ssl.SSLContext:

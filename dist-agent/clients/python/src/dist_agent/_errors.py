@@ -22,8 +22,8 @@ class DistAgentError(Exception):
 
     code: str
     """The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-    client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`, or
-    `http_STATUS` (such as `http_502`) for a response that does not come from a node."""
+    client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`,
+    `unfit_reply`, or `http_STATUS` (such as `http_502`) for a response that does not come from a node."""
     message: str
     """The human-readable description of the error."""
     status: int | None

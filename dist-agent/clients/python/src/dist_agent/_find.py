@@ -1,4 +1,4 @@
-"""Builds the requests that search an index, and parses their responses."""
+"""Builds the requests of searches, and parses their responses."""
 
 from __future__ import annotations
 
@@ -15,8 +15,13 @@ if TYPE_CHECKING:
     import typing_extensions
 
     A = typing_extensions.TypeVar("A", default=Any)
+    F = typing_extensions.TypeVar("F", default=Any)
 else:
     A = TypeVar("A")
+    F = TypeVar("F")
+
+Module = str | type | Callable[..., Any]
+"""The name of a module, the class of an agent, or one of its `@index` methods."""
 
 MAX_PAGE_ROWS = 1000
 """The largest `limit` that a node accepts."""
@@ -45,12 +50,21 @@ class FindOptions(CountOptions, total=False):
 
     reverse: bool
     query: Any
-    fields: Sequence[str]
     order: str
 
 
+class _WithDefaults:
+    """Lets an annotation omit the last type arguments, which Python allows only from 3.13 on."""
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, types):
+            given = types if isinstance(types, tuple) else (types,)
+            return super().__class_getitem__(given + (Any,) * (len(cls.__parameters__) - len(given)))
+
+
 @dataclass(frozen=True)
-class Found(Generic[V, A]):
+class Found(_WithDefaults, Generic[V, A, F]):
     """One entry of an index. Its value and its answer come from the same state of the agent."""
 
     key: str
@@ -65,13 +79,16 @@ class Found(Generic[V, A]):
     """The human-readable description of the error."""
     refusal: Any = None
     """With the error `refused`, the error that the agent's method has returned."""
-    fields: Any = None
-    """A dict with the fields that the search has named."""
+    fields: F = None  # type: ignore[assignment]
+    """The fields that the search has named: a dict, or an instance of the given model."""
 
 
 @dataclass(frozen=True)
 class Totals:
-    """The totals of one field in one group. `None` values do not count. Times and decimals are texts."""
+    """The totals of one field in one group. `None` values do not count.
+
+    Times and decimals are texts, unless the search has named the class of the agents.
+    """
 
     count: int
     sum: Any
@@ -92,29 +109,33 @@ class Group:
 
 
 @dataclass(frozen=True)
-class FoundPage(Generic[V, A]):
+class FoundPage(_WithDefaults, Generic[V, A, F]):
     """A part of a search's result. It may be short or empty although more pages follow."""
 
-    agents: list[Found[V, A]]
+    agents: list[Found[V, A, F]]
     next: str | None
     """If more rows may follow, repeat the search with this as `cursor`."""
 
 
-def find_page(names: Sequence[str], search: FindOptions, cursor: str | None, limit: int | None) -> Request[FoundPage]:
-    """Builds the request for one page of rows. `names` has the quota, the module and the index."""
-    return _request(names, search, _page, cursor=cursor, limit=limit)
+@dataclass(frozen=True)
+class Search:
+    """Builds the requests of one search."""
 
+    names: tuple[str, str, str]
+    """The quota, the module and the index."""
+    options: Mapping[str, Any]
 
-def count_page(names: Sequence[str], search: CountOptions, cursor: str | None) -> Request[tuple[int, str | None]]:
-    """Builds the request for one part of a count. Its result also has the cursor of the next part, if any."""
-    return _request([*names, "count"], search, _count, cursor=cursor)
+    def page(self, cursor: str | None, limit: int | None) -> Request[FoundPage]:
+        """Builds the request for one page of rows."""
+        return _request(self.names, self.options, _page, cursor=cursor, limit=limit)
 
+    def count(self, cursor: str | None) -> Request[tuple[int, str | None]]:
+        """Builds the request for one part of a count. Its result also has the cursor of the next part, if any."""
+        return _request([*self.names, "count"], self.options, _count, cursor=cursor)
 
-def groups(
-    names: Sequence[str], search: CountOptions, by: Sequence[str], of: Sequence[str], zone: str | None
-) -> Request[list[Group]]:
-    """Builds the request for all groups."""
-    return _request([*names, "count"], {**search, "by": by, "of": of, "zone": zone}, _groups)
+    def groups(self, by: Sequence[str], of: Sequence[str], zone: str | None) -> Request[list[Group]]:
+        """Builds the request for all groups."""
+        return _request([*self.names, "count"], {**self.options, "by": by, "of": of, "zone": zone}, _groups)
 
 
 def searched(value: object) -> object:

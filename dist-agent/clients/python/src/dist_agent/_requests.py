@@ -14,7 +14,7 @@ from urllib.parse import quote, urlencode
 
 from ._core import Answer, Kind, Problem
 from ._encoding import to_json
-from ._errors import ExpiryIgnored, Refused
+from ._errors import DistAgentError, ExpiryIgnored, Refused
 
 T = TypeVar("T")
 
@@ -79,6 +79,10 @@ class Request(Generic[T]):
     """Whether the request is a read that allows an old answer."""
     is_command: bool = False
     """Whether the request is a command for an agent, and so can be part of a batch."""
+    if_exists: bool = False
+    """Whether the command must not create its agent. Only a batch can say so."""
+    as_error: Callable[[DistAgentError], DistAgentError] = lambda error: error
+    """Converts the error of a failed call."""
 
 
 class Value(NamedTuple):

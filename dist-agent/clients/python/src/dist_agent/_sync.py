@@ -7,15 +7,16 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from types import EllipsisType, TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from . import _requests as requests
-from ._batch import Batch, Command
+from ._batch import Batch, Command, request_of
 from ._budget import Budget
+from ._classes import call_of, fix_of, name_of, search_of
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
 from ._errors import DistAgentError, NotHappened
-from ._find import ALL, MAX_PAGE_ROWS, CountOptions, FindOptions, Found, FoundPage, Group, count_page, find_page, groups
+from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
 from ._listener import Listener, Stop
@@ -35,17 +36,21 @@ from ._requests import (
 )
 from ._sender import Sender
 
+if TYPE_CHECKING:
+    from .app import Refusal
+
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class Client(Sender):
     """A blocking client for a dist-agent cluster. Any number of threads can share one client. Call `close` when you are
     done, or use the client in a `with` statement."""
 
-    def agent(self, quota: str, module: str, key: str) -> Agent:
+    def agent(self, quota: str, module: str | type, key: str) -> Agent:
         """Returns a handle to the agent with this quota (tenant), module (agent type) and key. Sends no request, and
-        the agent need not exist yet."""
-        return Agent(self, requests.agent_path(quota, module, key))
+        the agent need not exist yet. The class of a Python agent can stand for its module."""
+        return Agent(self, requests.agent_path(quota, name_of(module), key))
 
     def budget(self, quota: str, key: str) -> Budget:
         """Returns a handle to the budget with this quota (tenant) and key. Sends no request, and the budget need not
@@ -94,20 +99,31 @@ class Client(Sender):
         `NotHappened` or `UnknownOutcome`, the client may leave later commands unsent. Their error is `NotHappened`. A
         request has up to 1,000 commands, and `timeout` applies to each request with its retries.
         """
-        connections = self._open()
-        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
-            while (request := batch.next_request()) is not None:
-                sending, send = request
-                if send is not None:
-                    time.sleep(send.pause)
-                    batch.after(connections.attempt(sending, send, time.monotonic() + send.timeout))
-                    continue
-                try:
-                    result = self._run_again(sending, timeout)
-                except DistAgentError as error:
-                    result = error
-                batch.after_single(result)
-            return batch.results
+        return self._run_batch(quota, [request_of(quota, command) for command in commands], timeout)
+
+    def call_all(
+        self,
+        quota: str,
+        method: Callable[..., T],
+        *,
+        key: str,
+        arguments: Mapping[str, object] | None = None,
+        index: str | Callable[..., Any] = ALL,
+        keep: float | None = None,
+        timeout: float | None = None,
+        **search: Unpack[CountOptions],
+    ) -> dict[str, T | Refusal]:
+        """Runs a command of a Python class once for each agent of a search. Returns their results or refusals by key.
+
+        The commands yield to those of users, and skip agents that have ended meanwhile. The conditions are not tested
+        again, so the method must do that. After an interruption or an error, repeat the call with the same idempotency
+        `key` within `keep` seconds (by default a day). The method then runs only where it has not succeeded yet.
+        """
+        fix = fix_of(quota, method, arguments or {}, key, keep)
+        fix.begin([row.key for row in self._rows(fix.search(index, search), None, None, timeout)])
+        while commands := fix.next_round():
+            fix.after(self._run_batch(quota, commands, timeout))
+        return fix.results()
 
     def query_all(
         self, quota: str, module: str, query: Any = None, *, timeout: float | None = None
@@ -127,25 +143,28 @@ class Client(Sender):
     def find(
         self,
         quota: str,
-        module: str,
+        module: Module,
         index: str = ALL,
         *,
+        fields: Sequence[str] | type[F] | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         timeout: float | None = None,
         **search: Unpack[FindOptions],
-    ) -> Iterator[Found]:
+    ) -> Iterator[Found[Any, Any, F]]:
         """Yields the entries of an index, sorted by value and then by key. Stops after `limit` rows.
 
+        - `module` may be a Python class, or its `@index` method. Values and fields then arrive with their own types.
         - `prefix` has the first members of the value, such as `["ann"]`. A value that is no tuple has one member.
         - `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the next member. Omit unused bounds,
           because `None` is a value: the lowest one of an `Option`. So `after=None` skips the entries with `None`.
         - Pass the index's own types, such as a `datetime` with a zone, a `date`, `Decimal`, `UUID` or `bytes`.
         - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
         - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
-        - `fields` names those that each row gets. `order` sorts by fields, as in `"-priority,created"`.
+        - `fields` has the names of those that each row gets, or is a model with these fields.
+        - `order` sorts by fields, as in `"-priority,created"`.
         - With `reverse`, the highest value comes first.
-        - With `query`, each row has the agent's `answer`, or an `error`.
+        - With `query`, each row has the agent's `answer`, or an `error`. It may be a method without arguments.
         - With `cursor`, the search continues after a page of `find_page`.
 
         The rows are fetched in pages, and `timeout` applies to each page. A page reflects every command that was
@@ -154,38 +173,38 @@ class Client(Sender):
         While the index is being built, the call waits, and then raises `NotHappened` with the code `index_building`.
         With `allow_incomplete`, it does not wait, and may miss agents.
         """
-        while limit != 0:
-            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
-            page = self._run(find_page((quota, module, index), search, cursor, size), timeout)
-            yield from page.agents
-            if (cursor := page.next) is None:
-                return
-            if limit is not None:
-                limit -= len(page.agents)
+        yield from self._rows(search_of(quota, module, index, search, fields), limit, cursor, timeout)
 
     def find_page(
         self,
         quota: str,
-        module: str,
+        module: Module,
         index: str = ALL,
         *,
+        fields: Sequence[str] | type[F] | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         timeout: float | None = None,
         **search: Unpack[FindOptions],
-    ) -> FoundPage:
+    ) -> FoundPage[Any, Any, F]:
         """Returns one page of `find`, with at most `limit` rows (1 to 1,000). To get more rows, repeat the call with
         the page's `next` as `cursor`."""
-        return self._run(find_page((quota, module, index), search, cursor, limit), timeout)
+        return self._run(search_of(quota, module, index, search, fields).page(cursor, limit), timeout)
 
     def count(
-        self, quota: str, module: str, index: str = ALL, *, timeout: float | None = None, **search: Unpack[CountOptions]
+        self,
+        quota: str,
+        module: Module,
+        index: str = ALL,
+        *,
+        timeout: float | None = None,
+        **search: Unpack[CountOptions],
     ) -> int:
         """Returns the number of rows that `find` would yield. Only `where` reads agents. A large count is the sum of
         pages that are read at different moments, and `timeout` applies to each page."""
-        total, cursor = 0, None
+        prepared, total, cursor = search_of(quota, module, index, search), 0, None
         while True:
-            part, cursor = self._run(count_page((quota, module, index), search, cursor), timeout)
+            part, cursor = self._run(prepared.count(cursor), timeout)
             total += part
             if cursor is None:
                 return total
@@ -193,7 +212,7 @@ class Client(Sender):
     def groups(
         self,
         quota: str,
-        module: str,
+        module: Module,
         index: str = ALL,
         *,
         by: Sequence[str] = (),
@@ -207,7 +226,7 @@ class Client(Sender):
         A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
         such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
         """
-        return self._run(groups((quota, module, index), search, by, of, zone), timeout)
+        return self._run(search_of(quota, module, index, search).groups(by, of, zone), timeout)
 
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None
@@ -233,6 +252,32 @@ class Client(Sender):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    def _run_batch(self, quota: str, commands: list[Request[Any]], timeout: float | None) -> list[Any]:
+        connections = self._open()
+        with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
+            while (request := batch.next_request()) is not None:
+                sending, send = request
+                if send is not None:
+                    time.sleep(send.pause)
+                    batch.after(connections.attempt(sending, send, time.monotonic() + send.timeout))
+                    continue
+                try:
+                    result = self._run_again(sending, timeout)
+                except DistAgentError as error:
+                    result = error
+                batch.after_single(result)
+            return batch.results
+
+    def _rows(self, search: Search, limit: int | None, cursor: str | None, timeout: float | None) -> Iterator[Found]:
+        while limit != 0:
+            size = None if limit is None else min(limit, MAX_PAGE_ROWS)
+            page = self._run(search.page(cursor, size), timeout)
+            yield from page.agents
+            if (cursor := page.next) is None:
+                return
+            if limit is not None:
+                limit -= len(page.agents)
 
     def _stream(
         self, request: Request[None], events: Events[T], timeout: float | None, stop: Stop, end: float = math.inf
@@ -276,11 +321,44 @@ class Client(Sender):
         self._settle(sending, call, step, lambda timeout: self._stream(request, events, timeout, stop))
 
 
-class Agent:
+class _Calls:
+    """Calls the methods of one agent's Python class."""
+
+    def __init__(
+        self,
+        client: Client,
+        path: str,
+        key: str | None = None,
+        keep: float | None = None,
+        max_age: float | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        self._client, self._path, self._options, self._timeout = client, path, (key, keep, max_age), timeout
+
+    def call(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls a command or query of the agent's Python class, as in `call(Ticket.assign, "ann")`.
+
+        The arguments are checked before they are sent, and the result has its declared type. Raises the method's
+        `Refusal`, which is also a `Refused`. For an idempotency key or a timeout, see `with_options`.
+        """
+        request = call_of(method, args, kwargs).request_for(self._path, *self._options)
+        result: T = self._client._run(request, self._timeout)
+        return result
+
+
+class Agent(_Calls):
     """A handle to one agent. Commands and queries are sent as JSON, in the format that the agent's module defines."""
 
-    def __init__(self, client: Client, path: str) -> None:
-        self._client, self._path = client, path
+    def with_options(
+        self,
+        *,
+        key: str | None = None,
+        keep: float | None = None,
+        max_age: float | None = None,
+        timeout: float | None = None,
+    ) -> _Calls:
+        """Returns a handle whose `call` has these options. They work as in `command` and `query`."""
+        return _Calls(self._client, self._path, key, keep, max_age, timeout)
 
     def command(
         self, command: Any, *, key: str | None = None, keep: float | None = None, timeout: float | None = None

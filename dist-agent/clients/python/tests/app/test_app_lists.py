@@ -1,5 +1,6 @@
 """Tests searches by fields, bulk commands and refreshed indexes, on real nodes."""
 
+import importlib
 import json
 import operator
 import random
@@ -11,12 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from apps import TIMEOUT, Cluster, run_app, wait_for
+from apps import TIMEOUT, Cluster, node_program, run_app, wait_for
+from pydantic import BaseModel
 
-from dist_agent import Command, Refused
+from dist_agent import Client, Command, Refused
+from dist_agent.app import Agent, Changed, TestAgents, Was
 
 OLD = """
 from datetime import datetime
@@ -141,11 +144,45 @@ def desk() -> Iterator[tuple[Cluster, dict[str, Ticket]]]:
 
 def test_random_searches_agree_with_a_model_while_shards_split(desk: tuple[Cluster, dict[str, Ticket]]) -> None:
     (cluster, tickets), chance = desk, random.Random(2)
-    client = cluster.client
-    for turn in range(150):
-        if turn % 30 == 10:
-            shards = [2, 5, 8, 3, 4][turn // 30]
-            cluster.nodes[0].request("PUT", "/v1/keyspaces/agents", {"min_shards": shards, "max_shards": shards})
+    for shards in [2, 5, 8, 3, 4]:
+        cluster.nodes[0].request("PUT", "/v1/keyspaces/agents", {"min_shards": shards, "max_shards": shards})
+        compare_with_model(cluster.client, tickets, chance)
+
+
+def test_random_searches_in_test_agents_agree_with_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    for name, program in [("old_desk", OLD), ("new_desk", NEW)]:
+        (tmp_path / f"{name}.py").write_text(program)
+    old, new = (importlib.import_module(name).Ticket for name in ["old_desk", "new_desk"])
+    chance = random.Random(4)
+    tickets = {str(number): random_ticket(chance) for number in range(60)}
+    with TestAgents(old, program=node_program()) as agents:
+        for key, ticket in tickets.items():
+            if key == "30":
+                agents.upgrade(new)
+            agents.sync_cluster.agent("default", "ticket", key).command({"set": ticket})
+        compare_with_model(agents.sync_cluster, tickets, chance)
+
+
+def test_a_name_whose_values_would_be_misread_is_refused() -> None:
+    class Card(BaseModel):
+        holder: Annotated[str, Was("name")]
+
+    class Bank(BaseModel):
+        iban: str
+
+    class Order(Agent, name="order", show_state=True):
+        cents: Annotated[int, Was("euros"), Changed(2, old=int, convert=lambda n: n * 100, back=lambda n: n // 100)] = 0
+        payment: Card | Bank | None = None
+
+    with TestAgents(Order, program=node_program()) as agents:
+        for name in ["euros", "payment.holder"]:
+            with pytest.raises(Refused, match="no field"):
+                agents.sync_cluster.find_page("default", Order, fields=[name])
+
+
+def compare_with_model(client: Client, tickets: dict[str, Ticket], chance: random.Random) -> None:
+    for turn in range(30):
         where = [random_condition(chance) for _ in range(chance.randrange(3))]
         sources: list[tuple[str, Any]] = [
             ("-", {}),

@@ -17,6 +17,13 @@ from test_nodes import MANUAL
 
 TIMEOUT = 60
 
+WITHOUT_ROUTES = """
+HTTPException = Exception
+class FastAPI:
+    get = put = lambda self, path: lambda function: function
+"""
+"""Stands for FastAPI, because the manual's test calls the server's functions directly."""
+
 
 class Reader:
     """Follows the tutorial in a folder."""
@@ -119,3 +126,16 @@ with TestAgents(Room, Shelf, Cart, Chat, Ticket) as agents:
 """
     (tmp_path / "pages.py").write_text("".join(blocks) + uses)
     run([sys.executable, "pages.py"], tmp_path, ENVIRONMENT | {"DIST_AGENT_PROGRAM": node_program()})
+
+
+def test_the_web_server_works(tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(python_blocks("python/start.md")[0])
+    (tmp_path / "fastapi.py").write_text(WITHOUT_ROUTES)
+    for file, block in zip(["web.py", "test_web.py"], python_blocks("python/servers.md"), strict=True):
+        (tmp_path / file).write_text(block)
+    environment = ENVIRONMENT | {"DIST_AGENT_PROGRAM": node_program()}
+    assert "1 passed" in run([sys.executable, "-m", "pytest", "-q"], tmp_path, environment)
+
+
+def python_blocks(page: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (MANUAL / page).read_text(), re.DOTALL)

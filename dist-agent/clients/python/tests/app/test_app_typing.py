@@ -1,10 +1,12 @@
-"""`mypy --strict` accepts two agents that call each other, and finds each planted mistake."""
+"""`mypy --strict` accepts agents and their clients, and finds each planted mistake."""
 
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 MISTAKES = [
     ("Stock.take, item, count", "Stock.take, item, item"),
@@ -31,12 +33,23 @@ MISTAKES = [
     ("serve(Order,", "serve(Line,"),
 ]
 
+CLIENT_MISTAKES = [
+    ("call(Ticket.close)", "call(Ticket.deadline)"),
+    ("call(Ticket.close)", "call(Ticket.close, 1)"),
+    ('subject, Decimal("0.10")', "subject, 0.1"),
+    ("row.fields.subject", "row.fields.title"),
+    ("row.fields.price", "row.fields.subject"),
+]
 
-def test_mypy_accepts_the_program_and_rejects_each_mistake(tmp_path: Path) -> None:
-    program = Path(__file__).with_name("typed_shop.py").read_text()
+
+@pytest.mark.parametrize(("file", "mistakes"), [("typed_shop.py", MISTAKES), ("typed_desk.py", CLIENT_MISTAKES)])
+def test_mypy_accepts_the_program_and_rejects_each_mistake(
+    tmp_path: Path, file: str, mistakes: list[tuple[str, str]]
+) -> None:
+    program = Path(__file__).with_name(file).read_text()
     (tmp_path / "correct.py").write_text(program)
     expected = set()
-    for number, (right, wrong) in enumerate(MISTAKES):
+    for number, (right, wrong) in enumerate(mistakes):
         assert program.count(right) == 1, right
         (tmp_path / f"mistake_{number}.py").write_text(program.replace(right, wrong))
         line = program[: program.index(right)].count("\n") + 1

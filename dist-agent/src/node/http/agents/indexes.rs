@@ -13,7 +13,6 @@ use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::run_blocking;
 
 use super::codec;
-use super::query_all::answer_as_json;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, ApiQuery, Options, Page, cursor, from_json};
@@ -51,7 +50,7 @@ pub(in crate::node::http) async fn find(
     let bytes: usize = found.rows.iter().map(row_bytes).sum();
     let convert = move || {
         let mut json = Vec::with_capacity(bytes);
-        write_page(&mut json, index, found, |answer| answer_as_json(&*codec, answer))?;
+        write_page(&mut json, index, found, &*codec)?;
         Answer::<FoundAgents>::written(json)
     };
     if bytes <= MAX_INLINE_BYTES { convert() } else { run_blocking(convert).await }

@@ -14,7 +14,8 @@ use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, ApiQuery, Options, Page, cursor};
-use crate::node::json::codec::{Codec, Returned};
+use crate::node::json::codec::Codec;
+use crate::node::json::searches::answer_as_json;
 
 /// Answers with one page.
 pub(in crate::node::http) async fn query_all(
@@ -51,10 +52,6 @@ pub(in crate::node::http) async fn query_all(
 fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
     let rows = yielding(rows).map(|AnswerRow { id, answer, .. }| row_as_json(codec, &id, answer));
     Answers { agents: rows.collect(), next: next.as_deref().map(cursor) }
-}
-
-pub(super) fn answer_as_json(codec: &dyn Codec, answer: Result<Vec<u8>, AgentError>) -> Returned {
-    codec.answer(&answer?).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
 fn row_as_json(codec: &dyn Codec, id: &AgentId, answer: Result<Vec<u8>, AgentError>) -> KeyAnswer {

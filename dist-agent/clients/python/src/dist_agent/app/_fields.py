@@ -32,6 +32,28 @@ def describe(state: Record) -> list[dict[str, Any]]:
     return types.all
 
 
+def shape_at(shape: Shape, path: str) -> Shape | None:
+    """Returns the type of a field such as `address.city`, if the class declares it."""
+    for name in path.split("."):
+        record = _only_option(shape)
+        members = record.members if isinstance(record, Record) else []
+        member = next((one for one in members if name in (one.name, *former_names(one.marks))), None)
+        if member is None:
+            return None
+        shape = member.shape
+    return shape
+
+
+def kind_of(shape: Shape) -> str:
+    """Returns the kind by which the node compares a single value."""
+    return _KINDS.get(_only_option(shape).kind, "unordered")
+
+
+def _only_option(shape: Shape) -> Shape:
+    others = [option for option in _options(shape) if option.name != "null"]
+    return others[0] if len(others) == 1 else shape
+
+
 class _Types:
     def __init__(self) -> None:
         self.all: list[dict[str, Any]] = []
@@ -58,7 +80,7 @@ class _Types:
             # The JSON of a union does not show which of its types a value has.
             if kinds <= {"int", "float"}:
                 return {"kind": "float"}
-            return {"kind": "any" if kinds <= {"int", "float", "bool", "str", "constant", "object"} else "unordered"}
+            return {"kind": "any" if kinds <= {"int", "float", "bool", "str", "constant"} else "unordered"}
         (shape,) = options
         if isinstance(shape, Record):
             return {"kind": "record", "fields": [self._field(one) for one in shape.members if one.until == DECLARED]}
@@ -73,7 +95,8 @@ class _Types:
         hidden = (one for shape in member.shape.reachable() if _hides_members(shape) for one in shape.all_members())
         return {
             "name": member.name,
-            "former": former_names(member.marks),
+            # After a change, a former name may have another meaning.
+            "former": [] if member.changes else former_names(member.marks),
             "stored": member.keys[-1],
             "shape": self.add(member.shape),
             "changed": max((change.version for one in (member, *hidden) for change in one.changes), default=0),

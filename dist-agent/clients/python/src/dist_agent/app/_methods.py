@@ -167,6 +167,10 @@ class Index:
         written = [self._key.write(value) for value in results if value is not None]
         return written if self._key.is_tuple else [(value,) for value in written]
 
+    def read(self, value: Any) -> Any:
+        """Converts the value of a search's row."""
+        return self._key.read([value] if self._key.is_tuple and not isinstance(value, list) else value)
+
     def manifest(self) -> dict[str, Any]:
         members = [{"type": each.kind + "?" * each.is_optional, "schema": each.schema()} for each in self._key.members]
         docs = docs_of(self.function)

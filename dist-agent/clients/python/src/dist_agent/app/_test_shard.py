@@ -56,7 +56,17 @@ class Shard:
         self.request({"load": self._folder}, (results, manifest))
 
     def request(self, request: object, *further_writes: tuple[int, bytes]) -> Any:
-        """Returns the result of a request. If a method's exception has caused a failure, raises that exception."""
+        """Returns the result of a request, or raises its error."""
+        __tracebackhide__ = True
+        status, body = self.respond(request, *further_writes)
+        if status == 200:
+            return body
+        if body["error"] == "refused":
+            raise Refusal(body.get("refusal"))
+        raise (NotFound if status == 404 else Refused)(Problem(Kind.REFUSED, body["error"], body["message"], status))
+
+    def respond(self, request: object, *further_writes: tuple[int, bytes]) -> tuple[int, Any]:
+        """Returns a status and a body. If a method's exception has caused a failure, raises that exception."""
         __tracebackhide__ = True
         raised: list[BaseException] = []
         response = self._exchange([(self._requests, any_json(request) + b"\n"), *further_writes], raised)
@@ -65,14 +75,10 @@ class Shard:
             if not isinstance(error, Exception):
                 raise error
         status, body = map(json.loads, response.split(b"\t", 1))
-        if status == 200:
-            return body
-        if body["error"] == "refused":
-            raise Refusal(body.get("refusal"))
-        if raised and body["error"] == "agent_failed":
+        if raised and status != 200 and body["error"] == "agent_failed":
             raised[-1].add_note(f"The node reports: {body['message']}")
             raise raised[-1]
-        raise (NotFound if status == 404 else Refused)(Problem(Kind.REFUSED, body["error"], body["message"], status))
+        return status, body
 
     def _exchange(self, writes: list[tuple[int, bytes]], raised: list[BaseException]) -> bytes:
         with self._lock:

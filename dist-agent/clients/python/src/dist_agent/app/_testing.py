@@ -4,17 +4,21 @@ import json
 import os
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 from uuid import uuid4
 
+from .._async import AsyncClient
 from .._encoding import to_json
 from .._find import searched
+from .._sync import Client
 from ._agent import Agent
 from ._calls import App
 from ._definition import definition_of
 from ._losses import strictness
 from ._methods import Method
 from ._outputs import refusal_json
+from ._test_cluster import LocalAsyncClient, LocalClient, Node
 from ._test_shard import Shard
 from ._values import EPOCH, MILLISECOND, AgentId, Caller, any_json
 
@@ -100,6 +104,7 @@ class TestAgents:
         self._app = App(parts, accepts_any_task=True)
         self._effects: list[_Effect] = []
         self._shard = Shard(program)
+        self._node = Node(self._shard)
         try:
             self._shard.load(self._app)
         except BaseException:
@@ -115,6 +120,16 @@ class TestAgents:
     def close(self) -> None:
         """Discards all agents, and ends the node's process."""
         self._shard.close()
+
+    @cached_property
+    def cluster(self) -> AsyncClient:
+        """A client for the code under test, such as a web server. It has commands, queries, searches and `until`."""
+        return LocalAsyncClient(self._node)
+
+    @cached_property
+    def sync_cluster(self) -> Client:
+        """Like `cluster`, but blocking."""
+        return LocalClient(self._node)
 
     def get(self, cls: type[A], quota: str, key: str, *, caller: Caller = _PROGRAM) -> A:
         """Returns a handle on which you can call methods and read fields. The agent need not exist.

@@ -1,0 +1,280 @@
+"""Gives the clients' requests the types of an agent's class. This module does no I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import date, datetime
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, Self, TypeVar, get_type_hints
+from urllib.parse import unquote
+
+from pydantic import BaseModel, TypeAdapter
+from pydantic_core import from_json, to_json
+
+from .. import _requests as requests
+from .._batch import MAX_COMMANDS
+from .._core import Answer, Kind, Problem
+from .._errors import DistAgentError, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
+from .._find import ALL, Found, FoundPage, Group, Module, Search, Totals
+from .._requests import Request
+from ._definition import Definition, definition_of
+from ._fields import kind_of, shape_at
+from ._losses import strictness
+from ._methods import Index, Method
+from ._shapes import Reading, Shape
+from ._values import Refusal, explain
+
+T = TypeVar("T")
+
+_CACHED_MODELS = 256
+_TOTALS: dict[str, tuple[Callable[[Any], Any], ...]] = {
+    # The sum, the lowest or highest value, and the mean.
+    "time": (str, datetime.fromisoformat, datetime.fromisoformat),
+    "date": (str, date.fromisoformat, datetime.fromisoformat),
+    "decimal": (Decimal, Decimal, float),
+}
+
+
+class MethodRefusal(Refusal, Refused):
+    """A method's `Refusal` in a client. Handlers for the client's errors catch it, too."""
+
+    def __init__(self, error: Refused) -> None:
+        Refused.__init__(self, Problem(Kind.REFUSED, error.code, error.message, error.status))
+        self.value = self.refusal = error.refusal
+
+
+def definition(cls: type) -> Definition:
+    """Like `definition_of`, for a class that a user has given to a client."""
+    if not hasattr(cls, "_agent_name"):
+        raise TypeError(f"{cls!r} is no class of agents: pass a subclass of `Agent`, or the name of a module")
+    return definition_of(cls)
+
+
+def _member_of(function: object) -> tuple[Definition, Method | Index]:
+    cls, name = getattr(function, "_agent_method", (None, ""))
+    if cls is None:
+        raise TypeError(f"{function!r} is no public method of an agent's class: pass, for example, `Ticket.close`")
+    found = definition_of(cls)
+    return found, found.methods.get(name) or next(index for index in found.indexes if index.name == name)
+
+
+def _converted(request: Request[Any], what: str, convert: Callable[[Any], T]) -> Request[T]:
+    """Converts the result of a request. A failure must not look like a damaged response, whose outcome is unknown."""
+
+    def read(answer: Answer) -> T:
+        found = request.read(answer)
+        try:
+            return convert(found)
+        except Exception as error:
+            advice = "use the class that the nodes run"
+            if request.changes:
+                message = f"the command has run, but {what} does not fit its type ({explain(error)}): {advice}"
+                raise ReplyLost(Problem(Kind.REPLY_LOST, "unfit_reply", message, answer.status)) from error
+            message = f"{what} does not fit its type ({explain(error)}): {advice}"
+            raise Refused(Problem(Kind.REFUSED, "unfit_reply", message, answer.status)) from error
+
+    return replace(request, read=read, as_error=_as_error)
+
+
+def _as_error(error: DistAgentError) -> DistAgentError:
+    return MethodRefusal(error) if isinstance(error, Refused) and error.code == "refused" else error
+
+
+class TypedCall:
+    """A method with its arguments."""
+
+    def __init__(self, function: object, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        self.definition, method = _member_of(function)
+        if isinstance(method, Index):
+            raise TypeError(f"`{method.name}` is an index, which cannot be called: pass it to `find`")
+        self._method, self.is_query = method, method.kind == "query"
+        with strictness(self.definition.is_strict):
+            self.body = b"{%b:%b}" % (to_json(method.name), method.write(args, kwargs, as_client=True)[1])
+
+    def check_module(self, module: str) -> None:
+        """Fails unless the method belongs to this module."""
+        if self.definition.name != module:
+            name, own = self._method.name, self.definition.name
+            raise TypeError(f"`{name}` is a method of {own!r}: pass a method of the class with the name {module!r}")
+
+    def request_for(self, path: str, key: str | None, keep: float | None, max_age: float | None) -> Request[Any]:
+        """Builds the request that calls the method of the agent with this path."""
+        name = self._method.name
+        self.check_module(unquote(path.split("/")[-2]))
+        if self.is_query:
+            if key is not None or keep is not None:
+                raise TypeError(f"`{name}` is a query, but `key` and `keep` apply only to commands: omit them")
+            request = requests.query(path, None, max_age)
+        elif max_age is None:
+            request = requests.command(path, None, key, keep)
+        else:
+            raise TypeError(f"`{name}` is a command, but `max_age` applies only to queries: omit it")
+        return _converted(replace(request, body=self.body), f"the result of `{name}`", self.result)
+
+    def result(self, data: object) -> Any:
+        """Converts the parsed JSON of a result."""
+        return self._method.load_result(to_json(data))
+
+
+@dataclass(frozen=True)
+class TypedSearch(Search):
+    """A search whose arguments include a class, a method or a model."""
+
+    definition: Definition | None
+    index: Index | None
+    query: TypedCall | None
+    model: TypeAdapter[Any] | None
+
+    @classmethod
+    def of(
+        cls, quota: str, module: Module, index: str, options: Mapping[str, Any], fields: Sequence[str] | type | None
+    ) -> Self:
+        """Takes the arguments of `find`."""
+        agents, query, model = None, None, None
+        if isinstance(module, type):
+            agents = definition(module)
+        elif not isinstance(module, str):
+            agents, member = _member_of(module)
+            if not isinstance(member, Index):
+                raise TypeError(f"`{member.name}` has no `@index`: pass an index, or the class to search all agents")
+            if index != ALL:
+                raise TypeError(f"the search has the two indexes `{member.name}` and `{index}`: pass only one")
+            index = member.name
+        name = str(module) if agents is None else agents.name
+        options = dict(options)
+        if callable(options.get("query")):
+            query = TypedCall(options["query"], (), {})
+            query.check_module(name)
+            options["query"] = from_json(query.body)
+        if isinstance(fields, type):
+            fields, model = _model(fields)
+        if fields is not None:
+            options["fields"] = fields
+        typed_index = next((one for one in agents.indexes if one.name == index), None) if agents else None
+        return cls((quota, name, index), options, agents, typed_index, query, model)
+
+    def page(self, cursor: str | None, limit: int | None) -> Request[FoundPage]:
+        def convert(page: FoundPage) -> FoundPage:
+            return FoundPage([self._row(row) for row in page.agents], page.next)
+
+        return _converted(super().page(cursor, limit), "a row", convert)
+
+    def groups(self, by: Sequence[str], of: Sequence[str], zone: str | None) -> Request[list[Group]]:
+        def convert(group: Group) -> Group:
+            totals = {name: self._totals(name, one) for name, one in group.of.items()}
+            return Group(tuple(map(self._group_name, by, group.by)), group.count, totals)
+
+        return _converted(super().groups(by, of, zone), "a group", lambda groups: list(map(convert, groups)))
+
+    def _row(self, row: Found) -> Found:
+        value = row.value if self.index is None else self.index.read(row.value)
+        answer = row.answer if self.query is None or row.error else self.query.result(row.answer)
+        fields = row.fields and {name: self._field(name, data) for name, data in row.fields.items()}
+        if self.model is not None and self.definition is None:
+            fields = self.model.validate_json(to_json(fields), by_alias=False, by_name=True)
+        elif self.model is not None:
+            fields = self.model.validate_python(fields, by_alias=False, by_name=True, from_attributes=True)
+        return replace(row, value=value, answer=answer, fields=fields)
+
+    def _shape(self, path: str) -> Shape | None:
+        return None if self.definition is None else shape_at(self.definition.state.record, path)
+
+    def _field(self, path: str, data: object) -> Any:
+        shape = self._shape(path)
+        return data if shape is None or data is None else shape.decode(data, Reading(None))
+
+    def _group_name(self, name: str, data: Any) -> Any:
+        path, _, period = name.partition(":")
+        if period and data is not None:
+            return (datetime if period == "hour" else date).fromisoformat(data)
+        return self._field(path, data)
+
+    def _totals(self, path: str, totals: Totals) -> Totals:
+        shape = self._shape(path)
+        if shape is None or (readers := _TOTALS.get(kind_of(shape))) is None:
+            return totals
+        total, end, mean = readers
+        pairs = ((total, totals.sum), (end, totals.min), (end, totals.max), (mean, totals.mean))
+        return Totals(totals.count, *(None if data is None else read(data) for read, data in pairs))
+
+
+@lru_cache(_CACHED_MODELS)
+def _model(cls: type) -> tuple[list[str], TypeAdapter[Any]]:
+    if issubclass(cls, BaseModel):
+        names = list(cls.model_fields)
+    elif dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+    elif hasattr(cls, "__required_keys__") or hasattr(cls, "_fields"):
+        names = list(get_type_hints(cls))
+    else:
+        names = []
+    if not names or hasattr(cls, "_agent_name"):
+        raise TypeError(f"`fields` is {cls!r}: pass names, or a model or dataclass with some fields of the agents")
+    return names, TypeAdapter(cls)
+
+
+class Fix:
+    """One `call_all`. The nodes pace its commands, so it continues for as long as each round finishes some."""
+
+    def __init__(self, quota: str, call: TypedCall, key: str, keep: float | None) -> None:
+        if call.is_query:
+            raise TypeError("`call_all` got a query: pass a command, or give the query to `find`")
+        self.cls: type = call.definition.cls
+        self._quota, self._call = quota, call
+        self._request = replace(call.request_for(self._path("any"), key, keep, None), if_exists=True)
+        self._waiting: list[str] = []
+        self._sent: list[str] = []
+        self._results: dict[str, Any] = {}
+        self._failures: dict[str, DistAgentError] = {}
+
+    def search(self, index: Module, options: Mapping[str, Any]) -> Search:
+        """Returns the search for the agents."""
+        module, name = (self.cls, index) if isinstance(index, str) else (index, ALL)
+        search = TypedSearch.of(self._quota, module, name, options, None)
+        self._call.check_module(search.names[1])
+        return Search(search.names, search.options)
+
+    def begin(self, keys: Iterable[str]) -> None:
+        """Takes the keys of all agents. The commands could change an index, so none is sent before its end is read."""
+        self._waiting = sorted(set(keys), reverse=True)
+
+    def next_round(self) -> list[Request[Any]]:
+        """Returns the next commands, or none at the end."""
+        self._sent = [self._waiting.pop() for _ in range(min(MAX_COMMANDS, len(self._waiting)))]
+        return [replace(self._request, path=f"{self._path(key)}/command") for key in self._sent]
+
+    def after(self, results: list[Any]) -> None:
+        """Records the results of a round."""
+        unfinished: dict[str, DistAgentError] = {}
+        for key, result in zip(self._sent, results, strict=True):
+            if isinstance(result, NotHappened | UnknownOutcome):
+                unfinished[key] = result
+            elif isinstance(result, Refusal) or not isinstance(result, DistAgentError):
+                self._results[key] = result
+            elif not (isinstance(result, NotFound) and result.code == "agent_not_found"):
+                self._failures[key] = result
+        if len(unfinished) == len(results):
+            self._failures |= unfinished
+            self._fail()
+        self._waiting += reversed(unfinished)
+
+    def results(self) -> dict[str, Any]:
+        """Returns the result of the whole call."""
+        if self._failures:
+            self._fail()
+        return self._results
+
+    def _path(self, key: str) -> str:
+        return requests.agent_path(self._quota, self._call.definition.name, key)
+
+    def _fail(self) -> None:
+        key, error = next(iter(self._failures.items()))
+        left = len(self._failures) + len(self._waiting)
+        error.add_note(
+            f"This is the error of the agent {key!r}. {len(self._results)} agents have a result, and {left} have none: "
+            "to continue, repeat the call with the same `key`."
+        )
+        raise error
