@@ -17,8 +17,10 @@ pub use super::super::placement::{View, fetch_view, wait};
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long `watch_for_elections` watches the fault-free cluster. No election may happen during this time.
 pub const CALM: Duration = Duration::from_secs(15);
-/// The maximum number of attempts in `watch_for_elections`. It repeats an attempt that proves nothing.
+/// `watch_for_elections` gives up after this many attempts on an overloaded machine.
 const CALM_TRIES: u32 = 4;
+/// How long the cluster may keep reassigning, for each of its groups. A new node gets about one replica per second.
+const BALANCING_PER_GROUP: Duration = Duration::from_secs(1);
 /// The machine counts as overloaded if a thread has to wait this long for a CPU core. A follower may start an election
 /// after only 150 ms without a message from its leader, so such a delay can cause elections.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(75);
@@ -44,16 +46,18 @@ pub fn settle(client: &Client, members: &[String], groups: usize) -> Result<Dura
 
 /// Watches the Raft terms of all groups while the clients run without faults. Returns an error if a term changes.
 ///
-/// After a merge of shards, the cluster deletes the empty group, and may then assign other leaders. So an attempt is
-/// repeated if the assignments have changed meanwhile. The last attempt has no such excuse.
+/// After a merge of shards, or when a node has joined, the cluster moves leaders and replicas. So an attempt is repeated
+/// if the assignments have changed meanwhile. That excuse ends when the nodes should be balanced.
 pub fn watch_for_elections(client: &Client, members: &[String]) -> Result<Calm> {
-    for attempt in 1..=CALM_TRIES {
+    let (started, mut overloads) = (Instant::now(), 0);
+    while overloads < CALM_TRIES {
         let ((first, waited, last), late) =
             with_scheduling_delay(|| (views(client, members), wait(CALM), views(client, members)));
         waited?;
         let before = first.as_deref().map(terms).unwrap_or_default();
         let mut groups = before.len();
         if late >= OVERLOAD_DELAY {
+            overloads += 1;
             println!("          the machine is overloaded: a thread waited {late:?} for a core");
         } else {
             let (first, last) = (first?, last?);
@@ -64,7 +68,8 @@ pub fn watch_for_elections(client: &Client, members: &[String]) -> Result<Calm> 
                 return Ok(Calm::NoElection);
             }
             let shown = risen[..risen.len().min(MAX_SHOWN)].join(", ");
-            let is_excused = attempt < CALM_TRIES && assignments(&first) != assignments(&last);
+            let may_balance = started.elapsed() < SETTLE_TIMEOUT + BALANCING_PER_GROUP * u32::try_from(groups)?;
+            let is_excused = may_balance && assignments(&first) != assignments(&last);
             ensure!(is_excused, "{} elections without a fault, within {CALM:?}: {shown}", risen.len());
             println!("          the cluster has reassigned its groups, so the calm period starts again");
             groups = last.iter().map(|(_, view)| view.groups.len()).min().unwrap_or(groups);
