@@ -15,7 +15,7 @@ from ._budget import Budget
 from ._classes import call_of, fix_of, name_of, search_of
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
-from ._errors import DistAgentError, NotHappened
+from ._errors import DistAgentError, NotHappened, ReplyLost
 from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
@@ -112,8 +112,8 @@ class Client(Sender):
         keep: float | None = None,
         timeout: float | None = None,
         **search: Unpack[CountOptions],
-    ) -> dict[str, T | Refusal]:
-        """Runs a command of a Python class once for each agent of a search. Returns their results or refusals by key.
+    ) -> dict[str, T | Refusal | ReplyLost]:
+        """Runs a command of a Python class once for each agent of a search. Returns the outcomes by key.
 
         The commands yield to those of users, and skip agents that have ended meanwhile. The conditions are not tested
         again, so the method must do that. After an interruption or an error, repeat the call with the same idempotency

@@ -8,17 +8,19 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 import typed_desk as desk
 from apps import ENVIRONMENT, TIMEOUT, node_program, run_app
+from pydantic import Base64Bytes, BaseModel, ConfigDict, Field
 from servers import Servers
 from typed_desk import Address, Line, Status, Ticket, Visit
 
-from dist_agent import AsyncClient, Client, Found, NotFound, NotHappened, Refused, ReplyLost
+from dist_agent import AsyncClient, Client, Found, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
+from dist_agent._classes import call_of
 from dist_agent._core import Kind, Problem
-from dist_agent.app import Refusal, TestAgents
+from dist_agent.app import Agent, Refusal, TestAgents, Was
 
 MONDAY = datetime(2026, 1, 5, tzinfo=UTC)
 
@@ -130,6 +132,71 @@ def test_a_fix_continues_while_rounds_make_progress(monkeypatch: pytest.MonkeyPa
     assert rounds == ["abcd", "bcd", "cd"]
 
 
+def test_a_fix_remembers_an_unknown_outcome_and_accepts_a_lost_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    problem = Problem(Kind.UNKNOWN, "timeout", "late")
+    rounds = iter([[ReplyLost(problem), UnknownOutcome(problem, print)], [NotHappened(problem)]])
+    client = Client("http://127.0.0.1:1")
+    monkeypatch.setattr(client, "_rows", lambda *_: [Found(key, None, None) for key in "ab"])
+    monkeypatch.setattr(client, "_run_batch", lambda *_: next(rounds))
+    with pytest.raises(UnknownOutcome, match="1 agents have a result"):
+        client.call_all("default", Visit.add, key="k")
+
+
+class Person(BaseModel):
+    name: str = Field(alias="title")
+    title: Annotated[str, Was("job")] = Field(default="none", alias="jobTitle")
+    skills: set[int] = Field(default_factory=set)
+
+
+class File(BaseModel):
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+    data: bytes
+
+
+class Odd(Agent, name="odd", show_state=True):
+    blob: Base64Bytes = b""
+    people: list[Person] = Field(default_factory=list)
+    span: timedelta = timedelta()
+    file: File | None = None
+
+    def fill(self) -> None:
+        self.blob, self.span, self.file = b"abcd", timedelta(hours=1), File(data=b"hello")
+        self.people = [Person(title="Ann", jobTitle="Boss")]
+
+    def add(self, people: list[Person]) -> None:
+        self.people += people
+
+    def echo(self, size: int) -> str:
+        return "x" * size
+
+
+class OddLine(BaseModel):
+    blob: Base64Bytes
+    people: list[Person]
+
+
+def test_values_with_their_own_json_do_not_change() -> None:
+    people = [Person(title="Ann", jobTitle="Boss")]
+    with TestAgents(Odd, program=node_program()) as agents:
+        client = agents.sync_cluster
+        odd = client.agent("default", Odd, "1")
+        odd.call(Odd.fill)
+        (row,) = client.find("default", Odd, fields=OddLine)
+        assert (row.fields.blob, row.fields.people) == (b"abcd", people)
+        (named,) = client.find("default", Odd, fields=["blob", "people", "file", "file.data"])
+        assert named.fields == {"blob": b"abcd", "people": people, "file": File(data=b"hello"), "file.data": "aGVsbG8="}
+        assert client.count("default", Odd, where=[("span", "in", [timedelta(hours=1)])]) == 1
+        assert len(odd.with_options(key="k").call(Odd.echo, 5000)) == 5000
+        with pytest.raises(ReplyLost):
+            odd.with_options(key="k").call(Odd.echo, 5000)
+
+
+def test_equal_sets_are_sent_alike() -> None:
+    # These numbers collide in a set, so its order depends on theirs.
+    people = [[Person(title="Ann", skills=set(skills))] for skills in ([0, 8, 16], [16, 8, 0])]
+    assert len({call_of(Odd.add, [one], {}).body for one in people}) == 1
+
+
 def test_a_reply_of_another_type_says_that_the_command_has_run() -> None:
     with Servers([{"reply": "many"}], []) as servers, Client(servers.addresses[0]) as client:
         with pytest.raises(ReplyLost, match="the command has run"):
@@ -148,6 +215,7 @@ def test_mistakes_fail_before_anything_is_sent() -> None:
         "no class of agents": lambda: client.agent("default", Line, "1"),
         "has no `@index`": lambda: client.count("default", Ticket.close),
         "pass names": lambda: client.find_page("default", Ticket, fields=int),
+        "names this fix": lambda: client.call_all("default", Visit.add, key=None),
         "got a query": lambda: client.call_all("default", Ticket.deadline, key="k"),
     }
     for advice, mistake in mistakes.items():

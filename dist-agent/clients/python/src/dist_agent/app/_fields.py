@@ -33,15 +33,51 @@ def describe(state: Record) -> list[dict[str, Any]]:
 
 
 def shape_at(shape: Shape, path: str) -> Shape | None:
-    """Returns the type of a field such as `address.city`, if the class declares it."""
+    """Returns the type of a field such as `address.city`, unless its parent writes it in another way."""
     for name in path.split("."):
         record = _only_option(shape)
         members = record.members if isinstance(record, Record) else []
+        if isinstance(record, Record) and not record.is_root and name in _rewritten_fields(record):
+            return None
         member = next((one for one in members if name in (one.name, *former_names(one.marks))), None)
         if member is None:
             return None
         shape = member.shape
     return shape
+
+
+def as_stored(shape: Shape, data: Any) -> Any:
+    """Gives the records in a search's field their stored names again. Like the node, this skips unions and tuples."""
+    shape = _only_option(shape)
+    if isinstance(shape, Record) and isinstance(data, dict):
+        members = {one.name: one for one in shape.members if one.until == DECLARED and one.name in data}
+        known = {one.keys[-1]: as_stored(one.shape, data[name]) for name, one in members.items()}
+        return {name: item for name, item in data.items() if name not in members} | known
+    if isinstance(shape, Items) and shape.kind != "tuple":
+        if isinstance(data, dict):
+            return {key: as_stored(shape.parts[-1], item) for key, item in data.items()}
+        if isinstance(data, list):
+            return [as_stored(shape.parts[-1], item) for item in data]
+    return data
+
+
+def as_operand(shape: Shape, operator: str, value: object) -> object:
+    """Writes the value of a condition as the field would be stored, because some types are compared as JSON."""
+    if operator == "in" and isinstance(value, list | tuple | set | frozenset):
+        return [as_operand(shape, "==", item) for item in value]
+    if operator == "contains" and isinstance(items := _only_option(shape), Items):
+        shape = items.parts[-1]
+    return shape.encode(value, DECLARED) if kind_of(shape) == "unordered" and shape.holds(value) else value
+
+
+def _rewritten_fields(record: Record) -> set[str]:
+    """Returns the fields whose JSON is not that of their own types."""
+    decorators = getattr(record.cls, "__pydantic_decorators__", None)
+    names = {name for one in decorators.field_serializers.values() for name in one.info.fields} if decorators else set()
+    config = getattr(record.cls, "model_config", None) or getattr(record.cls, "__pydantic_config__", {})
+    if "*" in names or any(option.startswith("ser_json") for option in config):
+        return {one.name for one in record.members if "*" in names or kind_of(one.shape) != "text"}
+    return names
 
 
 def kind_of(shape: Shape) -> str:

@@ -158,5 +158,5 @@ _IN_INDEXES: dict[Any, Member] = {
         {"description": "Milliseconds since 1970."},
     ),
     float: Member("float", (float, int), _finite, float),
-    Decimal: Member("float", (Decimal, int), _finite, lambda number: Decimal(repr(number))),
+    Decimal: Member("float", (Decimal, int), _finite, float),
 }

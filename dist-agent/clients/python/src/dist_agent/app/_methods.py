@@ -168,7 +168,7 @@ class Index:
         return written if self._key.is_tuple else [(value,) for value in written]
 
     def read(self, value: Any) -> Any:
-        """Converts the value of a search's row."""
+        """Converts the value of a search's row. An index keeps a `Decimal` as a float, and a time in milliseconds."""
         return self._key.read([value] if self._key.is_tuple and not isinstance(value, list) else value)
 
     def manifest(self) -> dict[str, Any]:

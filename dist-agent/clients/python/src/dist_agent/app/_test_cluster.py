@@ -17,6 +17,7 @@ from .._sync import Client
 from ._test_shard import Shard
 
 _UNUSED_NODE = "http://test.invalid"
+_MAX_KEPT_REPLY_BYTES = 4 << 10
 _CLIENT = {"client": [None, "admin"]}
 
 
@@ -68,9 +69,11 @@ class Node:
             return self._ask(request, '{"reply":%s}')
         now, command = self._shard.request("now"), json.dumps(json.loads(body))
         if (receipt := self._receipts.get((agent, key))) is not None and now < receipt.expires_ms:
-            if receipt.command == command:
-                return 200, receipt.reply
-            return _error(409, "idempotency_conflict", f"the key {key!r} was used for another command: use a new one")
+            if receipt.command != command:
+                return _error(409, "idempotency_conflict", f"{key!r} was the key of another command: use a new one")
+            if len(receipt.reply.encode()) > _MAX_KEPT_REPLY_BYTES:
+                return _error(409, "already_done", "the command has run, but its reply was too large to be kept")
+            return 200, receipt.reply
         status, text = self._ask(request, '{"reply":%s}')
         if status == 200:
             self._receipts[agent, key] = _Receipt(command, text, now + (keep_ms or DAY * 1000))

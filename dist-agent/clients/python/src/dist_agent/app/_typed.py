@@ -21,15 +21,15 @@ from .._errors import DistAgentError, NotFound, NotHappened, Refused, ReplyLost,
 from .._find import ALL, Found, FoundPage, Group, Module, Search, Totals
 from .._requests import Request
 from ._definition import Definition, definition_of
-from ._fields import kind_of, shape_at
+from ._fields import as_operand, as_stored, kind_of, shape_at
 from ._losses import strictness
 from ._methods import Index, Method
-from ._shapes import Reading, Shape
+from ._shapes import DECLARED, Items, Reading, Record, Shape
 from ._values import Refusal, explain
 
 T = TypeVar("T")
 
-_CACHED_MODELS = 256
+_CACHED_TYPES = 256
 _TOTALS: dict[str, tuple[Callable[[Any], Any], ...]] = {
     # The sum, the lowest or highest value, and the mean.
     "time": (str, datetime.fromisoformat, datetime.fromisoformat),
@@ -83,6 +83,29 @@ def _as_error(error: DistAgentError) -> DistAgentError:
     return MethodRefusal(error) if isinstance(error, Refused) and error.code == "refused" else error
 
 
+@lru_cache(_CACHED_TYPES)
+def _has_sets(shape: Shape) -> bool:
+    return any(one.kind == "set" for one in shape.reachable())
+
+
+def _with_sorted_sets(shape: Shape, data: Any) -> Any:
+    """Sorts the sets in stored data, because another process must send the same command for the same key."""
+    options = shape.options()
+    if isinstance(data, list):
+        lists = [one for one in options if isinstance(one, Items) and one.kind != "dict"]
+        if len(lists) == 1:
+            items = list(map(_with_sorted_sets, lists[0]._shapes(), data))
+            return sorted(items, key=to_json) if lists[0].kind == "set" else items
+    elif isinstance(data, dict):
+        objects = [one for one in options if isinstance(one, Record) or one.kind == "dict"]
+        if len(objects) == 1 and isinstance(record := objects[0], Record):
+            shapes = {key: one.shapes[stage] for one in record.members for stage, key in enumerate(one.keys)}
+            return data | {key: _with_sorted_sets(shapes[key], item) for key, item in data.items() if key in shapes}
+        if len(objects) == 1:
+            return {key: _with_sorted_sets(objects[0].parts[-1], item) for key, item in data.items()}
+    return data
+
+
 class TypedCall:
     """A method with its arguments."""
 
@@ -92,7 +115,10 @@ class TypedCall:
             raise TypeError(f"`{method.name}` is an index, which cannot be called: pass it to `find`")
         self._method, self.is_query = method, method.kind == "query"
         with strictness(self.definition.is_strict):
-            self.body = b"{%b:%b}" % (to_json(method.name), method.write(args, kwargs, as_client=True)[1])
+            arguments = method.write(args, kwargs, as_client=True)[1]
+        if _has_sets(record := method.arguments.for_clients.record):
+            arguments = to_json(_with_sorted_sets(record, from_json(arguments)))
+        self.body = b"{%b:%b}" % (to_json(method.name), arguments)
 
     def check_module(self, module: str) -> None:
         """Fails unless the method belongs to this module."""
@@ -149,6 +175,8 @@ class TypedSearch(Search):
             query = TypedCall(options["query"], (), {})
             query.check_module(name)
             options["query"] = from_json(query.body)
+        if agents is not None and isinstance(options.get("where"), list | tuple):
+            options["where"] = [_condition(agents, one) for one in options["where"]]
         if isinstance(fields, type):
             fields, model = _model(fields)
         if fields is not None:
@@ -172,19 +200,32 @@ class TypedSearch(Search):
     def _row(self, row: Found) -> Found:
         value = row.value if self.index is None else self.index.read(row.value)
         answer = row.answer if self.query is None or row.error else self.query.result(row.answer)
-        fields = row.fields and {name: self._field(name, data) for name, data in row.fields.items()}
-        if self.model is not None and self.definition is None:
-            fields = self.model.validate_json(to_json(fields), by_alias=False, by_name=True)
-        elif self.model is not None:
-            fields = self.model.validate_python(fields, by_alias=False, by_name=True, from_attributes=True)
+        if row.fields is None:
+            fields = None
+        elif self.model is None:
+            fields = {name: self._field(name, data) for name, data in row.fields.items()}
+        else:
+            fields = self._instance(self.model, row.fields)
         return replace(row, value=value, answer=answer, fields=fields)
+
+    def _instance(self, model: TypeAdapter[Any], fields: dict[str, Any]) -> Any:
+        """The model reads JSON, so that a validator that it shares with the agents runs only once."""
+        shapes = {name: shape for name in fields if (shape := self._shape(name))}
+        read = {name: one.read(as_stored(one, fields[name]), Reading(DECLARED)) for name, one in shapes.items()}
+        json = to_json(fields | {name: data for name, (data, _) in read.items()})
+        instance = model.validate_json(json, by_alias=False, by_name=True)
+        for name, (_, finishes) in read.items():
+            value = instance[name] if isinstance(instance, dict) else getattr(instance, name)
+            for finish in finishes if finishes and shapes[name].holds(value) else ():
+                finish(value)
+        return instance
 
     def _shape(self, path: str) -> Shape | None:
         return None if self.definition is None else shape_at(self.definition.state.record, path)
 
     def _field(self, path: str, data: object) -> Any:
         shape = self._shape(path)
-        return data if shape is None or data is None else shape.decode(data, Reading(None))
+        return data if shape is None or data is None else shape.decode(as_stored(shape, data), Reading(DECLARED))
 
     def _group_name(self, name: str, data: Any) -> Any:
         path, _, period = name.partition(":")
@@ -201,7 +242,14 @@ class TypedSearch(Search):
         return Totals(totals.count, *(None if data is None else read(data) for read, data in pairs))
 
 
-@lru_cache(_CACHED_MODELS)
+def _condition(agents: Definition, given: Any) -> Any:
+    match given:
+        case [str(path), str(operator), value] if shape := shape_at(agents.state.record, path):
+            return path, operator, as_operand(shape, operator, value)
+    return given
+
+
+@lru_cache(_CACHED_TYPES)
 def _model(cls: type) -> tuple[list[str], TypeAdapter[Any]]:
     if issubclass(cls, BaseModel):
         names = list(cls.model_fields)
@@ -222,6 +270,8 @@ class Fix:
     def __init__(self, quota: str, call: TypedCall, key: str, keep: float | None) -> None:
         if call.is_query:
             raise TypeError("`call_all` got a query: pass a command, or give the query to `find`")
+        if not isinstance(key, str):
+            raise TypeError(f'`key` is {key!r}: pass a text that names this fix, such as "fix-7"')
         self.cls: type = call.definition.cls
         self._quota, self._call = quota, call
         self._request = replace(call.request_for(self._path("any"), key, keep, None), if_exists=True)
@@ -229,6 +279,7 @@ class Fix:
         self._sent: list[str] = []
         self._results: dict[str, Any] = {}
         self._failures: dict[str, DistAgentError] = {}
+        self._unknown: dict[str, DistAgentError] = {}
 
     def search(self, index: Module, options: Mapping[str, Any]) -> Search:
         """Returns the search for the agents."""
@@ -250,9 +301,11 @@ class Fix:
         """Records the results of a round."""
         unfinished: dict[str, DistAgentError] = {}
         for key, result in zip(self._sent, results, strict=True):
+            if isinstance(result, UnknownOutcome):
+                self._unknown[key] = result
             if isinstance(result, NotHappened | UnknownOutcome):
-                unfinished[key] = result
-            elif isinstance(result, Refusal) or not isinstance(result, DistAgentError):
+                unfinished[key] = self._unknown.get(key, result)
+            elif isinstance(result, Refusal | ReplyLost) or not isinstance(result, DistAgentError):
                 self._results[key] = result
             elif not (isinstance(result, NotFound) and result.code == "agent_not_found"):
                 self._failures[key] = result
