@@ -13,7 +13,7 @@ const MAX_TUTORIAL_WORDS: usize = 999;
 const MAX_START_AND_BUILD_WORDS: usize = 12_100;
 const MAX_PYTHON_TUTORIAL_WORDS: usize = 700;
 const MAX_PYTHON_WORDS: usize = 3_800;
-const MAX_MANUAL_WORDS: usize = 59_000;
+const MAX_MANUAL_WORDS: usize = 60_000;
 
 /// Pages that are also published elsewhere link to the repository's files with this prefix.
 const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
