@@ -344,6 +344,11 @@ class Arguments(_Object):
         super().__init__(f"a call of {name}", name, members)
         self._declared = members
         self._partial: dict[str, Arguments] = {}
+        for shape in self.record.reachable():
+            if isinstance(shape, Record) and shape.spellings:
+                # pydantic alone would confuse the fields that share a name.
+                shape.is_in_arguments = self._may_write_nan = True
+                self._reads_plain = self._writes_plain = DECLARED
         for member in self.members:
             for change, old, new in zip(member.changes, member.shapes, member.shapes[1:], strict=False):
                 if change.convert and not change.was and old.json_kinds & new.json_kinds:
