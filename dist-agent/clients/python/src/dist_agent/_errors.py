@@ -33,6 +33,14 @@ class DistAgentError(Exception):
         super().__init__(f"{problem.code}: {problem.message}")
         self.code, self.message, self.status = problem.code, problem.message, problem.status
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, `pickle` and `copy` would pass the text to `__init__`.
+        return _without_init, (type(self), *self.args), vars(self)
+
+
+def _without_init(cls: type[DistAgentError], *args: object) -> DistAgentError:
+    return cls.__new__(cls, *args)
+
 
 class Refused(DistAgentError):
     """The request did not take effect, and a retry would fail again. Fix the request or the agent's code.

@@ -1,6 +1,7 @@
 """Calls and searches agents by their classes. Each test runs on a real node, and on `TestAgents`."""
 
 import asyncio
+import pickle
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -21,6 +22,7 @@ from dist_agent import AsyncClient, Client, Found, NotFound, NotHappened, Refuse
 from dist_agent._classes import call_of
 from dist_agent._core import Kind, Problem
 from dist_agent.app import Agent, Refusal, TestAgents, Was
+from dist_agent.app._typed import MethodRefusal
 
 MONDAY = datetime(2026, 1, 5, tzinfo=UTC)
 
@@ -189,12 +191,21 @@ def test_values_with_their_own_json_do_not_change() -> None:
         assert len(odd.with_options(key="k").call(Odd.echo, 5000)) == 5000
         with pytest.raises(ReplyLost):
             odd.with_options(key="k").call(Odd.echo, 5000)
+        odd.call(Odd.add, people)
+        assert agents.get(Odd, "default", "1").people == people * 2
 
 
 def test_equal_sets_are_sent_alike() -> None:
     # These numbers collide in a set, so its order depends on theirs.
     people = [[Person(title="Ann", skills=set(skills))] for skills in ([0, 8, 16], [16, 8, 0])]
     assert len({call_of(Odd.add, [one], {}).body for one in people}) == 1
+
+
+def test_a_refusal_can_be_sent_to_another_process() -> None:
+    error = MethodRefusal(Refused(Problem(Kind.REFUSED, "refused", "no", 409, refusal={"left": 0})))
+    error.add_note("a note")
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (MethodRefusal, str(error), vars(error))
 
 
 def test_a_reply_of_another_type_says_that_the_command_has_run() -> None:
