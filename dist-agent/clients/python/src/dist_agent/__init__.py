@@ -21,7 +21,7 @@ from ._errors import (
     ReplyLost,
     UnknownOutcome,
 )
-from ._find import Found, FoundPage, Group, Totals
+from ._find import CountOptions, FindOptions, Found, FoundPage, Group, Totals
 from ._history import Change, CollectionChange, HistoryPage, RowChange, SentEffect, TimerChange
 from ._key_changes import KeyChange
 from ._listener import AsyncListener, Listener
@@ -45,9 +45,11 @@ __all__ = [
     "Client",
     "CollectionChange",
     "Command",
+    "CountOptions",
     "DeadLetter",
     "DistAgentError",
     "ExpiryIgnored",
+    "FindOptions",
     "Found",
     "FoundPage",
     "Grant",
