@@ -17,13 +17,6 @@ from test_nodes import MANUAL
 
 TIMEOUT = 60
 
-WITHOUT_ROUTES = """
-HTTPException = Exception
-class FastAPI:
-    get = put = lambda self, path: lambda function: function
-"""
-"""Stands for FastAPI, because the manual's test calls the server's functions directly."""
-
 
 class Reader:
     """Follows the tutorial in a folder."""
@@ -130,7 +123,6 @@ with TestAgents(Room, Shelf, Cart, Chat, Ticket) as agents:
 
 def test_the_web_server_works(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(python_blocks("python/start.md")[0])
-    (tmp_path / "fastapi.py").write_text(WITHOUT_ROUTES)
     for file, block in zip(["web.py", "test_web.py"], python_blocks("python/servers.md"), strict=True):
         (tmp_path / file).write_text(block)
     environment = ENVIRONMENT | {"DIST_AGENT_PROGRAM": node_program()}
