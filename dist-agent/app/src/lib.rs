@@ -17,6 +17,7 @@ mod system;
 pub mod manifest;
 pub mod fields;
 pub mod protocol;
+pub mod task_api;
 // The stored formats.
 pub mod task_call;
 pub mod stored;

@@ -34,6 +34,7 @@ use crate::pipes::Pipes;
 use crate::process::Process;
 use crate::protocol::{Call, CallKind, Ending, Finished, Host};
 use crate::runner::{Fault, MethodRunner, Runner, Starting};
+use crate::task_api::TaskApi;
 
 /// The default number of runners for methods. Two can answer queries while the third runs commands.
 pub const DEFAULT_RUNNERS: usize = 3;
@@ -68,6 +69,8 @@ pub struct Pool {
     supervision: Option<Supervision>,
     /// When a page, or a command with indexes, has last lost its runner, by class.
     joint_loss: Mutex<BTreeMap<String, Instant>>,
+    /// The HTTP interface for the app's tasks.
+    pub task_api: TaskApi,
 }
 
 #[derive(Debug)]
@@ -154,7 +157,7 @@ impl Pool {
         let manifest = Manifest::parse(&line)?;
         let roster = Arc::new(Roster::new(line, wanted, max_growth_bytes));
         roster.add(runner);
-        Ok(Self { manifest, roster, supervision: None, joint_loss: Mutex::default() })
+        Ok(Self { manifest, roster, supervision: None, joint_loss: Mutex::default(), task_api: TaskApi::default() })
     }
 
     /// The manifest that all runners have sent.

@@ -20,12 +20,15 @@ use std::time::Duration;
 
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::{Agents, AgentsConfig, Caller, Delivery, Failure, NotDelivered, SinkAnswer};
+use futures_util::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use self::isolation::{MAX_DEATHS, Runners, StartRunner};
 use self::link::TaskRunner;
-use self::messages::{End, Event, ToRunner};
+use self::messages::{End, Event, MAX_HTTP_REQUESTS, Request, ToRunner};
 use crate::manifest::Manifest;
 use crate::pool::Pool;
+use crate::task_api::{HttpRequest, TaskApi, TaskClient};
 use crate::task_call::TaskCall;
 
 pub use self::link::simulated::SimulatedRunner;
@@ -55,13 +58,13 @@ fn add_sinks(pool: &Pool, registry: &mut Registry, start_runner: StartRunner) ->
     }
     let runners = Arc::new(Runners::start(start_runner)?);
     for task in tasks {
-        let (name, runners) = (task.name.as_str(), runners.clone());
+        let (name, parts) = (task.name.as_str(), (runners.clone(), pool.task_api.clone()));
         if registry.sink_names().contains(&name) {
             return Err(format!("the task {name:?} has the name of a sink or of another task: rename one of them"));
         }
         let own_name = name.to_owned();
         registry
-            .sink_fn(name, PATIENCE, move |agents, delivery| run(runners.clone(), own_name.clone(), agents, delivery))
+            .sink_fn(name, PATIENCE, move |agents, delivery| run(parts.clone(), own_name.clone(), agents, delivery))
             .map_err(|error| format!("rename the task {name:?}: {error}"))?;
     }
     Ok(())
@@ -73,14 +76,14 @@ pub fn configure(manifest: &Manifest, config: AgentsConfig) -> AgentsConfig {
 }
 
 async fn run(
-    runners: Arc<Runners>,
+    (runners, api): (Arc<Runners>, TaskApi),
     name: String,
     agents: Agents,
     delivery: Delivery,
 ) -> Result<SinkAnswer, NotDelivered> {
     let call = TaskCall::parse(&delivery.payload).map_err(NotDelivered::Never)?;
     let patience = agents.sink_patience(&name).unwrap_or(PATIENCE);
-    let task = Task { runners: &runners, agents: &agents, name: &name, delivery: &delivery, call: &call };
+    let task = Task { runners: &runners, api: &api, agents: &agents, name: &name, delivery: &delivery, call: &call };
     task.check_then()?;
     let result = match tokio::time::timeout(patience.saturating_sub(TIMEOUT_MARGIN), task.attempts()).await {
         Ok(result) => result.map_err(NotDelivered::Later)?,
@@ -100,6 +103,7 @@ async fn run(
 /// One delivery to a task's sink.
 struct Task<'a> {
     runners: &'a Runners,
+    api: &'a TaskApi,
     agents: &'a Agents,
     name: &'a str,
     delivery: &'a Delivery,
@@ -178,16 +182,32 @@ impl Task<'_> {
             agent: sender.as_stored(),
             arguments: self.call.arguments.get(),
         });
-        while let Some(event) = attempt.receive().await {
-            match event {
-                Event::End(end) => return Ok(Some(end)),
-                Event::Request(request) => {
-                    let reply = requests::serve(self.agents, sender, self.call, &request).await;
-                    attempt.send(ToRunner::Reply(reply));
-                }
+        let mut open = FuturesUnordered::new();
+        let end = loop {
+            tokio::select! {
+                biased;
+                Some(reply) = open.next() => attempt.send(reply),
+                event = attempt.receive(), if open.len() <= MAX_HTTP_REQUESTS => match event {
+                    Some(Event::End(end)) => break Some(end),
+                    Some(Event::Request(request)) => open.push(self.call_agent(request).left_future()),
+                    Some(Event::Http(number, request)) => open.push(self.call_node(number, request).right_future()),
+                    None => break None,
+                },
             }
-        }
-        Ok(None)
+        };
+        // A command that the task has stopped waiting for must not arrive after its result.
+        while open.next().await.is_some() {}
+        Ok(end)
+    }
+
+    async fn call_agent(&self, request: Request) -> ToRunner<'static> {
+        ToRunner::Reply(requests::serve(self.agents, &self.delivery.sender, self.call, &request).await)
+    }
+
+    async fn call_node(&self, number: u64, request: HttpRequest) -> ToRunner<'static> {
+        let client = TaskClient { task: self.name.to_owned(), quota: self.delivery.sender.quota().to_owned() };
+        let (status, body) = self.api.send(client, request).await;
+        ToRunner::Response { request: number, status, body }
     }
 
     fn count(&self, end: &'static str) {

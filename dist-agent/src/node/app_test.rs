@@ -91,6 +91,9 @@ enum TestCaller {
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum TaskEvent {
+    /// A command or query of the running task, whose result is returned.
+    Command(String),
+    Query(String),
     Stream(String),
     Reply(String),
     Refuse(String),
@@ -178,7 +181,7 @@ impl Test {
             Request::TakeEffects => {
                 self.agents.take_effects().iter().map(|sent| json!([sent.sender, sent.target, sent.bytes])).collect()
             }
-            Request::Task(id, payload, event) => self.act_as_task(&AgentId::from_stored(&id)?, &payload, event)?.into(),
+            Request::Task(id, payload, event) => self.act_as_task(&AgentId::from_stored(&id)?, &payload, event)?,
         })
     }
 
@@ -217,25 +220,37 @@ impl Test {
         String::from_utf8(json).map_err(failed)
     }
 
-    fn act_as_task(&mut self, id: &AgentId, payload: &str, event: TaskEvent) -> Result<(), ApiError> {
+    fn act_as_task(&mut self, id: &AgentId, payload: &str, event: TaskEvent) -> Result<Value, ApiError> {
         let (call, codec) = (TaskCall::parse(payload.as_bytes()).map_err(invalid)?, self.codec(id.module())?);
+        let caller = Caller::Sink(call.task.clone());
         let answer = match event {
+            TaskEvent::Command(json) => {
+                let command = (codec.version(), call.request(&json).map_err(invalid)?);
+                return Ok(codec.reply(&self.agents.command(id, command, caller)?).map_err(failed)??.get().into());
+            }
+            TaskEvent::Query(_) if self.agents.state(id).is_none() => {
+                return Err(ApiError::refused(stored::AGENT_ENDED));
+            }
+            TaskEvent::Query(json) => {
+                let answer = self.agents.query(id, call.request(&json).map_err(invalid)?, &caller)?;
+                return Ok(codec.answer(&answer).map_err(failed)??.get().into());
+            }
             TaskEvent::Stream(message) => Ok(Some((codec.version(), call.stream(&message).map_err(invalid)?))),
             TaskEvent::Reply(result) => call.answer(Ok(result.as_str())),
             TaskEvent::Refuse(refusal) => call.answer(Err(Failure::Refused(refusal))),
             TaskEvent::Fail(text) => call.answer(Err(Failure::Other(text))),
         };
         if answer.is_err() && self.agents.state(id).is_none_or(|state| !call.belongs_to(state.bytes)) {
-            return Ok(());
+            return Ok(Value::Null);
         }
         let dead = |reason: String| failed(format!("the task becomes a dead letter ({reason}): add `or_else`"));
         if let Some(command) = answer.map_err(dead)? {
-            let reply = self.agents.command(id, command, Caller::Sink(call.task))?;
+            let reply = self.agents.command(id, command, caller)?;
             if stored::reply(&reply) != Some(Err(stored::AGENT_ENDED)) {
                 codec.reply(&reply).map_err(failed)??;
             }
         }
-        Ok(())
+        Ok(Value::Null)
     }
 
     fn codec(&self, module: &str) -> Result<Arc<dyn Codec>, ApiError> {

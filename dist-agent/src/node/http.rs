@@ -1,6 +1,7 @@
 //! The HTTP server of a node: its routes, and the middleware that all routes share.
 
 pub(crate) mod call_routes;
+pub(crate) mod for_tasks;
 pub(crate) mod own_routes;
 pub(crate) mod readiness;
 pub(crate) mod plain_page;
@@ -69,6 +70,7 @@ use super::measuring::Measurements;
 use super::measuring::history::TimeLine;
 use super::traces;
 use crate::node::json::methods::add_to_openapi;
+use crate::node::json::searches::describe_state;
 
 pub(crate) use self::admission::Admission;
 pub use self::admission::EndUser;
@@ -373,6 +375,10 @@ async fn openapi(State(shared): State<Shared>) -> Response {
         for module in shared.codecs.names() {
             let methods = shared.codecs.get(module).and_then(|codec| codec.description());
             methods.into_iter().for_each(|methods| add_to_openapi(&mut openapi, module, methods));
+            let view = shared.serving().ok().and_then(|serving| serving.agents.registry().view(module).cloned());
+            if let Some(view) = view.filter(|_| shared.codecs.shows(module)) {
+                openapi["x-states"][module] = describe_state(&view);
+            }
         }
         format!("{openapi:#}")
     };

@@ -25,6 +25,7 @@ use super::host_names::{UnknownHost, address_of};
 use super::http::auth::follow;
 use super::http::call_routes::CallRoutes;
 use super::http::connections::{self, Routes};
+use super::http::for_tasks;
 use super::http::own_routes::OwnRoutes;
 use super::http::readiness::Readiness;
 use super::http::state::{COMMIT_ATTRIBUTE, HTTP_ATTRIBUTE, STARTED_ATTRIBUTE, Serving, VERSION_ATTRIBUTE};
@@ -134,6 +135,9 @@ impl Server {
         let clients = admission.clients.clone();
         let own_routes = OwnRoutes::new(shared.clone(), admission.clone());
         let router = router(shared.clone(), admission.clone());
+        if let Some(pool) = &parts.app {
+            for_tasks::serve(&pool.task_api, router.clone());
+        }
         let router = if parts.own.has_routes() { own_routes.beside(router) } else { router };
         let routes = Routes { router, shortcut: Some(Arc::new(CallRoutes { shared: shared.clone(), admission })) };
         let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));

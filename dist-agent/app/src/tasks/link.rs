@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rafted_value::Backoff;
 use tokio::sync::{mpsc, watch};
 
-use super::messages::{Event, ToRunner};
+use super::messages::{Event, MAX_HTTP_REQUESTS, ToRunner};
 use crate::pipes::{PipeError, Sender};
 use crate::pool::Pool;
 use crate::runner::{MEMORY_CHECK_INTERVAL, Runner};
@@ -30,8 +30,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(2);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a silent runner's process is checked. If it has forked, its pipe stays open after its death.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// An attempt has at most one open request, and one end.
-const MAX_UNREAD_EVENTS: usize = 2;
+/// The open requests of an attempt, and its end.
+const MAX_UNREAD_EVENTS: usize = MAX_HTTP_REQUESTS + 2;
 
 /// A handle of a runner of tasks, which stays valid when that runner is replaced. Dropping it ends the runner.
 pub(super) struct TaskRunner(watch::Receiver<State>);
@@ -44,7 +44,7 @@ enum State {
 
 /// The connection to one process. Dropping it ends the attempts, and closes the pipe.
 struct Link {
-    /// This queue needs no limit of its own. It holds at most a start or reply and a cancellation for each attempt.
+    /// This queue needs no limit of its own. For each attempt, it holds at most a few replies and a cancellation.
     lines: mpsc::UnboundedSender<String>,
     attempts: BTreeMap<u64, mpsc::Sender<Event>>,
     last_number: u64,
@@ -197,5 +197,5 @@ fn write_lines(mut sender: Sender, mut queued: mpsc::UnboundedReceiver<String>) 
 fn pass_on_event(line: &[u8], link: &Mutex<Link>) -> Result<(), String> {
     let (number, event) = Event::parse(line).map_err(|error| format!("it has sent an invalid message: {error}"))?;
     let is_full = link.lock().attempts.get(&number).is_some_and(|events| events.try_send(event).is_err());
-    if is_full { Err("it has sent a request before the reply to the previous one".to_owned()) } else { Ok(()) }
+    if is_full { Err("it has too many open requests".to_owned()) } else { Ok(()) }
 }

@@ -3,26 +3,36 @@
 //!
 //! | sender | kind | further members of the head | body |
 //! |---|---|---|---|
-//! | node | `start` | `task`, `id`, `agent` | the arguments |
+//! | node | `start` | `task`, `id`, `agent`, `max_requests` | the arguments |
 //! | node | `cancel` | | |
 //! | runner | `command`, `query` | | a request to the task's agent: `{"method":{..}}` |
 //! | runner | `stream` | | a message for the agent's listeners |
 //! | node | `done`, `refused` | | the reply to a request, or its refusal |
 //! | node | `failed` | `code`, `message` | |
+//! | runner | `http` | `request`, `method`, `path`, `headers` | the body of a request to the HTTP interface |
+//! | node | `http` | `request`, `status` | the body of the response |
 //! | runner | `done`, `refused` | | the task's result, or its refusal |
 //! | runner | `failed` | `message`, `traceback`, `is_final` | |
 //! | runner | `unable` | `message` | |
 //!
-//! An attempt waits for the reply to each request before it sends the next one, which bounds the node's memory. Both
-//! sides ignore messages for an attempt that has ended.
+//! An attempt has at most one open request to its agent, and `max_requests` to the HTTP interface, which it numbers.
+//! That bounds the node's memory. Both sides ignore messages for an attempt that has ended.
+
+use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
+use crate::task_api::HttpRequest;
+
+/// The number of open HTTP requests that an attempt may have.
+pub(super) const MAX_HTTP_REQUESTS: usize = 8;
+
 pub(super) enum ToRunner<'a> {
     Start { task: &'a str, id: &'a str, agent: &'a str, arguments: &'a str },
     Reply(Reply),
+    Response { request: u64, status: u16, body: String },
     Cancel,
 }
 
@@ -37,6 +47,7 @@ pub(super) enum Reply {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Request(Request),
+    Http(u64, HttpRequest),
     End(End),
 }
 
@@ -75,11 +86,23 @@ struct Head {
     is_final: bool,
 }
 
+#[derive(Deserialize)]
+struct HttpHead {
+    request: u64,
+    method: String,
+    path: String,
+    headers: BTreeMap<String, String>,
+}
+
 impl ToRunner<'_> {
     pub(super) fn line(&self, number: u64) -> String {
         let (mut head, body) = match self {
             Self::Start { task, id, agent, arguments } => {
-                (json!({"kind": "start", "task": task, "id": id, "agent": agent}), *arguments)
+                let most = MAX_HTTP_REQUESTS;
+                (json!({"kind": "start", "task": task, "id": id, "agent": agent, "max_requests": most}), *arguments)
+            }
+            Self::Response { request, status, body } => {
+                (json!({"kind": "http", "request": request, "status": status}), body.as_str())
             }
             Self::Reply(Reply::Done(reply)) => (json!({"kind": "done"}), reply.as_str()),
             Self::Reply(Reply::Refused(refusal)) => (json!({"kind": "refused"}), refusal.as_str()),
@@ -107,6 +130,11 @@ impl Event {
             "command" => Self::Request(Request::Command(json()?)),
             "query" => Self::Request(Request::Query(json()?)),
             "stream" => Self::Request(Request::Stream(json()?)),
+            "http" => {
+                let HttpHead { request, method, path, headers } =
+                    serde_json::from_str(head).map_err(|error| error.to_string())?;
+                Self::Http(request, HttpRequest { method, path, headers, body: body.to_owned() })
+            }
             "done" => Self::End(End::Done(json()?)),
             "refused" => Self::End(End::Refused(json()?)),
             "failed" => Self::End(End::Failed { message, traceback, is_final }),

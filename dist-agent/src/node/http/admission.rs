@@ -72,6 +72,10 @@ enum Needs<'a> {
     },
 }
 
+/// The client of a request that the node itself has built. It needs no token.
+#[derive(Clone)]
+pub(super) struct OwnClient(pub(super) Arc<ApiClient>);
+
 /// The state for admitting requests: the known clients, and the limit on open requests. Clones share the limit.
 #[derive(Clone)]
 pub(crate) struct Admission {
@@ -139,14 +143,19 @@ impl Admission {
         request: &Request,
         needs: Needs<'_>,
     ) -> Result<(OwnedSemaphorePermit, Option<Arc<ApiClient>>), ApiError> {
-        self.check_site(request, !request.method().is_safe())?;
-        let Some(clients) = &self.clients else { return Ok((self.permit(request)?, None)) };
-        let clients = clients.borrow().clone();
-        let client = identify(&clients, request.headers(), request.extensions().get())?;
+        let client = match request.extensions().get() {
+            Some(OwnClient(client)) => client.clone(),
+            None => {
+                self.check_site(request, !request.method().is_safe())?;
+                let Some(clients) = &self.clients else { return Ok((self.permit(request)?, None)) };
+                let clients = clients.borrow().clone();
+                identify(&clients, request.headers(), request.extensions().get())?.clone()
+            }
+        };
         if let Needs::Role { role, quota } = needs {
-            authorize(client, role, quota)?;
+            authorize(&client, role, quota)?;
         }
-        Ok((self.permit(request)?, Some(client.clone())))
+        Ok((self.permit(request)?, Some(client)))
     }
 
     /// Checks a command or query that has bypassed the router.
@@ -166,7 +175,8 @@ impl Admission {
         let asks_for_itself =
             request.extensions().get::<MatchedPath>().is_some_and(|path| path.as_str() == routes::WHO_AM_I.route.path);
         // Read the quota from the decoded path, as the handlers do. If the path cannot be decoded, there is no quota.
-        let path = if self.clients.is_some() { request.extract_parts::<RawPathParams>().await.ok() } else { None };
+        let has_client = self.clients.is_some() || request.extensions().get::<OwnClient>().is_some();
+        let path = if has_client { request.extract_parts::<RawPathParams>().await.ok() } else { None };
         let quota = path.iter().flatten().find(|(name, _)| *name == "quota").map(|(_, quota)| quota);
         let needs = if asks_for_itself { Needs::KnownClient } else { Needs::Role { role, quota } };
         let (permit, client) = self.check(request, needs)?;

@@ -12,12 +12,14 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
-from .._core import Kind, Problem
+from .._async import AsyncClient
+from .._core import Answer, Kind, Lost, Problem
 from .._errors import DistAgentError
 from ._losses import strictness
 from ._methods import Method
 from ._outputs import refusal_json
 from ._stored import Writing
+from ._task_cluster import TaskClient
 from ._tasks import Task
 from ._values import AgentId, Refusal, explain, summary_of, traceback_of
 
@@ -28,6 +30,7 @@ BLOCKED_WARNING_SECONDS = 2
 BLOCKED_EXIT_SECONDS = 60
 """A blocked loop ends the process after this time, so that the node can move the other tasks before they time out."""
 WANTED_OPEN_FILES = 65_536
+_ENDED = "the task has ended: await each call of `task.cluster` before the task returns"
 
 
 def serve_tasks(
@@ -45,7 +48,7 @@ async def _serve(tasks: dict[str, Method], calls: int, results: int, strict_modu
     running: dict[int, tuple[_Attempt, asyncio.Task[None]]] = {}
 
     def start(number: int, head: dict[str, Any], arguments: bytes) -> None:
-        attempt = _Attempt(number, results)
+        attempt = _Attempt(number, results, head.get("max_requests", 0))
         # The task copies the current context.
         with strictness(AgentId.parse(head["agent"]).module in strict_modules):
             future = loop.create_task(attempt.run(tasks[head["task"]], head, arguments), name=head["task"])
@@ -71,15 +74,19 @@ async def _serve(tasks: dict[str, Method], calls: int, results: int, strict_modu
 class _Attempt:
     """The messages of one run of a task."""
 
-    def __init__(self, number: int, results: int) -> None:
-        self._number, self._results = number, results
+    def __init__(self, number: int, results: int, max_requests: int) -> None:
+        self._number, self._results, self._max_requests = number, results, max_requests
         self._is_closed = False
         # Only a reply frees the turn, even if its request was cancelled. So no request gets the reply to another one.
         self._turn = asyncio.Lock()
         self._reply: asyncio.Future[tuple[dict[str, Any], bytes]] | None = None
+        # The same holds for the requests to the HTTP interface, of which several may be open.
+        self._http_turns = asyncio.Semaphore(max_requests)
+        self._responses: dict[int, asyncio.Future[Answer | Lost]] = {}
+        self._last_request = 0
 
     async def run(self, method: Method, head: dict[str, Any], arguments: bytes) -> None:
-        task = Task(head["id"], AgentId.parse(head["agent"]), self._request)
+        task = Task(head["id"], AgentId.parse(head["agent"]), self._request, self._connect)
         sending = asyncio.create_task(task._stream.send_all())
         try:
             with Writing({}):
@@ -93,6 +100,9 @@ class _Attempt:
             self.close()
 
     def receive(self, head: dict[str, Any], body: bytes) -> None:
+        if head.get("kind") == "http":
+            self._respond(head["request"], Answer(head["status"], body))
+            return
         reply, self._reply = self._reply, None
         if reply is not None:
             if not reply.cancelled():
@@ -105,6 +115,33 @@ class _Attempt:
         if self._reply is not None:
             self._reply.cancel()
             self.receive({}, b"")
+        for request in list(self._responses):
+            self._respond(request, Lost(_ENDED, was_sent=True))
+
+    def _connect(self) -> AsyncClient:
+        if not self._max_requests:
+            raise RuntimeError("this node is too old for `task.cluster`: upgrade it, or create an `AsyncClient`")
+        return TaskClient(self._exchange)
+
+    async def _exchange(self, head: Callable[[], dict[str, object]], body: bytes) -> Answer | Lost:
+        await self._http_turns.acquire()
+        try:
+            if self._is_closed:
+                self._http_turns.release()
+                return Lost(_ENDED, was_sent=False, is_permanent=True)
+            self._last_request += 1
+            self._send(head() | {"kind": "http", "request": self._last_request}, body)
+        except BaseException:
+            self._http_turns.release()
+            raise
+        self._responses[self._last_request] = asyncio.get_running_loop().create_future()
+        return await self._responses[self._last_request]
+
+    def _respond(self, request: int, result: Answer | Lost) -> None:
+        if (response := self._responses.pop(request, None)) is not None:
+            if not response.cancelled():
+                response.set_result(result)
+            self._http_turns.release()
 
     async def _request(self, kind: str, body: bytes) -> bytes:
         _checked("call", body)

@@ -1,4 +1,4 @@
-"""The first argument of a task: its id, its stream to the listeners, and its agent."""
+"""The first argument of a task: its id, its stream to the listeners, its agent, and a client for other agents."""
 
 import asyncio
 import secrets
@@ -6,10 +6,12 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 from pydantic_core import to_json
 
+from .._async import AsyncClient
 from ._definition import definition_of
 from ._values import AgentId, Refusal
 
@@ -44,9 +46,19 @@ class Task:
     agent: "TaskAgent"
     """The agent that has started the task."""
 
-    def __init__(self, task_id: str, agent: AgentId, request: Request) -> None:
+    def __init__(self, task_id: str, agent: AgentId, request: Request, connect: Callable[[], AsyncClient]) -> None:
         self.id, self.attempt, self.agent = task_id, secrets.token_hex(6), TaskAgent(agent, request)
         self._stream = Stream({"stream": self.id, "attempt": self.attempt}, request)
+        self._connect = connect
+
+    @cached_property
+    def cluster(self) -> AsyncClient:
+        """A client for the agents of the task's own tenant, `task.agent.id.quota`. It has the role `write`.
+
+        It has commands, queries and searches, but no streams. If the task runs again, so do its commands, unless they
+        have a key: `with_options(key=task.id)`.
+        """
+        return self._connect()
 
     def stream(self, text: str) -> None:
         """Sends text to the agent's listeners, as `{"stream": ID, "attempt": ATTEMPT, "text": TEXT}`.

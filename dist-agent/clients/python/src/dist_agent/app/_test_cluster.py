@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from copy import copy
 from typing import Any, NamedTuple, cast
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -14,11 +15,11 @@ from .._core import Answer, Kind, Problem, Send
 from .._errors import NotFound, NotHappened
 from .._requests import DAY, Request, Seen, query
 from .._sync import Client
+from ._task_cluster import TaskClient
 from ._test_shard import Shard
 
 _UNUSED_NODE = "http://test.invalid"
 _MAX_KEPT_REPLY_BYTES = 4 << 10
-_CLIENT = {"client": [None, "admin"]}
 
 
 class _Receipt(NamedTuple):
@@ -33,21 +34,31 @@ class Node:
     def __init__(self, shard: Shard) -> None:
         self._shard = shard
         self._receipts: dict[tuple[str, str], _Receipt] = {}
+        self._caller: object = {"client": [None, "admin"]}
+        self._quota: str | None = None
+
+    def for_task(self, task: str, quota: str) -> Node:
+        """Returns the node as `task.cluster` sees it."""
+        node = copy(self)
+        node._caller, node._quota = {"client": [f"task:{task}", "write"]}, quota
+        return node
 
     def answer(self, request: Request[Any]) -> Answer:
         url, body = urlsplit(request.path), (request.body or b"").decode()
         match request.method, [unquote(part) for part in url.path.split("/")[2:]]:
+            case method, [_, quota, *_] if self._quota is not None and (quota != self._quota or method == "PUT"):
+                status, text = _error(403, "forbidden", f"this task may use only the agents of {self._quota!r}")
             case "POST", ["agents", quota, module, key, "command"]:
                 status, text = self._command(f"{quota}/{module}/{key}", body, request.key, request.keep_ms)
             case "POST", ["agents", quota, module, key, "query"]:
-                status, text = self._ask({"query": [f"{quota}/{module}/{key}", _CLIENT, body]}, '{"answer":%s}')
+                status, text = self._ask({"query": [f"{quota}/{module}/{key}", self._caller, body]}, '{"answer":%s}')
             case "POST", ["agents", quota]:
                 results = ",".join(self._item(quota, item) for item in json.loads(body)["commands"])
                 status, text = 200, f'{{"results":[{results}]}}'
             case "POST", ["find", quota, module, index, *count]:
                 page = {name: int(one) if name == "limit" else one for name, one in parse_qsl(url.query)}
-                search = {"names": [quota, module, index], "is_count": bool(count), "body": body, "caller": _CLIENT}
-                status, text = self._ask({"search": search | page})
+                search = {"names": [quota, module, index], "is_count": bool(count), "body": body}
+                status, text = self._ask({"search": {**search, **page, "caller": self._caller}})
             case "PUT", ["quotas", _]:
                 status, text = 204, ""
             case _:
@@ -64,7 +75,7 @@ class Node:
         return f'{{"status":{status},{text[1:]}'
 
     def _command(self, agent: str, body: str, key: str | None, keep_ms: int | None) -> tuple[int, str]:
-        request = {"command": [agent, _CLIENT, body]}
+        request = {"command": [agent, self._caller, body]}
         if key is None:
             return self._ask(request, '{"reply":%s}')
         now, command = self._shard.request("now"), json.dumps(json.loads(body))
@@ -168,3 +179,10 @@ class LocalAsyncClient(AsyncClient):
     async def _stream(self, request: Request[None], *_args: object, **_kwargs: object) -> AsyncGenerator[Any]:
         for seen in _watch(self._blocking, request):
             yield seen
+
+
+class LocalTaskClient(LocalAsyncClient):
+    """Stands for `task.cluster` in a test."""
+
+    keyspace = TaskClient.keyspace
+    _stream = TaskClient._stream

@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 from uuid import uuid4
 
@@ -18,9 +18,11 @@ from ._definition import definition_of
 from ._losses import strictness
 from ._methods import Method
 from ._outputs import refusal_json
-from ._test_cluster import LocalAsyncClient, LocalClient, Node
+from ._stored import Writing
+from ._tasks import Task
+from ._test_cluster import LocalAsyncClient, LocalClient, LocalTaskClient, Node
 from ._test_shard import Shard
-from ._values import EPOCH, MILLISECOND, AgentId, Caller, any_json
+from ._values import EPOCH, MILLISECOND, AgentId, Caller, Refusal, any_json
 
 A = TypeVar("A", bound=Agent)
 R = TypeVar("R")
@@ -37,19 +39,43 @@ class _Effect(NamedTuple):
 
 
 class TakenTask(Generic[R]):
-    """A task that an agent has started. Its function does not run: the test decides how the task ends."""
+    """A task that an agent has started. The test decides how the task ends, or runs its function."""
 
     agent: AgentId
     """The agent that has started the task."""
     arguments: dict[str, Any]
     """The task's arguments by name."""
 
-    def __init__(self, shard: Shard, method: Method, effect: _Effect, app: App) -> None:
-        self._shard, self._method, self._payload = shard, method, effect.payload.decode()
+    def __init__(self, agents: "TestAgents", method: Method, effect: _Effect) -> None:
+        self._shard, self._node, app = agents._shard, agents._node, agents._app
+        self._method, self._payload = method, effect.payload.decode()
         self._id, self._has_ended = uuid4().hex, False
         self.agent = AgentId.parse(effect.sender)
         self._is_strict = self.agent.module in app.strict_modules
-        self.arguments = method.decode(any_json(json.loads(self._payload)["arguments"]))
+        self.arguments = self._read_arguments()
+
+    async def run(self) -> None:
+        """Runs the task's function once, and ends the task with its result or `Refusal`: `asyncio.run(taken.run())`.
+
+        `task.agent` and `task.cluster` reach the agents of the test. Any other exception reaches the test, and the task
+        stays open, so that you can run it again.
+        """
+
+        async def request(kind: str, body: bytes) -> bytes:
+            return str(self._send(kind, body.decode())).encode()
+
+        node = self._node.for_task(self._method.stored_name, self.agent.quota)
+        task = Task(self._id, self.agent, request, lambda: LocalTaskClient(node))
+        end: Callable[[], None]
+        try:
+            with strictness(self._is_strict), Writing({}):
+                end = partial(self.reply, await self._method.function(task, **self._read_arguments()))
+        except Refusal as refusal:
+            end = partial(self.refuse, refusal.value)
+        finally:
+            task._stream.close()
+            await task._stream.send_all()
+        end()
 
     def stream(self, text: str) -> None:
         """Sends text to the agent's listeners, like `task.stream`."""
@@ -69,11 +95,14 @@ class TakenTask(Generic[R]):
         """Ends the task as if all its attempts had raised exceptions, and runs its `or_else`."""
         self._send("fail", text)
 
-    def _send(self, event: str, text: str) -> None:
+    def _read_arguments(self) -> dict[str, Any]:
+        return self._method.decode(any_json(json.loads(self._payload)["arguments"]))
+
+    def _send(self, event: str, text: str) -> object:
         if self._has_ended:
             raise RuntimeError(f"this call of `{self._method.name}` has ended: take the next one with `take_task`")
-        self._has_ended = event != "stream"
-        self._shard.request({"task": [str(self.agent), self._payload, {event: text}]})
+        self._has_ended = event in ("reply", "refuse", "fail")
+        return self._shard.request({"task": [str(self.agent), self._payload, {event: text}]})
 
 
 class TestAgents:
@@ -205,7 +234,7 @@ class TestAgents:
         """Returns the oldest call of a task that the test has not taken yet. Fails if there is none."""
         method = Method(task)
         for effect in self._take(method.stored_name, limit=1):
-            return TakenTask(self._shard, method, effect, self._app)
+            return TakenTask(self, method, effect)
         others = sorted({effect.target for effect in self._effects})
         raise AssertionError(f"no call of the task `{task.__name__}` is waiting; the waiting effects go to {others}")
 
@@ -213,7 +242,7 @@ class TestAgents:
         """Returns all calls of a task that the test has not taken yet."""
         method = Method(task)
         effects = self._take(method.stored_name)
-        return [TakenTask(self._shard, method, effect, self._app) for effect in effects]
+        return [TakenTask(self, method, effect) for effect in effects]
 
     def take_deliveries(self, sink: str) -> list[bytes]:
         """Returns the payloads for a sink since the last call."""
