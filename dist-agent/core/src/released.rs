@@ -16,6 +16,9 @@ pub(crate) mod saved_cell;
 mod tests;
 #[cfg(test)]
 #[cfg(feature = "node")]
+mod sixth_tests;
+#[cfg(test)]
+#[cfg(feature = "node")]
 mod fifth_tests;
 #[cfg(test)]
 #[cfg(feature = "node")]

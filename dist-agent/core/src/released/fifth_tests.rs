@@ -1,7 +1,7 @@
 //! Checks the exact bytes of enum variants that forms 5 have added.
 
 use expect_test::expect_file;
-use rafted_value::encode_to_vec;
+use rafted_value::{WireError, encode_to_vec};
 
 use crate::released::command::AgentCommand;
 use crate::stored::effects::VersionedCommand;
@@ -22,6 +22,12 @@ fn the_variants_for_effects_have_these_bytes() {
         ("IfExists", encode_to_vec(&Sender::IfExists { agent: "q/m/a".into(), then: Some(command()) })),
         ("SinkIfExists", encode_to_vec(&Sender::SinkIfExists { name: "mail".into(), answers: Some(effect) })),
     ];
+    let text = as_text(samples);
+    expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/src/released/samples/fifth_variants.txt")].assert_eq(&text);
+}
+
+/// Writes each name, and its bytes in hexadecimal.
+pub(super) fn as_text<'a>(samples: impl IntoIterator<Item = (&'a str, Result<Vec<u8>, WireError>)>) -> String {
     let mut text = String::new();
     for (name, bytes) in samples {
         text += &format!("{name}\n");
@@ -30,5 +36,5 @@ fn the_variants_for_effects_have_these_bytes() {
             text.push('\n');
         }
     }
-    expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/src/released/samples/fifth_variants.txt")].assert_eq(&text);
+    text
 }
