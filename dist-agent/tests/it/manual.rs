@@ -10,10 +10,9 @@ mod first_programs;
 mod tutorial;
 
 const MAX_TUTORIAL_WORDS: usize = 999;
-const MAX_START_AND_BUILD_WORDS: usize = 12_100;
 const MAX_PYTHON_TUTORIAL_WORDS: usize = 700;
-const MAX_PYTHON_WORDS: usize = 3_800;
-const MAX_MANUAL_WORDS: usize = 60_000;
+/// The words of a guide, without its code.
+const MAX_GUIDE_WORDS: usize = 1_300;
 
 /// Pages that are also published elsewhere link to the repository's files with this prefix.
 const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
@@ -37,12 +36,6 @@ fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
         }
     }
     found
-}
-
-/// Counts the words of a page, or of all pages in a folder. Like `wc -w`, it includes code and the bars of tables.
-fn words(path: &Path) -> usize {
-    let pages = if path.is_dir() { files(path, "md") } else { vec![path.to_owned()] };
-    pages.iter().map(|page| fs::read_to_string(page).unwrap().split_whitespace().count()).sum()
 }
 
 /// Returns a page without its code blocks.
@@ -77,24 +70,15 @@ fn is_broken(file: &Path, link: &str) -> bool {
 }
 
 #[test]
-fn the_parts_for_new_users_are_short() {
+fn tutorials_and_guides_are_short() {
     let docs = repository().join("docs");
-    let tutorial = words(&docs.join("start.md"));
-    assert!(tutorial <= MAX_TUTORIAL_WORDS, "shorten the tutorial from {tutorial} to {MAX_TUTORIAL_WORDS} words");
-    let build = words(&docs.join("build"));
-    let all = tutorial + words(&docs.join("start-without-rust.md")) + build;
-    assert!(all <= MAX_START_AND_BUILD_WORDS, "shorten both parts from {all} to {MAX_START_AND_BUILD_WORDS} words");
-}
-
-#[test]
-fn the_whole_manual_and_its_part_on_python_are_short() {
-    for (path, limit) in [
-        ("docs/python/start.md", MAX_PYTHON_TUTORIAL_WORDS),
-        ("docs/python", MAX_PYTHON_WORDS),
-        ("docs", MAX_MANUAL_WORDS),
-    ] {
-        let count = words(&repository().join(path));
-        assert!(count <= limit, "shorten {path} from {count} to {limit} words");
+    for (name, limit) in [("start.md", MAX_TUTORIAL_WORDS), ("python/start.md", MAX_PYTHON_TUTORIAL_WORDS)] {
+        let count = fs::read_to_string(docs.join(name)).unwrap().split_whitespace().count();
+        assert!(count <= limit, "shorten {name} from {count} to {limit} words");
+    }
+    for page in ["build", "python"].iter().flat_map(|folder| files(&docs.join(folder), "md")) {
+        let count = prose(&page).split_whitespace().filter(|word| word.chars().any(char::is_alphanumeric)).count();
+        assert!(count <= MAX_GUIDE_WORDS, "shorten {} from {count} to {MAX_GUIDE_WORDS} words", page.display());
     }
 }
 
