@@ -1,9 +1,9 @@
-//! Turns the fields in a manifest into the view with which the node searches an app's states.
+//! Turns the fields in a manifest into the views with which the node reads an app's states and rows.
 
 use dist_agent_core::selecting::{Field, Missing, Shape, ShowState, View};
 use serde::Deserialize;
 
-use crate::stored;
+use crate::{keys, stored};
 
 /// A type in a state. Types refer to each other by their positions.
 #[derive(Debug, Clone, Deserialize)]
@@ -57,6 +57,24 @@ pub(crate) fn view(shapes: &[ShapeManifest]) -> Option<View> {
     let show: ShowState = |state| stored::state(state).map(|json| Some(json.into())).map_err(|error| error.to_string());
     let view = View { shapes: shapes.iter().cloned().map(shape).collect(), show, is_stored: true };
     (!shapes.is_empty()).then_some(view)
+}
+
+/// Returns the views of the keys and of the values in a collection.
+pub(crate) fn row_views(shapes: &[ShapeManifest], is_list: bool) -> (View, View) {
+    let of_list: ShowState = |key| {
+        stored::item_number(key.bytes).map(|number| Some(number.to_string().into())).map_err(|error| error.to_string())
+    };
+    let of_map: ShowState = |key| {
+        let mut json = Vec::new();
+        keys::show(&mut { key.bytes }, &mut json).ok_or_else(|| stored::other_row().to_string())?;
+        String::from_utf8(json).map(|json| Some(json.into())).map_err(|error| error.to_string())
+    };
+    let show: ShowState = |row| {
+        let (version, json) = stored::row(row.bytes).ok_or_else(|| stored::other_row().to_string())?;
+        Ok((version == row.version).then_some(json.into()))
+    };
+    let key = View { shapes: Vec::new(), show: if is_list { of_list } else { of_map }, is_stored: false };
+    (key, View { shapes: shapes.iter().cloned().map(shape).collect(), show, is_stored: true })
 }
 
 fn shape(described: ShapeManifest) -> Shape {

@@ -126,6 +126,9 @@ pub struct CollectionManifest {
     /// The schema of the values.
     #[serde(default)]
     pub value: Value,
+    /// The types in a value, for exports. The first one is the value.
+    #[serde(default)]
+    pub fields: Vec<ShapeManifest>,
 }
 
 /// The kinds of collections.

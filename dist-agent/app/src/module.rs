@@ -15,10 +15,13 @@ use std::time::Duration;
 use dist_agent_core::agent::effects::UNVERSIONED;
 use dist_agent_core::agent::failure::JsonReply;
 use dist_agent_core::agent::indexes::{Index, IndexValues};
-use dist_agent_core::agent::module::{Inputs, Module, Ran, Work, dynamic, refuse_outsider, visit_rows_with};
+use dist_agent_core::agent::module::{
+    Converter as _, Inputs, Module, Ran, Work, dynamic, refuse_outsider, visit_rows_with,
+};
 use dist_agent_core::agent::versions::conversions::ModuleType;
 use dist_agent_core::error::cause::RequestError;
 use dist_agent_core::runner_gate::RunnerGate;
+use dist_agent_core::selecting::{RowView, View};
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
 use dist_agent_core::stored::conversion::{OldData, RowPlace};
 use dist_agent_core::stored::effects::VersionedCommand;
@@ -31,7 +34,7 @@ use self::calls::{Calls, Converting};
 use self::classes::{Class, Classes, Request};
 use self::indexes::IndexCalls;
 use self::returned::ReturnedIndexes;
-use crate::manifest::{IndexManifest, ModuleManifest};
+use crate::manifest::{CollectionKind, CollectionManifest, IndexManifest, ModuleManifest};
 use crate::pool::Pool;
 use crate::stored::{self, Invocation};
 use crate::task_call::TaskCall;
@@ -338,8 +341,20 @@ impl Module for AppModule {
         Some(dynamic::with_header(self.version(), dynamic::without_header(reply).to_vec()))
     }
 
-    fn view(&self) -> Option<dist_agent_core::selecting::View> {
+    fn view(&self) -> Option<View> {
         crate::fields::view(&self.manifest().fields)
+    }
+
+    fn row_views(&self) -> Vec<RowView> {
+        let view = |declared: &'static CollectionManifest| {
+            let (key, value) = crate::fields::row_views(&declared.fields, declared.kind == CollectionKind::List);
+            RowView { name: &declared.name, stored_name: &declared.stored_name, key, value }
+        };
+        self.manifest().collections.iter().map(view).collect()
+    }
+
+    fn convert_rows(&self, inputs: Inputs<'_>, name: &str, rows: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, HandlerError> {
+        Converting { calls: self.calls(inputs), work: Work::Convert }.rows(name, rows)
     }
 
     fn indexes(&self) -> Vec<Index> {

@@ -11,6 +11,7 @@ macro_rules! eprintln {
 }
 
 pub mod serving;
+pub mod export;
 pub mod restore;
 pub mod saving;
 mod source;

@@ -43,21 +43,8 @@ pub fn write_file(
 ) -> Result<Saved, Error> {
     let mut write = |bytes: &[u8]| out.write_all(bytes).map_err(|error| file_error(path, &error));
     write(&backup::head())?;
-    let get = |cursor: Option<String>, (moment, idempotency): (bool, bool)| {
-        let without = Some(wanted.without.join(",")).filter(|names| !names.is_empty());
-        let query = BackupQuery { cursor, without, moment, idempotency, ..BackupQuery::default() };
-        nodes.ask(&Request::Block(query), RETRY_TIMEOUT)
-    };
-    let mut first = get(None, (wanted.pauses, true));
-    // Older nodes refuse the parameters that they do not know.
-    for fewer in [(wanted.pauses, false), (false, false)] {
-        if first.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidRequest)) {
-            first = get(None, fewer);
-        }
-    }
-    let (mut saved, mut reply) = (Saved::default(), first?);
-    loop {
-        let (block, mut bytes, next) = reply.into_block()?;
+    let mut saved = Saved::default();
+    for_each_block(nodes, wanted, true, &mut |block, mut bytes| {
         match &block {
             Block::Moment { time } => saved.moment = Some(*time),
             Block::Agents { agents, .. } => {
@@ -75,9 +62,37 @@ pub fn write_file(
         }
         saved.counts.add(&block, None);
         progress(&block, bytes.len());
-        write(&bytes)?;
-        if block == Block::End {
-            return Ok(saved);
+        write(&bytes)
+    })?;
+    Ok(saved)
+}
+
+/// Passes each block of a cluster to `take`, with its encoding. `idempotency` includes the idempotency keys.
+pub(crate) fn for_each_block(
+    nodes: &dyn Nodes,
+    wanted: Wanted<'_>,
+    idempotency: bool,
+    take: &mut dyn FnMut(Block, Vec<u8>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let get = |cursor: Option<String>, (moment, idempotency): (bool, bool)| {
+        let without = Some(wanted.without.join(",")).filter(|names| !names.is_empty());
+        let query = BackupQuery { cursor, without, moment, idempotency, ..BackupQuery::default() };
+        nodes.ask(&Request::Block(query), RETRY_TIMEOUT)
+    };
+    let mut first = get(None, (wanted.pauses, idempotency));
+    // Older nodes refuse the parameters that they do not know.
+    for fewer in [(wanted.pauses, false), (false, false)] {
+        if first.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidRequest)) {
+            first = get(None, fewer);
+        }
+    }
+    let mut reply = first?;
+    loop {
+        let (block, bytes, next) = reply.into_block()?;
+        let is_last = block == Block::End;
+        take(block, bytes)?;
+        if is_last {
+            return Ok(());
         }
         reply = get(Some(next.ok_or_else(missing_cursor)?), (false, false))?;
     }

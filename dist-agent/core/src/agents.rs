@@ -38,6 +38,8 @@ mod query_all;
 mod last_backup;
 pub mod listing;
 mod restores;
+#[cfg(feature = "node")]
+pub mod saved_json;
 mod backup;
 pub mod saved_versions;
 pub mod history;

@@ -15,7 +15,7 @@ pub use {crate::agent::methods::description::*, schemars, serde_json::Value as A
 
 pub use self::once_foreign::OnceForeign;
 #[cfg(feature = "node")]
-pub use self::view::{show_state, view_of};
+pub use self::view::{row_view_of, show_state, view_of};
 pub use crate::agent::collections::Field;
 pub use crate::agent::collections::key::Key;
 pub use crate::agent::collections::row::{Declared, Native, RowForms, Via};

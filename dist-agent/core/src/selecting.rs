@@ -9,6 +9,8 @@
 #![allow(missing_docs, reason = "public only for the node")]
 
 #[cfg(feature = "node")]
+pub(crate) mod exporting;
+#[cfg(feature = "node")]
 pub mod groups;
 #[cfg(feature = "node")]
 pub(crate) mod plan;
@@ -55,6 +57,16 @@ pub struct View {
     pub show: ShowState,
     /// Whether `show` returns stored data, which may have former names and lack fields.
     pub is_stored: bool,
+}
+
+/// The way to read the rows of one collection. Each `show` gets the newest version of the module, with the bytes of a
+/// key or of a row.
+#[derive(Debug)]
+pub struct RowView {
+    pub name: &'static str,
+    pub stored_name: &'static str,
+    pub key: View,
+    pub value: View,
 }
 
 /// A type, as far as a search must know it.

@@ -1,5 +1,6 @@
 //! The command line of `ctl`. clap prints the doc comments as `--help`.
 
+mod export;
 mod restore;
 mod backups;
 mod history;
@@ -17,6 +18,7 @@ use dist_agent_core::blob::LIFETIMES;
 use dist_agent_core::node_support::duration::duration;
 
 pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, Location};
+pub(crate) use self::export::ExportArgs;
 pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
 pub(crate) use self::indexes::{FindArgs, IndexCommand};
 pub(crate) use self::quota::{Limit, QuotaCommand};
@@ -62,6 +64,7 @@ impl CtlArgs {
     pub fn app(&self) -> Option<&str> {
         match &self.command {
             CtlCommand::Restore(args) if args.check => args.app.as_deref(),
+            CtlCommand::Export(args) => args.app.as_deref(),
             _ => None,
         }
     }
@@ -309,6 +312,8 @@ pub(crate) enum CtlCommand {
     },
     /// Restores a backup. If the restore is interrupted, run it again
     Restore(RestoreArgs),
+    /// Writes the agents of one moment as JSON Lines, for tools such as DuckDB and pandas
+    Export(ExportArgs),
     /// Prints the cluster's events as they happen, until you interrupt it
     Events,
 }

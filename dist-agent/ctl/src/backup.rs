@@ -121,17 +121,22 @@ fn replace(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Saved, Er
     let unfinished = partial.clone();
     signals::before_end(move || drop(fs::remove_file(unfinished))).map_err(failed)?;
     let attempt = || write(client, &partial, create_private(&partial).map_err(failed)?, wanted);
-    let mut saved = attempt();
-    for _ in 1..MAX_BEGINNINGS {
-        let Some(error) = saved.as_ref().err().filter(|error| error.is_lost()) else { break };
-        eprintln!("the backup begins again after this error: {error}");
-        saved = attempt();
-    }
-    let saved = saved.and_then(|saved| {
+    let saved = until_complete("backup", attempt).and_then(|saved| {
         fs::rename(&partial, file).map_err(|error| file_error(file, &error))?;
         Ok(saved)
     });
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
+}
+
+/// Reads the cluster, and begins again if it has lost the checkpoint. `what` names the work for the user.
+pub(super) fn until_complete<T>(what: &str, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+    let mut result = attempt();
+    for _ in 1..MAX_BEGINNINGS {
+        let Some(error) = result.as_ref().err().filter(|error| error.is_lost()) else { break };
+        eprintln!("the {what} begins again after this error: {error}");
+        result = attempt();
+    }
+    result
 }
 
 /// Makes the file's new name durable, and then reports the backup to the cluster. A backup to a stream is never

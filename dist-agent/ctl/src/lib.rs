@@ -22,6 +22,7 @@ mod erasure;
 mod orphans;
 mod lists;
 mod backups;
+mod export;
 mod restore;
 mod backup;
 mod nodes;
@@ -55,6 +56,7 @@ use std::time::Duration;
 
 use dist_agent_api::bodies::{Detail, Force};
 use dist_agent_api::{Code, routes};
+use dist_agent_backup::export::Program;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::text_file::FileError;
@@ -138,6 +140,9 @@ enum CtlError {
     /// A check has found that the listed parts of the backup cannot be restored. All other parts can be restored.
     #[error("not everything can be restored: {0}")]
     NotRestorable(String),
+    /// An export lacks the listed agents. It has all others.
+    #[error("the export is incomplete: {0}. Its export.json lists what is missing")]
+    NotExported(String),
     /// `ctl load` has stopped, or some lines of its file have failed.
     #[error("{0}")]
     Load(String),
@@ -185,20 +190,26 @@ impl From<dist_agent_backup::Error> for CtlError {
 const OTHER_NODES: &str =
     "; is the cluster up? Other nodes are asked by --http ADDRESS:PORT, which takes a comma-separated list";
 
-/// Runs one command. `registry` has the modules of this program.
-pub fn run(args: &CtlArgs, registry: Result<Arc<Registry>, RegisterError>) -> ExitCode {
+/// Runs one command. `modules` has the modules of this program, and the names of those that show their states.
+pub fn run(args: &CtlArgs, modules: Result<(Arc<Registry>, Vec<&str>), RegisterError>) -> ExitCode {
     let node_timeout = match &args.command {
         CtlCommand::Recover { .. } => RECOVERY_TIMEOUT,
         // These commands create keyspaces, so they must wait for the new groups to elect leaders.
         CtlCommand::Restore(_) | CtlCommand::Keyspace(_) => RESTORE_TIMEOUT,
         _ => REQUEST_TIMEOUT,
     };
+    let connect = || Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials);
+    let modules = modules.map_err(CtlError::from);
     let answered = match &args.command {
         CtlCommand::Restore(restore) if restore.check => {
-            registry.map_err(CtlError::from).and_then(|registry| restore::check(&registry, restore)).map(Some)
+            modules.and_then(|(registry, _)| restore::check(&registry, restore)).map(Some)
         }
-        _ => Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials)
-            .and_then(|client| answer(&client, args)),
+        CtlCommand::Export(export) => modules
+            .and_then(|(registry, shown)| {
+                export::run(&connect()?, Program { registry: &registry, shown: &shown }, export)
+            })
+            .map(Some),
+        _ => connect().and_then(|client| answer(&client, args)),
     };
     let result = answered.and_then(|answer| {
         let Some(answer) = answer else { return Ok(()) };
@@ -320,6 +331,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
             return backup::save(client, file, dist_agent_backup::saving::Wanted { without, pauses: !no_pause });
         }
         CtlCommand::Restore(args) => restore::run(client, args),
+        CtlCommand::Export(_) => unreachable!("`run` handles the commands that need the program's modules"),
         CtlCommand::Events => match events::print(client, args.output)? {},
     };
     answer.map(Some)

@@ -21,7 +21,7 @@ use super::backup::{Progress, report};
 use super::{Answer, Client, CtlError};
 
 /// The repository of a point.
-struct Repository {
+pub(super) struct Repository {
     location: String,
     /// The interval of its job.
     every_ms: Option<u64>,
@@ -29,7 +29,7 @@ struct Repository {
 
 /// `ctl restore --check`.
 pub(super) fn check(registry: &Registry, args: &RestoreArgs) -> Result<Answer, CtlError> {
-    let (file, _) = open(args, || Ok(Vec::new()))?;
+    let (file, _) = open_given(args, || Ok(Vec::new()))?;
     Ok(summary::checked(offline::check(registry, &file, args.ignore_types)?))
 }
 
@@ -42,7 +42,8 @@ pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlErro
     let (&RestoreArgs { replace, block_clients, dry_run, ignore_types, .. }, timeout) = (args, client.timeout);
     let options = Options { only: only.clone(), replace, block_clients, dry_run, ignore_types, timeout };
     waiting::for_nodes(client);
-    let (file, repository) = open(args, || client.with_nodes(|nodes| restore::unfinished(nodes, &only, timeout)))?;
+    let (file, repository) =
+        open_given(args, || client.with_nodes(|nodes| restore::unfinished(nodes, &only, timeout)))?;
     if dry_run {
         return Ok(summary::checked(client.with_nodes(|nodes| restore::run(nodes, &file, options))?));
     }
@@ -65,8 +66,10 @@ pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlErro
              once: until then, the repository refuses its backups. Then make sure that `ctl backups run` runs\n"
         );
     }
-    let building = waiting::for_indexes(client, &answer.text);
-    if !building.is_empty() {
+    let (building, are_ready) = waiting::for_indexes(client, &answer.text);
+    if are_ready {
+        answer.text += "searches are ready\n";
+    } else if !building.is_empty() {
         let names = building.join(", ");
         answer.text += &format!("searches fail until these indexes are built: {names}. See `ctl indexes`\n");
     }
@@ -74,13 +77,20 @@ pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlErro
     Ok(answer)
 }
 
-/// Opens a file, a pipe or a point. `unfinished` returns the moments of the cluster's unfinished restores.
-fn open(
+fn open_given(
     args: &RestoreArgs,
     unfinished: impl FnOnce() -> Result<Vec<u64>, Error>,
 ) -> Result<(BackupFile, Option<Repository>), Error> {
-    let location = args.file.as_deref().unwrap_or(Path::new(""));
     let selection = Selection { before: args.before.as_deref(), point: args.point.as_deref() };
+    open(args.file.as_deref().unwrap_or(Path::new("")), selection, unfinished)
+}
+
+/// Opens a file, a pipe or a point. `unfinished` returns the moments of the cluster's unfinished restores.
+pub(super) fn open(
+    location: &Path,
+    selection: Selection<'_>,
+    unfinished: impl FnOnce() -> Result<Vec<u64>, Error>,
+) -> Result<(BackupFile, Option<Repository>), Error> {
     if !point::is_repository(location) {
         if selection.is_given() {
             return Err(Error::Input(format!(

@@ -52,13 +52,15 @@ pub(super) fn main(builder: NodeBuilder) -> ExitCode {
         Command::Node(args) => node(&args, builder).unwrap_or_else(|error| fail(&error)),
         Command::Dev(options) => dist_agent_dev::run(&options),
         Command::Tls(command) => tls(&command),
-        Command::Ctl(args) => with_modules(builder, args.app(), |registry| dist_agent_ctl::run(&args, registry))
+        Command::Ctl(args) => with_modules(builder, args.app(), |modules| dist_agent_ctl::run(&args, modules))
             .unwrap_or_else(|error| fail(&error)),
         Command::Wal(args) => wal::run(&args),
         Command::Salvage { dirs, out, app } => {
             let save = |registry: io::Result<Arc<Registry>>| salvage::run(&dirs, &out, registry);
-            with_modules(builder, app.as_deref(), |registry| save(registry.map_err(io::Error::other)))
-                .unwrap_or_else(|error| save(Err(io::Error::other(error))))
+            with_modules(builder, app.as_deref(), |found| {
+                save(found.map(|(registry, _)| registry).map_err(io::Error::other))
+            })
+            .unwrap_or_else(|error| save(Err(io::Error::other(error))))
         }
         Command::RecoverCluster(command) => recover_cluster::run(&command),
         Command::AppTest => app_test::run(
@@ -71,7 +73,7 @@ pub(super) fn main(builder: NodeBuilder) -> ExitCode {
 fn with_modules(
     builder: NodeBuilder,
     app: Option<&str>,
-    tool: impl FnOnce(Result<Arc<Registry>, RegisterError>) -> ExitCode,
+    tool: impl FnOnce(Result<(Arc<Registry>, Vec<&'static str>), RegisterError>) -> ExitCode,
 ) -> Result<ExitCode, String> {
     let mut builder = builder.completed();
     // Keep the app's output out of the tool's output, which may be JSON.
@@ -82,7 +84,7 @@ fn with_modules(
         max_growth_bytes: u64::MAX,
     });
     let _app = config.map(|config| App::start(config, &mut builder.modules, &mut builder.codecs)).transpose()?;
-    Ok(tool(builder.parts().map(|(registry, ..)| registry)))
+    Ok(tool(builder.parts().map(|(registry, codecs, _)| (registry, codecs.shown()))))
 }
 
 fn node(args: &NodeArgs, builder: NodeBuilder) -> Result<ExitCode, Box<dyn Error>> {

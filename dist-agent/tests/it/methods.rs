@@ -2,6 +2,8 @@
 
 mod answers;
 mod changes;
+#[cfg(feature = "node")]
+mod exports;
 mod former_names;
 mod in_cluster;
 mod indexes;

@@ -57,6 +57,15 @@ impl Only {
         self.paths.iter().map(String::as_str)
     }
 
+    /// Returns the selected paths that contain an agent.
+    pub(crate) fn paths_of<'a>(&self, agent: &'a str) -> impl Iterator<Item = &'a str> {
+        parents(agent).chain([agent]).filter(|path| self.paths.contains(*path))
+    }
+
+    pub(crate) fn has(&self, agent: &str) -> bool {
+        self.is_whole() || self.paths_of(agent).next().is_some()
+    }
+
     /// Identifies the selection without naming an agent. Returns `None` if the whole backup is selected.
     pub(super) fn fingerprint(&self) -> Option<u64> {
         let Self { paths, keyspaces } = self;

@@ -60,7 +60,7 @@ pub enum Ending {
 }
 
 impl Failures {
-    pub(super) fn extend(&mut self, failures: impl IntoIterator<Item = String>) {
+    pub(crate) fn extend(&mut self, failures: impl IntoIterator<Item = String>) {
         for failure in failures {
             self.count += 1;
             self.named.extend((self.count <= MAX_NAMED_FAILURES).then_some(failure));

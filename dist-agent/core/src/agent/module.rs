@@ -24,7 +24,7 @@ use crate::error::AgentError;
 use crate::error::cause::{Cause, RequestError};
 use crate::id::{AgentId, MAX_NAME_BYTES};
 use crate::runner_gate::RunnerGate;
-use crate::selecting::View;
+use crate::selecting::{RowView, View};
 use crate::stored::conversion::{OldData, RowPlace};
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::outcome::HandlerOutcome;
@@ -145,6 +145,12 @@ pub trait Module: Send + Sync {
     fn raised_reply(&self, reply: &[u8]) -> Option<Vec<u8>>;
     /// Describes the fields of the module's states, if it can.
     fn view(&self) -> Option<View>;
+    /// Describes the rows of the module's collections.
+    fn row_views(&self) -> Vec<RowView>;
+    /// Converts rows that only the module's code can read.
+    fn convert_rows(&self, _: Inputs<'_>, _collection: &str, rows: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, HandlerError> {
+        Ok(rows)
+    }
     /// The module's indexes.
     fn indexes(&self) -> Vec<Index>;
     /// Runs the methods of the first `count` indexes. The state may have any version that the module reads.
@@ -567,6 +573,13 @@ impl<A: Agent> Module for TypedModule<A> {
         return A::METHODS_DESCRIBED?.view.map(|view| view());
         #[cfg(not(feature = "node"))]
         None
+    }
+
+    fn row_views(&self) -> Vec<RowView> {
+        #[cfg(feature = "node")]
+        return A::METHODS_DESCRIBED.map(|described| (described.row_views)()).unwrap_or_default();
+        #[cfg(not(feature = "node"))]
+        Vec::new()
     }
 
     fn indexes(&self) -> Vec<Index> {

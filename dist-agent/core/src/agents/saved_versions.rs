@@ -81,13 +81,18 @@ fn check_effect(registry: &Registry, sender: &AgentId, effect: &EffectKind) -> R
 
 /// Refuses a page with rows or timers of a retired version.
 pub(super) fn check_page(module: &dyn Module, page: &RowBatch) -> Result<(), String> {
+    let rows = page.iter().filter(|(key, _)| !is_backlog_row(key));
+    rows.filter_map(|(_, row)| row).try_for_each(|row| check_row(module, row))
+}
+
+/// Refuses a row or timer of a retired version.
+pub(super) fn check_row(module: &dyn Module, row: &[u8]) -> Result<(), String> {
     let first = module.retired_before();
     // With former code, a row of version 1 may be valid: see `Inputs::read_in`.
     if first == FIRST_VERSION || module.code_for(0).version() < module.version() {
         return Ok(());
     }
-    let mut rows = page.iter().filter(|(key, _)| !is_backlog_row(key));
-    let Some(version) = rows.find_map(|(_, row)| version_before(first, row?)) else { return Ok(()) };
+    let Some(version) = version_before(first, row) else { return Ok(()) };
     Err(format!(
         "a row or timer has version {version}, and this program reads none before {first}: restore with the program \
          that still has the attributes"

@@ -15,6 +15,7 @@ pub(super) const BUDGET: Description = Description {
     message: None,
     indexes: &[],
     view: None,
+    row_views: Vec::new,
     methods: &[
         command("set", &|generator| variants::<BudgetReply>(generator, &["changed"])),
         command("take", &|generator| variants::<BudgetReply>(generator, &["taken", "refused"])),

@@ -13,7 +13,7 @@ use crate::stored::state::StoredState;
 
 const NULL: &str = "null";
 /// Values are renamed down to this depth. Each level parses its text once more, and takes room on the stack.
-const MAX_DEPTH: usize = 100;
+pub(super) const MAX_DEPTH: usize = 100;
 
 /// The reason why a field cannot be read.
 #[derive(Debug, PartialEq)]
@@ -48,6 +48,10 @@ impl<'a> Members<'a> {
 
     pub(super) fn only_name(&self) -> Option<&str> {
         if let [(name, _)] = &self.0[..] { Some(&name.0) } else { None }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &'a str)> {
+        self.0.iter().map(|(name, value)| (&*name.0, value.get()))
     }
 
     fn get(&self, name: &str) -> Option<&'a str> {

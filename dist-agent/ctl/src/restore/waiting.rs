@@ -7,6 +7,7 @@ use dist_agent_api::bodies::IndexState;
 use dist_agent_api::routes;
 use dist_agent_dev::table::for_terminal;
 
+use crate::status_line::StatusLine;
 use crate::{Client, CtlError};
 
 /// Each wait lasts at most this many times `--timeout`, which is five minutes by default.
@@ -31,9 +32,10 @@ pub(super) fn for_nodes(client: &Client) {
     }
 }
 
-/// Returns the indexes that are not ready at the limit, or whose build has stood still for `--timeout`. A long wait
-/// first shows `result`, so that the operator can go on.
-pub(super) fn for_indexes(client: &Client, result: &str) -> Vec<String> {
+/// Returns the indexes that are not ready at the limit, or whose build has stood still for `--timeout`. Also returns
+/// whether there are indexes, and all are ready. A long wait first shows `result`, so that the operator can continue.
+pub(super) fn for_indexes(client: &Client, result: &str) -> (Vec<String>, bool) {
+    let (mut status, mut are_ready) = (StatusLine::new(), false);
     let (began, limit) = (Instant::now(), client.timeout.saturating_mul(MAX_TIMEOUTS));
     let (mut building, mut advanced, mut pause, mut is_announced) =
         (Vec::<IndexState>::new(), began, FIRST_PAUSE, false);
@@ -41,10 +43,11 @@ pub(super) fn for_indexes(client: &Client, result: &str) -> Vec<String> {
     loop {
         match client.ask(&routes::INDEXES.at(&[])) {
             Ok(list) => {
-                let before = indexed(&building);
+                let (before, has_indexes) = (indexed(&building), !list.body.indexes.is_empty());
                 building = list.body.indexes.into_iter().filter(|index| !index.ready).collect();
                 advanced = if indexed(&building) == before { advanced } else { Instant::now() };
                 if building.is_empty() {
+                    are_ready = has_indexes;
                     break;
                 }
             }
@@ -59,8 +62,12 @@ pub(super) fn for_indexes(client: &Client, result: &str) -> Vec<String> {
             let result = for_terminal(result);
             eprintln!("{result}the restore is finished. Waiting for up to {limit:?} until the indexes are built");
         }
+        if is_announced && status.is_due() {
+            let missing: u64 = building.iter().map(|index| index.missing).sum();
+            status.draw(&format!("indexes left: {}, with {missing} entries of agents missing", building.len()));
+        }
         sleep(pause);
         pause = MAX_PAUSE.min(pause * 2);
     }
-    building.iter().map(|index| format!("{}.{}", index.module, index.name)).collect()
+    (building.iter().map(|index| format!("{}.{}", index.module, index.name)).collect(), are_ready)
 }

@@ -274,6 +274,11 @@ impl Agent {
             let (Collection { stored_name, key, value, .. }, name, format) = (collection, collection.field.to_string(), collection.format());
             quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: __generated::show_row::<#key, #value, #format> })
         });
+        let row_views = self.state.collections.iter().filter(|one| one.until.is_none()).map(|collection| {
+            let (Collection { stored_name, key, value, .. }, format) = (collection, collection.format());
+            let (name, schemas) = (collection.field.to_string(), [schema(key), schema(value)]);
+            quote!(__generated::row_view_of::<#key, #value, #format>((#name, #stored_name), #(#schemas),*))
+        });
         let (commands, queries) = (self.generated("Command"), self.generated("Query"));
         let indexes = self.indexes.iter().map(|index| self.describe_index(index));
         let (message, former) = (optional(&self.options.tells), self.state.former_names());
@@ -286,6 +291,7 @@ impl Agent {
                 collections: &[#(#collections),*],
                 indexes: &[#(#indexes),*],
                 view: Some(|| __generated::view_of::<Self>(&[#(#former),*])),
+                row_views: || ::std::vec![#(#row_views),*],
             });
         }
     }

@@ -44,6 +44,7 @@ pub(super) fn describe(module: &'static AppModule, has_tasks: bool) -> Descripti
         collections: Vec::from_iter(class.collections.iter().map(collection)).leak(),
         indexes: Vec::from_iter(class.indexes.iter().map(|declared| index(declared, definitions))).leak(),
         view: None,
+        row_views: Vec::new,
         message: message(class, has_tasks).map(|schema| schema_of(schema, definitions)),
     }
 }

@@ -127,6 +127,11 @@ impl Codecs {
         self.states.contains_key(module)
     }
 
+    /// The modules whose states clients may read.
+    pub(crate) fn shown(&self) -> Vec<&'static str> {
+        self.states.keys().copied().collect()
+    }
+
     /// Converts a stored state to JSON. Returns `None` if clients may not read the module's states.
     pub(crate) fn state(&self, module: &str, stored: StoredState<'_>) -> Option<Result<Value, CodecError>> {
         Some(self.states.get(module)?(stored))

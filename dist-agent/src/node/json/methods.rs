@@ -20,6 +20,7 @@ pub(crate) const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
         collections: &[],
         indexes: &[],
         view: None,
+        row_views: Vec::new,
     }
 }
 

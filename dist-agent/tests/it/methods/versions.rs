@@ -175,7 +175,7 @@ mod on_trait {
 }
 
 #[dist_agent::agent("diary", version = 2)]
-mod diary {
+pub(super) mod diary {
     use dist_agent::{Context, List, Upgrade};
 
     #[derive(Default)]
@@ -219,7 +219,7 @@ mod diary {
 }
 
 #[dist_agent::agent("diary", version = 4)]
-mod counted {
+pub(super) mod counted {
     use dist_agent::{Context, List, Upgrade};
 
     #[derive(Default)]

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::index_value::IndexValue;
 use crate::agent::collections::key::{self, Key};
 use crate::agent::collections::row::RowFormat;
-use crate::selecting::View;
+use crate::selecting::{RowView, View};
 use crate::stored::state::HandlerError;
 
 pub use crate::selecting::schema::Formatted;
@@ -38,6 +38,8 @@ pub struct Description {
     pub message: Option<SchemaOf>,
     /// The fields of the state, if a search can name them.
     pub view: Option<fn() -> View>,
+    /// The rows of the collections, for an export.
+    pub row_views: fn() -> Vec<RowView>,
 }
 
 /// One method.

@@ -106,6 +106,7 @@ class Definition:
                     "kind": each.kind,
                     "key": each.key.schema(),
                     "value": schemas[f"row {name}"],
+                    "fields": _fields.describe(each.rows.root.shape),
                 }
                 for name, each in self.collections.items()
             ],

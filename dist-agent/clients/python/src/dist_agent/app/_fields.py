@@ -25,10 +25,10 @@ _KINDS = {
 }
 
 
-def describe(state: Record) -> list[dict[str, Any]]:
-    """Returns the types in a state, which refer to each other by position. The first one is the state."""
+def describe(root: Shape) -> list[dict[str, Any]]:
+    """Returns the types in a state or row, which refer to each other by position. The first one is `root`."""
     types = _Types()
-    types.add(state)
+    types.add(root)
     return types.all
 
 

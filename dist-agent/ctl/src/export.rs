@@ -1,0 +1,111 @@
+//! `ctl export`: reads a cluster or a backup, and replaces the export in a folder.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use dist_agent_api::routes;
+use dist_agent_backup::export::{self, Exported, Program};
+use dist_agent_backup::file::BackupFile;
+use dist_agent_backup::restore::Only;
+use dist_agent_backup::restore::point::Selection;
+use dist_agent_backup::{Error, file_error, time_text};
+use dist_agent_core::stored::message::AGENTS_KEYSPACE;
+use dist_agent_dev::signals;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::arguments::ExportArgs;
+use super::backup::{Progress, until_complete};
+use super::{Answer, Client, CtlError, restore};
+
+/// The file that describes an export. It is written last.
+const SUMMARY: &str = "export.json";
+
+/// The part of an earlier summary that says which files may be replaced.
+#[derive(Default, Deserialize)]
+struct Earlier {
+    files: BTreeMap<String, u64>,
+}
+
+pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> Result<Answer, CtlError> {
+    let (only, folder) = (Only::new(&args.only, &[])?, args.folder.as_path());
+    let failed = |error: io::Error| file_error(folder, &error);
+    let earlier = earlier_files(folder)?;
+    fs::create_dir_all(folder).map_err(failed)?;
+    let partial = tempfile::Builder::new().prefix(".partial-").tempdir_in(folder).map_err(failed)?;
+    let unfinished = partial.path().to_owned();
+    signals::before_end(move || drop(fs::remove_dir_all(unfinished))).map_err(failed)?;
+    let file = match &args.from {
+        Some(location) => {
+            let selection = Selection { before: args.before.as_deref(), point: args.point.as_deref() };
+            restore::open(location, selection, || Ok(Vec::new()))?.0
+        }
+        None => fetch(client, &only)?,
+    };
+    let answer = summary(export::write(program, &file, &only, partial.path())?, args);
+    publish(partial.path(), folder, &earlier, &answer.json)?;
+    Ok(answer)
+}
+
+fn fetch(client: &Client, only: &Only) -> Result<BackupFile, CtlError> {
+    let keyspaces = client.list(&routes::KEYSPACES.at(&[]))?.body.keyspaces;
+    let without = Vec::from_iter(keyspaces.into_iter().map(|row| row.name).filter(|name| name != AGENTS_KEYSPACE));
+    let attempt = || client.with_nodes(|nodes| export::fetch(nodes, &without, only, Progress::METER));
+    Ok(until_complete("export", attempt)?)
+}
+
+/// Returns the files of the export that is in the folder.
+fn earlier_files(folder: &Path) -> Result<BTreeSet<String>, Error> {
+    let path = folder.join(SUMMARY);
+    let earlier = match fs::read(&path) {
+        Ok(json) => serde_json::from_slice(&json)
+            .map_err(|_| file_error(&path, &"this file describes no export: remove it, or use another folder"))?,
+        Err(error) if error.kind() == ErrorKind::NotFound => Earlier::default(),
+        Err(error) => return Err(file_error(&path, &error)),
+    };
+    let is_own = |name: &String| name.ends_with(".jsonl") && !name.contains(std::path::is_separator);
+    Ok(earlier.files.into_keys().filter(is_own).collect())
+}
+
+/// Moves the files into the folder. Without its summary, a reader knows that an export is incomplete.
+fn publish(partial: &Path, folder: &Path, earlier: &BTreeSet<String>, summary: &Value) -> Result<(), Error> {
+    let names = Vec::from_iter(summary["files"].as_object().into_iter().flat_map(|files| files.keys()));
+    if let Some(name) = names.iter().find(|name| !earlier.contains(**name) && folder.join(name).exists()) {
+        let reason = "this file belongs to no finished export, so it is not replaced: remove it, or use another folder";
+        return Err(file_error(&folder.join(name), &reason));
+    }
+    let at = |name: &str, result: io::Result<()>| result.map_err(|error| file_error(&folder.join(name), &error));
+    at(SUMMARY, fs::write(partial.join(SUMMARY), format!("{summary:#}\n")))?;
+    for name in [SUMMARY].into_iter().chain(earlier.iter().map(String::as_str)) {
+        let removed = fs::remove_file(folder.join(name));
+        at(name, removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }))?;
+    }
+    let mut names = names.into_iter().map(String::as_str).chain([SUMMARY]);
+    names.try_for_each(|name| at(name, fs::rename(partial.join(name), folder.join(name))))
+}
+
+fn summary(Exported { moment, files, hidden, unknown, failed }: Exported, args: &ExportArgs) -> Answer {
+    let (moment, folder, count) = (moment.map(time_text), args.folder.display(), failed.count);
+    let list = |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(String::as_str)).join(", ");
+    let mut text = match &moment {
+        Some(time) => format!("{folder} has the agents as they were at {time}\n"),
+        None => format!("{folder} has the agents, but their shards were read at different moments\n"),
+    };
+    text.extend(files.iter().map(|(name, lines)| format!("{name}: {lines} lines\n")));
+    if !hidden.is_empty() {
+        text += &format!("left out, because they do not show their states (`show_state`): {}\n", list(&hidden));
+    }
+    let (failed, mut problems) = (failed.into_list(), Vec::new());
+    if !unknown.is_empty() {
+        let names = list(&unknown);
+        problems.push(format!("this program lacks the modules {names}: use the nodes' program, and their --app"));
+    }
+    problems.extend(failed.first().map(|first| format!("{count} agents cannot be read, such as {first}")));
+    let json = json!({
+        "moment": moment, "only": args.only, "files": files, "hidden": hidden, "unknown": unknown, "failed": failed,
+        "complete": problems.is_empty(),
+    });
+    Answer { json, text, failure: (!problems.is_empty()).then(|| CtlError::NotExported(problems.join("; "))) }
+}
