@@ -13,6 +13,7 @@ mod cards;
 mod driver;
 mod backups;
 mod listening;
+mod filters;
 mod searching;
 mod requests;
 mod model;

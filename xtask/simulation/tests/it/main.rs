@@ -34,7 +34,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use crate::disaster::{Bug, Change};
-use crate::plan::{Feature, Plan};
+use crate::plan::{FIRST_FILTER_SEED, Feature, Plan};
 
 /// If this variable is set, the process is the child that runs a seed.
 const IS_CHILD: &str = "SIMULATION_CHILD";
@@ -109,6 +109,23 @@ fn a_search_that_ignores_empty_pages_is_found() {
     let may_find =
         |plan: &Plan| is_short_with_moving_index(plan) && plan.has(Feature::Aborts) && plan.has(Feature::Upgrade);
     assert!(Plant::EmptyPages.find(FIRST_SEED, may_find).contains("a search is wrong"));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_filter_that_counts_strays_is_found() {
+    const FIRST_SEED: usize = 6_001_158;
+    let may_find = |plan: &Plan| is_short_with_moving_index(plan) && !plan.has(Feature::App);
+    assert!(Plant::Strays.find(FIRST_SEED, may_find).contains("a filter is wrong"));
+}
+
+#[test]
+#[ignore = "long"]
+fn filters_meet_moves_and_mixed_releases() {
+    let paths = vec!["a filter during a move", "a filter on mixed releases", "a filter on converted data"];
+    let may_reach =
+        |plan: &Plan| is_short_with_deploys(plan) && plan.has(Feature::Filters) && plan.has(Feature::Searches);
+    assert_reached(paths, &[6_002_165], may_reach);
 }
 
 #[test]
@@ -393,6 +410,10 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
             Some(Plant::EndlessRoom | Plant::InBackups(_)) | None => {}
         }
         let mut random = Random(seed);
+        if seed >= FIRST_FILTER_SEED {
+            run::run(&Plan::new(&mut random), random);
+            exit(0)
+        }
         if seed >= disaster::FIRST_SEED as u64 {
             disaster::run(seed, random, if let Some(Plant::InBackups(bug)) = plant { Some(bug) } else { None });
             exit(0)

@@ -34,6 +34,8 @@ pub enum Feature {
     Aborts,
     /// The pairs and the workload in `exact/cards.rs` search their indexes.
     Searches,
+    /// Cards and tills are also searched by their fields.
+    Filters,
     /// Shards end their pages early, as they do in a large index.
     ShortPages,
     /// A timer fails, because its effect has no room.
@@ -50,6 +52,8 @@ pub enum Feature {
 const FIRST_APP_SEED: u64 = 1_000_000;
 /// The seeds from this one on also deploy releases of their app, which makes them much longer.
 const FIRST_DEPLOY_SEED: u64 = 2_000_000;
+/// The seeds from here on have [`Feature::Filters`]. Only the odd ones have an app.
+pub const FIRST_FILTER_SEED: u64 = 6_000_000;
 
 const FEATURES: [Feature; 12] = {
     use Feature::*;
@@ -112,7 +116,9 @@ pub struct Plan {
 
 impl Plan {
     pub fn new(random: &mut Random) -> Self {
-        let (has_app, has_deploys) = (random.0 >= FIRST_APP_SEED, random.0 >= FIRST_DEPLOY_SEED);
+        let has_filters = random.0 >= FIRST_FILTER_SEED;
+        let may_have_app = !has_filters || random.0 % 2 == 1;
+        let [has_app, has_deploys] = [FIRST_APP_SEED, FIRST_DEPLOY_SEED].map(|first| may_have_app && random.0 >= first);
         let nodes = [3, 3, 3, 4, 5][random.below(5)];
         let mut faults = random.subset(&Fault::ALL, 50);
         faults.extend(random.pick(&Fault::ALL));
@@ -135,6 +141,7 @@ impl Plan {
         }
         plan.features.extend(has_app.then_some(Feature::App));
         plan.features.extend(has_deploys.then_some(Feature::Deploys));
+        plan.features.extend(has_filters.then_some(Feature::Filters));
         plan
     }
 

@@ -83,7 +83,7 @@ fn new_world(plan: &Plan, seed: u64) -> World {
 pub fn modules(deliveries: &exact::Deliveries, tray: &exact::Tray) -> Registry {
     let mut registry = Registry::new();
     registry.register::<exact::Subject>().unwrap();
-    registry.register::<exact::Card>().unwrap();
+    exact::Card::register(&mut registry);
     registry.register::<accounts::Account>().unwrap();
     registry.register::<ledger::Ledger>().unwrap();
     registry.register::<prices::Prices>().unwrap();

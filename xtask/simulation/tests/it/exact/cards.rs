@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dist_agent::agent::indexes::{Index, IndexValues, MAX_INDEX_VALUE_BYTES};
-use dist_agent::generated::{IndexValue as _, add_values};
+use dist_agent::generated::{IndexValue as _, add_values, show_state};
 use dist_agent::state_machine::registry::Registry;
 use dist_agent::{Agent, AgentError, AgentId, Agents, Effect, IdempotencyKey, OnTick, Outcome, messages};
 use futures_util::FutureExt as _;
@@ -13,6 +13,7 @@ use testkit::Random;
 use testkit::faults::{Fault, Nodes as _};
 use tokio::time::sleep;
 
+use super::filters;
 use super::requests::{Requests, TIMEOUT};
 use super::searching::{Entry, KINDS, Label, ReadAll, Section, entries};
 use crate::cluster::{Cluster, PATIENT};
@@ -22,6 +23,8 @@ use crate::plan::Feature;
 /// With this many cards, both sides of a move usually have some.
 const CARDS: usize = 12;
 const MAX_PAUSE_MS: u64 = 1_500;
+/// The number of searches by fields that run at the same time.
+const FILTERS: usize = 4;
 
 /// The sections of the index.
 const FIXED: u64 = 0;
@@ -44,6 +47,11 @@ messages! {
 }
 
 impl Card {
+    pub fn register(registry: &mut Registry) {
+        registry.register::<Self>().unwrap();
+        registry.add_view(Self::MODULE, show_state::<Self>);
+    }
+
     fn labels(&self) -> Vec<Label> {
         self.fixed.iter().map(|text| (FIXED, text.clone())).chain([(CHANGING, self.text.clone())]).collect()
     }
@@ -123,10 +131,11 @@ impl<'a> Cards<'a> {
     /// `while_held` then runs before the release, too.
     pub async fn create(cluster: &'a Cluster<'a>, mut random: Random, while_held: impl Future<Output = ()>) -> Self {
         let mut registry = Registry::new();
-        registry.register::<Card>().unwrap();
+        Card::register(&mut registry);
         let read: ReadAll = |agents| read_all(agents).boxed();
-        let [fixed, changing] =
+        let [mut fixed, changing] =
             [FIXED, CHANGING].map(|at| Section::of::<Card>(at, read, registry.module(Card::MODULE)));
+        fixed.selection.select.view = registry.view(Card::MODULE).cloned();
         let ids = Vec::from_iter((0..CARDS).map(|at| id_of(&format!("c{at}-{}", random.below(1_000)))));
         let (cards, mut requests) = (Self { cluster, ids, fixed, changing }, Requests { cluster, random });
         if cluster.plan.has(Feature::Upgrade) {
@@ -150,6 +159,18 @@ impl<'a> Cards<'a> {
 
     pub async fn check(&self, mut random: Random) {
         self.changing.check_at_rest(&mut self.requests(&mut random), &self.ids).await;
+        if self.cluster.plan.has(Feature::Filters) {
+            let expected = self.fixed.expected(&mut self.requests(&mut random)).await;
+            self.filter(&mut random, &expected).await;
+        }
+    }
+
+    async fn filter(&self, random: &mut Random, expected: &[Entry]) {
+        let searches = (0..FILTERS).filter(|_| self.cluster.plan.has(Feature::Filters)).map(|_| {
+            let mut requests = self.requests(random);
+            async move { filters::check(&mut requests, &self.fixed.selection, expected).await }
+        });
+        join_all(Vec::from_iter(searches)).await;
     }
 
     /// The end of the hold, the release and the backfill overlap with a round of faults.
@@ -213,7 +234,12 @@ impl<'a> Cards<'a> {
                 let mut requests = self.requests(&mut requests.random);
                 async move { self.fixed.check(&mut requests, kind, expected).await }
             });
-            join_all(searches).await;
+            if cluster.plan.has(Feature::Filters) {
+                self.filter(&mut requests.random, expected).await;
+                cluster.reach("a filter during a move");
+            } else {
+                join_all(searches).await;
+            }
         }
     }
 

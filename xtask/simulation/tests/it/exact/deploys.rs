@@ -10,7 +10,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
+use dist_agent::agent::indexes::Index;
 use dist_agent::agents::finding::Selection;
+use dist_agent::selecting::{Select, Source};
 use dist_agent::{AgentId, Agents, LogTime};
 use dist_agent_api::Code;
 use dist_agent_api::conversion::{Conversion, Convert};
@@ -25,7 +27,7 @@ use super::backlogs::moving_id;
 use super::backups::Backup;
 use super::cards::hold_upgrade;
 use super::requests::{Requests, TIMEOUT};
-use crate::cluster::{Cluster, PATIENT};
+use crate::cluster::{Cluster, PATIENT, explained};
 use crate::plan::Feature;
 
 const BUSY: usize = 0;
@@ -267,5 +269,33 @@ impl<'a> Deploys<'a> {
         let mut expected = self.tills.each_ref().map(|till| keys::encode(&till.total.to_string()).unwrap());
         expected.sort();
         assert_eq!(terms, expected, "the index of the tills is wrong");
+        if requests.cluster.plan.has(Feature::Filters) {
+            self.check_totals().await;
+        }
+    }
+
+    /// Sums the tills by their field. On mixed releases, that may fail, but it never mixes euros with cents.
+    async fn check_totals(&mut self) {
+        let (cluster, random) = (self.requests.cluster, &mut self.requests.random);
+        let is_mixed = (0..cluster.world.count()).any(|node| self.app.release(node) != self.app.release(0));
+        let sum = async |agents: Agents| {
+            let view = agents.registry().view(TILL).cloned();
+            let select = Select { source: Source::All, view, of: vec!["total".to_owned()], ..Select::default() };
+            let selection = Selection { select, ..Selection::new("default", TILL, Index::none()) };
+            let sum: u64 = agents.find_groups(&selection).await?[0].of["total"].sum.read().unwrap();
+            Ok(if agents.registry().module(TILL).unwrap().version() == 1 { sum * 100 } else { sum })
+        };
+        let attempt = async || match cluster.on_node(random, sum).await {
+            Err(error) if is_mixed && !error.is_unknown() => Ok(None),
+            found => found.map(Some).map_err(explained),
+        };
+        if let Some(found) = PATIENT.until("the tills are summed", attempt).await {
+            assert_eq!(found, self.tills[BUSY].total + self.tills[IDLE].total, "a filter is wrong: the tills' sum");
+            cluster.reach(match (is_mixed, self.app.release(0)) {
+                (true, _) => "a filter on mixed releases",
+                (false, Release::Euros) => "a filter on the first release",
+                (false, _) => "a filter on converted data",
+            });
+        }
     }
 }

@@ -10,11 +10,12 @@ use rafted_value::{decode, encode_to_vec};
 use testkit::faults::Nodes as _;
 
 use super::requests::Requests;
+use crate::plan::Feature;
 use crate::replicas;
 
-const MAX_PAGE_ROWS: usize = 5;
+pub const MAX_PAGE_ROWS: usize = 5;
 /// A search with more pages makes no progress.
-const MAX_PAGES: usize = 200;
+pub const MAX_PAGES: usize = 200;
 
 /// A value of an index: a *section* and a text. A search reads one section, while the others may change.
 pub type Label = (u64, String);
@@ -62,7 +63,9 @@ impl Section {
     /// Checks all kinds of searches, and the replicas. `ids` are the section's agents, which must not change meanwhile.
     pub async fn check_at_rest(&self, requests: &mut Requests<'_>, ids: &[AgentId]) {
         let expected = self.expected(requests).await;
-        for kind in KINDS {
+        // Otherwise these searches would find a planted bug before a filter does.
+        let has_filters = requests.cluster.plan.has(Feature::Filters);
+        for kind in KINDS.into_iter().filter(|_| !has_filters) {
             self.check(requests, kind, &expected).await;
         }
         replicas::compare_index_rows(requests.cluster, ids).await;

@@ -49,8 +49,13 @@ impl Release {
             let changed = Vec::from_iter((version > oldest).then_some("total"));
             json!([{"kind": "int"}, {"kind": "object", "members": {"total": 0}, "changed": changed}])
         }));
+        let changed = if self == Self::Both { 2 } else { 0 };
+        let total = json!({
+            "name": "total", "former": [], "stored": "total", "shape": 1, "changed": changed, "is_required": true,
+        });
         json!({
             "name": TILL,
+            "fields": [{"kind": "record", "fields": [total]}, {"kind": "integer"}],
             "version": newest,
             "versions": {"oldest": oldest, "methods": changes, "layouts": layouts},
             "methods": methods,
