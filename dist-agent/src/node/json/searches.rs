@@ -10,16 +10,20 @@ use dist_agent_core::agent::indexes::Index;
 use dist_agent_core::agents::finding::{EncodedPage, Group, Selection};
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::selecting::{Select, Source, View};
+use dist_agent_core::selecting::{Select, Shape, Source, View};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use super::codec::{Codec, Codecs, Integers, Returned, not_shown};
 use super::indexes::JsonIndex;
 
 /// The index that stands for all agents.
 const NO_INDEX: &str = "-";
+
+/// OpenAPI describes this many levels of records and lists in a state. A type may contain itself.
+const DESCRIBED_LEVELS: usize = 3;
 
 /// The address of a search.
 pub(crate) struct Searched<'a> {
@@ -85,6 +89,48 @@ impl Searched<'_> {
         selection.allows_incomplete = entries.allow_incomplete.unwrap_or_default();
         Ok(selection)
     }
+}
+
+/// Describes a module's state as searches see it. OpenAPI has the result in `x-states`, for the web page.
+pub(crate) fn describe_state(view: &View) -> Value {
+    describe_shape(view, 0, DESCRIBED_LEVELS)
+}
+
+fn describe_shape(view: &View, position: usize, levels: usize) -> Value {
+    let shape_at = |position: usize| view.shapes.get(position).unwrap_or(&Shape::Any);
+    let (shape, is_optional) = match shape_at(position) {
+        Shape::Optional(inner) => (shape_at(*inner), true),
+        shape => (shape, false),
+    };
+    let kind = match shape {
+        Shape::Any | Shape::Optional(_) => "any",
+        Shape::Unordered => "unordered",
+        Shape::Bool => "boolean",
+        Shape::Integer | Shape::Float => "number",
+        Shape::Decimal => "decimal",
+        Shape::Text => "text",
+        Shape::Uuid => "uuid",
+        Shape::Time => "time",
+        Shape::Date => "date",
+        Shape::Enum(_) => "enum",
+        Shape::List(_) => "list",
+        Shape::Map(_) => "map",
+        Shape::Record(_) => "record",
+    };
+    let mut described = json!({"kind": kind, "optional": is_optional});
+    match shape {
+        Shape::Enum(variants) => {
+            described["variants"] = variants.iter().filter_map(|one| serde_json::from_str::<Value>(one).ok()).collect();
+        }
+        Shape::List(item) if levels > 0 => described["items"] = describe_shape(view, *item, levels - 1),
+        Shape::Record(fields) if levels > 0 => {
+            for field in fields {
+                described["fields"][field.name.as_str()] = describe_shape(view, field.shape, levels - 1);
+            }
+        }
+        _ => {}
+    }
+    described
 }
 
 /// Reads the body of a search or count. An empty body selects all entries.
