@@ -226,6 +226,9 @@ void describe("the page", () => {
     const indexes = page.getByRole("region", { name: "Indexes" }).locator("tbody tr");
     await indexes.filter({ hasText: /ready62/ }).nth(2).waitFor();
     await indexes.getByRole("link", { name: "order" }).first().click();
+    await page.getByRole("heading", { name: "acme/order" }).waitFor();
+    await page.getByRole("link", { name: "Search by fields or by an index" }).click();
+    await page.getByRole("combobox", { name: /^Index/ }).selectOption("by_customer");
     const click = (name: string): Promise<void> => page.getByRole("button", { name, exact: true }).click();
     const rows = page.getByRole("region", { name: "Found agents" }).locator("tbody tr");
     await page.getByText("The orders of each customer").waitFor();
@@ -241,7 +244,8 @@ void describe("the page", () => {
       assert.deepEqual([await rows.count(), isLast], first === 9 ? [7, true] : [25, false]);
     }
     const [value = "", answer = ""] = await rows.first().locator("td").allInnerTexts();
-    assert.deepEqual([JSON.parse(value), JSON.parse(answer)], [[HTML, 9], { customer: HTML, placed: 9, is_paid: false }]);
+    assert.equal(value, `${HTML}, 9`);
+    assert.ok(answer.startsWith(`customer: ${HTML}, `), answer);
     assert.equal(await page.locator("main img, main b").count(), 0);
     const path = process.env["SEARCH_SCREENSHOT"];
     if (path) await page.screenshot({ path, fullPage: true, clip: { x: 0, y: 0, width: 1280, height: 1400 }, caret: "initial" });
@@ -252,10 +256,9 @@ void describe("the page", () => {
     await page.getByRole("heading", { name: "acme/order/<b>9</b>" }).waitFor();
     await page.goBack();
     await page.getByText("Page 3").waitFor();
-    await click("Count");
-    await page.getByText("Count: 57").waitFor();
+    await page.getByText("57 rows").waitFor();
 
-    await page.locator("select").selectOption("by_event");
+    await page.getByRole("combobox", { name: /^Index/ }).selectOption("by_event");
     for (const label of ["From (inclusive)", "Before"]) await page.getByLabel(label).fill("");
     await page.getByLabel("Query for each agent").fill('{"receipt": {}}');
     const failure = page.locator("[role=status] .critical");
@@ -270,6 +273,7 @@ void describe("the page", () => {
       const { indexes: [real] } = (await (await route.fetch()).json()) as { indexes: object[] };
       await route.fulfill({ json: { indexes: [{ ...real, ready: false, missing: 1234, unfinished_shards: 2 }] } });
     });
+    await page.goto(`${address}#/agents/acme`);
     await indexes.filter({ hasText: "building, 2 shards" }).getByText("1,234").waitFor();
     await page.unrouteAll({ behavior: "ignoreErrors" });
     await page.context().close();

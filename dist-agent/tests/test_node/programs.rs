@@ -3,6 +3,7 @@
 //! The name under which the executable is called selects the program. `testkit::link_program` creates these names.
 
 mod box_office;
+mod browsing;
 mod changed_market;
 mod chaos;
 mod corrected;
@@ -24,6 +25,7 @@ fn main() -> ExitCode {
     let path = PathBuf::from(env::args_os().next().unwrap_or_default());
     match &*path.file_stem().unwrap_or_default().to_string_lossy() {
         "box_office" => box_office::main(),
+        "browsing" => browsing::main(),
         "changed_market" => changed_market::main(),
         "chaos" => chaos::main(),
         "corrected" => corrected::main(),

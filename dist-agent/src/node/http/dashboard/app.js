@@ -69,8 +69,10 @@ async function look() {
 }
 
 function go() {
+	const [place, options] = location.hash.slice(1).split(/\?(.*)/s);
+	state.options = new URLSearchParams(options);
 	try {
-		state.place = location.hash.slice(1).split("/").filter(Boolean).map(decodeURIComponent);
+		state.place = place.split("/").filter(Boolean).map(decodeURIComponent);
 	} catch {
 		state.place = [];
 	}
@@ -98,7 +100,7 @@ function head() {
 	const field = { id: "find", type: "search", "aria-label": "Find by name", placeholder: "Find acme/room/lobby" };
 	return [
 		h("a.name", { href: "#/" }, h("img", { src: new URL("icon.svg", import.meta.url).href, alt: "" }), "dist-agent"),
-		h("nav", Object.entries(me?.quotas ? { agents: "Agents" } : PLACES).map(tab)),
+		h("nav", Object.entries(me?.quotas ? { agents: "Agents", browse: "Browse" } : PLACES).map(tab)),
 		!me?.quotas && h("form", { role: "search", onsubmit: search }, h("input", field)),
 		h("span.note", { key: "who" }, me?.name && `${me.name}, ${me.role} `, token() && button("Log out", forget)),
 	];

@@ -16,6 +16,8 @@ export const ctl = (words) => `${document.documentElement.dataset.program} ctl $
 export const state = {
 	/** The URL's segments after `#/`. */
 	place: [],
+	/** The parameters after those segments. Each navigation creates a new object. */
+	options: new URLSearchParams(),
 	/** By path: the last answer, and the error if the last request failed. */
 	answers: new Map(),
 	errors: new Map(),

@@ -1,9 +1,10 @@
 /** The views of the page. Each requests its data from the node. */
 
 import { balancingAction, effectAction, nodeAction, policyAction, queryAll, quotaAction, tryIt } from "./actions.js";
+import { browse } from "./browse.js";
 import { budget } from "./budget.js";
 import { h } from "./dom.js";
-import { progress, searchCard } from "./indexes.js";
+import { progress } from "./indexes.js";
 import { messages } from "./messages.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
@@ -194,12 +195,12 @@ function ofQuota(quota, type) {
 	];
 	const name = ({ module, key }) => `${module}/${key}`;
 	const what = `v1/agents/${path(quota)}${type ? `?module=${path(type)}` : ""}`;
+	const asTable = link("Search by fields or by an index", "browse", ...state.place.slice(1));
 	return [
 		card("Quota", "", known(`v1/quotas/${path(quota)}`, (its) => quotaTable([its]))),
 		progress(quota, type),
-		type && searchCard(quota, type),
 		type && card("Query all agents", "", queryAll(quota, type)),
-		card("Agents", reloadButton(), list("Agents", what, columns, name)),
+		card("Agents", h("div.row", asTable, reloadButton()), list("Agents", what, columns, name)),
 	];
 }
 
@@ -330,6 +331,7 @@ export function find(name) {
 export const PLACES = {
 	"": "Overview",
 	agents: "Agents",
+	browse: "Browse",
 	keyspaces: "Keyspaces",
 	nodes: "Nodes",
 	workers: "Workers",
@@ -342,6 +344,9 @@ const VIEWS = {
 	agents1: ofQuota,
 	agents2: ofQuota,
 	agents3: agent,
+	browse0: browse,
+	browse1: browse,
+	browse2: browse,
 	types1: charts,
 	keyspaces0: spaces,
 	keyspaces1: keyspace,
@@ -360,7 +365,8 @@ const VIEWS = {
 export function view([name = "", ...names] = state.place) {
 	const quotas = state.me.quotas;
 	// This user may see only these quotas.
-	if (quotas && !names.length) return card("Quotas", "", quotas.map((quota) => h("p", link(quota, "agents", quota))));
+	const own = (quota) => h("p", link(quota, "agents", quota));
+	if (quotas && !names.length && name !== "browse") return card("Quotas", "", quotas.map(own));
 	return (VIEWS[name + names.length] ?? overview)(...names);
 }
 
