@@ -1,4 +1,4 @@
-/** Deals with two limits of browsers: they open few connections to a host, and they hide why a request has failed. */
+/** Deals with two limits of browsers: they cap the open requests to a host, and they hide why a request has failed. */
 
 import type { Lost } from "./core.js";
 import { now } from "./timers.js";
@@ -9,11 +9,18 @@ export const IS_BROWSER = typeof location !== "undefined" && typeof isSecureCont
 /** How many connections a browser opens to one host and port with HTTP/1.1. Each stream occupies one. */
 const MAX_CONNECTIONS = 6;
 
+/**
+ * How many open requests, including streams, Chromium allows on its HTTP/2 connection to a host. It queues further
+ * requests, although a node allows 1,024.
+ */
+const MAX_HTTP_2_REQUESTS = 256;
+
 /** A *probe* is a request that finds out the HTTP version of a host. These are its timeout and interval, in ms. */
 const PROBE_TIMEOUT = 5_000;
 const PROBE_INTERVAL = 60_000;
 
-const USE_HTTP_2 = "close a listener or watch, or use HTTP/2, which nodes serve with --http-tls";
+const CLOSE_STREAM = "close a listener or watch";
+const USE_HTTP_2 = `${CLOSE_STREAM}, or use HTTP/2, which nodes serve with --http-tls`;
 
 /** The hosts by their origins. All clients in a page share them, because they share the browser's connections. */
 const hosts = new Map<string, Host>();
@@ -43,20 +50,20 @@ export class Host {
     this.#isHttp1 = probe.protocol === "http:" ? true : undefined;
   }
 
-  /** How many connections the streams leave free. HTTP/2 has no such limit. */
-  get freeConnections(): number {
-    return this.#isHttp1 === true ? MAX_CONNECTIONS - this.#streams : Infinity;
+  /** How many requests the browser can open beside the streams. */
+  get freeSlots(): number {
+    return (this.#isHttp1 === true ? MAX_CONNECTIONS : MAX_HTTP_2_REQUESTS) - this.#streams;
   }
 
   /**
-   * Refuses a stream that would take the last connection, because the page could then send no command. If the HTTP
-   * version is unknown, such a stream starts a probe, and its call retries until the probe has ended.
+   * Refuses a stream that would take the last slot, because the page could then send no command. If the HTTP version
+   * is unknown, the sixth stream starts a probe, and its call retries until the probe has ended.
    */
   refuseStream(): Lost | undefined {
     if (this.#streams < MAX_CONNECTIONS - 1) return undefined;
     const takesLast = this.#streams === MAX_CONNECTIONS - 1;
     if (takesLast && this.#isHttp1 === undefined && now() >= this.#nextProbe) void this.#probe();
-    if (this.#isHttp1 !== true && !this.#isProbing) return undefined;
+    if (this.freeSlots > 1 && !this.#isProbing) return undefined;
     return { code: "too_many_streams", reason: this.#crowding, wasSent: false };
   }
 
@@ -76,6 +83,10 @@ export class Host {
     if (hasTimedOut && this.#isHttp1 !== false) {
       reasons.push(`the streams of all tabs may occupy the browser's ${MAX_CONNECTIONS} connections: ${USE_HTTP_2}`);
     }
+    if (hasTimedOut && this.#isHttp1 !== true) {
+      const limit = `the browser's ${MAX_HTTP_2_REQUESTS} open requests, or a proxy's lower limit`;
+      reasons.push(`with HTTP/2, the streams of all tabs may use up ${limit}: ${CLOSE_STREAM}`);
+    }
     return { ...failure, reason: reasons.join("; ") };
   }
 
@@ -87,8 +98,12 @@ export class Host {
   }
 
   get #crowding(): string {
-    const limit = `with HTTP/1.1, a browser has ${MAX_CONNECTIONS} connections, and other calls need one of them`;
-    return `this page has ${this.#streams} streams to ${this.#origin}; ${limit}: ${USE_HTTP_2}`;
+    const [limit, advice] =
+      this.#streams < MAX_HTTP_2_REQUESTS - 1
+        ? [`with HTTP/1.1, a browser has ${MAX_CONNECTIONS} connections`, USE_HTTP_2]
+        : [`with HTTP/2, a browser allows ${MAX_HTTP_2_REQUESTS} open requests`, CLOSE_STREAM];
+    const found = `this page has ${this.#streams} streams to ${this.#origin}`;
+    return `${found}; ${limit}, and other calls need one of them: ${advice}`;
   }
 }
 

@@ -165,7 +165,7 @@ export class Gate {
     const time = now();
     this.#flights = this.#flights.filter(({ isOpen, began }) => isOpen || time < began + RECENT);
     // A request that times out in a browser's own queue has an unknown outcome. So let the tickets wait here.
-    const most = Math.min(MAX_OPEN_REQUESTS, this.#host?.freeConnections ?? Infinity);
+    const most = Math.min(MAX_OPEN_REQUESTS, this.#host?.freeSlots ?? Infinity);
     let room = most - this.#flights.filter(({ isOpen }) => isOpen).length;
     let nextTurn = Infinity;
     // A lane that has had its turn moves to the end of the map, where this loop visits it again.

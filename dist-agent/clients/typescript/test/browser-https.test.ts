@@ -13,8 +13,9 @@ import type { Agent } from "../src/index.js";
 import { Nodes, skip } from "./nodes.js";
 import { Site } from "./site.js";
 
-// This variable exists in the page.
+// These variables exist in the page. They are the same agent, in two clients.
 declare const topic: Agent<unknown, number, unknown, number, { value: number }>;
+declare const twin: typeof topic;
 
 /** The timeout of each step. Only a step that hangs reaches it. */
 const timeout = 120_000;
@@ -71,8 +72,8 @@ void describe("a page that uses HTTPS", { skip }, () => {
     await page.goto(origin);
     const content = `
       import { Client } from "dist-agent";
-      const client = new Client("${address}", ${JSON.stringify({ token: nodes.known.token, timeout })});
-      globalThis.topic = client.agent("acme", "topic", "${key}");`;
+      const connect = () => new Client("${address}", ${JSON.stringify({ token: nodes.known.token, timeout })});
+      for (const name of ["twin", "topic"]) globalThis[name] = connect().agent("acme", "topic", "${key}");`;
     await page.addScriptTag({ type: "module", content });
     await page.waitForFunction(() => "topic" in globalThis);
     return page;
@@ -88,10 +89,33 @@ void describe("a page that uses HTTPS", { skip }, () => {
     }
   });
 
-  test("has no such limit with HTTP/2", async () => {
+  test("keeps room for commands with HTTP/2, across its clients", async () => {
     const page = await open(node, "two");
-    await listen(page, 20);
-    assert.equal(await page.evaluate(() => topic.command({ publish: 1 })), 1);
+    const first = await page.evaluateHandle(() => twin.listen());
+    await listen(page, 254);
+    const errors = await page.evaluate(() => {
+      const calls = [topic.listen({ timeout: 2_000 }), twin.watch("count", { timeout: 2_000 }).next()];
+      return Promise.all(calls.map((call) => call.then(() => "opened", String)));
+    });
+    for (const error of errors) assert.match(error, /^NotHappened: too_many_streams: .* 255 streams .* 256 .*close/);
+    const replies = await page.evaluate(() =>
+      Promise.all([topic, twin].flatMap((one) => Array.from({ length: 10 }, () => one.command({ publish: 1 })))),
+    );
+    assert.equal(new Set(replies).size, 20);
+
+    // A closed stream frees its slot, and so does a stream that the node refuses.
+    await first.evaluate((listener) => listener.close());
+    assert.match(await page.evaluate(() => twin.watch("unknown").next().then(() => "opened", String)), /^Refused/);
+    await listen(page, 1);
+    assert.equal(await page.evaluate(() => twin.command({ publish: 1 })), 21);
+  });
+
+  test("gets a hint if other tabs fill the HTTP/2 connection", async () => {
+    const [page, other] = [await open(node, "full"), await open(node, "full")];
+    await listen(page, 128);
+    await listen(other, 128);
+    const error = await page.evaluate(() => topic.command({ publish: 1 }, { timeout: 1_000 }).then(String, String));
+    assert.match(error, /^UnknownOutcome.*all tabs.* 256 /);
   });
 
   test("listens and sends commands in twenty tabs through one node", async () => {
