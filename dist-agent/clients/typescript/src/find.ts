@@ -32,11 +32,16 @@ type Operator = "==" | "!=" | "<" | "<=" | ">" | ">=" | "in" | "contains" | "wor
 
 /** The options of a search that returns groups. */
 export interface GroupOptions extends CountOptions {
-  /** The fields by which agents are grouped. A time may have a period: `closed:hour`, `day`, `week`, `month`, `year`. */
+  /**
+   * The fields by which agents are grouped. A time may have a period: `closed:hour`, `day`, `week`, `month`, `year`.
+   */
   readonly by?: readonly string[] | undefined;
   /** The fields for which each group gets totals. */
   readonly of?: readonly string[] | undefined;
-  /** The time zone of the periods, such as `Europe/Berlin`. The default is UTC. */
+  /**
+   * The time zone of the periods, such as `Europe/Berlin`. It also applies to times without a zone in `where`. The
+   * default is UTC.
+   */
   readonly zone?: string | undefined;
 }
 
