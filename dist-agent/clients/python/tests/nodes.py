@@ -55,7 +55,7 @@ class Node:
     ) -> None:
         self.command = [program, "node", "--http", f"127.0.0.1:{http_port}", *arguments]
         # These programs are in `test_node`, which selects a program by `argv[0]`.
-        is_in_test_node = Path(program).name in ("refusing", "saas")
+        is_in_test_node = Path(program).name in ("browsing", "refusing", "saas")
         self.executable = Path(program).with_name("test_node") if is_in_test_node else program
         self.log = log
         self.process: subprocess.Popen[bytes] | None = None

@@ -356,6 +356,25 @@ void describe("on real nodes", { skip }, () => {
 const sell = (pieces: bigint): unknown => ({ sell: { item: "tea", count: pieces } });
 const refused = (refusal: unknown): object => ({ name: "Refused", code: "refused", status: 409, refusal });
 
+void test("agents are filtered, sorted and grouped by their fields", { skip }, async (context) => {
+  const nodes = await Nodes.of(join(program, "../examples/browsing"));
+  context.after(() => nodes.stop());
+  const [client, large, day] = [new Client(nodes.known.nodes, { timeout }), 2n ** 63n, 86_400_000];
+  for (const [number, city] of ["Kiel", "Ulm", "Kiel"].entries()) {
+    const fixed = { subject: "Jam", status: "open", customer: "acme/note/n", tags: [], is_urgent: false };
+    const ticket = { ...fixed, opened: number * day, cents: large + BigInt(number), address: { city } };
+    await client.agent("acme", "ticket", `t${number}`).command({ import: { ticket } });
+  }
+  const [all, where] = [["acme", "ticket", "-"] as const, [["address.city", "==", "Kiel"]] as const];
+  const rows = await collect(client.find(...all, { where, fields: ["cents"], order: "-opened" }));
+  assert.deepEqual(rows.map(({ key, fields }) => [key, fields?.["cents"]]), [["t2", large + 2n], ["t0", large]]);
+  const groups = await client.groups(...all, { where, by: ["opened:month"], of: ["cents"], zone: "America/Lima" });
+  assert.deepEqual(groups.map((group) => [...group.by, group.count]), [["1969-12-01", 1], ["1970-01-01", 1]]);
+  const [whole] = await client.groups(...all, { of: ["cents"] });
+  assert.deepEqual([whole?.count, whole?.of["cents"]?.sum], [3, 3n * large + 3n]);
+  await assert.rejects(client.groups("acme", "note", "-", { by: ["text"] }), { name: "Refused", status: 403 });
+});
+
 void describe("with indexes, and methods that refuse", { skip }, () => {
   const open = { open: { item: "tea", count: 3 } };
   let nodes: Nodes;
