@@ -21,13 +21,15 @@ x-settings: &settings
   DIST_AGENT_DATA_DIR: /data/node
   DIST_AGENT_DEV_TLS: /tls # a volume that all nodes share; they create their certificates in it
   DIST_AGENT_HTTP: 0.0.0.0:8101
-  DIST_AGENT_TOKENS: /clients.toml
+  DIST_AGENT_TOKENS: /clients/clients.toml
 
-# The list of HTTP clients. The file may be world-readable, because it contains only the hashes of their tokens.
+# The folder with the list of HTTP clients. The list may be world-readable, because it has only the hashes of tokens.
+# Never mount the file alone: after `mv`, `sed -i` or an editor has replaced it, the nodes would still see the old file.
+# If Compose reports that this path does not exist, run `mkdir -m 755 clients && mv clients.toml clients/`.
 x-clients: &clients
   type: bind
-  source: ./clients.toml
-  target: /clients.toml
+  source: ./clients
+  target: /clients
   read_only: true
   bind: { create_host_path: false }
 

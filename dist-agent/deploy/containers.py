@@ -8,6 +8,7 @@ volume is a folder in FOLDER. And each node serves HTTP on its own IP address in
 share one network. With `--image`, each node runs in the files of its image, with its volumes mounted: see image.py.
 
 This script then runs the backup job of Compose, or those of Kubernetes and systemd. A folder replaces the bucket.
+For Compose, it also replaces the list of clients, and checks that all nodes refuse the removed token.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from hashlib import sha256
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+from urllib.error import HTTPError
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
 import yaml
 
@@ -46,7 +48,10 @@ POLL = 0.1
 SET_INTERFACE_FLAGS, IS_UP = 0x8914, 1
 """The Linux constants SIOCSIFFLAGS and IFF_UP, which Python does not define."""
 
-TOKEN = secrets.token_hex(16)
+TOKEN, REMOVED_TOKEN = secrets.token_hex(16), secrets.token_hex(16)
+
+CLIENTS = "clients/clients.toml"
+"""The path at which README.md creates the list of clients."""
 
 IS_IN_IMAGE = "--image" in sys.argv
 
@@ -110,14 +115,27 @@ def compose(file: str, _: str, folder: Path) -> Cluster:
     for number, (name, service) in enumerate(services.items()):
         volumes = {}
         for volume in service["volumes"]:
-            source, target = volume.split(":") if isinstance(volume, str) else (volume["source"], volume["target"])
-            volumes[target] = folder / source
+            if isinstance(volume, str):
+                source, target = volume.split(":")
+                volumes[target] = folder / source
+            else:
+                volumes[volume["target"]] = bind(folder / volume["source"], folder / f"mount-of-{name}-{len(volumes)}")
         address = address_of(number)
         probes = [f"http://{address}:8101/readyz"]
         nodes.append(Node(name, address, service.get("command", []), service["environment"], volumes, probes))
     *nodes, job = nodes
     hosts = [(node.address, node.name) for node in nodes]
     return Cluster(nodes, hosts, ["--http", f"http://{nodes[0].name}:8101"], [job])
+
+
+def bind(source: Path, target: Path) -> Path:
+    """Mounts a file or folder at `target`, as a container engine does. Returns `target`."""
+    if source.is_dir():
+        target.mkdir()
+    else:
+        target.touch()
+    run("mount", "--bind", str(source), str(target))
+    return target
 
 
 def kubernetes(file: str, program: str, folder: Path) -> Cluster:
@@ -144,7 +162,7 @@ def kubernetes(file: str, program: str, folder: Path) -> Cluster:
         run(program, "tls", "issue", str(ca), "--name", node.name, "--host", name)
     tls.mkdir()
     (folder / "dist-agent-clients").mkdir()
-    shutil.copy(folder / "clients.toml", folder / "dist-agent-clients")
+    shutil.copy(folder / CLIENTS, folder / "dist-agent-clients")
     for path in [ca / "ca.pem", *ca.glob("dist-agent-*")]:
         shutil.copy(path, tls)
     for secret in given.values():
@@ -226,12 +244,42 @@ def check_backups(job: Node, ctl: list[str], folder: Path) -> None:
     run(*ctl, "restore", "--check", str(repository / job.name))
 
 
+def write_clients(folder: Path, tokens: dict[str, str]) -> None:
+    """Lists an admin for each name and token. Like `sed -i` and many editors, this replaces the file with a new one."""
+    entry = '[[client]]\nname = "{}"\nrole = "admin"\nsha256 = "{}"\n'
+    new = folder / f"{CLIENTS}.new"
+    new.parent.mkdir(exist_ok=True)
+    new.write_text("".join(entry.format(name, sha256(token.encode()).hexdigest()) for name, token in tokens.items()))
+    new.replace(folder / CLIENTS)
+
+
+def check_removal(nodes: list[Node], folder: Path) -> None:
+    """Removes a token from the list of clients, and checks that each node then refuses only that token."""
+
+    def status(node: Node, token: str) -> int:
+        request = Request(f"http://{node.address}:8101/v1/nodes", headers={"Authorization": f"Bearer {token}"})
+        try:
+            with build_opener(ProxyHandler({})).open(request, timeout=READY_DEADLINE) as answer:
+                return int(answer.status)
+        except HTTPError as error:
+            return error.code
+
+    if any(status(node, REMOVED_TOKEN) != 200 for node in nodes):
+        sys.exit("a node refuses a token that is on the list of clients")
+    write_clients(folder, {"admin": TOKEN})
+    deadline = time.monotonic() + READY_DEADLINE
+    for node in nodes:
+        while (status(node, REMOVED_TOKEN), status(node, TOKEN)) != (401, 200):
+            if time.monotonic() > deadline:
+                sys.exit(f"{node.name} has not reloaded the list of clients; mount its folder, and not the file")
+            time.sleep(POLL)
+
+
 def main() -> None:
     """Starts the cluster, and sends it a command. Exits with an error message if a step fails."""
     file, program, folder = sys.argv[1], sys.argv[2], Path(sys.argv[3])
     folder.mkdir()
-    client = f'[[client]]\nname = "admin"\nrole = "admin"\nsha256 = "{sha256(TOKEN.encode()).hexdigest()}"\n'
-    (folder / "clients.toml").write_text(client)
+    write_clients(folder, {"admin": TOKEN, "removed": REMOVED_TOKEN})
     read: Callable[[str, str, Path], Cluster] = compose if file.startswith("compose") else kubernetes
     cluster = read(file, program, folder)
     hosts = folder / "hosts"
@@ -249,6 +297,8 @@ def main() -> None:
         run(*ctl, *command)
     for job in cluster.jobs:
         check_backups(job, ctl, folder)
+    if read is compose:
+        check_removal(cluster.nodes, folder)
     if IS_IN_IMAGE and (code := image.stop(processes[-1], READY_DEADLINE)) != 0:
         sys.exit(f"{cluster.nodes[-1].name} exited with {code} after SIGTERM, and should exit with 0")
 
