@@ -12,8 +12,12 @@ mod history;
 #[cfg(test)]
 mod defective;
 mod machines;
+mod network;
+
+mod namespaces;
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
@@ -30,6 +34,7 @@ use self::{
     client::Client,
     console::Console,
     machines::Machines,
+    network::Network,
     nodes::{Environment, MAX_NODES, Nodes, Setup},
     session::{AtEndOfInput, Session, exit_code},
 };
@@ -99,6 +104,9 @@ pub struct ChaosOptions {
     /// upgraded and rolled back
     #[arg(long, value_name = "OLD_PROGRAM")]
     upgrade_from: Option<PathBuf>,
+    /// Run each node in its own network namespace, and cut links in the kernel instead of in a relay. Needs Linux
+    #[arg(long, conflicts_with = "year")]
+    namespaces: bool,
     /// Keep the nodes' data and logs if the test fails
     #[arg(long)]
     keep: bool,
@@ -172,27 +180,30 @@ pub fn run_upgrade(options: &UpgradeOptions) -> ExitCode {
 
 fn chaos(options: &ChaosOptions) -> Result<()> {
     signals::install().context("cannot install signal handlers")?;
-    let old = options.upgrade_from.as_deref().map(|old| program(Some(old), NODE, false)).transpose()?;
-    let new = test_program(options.program.as_deref(), "chaos", !options.debug)?;
+    let mut old = options.upgrade_from.as_deref().map(|old| program(Some(old), NODE, false)).transpose()?;
+    let build = || test_program(options.program.as_deref(), "chaos", !options.debug);
+    let mut new = if options.namespaces { namespaces::enter_router(build)? } else { build()? };
+    signals::check()?;
+    let temporary = tempfile::Builder::new().prefix("xtask-chaos-").tempdir()?;
+    if options.namespaces {
+        println!("skipped: slow links (only the relay can delay datagrams)");
+        new = namespaces::wrap(&new, temporary.path().join("new-program"))?;
+        old = old.map(|old| namespaces::wrap(&old, temporary.path().join("old-program"))).transpose()?;
+    }
     let upgrade_to = old.is_some().then_some(new.as_path());
     if old.is_none() {
         println!("skipped: upgrades and rollbacks (pass --upgrade-from OLD_PROGRAM)");
     }
     let program = old.unwrap_or_else(|| new.clone());
-    signals::check()?;
-    let temporary = tempfile::Builder::new().prefix("xtask-chaos-").tempdir()?;
     let founders = options.nodes as usize;
-    let mut addresses = ports::addresses(founders + chaos::SPARES, None, None)?;
-    let listen: Vec<_> = addresses.iter().map(|one| one.listen).collect();
-    let relays = testkit::relay::Relays::start(&listen)?;
-    for (index, one) in addresses.iter_mut().enumerate() {
-        one.advertise = Some(relays.front_address(index));
-    }
+    let (network, addresses) = Network::start(founders + chaos::SPARES, options.namespaces)?;
     let (directory, flags) = (temporary.path().to_owned(), chaos_flags(&program)?);
     let machines = Machines::new(&directory);
     let machines = machines.inspect_err(|error| println!("skipped: clock skew and full disks ({error:#})")).ok();
-    let sink = chaos::Sink::start()?;
-    let environment = Some(environment(machines.clone(), sink.setting(), options.max_memory.clone()));
+    let sink = chaos::Sink::start(network.own_address())?;
+    let of_network =
+        (0..addresses.len()).map(|index| (format!("n{}", index + 1), network.environment(index))).collect();
+    let environment = Some(environment(machines.clone(), of_network, sink.setting(), options.max_memory.clone()));
     let setup = Setup { program, directory: directory.clone(), memory: false, flags, environment };
     let mut nodes = Nodes::new(setup, &addresses, founders);
     let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
@@ -201,7 +212,7 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     let plan = chaos::Plan {
         nodes: &mut nodes,
         client: &client,
-        relays: &relays,
+        network: &network,
         machines: machines.as_ref(),
         sink: &sink,
         upgrade_to,
@@ -220,6 +231,9 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     if let Some(old) = &options.upgrade_from {
         repeat.push_str(&format!(" --upgrade-from {}", old.display()));
     }
+    if options.namespaces {
+        repeat.push_str(" --namespaces");
+    }
     if !options.max_memory.is_empty() {
         repeat.push_str(&format!(" --max-memory {}", options.max_memory.join(",")));
     }
@@ -228,10 +242,17 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
 
 /// Returns the environment variables of each node. Some of them let the test shift the node's clock and make its disk
 /// appear full. Another holds the address of the test's *sink*, an HTTP server to which agents send data. That address
-/// is not passed as a flag, because an old executable would refuse an unknown flag.
-fn environment(machines: Option<Machines>, sink: String, max_memory: Vec<String>) -> Environment {
+/// is not passed as a flag, because an old executable would refuse an unknown flag. `of_network` has the variables
+/// that the network needs, by the node's name.
+fn environment(
+    machines: Option<Machines>,
+    of_network: BTreeMap<String, Vec<(String, String)>>,
+    sink: String,
+    max_memory: Vec<String>,
+) -> Environment {
     Arc::new(move |node| {
         let own = machines.iter().flat_map(|machines| machines.environment(node));
+        let own = own.chain(of_network.get(node).into_iter().flatten().cloned());
         let own = own.chain(chaos::memory::variable(&max_memory, node));
         own.chain([("DIST_AGENT_SINK".to_owned(), sink.clone())]).collect()
     })

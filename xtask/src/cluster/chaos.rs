@@ -37,7 +37,6 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use testkit::relay::Relays;
 
 pub use self::workloads::Sink;
 use self::{backup::Backup, fault_injector::FaultInjector, statistics::Statistics, usage::Usage, workloads::Run};
@@ -47,6 +46,7 @@ use super::{
     counting::{self, Anomaly, Counting, KEYSPACE, QUOTA, Tally},
     history::{self, Histories},
     machines::Machines,
+    network::Network,
     nodes::Nodes,
     signals,
 };
@@ -77,7 +77,7 @@ const MAX_SHOWN: usize = 10;
 pub struct Plan<'a> {
     pub nodes: &'a mut Nodes,
     pub client: &'a Client,
-    pub relays: &'a Relays,
+    pub network: &'a Network,
     pub machines: Option<&'a Machines>,
     pub sink: &'a Sink,
     /// The new executable, if `nodes` start with an old one.
@@ -174,7 +174,7 @@ pub fn run(mut plan: Plan<'_>) -> Result<()> {
     // Read the metrics first, because the comparison of the replicas restarts nodes.
     let parked = if plan.max_memory.is_empty() { Ok(()) } else { memory::check(client, &members) };
     replicas::compare(plan.nodes, client, &run.replicated.lock())?;
-    report((client, &tally), &injected, (&before, &after), plan.relays).and(parked)
+    report((client, &tally), &injected, (&before, &after), plan.network).and(parked)
 }
 
 /// Bootstraps a cluster of `members`, and creates the quotas and keyspaces that the clients use.
@@ -194,11 +194,10 @@ fn report(
     (client, tally): (&Client, &Tally),
     injected: &Statistics,
     (before, after): (&[Usage], &[Usage]),
-    relays: &Relays,
+    network: &Network,
 ) -> Result<()> {
-    let (passed, dropped) = relays.counts();
     println!("{injected}");
-    println!("the relay forwarded {passed} datagrams and dropped {dropped}");
+    println!("{}", network.summary()?);
     println!("clients: {}", tally.summary());
     println!("before: {}", usage::summary(before));
     println!("after:  {}", usage::summary(after));

@@ -264,6 +264,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             unreachable_count: self.open.iter().map(|open| open.unreachable_count).sum(),
             is_changing: self.open.iter().any(|open| open.changes_membership),
             has_machines: self.plan.machines.is_some(),
+            has_relays: self.plan.network.relays().is_some(),
             old_nodes: self.old_nodes.clone(),
         }
     }
@@ -284,8 +285,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
             changes_membership: fault.changes_membership(),
             state,
         });
-        self.apply_cuts();
-        Ok(())
+        self.apply_cuts()
     }
 
     /// Starts a fault, and returns its first state. The caller adds the fault to `self.open`. A fault that affects all
@@ -393,7 +393,7 @@ impl<'a, 'b> FaultInjector<'a, 'b> {
                 self.open.push(open);
             }
         }
-        self.apply_cuts();
+        self.apply_cuts()?;
         let is_filling = self.open.iter().any(|open| matches!(open.state, State::Filling { .. }));
         self.run.is_filling_a_disk.store(is_filling, Ordering::SeqCst);
         let leave = |open: &OpenFault| matches!(open.state, State::Draining { .. }).then(|| open.nodes.clone());

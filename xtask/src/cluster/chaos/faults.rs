@@ -78,6 +78,8 @@ pub struct Situation {
     pub is_changing: bool,
     /// Whether clocks can be set and disks can be filled on this system.
     pub has_machines: bool,
+    /// Whether the network can make links slow.
+    pub has_relays: bool,
     /// The nodes that have the old executable. `None` if no upgrade is under way.
     pub old_nodes: Option<BTreeSet<String>>,
 }
@@ -175,7 +177,7 @@ pub fn choose(random: &mut Random, now: &Situation) -> Option<Fault> {
         23 => Fault::Reshard(history::KEYSPACE, shards),
         24 => Fault::RestartAll,
         25 if now.has_machines => Fault::FillDisk(node),
-        26 | 27 => Fault::Slow(node),
+        26 | 27 if now.has_relays => Fault::Slow(node),
         28.. if now.old_nodes.as_ref()?.contains(&node) => Fault::Upgrade(node),
         // Rollbacks are rarer than upgrades, so that at times most nodes run the new executable.
         31.. => Fault::RollBack(node),
@@ -195,7 +197,7 @@ mod tests {
     fn situation(members: usize) -> Situation {
         let names = |range: std::ops::RangeInclusive<usize>| range.map(|n| format!("n{n}")).collect::<Vec<_>>();
         let (members, spares) = (names(1..=members), names(members + 1..=members + 2));
-        Situation { members, spares, has_machines: true, ..Situation::default() }
+        Situation { members, spares, has_machines: true, has_relays: true, ..Situation::default() }
     }
 
     fn drawn(seed: u64, now: &Situation) -> Vec<Fault> {
@@ -212,6 +214,7 @@ mod tests {
         let missing = |less: &Situation, more: &Situation| Vec::from_iter(&kinds(more) - &kinds(less));
         assert_eq!(kinds(&now).len(), 16, "{:?}", kinds(&now));
         assert_eq!(missing(&Situation { has_machines: false, ..now.clone() }, &now), ["full disk", "set clock"]);
+        assert_eq!(missing(&Situation { has_relays: false, ..now.clone() }, &now), ["slow links"]);
         let upgrading = Situation { old_nodes: Some(BTreeSet::from(["n1".to_owned()])), ..now.clone() };
         assert_eq!(missing(&now, &upgrading), ["rollback", "upgrade"]);
     }

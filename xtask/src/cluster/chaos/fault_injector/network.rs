@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use testkit::relay::Link;
 
 use super::{FaultInjector, State};
@@ -35,15 +35,16 @@ impl FaultInjector<'_, '_> {
     /// Sets the delay and the loss between `node` and all other nodes, in both directions.
     pub(super) fn set_links(&self, node: &str, link: Link) -> Result<()> {
         let node = self.index(node)?;
+        let relays = self.plan.network.relays().context("this network cannot make links slow")?;
         for other in 0..self.plan.nodes.names().len() {
-            self.plan.relays.set_link(node, other, link);
-            self.plan.relays.set_link(other, node, link);
+            relays.set_link(node, other, link);
+            relays.set_link(other, node, link);
         }
         Ok(())
     }
 
     /// Blocks the links that the open faults require, and unblocks all other links.
-    pub(super) fn apply_cuts(&self) {
+    pub(super) fn apply_cuts(&self) -> Result<()> {
         let cut = self.open.iter().filter_map(|open| match &open.state {
             State::Cut { links, .. } => Some(links),
             _ => None,
@@ -51,8 +52,9 @@ impl FaultInjector<'_, '_> {
         let cut: BTreeSet<_> = cut.flatten().copied().collect();
         let count = self.plan.nodes.names().len();
         for direction in (0..count).flat_map(|one| (0..count).map(move |other| (one, other))) {
-            self.plan.relays.set_cut(direction.0, direction.1, cut.contains(&direction));
+            self.plan.network.set_cut(direction.0, direction.1, cut.contains(&direction))?;
         }
+        Ok(())
     }
 
     fn index(&self, name: &str) -> Result<usize> {

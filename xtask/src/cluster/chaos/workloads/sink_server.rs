@@ -74,8 +74,10 @@ impl Received {
 }
 
 impl Sink {
-    pub fn start() -> Result<Sink> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("there is no free TCP port on 127.0.0.1")?;
+    /// Starts the server on a free port of `address`.
+    pub fn start(address: Ipv4Addr) -> Result<Sink> {
+        let listener = TcpListener::bind((address, 0));
+        let listener = listener.with_context(|| format!("there is no free TCP port on {address}"))?;
         let sink = Sink { address: listener.local_addr()?, received: Arc::default() };
         let received = sink.received.clone();
         thread::spawn(move || {
