@@ -27,9 +27,6 @@ UNDECLARED = "$undeclared"
 """The member of a stored object that lists the unknown fields from an argument or a conversion. The object's class may
 never have had these fields, so they are no sign of a rename."""
 
-BY_NAME = "$by_name"
-"""Marks an object in an argument whose stored names would otherwise be taken for the aliases of its other fields."""
-
 Finish = Callable[[Any], None]
 """Completes a validated value, for example with its unknown fields."""
 
@@ -75,20 +72,7 @@ class Shape:
         return self.adapter.serializer.to_json(value, by_alias=False, round_trip=True, warnings=False)
 
     def validate(self, data: object, reading: Reading) -> Any:
-        by_alias = reading.version is None and self._takes_aliases
-        return self.adapter.validate_json(to_json(data), by_alias=by_alias, by_name=True)
-
-    @cached_property
-    def _takes_aliases(self) -> bool:
-        """`read` replaces aliases with names, except in paths and inside custom serializers. If one name is also an
-        alias, pydantic must not resolve it a second time."""
-        shapes = self.reachable()
-        hidden = (member for shape in shapes if isinstance(shape, Opaque) for member in shape.all_members())
-        return (
-            not any(isinstance(shape, Record) and shape.spellings for shape in shapes)
-            or any(member.aliases for member in hidden)
-            or any(member.has_alias_path for member in self.all_members())
-        )
+        return self.adapter.validate_json(to_json(data), by_alias=reading.version is None, by_name=True)
 
     def decode(self, data: object, reading: Reading) -> Any:
         """Turns stored data into a value."""
@@ -356,11 +340,6 @@ class Member:
     def stage_in(self, version: int) -> int:
         return sum(change.version <= version for change in self.changes) if self.changes else 0
 
-    @property
-    def own_names(self) -> list[str]:
-        """The names that are no aliases."""
-        return [self.name, *former_names(self.marks), *self.keys]
-
     def find(self, data: dict[str, Any], version: int | None) -> tuple[str, int] | None:
         """Returns the member's key in an object, and the stage of its data."""
         if version is not None:
@@ -450,31 +429,12 @@ class Record(Shape):
         self.owner: Shape = self
         # Whether the class itself stores unknown fields, and whether it handles them in arguments.
         self.stores_extras = self.takes_extras = False
-        self.is_in_arguments = False
 
     @cached_property
-    def spellings(self) -> list[dict[Member, list[str]]]:
-        """If two members share a name, their names in a client's call, in the SDK's call, and in a reply."""
-        names = [name for member in self.members for name in {*member.names, *member.keys}]
-        if len(set(names)) == len(names):
-            return []
-        return [
-            {one: one.aliases or one.own_names for one in self.members},
-            {one: one.own_names for one in self.members},
-            {one: [one.info.serialization_alias or one.name] for one in self.members},
-        ]
-
-    def _spelling_of(self, data: dict[str, Any]) -> dict[Member, list[str]]:
-        """Returns the first spelling that explains the most keys of an object."""
-        if BY_NAME in data:
-            return self.spellings[1]
-        return max(self.spellings, key=lambda one: len(data.keys() & itertools.chain(*one.values())))
-
-    def _part_for(self, member: Member, data: dict[str, Any]) -> dict[str, Any]:
-        """Omits the keys of an argument that belong to other members."""
-        spelling = self._spelling_of(data)
-        own = {key: data[key] for key in spelling[member] if key in data}
-        return own or {key: item for key, item in data.items() if key not in itertools.chain(*spelling.values())}
+    def shared_names(self) -> set[str]:
+        """The names of members that are also the alias of another member."""
+        aliases = {alias for one in self.members for alias in one.aliases if alias != one.name}
+        return aliases & {one.name for one in self.members}
 
     def holds(self, value: object) -> bool:
         return super().holds(value) if issubclass(self.cls, dict) else type(value) is self.cls
@@ -484,15 +444,11 @@ class Record(Shape):
             return data, []
         unknown, known = dict(data), {}
         undeclared = unknown.pop(UNDECLARED) if isinstance(data.get(UNDECLARED), list) else []
-        unknown.pop(BY_NAME, None)
-        shares_names = reading.version is None and self.spellings
         finishes: list[Finish] = []
         for member in self.members:
-            offered = self._part_for(member, data) if shares_names else unknown
-            if (found := self._find(member, offered, reading)) is None:
+            if (found := self._find(member, unknown, reading)) is None:
                 continue
-            stored, stage = data[found[0]], found[1]
-            unknown.pop(found[0], None)
+            stored, stage = unknown.pop(found[0]), found[1]
             if reading.version is None and member.changes and member.is_ambiguous(found[0], stored, stage):
                 reading.losses.append(
                     f"`{found[0]}` is a former name in {self.name}, and its meaning has changed: "
@@ -501,7 +457,9 @@ class Record(Shape):
             if member.is_set_later:
                 finishes.append(_setter(member.name, member.decode(stored, stage, reading)))
                 continue
-            known[member.name], inner = member.read(stored, stage, reading)
+            # In an argument, pydantic resolves aliases again, and must not give the value to another member.
+            is_shared = reading.version is None and member.aliases and self.shared_names
+            known[member.aliases[0] if is_shared else member.name], inner = member.read(stored, stage, reading)
             if inner:
                 finishes.extend(_at(member.value_in, finish) for finish in inner)
         if reading.version is None:
@@ -581,8 +539,6 @@ class Record(Shape):
                     raise NeedsNewerVersion(member.name, *error.args) from None
             elif version < member.since and item != member.default():
                 raise NeedsNewerVersion(member.name)
-        if self.is_in_arguments and self.spellings and self._spelling_of(stored) is not self.spellings[1]:
-            stored[BY_NAME] = True
         if isinstance(value, dict) and not self.is_root:
             known = {member.name for member in self.members} | rest.keys()
             rest |= from_json(to_json({key: value[key] for key in value if key not in known}, inf_nan_mode="null"))

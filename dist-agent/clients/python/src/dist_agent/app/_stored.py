@@ -344,11 +344,6 @@ class Arguments(_Object):
         super().__init__(f"a call of {name}", name, members)
         self._declared = members
         self._partial: dict[str, Arguments] = {}
-        for shape in self.record.reachable():
-            if isinstance(shape, Record) and shape.spellings:
-                # pydantic alone would confuse the fields that share a name.
-                shape.is_in_arguments = self._may_write_nan = True
-                self._reads_plain = self._writes_plain = DECLARED
         for member in self.members:
             for change, old, new in zip(member.changes, member.shapes, member.shapes[1:], strict=False):
                 if change.convert and not change.was and old.json_kinds & new.json_kinds:
@@ -412,6 +407,25 @@ class Arguments(_Object):
         version, json = codec._dump(values, writing.version)
         writing.needed = max(writing.needed, version)
         return version, json
+
+    def _dump(self, value: Any, version: int) -> tuple[int, bytes]:
+        version, json = super()._dump(value, version)
+        if self._shared_names and not self._is_read_as(json, value):
+            raise ValueError(
+                f"{self.title} would be misread, because `{min(self._shared_names)}` is both the name of a field and "
+                "the alias of another: pass the values in a model without this clash"
+            )
+        return version, json
+
+    @cached_property
+    def _shared_names(self) -> set[str]:
+        return {name for one in self.record.reachable() if isinstance(one, Record) for name in one.shared_names}
+
+    def _is_read_as(self, json: bytes, value: Any) -> bool:
+        try:
+            return self.record.dump(self.load(json)) == self.record.dump(value)
+        except ValueError:
+            return False
 
     def _without(self, parameter: str) -> Arguments:
         if parameter not in self._partial:
