@@ -350,7 +350,8 @@ impl Module for AppModule {
             let (key, value) = crate::fields::row_views(&declared.fields, declared.kind == CollectionKind::List);
             RowView { name: &declared.name, stored_name: &declared.stored_name, key, value }
         };
-        self.manifest().collections.iter().map(view).collect()
+        let is_kept = |one: &&CollectionManifest| !self.class.versions.is_removed_collection(&one.stored_name);
+        self.manifest().collections.iter().filter(is_kept).map(view).collect()
     }
 
     fn convert_rows(&self, inputs: Inputs<'_>, name: &str, rows: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, HandlerError> {

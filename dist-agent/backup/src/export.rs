@@ -49,7 +49,7 @@ pub fn fetch(nodes: &dyn Nodes, without: &[String], only: &Only, meter: Meter) -
     BackupFile::copy(Path::new("the cluster's data"), meter, |take| {
         saving::for_each_block(nodes, Wanted { without, pauses: true }, false, &mut |mut block, mut bytes| {
             match &mut block {
-                Block::Moment { .. } | Block::Keyspace { .. } => {}
+                Block::Moment { .. } | Block::Quotas(_) | Block::Keyspace { .. } => {}
                 Block::Rows { agent, .. } if only.has(agent) => {}
                 Block::Agents { .. } if only.is_whole() => {}
                 Block::Agents { agents, .. } => {
@@ -72,6 +72,7 @@ pub fn write(program: Program<'_>, file: &BackupFile, only: &Only, folder: &Path
         export.types = block.take_types().or(export.types.take());
         match block {
             Block::Moment { time } => export.found.moment = Some(time),
+            Block::Quotas(quotas) => quotas.iter().for_each(|(name, _)| _ = export.unmatched.remove(name.as_str())),
             Block::Rows { agent, stamp, rows } if only.has(&agent) => {
                 pages.take_if(|pages| (&pages.agent, pages.stamp) != (&agent, stamp));
                 pages.get_or_insert_with(|| RowPages::new(&agent, stamp)).add(&rows.0);
@@ -92,7 +93,7 @@ pub fn write(program: Program<'_>, file: &BackupFile, only: &Only, folder: &Path
 struct Export<'a> {
     program: Program<'a>,
     folder: &'a Path,
-    /// The selected paths in which no agent was found so far.
+    /// The selected paths that have matched no quota and no agent so far.
     unmatched: BTreeSet<&'a str>,
     types: Option<SavedTypes>,
     modules: BTreeMap<String, (Exporter<'a>, Tables)>,
@@ -120,11 +121,14 @@ impl<'a> Export<'a> {
     fn module(&mut self, name: &str) -> Result<Option<&mut (Exporter<'a>, Tables)>, Error> {
         if !self.modules.contains_key(name) {
             let Program { registry, shown } = self.program;
-            let Some(exporter) = Exporter::new(registry, name).filter(|_| shown.contains(&name)) else {
+            if !shown.contains(&name) {
                 let Exported { hidden, unknown, .. } = &mut self.found;
                 if registry.module(name).is_some() { hidden } else { unknown }.insert(name.to_owned());
                 return Ok(None);
-            };
+            }
+            let exporter = Exporter::new(registry, name).ok_or_else(|| {
+                Error::Input(format!("the app does not describe the fields of {name:?}: give --app a newer SDK"))
+            })?;
             let mut conflicts = self.types.iter().flat_map(|saved| registry.conflicts_with(saved, &[name.to_owned()]));
             if let Some(conflict) = conflicts.next() {
                 return Err(Error::Input(format!(

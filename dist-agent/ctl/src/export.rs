@@ -1,7 +1,7 @@
 //! `ctl export`: reads a cluster or a backup, and replaces the export in a folder.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -22,6 +22,8 @@ use super::{Answer, Client, CtlError, restore};
 
 /// The file that describes an export. It is written last.
 const SUMMARY: &str = "export.json";
+/// The folder in which an export is written.
+const PARTIAL: &str = ".partial-export";
 
 /// The part of an earlier summary that says which files may be replaced.
 #[derive(Default, Deserialize)]
@@ -32,10 +34,13 @@ struct Earlier {
 pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> Result<Answer, CtlError> {
     let (only, folder) = (Only::new(&args.only, &[])?, args.folder.as_path());
     let failed = |error: io::Error| file_error(folder, &error);
-    let earlier = earlier_files(folder)?;
     fs::create_dir_all(folder).map_err(failed)?;
-    let partial = tempfile::Builder::new().prefix(".partial-").tempdir_in(folder).map_err(failed)?;
-    let unfinished = partial.path().to_owned();
+    let _lock = lock(folder)?;
+    let earlier = earlier_files(folder)?;
+    // A killed export has left this folder behind.
+    let unfinished = folder.join(PARTIAL);
+    let _ = fs::remove_dir_all(&unfinished);
+    let partial = tempfile::Builder::new().prefix(PARTIAL).rand_bytes(0).tempdir_in(folder).map_err(failed)?;
     signals::before_end(move || drop(fs::remove_dir_all(unfinished))).map_err(failed)?;
     let file = match &args.from {
         Some(location) => {
@@ -44,9 +49,23 @@ pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> R
         }
         None => fetch(client, &only)?,
     };
-    let answer = summary(export::write(program, &file, &only, partial.path())?, args);
+    let exported = export::write(program, &file, &only, partial.path())?;
+    let was_exported = |module: &String| earlier.contains(&format!("{module}.jsonl"));
+    if exported.unknown.iter().any(|module| exported.files.is_empty() || was_exported(module)) {
+        return Err(CtlError::Input(format!("nothing is written, because {}", lacks(&exported.unknown))));
+    }
+    let answer = summary(exported, args);
     publish(partial.path(), folder, &earlier, &answer.json)?;
     Ok(answer)
+}
+
+/// Keeps other exports out of the folder. Not all file systems have locks.
+fn lock(folder: &Path) -> Result<Option<File>, Error> {
+    let file = File::open(folder).ok();
+    match file.as_ref().map(File::try_lock) {
+        Some(Err(TryLockError::WouldBlock)) => Err(file_error(folder, &"another export runs here: wait for its end")),
+        _ => Ok(file),
+    }
 }
 
 fn fetch(client: &Client, only: &Only) -> Result<BackupFile, CtlError> {
@@ -88,7 +107,6 @@ fn publish(partial: &Path, folder: &Path, earlier: &BTreeSet<String>, summary: &
 
 fn summary(Exported { moment, files, hidden, unknown, failed }: Exported, args: &ExportArgs) -> Answer {
     let (moment, folder, count) = (moment.map(time_text), args.folder.display(), failed.count);
-    let list = |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(String::as_str)).join(", ");
     let mut text = match &moment {
         Some(time) => format!("{folder} has the agents as they were at {time}\n"),
         None => format!("{folder} has the agents, but their shards were read at different moments\n"),
@@ -98,14 +116,19 @@ fn summary(Exported { moment, files, hidden, unknown, failed }: Exported, args: 
         text += &format!("left out, because they do not show their states (`show_state`): {}\n", list(&hidden));
     }
     let (failed, mut problems) = (failed.into_list(), Vec::new());
-    if !unknown.is_empty() {
-        let names = list(&unknown);
-        problems.push(format!("this program lacks the modules {names}: use the nodes' program, and their --app"));
-    }
+    problems.extend((!unknown.is_empty()).then(|| lacks(&unknown)));
     problems.extend(failed.first().map(|first| format!("{count} agents cannot be read, such as {first}")));
     let json = json!({
         "moment": moment, "only": args.only, "files": files, "hidden": hidden, "unknown": unknown, "failed": failed,
         "complete": problems.is_empty(),
     });
     Answer { json, text, failure: (!problems.is_empty()).then(|| CtlError::NotExported(problems.join("; "))) }
+}
+
+fn lacks(modules: &BTreeSet<String>) -> String {
+    format!("this program lacks the modules {}: use the nodes' program, and their --app", list(modules))
+}
+
+fn list(names: &BTreeSet<String>) -> String {
+    Vec::from_iter(names.iter().map(String::as_str)).join(", ")
 }

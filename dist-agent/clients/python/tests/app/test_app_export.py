@@ -55,7 +55,7 @@ serve(Ticket, Secret, Account)
 
 MARKS = """
 from typing import Annotated
-from dist_agent.app import Changed, Was
+from dist_agent.app import Changed, Removed, Was
 IN_SECONDS = Changed(2, old=int, convert=lambda minutes: minutes * 60, back=lambda count: count // 60, was="minutes")
 IN_CENTS = Changed(2, old=int, convert=lambda euros: 300 // euros, back=lambda cents: 300 // cents, was="euros")
 """
@@ -65,6 +65,7 @@ NEW = MARKS + (
     .replace("    minutes: int = 1", "    seconds: Annotated[int, IN_SECONDS] = 60")
     .replace('    title: str = ""', '    subject: Annotated[str, Was("title")] = ""')
     .replace("    euros: int = 0", "    cents: Annotated[int, IN_CENTS] = 1")
+    .replace("Map[tuple[str, int], dict[str, int]]", "Annotated[Map[tuple[str, int], dict[str, int]], Removed(2)]")
 )
 
 DUE = "2026-01-05T14:30:00.000000Z"
@@ -118,6 +119,7 @@ def test_old_data_gets_the_names_and_types_of_the_program(desk: Cluster) -> None
     found = export(desk, "--from", "file", program=NEW, code=1)
     assert "acme/ticket/free" in found["error"]
     assert [(row["subject"], row["cents"]) for row in found["ticket.jsonl"]] == [("large", 100), ('a "b"\n', 100)]
+    assert "ticket.labels.jsonl" not in found
     comments = found["ticket.comments.jsonl"]
     assert {(*row, row["seconds"]) for row in comments} == {("_quota", "_key", "_row", "text", "at", "seconds", 60)}
     # The conversion fails for one ticket, whose rows must be missing, too.
@@ -128,7 +130,9 @@ def test_old_data_gets_the_names_and_types_of_the_program(desk: Cluster) -> None
 
 def test_a_failed_export_keeps_the_earlier_one(desk: Cluster) -> None:
     before = export(desk, "--only", "acme")
+    old_sdk = "from dist_agent.app import _fields\n_fields.describe = lambda _: []\n"
     mistakes = {
+        "a newer SDK": ([], old_sdk + OLD),
         "matches no agent": (["--only", "acne"], OLD),
         "would misread": ([], OLD.replace("    euros: int = 0", '    euros: str = ""')),
     }
@@ -136,7 +140,11 @@ def test_a_failed_export_keeps_the_earlier_one(desk: Cluster) -> None:
         after = export(desk, *arguments, program=program, code=2)
         assert message in after["error"]
         assert after | {"error": ""} == before | {"error": ""}
-    assert "--app" in desk.ctl("export", "without", check=False).stderr
+    (desk.folder / "out/.partial-export/left by a killed export").mkdir(parents=True)
+    assert "--app" in desk.ctl("export", "out", check=False).stderr
+    assert read(desk.folder / "out") | {"error": ""} == before | {"error": ""}
+    desk.client.put_quota("empty", limit=None)
+    assert export(desk, "--only", "empty")["summary"]["files"] == {}
     (desk.folder / "ticket.jsonl").write_text("mine")
     assert "is not replaced" in desk.ctl("export", ".", "--app", desk.nodes[0].app, check=False).stderr
     assert (desk.folder / "ticket.jsonl").read_text() == "mine"
