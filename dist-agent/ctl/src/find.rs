@@ -42,7 +42,7 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
         }
         let lines = page.agents.iter().filter_map(|row| match &command {
             // An agent may have several entries, or move within the index during the search.
-            Some(command) => planned.insert(row.key.clone()).then(|| plan_line(&args.module, &row.key, command)),
+            Some(command) => planned.insert(row.key.clone()).then(|| plan_line(args, &row.key, command)),
             None => Some(line(row, output, args.index != "-")),
         });
         print_text(&String::from_iter(lines))?;
@@ -119,9 +119,12 @@ fn condition(given: &str) -> Result<(&str, &str, RawJson), CtlError> {
     }
 }
 
-/// A line for `ctl load`. It must not bring back an agent that is erased before the load.
-fn plan_line(module: &str, key: &str, command: &str) -> String {
-    format!("{{\"module\": {}, \"key\": {}, \"command\": {command}, \"if_exists\": true}}\n", json!(module), json!(key))
+/// A line for `ctl load`. It must neither reach another tenant, nor bring back an agent that is erased before the load.
+fn plan_line(args: &FindArgs, key: &str, command: &str) -> String {
+    let [quota, module, key] = [args.quota.as_str(), &args.module, key].map(|name| json!(name));
+    format!(
+        "{{\"quota\": {quota}, \"module\": {module}, \"key\": {key}, \"command\": {command}, \"if_exists\": true}}\n"
+    )
 }
 
 fn print_groups(groups: &[CountedGroup], (by, of): (&[&str], &[&str]), output: Output) -> Result<(), CtlError> {

@@ -47,7 +47,7 @@ requests! {
         by?: Vec<String>,
         /// The fields for which each group gets totals.
         of?: Vec<String>,
-        /// The time zone of the periods, such as `Europe/Berlin`. The default is UTC.
+        /// The time zone of the periods, and of times without a zone in `where`: `Europe/Berlin`. The default is UTC.
         zone?: String,
     }
     CursorQuery {

@@ -124,9 +124,7 @@ impl<'a> Grouping<'a> {
             }
             of.push(Input { name, position, shape, period: None });
         }
-        let zone = select.zone.as_deref().map_or(Ok(TimeZone::UTC), |name| {
-            TimeZone::get(name).map_err(|_| format!("the zone {name:.100} is not known: use one such as Europe/Berlin"))
-        })?;
+        let zone = planner.zone.clone();
         let mut grouping = Self { by, of, zone, groups: BTreeMap::new() };
         if grouping.by.is_empty() {
             grouping.groups.insert(Vec::new(), grouping.empty(Vec::new()));

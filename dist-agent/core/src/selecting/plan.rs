@@ -2,10 +2,11 @@
 
 use std::cmp::Ordering;
 
+use jiff::tz::TimeZone;
 use serde_json::value::RawValue;
 
 use super::reading::{State, Target, Unread};
-use super::scalar::{Scalar, words};
+use super::scalar::{Scalar, local_time, words};
 use super::{
     MAX_FIELD_NAME_BYTES, MAX_OPERAND_BYTES, MAX_OPERANDS, MAX_SEARCHED_FIELDS, Select, Shape, View, WHOLE_STATE,
 };
@@ -46,6 +47,8 @@ rafted_value::messages! {
 /// Builds a plan.
 pub(crate) struct Planner<'a> {
     view: Option<&'a View>,
+    /// The zone of the periods, and of each operand that is a time without a zone.
+    pub(super) zone: TimeZone,
     pub(crate) plan: Plan,
     /// Whether a state may have to be converted by the module's code.
     pub(crate) may_need_code: bool,
@@ -66,7 +69,10 @@ impl<'a> Planner<'a> {
         if bytes > MAX_OPERAND_BYTES {
             return Err(format!("the conditions have {bytes} bytes, and at most {MAX_OPERAND_BYTES} are allowed"));
         }
-        let mut planner = Self { view: select.view.as_deref(), plan: Plan::default(), may_need_code: false };
+        let zone = select.zone.as_deref().map_or(Ok(TimeZone::UTC), |name| {
+            TimeZone::get(name).map_err(|_| format!("the zone {name:.100} is not known: use one such as Europe/Berlin"))
+        })?;
+        let mut planner = Self { view: select.view.as_deref(), zone, plan: Plan::default(), may_need_code: false };
         for (field, operator, operand) in &select.conditions {
             let test = planner.test(field, operator, operand.trim());
             planner.plan.tests.push(test.map_err(|reason| format!("in the condition on {field:.100}: {reason}"))?);
@@ -102,6 +108,10 @@ impl<'a> Planner<'a> {
             return Err(format!("the operator {given:.100} is not known: use one of {all}"));
         };
         let unfit = |advice: &str| Err(format!("`{given}` does not apply to {}: {advice}", shape.name()));
+        let operand = |shape: &Shape, may_be_null, json: &str| match local_time(json, &self.zone) {
+            Some(time) if *shape == Shape::Time => Ok(time),
+            _ => operand(shape, may_be_null, json),
+        };
         let operands = match (operator, shape) {
             (Operator::In, _) if given == "in" => {
                 let all: Vec<&RawValue> =

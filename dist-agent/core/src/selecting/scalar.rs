@@ -6,6 +6,7 @@ use std::mem::discriminant;
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, Time};
 use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
 
 use super::Shape;
 use super::number::Number;
@@ -77,6 +78,14 @@ fn instant(text: &str) -> Option<SignedDuration> {
     }
     let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight())).duration_since(EPOCH);
     Some(local - SignedDuration::from_secs(offset.map_or(0, |offset| offset.seconds().into())))
+}
+
+/// Reads the JSON of a date, or of a time without an offset, as a time in this zone.
+pub(super) fn local_time(json: &str, zone: &TimeZone) -> Option<Scalar> {
+    let text: String = serde_json::from_str(json).ok()?;
+    let pieces = Pieces::parse(&text).ok().filter(|it| it.offset().is_none() && it.time_zone_annotation().is_none())?;
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
+    Some(Scalar::time(zone.to_timestamp(local).ok()?.as_duration()))
 }
 
 /// Reads serde's form of a `SystemTime`.

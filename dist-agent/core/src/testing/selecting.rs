@@ -54,7 +54,7 @@ impl Shards for OneShard<'_> {
     }
 
     fn is_late(&self) -> bool {
-        false
+        self.1.timeout.is_zero()
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) struct Line<'a> {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields<'a> {
+    quota: Option<String>,
     #[serde(borrow)]
     module: Cow<'a, str>,
     key: Value,
@@ -120,15 +121,19 @@ pub(super) fn parse<'a>(text: &'a str, quota: &str) -> Result<Line<'a>, String> 
     if text.starts_with('[') {
         return Err(IS_ARRAY.to_owned());
     }
-    let Fields { module, key, command, idempotency_key, if_exists } = serde_json::from_str(text).map_err(|error| {
-        let hint = match error.classify() {
-            Category::Eof => Some("an object must end in the line in which it begins"),
-            Category::Syntax => input::cause(text),
-            Category::Data | Category::Io => None,
-        };
-        let reason = error.to_string().replace(" at line 1 column ", " at column ");
-        hint.map_or_else(|| reason.clone(), |hint| format!("{hint} ({reason})"))
-    })?;
+    let Fields { quota: named, module, key, command, idempotency_key, if_exists } = serde_json::from_str(text)
+        .map_err(|error| {
+            let hint = match error.classify() {
+                Category::Eof => Some("an object must end in the line in which it begins"),
+                Category::Syntax => input::cause(text),
+                Category::Data | Category::Io => None,
+            };
+            let reason = error.to_string().replace(" at line 1 column ", " at column ");
+            hint.map_or_else(|| reason.clone(), |hint| format!("{hint} ({reason})"))
+        })?;
+    if let Some(named) = named.filter(|named| named != quota) {
+        return Err(format!("it is meant for the quota {named:?}, not for {quota:?}: load the file into that one"));
+    }
     let key = match key {
         Value::String(key) => key,
         Value::Number(number) if !number.is_f64() => number.to_string(),

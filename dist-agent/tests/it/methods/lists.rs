@@ -190,6 +190,26 @@ fn an_index_and_given_keys_take_filters_and_queries() {
 }
 
 #[test]
+fn a_date_in_a_condition_has_the_zone_of_the_groups() {
+    let (agents, model) = desk(&mut StdRng::seed_from_u64(1));
+    let days = || agents.find::<Ticket>("acme").all().zone("Asia/Tokyo");
+    let all = days().groups(["opened:day"]).unwrap();
+    assert_eq!(all.iter().map(|day| day.count).sum::<u64>(), model.len() as u64);
+    for pair in all.windows(2) {
+        let [first, next] = [&pair[0], &pair[1]].map(|day| day.by[0].read::<String>().unwrap());
+        let found = days().filter("opened", ">=", &first).filter("opened", "<", next).groups(["opened:day"]).unwrap();
+        assert_eq!(Vec::from_iter(found.iter().map(|day| day.count)), [pair[0].count], "{first}");
+    }
+}
+
+#[test]
+fn a_report_that_is_late_fails_like_a_timeout_so_that_clients_allow_more_time() {
+    let (agents, _) = desk(&mut StdRng::seed_from_u64(1));
+    let error = agents.find::<Ticket>("acme").all().timeout(std::time::Duration::ZERO).groups(["status"]).unwrap_err();
+    assert!(error.is_unknown() && error.to_string().contains("the timeout ended a search"), "{error}");
+}
+
+#[test]
 fn a_wrong_field_or_operand_fails_the_search() {
     let (agents, _) = desk(&mut StdRng::seed_from_u64(3));
     let mistakes = [

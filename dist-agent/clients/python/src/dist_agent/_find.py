@@ -150,7 +150,12 @@ def _request(
     # Send unknown arguments too, so that the node refuses a misspelled bound.
     body = {"from" if name == "from_" else name: value for name, value in search.items()}
     body |= {name: searched(value) for name, value in body.items() if name != "query"}
-    if isinstance(keys := body.get("keys"), Collection) and not isinstance(keys, str):
+    for name in ("keys", "fields", "by", "of"):
+        if isinstance(text := body.get(name), str):
+            raise TypeError(f"`{name}` is the text {text!r:.100}: pass a list, as in {name}=[{text!r:.100}]")
+    if isinstance(order := body.get("order"), list):
+        raise TypeError(f'`order` is the list {order!r:.100}: pass one text, as in order="-priority,created"')
+    if isinstance(keys := body.get("keys"), Collection):
         body["keys"] = list(keys)
     return Request(
         "POST", f"/v1/find/{'/'.join(map(_quoted, names))}{asked and '?'}{asked}", read, to_json(body), _JSON

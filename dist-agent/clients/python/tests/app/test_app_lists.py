@@ -267,6 +267,25 @@ def test_a_mistake_is_refused(desk: tuple[Cluster, dict[str, Ticket]], search: A
     assert refused.value.status == 400
 
 
+@pytest.mark.parametrize("search", [{"keys": "1"}, {"fields": "level"}, {"order": ["level"]}])
+def test_a_text_in_place_of_a_list_is_named(desk: tuple[Cluster, dict[str, Ticket]], search: Any) -> None:
+    with pytest.raises(TypeError, match=f"`{next(iter(search))}` is the"):
+        desk[0].client.find_page("default", "ticket", **search)
+
+
+def test_the_values_in_a_dict_keep_their_type() -> None:
+    class Till(Agent, name="till", show_state=True):
+        sums: dict[str, Decimal] = {}  # noqa: RUF012
+
+        def sell(self, price: Decimal) -> None:
+            self.sums["tea"] = price
+
+    with TestAgents(Till, program=node_program()) as agents:
+        agents.get(Till, "acme", "a").sell(Decimal("1.10"))
+        (group,) = agents.sync_cluster.groups("acme", Till, of=["sums.tea"])
+        assert group.of["sums.tea"].sum == Decimal("1.10")
+
+
 def test_hidden_states_stay_hidden_but_answer_queries(desk: tuple[Cluster, dict[str, Ticket]]) -> None:
     (node,), client = desk[0].nodes, desk[0].client
     client.agent("default", "secret", "a").command({"set": {"pin": 1234}})
@@ -290,6 +309,7 @@ def test_a_planned_fix_runs_once_and_revives_no_agent(tmp_path: Path) -> None:
         ).stdout
         assert sorted(json.loads(line)["key"] for line in plan.splitlines()) == wrong
         (tmp_path / "fix.jsonl").write_text(plan)
+        assert "meant for the quota" in cluster.ctl("load", "other", tmp_path / "fix.jsonl", check=False).stderr
         cluster.agent("ticket", wrong[0]).end()
         assert "1 line was skipped" in cluster.ctl("load", "default", tmp_path / "fix.jsonl").stdout
         assert "nothing was sent" in cluster.ctl("load", "default", tmp_path / "fix.jsonl").stdout

@@ -73,7 +73,7 @@ async def work(task: Task, how: str) -> str:
     elif how == "refusal":
         await item.call(Item.add, -1)
     elif how == "retry":
-        found = await item.with_options(key=task.id).call(Item.add, 1)
+        found = await item.with_options(key=f"{task.id}:add").call(Item.add, 1)
         if not os.path.exists("tried"):
             open("tried", "w").close()
             raise ValueError("once")

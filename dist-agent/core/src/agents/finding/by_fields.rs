@@ -49,7 +49,8 @@ impl<A: Methods, V, M, D> Search<A, V, M, D> {
         self
     }
 
-    /// Sets the time zone for the periods of `groups`, such as `Europe/Berlin`. The default is UTC.
+    /// Sets the time zone, such as `Europe/Berlin`, for the periods of `groups` and for operands without a zone. The
+    /// default is UTC.
     pub fn zone(mut self, name: &str) -> Self {
         self.select().zone = Some(name.to_owned());
         self

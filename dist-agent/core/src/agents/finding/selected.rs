@@ -260,10 +260,9 @@ impl<'a, S: Shards> Run<'a, S> {
         if self.examined > MAX_EXAMINED_AGENTS {
             return Err(self.invalid(format!("a search may sort or group {MAX_EXAMINED_AGENTS} agents: {ADVICE}")));
         } else if self.shards.is_late() {
-            let examined = self.examined;
-            return Err(
-                self.invalid(format!("the timeout ended a search after {examined} agents: raise it, or {ADVICE}"))
-            );
+            // Clients give their first attempt only a part of the timeout. After this error, they allow more time.
+            let reason = format!("the timeout ended a search after {} agents: raise it, or {ADVICE}", self.examined);
+            return Err(AgentError::Unknown { reason });
         }
         self.round(after, MAX_KEYS_PER_REQUEST).await
     }

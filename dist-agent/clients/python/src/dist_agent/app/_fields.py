@@ -36,6 +36,9 @@ def shape_at(shape: Shape, path: str) -> Shape | None:
     """Returns the type of a field such as `address.city`, unless its parent writes it in another way."""
     for name in path.split("."):
         record = _only_option(shape)
+        if isinstance(record, Items) and record.kind == "dict":
+            shape = record.parts[-1]
+            continue
         members = record.members if isinstance(record, Record) else []
         if isinstance(record, Record) and not record.is_root and name in _rewritten_fields(record):
             return None

@@ -55,8 +55,8 @@ class Task:
     def cluster(self) -> AsyncClient:
         """A client for the agents of the task's own tenant, `task.agent.id.quota`. It has the role `write`.
 
-        It has commands, queries and searches, but no streams. If the task runs again, so do its commands, unless they
-        have a key: `with_options(key=task.id)`.
+        It has commands, queries and searches, but no streams. If the task runs again, so do its commands, unless each
+        has a key of its own: `with_options(key=f"{task.id}:remind")`.
         """
         return self._connect()
 
