@@ -45,6 +45,8 @@ where
 #[derive(Default)]
 pub(crate) struct NamedFiles {
     pub(crate) paths: Vec<PathBuf>,
+    /// Counts the changes of inputs that are no files.
+    pub(crate) changes: u64,
     /// The reason why the value still has the previous version of one of these files.
     pub(crate) error: Option<String>,
 }
@@ -63,7 +65,7 @@ where
 {
     // Read the files before calling `make`. If a file changes between these two steps, the next comparison then detects
     // the change.
-    let used = contents(&files);
+    let used = contents(&files, 0);
     let (made, watching) = watch::channel(make()?);
     tokio::spawn(read_again(what, files, named, used, make, made));
     Ok(watching)
@@ -86,9 +88,10 @@ async fn read_again<T, E>(
             () = tokio::time::sleep(INTERVAL) => {}
             () = made.closed() => return,
         }
-        let (to_read, make) = ([files.clone(), named(&made.borrow()).paths].concat(), make.clone());
+        let NamedFiles { paths, changes, .. } = named(&made.borrow());
+        let (to_read, make) = ([files.clone(), paths].concat(), make.clone());
         // `spawn_blocking` fails only when the runtime shuts down.
-        let Ok(now) = spawn_blocking(move || contents(&to_read)).await else { return };
+        let Ok(now) = spawn_blocking(move || contents(&to_read, changes)).await else { return };
         // Wait until the files stay the same for one interval. A file may be half written, or only some of the files
         // may have been replaced so far.
         let is_settled = std::mem::replace(&mut seen, now.clone()) == now;
@@ -123,9 +126,9 @@ async fn read_again<T, E>(
     }
 }
 
-fn contents(files: &[PathBuf]) -> Contents {
+fn contents(files: &[PathBuf], changes: u64) -> Contents {
     let hash = |bytes: Vec<u8>| BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes);
-    files.iter().map(|file| std::fs::read(file).ok().map(hash)).collect()
+    files.iter().map(|file| std::fs::read(file).ok().map(hash)).chain([Some(changes)]).collect()
 }
 
 #[cfg(test)]

@@ -64,6 +64,7 @@ use tokio::sync::watch;
 use tracing::Instrument as _;
 
 use self::answer::Returns;
+use self::auth::Clients;
 use super::http::state::Serving;
 use super::json::codec::Codecs;
 use super::measuring::Measurements;
@@ -91,6 +92,8 @@ pub(crate) struct SharedState {
     /// The fleet, which runs this node's Raft groups. It is set once the node has read its log.
     fleet: OnceLock<Fleet>,
     codecs: Codecs,
+    /// The file of `--tokens`, if there is one.
+    clients: OnceLock<watch::Receiver<Arc<Clients>>>,
     /// The parts of the node that handlers use. It is `None` before the node begins serving, and after the node has
     /// stopped serving.
     serving: watch::Receiver<Option<Arc<Serving>>>,
@@ -124,6 +127,7 @@ impl SharedState {
         Arc::new(Self {
             fleet: OnceLock::new(),
             codecs,
+            clients: OnceLock::new(),
             serving,
             not_ready_reason,
             metrics,
@@ -166,6 +170,10 @@ impl SharedState {
     pub(crate) fn set_fleet(&self, fleet: Fleet) {
         // `set` cannot fail, because a node starts only once.
         let _ = self.fleet.set(fleet);
+    }
+
+    pub(crate) fn set_clients(&self, clients: watch::Receiver<Arc<Clients>>) {
+        let _ = self.clients.set(clients);
     }
 
     fn fleet(&self) -> Option<&Fleet> {

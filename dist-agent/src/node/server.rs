@@ -1,6 +1,7 @@
 //! Starts and stops the parts of a node in the right order: its HTTP server, its agents and the program's own code.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -112,8 +113,10 @@ impl Server {
         let release = ReleaseRecord::read(manifest, args.data_dir.as_deref()).map_err(FleetError::Setting)?;
         warn_of_useless_limits(args);
         let identity = certificates::identity(args)?;
-        let (tls, admission) =
-            (certificates::https(args, connections::PROTOCOLS)?, admission(&args.http)?.with_memory(args.max_memory()));
+        let (tls, admission) = (
+            certificates::https(args, connections::PROTOCOLS)?,
+            admission(&args.http, args.data_dir.as_deref())?.with_memory(args.max_memory()),
+        );
         // Bind the port first. If the port is in use, the node then fails before it has stored any data.
         let bound = |source| ServerError::Http { address: args.http.address, source };
         let listener = connections::bind(args.http.address).await.map_err(bound)?;
@@ -133,6 +136,7 @@ impl Server {
             args.http.max_listeners,
         );
         let clients = admission.clients.clone();
+        clients.iter().for_each(|clients| shared.set_clients(clients.clone()));
         let own_routes = OwnRoutes::new(shared.clone(), admission.clone());
         let router = router(shared.clone(), admission.clone());
         if let Some(pool) = &parts.app {
@@ -356,8 +360,8 @@ async fn follow_replicas(
 /// The time between two checks of the node's replicas.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-fn admission(args: &HttpArgs) -> Result<Admission, ServerError> {
-    let clients = args.tokens.clone().map(follow).transpose()?;
+fn admission(args: &HttpArgs, data_dir: Option<&Path>) -> Result<Admission, ServerError> {
+    let clients = args.tokens.clone().map(|file| follow(file, data_dir.map(Path::to_owned))).transpose()?;
     if clients.is_some() && args.tls_dir.is_none() && !args.is_local() {
         tracing::warn!(
             "tokens and data cross the network as plain text: use --http-tls, or put a TLS proxy in front of this node"

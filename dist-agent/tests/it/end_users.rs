@@ -1,5 +1,7 @@
 //! Tests the tokens of end users and the allowed origins, with a real node.
 
+mod providers;
+
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -32,11 +34,19 @@ fn clients_with(signers: &[&str]) -> String {
 
 impl Site {
     fn start() -> Self {
+        Self::with(&clients_with(&["web"]))
+    }
+
+    fn with(clients: &str) -> Self {
+        Self::stored(clients, true)
+    }
+
+    fn stored(clients: &str, in_memory: bool) -> Self {
         let file = NamedTempFile::new().unwrap();
-        std::fs::write(&file, clients_with(&["web"])).unwrap();
+        std::fs::write(&file, clients).unwrap();
         let flags = ["--tokens", file.path().to_str().unwrap(), "--allowed-origins", PAGE];
         let log = [("RUST_LOG", "info,dist_agent=trace,axum=trace,hyper=trace")];
-        let cluster = Cluster::with(env!("CARGO_BIN_EXE_dist-agent").as_ref(), &log, 1, true, &flags);
+        let cluster = Cluster::with(env!("CARGO_BIN_EXE_dist-agent").as_ref(), &log, 1, in_memory, &flags);
         let site = Self { cluster, file };
         site.send(ADMIN, "PUT /v1/quotas/q", &[], r#"{"limit": null}"#).expect(204);
         site
@@ -172,6 +182,46 @@ fn every_route_refuses_what_the_token_does_not_name() {
 }
 
 #[test]
+fn each_right_opens_only_its_own_routes() {
+    let site = Site::start();
+    site.send(ADMIN, "POST /v1/agents/q/topic/ann/command", &[], PUBLISH).expect(200);
+    let rights = [
+        (json!({}), vec![]),
+        (json!({"commands": ["*"]}), vec![routes::COMMAND.route]),
+        (json!({"queries": ["*"]}), vec![routes::QUERY.route]),
+        (json!({"watch": true}), vec![routes::WATCH.route]),
+        (json!({"listen": true}), vec![routes::WATCH.route, routes::LISTEN.route]),
+    ];
+    for (right, opened) in rights {
+        let mut grant = json!({"quota": "q", "module": "topic", "prefix": ""});
+        grant.as_object_mut().unwrap().extend(right.as_object().unwrap().clone());
+        let user = token(json!({"agents": [grant]}));
+        for route in routes::ALL.iter().filter(|route| route.role.is_some()) {
+            let path = route.path.replace("{quota}", "q").replace("{module}", "topic").replace("{key}", "ann");
+            let path = path.replace("{index}", "-").replace(['{', '}'], "");
+            let send = |body| site.send(&user, &format!("{} {path}", route.method), &[], body);
+            let is = |other: &dist_agent_api::Route| other.matches(route.method, route.path);
+            let (status, is_open) = if is(routes::COMMANDS.route) {
+                let batch = r#"{"commands": [{"module": "topic", "key": "ann", "command": {"publish": 1}}]}"#;
+                let status = send(batch).expect(200).json()["results"][0]["status"].as_u64().unwrap_or(200);
+                (status as u16, right.get("commands").is_some())
+            } else if route.may_stream() && route.is_for_users {
+                let target = format!("{}?", path.trim_start_matches("/v1/agents/"));
+                (site.open(&user, &target).0, opened.iter().any(|one| is(one)))
+            } else {
+                let body = if is(routes::QUERY.route) { r#""count""# } else { PUBLISH };
+                (send(body).status, opened.iter().any(|one| is(one)))
+            };
+            assert_eq!(status, if is_open { 200 } else { 403 }, "{} {path} with {right}", route.method);
+        }
+        // A watch also needs the right to its query.
+        assert_eq!(site.open(&user, "q/topic/ann/watch?query=%22count%22&").0, 403, "{right}");
+    }
+    let watcher = json!({"quota": "q", "module": "topic", "key": "ann", "queries": ["count"], "watch": true});
+    assert_eq!(site.open(&token(json!({"agents": [watcher]})), "q/topic/ann/watch?query=%22count%22&").0, 200);
+}
+
+#[test]
 fn a_bad_token_is_refused_with_its_cause_and_no_token_is_logged() {
     let site = Site::start();
     let with = |algorithm: &str, name: Value| signed(json!({"alg": algorithm, "kid": name}), json!({}), SECRET);
@@ -184,7 +234,7 @@ fn a_bad_token_is_refused_with_its_cause_and_no_token_is_logged() {
         (token(json!({"nbf": now() + 300.0})), "`nbf`"),
         (token(json!({"aud": "shop"})), "audience"),
         (token(json!({"sub": ""})), "`sub`"),
-        (token(json!({"more": "x".repeat(7_000)})), "8192"),
+        (token(json!({"more": "x".repeat(13_000)})), "16384"),
         (token(json!({"agents": [{"quota": "q", "module": "topic", "key": null, "listen": true}]})), "either"),
         (token(json!({"agents": [{"quota": "q", "module": "topic", "keys": "ann"}]})), "`keys`"),
         (unsigned(with("none", "web".into())), "no JWT"),

@@ -20,7 +20,9 @@ export type Grant = {
   readonly commands?: readonly string[] | undefined;
   /** The names of the allowed queries. Defaults to none. */
   readonly queries?: readonly string[] | undefined;
-  /** Whether the user may listen, and watch the allowed queries. Defaults to false. */
+  /** Whether the user may watch the allowed queries. Defaults to false. */
+  readonly watch?: boolean | undefined;
+  /** Whether the user may also read all messages of the agent, and the streams of its tasks. Defaults to false. */
   readonly listen?: boolean | undefined;
 } & ({ readonly key: string; readonly prefix?: undefined } | { readonly prefix: string; readonly key?: undefined });
 
@@ -53,16 +55,16 @@ export async function signToken(options: {
 }
 
 function checkedGrant(grant: Grant): Grant {
-  const { quota, module, key, prefix, commands = [], queries = [], listen = false, ...others } = grant;
+  const { quota, module, key, prefix, commands = [], queries = [], watch = false, listen = false, ...others } = grant;
   const isValid =
     (key === undefined) !== (prefix === undefined) &&
     [[quota, module, key ?? prefix], commands, queries].every(isListOfStrings) &&
-    typeof listen === "boolean" &&
+    [watch, listen].every((flag) => typeof flag === "boolean") &&
     Object.keys(others).length === 0;
   if (isValid) return grant;
   throw new TypeError(
     `${JSON.stringify(grant)} in \`agents\` must have the strings \`quota\`, \`module\`, and either \`key\` or ` +
-      "`prefix`; it may also have the lists of names `commands` and `queries`, and the boolean `listen`",
+      "`prefix`; it may also have the lists of names `commands` and `queries`, and the booleans `watch` and `listen`",
   );
 }
 

@@ -6,7 +6,10 @@ mod signing;
 mod user;
 mod user_rates;
 mod signer;
+mod unknown_keys;
 mod grants;
+mod key_sets;
+mod download;
 mod keys;
 mod ring_provider;
 
@@ -20,11 +23,12 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
-use self::keys::KeySets;
+use self::key_sets::KeySets;
 use self::signer::{Signer, SignerEntry};
 use crate::node::settings::toml_file::wrong_toml;
 
 pub(crate) use self::file::follow;
+pub(crate) use self::signer::KeyProblem;
 pub(crate) use self::signing::sign;
 pub use self::signing::{SignError, UserGrant};
 pub(crate) use self::user::{Action, User};
@@ -80,6 +84,11 @@ impl Clients {
         self.by_certificate.get(name)
     }
 
+    /// The problems with the signers' keys, each with the name of its signer.
+    pub(crate) fn key_problems(&self) -> impl Iterator<Item = (&str, KeyProblem)> {
+        self.signers.iter().flat_map(|(name, signer)| signer.problems().map(|problem| (name.as_str(), problem)))
+    }
+
     /// Parses the contents of a clients file. Also reads its signers' key sets, whose paths are relative to its folder.
     fn read(path: &Path, text: &str, key_sets: KeySets) -> Result<Self, FileError> {
         let file: ClientsFile = toml::from_str(text).map_err(|error| wrong_toml(path, text, &error))?;
@@ -108,6 +117,7 @@ impl Clients {
     fn add_signer(&mut self, mut entry: SignerEntry, folder: &Path) -> Result<(), String> {
         self.has_secrets |= entry.secret.is_some();
         entry.jwks_file = entry.jwks_file.map(|file| folder.join(file));
+        entry.jwks_ca_file = entry.jwks_ca_file.map(|file| folder.join(file));
         let signer = Arc::new(Signer::new(entry, &mut self.key_sets)?);
         if let Some(provider) = &signer.rules.provider {
             self.signers_by_issuer.entry(provider.issuer.clone()).or_default().push(signer.clone());
@@ -287,6 +297,7 @@ mod tests {
             (good.clone() + &signer("'RS256'\npublic_key = 'short'"), "both `issuer` and `audience`"),
             (format!("{good}{good_signer}issuer = 'i'"), "both `issuer` and `audience`"),
             (good.clone() + &signer("'RS256'\njwks_file = 'https://a'\nissuer = 'i'\naudience = 'a'"), "is a URL"),
+            (good.clone() + &signer("'RS256'\njwks_uri = 'http://a'\nissuer = 'i'\naudience = 'a'"), "https://"),
             (format!("{good}{good_signer}rate_limit = '10/s'"), "MS_PER_TOKEN"),
             (String::new(), "at least 1"),
             (client("a", ""), "exactly one"),

@@ -235,6 +235,9 @@ pub(super) fn own_problems(shared: &Shared) -> Option<Vec<Problem>> {
     };
     own.extend(shared.lasting.of_this_node(fleet.name().as_str()));
     own.extend(shared.app.iter().flat_map(|pool| problems::apps::of_runners(fleet.name().as_str(), pool)));
+    if let Some(clients) = shared.clients.get() {
+        own.extend(problems::signers::of_keys(fleet.name().as_str(), &clients.borrow()));
+    }
     Some(own)
 }
 

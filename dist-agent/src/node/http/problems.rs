@@ -8,6 +8,7 @@ mod damage;
 mod effects;
 mod full_disks;
 mod indexes;
+pub(super) mod signers;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

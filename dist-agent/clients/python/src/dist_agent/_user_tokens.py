@@ -30,8 +30,10 @@ class Grant(TypedDict, total=False):
     """The names of the allowed commands. Defaults to none."""
     queries: list[str] | tuple[str, ...]
     """The names of the allowed queries. Defaults to none."""
+    watch: bool
+    """Whether the user may watch the allowed queries. Defaults to false."""
     listen: bool
-    """Whether the user may listen, and watch the allowed queries. Defaults to false."""
+    """Whether the user may also read all messages of the agent, and the streams of its tasks. Defaults to false."""
 
 
 def sign_token(*, signer: str, secret: str, subject: str, agents: Iterable[Grant], expires: float = 600) -> str:
@@ -60,11 +62,12 @@ def _checked(grant: object) -> dict[str, object]:
         rest = dict(grant)
         names = [rest.pop(name, None) for name in ("quota", "module", "key" if "key" in rest else "prefix")]
         lists = [names, rest.pop("commands", []), rest.pop("queries", [])]
-        if all(map(_is_list_of_strings, lists)) and isinstance(rest.pop("listen", False), bool) and not rest:
+        flags = [rest.pop("watch", False), rest.pop("listen", False)]
+        if all(map(_is_list_of_strings, lists)) and all(isinstance(flag, bool) for flag in flags) and not rest:
             return dict(grant)
     raise ValueError(
         f"{grant!r} in `agents` must be a dict with the strings `quota`, `module`, and either `key` or `prefix`; it "
-        "may also have the lists of names `commands` and `queries`, and the bool `listen`"
+        "may also have the lists of names `commands` and `queries`, and the bools `watch` and `listen`"
     )
 
 

@@ -83,7 +83,7 @@ impl SentToken {
     }
 
     async fn admit(&self, parts: &mut Parts) -> Result<(EndUser, UserPermit), ApiError> {
-        let (user, _) = self.admission.verify_user(&self.token)?;
+        let (user, _) = self.admission.verify_user(&self.token).await?;
         user.check_own_routes()?;
         let share = self.take_share(&user.subject, parts).await?;
         Ok((EndUser { subject: user.subject }, share))

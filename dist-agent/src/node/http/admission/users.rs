@@ -2,7 +2,7 @@
 //! checks the agent and the command, because it reads the body.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::RequestExt as _;
 use axum::body::Body;
@@ -39,11 +39,11 @@ impl Admission {
     }
 
     /// Verifies a token, and counts the request towards its user's rate. The receiver shows a later revocation.
-    pub(super) fn verify_user(&self, token: &str) -> Result<(User, watch::Receiver<Arc<Clients>>), ApiError> {
+    pub(super) async fn verify_user(&self, token: &str) -> Result<(User, watch::Receiver<Arc<Clients>>), ApiError> {
         let no_signer = || User::refused("start the node with a [[signer]] in --tokens".into());
         let clients = self.clients.clone().ok_or_else(no_signer)?;
         let known = clients.borrow().clone();
-        let user = User::verify(&known, token, SystemTime::now())?;
+        let user = User::verify_now(&known, token).await?;
         Ok((user.counted_in(self.user_rates.clone())?, clients))
     }
 
@@ -55,10 +55,10 @@ impl Admission {
         next: Next,
     ) -> Result<Response, ApiError> {
         self.check_site(&request, !request.method().is_safe())?;
-        let (user, mut clients) = self.verify_user(token)?;
+        let (user, mut clients) = self.verify_user(token).await?;
         let user = Arc::new(user);
         let route = route.filter(|route| route.is_for_users);
-        let route = route.ok_or_else(|| user.forbidden("an end user may only call agents, and listen to them"))?;
+        let route = route.ok_or_else(|| user.forbidden("an end user may only call, watch and listen to agents"))?;
         let path = request.extract_parts::<RawPathParams>().await.ok();
         let quota = path.iter().flatten().find(|(name, _)| *name == "quota");
         let (_, quota) = quota.ok_or_else(|| ApiError::invalid("the path must be percent-encoded UTF-8"))?;

@@ -53,7 +53,7 @@ pub(in crate::node::http) async fn watch(
     let serving = shared.serving()?;
     let id = id?;
     if let Some(Extension(user)) = user {
-        user.check(&id, Action::Listen)?;
+        user.check(&id, Action::Watch)?;
         asked.query.iter().try_for_each(|query| user.check(&id, Action::Query(query.as_bytes())))?;
     }
     let codec = codec(&shared, id.module())?;

@@ -8,16 +8,17 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Clients;
-use super::keys::KeySets;
+use super::key_sets::KeySets;
 use crate::node::followed_file;
 
-/// Reads the clients, and reads them again whenever the file or a signer's `jwks_file` changes.
-pub(crate) fn follow(path: PathBuf) -> Result<watch::Receiver<Arc<Clients>>, FileError> {
+/// Reads the clients, and reads them again whenever the file or a signer's `jwks_file` changes. Fetched keys are
+/// also kept in `data_dir`.
+pub(crate) fn follow(path: PathBuf, data_dir: Option<PathBuf>) -> Result<watch::Receiver<Arc<Clients>>, FileError> {
     let jwks_files = |clients: &Arc<Clients>| clients.key_sets.files();
-    let key_sets = Arc::new(Mutex::new(KeySets::default()));
+    let key_sets = Arc::new(Mutex::new(KeySets::new(data_dir)));
     followed_file::follow_with_named("the HTTP clients", vec![path.clone()], jwks_files, move || {
         let mut key_sets = key_sets.lock();
-        let clients = clients(&path, key_sets.clone())?;
+        let mut clients = clients(&path, key_sets.clone())?;
         *key_sets = clients.key_sets.for_reload();
         Ok(Arc::new(clients))
     })
@@ -45,9 +46,9 @@ mod tests {
         let path = directory.path().join("clients.toml");
         let client = |name: &str| format!("[[client]]\nname = \"{name}\"\ncertificate = \"{name}\"\nrole = \"read\"\n");
         let write = |text: &str| std::fs::write(&path, text).unwrap();
-        assert!(follow(path.clone()).is_err());
+        assert!(follow(path.clone(), None).is_err());
         write(&client("a"));
-        let mut clients = follow(path.clone()).unwrap();
+        let mut clients = follow(path.clone(), None).unwrap();
         assert!(clients.borrow_and_update().by_certificate("a").is_some());
         write(&client("b"));
         clients.changed().await.unwrap();
@@ -61,14 +62,14 @@ mod tests {
         let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
         let client = "[[client]]\nname = 'a'\ncertificate = 'a'\nrole = 'read'\n";
         write("clients.toml", client);
-        let mut clients = follow(directory.path().join("clients.toml")).unwrap();
+        let mut clients = follow(directory.path().join("clients.toml"), None).unwrap();
         let signer = "[[signer]]\nname = 'p'\njwks_file = 'keys'\nissuer = 'i'\naudience = 'a'\nown_routes = true";
         write("clients.toml", &[client, signer].concat());
         for id in ["first", "second"] {
             let key = serde_json::json!({"kid": id, "kty": "OKP", "crv": "Ed25519", "x": "A".repeat(43)});
             write("keys", &format!("\u{feff}{{\"keys\": [{key}]}}\r\n"));
             tokio::time::sleep(Duration::from_secs(10)).await;
-            assert_eq!(clients.borrow().signers["p"].keys[0].0.as_deref(), Some(id));
+            assert_eq!(clients.borrow().signers["p"].keys()[0].0.as_deref(), Some(id));
             assert_eq!(clients.borrow().key_sets.files().error, None);
 
             write("keys", "<html>");
@@ -76,7 +77,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(10)).await;
             let known = clients.borrow_and_update().clone();
             assert!(known.by_certificate(id).is_some() && known.by_certificate("a").is_none());
-            assert_eq!(known.signers["p"].keys[0].0.as_deref(), Some(id));
+            assert_eq!(known.signers["p"].keys()[0].0.as_deref(), Some(id));
             assert!(known.key_sets.files().error.unwrap().contains("not JSON"));
             tokio::time::sleep(Duration::from_secs(10)).await;
             assert!(!clients.has_changed().unwrap(), "retries must not wake the streams");
@@ -94,9 +95,9 @@ mod tests {
             |how: &str| std::fs::write(&path, format!("[[client]]\nname = \"a\"\nrole = \"read\"\n{how}")).unwrap();
         write("token = \"0123456789abcdef\"");
         allow(0o644);
-        assert!(follow(path.clone()).err().unwrap().to_string().contains("chmod 600"));
+        assert!(follow(path.clone(), None).err().unwrap().to_string().contains("chmod 600"));
         allow(0o600);
-        let mut clients = follow(path.clone()).unwrap();
+        let mut clients = follow(path.clone(), None).unwrap();
         allow(0o644);
         write("token = \"0123456789abcdeX\"");
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -106,6 +107,6 @@ mod tests {
         assert!(clients.borrow().by_token(b"0123456789abcdeX").is_some());
         allow(0o644);
         write(&format!("sha256 = \"{}\"", "0".repeat(64)));
-        follow(path.clone()).unwrap();
+        follow(path.clone(), None).unwrap();
     }
 }

@@ -1,16 +1,12 @@
 //! The keys that verify the tokens of end users: secrets, public keys in PEM, and key sets (JWKS, RFC 7517).
 
-use std::collections::HashMap;
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
-use dist_agent_core::node_support::text_file;
 use jsonwebtoken::{Algorithm, DecodingKey};
 use serde_json::Value;
-
-use crate::node::followed_file::NamedFiles;
 
 /// Anybody who has a token can try secrets offline, so a secret must be as long as the hash (RFC 7518, 3.2).
 const MIN_SECRET_BYTES: usize = 32;
@@ -36,6 +32,9 @@ pub(super) enum Key {
 
 /// A key, and the `kid` that it has in its key set.
 pub(super) type NamedKey = (Option<String>, Key);
+
+/// The keys of one signer.
+pub(super) type Keys = Arc<[NamedKey]>;
 
 impl Key {
     pub(super) fn from_secret(secret: String) -> Result<Self, String> {
@@ -98,53 +97,9 @@ impl Key {
     }
 }
 
-type KeysByFile = HashMap<(PathBuf, Option<Algorithm>), Vec<NamedKey>>;
-
-/// The signers' key sets. A set that becomes invalid keeps its previous keys, because a failed download must neither
-/// lock users out nor delay the removal of a client.
-#[derive(Clone, Default)]
-pub(super) struct KeySets {
-    previous: KeysByFile,
-    current: KeysByFile,
-    error: Option<String>,
-}
-
-impl KeySets {
-    pub(super) fn for_reload(&self) -> Self {
-        Self { previous: self.current.clone(), ..Self::default() }
-    }
-
-    pub(super) fn read(&mut self, path: &Path, only: Option<Algorithm>) -> Result<Vec<NamedKey>, String> {
-        let source = (path.to_owned(), only);
-        let keys = match (read_key_set(path, only), self.previous.get(&source)) {
-            (Err(error), Some(previous)) => {
-                self.error = Some(format!("{error} (changes to the other files still apply)"));
-                previous.clone()
-            }
-            (read, _) => read?,
-        };
-        self.current.insert(source, keys.clone());
-        Ok(keys)
-    }
-
-    pub(super) fn files(&self) -> NamedFiles {
-        let mut paths: Vec<_> = self.current.keys().map(|(path, _)| path.clone()).collect();
-        paths.sort();
-        NamedFiles { paths, error: self.error.clone() }
-    }
-}
-
-fn read_key_set(path: &Path, only: Option<Algorithm>) -> Result<Vec<NamedKey>, String> {
-    if path.to_string_lossy().contains("://") {
-        return Err("`jwks_file` is a URL: download the document, and give the path of the file".into());
-    }
-    let text = text_file::read(path).map_err(|error| format!("`jwks_file` {error}"))?;
-    key_set(&text, only).map_err(|reason| format!("`jwks_file` {}: {reason}", path.display()))
-}
-
 /// Returns the usable keys of a JWKS. With `only`, keys of other algorithms are left out.
-fn key_set(text: &str, only: Option<Algorithm>) -> Result<Vec<NamedKey>, String> {
-    const REMEDY: &str = "save the document at the provider's `jwks_uri`";
+pub(super) fn key_set(text: &str, only: Option<Algorithm>) -> Result<Keys, String> {
+    const REMEDY: &str = "use the document at the provider's `jwks_uri`";
     let set: Value = serde_json::from_str(text).map_err(|error| format!("it is not JSON ({error}): {REMEDY}"))?;
     let listed = set["keys"].as_array().ok_or_else(|| format!("it has no list \"keys\": {REMEDY}"))?;
     let keys = listed.iter().filter_map(|jwk| Some((jwk["kid"].as_str().map(str::to_owned), Key::from_jwk(jwk)?)));
@@ -153,7 +108,7 @@ fn key_set(text: &str, only: Option<Algorithm>) -> Result<Vec<NamedKey>, String>
         let wanted = only.map_or("RS256 (2048 to 8192 bits), ES256 or EdDSA".to_owned(), |only| format!("{only:?}"));
         return Err(format!("none of its {} keys is a public key for {wanted}: {REMEDY}", listed.len()));
     }
-    Ok(keys)
+    Ok(keys.into())
 }
 
 /// Decodes PEM text, which may be indented. Its line breaks may be written as `\n`, as is usual in environment
@@ -210,7 +165,7 @@ mod tests {
             {"kty": "oct", "k": long},
         ]});
         let (set, good) = (set.to_string(), Key::Rsa { modulus: vec![255; 256], exponent: vec![1, 0, 1] });
-        assert!(key_set(&set, None) == Ok(vec![(Some("good".to_owned()), good)]));
+        assert!(key_set(&set, None) == Ok(vec![(Some("good".to_owned()), good)].into()));
         for (text, cause) in [(set.as_str(), "none of its 6 keys"), ("<html>", "not JSON"), ("[]", "no list")] {
             assert!(key_set(text, Some(Algorithm::ES256)).err().unwrap().contains(cause), "{cause}");
         }

@@ -1,17 +1,23 @@
 //! A *signer* is an application's server, or an identity provider, that signs tokens for end users.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::rate;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, Validation};
+use parking_lot::Mutex;
 use quota::Rate;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::download::{Download, Source};
 use super::grants::{Grant, check_grants};
-use super::keys::{Key, KeySets, NamedKey};
+use super::key_sets::KeySets;
+use super::keys::{Key, Keys};
+use super::unknown_keys::UnknownKeys;
 use super::{Secret, check_quotas, quoted, ring_provider};
 
 /// If a signer has no `audience`, its tokens need no `aud`. But a token for another audience than this is refused.
@@ -26,6 +32,8 @@ pub(super) struct SignerEntry {
     pub(super) secret: Option<Secret>,
     public_key: Option<Secret>,
     pub(super) jwks_file: Option<PathBuf>,
+    jwks_uri: Option<String>,
+    pub(super) jwks_ca_file: Option<PathBuf>,
     issuer: Option<String>,
     audience: Option<Audiences>,
     audience_claim: Option<AudienceClaim>,
@@ -48,10 +56,11 @@ enum Audiences {
 
 /// The claim in which a provider names the application.
 #[derive(Clone, Copy, PartialEq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 enum AudienceClaim {
     Aud,
     Azp,
+    ClientId,
 }
 
 /// The claims of type `Value` may have any content if the signer does not use them.
@@ -67,13 +76,40 @@ pub(super) struct Claims {
     aud: Value,
     #[serde(default)]
     azp: Value,
+    #[serde(default)]
+    client_id: Value,
 }
 
 pub(super) struct Signer {
     pub(super) name: String,
     pub(super) rules: Rules,
-    pub(super) keys: Vec<NamedKey>,
+    keys: KeySource,
     pub(super) rate: Option<Rate>,
+    unknown: Mutex<Option<UnknownKeys>>,
+}
+
+enum KeySource {
+    Given(Keys),
+    Fetched(Arc<Download>),
+}
+
+/// The key that has verified a token: the signer's keys at that time, and its position among them.
+pub(super) type UsedKey = (Keys, usize);
+
+/// A problem with the keys of a signer.
+pub(crate) enum KeyProblem {
+    NotFetched {
+        since: SystemTime,
+        reason: String,
+        has_keys: bool,
+    },
+    /// Tokens keep naming keys that the signer lacks. `id` is the latest `kid`, in quotes.
+    Unknown {
+        since: SystemTime,
+        count: u64,
+        id: String,
+        is_fetched: bool,
+    },
 }
 
 /// The settings that decide what a signer's tokens allow. A change ends the streams of its users.
@@ -111,25 +147,57 @@ impl Signer {
         let rules = Rules { modules, quotas, grants, has_own_routes: own_routes, provider };
         rules.grants.iter().try_for_each(|grant| rules.check_quota_of(grant))?;
         ring_provider::install();
-        Ok(Self { name, rules, keys, rate })
+        Ok(Self { name, rules, keys, rate, unknown: Mutex::default() })
+    }
+
+    pub(super) fn keys(&self) -> Keys {
+        match &self.keys {
+            KeySource::Given(keys) => keys.clone(),
+            KeySource::Fetched(download) => download.keys(),
+        }
+    }
+
+    pub(super) fn download(&self) -> Option<&Download> {
+        if let KeySource::Fetched(download) = &self.keys { Some(download) } else { None }
+    }
+
+    pub(super) fn lacks_key(&self, id: &str) -> bool {
+        self.keys().iter().all(|(own, _)| own.as_deref().is_some_and(|own| own != id))
+    }
+
+    /// Counts a token that was refused because of its `kid`.
+    pub(super) fn count_unknown_key(&self, id: &str) {
+        if UnknownKeys::add(&mut self.unknown.lock(), quoted(id)) {
+            let (signer, kid) = (&self.name, quoted(id));
+            tracing::warn!(signer, kid, "tokens keep naming unknown keys; check that the signer's keys are current");
+        }
+    }
+
+    pub(super) fn problems(&self) -> impl Iterator<Item = KeyProblem> {
+        let (has_keys, is_fetched) = (!self.keys().is_empty(), self.download().is_some());
+        let failing = self.download().and_then(Download::failing);
+        let failing = failing.map(|it| KeyProblem::NotFetched { since: it.since, reason: it.reason, has_keys });
+        let unknown = self.unknown.lock().clone().filter(UnknownKeys::lasts);
+        let unknown = unknown.map(|it| KeyProblem::Unknown { since: it.since, count: it.count, id: it.id, is_fetched });
+        failing.into_iter().chain(unknown)
     }
 
     /// The secret, if the program may sign with it. The program never signs in the name of a provider.
     pub(super) fn own_secret(&self) -> Option<&[u8]> {
-        let [(_, Key::Secret(secret))] = self.keys.as_slice() else { return None };
+        let KeySource::Given(keys) = &self.keys else { return None };
+        let [(_, Key::Secret(secret))] = &keys[..] else { return None };
         (self.rules.has_own_routes && self.rules.provider.is_none()).then_some(secret.as_slice())
     }
 
-    /// Verifies a token's signature, issuer and audience. Returns its claims, and the position of its key. The caller
-    /// must check the times.
-    pub(super) fn claims(&self, token: &str, header: &Header) -> Result<(Claims, usize), String> {
-        let mut refusal = None;
-        for (position, (id, key)) in self.keys.iter().enumerate() {
+    /// Verifies a token's signature, issuer and audience. The caller must check the times.
+    pub(super) fn claims(&self, token: &str, header: &Header) -> Result<(Claims, UsedKey), String> {
+        let (keys, mut refusal) = (self.keys(), None);
+        for (position, (id, key)) in keys.iter().enumerate() {
             if id.is_none() || header.kid.is_none() || *id == header.kid {
                 match self.decode(token, key) {
                     Ok(claims) => {
                         self.rules.provider.iter().try_for_each(|provider| provider.check(&claims, &self.name))?;
-                        return Ok((claims, position));
+                        return Ok((claims, (keys.clone(), position)));
                     }
                     Err(reason) => refusal = Some(reason),
                 }
@@ -137,7 +205,8 @@ impl Signer {
         }
         Err(refusal.unwrap_or_else(|| {
             let id = quoted(header.kid.as_deref().unwrap_or_default());
-            format!("its `kid` {id} names no usable key of the signer {:?}: update the `jwks_file`", self.name)
+            let remedy = if self.download().is_some() { "get a new token" } else { "update the `jwks_file`" };
+            format!("its `kid` {id} names no usable key of the signer {:?}: {remedy}", self.name)
         }))
     }
 
@@ -174,6 +243,7 @@ impl Provider {
         let (claim, given) = match claim {
             AudienceClaim::Aud => ("aud", &claims.aud),
             AudienceClaim::Azp => ("azp", &claims.azp),
+            AudienceClaim::ClientId => ("client_id", &claims.client_id),
         };
         let named = given.as_array().map_or(std::slice::from_ref(given), Vec::as_slice);
         if named.iter().filter_map(Value::as_str).any(|one| audiences.iter().any(|audience| audience == one)) {
@@ -193,7 +263,8 @@ impl SignerEntry {
             Audiences::Several(audiences) => audiences,
         });
         let is_rsa = self.algorithm.as_ref().is_some_and(|name| name.eq_ignore_ascii_case("RS256"));
-        let is_provider = is_rsa || self.jwks_file.is_some() || self.audience_claim.is_some();
+        let has_key_set = self.jwks_file.is_some() || self.jwks_uri.is_some();
+        let is_provider = is_rsa || has_key_set || self.audience_claim.is_some();
         match (self.issuer.take(), audiences) {
             (None, None) if !is_provider => Ok(None),
             (Some(issuer), Some(audiences)) if !issuer.is_empty() && !audiences.is_empty() => {
@@ -203,9 +274,9 @@ impl SignerEntry {
         }
     }
 
-    fn take_keys(&mut self, key_sets: &mut KeySets) -> Result<Vec<NamedKey>, String> {
+    fn take_keys(&mut self, key_sets: &mut KeySets) -> Result<KeySource, String> {
         const CHOICES: &str = "give the `algorithm` HS256 with a `secret`, or RS256, ES256 or EdDSA with a \
-                               `public_key`, or a `jwks_file`";
+                               `public_key`, or one of `jwks_uri` and `jwks_file`";
         let algorithm = match self.algorithm.as_deref().map(str::to_ascii_uppercase).as_deref() {
             None => None,
             Some("HS256") => Some(Algorithm::HS256),
@@ -214,13 +285,20 @@ impl SignerEntry {
             Some("EDDSA") => Some(Algorithm::EdDSA),
             Some(_) => return Err(CHOICES.into()),
         };
-        let key = match (algorithm, self.secret.take(), self.public_key.take(), &self.jwks_file) {
-            (Some(Algorithm::HS256), Some(Secret(secret)), None, None) => Key::from_secret(secret)?,
+        if self.jwks_ca_file.is_some() && self.jwks_uri.is_none() {
+            return Err("`jwks_ca_file` applies only to `jwks_uri`: add that, or remove it".into());
+        }
+        let key = match (algorithm, self.secret.take(), self.public_key.take(), &self.jwks_file, &self.jwks_uri) {
+            (Some(Algorithm::HS256), Some(Secret(secret)), None, None, None) => Key::from_secret(secret)?,
             (Some(Algorithm::HS256), ..) => return Err(CHOICES.into()),
-            (Some(algorithm), None, Some(Secret(pem)), None) => Key::from_pem(algorithm, &pem)?,
-            (only, None, None, Some(path)) => return key_sets.read(path, only),
+            (Some(algorithm), None, Some(Secret(pem)), None, None) => Key::from_pem(algorithm, &pem)?,
+            (only, None, None, Some(path), None) => return key_sets.read(path, only).map(KeySource::Given),
+            (only, None, None, None, Some(uri)) => {
+                let source = Source { uri: uri.trim().to_owned(), ca_file: self.jwks_ca_file.take(), only };
+                return key_sets.download(source).map(KeySource::Fetched);
+            }
             _ => return Err(CHOICES.into()),
         };
-        Ok(vec![(None, key)])
+        Ok(KeySource::Given([(None, key)].into()))
     }
 }

@@ -15,7 +15,7 @@ use super::grants::{Grant, grants_of};
 use super::user::{MAX_LIFETIME_SECONDS, MAX_SUBJECT_BYTES, User};
 
 /// A right that [`NodeHandle::sign_token`](crate::NodeHandle::sign_token) writes into one user's token. It allows
-/// nothing until you add commands, queries or listening.
+/// nothing until you add commands, queries, watching or listening.
 ///
 /// ```
 /// let moderator = dist_agent::UserGrant::key("default", "room", "lobby").commands(&["ban"]).listen();
@@ -48,7 +48,14 @@ impl UserGrant {
         self
     }
 
-    /// Allows the user to listen, and to watch the allowed queries.
+    /// Allows the user to watch the allowed queries.
+    pub fn watch(mut self) -> Self {
+        self.0.watch = true;
+        self
+    }
+
+    /// Allows the user to read all messages of the agent, including the streams of its tasks. Also allows
+    /// [`watch`](Self::watch).
     pub fn listen(mut self) -> Self {
         self.0.listen = true;
         self
@@ -132,7 +139,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::node::http::auth::keys::KeySets;
+    use crate::node::http::auth::KeySets;
 
     #[test]
     fn the_first_own_signer_signs_only_tokens_that_work() {

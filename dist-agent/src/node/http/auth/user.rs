@@ -12,15 +12,17 @@ use dist_agent_api::bodies::Detail;
 use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
+use futures_util::future::join_all;
 use serde_json::Value;
 
 use super::grants::{Grant, grants_of};
-use super::signer::{Claims, Rules, Signer};
+use super::signer::{Claims, Rules, Signer, UsedKey};
 use super::user_rates::UserRates;
 use super::{Clients, hash, quoted};
 use crate::node::json::command_names::name_in;
 
-const MAX_TOKEN_BYTES: usize = 8 << 10;
+/// Entra lists up to 200 groups in a token.
+const MAX_TOKEN_BYTES: usize = 16 << 10;
 pub(super) const MAX_SUBJECT_BYTES: usize = 256;
 /// A single token cannot be revoked, so it must not last long.
 pub(super) const MAX_LIFETIME_SECONDS: f64 = 86_400.0;
@@ -35,6 +37,7 @@ pub(crate) enum Action<'a> {
     Command(&'a [u8]),
     Query(&'a [u8]),
     Listen,
+    Watch,
     /// Anything. Check this before the module is looked up, so that a user does not learn the other modules.
     Address,
 }
@@ -47,8 +50,7 @@ pub(crate) struct User {
     token_grants: Vec<Grant>,
     signer_grants: Vec<Grant>,
     signer: Arc<Signer>,
-    /// The position of the token's key among the signer's keys.
-    key_position: usize,
+    key: UsedKey,
     /// The buckets in which the request was counted.
     rates: Option<Arc<UserRates>>,
     has_begun_batch: AtomicBool,
@@ -67,8 +69,7 @@ impl User {
             let bytes = token.len();
             return Err(refused(format!("it has {bytes} bytes, and {MAX_TOKEN_BYTES} are allowed: use a `prefix`")));
         }
-        let (signer, Claims { sub, exp, nbf, agents, .. }, key_position) =
-            verify_signature(clients, token).map_err(refused)?;
+        let (signer, Claims { sub, exp, nbf, agents, .. }, key) = verify_signature(clients, token).map_err(refused)?;
         if !(1..=MAX_SUBJECT_BYTES).contains(&sub.len()) {
             let bytes = sub.len();
             return Err(refused(format!("its `sub` has {bytes} bytes: give an id of 1 to {MAX_SUBJECT_BYTES} bytes")));
@@ -84,10 +85,28 @@ impl User {
             signer_grants: grants_of(&sub, &signer.rules.grants).map_err(refused)?,
             subject: sub,
             signer,
-            key_position,
+            key,
             rates: None,
             has_begun_batch: AtomicBool::new(false),
         })
+    }
+
+    /// Like [`Self::verify`]. If the token names an unknown key, its provider may first be asked for new keys.
+    pub(crate) async fn verify_now(clients: &Clients, token: &str) -> Result<Self, ApiError> {
+        let verified = Self::verify(clients, token, SystemTime::now());
+        let unknown = if verified.is_err() { unknown_key(clients, token) } else { None };
+        let Some((signers, _)) = unknown else { return verified };
+        let downloads = Vec::from_iter(signers.iter().filter_map(|signer| signer.download()));
+        join_all(downloads.iter().map(|download| download.refresh())).await;
+        let Some((signers, id)) = unknown_key(clients, token) else {
+            return Self::verify(clients, token, SystemTime::now());
+        };
+        signers.iter().for_each(|signer| signer.count_unknown_key(&id));
+        if downloads.iter().any(|download| download.keys().is_empty()) {
+            let message = "this node has not fetched the keys of the token's provider yet: retry, or ask another node";
+            return Err(ApiError::new(Code::NotReady, message));
+        }
+        verified
     }
 
     /// Counts the request towards the user's rate.
@@ -109,8 +128,8 @@ impl User {
 
     /// Whether the token's key or signer was removed, or the signer's rules have changed.
     pub(crate) fn is_revoked(&self, clients: &Clients) -> bool {
-        let Signer { name, rules, keys, .. } = &*self.signer;
-        clients.signers.get(name).is_none_or(|new| new.rules != *rules || !new.keys.contains(&keys[self.key_position]))
+        let (Signer { name, rules, .. }, (keys, position)) = (&*self.signer, &self.key);
+        clients.signers.get(name).is_none_or(|new| new.rules != *rules || !new.keys().contains(&keys[*position]))
     }
 
     /// A signer can name any subject, and the program's routes have all rights. So the operator must allow each signer.
@@ -145,6 +164,8 @@ impl User {
             Action::Address => return Ok(()),
             Action::Listen if grants.any(|grant| grant.listen) => return Ok(()),
             Action::Listen => return Err(self.forbidden(&format!("the token needs `listen` for {id}"))),
+            Action::Watch if grants.any(|grant| grant.watch || grant.listen) => return Ok(()),
+            Action::Watch => return Err(self.forbidden(&format!("the token needs `watch` for {id}"))),
             Action::Command(json) => (json, "commands", grants.flat_map(|grant| &grant.commands).collect()),
             Action::Query(json) => (json, "queries", grants.flat_map(|grant| &grant.queries).collect()),
         };
@@ -189,13 +210,13 @@ impl fmt::Debug for User {
     }
 }
 
-/// Finds the signer that accepts a token. Also returns the claims, and the position of the key.
-fn verify_signature(clients: &Clients, token: &str) -> Result<(Arc<Signer>, Claims, usize), String> {
+/// Finds the signer that accepts a token. Also returns the claims, and the key.
+fn verify_signature(clients: &Clients, token: &str) -> Result<(Arc<Signer>, Claims, UsedKey), String> {
     let header = jsonwebtoken::decode_header(token).map_err(|_| "it is no JWT with HS256, RS256, ES256 or EdDSA")?;
     let mut refusals = Vec::new();
     let mut accept = |signer: &Arc<Signer>| {
-        let (claims, key_position) = signer.claims(token, &header).map_err(|reason| refusals.push(reason)).ok()?;
-        Some((signer.clone(), claims, key_position))
+        let (claims, key) = signer.claims(token, &header).map_err(|reason| refusals.push(reason)).ok()?;
+        Some((signer.clone(), claims, key))
     };
     if let Some(accepted) = header.kid.as_ref().and_then(|name| clients.signers.get(name)).and_then(&mut accept) {
         return Ok(accepted);
@@ -215,6 +236,15 @@ fn verify_signature(clients: &Clients, token: &str) -> Result<(Arc<Signer>, Clai
         (None, Some(name)) => format!("its `kid` is {name}: add a [[signer]] of this name to the file of --tokens"),
         (None, None) => "its header has no `kid`: set that to the name of the [[signer]]".into(),
     })
+}
+
+/// Returns the signers of a token's issuer, and the token's `kid`, if none of them has that key.
+fn unknown_key<'a>(clients: &'a Clients, token: &str) -> Option<(&'a [Arc<Signer>], String)> {
+    let token = Some(token).filter(|token| token.len() <= MAX_TOKEN_BYTES)?;
+    let id = jsonwebtoken::decode_header(token).ok()?.kid?;
+    let unverified: Value = jsonwebtoken::dangerous::insecure_decode_claims(token).ok()?;
+    let signers = clients.signers_by_issuer.get(unverified["iss"].as_str()?)?;
+    signers.iter().all(|signer| signer.lacks_key(&id)).then_some((signers, id))
 }
 
 /// Reads the claim `agents`. A signer without `modules` ignores it, because a provider may let users set claims.
@@ -245,7 +275,7 @@ fn time_left(begin: Option<f64>, end: f64, now: f64) -> Result<Duration, String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::http::auth::keys::KeySets;
+    use crate::node::http::auth::key_sets::KeySets;
 
     #[test]
     fn a_scoped_key_keeps_its_stored_form_and_has_no_serial() {
@@ -257,7 +287,7 @@ mod tests {
             token_grants: Vec::new(),
             signer_grants: Vec::new(),
             signer,
-            key_position: 0,
+            key: Default::default(),
             rates: None,
             has_begun_batch: AtomicBool::new(false),
         };

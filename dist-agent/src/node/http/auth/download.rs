@@ -1,0 +1,318 @@
+//! Keeps the key set of an identity provider up to date. The node fetches it regularly, and soon after a token with an
+//! unknown `kid`. The last good keys stay in use, and in the data directory, however long the provider is down.
+
+use std::io::Read as _;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::http::Uri;
+use dist_agent_client::https;
+use dist_agent_core::node_support::text_file;
+use jsonwebtoken::Algorithm;
+use raft_kv::run_blocking;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use ureq::tls::{PemItem, RootCerts};
+
+use super::hash;
+use super::keys::{Keys, key_set};
+
+/// A key that the provider has withdrawn stays valid for about this long.
+const FETCH_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between the beginnings of two fetches, whatever tokens arrive.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
+/// A token without a `kid` is tried with each key.
+const MAX_KEYS: usize = 200;
+/// Health ignores fewer failures in a row, unless there are no keys.
+const MIN_REPORTED_FAILURES: u32 = 3;
+
+/// The settings of a download.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Source {
+    pub(super) uri: String,
+    /// A file with the authorities that replace the public ones.
+    pub(super) ca_file: Option<PathBuf>,
+    pub(super) only: Option<Algorithm>,
+}
+
+/// Dropping this ends the fetches.
+pub(super) struct Download {
+    status: watch::Receiver<Status>,
+    wanted: Arc<Notify>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Clone)]
+struct Status {
+    keys: Keys,
+    /// How often the keys have changed.
+    changes: u64,
+    /// When the latest fetch began, and whether it still runs.
+    latest: Option<(Instant, bool)>,
+    failing: Option<Failing>,
+}
+
+/// A series of failed fetches.
+#[derive(Clone)]
+pub(super) struct Failing {
+    pub(super) since: SystemTime,
+    pub(super) reason: String,
+    count: u32,
+}
+
+impl Source {
+    fn check(&self) -> Result<(), String> {
+        let uri = self.uri.parse::<Uri>().unwrap_or_default();
+        let is_allowed = match uri.scheme_str() {
+            Some("https") => true,
+            Some("http") => is_loopback(&uri),
+            _ => false,
+        };
+        if !is_allowed || uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+            return Err("`jwks_uri` must begin with https://, or with http:// for localhost, and have no password: \
+                        copy it from ISSUER/.well-known/openid-configuration"
+                .into());
+        }
+        self.ca_file.as_deref().map(authorities).transpose().map(drop)
+    }
+
+    fn fetch(&self) -> Result<String, String> {
+        let roots = self.ca_file.as_deref().map(authorities).transpose()?.unwrap_or(RootCerts::WebPki);
+        // A redirect could lead to a server without TLS.
+        let config = ureq::Agent::config_builder().max_redirects(0).http_status_as_error(false);
+        let config = config.tls_config(https::tls().root_certs(roots).build()).timeout_global(Some(FETCH_TIMEOUT));
+        let is_local = self.uri.parse().is_ok_and(|uri| is_loopback(&uri));
+        let client = ureq::Agent::from(if is_local { config.proxy(None) } else { config }.build());
+        let response = client.get(&self.uri).call().map_err(|error| error.to_string())?;
+        match response.status() {
+            status if status.is_redirection() => return Err(format!("it answers {status}: give the final address")),
+            status if !status.is_success() => return Err(format!("it answers {status}")),
+            _ => {}
+        }
+        let mut bytes = Vec::new();
+        let mut body = response.into_body().into_reader().take(MAX_DOCUMENT_BYTES + 1);
+        if body.read_to_end(&mut bytes).map_err(|error| error.to_string())? as u64 > MAX_DOCUMENT_BYTES {
+            return Err(format!("its answer has more than {MAX_DOCUMENT_BYTES} bytes: check the address"));
+        }
+        Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+    }
+}
+
+impl Download {
+    /// Begins with the copy in `folder`, if there is one. Call this within the node's runtime.
+    pub(super) fn start(source: &Source, folder: Option<&Path>) -> Result<Self, String> {
+        source.check()?;
+        let name = String::from_iter(hash(source.uri.as_bytes())[..16].iter().map(|byte| format!("{byte:02x}")));
+        let (copy, fetched) = (folder.map(|folder| folder.join(format!("jwks-{name}.json"))), source.clone());
+        Ok(Self::with(source.clone(), copy, move || fetched.fetch()))
+    }
+
+    fn with(source: Source, copy: Option<PathBuf>, fetch: impl Fetch) -> Self {
+        let stored = copy.as_deref().and_then(|path| text_file::read(path).ok()).unwrap_or_default();
+        let keys = key_set(&stored, source.only).unwrap_or_default();
+        let (sender, status) = watch::channel(Status { keys, changes: 0, latest: None, failing: None });
+        let (wanted, mut task) = (Arc::new(Notify::new()), JoinSet::new());
+        task.spawn(Fetcher { source, copy, stored, status: sender }.run(fetch, wanted.clone()));
+        Self { status, wanted, _task: task }
+    }
+
+    pub(super) fn keys(&self) -> Keys {
+        self.status.borrow().keys.clone()
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.status.borrow().changes
+    }
+
+    pub(super) fn failing(&self) -> Option<Failing> {
+        let status = self.status.borrow();
+        status.failing.clone().filter(|failing| failing.count >= MIN_REPORTED_FAILURES || status.keys.is_empty())
+    }
+
+    /// Asks for a fetch. Waits for it only if it runs or can begin now, so that strangers' tokens rarely wait.
+    pub(super) async fn refresh(&self) {
+        let mut status = self.status.clone();
+        let before = status.borrow_and_update().latest;
+        self.wanted.notify_one();
+        if before.is_none_or(|(began, runs)| runs || began.elapsed() >= MIN_INTERVAL) {
+            let has_ended = |now: &Status| now.latest != before && now.latest.is_some_and(|(_, runs)| !runs);
+            let _ = tokio::time::timeout(FETCH_TIMEOUT, status.wait_for(has_ended)).await;
+        }
+    }
+}
+
+/// Blocks until it has the document.
+trait Fetch: Fn() -> Result<String, String> + Clone + Send + Sync + 'static {}
+
+impl<F: Fn() -> Result<String, String> + Clone + Send + Sync + 'static> Fetch for F {}
+
+struct Fetcher {
+    source: Source,
+    copy: Option<PathBuf>,
+    /// The content of `copy`.
+    stored: String,
+    status: watch::Sender<Status>,
+}
+
+impl Fetcher {
+    async fn run(mut self, fetch: impl Fetch, wanted: Arc<Notify>) {
+        loop {
+            let began = Instant::now();
+            self.status.send_modify(|status| status.latest = Some((began, true)));
+            let document = run_blocking(fetch.clone()).await;
+            let keys = document.as_deref().map_err(String::clone).and_then(|text| self.keys_in(text));
+            let failures = self.record(began, keys);
+            if let Some(document) = document.ok().filter(|document| failures == 0 && *document != self.stored) {
+                self.store(document).await;
+            }
+            let pause = if failures == 0 { FETCH_INTERVAL } else { FETCH_INTERVAL.min(MIN_INTERVAL * failures) };
+            sleep_until(began + MIN_INTERVAL).await;
+            let _ = tokio::time::timeout_at(began + pause, wanted.notified()).await;
+        }
+    }
+
+    fn keys_in(&self, document: &str) -> Result<Keys, String> {
+        match key_set(document, self.source.only)? {
+            keys if keys.len() > MAX_KEYS => Err(format!("it has {} keys, and {MAX_KEYS} are allowed", keys.len())),
+            keys => Ok(keys),
+        }
+    }
+
+    /// Returns the number of failures in a row.
+    fn record(&self, began: Instant, keys: Result<Keys, String>) -> u32 {
+        let uri = self.source.uri.as_str();
+        self.status.send_modify(|status| {
+            status.latest = Some((began, false));
+            match (keys, status.failing.take()) {
+                (Ok(keys), _) if keys == status.keys => {}
+                (Ok(keys), _) => {
+                    tracing::info!(uri, keys = keys.len(), "fetched new keys of an identity provider");
+                    (status.keys, status.changes) = (keys, status.changes + 1);
+                }
+                (Err(reason), before) => {
+                    if before.is_none() {
+                        tracing::warn!(uri, reason, "cannot fetch a provider's keys; the previous ones stay in use");
+                    }
+                    let (since, count) = before.map_or((SystemTime::now(), 0), |before| (before.since, before.count));
+                    status.failing = Some(Failing { since, reason, count: count.saturating_add(1) });
+                }
+            }
+        });
+        self.status.borrow().failing.as_ref().map_or(0, |failing| failing.count)
+    }
+
+    /// If this fails, the next fetch tries again.
+    async fn store(&mut self, document: String) {
+        let Some(path) = self.copy.clone() else { return };
+        let write = move || {
+            let partial = path.with_extension("partial");
+            path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            std::fs::write(&partial, &document)?;
+            std::fs::File::open(&partial)?.sync_all()?;
+            std::fs::rename(partial, path).map(|()| document)
+        };
+        match run_blocking(write).await {
+            Ok(document) => self.stored = document,
+            Err(error) => tracing::warn!(%error, "cannot store a provider's keys; a restart will need the provider"),
+        }
+    }
+}
+
+fn is_loopback(uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+fn authorities(path: &Path) -> Result<RootCerts, String> {
+    let text = text_file::read(path).map_err(|error| format!("`jwks_ca_file` {error}"))?;
+    let certificate = |item| if let Ok(PemItem::Certificate(found)) = item { Some(found) } else { None };
+    let found = Vec::from_iter(ureq::tls::parse_pem(text.as_bytes()).filter_map(certificate));
+    if found.is_empty() {
+        return Err(format!("`jwks_ca_file` {} has no certificate: give a PEM file, such as ca.pem", path.display()));
+    }
+    Ok(RootCerts::new_with_certs(&found))
+}
+
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// A provider with the `kid` of its only key, unless it is down, and the number of fetches.
+    #[derive(Clone, Default)]
+    struct Provider(Arc<Mutex<(Option<&'static str>, u32)>>);
+
+    impl Provider {
+        fn download(&self, copy: Option<PathBuf>) -> Download {
+            let (this, source) = (self.clone(), Source { uri: String::new(), ca_file: None, only: None });
+            Download::with(source, copy, move || {
+                let (id, fetches) = &mut *this.0.lock();
+                *fetches += 1;
+                let (id, x) = (id.ok_or("down")?, "A".repeat(43));
+                Ok(format!(r#"{{"keys": [{{"kid": "{id}", "kty": "OKP", "crv": "Ed25519", "x": "{x}"}}]}}"#))
+            })
+        }
+    }
+
+    fn ids(download: &Download) -> String {
+        download.keys().iter().filter_map(|(id, _)| id.clone()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_follow_the_provider_at_a_limited_rate() {
+        let provider = Provider(Arc::new(Mutex::new((Some("a"), 0))));
+        let download = provider.download(None);
+        download.refresh().await;
+        assert_eq!(ids(&download), "a");
+        sleep(2 * MIN_INTERVAL).await;
+        provider.0.lock().0 = Some("b");
+        sleep(FETCH_INTERVAL).await;
+        assert_eq!(ids(&download), "b", "a withdrawn key ends without any token");
+
+        *provider.0.lock() = (Some("c"), 0);
+        sleep(MIN_INTERVAL).await;
+        download.refresh().await;
+        assert_eq!(ids(&download), "c", "the first token with a new key waits for it");
+        for _ in 0..10_000 {
+            download.refresh().await;
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert!(provider.0.lock().1 <= 4, "{} fetches", provider.0.lock().1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_good_keys_outlast_an_outage_and_a_restart() {
+        let (provider, folder) = (Provider::default(), tempfile::tempdir().unwrap());
+        let start = || provider.download(Some(folder.path().join("new/keys.json")));
+        let download = start();
+        download.refresh().await;
+        assert_eq!(download.failing().unwrap().reason, "down", "without keys, one failure is reported");
+        provider.0.lock().0 = Some("a");
+        sleep(2 * MIN_INTERVAL).await;
+        assert!(ids(&download) == "a" && download.failing().is_none());
+
+        provider.0.lock().0 = None;
+        drop(download);
+        let download = start();
+        download.refresh().await;
+        assert!(ids(&download) == "a" && download.failing().is_none());
+        sleep(24 * 60 * FETCH_INTERVAL).await;
+        assert!(ids(&download) == "a" && download.failing().is_some());
+    }
+
+    #[test]
+    fn keys_never_cross_the_network_without_tls() {
+        let check = |uri: &str| Source { uri: uri.to_owned(), ca_file: None, only: None }.check().is_ok();
+        let allowed = ["https://id.test/keys?a=b", "http://localhost:1/", "http://127.0.0.1/k", "http://[::1]:80/k"];
+        assert!(allowed.into_iter().all(check));
+        let refused = ["http://id.test/", "http://localhost.id.test/", "http://localhost@id.test/", "keys.json", ""];
+        assert!(!refused.into_iter().chain(["https://a:b@id.test/", "file:///keys"]).any(check));
+    }
+}
