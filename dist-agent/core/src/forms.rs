@@ -87,3 +87,7 @@ pub const SELECT_FORMS: u32 = 6;
 pub(crate) const EARLY_SLOT_CHECK_FORMS: u32 = 6;
 /// A leader's refusal names its cause by a code.
 pub(crate) const CAUSES_FORMS: u32 = 6;
+/// New cron timers follow crontab(5).
+pub(crate) const CRONTAB_FORMS: u32 = 6;
+/// A living agent can forget its history, messages and remembered replies.
+pub(crate) const FORGETTING_FORMS: u32 = 6;

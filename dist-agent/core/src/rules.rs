@@ -5,8 +5,8 @@ use raft_kv::written_version;
 use rafted_value::Context;
 
 use crate::forms::{
-    CAUSES_FORMS, CELL, DECLARED_TIMERS_FORMS, EARLY_SLOT_CHECK_FORMS, HISTORY_FORMS, IF_EXISTS_FORMS, INDEX_FORMS,
-    KEPT_DELIVERY_IDS_FORMS, LOSSLESS_FORMS, OUTGOING_FORMS, ROWS_FORMS,
+    CAUSES_FORMS, CELL, CRONTAB_FORMS, DECLARED_TIMERS_FORMS, EARLY_SLOT_CHECK_FORMS, FORGETTING_FORMS, HISTORY_FORMS,
+    IF_EXISTS_FORMS, INDEX_FORMS, KEPT_DELIVERY_IDS_FORMS, LOSSLESS_FORMS, OUTGOING_FORMS, ROWS_FORMS,
 };
 
 /// The rules under which a command or timeout runs.
@@ -45,6 +45,10 @@ pub(crate) struct Rules {
     pub(crate) sends_causes: bool,
     /// A command for a missing agent is refused if its slot has expired, whatever its handler would do.
     pub(crate) checks_slots_early: bool,
+    /// A new cron timer combines its day fields as crontab(5) does.
+    pub(crate) follows_crontab: bool,
+    /// A living agent can forget its past.
+    pub(crate) can_forget: bool,
 }
 
 impl Rules {
@@ -70,6 +74,8 @@ impl Rules {
             has_indexes: since(INDEX_FORMS),
             sends_causes: since(CAUSES_FORMS),
             checks_slots_early: since(EARLY_SLOT_CHECK_FORMS),
+            follows_crontab: since(CRONTAB_FORMS),
+            can_forget: since(FORGETTING_FORMS),
         }
     }
 }

@@ -133,6 +133,7 @@ fn fire(
         timers.cancel(name);
         return Ok(with_rows((HandlerOutcome::unchanged(state), with_timers(timers)?)));
     }
+    report_old_calendar(inputs, name, &due);
     let moved = timers.follow_calendar(name, &due, now);
     let (fired, caller) = (with_timers(timers)?, Caller::Agent(inputs.id.clone()));
     let waits_for_sink = due.is_declared && due.repeats() && undelivered.contains(name);
@@ -209,6 +210,16 @@ fn fire(
             local.filter(|_| result.is_ok()).inspect(|local| local.timer_retries.ran((code.name(), &timer)));
             result
         }
+    }
+}
+
+fn report_old_calendar(inputs: Inputs<'_>, name: &str, timer: &StoredTimer) {
+    let old = timer.calendar.as_deref().filter(|calendar| calendar.as_in_crontab().is_some());
+    if let Some((calendar, local)) = old.zip(local(inputs.context))
+        && local.old_cron_timers.record(inputs.id.module(), inputs.moment.log_time())
+    {
+        let (id, expression) = (inputs.id.as_stored(), calendar.expression());
+        tracing::warn!(id, name, expression, "a cron timer runs on more days than in crontab; set it again");
     }
 }
 

@@ -50,6 +50,8 @@ pub struct LocalState {
     pub other_forms: ModuleEvents,
     /// Records for each module when this node last found a state that only a newer program can read.
     pub newer_states: ModuleEvents,
+    /// Records for each module when a cron timer last fired that does not follow crontab(5).
+    pub old_cron_timers: ModuleEvents,
     pub(crate) retirements: Retirements,
     pub backfills: Backfills,
     pub(super) scans: ScanGate,

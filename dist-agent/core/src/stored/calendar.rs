@@ -37,8 +37,28 @@ impl Calendar {
             ));
         }
         let calendar = Self { expression: expression.trim().to_owned(), zone: zone.trim().to_owned(), is_job: false };
-        calendar.next_after(PROBE_FROM)?;
-        Ok(calendar)
+        calendar.check().map(|()| calendar)
+    }
+
+    /// In crontab(5), a day must match both day fields if one begins with `*`. The library requires that only for a
+    /// bare `*`, or if the weekday begins with `+`. Returns this calendar with that `+`, if it makes a difference.
+    pub(crate) fn as_in_crontab(&self) -> Option<Self> {
+        let [minute, hour, day, month, weekday] = Vec::from_iter(self.expression.split_whitespace())[..] else {
+            return None;
+        };
+        let is_bare = |field| matches!(field, "*" | "?");
+        let has_star = day.starts_with('*') || weekday.starts_with('*');
+        let differs = has_star && !is_bare(day) && !is_bare(weekday) && !weekday.starts_with('+');
+        differs.then(|| Self { expression: format!("{minute} {hour} {day} {month} +{weekday}"), ..self.clone() })
+    }
+
+    pub(crate) fn expression(&self) -> &str {
+        &self.expression
+    }
+
+    /// Fails if the calendar never matches.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        self.next_after(PROBE_FROM).map(drop)
     }
 
     /// Returns the earliest matching time that is later than `now`.
@@ -100,6 +120,28 @@ mod tests {
             for pair in times.windows(2) {
                 assert_eq!(calendar.next_after(pair[0]), Ok(pair[1]), "{expression} in {zone}");
             }
+        }
+    }
+
+    #[test]
+    fn a_day_must_match_both_fields_if_one_begins_with_a_star() {
+        // The number of days in 2027, by the library's rule and by that of crontab(5).
+        let (first, end) = (LogTime::from_millis(1_798_761_599_000), LogTime::from_millis(1_830_297_600_000));
+        let count = |calendar: &Calendar| {
+            let times = std::iter::successors(Some(first), |time| calendar.next_after(*time).ok());
+            times.skip(1).take_while(|time| *time < end).count()
+        };
+        for (expression, expected) in [
+            ("0 0 1-7 * */7", [124, 12]),
+            ("0 3 1 * */1", [365, 12]),
+            ("0  3\t*/2 * MON", [211, 27]),
+            ("0 0 1-7 * SUN", [124, 124]),
+            ("0 0 */2 * *", [186, 186]),
+            ("0 0 1-7 * +*/7", [12, 12]),
+            ("@daily", [365, 365]),
+        ] {
+            let given = Calendar::new(expression, "UTC").unwrap();
+            assert_eq!([&given, given.as_in_crontab().as_ref().unwrap_or(&given)].map(count), expected, "{expression}");
         }
     }
 

@@ -43,7 +43,15 @@ rafted_value::messages! {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct NamedTimers(pub(crate) Collection, OnlyTimer);
+pub(crate) struct NamedTimers(pub(crate) Collection, OnlyTimer, DayRule);
+
+/// The meaning that a new cron timer gets.
+#[derive(Debug, Default, PartialEq)]
+enum DayRule {
+    #[default]
+    OfLibrary,
+    OfCrontab,
+}
 
 /// The due time of an agent's only timer, if a change has revealed it. Moving that timer then needs no scan.
 #[derive(Debug, Default)]
@@ -55,7 +63,11 @@ struct OnlyTimer {
 
 impl NamedTimers {
     pub(crate) fn new(rows: Collection) -> Self {
-        Self(rows, OnlyTimer::default())
+        Self(rows, OnlyTimer::default(), DayRule::default())
+    }
+
+    pub(crate) fn following_crontab(self, follows: bool) -> Self {
+        Self(self.0, self.1, if follows { DayRule::OfCrontab } else { DayRule::OfLibrary })
     }
 
     /// Returns the names with their due times, the earliest first, beginning after `last`.
@@ -134,6 +146,12 @@ impl NamedTimers {
         is_declared: bool,
         now: LogTime,
     ) -> Result<(), HandlerError> {
+        // Each start of the nodes sets a job again, which must not change its meaning.
+        let is_stored_job =
+            || calendar.is_job && self.get(name).and_then(|old| old.calendar).as_deref() == Some(calendar);
+        let corrected = calendar.as_in_crontab().filter(|_| self.2 == DayRule::OfCrontab && !is_stored_job());
+        corrected.iter().try_for_each(Calendar::check).map_err(HandlerError::Malformed)?;
+        let calendar = corrected.as_ref().unwrap_or(calendar);
         let stays = |old: &StoredTimer| old.calendar.as_deref().is_some_and(|its| its == calendar || old.first <= now);
         let old = self.get(name).filter(stays);
         let (due, first) = match &old {

@@ -60,6 +60,9 @@ const MIN_SLOW_SYNCS: u64 = 10;
 /// A certificate is reported if it expires within this time. This leaves enough time to renew it by hand.
 const EXPIRES_SOON: Duration = Duration::from_secs(14 * 24 * 3_600);
 
+/// A cron timer with its old meaning is reported for two days after it has fired.
+const OLD_CRON_REPORTED_MS: u64 = 2 * 24 * 3_600_000;
+
 /// The maximum number of modules or groups that a message names.
 const MAX_NAMED: usize = 5;
 
@@ -133,7 +136,9 @@ pub(super) fn of_this_node(serving: &Serving, measurements: &Measurements, strea
     let replicas = replicas_setting(node, fleet.config().min_replicas(), fleet.min_replicas());
     let counts = serving.agents.failing_reports().map(|failing| stale_counts(node, &failing, now));
     let streams = refused_streams(node, streams);
-    let single = [disk, stalled_tables(fleet), memory, slow, timeouts, forms, newer, replicas, streams, counts]
+    let recently = LogTime::from_millis(fleet.store().clock().wall().as_millis().saturating_sub(OLD_CRON_REPORTED_MS));
+    let cron = old_cron_timers(node, &serving.agents.registry().local.old_cron_timers.modules_since(recently));
+    let single = [disk, stalled_tables(fleet), memory, slow, timeouts, forms, newer, replicas, streams, counts, cron]
         .into_iter()
         .flatten();
     let purge = overdue_purge(fleet).or_else(|| stuck_purge(fleet));
@@ -170,6 +175,15 @@ fn with_command(found: rafted_value::Problem) -> Problem {
         _ => return problem,
     };
     problem.command(command)
+}
+
+fn old_cron_timers(node: &str, modules: &[String]) -> Option<Problem> {
+    let message = format!(
+        "cron timers of {} run on each day that matches one of their two day fields, while crontab needs both. The log \
+         of {node} names one. After the upgrade is released, set them again, or rename the job",
+        named(modules)
+    );
+    (!modules.is_empty()).then(|| Problem::new(Severity::Warning, "cron_differs", node, message))
 }
 
 fn stale_file(node: &str, what: &str) -> Problem {

@@ -83,7 +83,7 @@ impl<'a> Inputs<'a> {
     }
 
     pub(crate) fn timers(&self) -> NamedTimers {
-        NamedTimers::new(self.open(TIMERS))
+        NamedTimers::new(self.open(TIMERS)).following_crontab(Rules::of(self.context).follows_crontab)
     }
 
     pub(super) fn with_context<A, T>(
