@@ -133,6 +133,11 @@ routes! {
     /// Reads a page of an agent's changes, the newest first. Values are included only if the module shows its state.
     HISTORY = GET "/v1/agents/{quota}/{module}/{key}/history", ADMIN,
         agents::history::read(PageQuery, ()) -> HistoryPage, errors: &[409];
+    /// Lists the failures of agents' code in the last hour, by cause, the newest first.
+    FAILURES = GET "/v1/failures", ADMIN, failures::of_all((), ()) -> FailureList;
+    /// Lists the failures of one agent's code in the last hour, by cause, the newest first.
+    AGENT_FAILURES = GET "/v1/agents/{quota}/{module}/{key}/failures", ADMIN,
+        failures::of_agent((), ()) -> FailureList;
     /// Lists the agents that have changed or ended since a time. A page may be empty although more pages follow.
     CHANGED = GET "/v1/changed/{quota}/{module}", ADMIN,
         agents::history::changed(ChangedQuery, ()) -> ChangedAgents, errors: &[409];
@@ -146,6 +151,9 @@ routes! {
     /// and is refused while dead letters remain. A missing agent is not an error.
     ERASE = POST "/v1/agents/{quota}/{module}/{key}/erase", WRITE,
         agents::erasure::erase(EraseQuery, ()) -> (), statuses: &[204];
+    /// Deletes an agent's history, kept messages and remembered replies. The agent stays. It is safe to retry.
+    FORGET = POST "/v1/agents/{quota}/{module}/{key}/forget", WRITE,
+        agents::erasure::forget((), ()) -> (), statuses: &[204];
     /// Starts to remove deleted data from the files of all nodes, or returns the progress.
     PURGE = POST "/v1/purge", ADMIN, agents::erasure::purge((), Purge) -> Purged;
     /// Lists the modules whose program still reads older versions.

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use dist_agent_core::Caller;
 use dist_agent_core::runner_gate::{RunnerGate, add_processor_time, add_processor_wait};
+use dist_agent_core::state_machine::local_state::failures::Trace;
 use dist_agent_core::stored::state::HandlerError;
 use parking_lot::Mutex;
 
@@ -430,11 +431,14 @@ fn may_be_timer(call: &Call<'_>) -> bool {
 /// Adds a call's CPU time to the load of its shard, and logs its exception.
 fn report(call: &Call<'_>, finished: Finished) -> Ending {
     add_processor_time(finished.processor_time);
+    let mut trace = None;
     if let Ending::Failed(message) = &finished.ending {
         let details = if finished.traceback.is_empty() { message } else { &finished.traceback };
         // An exception may quote a caller's text, which must not look like a line of the log.
         let details = details.trim_end().replace(['\n', '\r'], "\n    ");
         tracing::error!("`{}` has failed for the agent {:?}:\n    {details}", call.name(), call.id.as_stored());
+        trace = Some(Trace { method: call.name(), exception: message.clone(), traceback: finished.traceback });
     }
+    Trace::leave(call.id, trace);
     finished.ending
 }

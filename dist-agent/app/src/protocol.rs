@@ -204,6 +204,8 @@ pub enum Action {
     End,
     /// Ends the agent, and deletes its history, messages and remembered replies.
     Erase,
+    /// Deletes the same data, but the agent stays.
+    Forget,
 }
 
 /// The times of a timer.

@@ -18,6 +18,7 @@ mod messages;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent_core::state_machine::local_state::failures::Trace;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::{Agents, AgentsConfig, Caller, Delivery, Failure, NotDelivered, SinkAnswer};
 use futures_util::FutureExt as _;
@@ -91,6 +92,10 @@ async fn run(
             task.count("timeout");
             let reason = format!("the task took longer than {patience:?}: allow more with --sink-patience {name}=TIME");
             tracing::warn!(agent = delivery.sender.as_stored(), "{reason}");
+            // The sink's own timeout is too near to wait for this.
+            let (agents, id) = (agents.clone(), delivery.sender.clone());
+            let trace = Trace { method: name.clone(), exception: reason.clone(), traceback: String::new() };
+            tokio::spawn(async move { agents.record_task_failure(&id, trace).await });
             Err(Failure::Other(reason))
         }
     };
@@ -154,6 +159,7 @@ impl Task<'_> {
                     let details = traceback.trim_end().replace(['\n', '\r'], "\n    ");
                     let (name, agent) = (self.name, self.delivery.sender.as_stored());
                     tracing::error!("the task `{name}` has failed for the agent {agent:?}:\n    {details}");
+                    self.record_failure(&message, traceback).await;
                     let Some(pause) = pauses.next().filter(|_| !is_final) else {
                         return Ok(Err(Failure::Other(message)));
                     };
@@ -164,6 +170,7 @@ impl Task<'_> {
                     deaths += 1;
                     if deaths == MAX_DEATHS {
                         let reason = format!("the runner has died {deaths} times during this task: see the node's log");
+                        self.record_failure(&reason, String::new()).await;
                         return Ok(Err(Failure::Other(reason)));
                     }
                 }
@@ -208,6 +215,11 @@ impl Task<'_> {
         let client = TaskClient { task: self.name.to_owned(), quota: self.delivery.sender.quota().to_owned() };
         let (status, body) = self.api.send(client, request).await;
         ToRunner::Response { request: number, status, body }
+    }
+
+    async fn record_failure(&self, exception: &str, traceback: String) {
+        let trace = Trace { method: self.name.to_owned(), exception: exception.to_owned(), traceback };
+        self.agents.record_task_failure(&self.delivery.sender, trace).await;
     }
 
     fn count(&self, end: &'static str) {

@@ -44,6 +44,7 @@ mod backup;
 pub mod saved_versions;
 pub mod history;
 mod ending;
+mod failures;
 pub mod keys;
 mod querying;
 pub(crate) mod command_execution;
@@ -242,9 +243,7 @@ impl Agents {
         let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
         data_limit::enforce(&mut tasks, &kv, &config);
-        supervise(&mut tasks, node, "message sweeper", &registry.local, |local| async move {
-            local.evicted_messages.sweep_regularly().await
-        });
+        supervise(&mut tasks, node, "sweeper", &registry.local, |local| async move { local.sweep_regularly().await });
         supervise(&mut tasks, node, "retired versions", &(kv.clone(), registry.clone()), |(kv, registry)| async move {
             retiring::follow(kv.fleet(), &registry).await
         });

@@ -322,6 +322,9 @@ impl AgentCell {
                             context.cannot_run(Obstacle::of(&id, &error).into_message());
                         }
                     }
+                    HandlerError::Failed(reason) => {
+                        local(context).inspect(|local| local.record_failure(key, "query", reason));
+                    }
                     _ => {}
                 }
                 AgentAnswer::Failed(error.to_string())
@@ -462,11 +465,16 @@ fn finish(
     recorder: &mut Recorder,
 ) {
     erasing::finish(context, next, recorder);
+    if let Some(local) = local(context).filter(|_| recorder.erases) {
+        local.forget(key);
+    }
     store_messages(context, key, next);
     report_new_effects(context, current, key, next);
-    if let Some(reason) = reason.filter(|_| !recorder.erases) {
-        recorder.entry = recording::entry(context, key, (current, next), reason);
-    }
+    recorder.entry = match reason {
+        Some((reason, _)) if recorder.erases => recording::entry_of_forgetting(context, next, reason),
+        Some(reason) => recording::entry(context, key, (current, next), reason),
+        None => recorder.entry.take(),
+    };
     // This comes last, because the steps above read the new effects in the outbox.
     if let Next::Set(AgentCell { outbox: Some(outbox), .. }) = next {
         outbox.store_backlogs(context, key, current.and_then(|cell| cell.outbox.as_deref()));
@@ -514,6 +522,7 @@ fn run(
             _ => Outcome::keep(AgentReply::Dropped),
         },
         Command::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
+        Command::Forget { incarnation } => erasing::forget(current, incarnation),
         Command::Rewind { request, refires } => rewinding::step(context, (key, current), (request, refires), recorder),
         Command::Restore { saved, is_held } => restoring::restore(context, (key, current), &saved, is_held),
         Command::Release { sends_effects } => restoring::release(context, current, sends_effects, AgentReply::Released),

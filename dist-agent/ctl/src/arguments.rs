@@ -168,6 +168,12 @@ pub(crate) enum CtlCommand {
         #[command(flatten)]
         once: OnceArgs,
     },
+    /// Shows the commands, queries, timers and tasks that have failed in the last hour, by cause, with tracebacks
+    Failures {
+        /// Show only the failures of this agent
+        #[arg(num_args = 3, value_names = ["QUOTA", "MODULE", "KEY"], action = clap::ArgAction::Set)]
+        agent: Vec<String>,
+    },
     /// Records the changes of agents, and shows them
     #[command(subcommand)]
     History(HistoryCommand),
@@ -181,6 +187,11 @@ pub(crate) enum CtlCommand {
         /// and fails while dead letters remain
         #[arg(long)]
         force: bool,
+    },
+    /// Deletes an agent's history, kept messages and remembered replies. The agent stays. This cannot be undone
+    Forget {
+        #[command(flatten)]
+        agent: AgentName,
     },
     /// Removes deleted data from the files of all nodes now, and waits without a timeout. Fails if a node is down
     Purge,

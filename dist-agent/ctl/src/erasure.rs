@@ -1,4 +1,4 @@
-//! `ctl erase` and `ctl purge`: remove an agent with all its data, and remove deleted data from the nodes' files.
+//! `ctl erase`, `forget` and `purge`: remove an agent or its past, and remove deleted data from the nodes' files.
 
 use std::time::Duration;
 
@@ -35,6 +35,15 @@ pub(super) fn erase(client: &Client, agent: &AgentName, force: bool) -> Result<A
     let warning = if is_missing { " (it had ended or never existed: check the key)" } else { "" };
     Ok(Answer::message(format!(
         "{quota}/{module}/{key} is erased{warning}; to remove its data from the nodes' files now, run `ctl purge`"
+    )))
+}
+
+pub(super) fn forget(client: &Client, AgentName { quota, module, key }: &AgentName) -> Result<Answer, CtlError> {
+    client.ask(&routes::FORGET.at(&[quota, module, key]))?;
+    let is_missing = client.ask(&routes::AGENT.at(&[quota, module, key])).is_ok_and(|agent| !agent.body.active);
+    let warning = if is_missing { " (it had ended or never existed: check the key)" } else { "" };
+    Ok(Answer::message(format!(
+        "{quota}/{module}/{key} has forgotten its past{warning}; to remove that from the nodes' files now, run `ctl purge`"
     )))
 }
 

@@ -19,6 +19,7 @@ mod rewind;
 mod changes;
 mod convert;
 mod erasure;
+mod failures;
 mod orphans;
 mod lists;
 mod backups;
@@ -286,6 +287,8 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::Rewind(rewind) => rewind::run(client, rewind, args.output),
         CtlCommand::Erase { agent, force } => erasure::erase(client, agent, *force),
+        CtlCommand::Failures { agent } => failures::list(client, agent),
+        CtlCommand::Forget { agent } => erasure::forget(client, agent),
         CtlCommand::Convert { module, check, force } => convert::run(client, module.as_deref(), *check, *force),
         CtlCommand::Purge => erasure::purge(client),
         CtlCommand::Get { keyspace, key, age } => return keys::print(client, keyspace, key, *age).map(|()| None),

@@ -17,6 +17,7 @@ mod keyspaces;
 mod kv;
 mod expiry;
 mod numbers;
+mod failures;
 pub(crate) mod peers;
 mod lasting;
 mod problems;

@@ -51,6 +51,11 @@ mod note {
             Self { text }
         }
 
+        /// Panics with this message.
+        pub fn crash(&mut self, message: String) {
+            panic!("{message}");
+        }
+
         /// Returns the text.
         pub fn read(&self) -> String {
             self.text.clone()

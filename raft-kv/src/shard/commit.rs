@@ -113,13 +113,14 @@ impl<K: KeyedValue> Shard<K> {
             (Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty()), RowBatch::default());
         tracker.mark_key(hash, key);
         if let Some(rows) = rows {
-            self.rows.update(&mut tracker, key, rows, recorder.entry.is_some().then_some(&mut kept));
+            let is_undoable = recorder.entry.is_some() && !recorder.erases;
+            self.rows.update(&mut tracker, key, rows, is_undoable.then_some(&mut kept));
         }
         if let Some(entry) = &recorder.entry {
             self.histories.record::<K>(context, &mut self.rows, &mut tracker, (key, next_version), entry, &kept);
         }
         if recorder.erases {
-            self.begin_erasure(context, hash, key);
+            self.begin_erasure(context, hash, key, recorder.entry.is_some().then_some(next_version));
         } else if version.is_none() {
             self.hide_if_deleted(context, hash, key);
         }

@@ -14,22 +14,49 @@ use super::requests::receipts_prefix;
 use super::version::has_format;
 use crate::forms::{FULL_ERASURE_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::KeyHash;
-use crate::history::layout::{cost_of, is_history, key_id_of};
+use crate::history::layout::{cost_of, is_history, key_id_of, version_of};
 use crate::keyed_value::KeyedValue;
 use crate::rows::layout::{Space, after_prefix, hash_of};
 
 /// Each command erases up to this many entries and records.
 pub(super) const ERASED_PER_COMMAND: usize = 128;
 
+/// Begins the row of an erasure that keeps later entries. No position begins with this byte.
+const KEEPS_ENTRIES: u8 = u8::MAX;
+
+/// The value of an erasure's row.
+struct Progress<'a> {
+    /// The entries from this version on stay.
+    first_kept: Option<u64>,
+    /// The next row to erase.
+    position: &'a [u8],
+}
+
+impl<'a> Progress<'a> {
+    fn read(value: &'a [u8]) -> Self {
+        match value.strip_prefix(&[KEEPS_ENTRIES]).and_then(<[u8]>::split_first_chunk) {
+            Some((version, position)) => Self { first_kept: Some(u64::from_be_bytes(*version)), position },
+            None => Self { first_kept: None, position: value },
+        }
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
+        match self.first_kept {
+            Some(version) => [&[KEEPS_ENTRIES][..], &version.to_be_bytes(), self.position].concat(),
+            None => self.position.to_vec(),
+        }
+    }
+}
+
 impl<K: KeyedValue> Shard<K> {
-    pub(super) fn begin_erasure(&mut self, context: &Context<'_>, hash: KeyHash, key: &str) {
+    pub(super) fn begin_erasure(&mut self, context: &Context<'_>, hash: KeyHash, key: &str, first_kept: Option<u64>) {
         let (now, is_full) = (context.log_time(), has_format(context, FULL_ERASURE_SINCE));
         self.parker().wake_clients(hash, key);
         let mut requests = self.requests(now);
         requests.replace_pages(hash, key);
         requests.replace_windows(hash, key, is_full);
         let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
-        self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&[]));
+        self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&Progress { first_kept, position: &[] }.to_bytes()));
         if is_full {
             self.rows.drop_staged(&mut tracker, hash);
         }
@@ -55,16 +82,18 @@ impl<K: KeyedValue> Shard<K> {
 
     pub(super) fn continue_erasures(&mut self, now: LogTime, mut limit: usize) {
         while limit > 0
-            && let Some((erasure, from)) = self.rows.next_erasure(self.moves.ownership())
+            && let Some((erasure, value)) = self.rows.next_erasure(self.moves.ownership())
         {
+            let Progress { first_kept, position } = Progress::read(&value);
+            let is_kept = |row: &[u8]| is_history(row) && first_kept.is_some_and(|first| version_of(row) >= first);
             let of_requests = |space| receipts_prefix(space, hash_of(&erasure), key_id_of(&erasure));
             let prefixes =
                 [of_requests(Space::Receipts), of_requests(Space::Marks), Space::History.counterpart(&erasure)];
             let all = prefixes
                 .iter()
-                .flat_map(|prefix| self.table().range(Ord::max(&from[..], prefix), &after_prefix(prefix)));
+                .flat_map(|prefix| self.table().range(Ord::max(position, prefix), &after_prefix(prefix)));
             let (mut history, mut records, mut next) = (Vec::new(), Vec::new(), None);
-            for (row, value) in all {
+            for (row, value) in all.take_while(|(row, _)| !is_kept(row)) {
                 let cost = if is_history(&row) { cost_of(&row, &value) } else { 1 };
                 if cost > 0 && limit == 0 {
                     next = Some(row);
@@ -78,6 +107,7 @@ impl<K: KeyedValue> Shard<K> {
             history
                 .iter()
                 .for_each(|(row, length)| self.histories.expire::<K>(&mut self.rows, &mut tracker, row, *length));
+            let next = next.map(|position| Progress { first_kept, position: &position }.to_bytes());
             self.rows.write(&mut tracker, &erasure, next.as_deref());
             limit = limit.saturating_sub(1);
         }

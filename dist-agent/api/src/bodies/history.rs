@@ -64,7 +64,7 @@ answers! {
         /// Later changes have higher ids.
         id: u64,
         time: String,
-        /// `command`, `timer`, `expiry`, `end`, `restore`, `rewind` or `conversion`.
+        /// `command`, `timer`, `expiry`, `end`, `restore`, `rewind`, `conversion` or `forget`.
         cause: String,
         /// The time to which a rewind has returned.
         to?: String,

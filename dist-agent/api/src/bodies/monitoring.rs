@@ -38,6 +38,21 @@ answers! {
         /// A command that helps to solve the problem.
         command: Option<String>,
     }
+    /// `missing` has the nodes that did not answer.
+    FailureList { failures: Vec<FailureGroup>, missing: Vec<String> }
+    /// The failures with one cause. The message and the traceback are those of the latest one.
+    FailureGroup {
+        /// Identifies the cause.
+        id: String,
+        /// `command`, `query`, `timer` or `task`.
+        kind: String,
+        /// The method or task of an app.
+        method?: String,
+        message: String, traceback?: String, count: u64, first: String, last: String,
+        /// The agents that have failed last, as `QUOTA/MODULE/KEY`, the newest first.
+        agents: Vec<String>,
+        nodes: Vec<String>,
+    }
     /// One sample per node every `step_ms`, which is 2 s. If one node stops answering, you get no new samples from any
     /// node for up to 6 s. After that, the answers omit the silent node until it is back.
     Stats { nodes: Vec<NodeSamples>, step_ms: u64, bounds_ms: Vec<f64>, next: u64, missing: Vec<String> }

@@ -122,6 +122,7 @@ impl<'a> CallHost<'a> {
             Action::Tell(message) => self.changes.tell(JSON_FORM, writing, message.get().as_bytes().to_vec()),
             Action::End => self.changes.end(),
             Action::Erase => self.changes.erase(),
+            Action::Forget => self.changes.forget(),
         }
         Ok(())
     }

@@ -44,12 +44,14 @@ impl AgentCell {
         let task = self.task().map(|task| match task {
             Task::Rewind(_) | Task::Erase => 4,
             Task::RewindAndRefire(_) => 5,
+            Task::Forget => 6,
         });
         let effects = self.outbox.iter().flat_map(|outbox| outbox.kinds()).map(|effect| match effect {
             EffectKind::Command { .. } | EffectKind::Deliver { .. } | EffectKind::Withdraw { .. } => 1,
             EffectKind::Linked(_) if effect.requires_target() => 5,
             EffectKind::Linked(_) => 4,
             EffectKind::DeliverAs { .. } | EffectKind::TimerRun { .. } | EffectKind::Backlog(_) => 5,
+            EffectKind::Forget => 6,
         });
         effects.chain(task).fold(if has_rows { 4 } else { 1 }, u32::max)
     }

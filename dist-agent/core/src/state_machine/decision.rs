@@ -127,6 +127,17 @@ impl Decision {
     }
 }
 
+/// Records the failure of a handler on this node.
+fn record_failure(context: &Context<'_>, (key, kind): (&str, &'static str), decision: &Decision) {
+    use HandlerError::{Failed, OtherFormat, Outdated};
+    if let (Err(Failed(reason) | OtherFormat(reason) | Outdated(reason)), Some(local)) =
+        (&decision.outcome, local(context))
+        && !reason.is_empty()
+    {
+        local.record_failure(key, kind, reason);
+    }
+}
+
 /// Truncates an error message to at most [`MAX_REASON_BYTES`].
 fn truncate_reason(reason: &mut String) {
     let end = (0..=MAX_REASON_BYTES.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
@@ -214,7 +225,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Com
         Command::Call(call) if call.decision.is_none() => calls::decide(deciding, key, call),
         Command::Convert(batch) => decide_conversion(deciding, key, &batch),
         // The state stays unchanged, so decisions that are based on it stay valid.
-        other if other.changes_only_effects() => Ok(Decided::Neutral),
+        other if other.keeps_state() => Ok(Decided::Neutral),
         _ => Ok(Decided::Unchanged),
     };
     decided.unwrap_or_else(|undecided| undecided.into_decided(&deciding.context))
@@ -278,6 +289,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         }
         Err(undecided) => return undecided.into_decided(context),
     };
+    record_failure(context, (key, "timer"), &decision);
     let stored = match decision.clone().into_outcome(Some(cell)) {
         Ok(Ok(handled)) => due_timeout::store(context, cell, at, handled, decision.name),
         Ok(Err(error)) => Err(error.to_string()),

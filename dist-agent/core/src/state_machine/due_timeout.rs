@@ -107,6 +107,21 @@ pub(super) fn store(
     context: &Context<'_>,
     cell: &AgentCell,
     moment: Moment,
+    handled: HandlerOutcome,
+    name: u64,
+) -> Result<Outcome<AgentCell, ()>, String> {
+    let forgets = handled.forgets() && handled.next != StateChange::Erase;
+    let mut outcome = change(context, cell, moment, handled, name)?;
+    if forgets {
+        erasing::mark_forgetting(&mut outcome.next, Some(cell), cell.activation.incarnation);
+    }
+    Ok(outcome)
+}
+
+fn change(
+    context: &Context<'_>,
+    cell: &AgentCell,
+    moment: Moment,
     mut handled: HandlerOutcome,
     name: u64,
 ) -> Result<Outcome<AgentCell, ()>, String> {

@@ -20,7 +20,7 @@ use crate::state_machine::local_state::failed_timeouts::key_of_timer;
 use crate::stored::effects::outbox::backlog::uses_backlogs;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
 use crate::stored::effects::{EffectKind, timer_runs};
-use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, TIMERS};
+use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, StoredTimer, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed};
 use crate::stored::timers::{Moment, TIMEOUT_RETRY_AFTER};
@@ -185,6 +185,9 @@ fn fire(
             | HandlerError::OutboxFull
             | HandlerError::Exists),
         ) => {
+            if let Some(local) = local.filter(|_| has_code_failed) {
+                local.record_failure(inputs.id.as_stored(), "timer", &error.to_string());
+            }
             let is_first = *failure_count == 0;
             *failure_count += 1;
             // A sink that is down may hold up many timers, and is logged already.

@@ -182,7 +182,7 @@ impl StateSource {
             }
             Command::Rewind { .. } => Self::Rewind,
             Command::Release { .. } => Self::Kept,
-            other if other.changes_only_effects() => Self::Kept,
+            other if other.keeps_state() => Self::Kept,
             _ => Self::Other,
         }
     }

@@ -5,6 +5,7 @@ pub(crate) mod new_effects;
 pub mod effect_health;
 pub(crate) mod evicted_messages;
 pub mod failed_timeouts;
+pub mod failures;
 pub(crate) mod timer_retries;
 pub(crate) mod running_handlers;
 pub(crate) mod module_events;
@@ -22,6 +23,7 @@ use self::backfills::Backfills;
 use self::effect_health::EffectHealth;
 use self::evicted_messages::EvictedMessages;
 use self::failed_timeouts::FailedTimeouts;
+use self::failures::Failures;
 use self::module_events::ModuleEvents;
 use self::new_effects::NewEffects;
 use self::retirements::Retirements;
@@ -29,6 +31,8 @@ use self::running_handlers::RunningHandlers;
 use self::scan_gate::ScanGate;
 use self::timer_retries::TimerRetries;
 use crate::config::{AgentsConfig, DEFAULT_HANDLER_LIMIT};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data that the state machine exchanges with the node's tasks and with its health report.
 #[derive(Default)]
@@ -40,6 +44,7 @@ pub struct LocalState {
     pub(crate) evicted_messages: EvictedMessages,
     /// The timeouts that recently failed on this node.
     pub(crate) failed_timeouts: FailedTimeouts,
+    pub(crate) failures: Failures,
     pub(super) timer_retries: TimerRetries,
     /// The handlers that are currently running.
     pub(super) running: RunningHandlers,
@@ -100,6 +105,30 @@ pub(crate) struct InUse {
 }
 
 impl LocalState {
+    /// Drops the data of an agent that is erased, or that forgets.
+    pub(crate) fn forget(&self, key: &str) {
+        self.evicted_messages.forget(key);
+        self.failures.retain(|failure| failure.agent != key);
+    }
+
+    /// Records that an agent's code has just failed on this thread.
+    pub(crate) fn record_failure(&self, key: &str, kind: &'static str, message: &str) {
+        self.failures.record(key, kind, message, self.now());
+    }
+
+    /// Drops users' data as it grows old. It runs as long as the node does.
+    pub(crate) async fn sweep_regularly(&self) {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            self.evicted_messages.sweep();
+            self.failures.expire(self.now().saturating_add(SWEEP_INTERVAL));
+        }
+    }
+
+    pub(crate) fn now(&self) -> LogTime {
+        self.query_time(LogTime::default())
+    }
+
     /// The time limit for handlers.
     pub(crate) fn handler_limit(&self) -> Duration {
         self.config.get().map_or(DEFAULT_HANDLER_LIMIT, AgentsConfig::handler_limit)

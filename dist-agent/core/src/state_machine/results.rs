@@ -14,6 +14,7 @@ use crate::agent::module::Module;
 use crate::id::AgentId;
 use crate::rules::Rules;
 use crate::state_machine::history::erasing;
+use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::{MAX_EFFECTS, MAX_EFFECTS_FOR_FOLLOW_UPS, Outbox, OutboxFull, check_size};
 use crate::stored::effects::timer_runs::take_withdrawals;
 use crate::stored::listeners::feed::Feed;
@@ -161,7 +162,9 @@ pub(crate) fn run_handled(
     if is_lossless && let Err(reason) = check_size(context, &handled.effects) {
         return Outcome::keep(AgentReply::Failed(reason));
     }
-    let needs_slot = matches!(handled.next, StateChange::Set(_)) || !handled.effects.is_empty();
+    let forgets = handled.forgets();
+    let sends = handled.effects.iter().any(|kind| *kind != EffectKind::Forget);
+    let needs_slot = matches!(handled.next, StateChange::Set(_)) || sends;
     let Ok(outgoing) = take_outgoing(context, known, &mut handled, command.origin) else {
         return refuse(Refusal::TooManyEffects);
     };
@@ -173,6 +176,8 @@ pub(crate) fn run_handled(
     };
     if erases && outcome.ran {
         erasing::mark(&mut outcome.next, command.incarnation);
+    } else if forgets && outcome.ran {
+        erasing::mark_forgetting(&mut outcome.next, known, command.incarnation);
     }
     if let Some(reply) = declined.filter(|_| outcome.ran) {
         outcome.reply = AgentReply::Declined(reply);
@@ -206,7 +211,8 @@ pub(crate) fn check_growth(
         let before = cell.and_then(AgentCell::stored).map(|state| module.counted_bytes(state.bytes));
         let is_larger = matches!(&handled.next, StateChange::Set(next) if Some(module.counted_bytes(next)) > before);
         let has_more_rows = handled.rows.as_ref().zip(cell).is_some_and(|(rows, cell)| rows.enlarge(&cell.rows));
-        is_larger || has_more_rows || handled.effects.iter().any(|kind| !kind.is_withdrawal()) || handled.told.is_some()
+        let sends = handled.effects.iter().any(|kind| !kind.is_withdrawal() && *kind != EffectKind::Forget);
+        is_larger || has_more_rows || sends || handled.told.is_some()
     };
     if !may_grow && outcome.as_ref().is_ok_and(grows) { Err(HandlerError::WouldGrow) } else { outcome }
 }
@@ -220,6 +226,7 @@ pub(crate) fn take_outgoing(
     origin: Option<Origin>,
 ) -> Result<Outgoing, OutboxFull> {
     let (mut effects, before) = (std::mem::take(&mut handled.effects), cell.and_then(|cell| cell.outbox.as_deref()));
+    effects.retain(|kind| *kind != EffectKind::Forget);
     let withdrawn = take_withdrawals(&mut effects, before);
     let (most, hops) =
         origin.map_or((MAX_EFFECTS, 1), |origin| (MAX_EFFECTS_FOR_FOLLOW_UPS, origin.hops.saturating_add(1)));

@@ -24,6 +24,10 @@ pub enum Command {
         incarnation: u64,
         force: bool,
     },
+    /// Makes the agent forget its past. The agent stays.
+    Forget {
+        incarnation: u64,
+    },
     /// Begins or continues a rewind. With `refires`, the timers that have fired come back, too.
     Rewind {
         request: RewindRequest,
@@ -115,11 +119,12 @@ impl Call {
 }
 
 impl Command {
-    /// Whether this command changes at most the agent's effects.
-    pub(crate) fn changes_only_effects(&self) -> bool {
+    /// Whether this command leaves the agent's state, rows and timers as they are.
+    pub(crate) fn keeps_state(&self) -> bool {
         use Command::*;
         match self {
             Settle(_) | Claim(_) | OrElse { .. } | Repair { .. } | ReplaceEffects(_) | RequireNewestFormat => true,
+            Forget { .. } => true,
             Call(_) | Timeout(_) | Drop { .. } | Erase { .. } | Rewind { .. } => false,
             Restore { .. } | Release { .. } | Convert(_) | Converted(_) => false,
         }
@@ -135,6 +140,7 @@ impl Command {
             Drop { .. } => Some(Cause::End.into()),
             Restore { .. } => Some(Cause::Restore.into()),
             Converted(_) => Some(Cause::Conversion.into()),
+            Forget { .. } => Some(Cause::Forget.into()),
             Erase { .. } | Rewind { .. } | Release { .. } | Convert(_) | RequireNewestFormat => None,
             Settle(_) | Claim(_) | OrElse { .. } | Repair { .. } | ReplaceEffects(_) => None,
         }

@@ -39,6 +39,8 @@ rafted_value::messages! {
         Withdraw { timer: String },
         /// Many deliveries to one sink, which are in rows (`backlog.rs`). Only outboxes contain this variant.
         Backlog(Box<Backlog>),
+        /// Makes the agent forget its past (`erasing.rs`). Only outcomes contain this variant.
+        Forget,
     }
 }
 
@@ -71,7 +73,7 @@ impl EffectKind {
             Self::Command { version, command, .. } => Some((*version, command)),
             Self::Linked(linked) => Some((linked.command.version, &linked.command.bytes)),
             Self::Deliver { .. } | Self::DeliverAs { .. } | Self::TimerRun { .. } | Self::Withdraw { .. } => None,
-            Self::Backlog(_) => None,
+            Self::Backlog(_) | Self::Forget => None,
         }
     }
 
@@ -82,7 +84,7 @@ impl EffectKind {
             | Self::Deliver { payload, .. }
             | Self::DeliverAs { payload, .. }
             | Self::TimerRun { payload, .. } => payload,
-            Self::Withdraw { .. } | Self::Backlog(_) => &[],
+            Self::Withdraw { .. } | Self::Backlog(_) | Self::Forget => &[],
             Self::Linked(linked) => &linked.command.bytes,
         }
     }
@@ -93,7 +95,7 @@ impl EffectKind {
         match self {
             Self::Command { quota, module, key, .. } => format!("{quota}/{module}/{key}"),
             Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => sink.clone(),
-            Self::Withdraw { .. } => String::new(),
+            Self::Withdraw { .. } | Self::Forget => String::new(),
             Self::Backlog(backlog) => backlog.sink.clone(),
             Self::Linked(linked) => linked.target.clone(),
         }
@@ -106,7 +108,7 @@ impl EffectKind {
                 target.splitn(3, '/').eq([quota, module, key].map(String::as_str))
             }
             Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => sink == target,
-            Self::Withdraw { .. } => false,
+            Self::Withdraw { .. } | Self::Forget => false,
             Self::Backlog(backlog) => backlog.sink == target,
             Self::Linked(linked) => linked.target == target,
         }
@@ -117,7 +119,7 @@ impl EffectKind {
             Self::Command { quota, module, key, command, .. } => quota.len() + module.len() + key.len() + command.len(),
             Self::Deliver { sink, payload } | Self::DeliverAs { sink, payload, .. } => sink.len() + payload.len(),
             Self::TimerRun { sink, payload, timer } => sink.len() + payload.len() + timer.len(),
-            Self::Withdraw { .. } => 0,
+            Self::Withdraw { .. } | Self::Forget => 0,
             Self::Backlog(backlog) => backlog.sink.len(),
             Self::Linked(linked) => linked.bytes(),
         }
@@ -133,6 +135,7 @@ impl fmt::Display for EffectKind {
             }
             Self::Backlog(backlog) => write!(f, "a backlog of {} deliveries to {}", backlog.count, backlog.sink),
             Self::Withdraw { timer } => write!(f, "the cancellation of the timer {timer:?}"),
+            Self::Forget => f.write_str("the forgetting of the agent's past"),
         }
     }
 }

@@ -31,6 +31,8 @@ rafted_value::messages! {
         Rewind(LogTime),
         /// `ctl convert` has converted data of the agent to a newer version.
         Conversion,
+        /// The agent has forgotten all earlier changes.
+        Forget,
     }
 
     /// A state, command, reply or row, as it is stored.
@@ -150,6 +152,8 @@ rafted_value::messages! {
         Erase,
         /// A rewind that also brings back the timers that have fired.
         RewindAndRefire(Box<Rewinding>),
+        /// The agent forgets its past. The same command ends this task.
+        Forget,
     }
 
     pub(crate) struct Rewinding {

@@ -78,7 +78,14 @@ impl HandlerOutcome {
         if self.effects.iter().any(EffectKind::requires_target) && !Rules::of(context).has_if_exists {
             return Err(too_early("`if_exists`"));
         }
+        if self.forgets() && !Rules::of(context).can_forget {
+            return Err(too_early("`forget`"));
+        }
         Ok(self)
+    }
+
+    pub(crate) fn forgets(&self) -> bool {
+        self.effects.contains(&EffectKind::Forget)
     }
 
     /// Returns an error message if the next state is too large to send to another node or to store in a backup. A state

@@ -1,5 +1,5 @@
 //! The requests that nodes send each other when a client monitors the cluster. A request asks a node for its samples
-//! (periodic measurements), for its problems, or for the load of the shards that it leads.
+//! (periodic measurements), for its problems and failures, or for the load of the shards that it leads.
 //!
 //! ```text
 //!   a client's request --> a request to each node (timeout: 1 s) --> the answers, and the nodes that did not answer
@@ -11,9 +11,11 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use dist_agent_api::bodies::{Problem, RangeRow, Sample};
+use dist_agent_api::bodies::{FailureGroup, Problem, RangeRow, Sample};
 use dist_agent_core::agents::client_counts;
 use dist_agent_core::agents::request_counts::TypeTotals;
+use dist_agent_core::node_support::time::time_text;
+use dist_agent_core::state_machine::local_state::failures::{Failure, Group};
 use futures_util::future::join_all;
 use raft_fleet::batched_comm::{Address, Incoming};
 use raft_fleet::{Fleet, ListedNode, NodeState};
@@ -52,7 +54,10 @@ const MAX_SHARDS_SENT: usize = 16_384;
 /// The maximum number of keys in a node's answer, and in the response to a client.
 pub(super) const MAX_HOT: usize = 20;
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+/// The maximum number of agents that are named for one cause of failures.
+pub(super) const MAX_FAILED_AGENTS: usize = 10;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum NodeQuery {
     /// Asks for the samples whose numbers are above `after`. `run` identifies the process that issued the number
@@ -65,6 +70,8 @@ pub(super) enum NodeQuery {
     Hot,
     /// Asks for the problems of the node.
     Problems,
+    /// Asks for the failures that the node keeps, of one agent or of all.
+    Failures { agent: Option<String> },
 }
 
 /// The answer to [`NodeQuery::Samples`].
@@ -221,7 +228,20 @@ async fn answer(shared: &Shared, query: NodeQuery) -> Option<Vec<u8>> {
         NodeQuery::Shards => json(&busiest(activity(kv?, 0).await)),
         NodeQuery::Hot => json(&hottest(activity(kv?, MAX_HOT).await)),
         NodeQuery::Problems => json(&own_problems(shared)?),
+        NodeQuery::Failures { agent } => {
+            let agents = shared.serving().ok()?.agents.clone();
+            let groups = run_blocking(move || agents.local_failures(agent.as_deref(), MAX_FAILED_AGENTS)).await;
+            json(&Vec::from_iter(groups.into_iter().filter_map(failure_group)))
+        }
     }
+}
+
+fn failure_group(Group { cause, count, first, latest }: Group) -> Option<FailureGroup> {
+    let agents = Vec::from_iter(latest.iter().map(|failure| failure.agent.clone()));
+    let Failure { kind, method, message, traceback, last, .. } = latest.into_iter().next()?;
+    let [method, traceback] = [method, traceback].map(|text| Some(text).filter(|text| !text.is_empty()));
+    let (id, kind, [first, last]) = (format!("{cause:016x}"), kind.to_owned(), [first, last].map(time_text));
+    Some(FailureGroup { id, kind, method, message, traceback, count, first, last, agents, nodes: Vec::new() })
 }
 
 /// Returns the problems that only this node knows; `None` while it reads its log.

@@ -214,6 +214,7 @@ pub(crate) fn cause_name(cause: Cause) -> &'static str {
         Cause::End => "end",
         Cause::Restore => "restore",
         Cause::Conversion => "conversion",
+        Cause::Forget => "forget",
         Cause::Rewind(_) => "rewind",
         _ => "other",
     }

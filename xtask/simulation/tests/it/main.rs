@@ -178,6 +178,24 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
 
 #[test]
 #[ignore = "long"]
+fn forgetting_meets_the_other_features() {
+    let has_all = |plan: &Plan| {
+        use Feature::*;
+        let has_features = [Rows, Listeners, Repeats, Rewind, Purge, Restore, Moves].into_iter().all(|it| plan.has(it));
+        let is_small = plan.scale.max_row_bytes == 300 && plan.max_pause_ms == 200 && !plan.has(App);
+        let parks = plan.memory_bytes.contains(&Some(1 << 20));
+        has_features && is_small && parks && plan.has(Upgrade) && plan.faults.contains(&Fault::FullDisk)
+    };
+    let seeds = (plan::FIRST_FORGET_SEED as usize..).filter(|seed| has_all(&Plan::new(&mut Random(*seed as u64))));
+    assert_reached(
+        vec!["a forgotten secret", "a rewind to a forgotten time"],
+        &Vec::from_iter(seeds.take(20)),
+        has_all,
+    );
+}
+
+#[test]
+#[ignore = "long"]
 fn the_data_of_an_app_meets_the_other_features() {
     let paths = vec![
         "an app in a held upgrade",

@@ -21,6 +21,8 @@ pub enum Feature {
     /// Agents are deleted.
     End,
     Erase,
+    /// Living agents forget their past.
+    Forget,
     Purge,
     /// Backups are taken, and agents are restored from them.
     Restore,
@@ -54,6 +56,8 @@ const FIRST_APP_SEED: u64 = 1_000_000;
 const FIRST_DEPLOY_SEED: u64 = 2_000_000;
 /// The seeds from here on have [`Feature::Filters`]. Only the odd ones have an app.
 pub const FIRST_FILTER_SEED: u64 = 6_000_000;
+/// The seeds from here on have [`Feature::Forget`].
+pub const FIRST_FORGET_SEED: u64 = 7_000_000;
 
 const FEATURES: [Feature; 12] = {
     use Feature::*;
@@ -117,6 +121,7 @@ pub struct Plan {
 impl Plan {
     pub fn new(random: &mut Random) -> Self {
         let has_filters = random.0 >= FIRST_FILTER_SEED;
+        let forgets = random.0 >= FIRST_FORGET_SEED;
         let may_have_app = !has_filters || random.0 % 2 == 1;
         let [has_app, has_deploys] = [FIRST_APP_SEED, FIRST_DEPLOY_SEED].map(|first| may_have_app && random.0 >= first);
         let nodes = [3, 3, 3, 4, 5][random.below(5)];
@@ -142,6 +147,7 @@ impl Plan {
         plan.features.extend(has_app.then_some(Feature::App));
         plan.features.extend(has_deploys.then_some(Feature::Deploys));
         plan.features.extend(has_filters.then_some(Feature::Filters));
+        plan.features.extend(forgets.then_some(Feature::Forget));
         plan
     }
 

@@ -79,6 +79,10 @@ impl Actions {
         was_set
     }
 
+    pub(crate) fn forget(&mut self) {
+        self.effects.push(Effect(Ok(EffectKind::Forget)));
+    }
+
     /// Moves the effects and the messages into an outcome.
     pub(crate) fn commit<S, R>(&mut self, state: S, reply: R) -> Outcome<S, R> {
         self.is_committed = true;
@@ -185,6 +189,12 @@ impl<'a, A: Agent> Context<'a, A> {
     /// still carried out. If the agent has dead letters, the command is refused.
     pub fn erase(&mut self) {
         self.actions.borrow_mut().erases = true;
+    }
+
+    /// Deletes the agent's history, kept messages and remembered replies when the method returns, including the entry
+    /// and the reply of this command. The agent stays, with its state, its effects and the messages of this method.
+    pub fn forget(&mut self) {
+        self.actions.borrow_mut().forget();
     }
 
     /// Returns the outcome that stores the state, with its collections and the actions of this context.

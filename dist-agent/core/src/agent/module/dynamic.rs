@@ -99,6 +99,10 @@ impl<'a> DynamicCall<'a> {
         self.actions.erases = true;
     }
 
+    pub fn forget(&mut self) {
+        self.actions.forget();
+    }
+
     pub fn is_ending(&self) -> bool {
         self.actions.ends || self.actions.erases
     }

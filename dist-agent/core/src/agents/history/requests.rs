@@ -11,7 +11,7 @@ use crate::agents::{Agents, invalid, left, malformed, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::error::cause::Cause::EffectsBeforeErasure;
-use crate::forms::{HISTORY_FORMS, REFIRING_FORMS};
+use crate::forms::{FORGETTING_FORMS, HISTORY_FORMS, REFIRING_FORMS};
 use crate::id::{AgentId, WORKER_STATES};
 use crate::state_machine::history::reading::{Answer, Query, Shown};
 use crate::stored::command::Command;
@@ -200,6 +200,20 @@ impl Agents {
         }
         self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
         Ok(())
+    }
+
+    /// Deletes an agent's history, kept messages and remembered replies. The agent stays, with its state, rows, timers
+    /// and effects. It cannot be rewound to an earlier time. This method also succeeds if the agent does not exist.
+    pub async fn forget(&self, id: &AgentId, timeout: Duration) -> Result<(), AgentError> {
+        let deadline = deadline_in(timeout);
+        self.inner.nodes.require_forms(FORGETTING_FORMS, "forgetting", timeout).await?;
+        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
+        let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
+        let command = self.inner.keyspace.command(id.as_stored(), Command::Forget { incarnation }.into());
+        match command.timeout(left(deadline)).await? {
+            AgentReply::Dropped => Ok(()),
+            reply => Err(self.refusal(id, reply)),
+        }
     }
 
     async fn plan(&self, id: &AgentId, of: RewindRequest, limit: u32, deadline: Instant) -> Result<Plan, AgentError> {

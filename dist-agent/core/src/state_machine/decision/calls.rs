@@ -10,7 +10,7 @@ use raft_kv::{Basis, Decided, Deciding, Outcome};
 use super::runners::Purpose;
 use super::{
     Handled, MAX_HEAD_BYTES, Undecided, decide_timed_out, deciding_module, full_disks, is_worth_omitting, predicted,
-    run_handler,
+    record_failure, run_handler,
 };
 use crate::agent::module::{Inputs, Module};
 use crate::error::cause::Cause;
@@ -68,6 +68,7 @@ pub(super) fn decide<'a>(
         let handled = admitted.check_room(admitted.run(on, then)?)?;
         Decision::new(on, deciding, (*known, if *has_hook { &call.command.command } else { &[] }), handled)
     };
+    record_failure(context, (key, "command"), &decision);
     admitted.encode(decision)
 }
 

@@ -65,7 +65,7 @@ fn removes_data(outcome: &HandlerOutcome, cell: &AgentCell) -> bool {
     };
     let (growth, written) = outcome.rows.as_ref().map_or((0, 0), |rows| (rows.growth_bytes(&cell.rows), rows.bytes()));
     let removed = state.len() as i64 - next.len() as i64 - growth;
-    removed > 0 && (written + outcome.outgoing_bytes()) as i64 <= removed + REMOVAL_EXTRA_BYTES
+    (removed > 0 || outcome.forgets()) && (written + outcome.outgoing_bytes()) as i64 <= removed + REMOVAL_EXTRA_BYTES
 }
 
 fn changes(outcome: &HandlerOutcome, cell: Option<&AgentCell>) -> bool {

@@ -1,4 +1,5 @@
-//! *Erases* an agent: ends it, and makes its shard delete its history and its remembered replies.
+//! *Erases* an agent: ends it, and makes its shard delete its history and its remembered replies. An agent that
+//! *forgets* loses the same data and its messages, but stays. Its history then begins with an entry that says so.
 
 use raft_kv::{Next, Outcome, Recorder};
 use rafted_value::Context;
@@ -6,6 +7,7 @@ use rafted_value::Context;
 use crate::state_machine::settling;
 use crate::stored::effects::dead_letter;
 use crate::stored::history::Task;
+use crate::stored::listeners::stored_feed::StoredFeed;
 use crate::stored::message::{AgentCell, AgentReply, Extras, Refusal, refuse};
 
 /// Erases an agent at a caller's request.
@@ -45,13 +47,41 @@ pub(crate) fn mark(next: &mut Next<AgentCell>, incarnation: u64) {
     *next = Next::Set(cell.with_task(Some(Task::Erase)));
 }
 
-/// If a handler has erased the agent, keeps only its pending effects. The cell is deleted once they are carried out.
+/// Makes an agent forget at a caller's request.
+pub(crate) fn forget(current: Option<&AgentCell>, incarnation: u64) -> Outcome<AgentCell, AgentReply> {
+    if current.is_some_and(|cell| cell.activation.incarnation > incarnation) {
+        return refuse(Refusal::OldIncarnation);
+    }
+    let mut outcome = Outcome::keep(AgentReply::Dropped);
+    mark_forgetting(&mut outcome.next, current, incarnation);
+    outcome
+}
+
+/// Turns the next cell of an agent into one whose past [`finish`] deletes.
+pub(crate) fn mark_forgetting(next: &mut Next<AgentCell>, current: Option<&AgentCell>, incarnation: u64) {
+    let cell = match next {
+        Next::Set(cell) => Some(cell.clone()),
+        Next::Keep => current.cloned(),
+        Next::Remove => None,
+    };
+    *next = Next::Set(cell.unwrap_or_else(|| AgentCell::blank(incarnation)).with_task(Some(Task::Forget)));
+}
+
+/// Ends the task of a marked cell. An erased agent keeps only its pending effects, and its cell is deleted once they
+/// are carried out.
 pub(crate) fn finish(context: &Context<'_>, next: &mut Next<AgentCell>, recorder: &mut Recorder) {
     let Next::Set(cell) = next else { return };
-    if cell.task() == Some(&Task::Erase) {
-        let mut outbox = cell.outbox.take().filter(|outbox| !outbox.waiting.is_empty());
-        outbox.iter_mut().for_each(|outbox| outbox.dead.clear());
-        let cell = AgentCell { outbox, extras: Extras::new(None, cell.claims().to_vec()), ..cell.clone() };
-        (*next, recorder.erases) = (settling::store(context, cell, ()).next, true);
-    }
+    let cell = match cell.task() {
+        Some(Task::Erase) => {
+            let mut outbox = cell.outbox.take().filter(|outbox| !outbox.waiting.is_empty());
+            outbox.iter_mut().for_each(|outbox| outbox.dead.clear());
+            AgentCell { outbox, extras: Extras::new(None, cell.claims().to_vec()), ..cell.clone() }
+        }
+        Some(Task::Forget) => {
+            cell.feed_mut().into_iter().for_each(StoredFeed::forget);
+            cell.clone().with_task(None)
+        }
+        _ => return,
+    };
+    (*next, recorder.erases) = (settling::store(context, cell, ()).next, true);
 }

@@ -1,10 +1,10 @@
 //! Answers the queries about an agent's history, on its shard.
 
-use raft_kv::RowBatch;
+use raft_kv::{RowBatch, time_of_version};
 use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::entries::Entries;
-use crate::stored::history::{Encoded, Entry};
+use crate::stored::history::{Cause, Encoded, Entry};
 use crate::stored::message::AgentCell;
 
 /// A page shows only the size of a larger state.
@@ -59,6 +59,11 @@ pub(crate) fn answer(
     let query: Query = decode(query).ok()?;
     let mut answer = Answer { earliest, now, ..Answer::default() };
     if let Some(entries) = earliest.and_then(|earliest| Entries::open(context, key, query.incarnation, earliest)) {
+        if let Some((id, _, _)) =
+            entries.oldest_first(0).next().filter(|(_, first, _)| first.reason.cause == Cause::Forget)
+        {
+            answer.earliest = Some(time_of_version(id));
+        }
         answer.read(&entries, current.filter(|cell| cell.activation.incarnation == query.incarnation), &query);
     }
     encode_to_vec(&answer).ok()

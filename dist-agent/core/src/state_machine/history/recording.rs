@@ -51,10 +51,25 @@ pub(crate) fn entry(
     let details = (details != Details::default()).then(|| Box::new(details));
     let is_named = before.iter().chain(&after).all(|cell| cell.name != 0);
     let before = before.map(|before| Before::new(context, before, after));
+    Some(encoded(&Entry { incarnation, reason, reply, before, details }, is_named))
+}
+
+/// Returns the first entry of an agent that has forgotten, unless it has ended. Of the reason, only the sender remains.
+pub(crate) fn entry_of_forgetting(
+    context: &Context<'_>,
+    next: &Next<AgentCell>,
+    reason: Reason,
+) -> Option<HistoryEntry> {
+    let Next::Set(cell @ AgentCell { state: Some(_), .. }) = next else { return None };
+    let reason = Reason { sender: reason.sender, ..Cause::Forget.into() };
+    let (incarnation, before) = (cell.activation.incarnation, Some(Before::new(context, cell, Some(cell))));
+    Some(encoded(&Entry { incarnation, reason, reply: None, before, details: None }, cell.name != 0))
+}
+
+fn encoded(entry: &Entry, is_named: bool) -> HistoryEntry {
     // A panic makes the command fail, so the history never misses a change.
-    let bytes =
-        encode_to_vec(&Entry { incarnation, reason, reply, before, details }).expect("the change is below 2 GiB");
-    Some(HistoryEntry { weight: if is_named { bytes.len() as u32 } else { 0 }, bytes })
+    let bytes = encode_to_vec(entry).expect("the change is below 2 GiB");
+    HistoryEntry { weight: if is_named { bytes.len() as u32 } else { 0 }, bytes }
 }
 
 /// Replicas may encode an unnamed state differently, so it always counts as changed.

@@ -62,6 +62,9 @@ pub(crate) fn step(
     let Some((_, first, _)) = entries.oldest_first(0).next() else {
         return stop(AgentReply::Rewound(Rewound::Unchanged));
     };
+    if first.reason.cause == Cause::Forget {
+        return stop(AgentReply::Refused(Refusal::TooLate));
+    }
     if let Some((_, later, _)) = entries.oldest_first(newest.saturating_add(1)).next() {
         let is_repeated = later.reason.cause == Cause::Rewind(to);
         return stop(AgentReply::Rewound(if is_repeated { Rewound::Done } else { Rewound::Changed }));

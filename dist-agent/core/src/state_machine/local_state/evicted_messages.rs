@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -14,9 +13,8 @@ use crate::stored::listeners::feed::{Feed, Position};
 
 /// The maximum memory for these messages on one node. Further messages replace the oldest ones.
 const MAX_BYTES: usize = 64 << 20;
-/// How many sweeps a message outlasts.
+/// How many sweeps a message outlasts. There is one per second.
 const KEPT_FOR_SWEEPS: u64 = 10;
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The memory of a part, without its messages and its agent's address.
 const PART_BYTES: usize = 256;
 
@@ -70,15 +68,16 @@ impl EvictedMessages {
         feed.after(position)
     }
 
-    /// Drops the messages as they grow old. It runs as long as the node does.
-    pub(crate) async fn sweep_regularly(&self) {
-        loop {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-            self.sweep();
+    pub(crate) fn forget(&self, agent: &str) {
+        let (agent, mut kept) = (Arc::<str>::from(agent), self.0.lock());
+        let own = kept.parts.range((agent.clone(), 0, 0)..=(agent, u64::MAX, u64::MAX));
+        for id in Vec::from_iter(own.map(|(id, _)| id.clone())) {
+            kept.bytes -= kept.parts.remove(&id).map_or(0, |part| size(&id, &part));
         }
     }
 
-    fn sweep(&self) {
+    /// Drops the messages that have grown old.
+    pub(super) fn sweep(&self) {
         let mut kept = self.0.lock();
         kept.sweeps += 1;
         kept.trim();

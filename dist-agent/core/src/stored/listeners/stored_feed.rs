@@ -66,6 +66,13 @@ impl StoredFeed {
         self
     }
 
+    /// Drops all messages but those of the current command. The numbers continue, so only a listener that is behind
+    /// gets `missed`.
+    pub(crate) fn forget(&mut self) {
+        let newest = Feed { told_at: self.newest.told_at, ..Feed::empty_at(self.newest.end()) };
+        *self = Self { added: self.added.take(), ..newest.into() };
+    }
+
     /// Stores the messages of [`Self::with`]. Returns the messages that they evict.
     pub(crate) fn apply(&mut self, context: &Context<'_>, key: &str) -> Option<Feed> {
         for Told { form, bytes } in self.added.take().as_deref().unwrap_or_default() {

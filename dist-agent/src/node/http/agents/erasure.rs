@@ -1,4 +1,4 @@
-//! The routes that erase an agent, and that remove deleted data from the nodes' files.
+//! The routes that erase an agent or its past, and that remove deleted data from the nodes' files.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -23,6 +23,17 @@ pub(in crate::node::http) async fn erase(
     let (serving, id) = (shared.serving()?, id?);
     check_deletable(&shared, &serving, &id, options.timeout()).await?;
     serving.agents.erase(&id, force, options.timeout()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(in crate::node::http) async fn forget(
+    State(shared): State<Shared>,
+    ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    options: Options,
+) -> Result<StatusCode, ApiError> {
+    let (serving, id) = (shared.serving()?, id?);
+    check_deletable(&shared, &serving, &id, options.timeout()).await?;
+    serving.agents.forget(&id, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -8,7 +8,7 @@ import { ctl, may, path, since, state } from "./state.js";
 /** The limits: changes per page, fields per value, and timers per change. */
 const [PAGE, MAX_FIELDS, MAX_TIMERS] = [20, 20, 20];
 
-const CAUSES = { command: "Command", timer: "Timer", expiry: "Expired", end: "Deleted", restore: "Restored", rewind: "Rewound" };
+const CAUSES = { command: "Command", timer: "Timer", expiry: "Expired", end: "Deleted", restore: "Restored", rewind: "Rewound", forget: "Forgot its past" };
 
 /** The open history: its path, and the cursors that lead to the current page. */
 let paging = { at: "", cursors: [] };

@@ -4,6 +4,7 @@ import { balancingAction, effectAction, nodeAction, policyAction, queryAll, quot
 import { browse } from "./browse.js";
 import { budget } from "./budget.js";
 import { h } from "./dom.js";
+import { failures } from "./failures.js";
 import { progress } from "./indexes.js";
 import { messages } from "./messages.js";
 import * as n from "./numbers.js";
@@ -258,7 +259,7 @@ const outbox = (names) => known(`v1/agents/${path(...names)}/effects`, (its) => 
 	effects("Waiting effects", its.waiting, names, ["Give up"]),
 ]);
 
-const agent = (...names) => [budget, agentState, messages, collections, outbox, timeline].map((part) => part(names));
+const agent = (...names) => [budget, agentState, messages, collections, outbox, failures, timeline].map((part) => part(names));
 
 const agentState = (names) => h("div.pair", { key: "state" }, stateCard(names), card("Try it", "", tryIt(names)));
 
@@ -335,6 +336,7 @@ export const PLACES = {
 	keyspaces: "Keyspaces",
 	nodes: "Nodes",
 	workers: "Workers",
+	failures: "Failures",
 	events: "Events",
 };
 
@@ -359,6 +361,7 @@ const VIEWS = {
 		card("Events", "", eventList(Infinity, name)),
 	],
 	workers0: workers,
+	failures0: () => failures(),
 	events0: () => card("Events", "", eventList()),
 };
 
@@ -370,14 +373,24 @@ export function view([name = "", ...names] = state.place) {
 	return (VIEWS[name + names.length] ?? overview)(...names);
 }
 
+const problem = ({ severity, code, subject, since: begun, message, command }) =>
+	h("li", { key: `${code} ${message}`, class: severity }, [
+		sign(severity, severity),
+		h("p", message, " ", code.startsWith("node_") && link(`Show ${subject}`, "nodes", subject)),
+		h("time", begun && `for ${since(begun)}`),
+		command && p.code(command),
+	]);
+
+/** Warnings with the same code show only the first one, until the user asks for the others. */
+const equalProblems = ([first, ...others]) => first.severity === "warning" && others.length > 0
+	? [problem(first), h("li.equal", { key: first.code }, h("details", [
+		h("summary", `${n.plural(others.length, "more warning")} of this kind`),
+		h("ul", others.map(problem)),
+	]))]
+	: [first, ...others].map(problem);
+
 /** The cluster's problems, with suggested commands. */
 export const problems = ({ problems: all, omitted }) => h("ul.problems", { key: "problems" }, [
-	all.map(({ severity, code, subject, since: begun, message, command }) =>
-		h("li", { key: `${code} ${message}`, class: severity }, [
-			sign(severity, severity),
-			h("p", message, " ", code.startsWith("node_") && link(`Show ${subject}`, "nodes", subject)),
-			h("time", begun && `for ${since(begun)}`),
-			command && p.code(command),
-		])),
+	Object.values(Object.groupBy(all, ({ severity, code }) => `${severity} ${code}`)).map(equalProblems),
 	omitted > 0 && h("li", { key: "omitted" }, `and ${n.plural(omitted, "more problem")}`),
 ]);

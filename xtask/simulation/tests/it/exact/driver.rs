@@ -45,13 +45,14 @@ enum Step {
     Rewind,
     End,
     Erase,
+    Forget,
     Save,
     Restore,
     AbandonRestore,
 }
 
 /// Each step with the feature that it needs, and its highest weight.
-const STEPS: [(Step, Option<Feature>, usize); 13] = [
+const STEPS: [(Step, Option<Feature>, usize); 14] = [
     (Step::Note, None, 6),
     (Step::Rows, Some(Feature::Rows), 20),
     (Step::Timer, Some(Feature::Timers), 5),
@@ -65,6 +66,7 @@ const STEPS: [(Step, Option<Feature>, usize); 13] = [
     (Step::Save, Some(Feature::Restore), 2),
     (Step::Restore, Some(Feature::Restore), 3),
     (Step::AbandonRestore, Some(Feature::Restore), 1),
+    (Step::Forget, Some(Feature::Forget), 4),
 ];
 
 struct Agent<'a> {
@@ -212,6 +214,7 @@ impl Driver<'_> {
             Step::Rewind => return self.rewind(at).await,
             Step::End => return self.end(at, is_first_kind).await,
             Step::Erase => return self.erase(at, is_first_kind || self.may_have_dead_letters).await,
+            Step::Forget => return self.forget(at, is_first_kind).await,
             Step::Save => return self.save().await,
             Step::Restore => return self.restore().await,
             Step::AbandonRestore => return self.abandon_restore().await,
@@ -241,7 +244,7 @@ impl Driver<'_> {
         if action != Action::Fail {
             agent.messages.expect(id);
         }
-        if matches!(action, Action::End | Action::Erase) {
+        if matches!(action, Action::End | Action::Erase | Action::Forget) {
             agent.messages.end_era();
         }
         let command = Command { id, secret: agent.secrets.end, action };
@@ -251,6 +254,10 @@ impl Driver<'_> {
             (Action::Fail, Outcome::Refused) => return,
             (Action::End, Outcome::Replied(_)) => self.agents[at].model.end(),
             (Action::Erase, Outcome::Replied(_) | Outcome::Forgotten) => {}
+            (Action::Forget, Outcome::Forgotten) => {
+                let reply = self.agents[at].model.state().cloned().unwrap_or_default().act(&command);
+                self.await_results(at, &command, reply);
+            }
             (_, Outcome::Replied(reply)) => self.await_results(at, &command, reply.clone()),
             _ => panic!("{command:?} must not end with {outcome:?}"),
         }
@@ -374,6 +381,9 @@ impl Driver<'_> {
         let first_undone = changes[changes.len().saturating_sub(undone as usize)].time;
         let to = LogTime::from_millis(first_undone.as_millis() - 1);
         let kept = changes.partition_point(|change| change.time <= to);
+        if kept == 0 && changes[0].cause == Cause::Forget {
+            return self.fail_to_rewind(at, to, newest).await;
+        }
         let refires = self.requests.random.percent(50);
         self.note(at, format!("is rewound to {kept} of {} changes; refires: {refires}", changes.len()));
         let Agent { id, model, messages, .. } = &mut self.agents[at];
@@ -397,6 +407,49 @@ impl Driver<'_> {
             self.requests.cluster.reach("a cron timer that is put back");
         }
         self.read(at).await;
+    }
+
+    /// Tries to rewind an agent to a time that it has forgotten.
+    async fn fail_to_rewind(&mut self, at: usize, to: LogTime, newest: u64) {
+        let request = |agents: Agents| {
+            let id = self.agents[at].id.clone();
+            async move {
+                match agents.rewind(&id, to, newest, true, TIMEOUT).await {
+                    Err(error @ AgentError::Malformed { .. }) => Ok(error.to_string()),
+                    result => result.map(|outcome| format!("{outcome:?}")),
+                }
+            }
+        };
+        let result = self.requests.operate("a rewind", request).await;
+        assert!(result.contains("outside the history"), "a rewind to a forgotten time has ended with {result}");
+        self.requests.cluster.reach("a rewind to a forgotten time");
+    }
+
+    async fn forget(&mut self, at: usize, is_by_code: bool) {
+        self.settle().await;
+        if is_by_code {
+            self.act(at, Action::Forget).await;
+        } else {
+            self.note(at, "forgets".into());
+            self.agents[at].messages.end_era();
+            let request = |agents: Agents| {
+                let id = self.agents[at].id.clone();
+                async move { agents.forget(&id, TIMEOUT).await }
+            };
+            self.requests.operate("forgetting", request).await;
+        }
+        self.read(at).await;
+        let agent = &mut self.agents[at];
+        agent.model.forget();
+        agent.secrets.end += 1;
+        // A dead letter of `BEAT` has the note.
+        if is_by_code && !self.may_have_dead_beat {
+            agent.erased_secrets = agent.secrets.clone().collect();
+            self.requests.cluster.reach("a forgotten secret");
+        }
+        if self.requests.cluster.plan.has(Feature::Rewind) && self.requests.random.percent(30) {
+            self.rewind(at).await;
+        }
     }
 
     async fn end(&mut self, at: usize, is_by_request: bool) {

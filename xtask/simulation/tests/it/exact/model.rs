@@ -74,7 +74,7 @@ impl State {
         self.reminders.remove(&event);
     }
 
-    fn act(&mut self, Command { id, secret, action }: &Command) -> Reply {
+    pub fn act(&mut self, Command { id, secret, action }: &Command) -> Reply {
         self.arrive(*id);
         let text_hash = |seed, bytes: &u64| hash(&text(*secret, seed, *bytes));
         match action {
@@ -93,6 +93,7 @@ impl State {
             Action::Remind { .. } => drop(self.reminders.insert(id + ARRIVAL)),
             Action::Toggle { name } => drop(self.toggled.remove(name) || self.toggled.insert(name.clone())),
             Action::Declare => drop(self.toggled.insert(BEAT.to_owned())),
+            Action::Forget => (self.note, self.items, self.entries) = Default::default(),
             Action::Call { .. } | Action::Deliver => {}
             Action::Fail | Action::End | Action::Erase => unreachable!("no journal has {action:?}"),
         }
@@ -179,6 +180,12 @@ impl Model {
 
     pub fn end(&mut self) {
         self.push(None);
+    }
+
+    /// Leaves one change, unless the agent has ended.
+    pub fn forget(&mut self) {
+        self.history =
+            Vec::from_iter(self.state().cloned().map(|state| Change { kind: Kind::Other, after: Some(state) }));
     }
 
     /// Undoes all changes but the first `kept`. All reminders must have fired, and they stay fired unless the rewind

@@ -124,6 +124,8 @@ mod agent {
         Fail,
         End,
         Erase,
+        /// Removes all secrets from the state and the rows, and forgets.
+        Forget,
     }
 
     pub struct Reply {
@@ -183,6 +185,12 @@ mod agent {
                 }
                 Action::End => cx.end(),
                 Action::Erase => cx.erase(),
+                Action::Forget => {
+                    self.note.clear();
+                    self.items.clear();
+                    self.entries.clear();
+                    cx.forget();
+                }
             }
             Ok(Reply { stamp: self.stamp, secret: text(secret, id, 0) })
         }

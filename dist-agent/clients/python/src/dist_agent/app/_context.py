@@ -150,6 +150,11 @@ class Context(Generic[A_co]):
         """Like `end`, but also deletes the history, messages and remembered replies. Dead letters prevent this."""
         self._transaction.act(b'"erase"')
 
+    def forget(self) -> None:
+        """Deletes the history, kept messages and remembered replies when the method returns, including the entry and
+        the reply of this command. The agent stays, with its state, its effects and the messages of this method."""
+        self._transaction.act(b'"forget"')
+
     def _of_call(self, name: str) -> Any:
         if self._transaction.head["kind"] == "index":
             raise RuntimeError(f"an index must depend only on its agent: store `cx.{name}` in a field, and index that")

@@ -1,0 +1,123 @@
+"""Tests the list of recent failures, and `forget`, on real nodes."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from apps import Cluster, run_app, wait_for
+
+from dist_agent import START, DistAgentError
+
+PROGRAM = """
+from dist_agent.app import Agent, List, Refusal, Task, internal, query, serve
+
+async def lookup(task: Task, name: str) -> None: raise ValueError(name)
+
+class Ticket(Agent, name="ticket", tells=str, show_state=True):
+    comments: List[str]
+
+    def comment(self, text: str) -> str:
+        self.comments.push(text)
+        self.cx.tell(text)
+        return text
+    def redact(self, text: str) -> str:
+        self.comments.clear()
+        self.cx.tell("redacted")
+        self.cx.forget()
+        if not text: raise Refusal("empty")
+        return text
+    def redact_later(self, text: str) -> None: self.cx.timer("redact").after(seconds=0).redact(text)
+    def crash(self, name: str) -> None: {}[name]
+    def crash_later(self, name: str) -> None: self.cx.timer("crash").after(seconds=0).crash(name)
+    def look(self, name: str) -> None: self.cx.run(lookup, name)
+    def refuse(self) -> None: raise Refusal("no")
+    @query
+    def ratio(self) -> float: return 1 / 0
+
+serve(Ticket, lookup)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with run_app(PROGRAM, nodes=3) as cluster:
+        cluster.ctl("history", "keep", "ticket", "1d")
+        yield cluster
+
+
+def failures(cluster: Cluster, key: str = "") -> list[Any]:
+    answer = json.loads(cluster.ctl("--output", "json", "failures", *(["default", "ticket", key] if key else [])).stdout)
+    assert answer["missing"] == []
+    return list(answer["failures"])
+
+
+def crash(cluster: Cluster, key: str, name: str) -> None:
+    with pytest.raises(DistAgentError, match="KeyError"):
+        cluster.agent("ticket", key).command({"crash": {"name": name}})
+
+
+def test_each_kind_of_failure_is_listed_by_cause_with_its_traceback(cluster: Cluster) -> None:
+    for number in range(12):
+        crash(cluster, f"many{number}", f"name \x1b[2J{number}")
+    agent = cluster.agent("ticket", "all")
+    agent.command({"crash_later": {"name": "timer"}})
+    agent.command({"look": {"name": "task"}})
+    assert cluster.nodes[1].query("ticket", "all", "ratio").status == 500
+    assert cluster.nodes[1].command("ticket", "all", "refuse").status == 409
+    own = wait_for(lambda: found if len(found := failures(cluster, "all")) == 3 else None)
+    assert {(group["kind"], group["method"]) for group in own} == {
+        ("timer", "ticket.crash"),
+        ("query", "ticket.ratio"),
+        ("task", "lookup"),
+    }
+    assert all('app.py", line' in group["traceback"] and group["agents"] == ["default/ticket/all"] for group in own)
+    [many] = [group for group in failures(cluster) if group["kind"] == "command"]
+    assert (many["count"], len(many["agents"]), many["agents"][0]) == (12, 10, "default/ticket/many11")
+    assert [group["count"] for group in failures(cluster, "many0")] == [1]
+    text = cluster.ctl("failures").stdout
+    assert "command ticket.crash: 12 times" in text
+    assert "return 1 / 0" in text
+    assert "\x1b" not in text
+
+
+@pytest.mark.parametrize("way", ["erase", "forget", "redact"])
+def test_erasing_or_forgetting_removes_an_agents_failures(cluster: Cluster, way: str) -> None:
+    cluster.agent("ticket", way).command({"comment": {"text": "hello"}})
+    crash(cluster, way, "X123")
+    assert "X123" in str(failures(cluster))
+    if way == "redact":
+        cluster.agent("ticket", way).command({"redact": {"text": "gone"}})
+    else:
+        cluster.ctl(way, "default", "ticket", way)
+    wait_for(lambda: "X123" not in str(failures(cluster)) or None)
+
+
+@pytest.mark.parametrize("method", ["redact", "redact_later"])
+def test_a_redacted_text_leaves_the_history_the_messages_the_replies_and_the_files(cluster: Cluster, method: str) -> None:
+    key, secret = f"by-{method}", f"passport-{method}-X123"
+    agent = cluster.agent("ticket", key)
+    comment = {"comment": {"text": secret * 100}}
+    agent.command(comment, key="first")
+    before = json.loads(history(cluster, key))["time"]
+    with pytest.raises(DistAgentError, match="empty"):
+        agent.command({"redact": {"text": ""}})
+    assert secret in history(cluster, key)
+    agent.command({method: {"text": secret}})
+    wait_for(lambda: secret not in history(cluster, key) or None)
+    assert json.loads(history(cluster, key))["cause"] == "forget"
+    with pytest.raises(DistAgentError, match="already_done"):
+        agent.command(comment, key="first")
+    agent.command({"comment": {"text": "later"}})
+    with agent.listen(after=START) as listener:
+        heard = [str(message) for _, message in zip(range(3), listener, strict=False)]
+    assert ["redacted" in heard[1], "later" in heard[2], secret in str(heard)] == [True, True, False]
+    refused = cluster.ctl("rewind", "default", "ticket", key, "--to", before, "--yes", check=False)
+    assert "outside the history" in refused.stdout + refused.stderr
+    cluster.ctl("purge")
+    files = [path for path in cluster.folder.rglob("*") if path.is_file() and path.suffix != ".log"]
+    assert [path for path in files if secret.encode() in path.read_bytes()] == []
+
+
+def history(cluster: Cluster, key: str) -> str:
+    return cluster.ctl("--output", "json", "history", "show", "default", "ticket", key).stdout
