@@ -83,6 +83,7 @@ async fn read_again<T, E>(
     E: Display + Send + 'static,
 {
     let (mut seen, mut logged_error) = (used.clone(), None);
+    let mut announced = 0;
     loop {
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
@@ -111,7 +112,11 @@ async fn read_again<T, E>(
                 }
                 error
             }
-            Err(error) => Some(error.to_string()),
+            Err(error) => {
+                // The previous value follows its other inputs, so its receivers must look at it again.
+                made.send_if_modified(|_| std::mem::replace(&mut announced, changes) != changes);
+                Some(error.to_string())
+            }
         };
         if let Some(error) = error.as_deref() {
             if logged_error.as_deref() != Some(error) {

@@ -211,7 +211,11 @@ impl Fetcher {
         let Some(path) = self.copy.clone() else { return };
         let write = move || {
             let partial = path.with_extension("partial");
-            path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            // On a first start, this may also create the data directory, which is private.
+            let mut folders = std::fs::DirBuilder::new();
+            #[cfg(unix)]
+            std::os::unix::fs::DirBuilderExt::mode(&mut folders, 0o700);
+            path.parent().map_or(Ok(()), |folder| folders.recursive(true).create(folder))?;
             std::fs::write(&partial, &document)?;
             std::fs::File::open(&partial)?.sync_all()?;
             std::fs::rename(partial, path).map(|()| document)

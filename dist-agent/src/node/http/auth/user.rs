@@ -102,8 +102,8 @@ impl User {
             return Self::verify(clients, token, SystemTime::now());
         };
         signers.iter().for_each(|signer| signer.count_unknown_key(&id));
-        if downloads.iter().any(|download| download.keys().is_empty()) {
-            let message = "this node has not fetched the keys of the token's provider yet: retry, or ask another node";
+        if downloads.iter().any(|download| download.keys().is_empty() || download.failing().is_some()) {
+            let message = "this node cannot fetch the newest keys of the token's provider: retry, or ask another node";
             return Err(ApiError::new(Code::NotReady, message));
         }
         verified
