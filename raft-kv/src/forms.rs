@@ -64,3 +64,5 @@ pub(crate) const CHECKED_SIZES_SINCE: u32 = SHARD.at(5);
 pub(crate) const CHECKED_ROWS_SINCE: u32 = SHARD.at(5);
 /// A window drops the receipts that its client has finished with (`requests/id.rs`).
 pub(crate) const FINISHED_SERIALS_SINCE: u32 = SHARD.at(6);
+/// An erasure of a key that keeps a value leaves its later entries, and the receipts in its windows (`erasing.rs`).
+pub(crate) const KEPT_VALUES_SINCE: u32 = SHARD.at(6);

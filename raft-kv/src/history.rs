@@ -42,8 +42,8 @@ pub struct Recorder {
     pub earliest: Option<LogTime>,
     /// An output: the entry for this change.
     pub entry: Option<HistoryEntry>,
-    /// An output: whether the key's history and its remembered replies must be deleted (`shard/erasing.rs`). If this
-    /// change has an entry, the history begins again with it. Shards before forms 6 cannot do that.
+    /// An output: whether the key's history and its remembered replies must be deleted (`shard/erasing.rs`). From
+    /// forms 6 on, the history of a key that keeps a value begins again with this change.
     pub erases: bool,
     /// An output: the terms of the next value. It is read only if a value is stored.
     pub terms: TermChange,

@@ -151,7 +151,7 @@ routes! {
     /// and is refused while dead letters remain. A missing agent is not an error.
     ERASE = POST "/v1/agents/{quota}/{module}/{key}/erase", WRITE,
         agents::erasure::erase(EraseQuery, ()) -> (), statuses: &[204];
-    /// Deletes an agent's history, kept messages and remembered replies. The agent stays. It is safe to retry.
+    /// Deletes an agent's history, kept messages and remembered replies. The agent stays. A retry forgets again.
     FORGET = POST "/v1/agents/{quota}/{module}/{key}/forget", WRITE,
         agents::erasure::forget((), ()) -> (), statuses: &[204];
     /// Starts to remove deleted data from the files of all nodes, or returns the progress.

@@ -518,11 +518,15 @@ fn run(
             None => refuse(Refusal::TooLate),
         },
         Command::Drop { incarnation } => match current {
-            Some(cell) if cell.activation.incarnation <= incarnation => Outcome::remove(AgentReply::Dropped),
+            Some(cell) if cell.activation.incarnation <= incarnation => {
+                // The quota may be deleted, and its name may go to another tenant.
+                local(context).inspect(|local| local.failures.retain(|failure| failure.agent != key));
+                Outcome::remove(AgentReply::Dropped)
+            }
             _ => Outcome::keep(AgentReply::Dropped),
         },
         Command::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
-        Command::Forget { incarnation } => erasing::forget(current, incarnation),
+        Command::Forget { incarnation, .. } => erasing::forget(current, incarnation),
         Command::Rewind { request, refires } => rewinding::step(context, (key, current), (request, refires), recorder),
         Command::Restore { saved, is_held } => restoring::restore(context, (key, current), &saved, is_held),
         Command::Release { sends_effects } => restoring::release(context, current, sends_effects, AgentReply::Released),

@@ -467,7 +467,8 @@ void describe("the page", () => {
         await page.getByRole("link", { name: "acme" }).first().waitFor();
         assert.equal((await changes(page).count()) > 0, role === "admin");
         await page.goto(`${address}/#/agents/acme/counter/c1`);
-        await page.getByText(role === "admin" ? "ctl history keep counter 30d" : "You have the role read").waitFor();
+        await page.getByText(role === "admin" ? "ctl history keep counter 30d" : "role read. Log in").waitFor();
+        await page.getByText(role === "admin" ? "None in the last hour" : "Failures may quote").waitFor();
         await page.goto(`${address}/#/agents/acme/topic/news`);
         await page.getByText("Live", { exact: true }).waitFor();
       }

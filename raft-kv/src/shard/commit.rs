@@ -120,7 +120,7 @@ impl<K: KeyedValue> Shard<K> {
             self.histories.record::<K>(context, &mut self.rows, &mut tracker, (key, next_version), entry, &kept);
         }
         if recorder.erases {
-            self.begin_erasure(context, hash, key, recorder.entry.is_some().then_some(next_version));
+            self.begin_erasure(context, hash, key, version.map(|_| next_version));
         } else if version.is_none() {
             self.hide_if_deleted(context, hash, key);
         }

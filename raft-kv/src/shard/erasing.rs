@@ -4,6 +4,9 @@
 //!
 //! A key may have millions of such rows. So an *erasure* is a row with a position, and each command of the shard
 //! advances it. Commands for the key wait until the erasure has ended.
+//!
+//! A client's window is reduced to its highest serial. But a key that keeps a value may have requests under way, with
+//! lower serials. So its windows lose only their replies, and its history keeps the entries from the erasure on.
 
 use rafted_value::{Context, LogTime};
 
@@ -12,7 +15,7 @@ use super::histories::prefix_of;
 use super::moves::Tracker;
 use super::requests::receipts_prefix;
 use super::version::has_format;
-use crate::forms::{FULL_ERASURE_SINCE, WINDOW_ROWS_SINCE};
+use crate::forms::{FULL_ERASURE_SINCE, KEPT_VALUES_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::KeyHash;
 use crate::history::layout::{cost_of, is_history, key_id_of, version_of};
 use crate::keyed_value::KeyedValue;
@@ -21,12 +24,12 @@ use crate::rows::layout::{Space, after_prefix, hash_of};
 /// Each command erases up to this many entries and records.
 pub(super) const ERASED_PER_COMMAND: usize = 128;
 
-/// Begins the row of an erasure that keeps later entries. No position begins with this byte.
+/// Begins the row of an erasure whose key keeps a value. No position begins with this byte.
 const KEEPS_ENTRIES: u8 = u8::MAX;
 
 /// The value of an erasure's row.
 struct Progress<'a> {
-    /// The entries from this version on stay.
+    /// If the key keeps a value, the version of the first entry that stays.
     first_kept: Option<u64>,
     /// The next row to erase.
     position: &'a [u8],
@@ -49,12 +52,17 @@ impl<'a> Progress<'a> {
 }
 
 impl<K: KeyedValue> Shard<K> {
+    /// `first_kept` is the version of the change, if it leaves the key a value.
     pub(super) fn begin_erasure(&mut self, context: &Context<'_>, hash: KeyHash, key: &str, first_kept: Option<u64>) {
         let (now, is_full) = (context.log_time(), has_format(context, FULL_ERASURE_SINCE));
+        let first_kept = first_kept.filter(|_| has_format(context, KEPT_VALUES_SINCE));
         self.parker().wake_clients(hash, key);
         let mut requests = self.requests(now);
         requests.replace_pages(hash, key);
-        requests.replace_windows(hash, key, is_full);
+        match first_kept {
+            Some(_) => requests.move_windows_to_rows(hash, key),
+            None => requests.replace_windows(hash, key, is_full),
+        }
         let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
         self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&Progress { first_kept, position: &[] }.to_bytes()));
         if is_full {
@@ -80,6 +88,12 @@ impl<K: KeyedValue> Shard<K> {
         self.rows.next_erasure(self.moves.ownership()).is_some() && has_row(erasure_of::<K>(key))
     }
 
+    /// If a running erasure leaves the key a value, returns the version of the first entry that stays.
+    pub(super) fn first_kept_entry(&self, key: &str) -> Option<u64> {
+        let erasure = erasure_of::<K>(key);
+        Progress::read(&self.rows.table_of(&erasure).get(&erasure)?).first_kept
+    }
+
     pub(super) fn continue_erasures(&mut self, now: LogTime, mut limit: usize) {
         while limit > 0
             && let Some((erasure, value)) = self.rows.next_erasure(self.moves.ownership())
@@ -102,7 +116,12 @@ impl<K: KeyedValue> Shard<K> {
                 limit = limit.saturating_sub(cost);
                 if is_history(&row) { history.push((row, value.len())) } else { records.push(row) }
             }
-            records.iter().for_each(|row| self.requests(now).drop_reply(row));
+            for row in &records {
+                match first_kept {
+                    Some(_) => self.requests(now).drop_only_replies(row),
+                    None => self.requests(now).drop_reply(row),
+                }
+            }
             let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
             history
                 .iter()

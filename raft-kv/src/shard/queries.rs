@@ -13,6 +13,7 @@ use super::scanning::ScanPage;
 use super::search_messages::{IndexQuery, KeySet};
 use super::{Shard, histories};
 use crate::hash::KeyHash;
+use crate::history::time_of_version;
 use crate::keyed_value::KeyedValue;
 
 /// The approximate size limit of a list or scan answer. Commands may wait while the answer is read.
@@ -256,10 +257,17 @@ impl<K: KeyedValue> Shard<K> {
         Ok(match query {
             HistoryQuery::Rules(_) => HistoryAnswer::Rules(self.histories.rules().0.clone(), now, served.upper()),
             HistoryQuery::Read { key, query } => {
-                // Hide the entries that an erasure has not reached yet.
-                let no_rows = Table::default();
-                let context = if self.is_being_erased(&key) { context.with_table(&no_rows, 0) } else { *context };
-                let (record, earliest) = (self.keys().record(&key), self.histories.earliest::<K>(&key, now));
+                let (record, mut earliest) = (self.keys().record(&key), self.histories.earliest::<K>(&key, now));
+                // Hide the entries that an erasure has not reached yet. Those from its own millisecond may remain.
+                let (no_rows, mut context) = (Table::default(), *context);
+                if self.is_being_erased(&key) {
+                    match self.first_kept_entry(&key).map(|version| time_of_version(version).as_millis()) {
+                        Some(ms) => {
+                            earliest = earliest.map(|time| time.max(LogTime::from_millis(ms.saturating_sub(1))))
+                        }
+                        None => context = context.with_table(&no_rows, 0),
+                    }
+                }
                 let current = record.as_ref().map(|record| &record.value);
                 HistoryAnswer::Read((K::EXTENSION.read_history)(&context, now, current, &key, earliest, &query))
             }

@@ -61,7 +61,7 @@ rafted_value::messages! {
         SettleOwned(Box<Settlement>),
         /// A client's call that creates no agent. The box has its sender, and whether it may add data.
         ForExisting { sender: Box<(Option<Sender>, bool)>, command: UserCommand },
-        Forget { incarnation: u64 },
+        Forget { incarnation: u64, sender: Option<Box<Sender>> },
     }
 }
 
@@ -166,7 +166,7 @@ impl From<AgentCommand> for Command {
             TimeoutWithTerms(parts) => timeout(parts.0, parts.1, Some(parts.2)),
             Drop { incarnation } => Self::Drop { incarnation },
             Erase { incarnation, force } => Self::Erase { incarnation, force },
-            Forget { incarnation } => Self::Forget { incarnation },
+            Forget { incarnation, sender } => Self::Forget { incarnation, sender },
             Rewind(request) => Self::Rewind { request, refires: false },
             RewindAndRefire(request) => Self::Rewind { request, refires: true },
             Restore(saved) => Self::Restore { saved, is_held: false },
@@ -204,7 +204,7 @@ impl From<Command> for AgentCommand {
             },
             Command::Drop { incarnation } => Self::Drop { incarnation },
             Command::Erase { incarnation, force } => Self::Erase { incarnation, force },
-            Command::Forget { incarnation } => Self::Forget { incarnation },
+            Command::Forget { incarnation, sender } => Self::Forget { incarnation, sender },
             Command::Rewind { request, refires: false } => Self::Rewind(request),
             Command::Rewind { request, refires: true } => Self::RewindAndRefire(request),
             Command::Restore { saved, is_held: false } => Self::Restore(saved),

@@ -4,6 +4,7 @@
 use raft_kv::Outcome;
 use rafted_value::{Context, encode_to_vec};
 
+use super::history::erasing;
 use super::results::{find_module, take_outgoing};
 use crate::agent::module::{Inputs, Module, Work};
 use crate::agent::versions::conversions::split_reply;
@@ -146,6 +147,7 @@ pub(super) fn apply(
             return Outcome::refuse(AgentReply::Failed(reason));
         }
     };
+    let forgets = handled.forgets();
     let Ok(Outgoing { outbox, extras }) = take_outgoing(context, current, &mut handled, None) else {
         return refuse(Refusal::TooManyEffects);
     };
@@ -153,7 +155,7 @@ pub(super) fn apply(
     let reply = AgentReply::Ran { reply: handled.reply, activated: false };
     let (version, form, state) = match handled.next {
         StateChange::Set(state) => (handled.version, handled.form, Some(state)),
-        StateChange::Keep if rows == cell.rows => return Outcome::keep(reply),
+        StateChange::Keep if rows == cell.rows && !forgets => return Outcome::keep(reply),
         StateChange::Keep => (cell.version, cell.form, cell.state.clone()),
         _ => return Outcome::refuse(AgentReply::Failed("`Upgrade::converted` ends it: send it a command".to_owned())),
     };
@@ -161,7 +163,12 @@ pub(super) fn apply(
         OnTick::Keep => cell.schedule,
         changed => cell.schedule.after_command(changed, cell.moment(context).tick()),
     };
-    Outcome::set(AgentCell { version, form, state, schedule, name, rows, outbox, extras, ..*cell }, reply)
+    let mut outcome =
+        Outcome::set(AgentCell { version, form, state, schedule, name, rows, outbox, extras, ..*cell }, reply);
+    if forgets {
+        erasing::mark_forgetting(&mut outcome.next, current, cell.activation.incarnation);
+    }
+    outcome
 }
 
 /// The effects keep their serial numbers, so a target still recognizes one that has run.

@@ -176,7 +176,7 @@ fn fire(
         if sink_room::has_too_many_timer_runs(outbox, new, &one.effects) {
             return Err(HandlerError::OutboxFull);
         }
-        one.check_hold(inputs).map(|()| one)
+        one.check_hold(inputs).and_then(|()| one.check_format(inputs.context))
     }) {
         Err(
             error @ (HandlerError::Failed(_)
@@ -185,7 +185,7 @@ fn fire(
             | HandlerError::OutboxFull
             | HandlerError::Exists),
         ) => {
-            if let Some(local) = local.filter(|_| has_code_failed) {
+            if let (Some(local), HandlerError::Failed(_) | HandlerError::Malformed(_)) = (local, &error) {
                 local.record_failure(inputs.id.as_stored(), "timer", &error.to_string());
             }
             let is_first = *failure_count == 0;
@@ -313,6 +313,7 @@ impl HandlerOutcome {
     }
 
     fn append(&mut self, later: Self) {
+        self.told.take_if(|_| later.forgets());
         if !matches!(later.next, StateChange::Keep | StateChange::Refuse) {
             (self.next, self.version, self.form) = (later.next, later.version, later.form);
             self.is_newer |= later.is_newer;

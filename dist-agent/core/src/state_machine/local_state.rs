@@ -108,6 +108,7 @@ impl LocalState {
     /// Drops the data of an agent that is erased, or that forgets.
     pub(crate) fn forget(&self, key: &str) {
         self.evicted_messages.forget(key);
+        self.failed_timeouts.forget(key);
         self.failures.retain(|failure| failure.agent != key);
     }
 

@@ -27,6 +27,8 @@ pub enum Command {
     /// Makes the agent forget its past. The agent stays.
     Forget {
         incarnation: u64,
+        /// `None` stands for Rust code.
+        sender: Option<Box<Sender>>,
     },
     /// Begins or continues a rewind. With `refires`, the timers that have fired come back, too.
     Rewind {
@@ -140,7 +142,7 @@ impl Command {
             Drop { .. } => Some(Cause::End.into()),
             Restore { .. } => Some(Cause::Restore.into()),
             Converted(_) => Some(Cause::Conversion.into()),
-            Forget { .. } => Some(Cause::Forget.into()),
+            Forget { sender, .. } => Some(Reason { sender: Some(sender.clone()), ..Cause::Forget.into() }),
             Erase { .. } | Rewind { .. } | Release { .. } | Convert(_) | RequireNewestFormat => None,
             Settle(_) | Claim(_) | OrElse { .. } | Repair { .. } | ReplaceEffects(_) => None,
         }

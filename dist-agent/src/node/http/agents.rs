@@ -216,7 +216,7 @@ fn listed_page(agents: Vec<AgentRow>, last: Option<String>) -> Result<Answer<Age
     Answer::json(&AgentList { agents, next: last.as_deref().map(cursor) })
 }
 
-fn codec(shared: &Shared, module: &str) -> Result<Arc<dyn Codec>, ApiError> {
+pub(super) fn codec(shared: &Shared, module: &str) -> Result<Arc<dyn Codec>, ApiError> {
     shared.codecs.get(module).ok_or_else(|| {
         let known = shared.codecs.names().join(", ");
         ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known; known modules: {known}"))

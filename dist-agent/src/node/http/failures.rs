@@ -9,6 +9,7 @@ use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::state_machine::local_state::failures::MAX_CAUSES;
 
 use super::Shared;
+use super::agents::codec;
 use super::answer::Answer;
 use super::peers::{MAX_FAILED_AGENTS, NodeAnswer, NodeQuery, ask_all};
 use super::request::{AgentPath, ApiPath, Options};
@@ -22,7 +23,10 @@ pub(super) async fn of_agent(
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     options: Options,
 ) -> Result<Answer<FailureList>, ApiError> {
-    list(&shared, Some(id?.as_stored()), &options).await
+    let id = id?;
+    // A mistyped module must not look healthy.
+    codec(&shared, id.module())?;
+    list(&shared, Some(id.as_stored()), &options).await
 }
 
 async fn list(shared: &Shared, agent: Option<&str>, options: &Options) -> Result<Answer<FailureList>, ApiError> {

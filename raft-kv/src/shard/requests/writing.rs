@@ -269,6 +269,27 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         self.write(slot, next.as_deref().map(value_of));
     }
 
+    /// Like [`Self::drop_reply`], but a window keeps its receipts. Its blocks change together with its head.
+    pub(crate) fn drop_only_replies(&mut self, row: &[u8]) {
+        let (slot, now) = (self.rows.find(self.table, row.to_vec()), self.tracker.now);
+        let Some(head) = slot.head(now) else {
+            if !slot.live(now).is_some_and(|row| Part::Block.matches(row)) {
+                self.drop_reply(row);
+            }
+            return;
+        };
+        let stripped = |receipts: &[u8]| Vec::from_iter(Receipt::all(receipts).flat_map(Receipt::without_reply));
+        let mut window = Window::of(Part::Head, head, now);
+        for block in &window.blocks {
+            let slot = self.rows.find(self.table, block.row(row));
+            let next = slot.live(now).and_then(|row| Some(block.encode(&stripped(block.receipts(row)?), row.time())));
+            self.put(slot, next.as_deref().map(value_of));
+        }
+        window.newest = stripped(&window.newest);
+        let next = window.encode(Part::Head, head.time());
+        self.put(slot, Some(value_of(&next)));
+    }
+
     /// Adds a receipt to a client's window in the cell, unless the window has this serial.
     fn add_to_window(&mut self, hash: KeyHash, key: &str, (client, serial): (&str, u64), receipt: Receipt<'_>) {
         let now = self.tracker.now;

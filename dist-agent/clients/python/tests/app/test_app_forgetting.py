@@ -1,4 +1,4 @@
-"""Tests the list of recent failures, and `forget`, on real nodes."""
+"""Tests `forget`, and the list of recent failures that it clears, on real nodes."""
 
 import json
 from collections.abc import Iterator
@@ -30,6 +30,9 @@ class Ticket(Agent, name="ticket", tells=str, show_state=True):
     def redact_later(self, text: str) -> None: self.cx.timer("redact").after(seconds=0).redact(text)
     def crash(self, name: str) -> None: {}[name]
     def crash_later(self, name: str) -> None: self.cx.timer("crash").after(seconds=0).crash(name)
+    def tell_later(self, text: str) -> None:
+        self.cx.timer("a").after(seconds=0).comment(text)
+        self.cx.timer("b").after(seconds=0).redact("gone")
     def look(self, name: str) -> None: self.cx.run(lookup, name)
     def refuse(self) -> None: raise Refusal("no")
     @query
@@ -47,7 +50,9 @@ def cluster() -> Iterator[Cluster]:
 
 
 def failures(cluster: Cluster, key: str = "") -> list[Any]:
-    answer = json.loads(cluster.ctl("--output", "json", "failures", *(["default", "ticket", key] if key else [])).stdout)
+    answer = json.loads(
+        cluster.ctl("--output", "json", "failures", *(["default", "ticket", key] if key else [])).stdout
+    )
     assert answer["missing"] == []
     return list(answer["failures"])
 
@@ -94,12 +99,16 @@ def test_erasing_or_forgetting_removes_an_agents_failures(cluster: Cluster, way:
 
 
 @pytest.mark.parametrize("method", ["redact", "redact_later"])
-def test_a_redacted_text_leaves_the_history_the_messages_the_replies_and_the_files(cluster: Cluster, method: str) -> None:
+def test_a_redacted_text_leaves_the_history_the_messages_the_replies_and_the_files(
+    cluster: Cluster, method: str
+) -> None:
     key, secret = f"by-{method}", f"passport-{method}-X123"
     agent = cluster.agent("ticket", key)
     comment = {"comment": {"text": secret * 100}}
     agent.command(comment, key="first")
     before = json.loads(history(cluster, key))["time"]
+    for serial in range(1, 20):
+        agent.command({"comment": {"text": secret}}, key=f"web:{serial}")
     with pytest.raises(DistAgentError, match="empty"):
         agent.command({"redact": {"text": ""}})
     assert secret in history(cluster, key)
@@ -117,6 +126,29 @@ def test_a_redacted_text_leaves_the_history_the_messages_the_replies_and_the_fil
     cluster.ctl("purge")
     files = [path for path in cluster.folder.rglob("*") if path.is_file() and path.suffix != ".log"]
     assert [path for path in files if secret.encode() in path.read_bytes()] == []
+
+
+def test_a_command_that_was_overtaken_still_runs_and_a_long_history_is_never_read_as_empty(cluster: Cluster) -> None:
+    agent, comment = cluster.agent("ticket", "busy"), {"comment": {"text": "numbered-X123"}}
+    cluster.client.commands("default", [("ticket", "busy", comment)] * 600)
+    for serial in (*range(1, 30), *range(31, 60)):
+        agent.command(comment, key=f"web:{serial}")
+    cluster.ctl("forget", "default", "ticket", "busy")
+    [change] = cluster.nodes[0].request("GET", "/v1/agents/default/ticket/busy/history").json()["changes"]
+    assert (change["cause"], change["caller"] is None) == ("forget", False)
+    for serial in (1, 29, 31, 59):
+        with pytest.raises(DistAgentError, match="already_done"):
+            agent.command(comment, key=f"web:{serial}")
+    assert agent.command({"comment": {"text": "late"}}, key="web:30") == "late"
+
+
+def test_a_timer_forgets_the_messages_of_earlier_timers_in_its_tick(cluster: Cluster) -> None:
+    agent = cluster.agent("ticket", "tick")
+    agent.command({"tell_later": {"text": "X123"}})
+    wait_for(lambda: '"forget"' in history(cluster, "tick") or None)
+    agent.command({"comment": {"text": "later"}})
+    with agent.listen(after=START) as listener:
+        assert "X123" not in str([message for _, message in zip(range(2), listener, strict=False)])
 
 
 def history(cluster: Cluster, key: str) -> str:

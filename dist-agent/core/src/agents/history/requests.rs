@@ -17,6 +17,7 @@ use crate::state_machine::history::reading::{Answer, Query, Shown};
 use crate::stored::command::Command;
 use crate::stored::history::{Details, Entry, Reason, RewindRequest, Rewound};
 use crate::stored::message::{AgentReply, Refusal};
+use crate::stored::sender::Sender;
 
 /// A plan shows this many changes.
 const SHOWN_IN_PLAN: u32 = 10;
@@ -205,11 +206,17 @@ impl Agents {
     /// Deletes an agent's history, kept messages and remembered replies. The agent stays, with its state, rows, timers
     /// and effects. It cannot be rewound to an earlier time. This method also succeeds if the agent does not exist.
     pub async fn forget(&self, id: &AgentId, timeout: Duration) -> Result<(), AgentError> {
-        let deadline = deadline_in(timeout);
+        self.forget_for(Caller::Program, id, timeout).await
+    }
+
+    /// Like [`Agents::forget`], but the history names this caller.
+    #[doc(hidden)]
+    pub async fn forget_for(&self, caller: Caller, id: &AgentId, timeout: Duration) -> Result<(), AgentError> {
+        let (deadline, sender) = (deadline_in(timeout), Sender::new(caller, None, None).map(Box::new));
         self.inner.nodes.require_forms(FORGETTING_FORMS, "forgetting", timeout).await?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
         let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
-        let command = self.inner.keyspace.command(id.as_stored(), Command::Forget { incarnation }.into());
+        let command = self.inner.keyspace.command(id.as_stored(), Command::Forget { incarnation, sender }.into());
         match command.timeout(left(deadline)).await? {
             AgentReply::Dropped => Ok(()),
             reply => Err(self.refusal(id, reply)),

@@ -1,9 +1,9 @@
 //! Reads the entries of an agent's history, and rebuilds its earlier states from them.
 
-use raft_kv::{History, HistoryEntry};
+use raft_kv::{History, HistoryEntry, time_of_version};
 use rafted_value::{Context, LogTime, Table, decode};
 
-use crate::stored::history::{Before, Entry};
+use crate::stored::history::{Before, Cause, Entry};
 use crate::stored::message::AgentCell;
 use crate::stored::patch::{self, MAX_PATCHED_BYTES};
 
@@ -34,6 +34,14 @@ impl<'a> Entries<'a> {
     pub(crate) fn newest_first(&self, first: u64, end: u64) -> impl Iterator<Item = (u64, Entry, HistoryEntry)> {
         let all = self.history.entries(first, end).rev().map_while(|found| self.decode(found));
         all.filter(|(_, entry, _)| entry.incarnation == self.incarnation)
+    }
+
+    /// If the agent has forgotten its past, returns the id of the entry that says so. Until the erasure has ended,
+    /// forgotten entries from the same millisecond may precede it.
+    pub(crate) fn forgotten_before(&self) -> Option<u64> {
+        let time = time_of_version(self.oldest_first(0).next()?.0);
+        let oldest = self.oldest_first(0).take_while(|(id, ..)| time_of_version(*id) == time);
+        oldest.filter(|(_, entry, _)| entry.reason.cause == Cause::Forget).last().map(|(id, ..)| id)
     }
 
     /// Returns the version and the state that the agent had before all changes from the id `first` on.

@@ -4,7 +4,7 @@ use raft_kv::{RowBatch, time_of_version};
 use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::entries::Entries;
-use crate::stored::history::{Cause, Encoded, Entry};
+use crate::stored::history::{Encoded, Entry};
 use crate::stored::message::AgentCell;
 
 /// A page shows only the size of a larger state.
@@ -56,13 +56,11 @@ pub(crate) fn answer(
     earliest: Option<LogTime>,
     query: &[u8],
 ) -> Option<Vec<u8>> {
-    let query: Query = decode(query).ok()?;
+    let mut query: Query = decode(query).ok()?;
     let mut answer = Answer { earliest, now, ..Answer::default() };
     if let Some(entries) = earliest.and_then(|earliest| Entries::open(context, key, query.incarnation, earliest)) {
-        if let Some((id, _, _)) =
-            entries.oldest_first(0).next().filter(|(_, first, _)| first.reason.cause == Cause::Forget)
-        {
-            answer.earliest = Some(time_of_version(id));
+        if let Some(id) = entries.forgotten_before() {
+            (answer.earliest, query.first) = (Some(time_of_version(id)), query.first.max(id));
         }
         answer.read(&entries, current.filter(|cell| cell.activation.incarnation == query.incarnation), &query);
     }

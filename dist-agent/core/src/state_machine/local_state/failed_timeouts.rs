@@ -38,6 +38,10 @@ pub(crate) fn key_of_timer(agent: &str, timer: &str) -> String {
     format!("#{:016x} {agent}", raft_kv::fingerprint(timer.as_bytes()))
 }
 
+fn agent_of(key: &str) -> &str {
+    key.strip_prefix('#').and_then(|key| key.split_once(' ')).map_or(key, |(_, agent)| agent)
+}
+
 impl FailedTimeouts {
     pub(crate) fn failed(&self, key: &str, now: LogTime, reason: String) {
         let mut agents = self.agents.lock();
@@ -63,16 +67,18 @@ impl FailedTimeouts {
         self.agents.lock().remove(key);
     }
 
+    /// Drops the entries of an agent, because their reasons may quote its data.
+    pub(crate) fn forget(&self, agent: &str) {
+        self.agents.lock().retain(|key, _| agent_of(key) != agent);
+    }
+
     /// Returns the agents whose timeouts still fail. First removes each entry whose latest failure is older than
     /// `expiry`. A failed timeout is retried regularly, and each failure updates its entry. So an old entry means that
     /// the retries have stopped: the agent was removed, or has set a new timeout.
     pub(crate) fn recent(&self, now: LogTime, expiry: Duration) -> BTreeMap<String, FailedTimeout> {
         let mut agents = self.agents.lock();
         agents.retain(|_, (_, current_at)| current_at.saturating_add(expiry) >= now);
-        let agent = |key: &str| {
-            key.strip_prefix('#').and_then(|key| key.split_once(' ')).map_or(key, |(_, agent)| agent).to_owned()
-        };
-        agents.iter().map(|(key, (failed, _))| (agent(key), failed.clone())).collect()
+        agents.iter().map(|(key, (failed, _))| (agent_of(key).to_owned(), failed.clone())).collect()
     }
 }
 
@@ -87,6 +93,8 @@ mod tests {
         failed.failed("a", at(2_000), "two".into());
         failed.failed("b", at(2_000), "one".into());
         failed.ran("b");
+        failed.failed(&key_of_timer("c", "t"), at(2_000), "a secret".into());
+        failed.forget("c");
         let expected = FailedTimeout { since: at(1_000), last: at(2_000), reason: "two".into() };
         assert_eq!(failed.recent(at(4_000), Duration::from_secs(2)), [("a".to_owned(), expected)].into());
         assert!(failed.recent(at(4_001), Duration::from_secs(2)).is_empty());

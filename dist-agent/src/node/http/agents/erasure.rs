@@ -11,7 +11,7 @@ use raft_fleet::PurgeReport;
 
 use super::{Shared, check_deletable};
 use crate::node::http::answer::Answer;
-use crate::node::http::request::{AgentPath, ApiPath, ApiQuery, Options, from_json, time};
+use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Options, from_json, time};
 
 /// Erases an agent. Its module must meet the condition of [`super::end`].
 pub(in crate::node::http) async fn erase(
@@ -29,11 +29,12 @@ pub(in crate::node::http) async fn erase(
 pub(in crate::node::http) async fn forget(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiCaller(caller): ApiCaller,
     options: Options,
 ) -> Result<StatusCode, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     check_deletable(&shared, &serving, &id, options.timeout()).await?;
-    serving.agents.forget(&id, options.timeout()).await?;
+    serving.agents.forget_for(caller, &id, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

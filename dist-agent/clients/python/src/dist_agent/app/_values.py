@@ -150,7 +150,10 @@ def explain(error: BaseException) -> str:
         errors = [(".".join(map(str, each["loc"])), each["msg"]) for each in error.errors()[:MAX_LISTED_ERRORS]]
         text = "; ".join(f"{place}: {message}" if place else message for place, message in errors)
     else:
-        text = str(error)
+        try:
+            text = str(error)
+        except Exception:
+            text = "(its `__str__` has failed)"
     return _encodable(text[:MAX_MESSAGE_CHARS])
 
 
