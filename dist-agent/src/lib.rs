@@ -132,5 +132,6 @@ struct RepositoryPages;
 #[doc = include_str!("../../docs/build/lists.md")]
 #[doc = include_str!("../../docs/build/searching.md")]
 #[doc = include_str!("../../docs/reference/calendar.md")]
+#[doc = include_str!("../../docs/layers.md")]
 #[doc = include_str!("../../docs/start.md")]
 struct NodePages;

@@ -83,11 +83,14 @@ fn tutorials_and_guides_are_short() {
 }
 
 #[test]
-fn the_index_lists_every_page() {
-    let index = repository().join("docs/README.md");
-    let listed: Vec<_> = links(&prose(&index)).map(|link| index.with_file_name(link)).collect();
-    for page in files(&repository().join("docs"), "md") {
-        assert!(page == index || listed.contains(&page), "add {} to docs/README.md", page.display());
+fn an_index_lists_every_page() {
+    let (docs, mut listed) = (repository().join("docs"), Vec::new());
+    let pages = files(&docs, "md");
+    for index in pages.iter().filter(|page| page.ends_with("README.md")) {
+        listed.extend(links(&prose(index)).filter_map(|link| index.with_file_name(link).canonicalize().ok()));
+    }
+    for page in pages.iter().filter(|page| **page != docs.join("README.md")) {
+        assert!(listed.contains(&page.canonicalize().unwrap()), "add {} to a README.md in docs", page.display());
     }
 }
 
