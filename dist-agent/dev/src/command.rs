@@ -25,7 +25,7 @@ pub const NAMES: [&str; 17] = [
 ];
 
 /// The commands that the console passes to `ctl`, the command-line client.
-pub const CTL_NAMES: [&str; 40] = [
+pub const CTL_NAMES: [&str; 41] = [
     "command",
     "load",
     "query",
@@ -46,6 +46,7 @@ pub const CTL_NAMES: [&str; 40] = [
     "erase",
     "forget",
     "failures",
+    "export",
     "purge",
     "convert",
     "get",
@@ -107,9 +108,9 @@ Keys and shards:
   shards ... --watch SECONDS     keep redrawing the bars, to watch shards split and merge
 
 Commands of `ctl`, with the same arguments (example: quota put acme 5):
-  agents, backup, backups, convert, dead-letters, delete, effects, end, erase, events, failures, find, forget, get,
-  groups, history, indexes, keyspace, listen, load, purge, query-all, quota, recover, restore, rewind, rows, show, top,
-  types, upgrade, wait-safe, watch, watch-keys, workers
+  agents, backup, backups, convert, dead-letters, delete, effects, end, erase, events, export, failures, find,
+  forget, get, groups, history, indexes, keyspace, listen, load, purge, query-all, quota, recover, restore, rewind,
+  rows, show, top, types, upgrade, wait-safe, watch, watch-keys, workers
 
 Console:
   until COMMAND EXPECTED         repeat a command such as `query` or `get` until it prints EXPECTED,

@@ -302,7 +302,7 @@ impl Response {
 }
 
 /// The size of the HTTP client's buffers. It is large enough for the headers of any response.
-const BUFFER_BYTES: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 32 << 10;
 
 /// An HTTP client for one node.
 #[derive(Clone)]

@@ -273,7 +273,8 @@ mod tests {
             ("{“module”: 1}", "straight"),
             (r#"{"module": "m", "key": "k"}"#, "missing field `command`"),
             (r#"{"module": "m", "key": 1.5, "command": 1}"#, "in quotes"),
-            (r#"{"quota": "q", "module": "m", "key": "k", "command": 1}"#, "unknown field `quota`"),
+            (r#"{"quota": "p", "module": "m", "key": "k", "command": 1}"#, "meant for the quota \"p\""),
+            (r#"{"tenant": "q", "module": "m", "key": "k", "command": 1}"#, "unknown field `tenant`"),
         ];
         for (line, expected) in lines {
             assert!(parse(line, "q").is_err_and(|error| error.contains(expected)), "{line}");
