@@ -7,6 +7,8 @@
     allow(dead_code, reason = "code for standalone groups is unused without their transport")
 )]
 
+#[cfg(any(test, all(fuzzing, feature = "test-store")))]
+pub mod fuzzing;
 mod released;
 mod testing;
 #[cfg(feature = "quic")]
@@ -43,6 +45,8 @@ pub mod stats;
 #[cfg_attr(test, path = "../../batched-comm/tests/threads/mod.rs")]
 mod sync;
 mod formats;
+#[cfg(any(test, all(fuzzing, feature = "test-store")))]
+mod damage;
 
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
 pub use crate::health::{Health, Problem};

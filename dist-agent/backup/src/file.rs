@@ -122,7 +122,7 @@ impl BackupFile {
 }
 
 /// Reads a whole backup, and returns its size. An error about a block includes the block's byte offset.
-fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<u64, Error> {
+pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<u64, Error> {
     let (mut input, context) = unpacked(input).map_err(|error| file_error(name, &error))?;
     let refuse = |reason: &dyn Display| file_error(name, &format!("{context}{reason}"));
     let wrong = |at: u64, reason: &dyn Display| refuse(&format!("from byte {at} on, {reason}"));

@@ -10,6 +10,8 @@ macro_rules! eprintln {
     }};
 }
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 pub mod serving;
 pub mod export;
 pub mod restore;
@@ -24,6 +26,9 @@ pub mod value_page;
 mod counts;
 pub mod syncing;
 mod error;
+#[cfg(any(test, fuzzing))]
+#[path = "../../../rafted-value/src/damage.rs"]
+mod damage;
 
 pub use self::counts::Counts;
 pub use self::error::{Error, file_error, time_text};

@@ -15,6 +15,8 @@
 
 #[cfg(test)]
 mod tests;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod sample;
 mod writing;
 mod reading;
 mod sorting;
@@ -47,6 +49,8 @@ const MAX_KEPT_LAYERS: usize = 8;
 const KEPT_LAYER_RATIO: u64 = 4;
 /// Up to this size, the changes in a chain are no reason for a full point.
 const NEGLIGIBLE_CHANGES_BYTES: u64 = 16 << 20;
+/// The verification of a layer stops after this many faults, because a wrong manifest may name countless objects.
+const MAX_FAULTS: usize = 1_000;
 
 /// Returns on how many of the chain's first layers the next point must build. 0 means a full point.
 pub fn base_length(chain: &[Layer]) -> usize {
@@ -73,7 +77,7 @@ pub fn read<'a>(store: &'a dyn Store, chain: &[Layer]) -> Result<Reader<'a>, Poi
     Reader::new(store, chain)
 }
 
-/// Reads all objects of a layer. Returns a message for each one that is missing or damaged.
+/// Reads all objects of a layer. Returns a message for each one that is missing or damaged, up to `MAX_FAULTS`.
 pub fn verify(store: &dyn Store, layer: &Layer) -> Result<Vec<String>, PointError> {
     layer.check_format()?;
     let mut faults = Vec::new();
@@ -83,6 +87,9 @@ pub fn verify(store: &dyn Store, layer: &Layer) -> Result<Vec<String>, PointErro
                 Ok(_) => {}
                 Err(PointError::Damaged(fault)) => faults.push(fault),
                 Err(error) => return Err(error),
+            }
+            if faults.len() == MAX_FAULTS {
+                return Ok(faults);
             }
         }
     }

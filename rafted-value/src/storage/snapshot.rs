@@ -16,6 +16,8 @@
 //! Writing or reading a large snapshot needs memory only for one piece of the value and one buffer. The exception is an
 //! in-memory store, which has no files and keeps whole snapshots in memory.
 
+#[cfg(any(test, all(fuzzing, feature = "test-store")))]
+pub(crate) mod fuzzing;
 mod verify;
 mod remains;
 mod space;

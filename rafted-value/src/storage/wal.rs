@@ -29,6 +29,8 @@
 //!
 //! All groups of a node share one log, because a sync costs the same for one entry as for a thousand.
 
+#[cfg(any(test, all(fuzzing, feature = "test-store")))]
+pub(crate) mod fuzzing;
 #[cfg(any(test, feature = "test-store"))]
 mod in_task;
 mod scrub;

@@ -14,12 +14,12 @@ use std::collections::BTreeMap;
 
 use dist_agent_core::agents::CELL_VERSIONS;
 use raft_kv::fingerprint;
-use ring::digest::{SHA256, digest};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
 
 use super::error::PointError;
 use super::objects::{Series, SeriesReader, SeriesWriter};
-use crate::store::Store;
+use crate::store::{MAX_OBJECT_BYTES, Store};
 
 /// Increase this number whenever an older program would misread the objects or records.
 const FORMAT: u32 = 1;
@@ -85,6 +85,14 @@ impl Layer {
     /// The memory that a [`LayerReader`] needs.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.series().iter().map(|series| series.bytes.min(series.object_bytes)).sum()
+    }
+
+    /// Whether a writer can have produced these sizes. Readers allocate memory and name objects according to them.
+    pub(crate) fn has_possible_sizes(&self) -> bool {
+        let [index, values] = self.series().map(|series| series.numbers().end);
+        // Each object begins with its checksum.
+        let has_room = index.saturating_add(values) <= self.bytes / SHA256_OUTPUT_LEN as u64;
+        self.format > FORMAT || (has_room && self.object_bytes <= MAX_OBJECT_BYTES as u64)
     }
 
     pub(super) fn check_format(&self) -> Result<(), PointError> {

@@ -15,6 +15,8 @@ use crate::store::Store;
 
 /// A fast level, because the cluster keeps its checkpoint until the point is written.
 const COMPRESSION_LEVEL: i32 = 1;
+/// A long key or value is read in steps of this size.
+const GROWTH_BYTES: usize = 256 << 10;
 
 /// The names and sizes of the objects. Sizes are those before compression.
 pub(super) struct Series {
@@ -121,8 +123,13 @@ impl<'a> SeriesReader<'a> {
     }
 
     pub(super) fn bytes(&mut self, length: u32) -> Result<Vec<u8>, PointError> {
-        let mut bytes = vec![0; length as usize];
-        self.fill(&mut bytes)?;
+        // The length may be wrong, so the buffer grows only as fast as objects are found.
+        let mut bytes = Vec::new();
+        while bytes.len() < length as usize {
+            let filled = bytes.len();
+            bytes.resize((length as usize).min(filled + GROWTH_BYTES), 0);
+            self.fill(&mut bytes[filled..])?;
+        }
         Ok(bytes)
     }
 

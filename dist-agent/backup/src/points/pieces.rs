@@ -4,6 +4,8 @@
 //!
 //! If a value has pieces, its own record lists them. Each u32 in that list is a position among the sorted pieces.
 
+use rafted_value::blocks::MAX_BLOCK_BYTES;
+
 use super::layer::Digest;
 
 /// A value up to this size has no pieces.
@@ -33,16 +35,16 @@ pub(super) fn cut(mut value: &[u8]) -> (Vec<Piece<'_>>, Vec<u8>) {
     (sorted, list)
 }
 
-/// Returns the value that a record and its pieces stand for.
+/// Returns the value that a record and its pieces stand for. Returns `None` if the list is invalid.
 pub(super) fn assemble(pieces: &[Vec<u8>], record: Vec<u8>) -> Option<Vec<u8>> {
     if pieces.is_empty() {
         return Some(record);
     }
-    let mut value = Vec::new();
-    for position in record.as_chunks::<4>().0 {
-        value.extend_from_slice(pieces.get(u32::from_le_bytes(*position) as usize)?);
-    }
-    Some(value)
+    let piece = |position: &[u8; 4]| pieces.get(u32::from_le_bytes(*position) as usize).map(Vec::as_slice);
+    let listed: Vec<&[u8]> = record.as_chunks().0.iter().map(piece).collect::<Option<_>>()?;
+    // A list may repeat a piece, so a short list could otherwise fill the memory.
+    let bytes: u64 = listed.iter().map(|piece| piece.len() as u64).sum();
+    (bytes <= MAX_BLOCK_BYTES as u64).then(|| listed.concat())
 }
 
 fn first_length(value: &[u8]) -> usize {

@@ -274,3 +274,26 @@ fn the_format_of_points_is_stable() {
     assert_eq!(index, [&deletion[..], &put[..], &values[..], &[0; 7][..]].concat());
     assert_eq!(Digest::of(&[0; 32]).to_bytes()[..8], *b"\x20\0\0\0\x66\x68\x7a\xad");
 }
+
+#[test]
+fn a_wrong_length_in_an_index_allocates_no_memory() {
+    let store = Memory::default();
+    sample::put_streams(&store, "1/", [&[0, 0, 0, 16], &[]]);
+    for index_bytes in [4, 1 << 30] {
+        let layer = Layer { index_bytes, ..Layer::new("1/", 1_000) };
+        let read = || assert!(matches!(read(&store, &[layer]), Err(PointError::Damaged(_))));
+        assert!(allocation_counter::measure(read).bytes_max < 1 << 20, "{index_bytes}");
+    }
+}
+
+#[test]
+fn a_list_of_pieces_cannot_exceed_a_block() {
+    let assembled = |count: usize| pieces::assemble(&[vec![0; 16 << 10]], vec![0; 4 * count]).map(|value| value.len());
+    assert_eq!([63 << 6, (63 << 6) + 1].map(assembled), [Some(63 << 20), None]);
+}
+
+#[test]
+fn a_verification_reports_a_limited_number_of_faults() {
+    let layer = Layer { value_bytes: 5_000, ..Layer::new("1/", 1) };
+    assert_eq!(verify(&Memory::default(), &layer).unwrap().len(), 1_000);
+}

@@ -77,11 +77,20 @@ impl Manifest {
         if manifest.summary.name != name || manifest.summary.base.is_some_and(|base| base >= name) {
             return Ok(Err(format!("{object} is damaged in {store}: it describes another point")));
         }
+        if !manifest.layer.has_possible_sizes() {
+            return Ok(Err(format!("{object} is damaged in {store}: the sizes of its objects are impossible")));
+        }
         Ok(Ok(manifest))
     }
 
+    /// Returns the name and the content of a manifest's object, for any text.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn seal(name: Name, json: &str) -> (String, Vec<u8>) {
+        (name.entry(Entry::Manifest), format!("{}\n{json}", checksum(json)).into_bytes())
+    }
+
     /// Reads a point and all that it builds on. The full point comes first.
-    pub(super) fn read_chain(store: &dyn Store, name: Name) -> Checked<Vec<Self>> {
+    pub(crate) fn read_chain(store: &dyn Store, name: Name) -> Checked<Vec<Self>> {
         let (mut chain, mut next) = (Vec::new(), Some(name));
         while let Some(name) = next {
             let manifest = match Self::read(store, name)? {

@@ -52,7 +52,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    fn of(byte: u8) -> Option<Self> {
+    pub(super) fn of(byte: u8) -> Option<Self> {
         [Self::Head, Self::Sessions, Self::Value, Self::End, Self::Tree, Self::Rows]
             .into_iter()
             .find(|kind| *kind as u8 == byte)

@@ -40,9 +40,9 @@ pub(super) type Frames = FrameReader<SourceReader>;
 /// The piece that names a tree.
 pub(super) struct NamedTree {
     pub(super) name: String,
-    flushes: u64,
-    snapshot: u64,
-    freed_bytes: u64,
+    pub(super) flushes: u64,
+    pub(super) snapshot: u64,
+    pub(super) freed_bytes: u64,
 }
 
 coded!(struct NamedTree { name, flushes, snapshot, freed_bytes });
@@ -53,9 +53,9 @@ impl NamedTree {
     }
 
     /// Checks the number of flushes that the tree's files have.
-    fn check(&self, found: u64) -> io::Result<()> {
+    pub(super) fn check(&self, found: u64) -> io::Result<()> {
         let Self { name, flushes, .. } = self;
-        if found != *flushes && found != flushes + 1 {
+        if found != *flushes && Some(found) != flushes.checked_add(1) {
             return Err(damaged(&format!("it needs the table {name} after {flushes} flushes, but found {found}")));
         }
         Ok(())
@@ -103,7 +103,7 @@ pub(super) fn read_salvaged(
     add_changes(frames, Table::on(Arc::new(base)))
 }
 
-fn write_gaps(piece: &mut Writer, table: &Table) {
+pub(super) fn write_gaps(piece: &mut Writer, table: &Table) {
     for (start, end) in table.long_gaps(MAX_GAP_BYTES) {
         piece.slice(&start);
         piece.slice(&end);
@@ -111,7 +111,7 @@ fn write_gaps(piece: &mut Writer, table: &Table) {
 }
 
 /// Reads the gaps in the piece that names a tree.
-fn add_gaps(piece: &[u8], table: &Table) -> Result<(), Malformed> {
+pub(super) fn add_gaps(piece: &[u8], table: &Table) -> Result<(), Malformed> {
     let mut reader = Reader::new(Bytes::copy_from_slice(piece), "gaps of a table");
     NamedTree::read(&mut reader)?;
     while !reader.is_empty() {

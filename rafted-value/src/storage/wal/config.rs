@@ -10,7 +10,7 @@ pub(crate) struct WalConfig {
     pub(super) cache_bytes: usize,
     pub(super) reserve_segments: usize,
     pub(super) salt: Option<Salt>,
-    recovery_threads: Option<usize>,
+    pub(super) recovery_threads: Option<usize>,
     recovery_bytes: u64,
 }
 

@@ -53,9 +53,11 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 24;
 pub(crate) const ALIGNMENT: usize = 8;
 /// The use number of a preallocated segment that was never used.
 pub(crate) const UNUSED: u64 = 0;
+/// No log reaches this use number, sequence number or index. A higher one is invalid, so readers can add to them.
+const MAX_NUMBER: u64 = u64::MAX / 2;
 
-const SEGMENT_MAGIC: [u8; 8] = *b"RV-WAL\r\n";
-const BATCH_MAGIC: [u8; 4] = *b"RVb\n";
+pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"RV-WAL\r\n";
+pub(super) const BATCH_MAGIC: [u8; 4] = *b"RVb\n";
 
 pub(crate) type Salt = [u8; 16];
 
@@ -101,7 +103,8 @@ impl SegmentHeader {
         if version > u32::from(FORMAT_VERSION) {
             return Err(SegmentHeaderError::Version(version));
         }
-        if get_u32(bytes, 60) != crc32c::crc32c(&bytes[..60]) {
+        if get_u32(bytes, 60) != crc32c::crc32c(&bytes[..60]) || get_u64(bytes, 32).max(get_u64(bytes, 40)) > MAX_NUMBER
+        {
             return Err(SegmentHeaderError::Invalid);
         }
         let mut salt = [0; 16];
@@ -154,6 +157,7 @@ impl BatchHeader {
         if !magic
             || bytes[4..6] != FORMAT_VERSION.to_le_bytes()
             || get_u64(bytes, 8) != use_number
+            || use_number.max(get_u64(bytes, 16)) > MAX_NUMBER
             || get_u32(bytes, 44) != location_crc(salt, use_number, offset, &bytes[..44])
         {
             return None;
@@ -386,6 +390,9 @@ fn decode_body(replica: u64, kind: u8, flag: bool, body: &[u8]) -> Option<Record
     if !rest.is_empty() && !matches!(kind, CREATED | ENTRY | SNAPSHOT) {
         return None;
     }
+    if matches!(kind, ENTRY | PURGE) && get_u64(body, 8) > MAX_NUMBER {
+        return None;
+    }
     let position = || LogPosition { term: get_u64(body, 0), index: get_u64(body, 8) };
     Some(match kind {
         CREATED => {
@@ -417,7 +424,7 @@ fn decode_body(replica: u64, kind: u8, flag: bool, body: &[u8]) -> Option<Record
     })
 }
 
-fn record_crc(record: &[u8]) -> u32 {
+pub(super) fn record_crc(record: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&record[..4]), &record[8..])
 }
 
