@@ -19,7 +19,6 @@ use anyhow::{Context, Result, ensure};
 
 pub use self::plan::{FOUNDERS, MAX_USERS, MIN_USERS, NODES, Plan};
 use self::{operator::Operator, service::Service, visits::Visits};
-use super::memory;
 use crate::cluster::{nodes::Nodes, table::grouped};
 
 type Event = fn(&mut Operator<'_>) -> Result<()>;
@@ -89,7 +88,6 @@ fn close_the_books(operator: &mut Operator<'_>) -> Result<()> {
     ensure!(agents == totals.agents, "the cluster has {agents} agents instead of {}", totals.agents);
     operator.nodes.check_alive(&[])?;
     service.check()?;
-    memory::check(&service.client, &operator.members)?;
     operator.log(&format!("no finding: {totals}"));
     Ok(())
 }

@@ -21,7 +21,7 @@ use super::{
     visits::{BURST_FACTOR, ONLINE_STEP},
 };
 use crate::cluster::{
-    chaos::health,
+    chaos::{health, memory},
     client::Request,
     command::{NodeSelection, Plant},
     placement,
@@ -232,6 +232,8 @@ pub fn restore_chat(operator: &mut Operator<'_>) -> Result<()> {
 /// All nodes lose their data, and the service continues from a backup. The visits pause before the backup, so that the
 /// model says exactly what the backup must contain.
 pub fn restore_all(operator: &mut Operator<'_>) -> Result<()> {
+    // Check the old cluster, because the new one may be too young to have flushed a table when the year ends.
+    memory::check(&operator.visits.service.client, &operator.members)?;
     let (plan, visits, service) = (operator.plan, operator.visits, operator.visits.service);
     let online = || visits.users.iter().step_by(ONLINE_STEP);
     let each_listener = |work: &(dyn Fn(&Listener) -> Result<()> + Sync)| {
