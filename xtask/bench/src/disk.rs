@@ -4,6 +4,8 @@
 //! Loading the data takes minutes, so most *phases* share one cluster. If a phase fails, the nodes that have ended are
 //! started again, and the next phase runs.
 
+mod grow;
+mod chart;
 mod aged;
 mod upgrade;
 mod points;
@@ -50,7 +52,7 @@ const STEPS: &[(&str, &[Phase], Work)] = &[
 ];
 
 /// The phases that do not need the shared cluster.
-const SEPARATE: [Phase; 3] = [Phase::Upgrade, Phase::Aged, Phase::Compare];
+const SEPARATE: [Phase; 4] = [Phase::Upgrade, Phase::Aged, Phase::Grow, Phase::Compare];
 /// The rows whose times the phase `compare` takes, each with the name of its result.
 const COMPARED: [(&str, &str); 3] =
     [("split", "compare-split"), ("backup", "compare-backup"), ("restore", "compare-restore")];
@@ -88,6 +90,10 @@ fn run_phases(options: &Options) -> Result<Vec<Row>> {
     if selects(&[Phase::Aged]) {
         let servers = run.start(&run.program, Memory::Limited);
         step_alone(&mut run, servers, "aged", aged::measure);
+    }
+    if selects(&[Phase::Grow]) {
+        let servers = run.start(&run.program, Memory::Unlimited);
+        step_alone(&mut run, servers, "grow", grow::measure);
     }
     if phases.contains(&Phase::Compare)
         && let Err(error) = compare(&mut run)

@@ -167,6 +167,7 @@ pub enum Phase {
     Restore,
     Upgrade,
     Aged,
+    Grow,
     Compare,
 }
 
