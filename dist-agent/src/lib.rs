@@ -122,7 +122,11 @@ pub use serde;
 #[doc = include_str!("../../docs/reference/trait.md")]
 #[doc = include_str!("../../docs/build/push.md")]
 #[doc = include_str!("../../docs/build/many-agents.md")]
-#[doc = include_str!("../../docs/reference/queries.md")]
+#[doc = include_str!("../../docs/build/queries.md")]
+#[doc = include_str!("../../docs/build/callers.md")]
+#[doc = include_str!("../../docs/build/testing.md")]
+#[doc = include_str!("../../docs/build/effects.md")]
+#[doc = include_str!("../../docs/build/budgets.md")]
 struct RepositoryPages;
 
 /// Runs the examples that need the feature `node` as doctests.
@@ -131,7 +135,14 @@ struct RepositoryPages;
 #[doc = include_str!("../../docs/build/own-server.md")]
 #[doc = include_str!("../../docs/build/lists.md")]
 #[doc = include_str!("../../docs/build/searching.md")]
-#[doc = include_str!("../../docs/reference/calendar.md")]
+#[doc = include_str!("../../docs/build/timers.md")]
+#[doc = include_str!("../../docs/build/tasks.md")]
+#[doc = include_str!("../../docs/build/backlogs.md")]
 #[doc = include_str!("../../docs/layers.md")]
 #[doc = include_str!("../../docs/start.md")]
 struct NodePages;
+
+/// Runs the examples that need the feature `workers` as doctests.
+#[cfg(all(doctest, feature = "workers"))]
+#[doc = include_str!("../../docs/reference/workers.md")]
+struct WorkerPages;
