@@ -17,7 +17,7 @@ const DEBIAN_POSTGRES: &str = "/usr/lib/postgresql";
 /// command keeps the process id of `setpriv`.
 const AS_NOBODY: [&str; 4] = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 const NOBODY: &str = "65534:65534";
-/// The number of connections that PostgreSQL allows in addition to those of the client. The layer `searches` uses all.
+/// The number of connections that PostgreSQL allows in addition to those of the client. The suite `searches` uses all.
 const SPARE_CONNECTIONS: usize = 16;
 /// The chat histories fit into the memory of our nodes, so they must fit into PostgreSQL's cache, too.
 const SHARED_BUFFERS: &str = "--shared_buffers=1GB";

@@ -1,4 +1,4 @@
-//! Side-by-side benchmarks: `cargo xtask bench [LAYER] [--json FILE]`.
+//! Side-by-side benchmarks: `cargo xtask bench [SUITE] [--json FILE]`.
 //!
 //! A benchmark compares two systems, called *sides*. The sides run in separate processes, and alternate (A B A B …) for
 //! several timed *rounds*. Each *row* of the result table shows the medians of the rounds, and the ratio between the
@@ -63,7 +63,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
-use options::{Layer, Options};
+use options::{Options, Suite};
 use row::Row;
 
 /// The same allocator as in a dist-agent node.
@@ -84,11 +84,11 @@ struct Cli {
 }
 
 impl Options {
-    /// Whether the rows of this *layer* (a group of benchmarks) are measured. A network flag such as `--delay` selects
-    /// the layer `zones`, unless the command line names a layer.
-    fn measures(&self, layer: Layer) -> bool {
-        let named = self.layer.or(self.network.is_given().then_some(Layer::Zones));
-        named.is_none_or(|named| named == layer)
+    /// Whether the rows of this *suite* (a group of benchmarks) are measured. A network flag such as `--delay` selects
+    /// the suite `zones`, unless the command line names a suite.
+    fn measures(&self, suite: Suite) -> bool {
+        let named = self.suite.or(self.network.is_given().then_some(Suite::Zones));
+        named.is_none_or(|named| named == suite)
     }
 
     /// Whether `--only` selects any of these rows. Without `--only`, all rows are selected.
@@ -145,50 +145,50 @@ fn measure(options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_USAGE));
     }
     let mut rows = Vec::new();
-    if options.measures(Layer::BatchedComm) {
+    if options.measures(Suite::BatchedComm) {
         rows.extend(batched_comm::measure(options)?);
     }
-    if options.measures(Layer::RaftedValue) {
+    if options.measures(Suite::RaftedValue) {
         rows.extend(rafted_value::measure(options)?);
     }
-    if options.measures(Layer::RaftFleet) {
+    if options.measures(Suite::RaftFleet) {
         rows.extend(raft_fleet::measure(options)?);
     }
-    if options.measures(Layer::Workers) {
+    if options.measures(Suite::Workers) {
         rows.extend(workers::measure(options)?);
     }
-    if options.measures(Layer::RaftKv) {
+    if options.measures(Suite::RaftKv) {
         rows.extend(raft_kv::measure(options)?);
     }
-    if options.measures(Layer::Quota) {
+    if options.measures(Suite::Quota) {
         rows.extend(quota::measure(options)?);
     }
-    if options.measures(Layer::DistAgent) {
+    if options.measures(Suite::DistAgent) {
         rows.extend(match &options.disk.program {
             Some(program) => child::with_node_program(program, || dist_agent::measure(options))?,
             None => dist_agent::measure(options)?,
         });
     }
-    if options.measures(Layer::Commands) {
+    if options.measures(Suite::Commands) {
         rows.extend(commands::measure(options)?);
     }
-    if options.measures(Layer::Methods) {
+    if options.measures(Suite::Methods) {
         rows.extend(methods::measure(options)?);
     }
-    if options.measures(Layer::Zones) {
+    if options.measures(Suite::Zones) {
         rows.extend(zones::measure(options)?);
     }
-    if options.measures(Layer::Growth) {
+    if options.measures(Suite::Growth) {
         rows.extend(growth::measure(options)?);
     }
-    if options.measures(Layer::Tenfold) {
+    if options.measures(Suite::Tenfold) {
         rows.extend(tenfold::measure(options)?);
     }
-    // This layer needs many gigabytes of disk space, so it runs only if it is named.
-    if options.layer == Some(Layer::Disk) {
+    // This suite needs many gigabytes of disk space, so it runs only if it is named.
+    if options.suite == Some(Suite::Disk) {
         rows.extend(disk::measure(options)?);
     }
-    if options.layer == Some(Layer::Searches) {
+    if options.suite == Some(Suite::Searches) {
         rows.extend(searches::measure(options)?);
     }
     if let (true, Some(only)) = (rows.is_empty(), &options.only) {
@@ -246,12 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_of_a_network_select_the_layer_zones() {
+    fn the_flags_of_a_network_select_the_suite_zones() {
         let parse = |arguments: &[&str]| Cli::try_parse_from([&["bench"], arguments].concat()).map(|cli| cli.options);
         let options = parse(&["--delay", "0.5ms", "--loss", "1%"]).unwrap();
         assert_eq!(options.network.delay, Some(std::time::Duration::from_micros(500)));
         assert_eq!(options.network.loss, Some(0.01));
-        assert!(options.measures(Layer::Zones) && !options.measures(Layer::Quota));
+        assert!(options.measures(Suite::Zones) && !options.measures(Suite::Quota));
         assert!(parse(&["quota", "--delay", "2ms"]).unwrap().refusal().is_some());
         for wrong in ["--delay=2", "--delay=-1ms", "--delay=NaNms", "--slow-link=201ms", "--loss=0.01", "--loss=21%"] {
             assert!(parse(&[wrong]).is_err(), "{wrong}");
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn node_programs_are_only_for_the_layers_that_use_them() {
+    fn node_programs_are_only_for_the_suites_that_use_them() {
         let file = std::env::current_exe().unwrap();
         let file = file.to_str().unwrap();
         let table: [(&[&str], bool); 4] = [

@@ -18,8 +18,8 @@ const MAX_LOSS_PERCENT: f64 = 20.0;
 
 #[derive(clap::Args, Clone)]
 pub struct Options {
-    /// The layers to measure [default: all except `disk` and `searches`]
-    pub layer: Option<Layer>,
+    /// The suite of benchmarks to run [default: all except `disk` and `searches`]
+    pub suite: Option<Suite>,
     /// Writes the rows of the result table to this file, as a JSON array
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -27,7 +27,7 @@ pub struct Options {
     /// any suffix
     #[arg(long, value_name = "NAME")]
     pub only: Option<String>,
-    /// Compares the rows of the layer `commands` with this file, which is the benchmark program of an earlier commit
+    /// Compares the rows of the suite `commands` with this file, which is the benchmark program of an earlier commit
     #[arg(long, value_name = "FILE", conflicts_with = "profile")]
     pub earlier: Option<PathBuf>,
     /// Writes flame graphs instead of rows, to `target/profile`. Needs Linux's `perf`, and makes a separate build with
@@ -50,8 +50,8 @@ pub struct Options {
     #[arg(long, default_value_t = 1_000_000)]
     pub entries: usize,
     /// The number of agents in the rows `ticks-million`, `idle-agent-bytes` and `query-all`, of keys in `watches-p99`,
-    /// of orders in `orders` and in the layer `searches`, of worker names in `names-memory`, and of items in the large
-    /// list of the layer `methods`
+    /// of orders in `orders` and in the suite `searches`, of worker names in `names-memory`, and of items in the large
+    /// list of the suite `methods`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..=100_000_000))]
     pub agents: u64,
     /// The maximum percentage of the machine's CPU that processes outside the benchmark may use during a round. If they
@@ -70,9 +70,9 @@ pub struct Options {
     pub searches: Searches,
 }
 
-/// The simulated network of the layer `zones`.
+/// The simulated network of the suite `zones`.
 #[derive(clap::Args, Clone)]
-#[command(next_help_heading = "The layer `zones` (each of these flags selects it)")]
+#[command(next_help_heading = "The suite `zones` (each of these flags selects it)")]
 pub struct Network {
     /// The round trip between any two nodes, such as 0.5ms or 40ms [default: 2ms]
     #[arg(long, value_name = "TIME", value_parser = round_trip)]
@@ -88,11 +88,11 @@ pub struct Network {
     pub nodes: Option<u8>,
 }
 
-/// The resources and the load of each node in the layer `growth`.
+/// The resources and the load of each node in the suite `growth`.
 #[derive(clap::Args, Clone)]
-#[command(next_help_heading = "The layer `growth`")]
+#[command(next_help_heading = "The suite `growth`")]
 pub struct PerNode {
-    /// The percentage of one core that each node may use, also in the rows `overload-*` of the layer `tenfold`
+    /// The percentage of one core that each node may use, also in the rows `overload-*` of the suite `tenfold`
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(5..=800))]
     pub cpu_per_node: u32,
     /// The number of shards, divided by the number of nodes
@@ -103,11 +103,11 @@ pub struct PerNode {
     pub clients_per_node: u32,
 }
 
-/// The loads of the layer `tenfold`.
+/// The loads of the suite `tenfold`.
 #[derive(clap::Args, Clone)]
-#[command(next_help_heading = "The layer `tenfold`")]
+#[command(next_help_heading = "The suite `tenfold`")]
 pub struct Tenfold {
-    /// Scales the numbers of listeners, tenants, agents, values and calls, in percent, and also the data of the layer
+    /// Scales the numbers of listeners, tenants, agents, values and calls, in percent, and also the data of the suite
     /// `disk`. Use 1 for a quick trial
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub size: u64,
@@ -122,19 +122,19 @@ pub struct Tenfold {
     pub earlier_clients: String,
 }
 
-/// The programs and the phases of the layer `disk`.
+/// The programs and the phases of the suite `disk`.
 #[derive(clap::Args, Clone)]
-#[command(next_help_heading = "The layer `disk`")]
+#[command(next_help_heading = "The suite `disk`")]
 pub struct Disk {
     /// Runs only these phases, after loading the data that they need [default: all except `compare`]
     #[arg(long, value_name = "PHASE,…", value_delimiter = ',')]
     pub phases: Vec<Phase>,
-    /// The `dist-agent` program to measure, also in the rows over HTTP of the layer `dist-agent` [default: the node
+    /// The `dist-agent` program to measure, also in the rows over HTTP of the suite `dist-agent` [default: the node
     /// that is built into the benchmarks]
     #[arg(long, value_name = "FILE")]
     pub program: Option<PathBuf>,
     /// The `dist-agent` program of an earlier release: the start of the upgrade, and the baseline of the phases
-    /// `counters` and `compare`. In the layer `dist-agent`, it is the baseline of `http-old-cpu` and `query-all`
+    /// `counters` and `compare`. In the suite `dist-agent`, it is the baseline of `http-old-cpu` and `query-all`
     #[arg(long, value_name = "FILE")]
     pub old_program: Option<PathBuf>,
     /// The nodes' --max-memory. With 1MiB, even the data of a quick trial leaves memory [default: the nodes' own]
@@ -144,12 +144,12 @@ pub struct Disk {
     /// needs the usual AWS_ variables [default: a temporary folder]
     #[arg(long, value_name = "LOCATION")]
     pub repository: Option<String>,
-    /// The time after which a phase fails, in seconds, also in the layer `searches`
+    /// The time after which a phase fails, in seconds, also in the suite `searches`
     #[arg(long, value_name = "SECONDS", default_value_t = 1_800)]
     pub phase_limit: u64,
 }
 
-/// The phases of the layer `disk`, in the order in which they run.
+/// The phases of the suite `disk`, in the order in which they run.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Phase {
     Restart,
@@ -171,13 +171,13 @@ pub enum Phase {
     Compare,
 }
 
-/// The phases and the nodes of the layer `searches`.
+/// The phases and the nodes of the suite `searches`.
 #[derive(clap::Args, Clone)]
-#[command(next_help_heading = "The layer `searches`")]
+#[command(next_help_heading = "The suite `searches`")]
 pub struct Searches {
     /// Runs only these phases, after loading the orders that they need
     #[arg(long, value_name = "PHASE,…", value_delimiter = ',')]
-    #[arg(default_values = ["commands", "backfill", "find", "deletions", "shards"])]
+    #[arg(default_values = ["commands", "backfill", "find", "report", "deletions", "shards"])]
     pub search_phases: Vec<SearchPhase>,
     /// The numbers of shards in the phase `shards`
     #[arg(long, value_name = "COUNT,…", value_delimiter = ',', default_values = ["8", "64"])]
@@ -191,12 +191,13 @@ pub struct Searches {
     pub search_memory: String,
 }
 
-/// The phases of the layer `searches`, in the order in which they run.
+/// The phases of the suite `searches`, in the order in which they run.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SearchPhase {
     Commands,
     Backfill,
     Find,
+    Report,
     Deletions,
     Shards,
 }
@@ -224,7 +225,7 @@ fn number_with_unit(text: &str, unit: &str, max: f64) -> Result<f64, String> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Layer {
+pub enum Suite {
     BatchedComm,
     RaftedValue,
     RaftFleet,
@@ -248,34 +249,34 @@ impl Options {
         if !(0.1..=600.0).contains(&seconds) {
             return Some(format!("--seconds {seconds}: must be between 0.1 and 600"));
         }
-        if self.network.is_given() && self.layer.is_some_and(|layer| layer != Layer::Zones) {
+        if self.network.is_given() && self.suite.is_some_and(|suite| suite != Suite::Zones) {
             let flags = "--delay, --loss, --slow-link and --nodes";
-            return Some(format!("only the layer `zones` uses {flags}; name that layer, or none"));
+            return Some(format!("only the suite `zones` uses {flags}; name that suite, or none"));
         }
         if let Some(earlier) = &self.earlier {
             let given = earlier.display();
-            if self.layer != Some(Layer::Commands) {
-                return Some(format!("--earlier {given}: only the layer `commands` uses this flag; name that layer"));
+            if self.suite != Some(Suite::Commands) {
+                return Some(format!("--earlier {given}: only the suite `commands` uses this flag; name that suite"));
             }
             if !earlier.is_file() {
                 return Some(format!("--earlier {given}: no such file; pass a copy of `target/release/bench`"));
             }
         }
-        if self.layer == Some(Layer::Disk) && (self.profile || self.only.is_some()) {
-            return Some("the layer `disk` has neither --profile nor --only; select its rows with --phases".to_owned());
+        if self.suite == Some(Suite::Disk) && (self.profile || self.only.is_some()) {
+            return Some("the suite `disk` has neither --profile nor --only; select its rows with --phases".to_owned());
         }
-        if self.layer == Some(Layer::Searches) && (self.profile || self.only.is_some()) {
-            return Some("the layer `searches` has neither --profile nor --only; use --search-phases".to_owned());
+        if self.suite == Some(Suite::Searches) && (self.profile || self.only.is_some()) {
+            return Some("the suite `searches` has neither --profile nor --only; use --search-phases".to_owned());
         }
         let Disk { phases, program, old_program, max_memory, .. } = &self.disk;
-        if (!phases.is_empty() || max_memory.is_some()) && self.layer != Some(Layer::Disk) {
-            return Some("only the layer `disk` uses --phases and --max-memory; name that layer".to_owned());
+        if (!phases.is_empty() || max_memory.is_some()) && self.suite != Some(Suite::Disk) {
+            return Some("only the suite `disk` uses --phases and --max-memory; name that suite".to_owned());
         }
-        if (program.is_some() || old_program.is_some()) && !matches!(self.layer, Some(Layer::Disk | Layer::DistAgent)) {
+        if (program.is_some() || old_program.is_some()) && !matches!(self.suite, Some(Suite::Disk | Suite::DistAgent)) {
             let flags = "--program and --old-program";
-            return Some(format!("only the layers `disk` and `dist-agent` use {flags}; name one of them"));
+            return Some(format!("only the suites `disk` and `dist-agent` use {flags}; name one of them"));
         }
-        let adds_points = self.layer == Some(Layer::Disk) && (phases.is_empty() || phases.contains(&Phase::Points));
+        let adds_points = self.suite == Some(Suite::Disk) && (phases.is_empty() || phases.contains(&Phase::Points));
         if self.disk.repository.is_some() && !adds_points {
             return Some("only the phase `points` uses --repository; pass `disk --phases points`".to_owned());
         }
@@ -285,8 +286,8 @@ impl Options {
         if let Some(missing) = program.iter().chain(old_program).find(|file| !file.is_file()) {
             return Some(format!("{}: no such file; pass the path of a `dist-agent` program", missing.display()));
         }
-        if self.profile && self.layer == Some(Layer::Tenfold) {
-            return Some("--profile: the layer `tenfold` draws no flame graphs; name another layer".to_owned());
+        if self.profile && self.suite == Some(Suite::Tenfold) {
+            return Some("--profile: the suite `tenfold` draws no flame graphs; name another suite".to_owned());
         }
         if self.profile { refusal_of_perf() } else { None }
     }

@@ -42,7 +42,8 @@ pub fn measure(options: &Options) -> Result<Vec<Row>> {
 fn on_shared_cluster(options: &Options, phases: &mut Phases<'_>) -> Result<()> {
     let selects = |phase: SearchPhase| options.searches.search_phases.contains(&phase);
     let counts: &[u32] = if selects(SearchPhase::Shards) { &options.searches.shards[..] } else { &[] };
-    let needs_one = selects(SearchPhase::Backfill) || selects(SearchPhase::Find) || selects(SearchPhase::Deletions);
+    let in_one_shard = [SearchPhase::Backfill, SearchPhase::Find, SearchPhase::Report, SearchPhase::Deletions];
+    let needs_one = in_one_shard.into_iter().any(selects);
     let first_count = counts.first().copied().filter(|_| !needs_one).unwrap_or(1);
     let servers = &mut phases.start(if selects(SearchPhase::Backfill) { PLAIN } else { INDEXED })?;
     if !step(phases, servers, "load", &|phases, servers| phases.load(servers, first_count)) {
@@ -56,6 +57,9 @@ fn on_shared_cluster(options: &Options, phases: &mut Phases<'_>) -> Result<()> {
     }
     if selects(SearchPhase::Find) {
         step(phases, servers, "find-1", &|phases, servers| phases.newest(servers, 1));
+    }
+    if selects(SearchPhase::Report) {
+        step(phases, servers, "report", &|phases, servers| phases.report(servers));
     }
     if selects(SearchPhase::Deletions) {
         step(phases, servers, "deletions", &|phases, servers| phases.deletions(servers));

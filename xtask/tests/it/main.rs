@@ -28,7 +28,7 @@ fn wrong_use_exits_with_2_and_says_what_to_do() {
         (&["chaos", "--nodes", "3"], "4..=99"),
         (&["upgrade"], "<OLD_PROGRAM>"),
         (&["bench", "--seconds", "0"], "between 0.1 and 600"),
-        (&["bench", "--phases", "split"], "only the layer `disk`"),
+        (&["bench", "--phases", "split"], "only the suite `disk`"),
         (&["bench", "disk", "--old-program", "/does/not/exist"], "no such file"),
         (&["dist", "--crates", "--check"], "cannot be used with"),
     ];

@@ -34,6 +34,12 @@ impl Orders {
         (0..PAGE_ROWS).map(|row| self.get(last - row * self.customers())).collect()
     }
 
+    /// Returns the number and the total cents of the orders of all customers but this one.
+    pub fn totals_without(self, customer: &str) -> [u64; 2] {
+        let others = (1..=self.0).map(|number| self.get(number)).filter(|order| order.customer != customer);
+        others.fold([0, 0], |[count, cents], order| [count + 1, cents + order.cents])
+    }
+
     /// Returns the statements that store the orders in PostgreSQL.
     pub fn sql(self) -> String {
         let (count, customers) = (self.0, self.customers());

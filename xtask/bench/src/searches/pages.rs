@@ -22,14 +22,22 @@ use crate::protocols::requests::{Http, PATIENT, Request};
 use crate::protocols::selects::{Select, Selects};
 
 const POSTGRES_CONNECTIONS: usize = 16;
+/// The report omits this customer's orders.
+const OMITTED: &str = "c0";
 
 /// A search over HTTP.
 pub struct Search {
     path: String,
     body: String,
     request: Request,
+    expected: Expected,
+}
+
+enum Expected {
     /// The correct answer, up to the end of its rows.
-    expected: String,
+    Rows(String),
+    /// The count and the sum of the only group.
+    Totals([u64; 2]),
 }
 
 impl Search {
@@ -50,6 +58,14 @@ impl Search {
         vec![Search::new("unpaid", "", &rows, |order| order.placed.to_string())]
     }
 
+    /// Returns a report that tests, groups and adds up all orders.
+    pub fn report(orders: Orders) -> Vec<Search> {
+        let path = format!("/v1/find/{OTHERS}/order/-/count");
+        let body = format!(r#"{{"where":[["customer","!=","{OMITTED}"]],"by":["is_paid"],"of":["cents"]}}"#);
+        let request = Request::new("POST", &path, &body, PATIENT);
+        vec![Search { path, body, request, expected: Expected::Totals(orders.totals_without(OMITTED)) }]
+    }
+
     fn new(index: &str, fields: &str, rows: &[Order], value: fn(&Order) -> String) -> Search {
         let path = format!("/v1/find/{OTHERS}/order/{index}");
         let body = format!(r#"{{{fields}"query":{{"summary":{{}}}}}}"#);
@@ -58,12 +74,25 @@ impl Search {
             format!(r#"{{"key":"{}","value":{},"answer":{}}}"#, order.key, value(order), order.summary())
         };
         let expected = format!(r#"{{"agents":[{}]"#, Vec::from_iter(rows.iter().map(row)).join(","));
-        Search { path, body, request, expected }
+        Search { path, body, request, expected: Expected::Rows(expected) }
     }
 
     async fn run(&self, http: &Http, caller: u64) -> Result<()> {
-        let mut text = http.insist(caller, &self.request).await?;
-        if text.starts_with(&self.expected) {
+        let text = http.insist(caller, &self.request).await?;
+        match &self.expected {
+            Expected::Rows(expected) => self.check_rows(http, caller, text, expected).await,
+            Expected::Totals(expected) => {
+                let answer: Value = serde_json::from_str(&text)?;
+                let group = &answer["groups"][0];
+                let is_right = group["count"] == expected[0] && group["of"]["cents"]["sum"] == expected[1];
+                ensure!(is_right, "the report is {answer}, but its count and sum must be {expected:?}");
+                Ok(())
+            }
+        }
+    }
+
+    async fn check_rows(&self, http: &Http, caller: u64, mut text: String, expected: &str) -> Result<()> {
+        if text.starts_with(expected) {
             return Ok(());
         }
         // A page may be short. The search then includes the requests for the remaining rows.
@@ -76,7 +105,7 @@ impl Search {
             let path = format!("{}?limit={left}&cursor={cursor}", self.path);
             text = http.insist(caller, &Request::new("POST", &path, &self.body, PATIENT)).await?;
         }
-        let expected: Value = serde_json::from_str(&format!("{}}}", self.expected))?;
+        let expected: Value = serde_json::from_str(&format!("{expected}}}"))?;
         let found = Value::Array(rows);
         ensure!(found == expected["agents"], "{} has found {found} instead of {expected}", self.body);
         Ok(())
@@ -120,6 +149,14 @@ impl<'a> Pages<'a> {
             Select::new(&orders.get(customer).customer, &rows)
         };
         Ok(Pages::Postgres(Box::new(cluster), pool, (0..orders.customers()).map(page).collect()))
+    }
+
+    /// Stores the orders in a running PostgreSQL. Its callers ask for the report of [`Search::report`].
+    pub fn of_postgres_report(runtime: &Runtime, cluster: Cluster, orders: Orders) -> Result<Self> {
+        let select = "SELECT count(*), sum(cents) FROM orders WHERE customer <> $1 GROUP BY is_paid";
+        let pool = runtime.block_on(Selects::connect(cluster.client_address()?, 1, &orders.sql(), select))?;
+        let totals = orders.totals_without(OMITTED).map(|total| total.to_string());
+        Ok(Pages::Postgres(Box::new(cluster), pool, Arc::new([Select::new(OMITTED, &[totals.to_vec()])])))
     }
 
     /// Returns the duration of a single search, in milliseconds.

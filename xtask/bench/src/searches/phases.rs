@@ -1,4 +1,4 @@
-//! The phases of the layer `searches`. Orders are written with little memory, so that most of them are parked. The
+//! The phases of the suite `searches`. Orders are written with little memory, so that most of them are parked. The
 //! searches for a customer get more memory, so that the nodes can cache their tables, as PostgreSQL does.
 
 use std::path::{Path, PathBuf};
@@ -167,6 +167,24 @@ impl<'a> Phases<'a> {
         if few.is_some() {
             self.add_cost("find-size-cpu", &measured[0], &measured[2]);
         }
+        Ok(())
+    }
+
+    /// Lets one caller ask for a report over all orders.
+    pub fn report(&mut self, servers: &mut Servers) -> Result<()> {
+        self.switch(servers, self.for_searches(INDEXED)?)?;
+        let start_postgres = || {
+            let cluster = Cluster::start(Side::PostgresChats { connections: 1 }, Path::new(""))?;
+            Pages::of_postgres_report(&self.runtime, cluster, self.orders)
+        };
+        let postgres = has_postgres(self.scripts.path())?.then(start_postgres).transpose()?;
+        wait_until_quiet(servers)?;
+        let ours = Pages::of_nodes(servers, Search::report(self.orders))?;
+        let measured = self.take_turns(&[("HTTP", Some(&ours)), ("PostgreSQL", postgres.as_ref())], 1)?;
+        self.run.add(match postgres {
+            Some(_) => Row::against("report-cpu", "us", measured[0].cpu(), ("PostgreSQL", measured[1].cpu()), None),
+            None => Row::alone("report-cpu", "us", measured[0].cpu(), None),
+        });
         Ok(())
     }
 

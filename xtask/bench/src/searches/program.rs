@@ -77,7 +77,7 @@ order!(indexed {
 pub fn with_orders(node: NodeBuilder) -> NodeBuilder {
     match std::env::var(VARIABLE).unwrap_or_default().as_str() {
         PLAIN => node.agent::<plain::Order>(),
-        INDEXED => node.agent::<indexed::Order>(),
+        INDEXED => node.agent::<indexed::Order>().show_state::<indexed::Order>(),
         _ => node,
     }
 }

@@ -1,4 +1,4 @@
-//! Commands to agents when the nodes are as far apart as regions. The layer `zones` does the measuring.
+//! Commands to agents when the nodes are as far apart as regions. The suite `zones` does the measuring.
 
 use std::time::Duration;
 
