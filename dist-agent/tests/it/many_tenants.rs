@@ -5,6 +5,7 @@ use std::time::Duration;
 use dist_agent::modules::{Counter, CounterCommand};
 use dist_agent::{AgentError, Agents};
 use futures_util::future::join_all;
+use testkit::fleet::DELAY;
 use tokio::time::{Instant, sleep};
 
 use crate::decided::lead;
@@ -86,8 +87,9 @@ async fn unlimited_tenants_need_no_grants_and_a_first_limit_or_a_deletion_still_
         };
         times.push((timed().await, timed().await));
     }
-    // The first rounds fill the cache. A grant would more than double the time of a creation.
-    assert!(times[8..].iter().all(|(creation, command)| *creation <= command.mul_f64(1.5)), "{times:?}");
+    // The first rounds fill the cache. A grant would add at least a round trip to each later creation.
+    let (creations, commands): (Vec<_>, Vec<_>) = times[8..].iter().copied().unzip();
+    assert!(creations.iter().sum::<Duration>() < commands.iter().sum::<Duration>() + 12 * DELAY, "{times:?}");
 
     other.quotas().put("a", Some(6), TIMEOUT).await.unwrap();
     sleep(Duration::from_secs(5)).await;
