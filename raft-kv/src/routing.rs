@@ -13,13 +13,20 @@ pub(crate) mod subscribers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use self::request::TimeLimit;
 use crate::hash::{HashRange, KeyHash, Remainder};
 use crate::keyspaces::{KeyspaceRecord, KeyspaceState, Table};
 use crate::policy::Policy;
 use crate::shard::{Destination, ShardId};
+
+/// A page of a restore waits at most this part of its timeout for a move, so that a stuck move cannot fail the restore.
+const WAITING_DIVISOR: u32 = 8;
+const MAX_WAIT_FOR_MOVE: Duration = Duration::from_secs(5);
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The routing table of this process.
 #[derive(Debug, Default)]
@@ -46,6 +53,8 @@ pub(crate) struct Route {
     pub(crate) is_serving: bool,
     /// The number of splits and merges in progress.
     pub(crate) moves: usize,
+    /// The numbers of the shards from which keys are being copied.
+    sources: Vec<u64>,
     /// The shards, sorted by hash range. The list comes from the `keyspaces` group, and is updated locally when a shard
     /// redirects a request.
     pub(crate) shards: Vec<RouteShard>,
@@ -83,6 +92,19 @@ impl Routing {
     /// Returns the revision of the table; 0 until the first table has arrived.
     pub(crate) fn revision(&self) -> u64 {
         self.routes.load().revision
+    }
+
+    /// Delays a page of a restore while the shard of `hash` is split or merged.
+    ///
+    /// A move keeps the names of changed keys in memory, until it has copied these keys again. A restore is sorted by
+    /// hash, so it writes to a single shard, and as fast as a move copies. Without a delay, the move would never catch
+    /// up, and the names would fill the memory.
+    pub(crate) async fn yield_to_move(&self, keyspace: &str, hash: KeyHash, timeout: Duration) {
+        let limit = TimeLimit::new(MAX_WAIT_FOR_MOVE.min(timeout / WAITING_DIVISOR));
+        let is_moving = |route: Arc<Route>| route.shard(hash).is_some_and(|own| route.sources.contains(&own.number));
+        while self.get(keyspace).is_some_and(is_moving) && !limit.is_over() {
+            limit.pause(MOVE_POLL_INTERVAL).await;
+        }
     }
 
     /// Replaces the current table if `table` is newer. An older table, which may arrive late, is ignored.
@@ -137,6 +159,7 @@ impl Route {
             policy: keyspace.policy,
             is_serving: keyspace.state == KeyspaceState::Serving,
             moves: keyspace.moves.len(),
+            sources: keyspace.moves.values().filter(|one| !one.is_owned()).map(|one| one.source).collect(),
             shards,
         }
     }
@@ -177,6 +200,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::keyspaces::move_state::Move;
 
     fn keyspace(name: &str, ranges: Vec<HashRange>) -> KeyspaceRecord {
         KeyspaceRecord {
@@ -201,6 +225,24 @@ mod tests {
 
     fn names(routing: &Routing) -> Vec<String> {
         routing.all().iter().map(|route| route.name.clone()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restore_waits_for_a_move_of_its_shard_but_not_for_ever() {
+        let (routing, halves, mut splitting) = (Routing::default(), HashRange::divide(2), table(1, &["a"]));
+        splitting.keyspaces.get_mut(&1).unwrap().moves.insert(9, Move::split(1, 2, HashRange::divide(4)[3]));
+        routing.install(splitting);
+        let waited_ms = async |half: usize, seconds| {
+            let start = tokio::time::Instant::now();
+            routing.yield_to_move("a", halves[half].lower(), Duration::from_secs(seconds)).await;
+            start.elapsed().as_millis()
+        };
+        assert_eq!([waited_ms(0, 40).await, waited_ms(1, 8).await, waited_ms(1, 3_600).await], [0, 1_000, 5_000]);
+        let end_the_move = async {
+            tokio::time::sleep(Duration::from_millis(180)).await;
+            routing.install(table(2, &["a"]));
+        };
+        assert_eq!(tokio::join!(waited_ms(1, 40), end_the_move).0, 200);
     }
 
     #[test]

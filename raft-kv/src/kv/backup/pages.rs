@@ -120,6 +120,9 @@ impl Kv {
                 let route = route.map_err(|error| after_entries(total.handled, error))?;
                 let range_of = |hash: KeyHash| route.shard(hash).map_or(HashRange::ALL, |shard| shard.range);
                 let Some((hash, entries)) = next_part(&page.entries, total.handled, range_of) else { return Ok(total) };
+                if total.handled == 0 {
+                    self.dispatcher.routing.yield_to_move(keyspace, hash, timeout).await;
+                }
                 let target = Target { keyspace, id: None, type_name: &page.type_name, key: "", hash };
                 let part = Import { schema: page.schema, entries, replaces };
                 let done = page.pages.write(&self.dispatcher, target, part, limit).await;

@@ -84,6 +84,9 @@ impl<K: KeyedValue> Keyspace<K> {
     /// Returns the results with their positions. A command without a result has not run, and must be sent alone.
     async fn send_block(&self, mut block: Vec<Encoded>, timeout: Duration) -> Vec<(usize, Restored<K>)> {
         let mut results = Vec::with_capacity(block.len());
+        let first = TimeLimit::new(timeout);
+        self.dispatcher.routing.yield_to_move(&self.name, block[0].hash, timeout).await;
+        let timeout = first.left();
         // A shard runs at least the first command. It may leave the rest, for instance after a split.
         while !block.is_empty() {
             let mut entries = RowBatch::default();
