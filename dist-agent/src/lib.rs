@@ -3,7 +3,7 @@
 //! [Flags and settings]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/settings.md
 //! [console]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/commands.md#dev
 //! [tutorial]: https://github.com/dist-agent/dist-agent/blob/main/docs/start.md
-//! [web page]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/operations.md#watch-a-cluster
+//! [web page]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/monitoring.md#watch-a-cluster
 //! [Operating a cluster]: https://github.com/dist-agent/dist-agent/blob/main/docs/operate/operations.md
 //! [Guarantees]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/guarantees.md
 //! [live worker]: https://github.com/dist-agent/dist-agent/blob/main/raft-fleet/workers/README.md

@@ -173,15 +173,3 @@ async fn drops_are_recorded_by_their_reason() {
     assert_eq!(a.peers()[0].traffic.messages_dropped, by_reason);
     drop(full);
 }
-
-/// Checks that docs/reference/metrics.md lists every metric.
-#[test]
-fn the_page_on_metrics_names_every_one() {
-    let page = testkit::page("docs/reference/metrics.md");
-    let source = include_str!("../../src/stats.rs");
-    let names: Vec<_> = source.split('"').filter(|text| text.starts_with("batched_comm_")).collect();
-    assert_eq!(names.len(), 16);
-    for name in names {
-        assert!(page.contains(&format!("`{name}`")), "{name}");
-    }
-}

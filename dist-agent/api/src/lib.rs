@@ -3,6 +3,8 @@
 
 #[cfg(feature = "json")]
 mod released;
+#[cfg(all(test, feature = "json"))]
+mod route_tables;
 #[cfg(feature = "json")]
 mod openapi;
 #[cfg(feature = "json")]

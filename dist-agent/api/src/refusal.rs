@@ -7,11 +7,11 @@ use crate::code::Code;
 /// A row is `Reason = name, code, retry delay in ms, remedy`. The remedy is `None` if lasting refusals are no problem
 /// of the cluster, or if another problem already reports their cause.
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $reason:ident = $name:literal, $code:ident, $retry_ms:expr, $remedy:expr;)*) => {
+    ($(#[doc = $doc:literal] $reason:ident = $name:literal, $code:ident, $retry_ms:expr, $remedy:expr;)*) => {
         /// The limit or condition that has kept a valid request from running. Several reasons share one [`Code`].
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[non_exhaustive]
-        pub enum RefusalReason { $($(#[$doc])* $reason,)* }
+        pub enum RefusalReason { $(#[doc = $doc] $reason,)* }
 
         impl RefusalReason {
             /// All reasons. The index of each is `reason as usize`.
@@ -38,6 +38,10 @@ macro_rules! reasons {
             }
         }
 
+        /// The comment of each reason, for the manual.
+        #[cfg(all(test, feature = "json"))]
+        const CAUSES: &[&str] = &[$($doc),*];
+
         /// Distinguishes errors that have the same code. Newer nodes may send further values.
         #[cfg(feature = "json")]
         #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
@@ -48,7 +52,7 @@ macro_rules! reasons {
             NotPaused,
             /// The backup cannot continue, but a new backup may succeed.
             BackUpAgain,
-            $($(#[$doc])* $reason,)*
+            $(#[doc = $doc] $reason,)*
             /// A user's token has expired. A new token may be accepted.
             TokenExpired,
             /// A detail that only a newer node knows.
@@ -79,7 +83,7 @@ reasons! {
         Some("It has too many open requests: look for slow clients, raise --max-open-requests, or add a node");
     /// The node gets more requests than it can read in time.
     Flood = "flood", Overloaded, Some(1_000),
-        Some("It gets more requests than it can read: send commands in batches, raise --threads, or add a node");
+        Some("It gets more requests than it can read: send commands in batches, use --threads several, or add a node");
     /// The node's memory for large request bodies is in use.
     LargeBodies = "large_bodies", Overloaded, Some(1_000),
         Some("It has no room for further large requests: send fewer at a time, or add a node");
@@ -93,10 +97,10 @@ reasons! {
     /// Too many handlers of the module are slow, and still running.
     SlowHandlers = "slow_handlers", NoLeader, None,
         Some("Handlers do not return: correct the module that the errors name, and restart the nodes");
-    /// The agent has too many pending effects.
+    /// The agent has too many pending effects, or its backlog for a sink is full.
     PendingEffects = "pending_effects", Overloaded, Some(1_000),
         Some("Agents have too many pending effects: `ctl effects` shows why they wait");
-    /// The agent or key remembers the maximum number of clients with numbered idempotency keys.
+    /// The agent or key remembers the maximum number of clients with numbered idempotency keys, before forms 5.
     IdempotencyKeys = "idempotency_keys", Overloaded, Some(60_000),
         Some("Agents or keys remember too many clients: reuse the client names in numbered idempotency keys");
     /// The node applies rate limits to the maximum number of agents or end users.
@@ -140,15 +144,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_is_sent_under_its_name_and_is_in_the_manual() {
-        let page = testkit::page("docs/reference/refusals.md");
+    fn each_reason_is_sent_under_its_name() {
         for &reason in RefusalReason::ALL {
-            let (name, code) = (reason.name(), reason.code());
-            assert_eq!(serde_json::to_value(Detail::from(reason)).unwrap(), name);
-            assert!(code.status() != 429 || reason.retry_after().is_some(), "{name}");
-            let start = format!("| `{name}` | {} `{}` |", code.status(), code.name());
-            let row = page.lines().find(|row| row.starts_with(&start));
-            assert_eq!(row.map(|row| row.contains("`requests_refused`")), Some(reason.remedy().is_some()), "{start}");
+            assert_eq!(serde_json::to_value(Detail::from(reason)).unwrap(), reason.name());
+            assert!(reason.code().status() != 429 || reason.retry_after().is_some(), "{reason:?}");
         }
+    }
+
+    #[test]
+    fn generate_the_table_of_reasons() {
+        let rows = RefusalReason::ALL.iter().zip(CAUSES).map(|(reason, cause)| {
+            let error = format!("{} `{}`", reason.code().status(), reason.code().name());
+            let remedy = reason.remedy().map(|remedy| remedy.split_once(": ").map_or(remedy, |(_, advice)| advice));
+            [format!("`{}`", reason.name()), error, (*cause).to_owned(), remedy.unwrap_or_default().to_owned()]
+        });
+        let heads = ["`detail`", "status and `error`", "cause", "remedy in `requests_refused`"];
+        testkit::generated_table("docs/reference/refusals.md", "reasons", heads, rows);
     }
 }

@@ -75,17 +75,19 @@ routes! {
         headers: &[LastEventId], media: Some(EVENTS), errors: &[409], is_for_users: true;
     /// Reads the state of an agent linearizably, without running the agent's code. A missing agent is not an error.
     AGENT = GET "/v1/agents/{quota}/{module}/{key}", READ, agents::inspect(StoredAgentQuery, ()) -> StoredAgent;
-    /// Reads a page of one collection of an agent, in the order of its keys. The module must show its state.
+    /// Reads a page of one collection of an agent, in the order of its keys. Unless the module shows its state, the
+    /// status is 403.
     ROWS = GET "/v1/agents/{quota}/{module}/{key}/collections/{name}", READ, agents::rows(RowPageQuery, ()) -> RowPage;
-    /// Ends an agent: deletes its state, rows, timers, messages, pending effects and dead letters. A missing agent
-    /// gives 404.
+    /// Ends an agent: deletes its state, rows, timers, messages, pending effects and dead letters. Its history stays.
+    /// Effects that a node has already picked up may still be delivered. A missing agent gives 404.
     END_AGENT = DELETE "/v1/agents/{quota}/{module}/{key}", WRITE, agents::end((), ()) -> (),
         headers: &[IdempotencyKey, Keep], statuses: &[204];
     /// Lists the agents of all quotas. A page may be empty although more pages follow.
     ALL_AGENTS = GET "/v1/agents", READ, agents::list_all(AllAgentsQuery, ()) -> AgentList;
-    /// Lists the agents of a quota.
+    /// Lists the agents of a quota. With `dead_letters=true` or `effects_waiting=true`, only those with dead letters or
+    /// pending effects.
     AGENTS = GET "/v1/agents/{quota}", READ, agents::list(AgentListQuery, ()) -> AgentList;
-    /// Ends all of a quota's agents of one module, or of all modules.
+    /// Ends a quota's agents of one `module`, or with `all=true` those of all modules.
     END_AGENTS = DELETE "/v1/agents/{quota}", WRITE, agents::delete(AgentDeleteQuery, ()) -> (), statuses: &[204];
 
     /// Finds agents by an index. The rows are sorted by value, and then by key. Each page reflects all commands that
@@ -102,7 +104,8 @@ routes! {
     CHECK_INDEXES = GET "/v1/indexes/{quota}/{module}/check", READ,
         agents::indexes::check(CursorQuery, ()) -> CheckedIndexes, errors: &[409];
 
-    /// Lists an agent's pending effects and dead letters, the oldest first.
+    /// Lists an agent's pending effects and dead letters, the oldest first. Only admins get `payload`, or
+    /// `payload_base64` if it is not text. A backlog is one entry, with the number `deliveries` and no payload.
     EFFECTS = GET "/v1/agents/{quota}/{module}/{key}/effects", READ, agents::effects::list((), ()) -> Effects;
     /// Turns one pending effect into a dead letter.
     GIVE_UP = POST "/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", WRITE,
@@ -128,7 +131,8 @@ routes! {
     /// Measures the history of each quota and module. This reads all histories, so it may need a long timeout.
     HISTORY_USAGE = GET "/v1/history_usage", ADMIN,
         agents::history::usage(HistoryUsageQuery, ()) -> HistoryUsage, errors: &[409];
-    /// Sets how long the changes of a module's agents are kept. The module `*` stands for all without a setting.
+    /// Sets how long the changes of a module's agents are kept, such as `30d`. `off` deletes them. The module `*`
+    /// stands for all without a setting.
     KEEP_HISTORY = PUT "/v1/history/{module}", ADMIN, agents::history::keep((), KeepHistory) -> (), statuses: &[204];
     /// Reads a page of an agent's changes, the newest first. Values are included only if the module shows its state.
     HISTORY = GET "/v1/agents/{quota}/{module}/{key}/history", ADMIN,
@@ -148,13 +152,14 @@ routes! {
     REWIND = POST "/v1/agents/{quota}/{module}/{key}/rewind", ADMIN,
         agents::history::rewind((), Rewind) -> RewindResult;
     /// Erases an agent with its rows, history, messages and remembered replies. The request waits for pending effects,
-    /// and is refused while dead letters remain. A missing agent is not an error.
+    /// and is rejected while dead letters remain; `force=true` drops both. A missing agent is not an error.
     ERASE = POST "/v1/agents/{quota}/{module}/{key}/erase", WRITE,
         agents::erasure::erase(EraseQuery, ()) -> (), statuses: &[204];
     /// Deletes an agent's history, kept messages and remembered replies. The agent stays. A retry forgets again.
     FORGET = POST "/v1/agents/{quota}/{module}/{key}/forget", WRITE,
         agents::erasure::forget((), ()) -> (), statuses: &[204];
-    /// Starts to remove deleted data from the files of all nodes, or returns the progress.
+    /// Starts to remove deleted data from the files of all nodes. Repeat the request with `since` from the answer,
+    /// until `running` is empty.
     PURGE = POST "/v1/purge", ADMIN, agents::erasure::purge((), Purge) -> Purged;
     /// Lists the modules whose program still reads older versions.
     CONVERTIBLE = GET "/v1/convert", READ, upgrade::convertible((), ()) -> Convertible;
@@ -168,7 +173,7 @@ routes! {
     QUOTA = GET "/v1/quotas/{quota}", READ, quotas::read((), ()) -> QuotaRow;
     /// Creates a quota, or changes its limits.
     PUT_QUOTA = PUT "/v1/quotas/{quota}", ADMIN, quotas::put((), Limits) -> (), statuses: &[204];
-    /// Deletes a quota. Its agents end within a minute.
+    /// Deletes a quota. Commands get 404 immediately. Its agents end within a minute, or later if they are millions.
     DELETE_QUOTA = DELETE "/v1/quotas/{quota}", ADMIN, quotas::delete((), ()) -> (), statuses: &[204];
 
     /// Lists the keys of a keyspace, sorted bytewise, or watches them.
@@ -181,7 +186,7 @@ routes! {
     PUT_KEY = PUT "/v1/kv/{keyspace}/{key}", WRITE, kv::put((), ()) -> (), takes_bytes: true,
         headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep, ExpiresIn], statuses: &[204], errors: &[412, 415],
         answer_headers: &["etag", ExpiresIn.name(), LEADER];
-    /// Removes a key.
+    /// Removes a key. A missing key is not an error.
     DELETE_KEY = DELETE "/v1/kv/{keyspace}/{key}", WRITE, kv::delete((), ()) -> (),
         headers: &[IfMatch, IfNoneMatch, IdempotencyKey, Keep], statuses: &[204], errors: &[412],
         answer_headers: &[LEADER];
@@ -211,20 +216,21 @@ routes! {
     /// Lists the Raft groups, sorted by name.
     GROUPS = GET "/v1/groups", READ, cluster::groups(PageQuery, ()) -> GroupList;
     /// Returns whether you can safely stop any one node now. That is safe if every Raft group has all its replicas, and
-    /// all replicas are voters and have caught up.
+    /// all replicas are voters and have caught up. A group with fewer than 3 replicas can become unavailable even then.
     REDUNDANCY = GET "/v1/redundancy", READ, cluster::redundancy((), ()) -> Redundancy;
     /// Lists the groups and registries of live workers (supervised async tasks), with one row per node.
     WORKERS = GET "/v1/workers", READ, workers::workers(PageQuery, ()) -> Workers;
     /// Lists the modules, sorted by name.
     MODULES = GET "/v1/modules", READ, about::modules((), ()) -> ModuleList;
-    /// Returns the name and rights of the calling client.
+    /// Returns the name and rights of the calling client, and the answering node. A client that is limited to certain
+    /// quotas may call it, too.
     WHO_AM_I = GET "/v1/whoami", READ, about::whoami((), ()) -> WhoAmI;
 
     /// Lists the problems of the cluster, with commands to fix them. The status is 200 even if there are problems.
     HEALTH = GET "/v1/health", READ, health::health((), ()) -> Health;
-    /// Returns each node's statistics for the last ten minutes, as a series of samples.
+    /// Returns each node's statistics for the last ten minutes, with a sample every 2 s.
     STATS = GET "/v1/stats", READ, numbers::stats(StatsQuery, ()) -> Stats;
-    /// Lists the keys with the most requests.
+    /// Lists the keys with the most requests in the last few seconds.
     HOT = GET "/v1/hot", READ, numbers::hot((), ()) -> Hot;
     /// Streams the events of the cluster, as soon as this node notices them. The first event is `listening`. If you
     /// fetch lists such as `/v1/nodes` after it, you miss no change. A slow client gets the event `missed`.
@@ -233,9 +239,10 @@ routes! {
 
     /// Returns whether the nodes can be downgraded, and until when.
     UPGRADE = GET "/v1/upgrade", ADMIN, upgrade::read((), ()) -> Upgrade;
-    /// Puts upgrades on hold, or ends the hold. A hold keeps an upgrade reversible, unless it is already released.
+    /// Puts upgrades on hold, or ends the hold. A hold keeps an upgrade reversible, unless it is already final.
     HOLD_UPGRADE = PUT "/v1/upgrade", ADMIN, upgrade::hold((), Hold) -> Upgrade;
-    /// Releases the upgrade, so that no node can be downgraded. Waits until the agents' shards use the new format.
+    /// Finalizes the upgrade, so that no node can be downgraded. Waits until the agents' shards use the new format.
+    /// After a 504, repeat the request.
     RELEASE_UPGRADE = POST "/v1/upgrade/release", ADMIN, upgrade::release((), ()) -> Upgrade;
     /// Returns a plan to recover the Raft groups that lost their majority. It contacts every node, and changes nothing.
     RECOVERY_PLAN = GET "/v1/recovery", ADMIN, recovery::plan((), ()) -> Recovery, is_early: true, errors: &[504];
@@ -255,21 +262,24 @@ routes! {
     SAVED_VALUES = GET "/v1/backup/values", ADMIN, backup::values(SavedValuesQuery, ()) -> (), media: Some(BYTES),
         errors: &[409];
     /// Returns one block of a backup, in the format of `ctl backup`. Unless the block is the last, the header
-    /// `Next-Cursor` has the cursor of the next block.
+    /// `Next-Cursor` has the cursor of the next block. If an error has the `detail` `not_paused`, retry. With
+    /// `back_up_again`, begin a new backup.
     BACKUP = GET "/v1/backup", ADMIN, backup::read(BackupQuery, ()) -> (), media: Some(BYTES), errors: &[409],
         answer_headers: &[NEXT_CURSOR];
     /// Compares the types in a backup with those of this node's program. It changes nothing.
     CHECK_TYPES = POST "/v1/restore/types", ADMIN, backup::check_types((), CheckTypes) -> TypeConflicts;
     /// Records that a restore begins. Until its end, it is a problem in `GET /v1/health`. It is safe to retry.
     BEGIN_RESTORE = POST "/v1/restore/begin", ADMIN, backup::begin((), BeginRestore) -> RestoreState, errors: &[409];
-    /// Records that a restore has ended, and lifts its block on clients. It is safe to retry.
+    /// Records that a restore has ended, and lifts its block on clients. Without `name`, all restores end. It is safe
+    /// to retry.
     END_RESTORE = POST "/v1/restore/end", ADMIN, backup::end((), EndRestore) -> RestoreState;
     /// Lists the restores that have begun and not ended.
     UNFINISHED_RESTORES = GET "/v1/restore/unfinished", ADMIN, backup::unfinished((), ()) -> UnfinishedRestores;
     /// Restores one block of a backup. It is safe to retry after any error.
     RESTORE = POST "/v1/restore", ADMIN, backup::restore(RestoreQuery, ()) -> RestoreCounts,
         takes_bytes: true, errors: &[404];
-    /// Lets the timers and effects of restored agents continue. Send it after all blocks. It is safe to retry.
+    /// Starts the timers and effects of agents that were restored with `hold=true`. Send it after all blocks. It is
+    /// safe to retry.
     RELEASE_AGENTS = POST "/v1/restore/release", ADMIN, backup::release((), Release) -> (), statuses: &[204];
     /// Lists, sends or drops the dead letters that were pending effects in a restored backup. Each request examines a
     /// page of all agents. It is safe to retry.
@@ -287,7 +297,7 @@ routes! {
 
     /// Returns the OpenAPI description of all routes.
     OPENAPI = GET "/v1/openapi.json", READ, openapi((), ()) -> (), media: Some("application/json");
-    /// Returns 200 if the process is alive.
+    /// Returns 200 while the process runs, even while it replays its log.
     ALIVE = GET "/healthz", ANYONE, healthz((), ()) -> (), is_early: true;
     /// Returns 200 if this node serves requests, and it is safe to restart another node. The node's replicas must be
     /// voters and have caught up, or have made no progress for 60 s. Until then, the error names the missing replicas.
@@ -304,17 +314,6 @@ routes! {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_manual_names_these_routes_with_their_roles() {
-        let pages = [testkit::page("docs/reference/http.md"), testkit::page("docs/reference/http-admin.md")].concat();
-        for Route { method, path, role, .. } in ALL {
-            let role = role.map_or_else(|| "| everybody |".to_owned(), |role| format!("| {role} |"));
-            let requests = ["`", "?"].map(|end| format!("`{method} {path}{end}"));
-            let is_it = |line: &str| line.contains(&role) && requests.iter().any(|request| line.contains(request));
-            assert!(pages.lines().any(is_it), "add a row to the manual: {method} {path} {role}");
-        }
-    }
 
     #[test]
     fn a_call_encodes_its_parts_and_omits_unset_parameters() {

@@ -294,7 +294,7 @@ pub(crate) enum CtlCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Shows whether an upgrade can be rolled back. Can also put the upgrade on hold, or release it (make it final)
+    /// Shows whether an upgrade can be rolled back. Can also put the upgrade on hold, or finalize it (`release`)
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
     /// Recovers groups that have permanently lost their majority. Any data that was only on the lost nodes is lost
@@ -345,7 +345,7 @@ pub(crate) enum UpgradeCommand {
     /// versions differ between the nodes
     Status,
     /// Puts the upgrade on hold, so that it can still be rolled back. During the hold, the nodes write only data that
-    /// the previous program can read. They refuse requests that use a new module, a new kind of command, or a new field
+    /// the previous program can read. They reject requests that use a new module, a new kind of command, or a new field
     /// of a command
     Hold {
         /// End the hold

@@ -50,6 +50,9 @@ pub(crate) const COMMIT: Option<&str> = option_env!("DIST_AGENT_COMMIT");
 /// The default of `--sink-stop-timeout` with `--app`. Its tasks are sinks, and often wait for a language model.
 const APP_SINK_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A heading in `--help`.
+const OTHER_NODES: &str = "Other nodes";
+
 /// The last line of `--help`. Several releases have the same version number, and scripts parse `--version`.
 fn build() -> String {
     format!("Built from commit {}, with forms {}.", COMMIT.unwrap_or("unknown"), Forms::NEWEST)
@@ -111,49 +114,35 @@ pub(crate) enum Command {
 /// Runs a node.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NodeArgs {
-    /// The node's name: 1 to 128 characters from A-Z a-z 0-9 _ . - (the node's certificate must have this name; the
-    /// name also decides which replicas the node gets)
+    /// The node's name: 1 to 128 characters from A-Z a-z 0-9 _ . and -. The node's certificate must have this name
     #[arg(long, env = "DIST_AGENT_NAME", value_parser = node_name)]
     pub(crate) name: String,
     /// The node's zone, such as a data centre. The replicas of a group are spread over zones
     #[arg(long, env = "DIST_AGENT_ZONE", default_value = "")]
     pub(crate) zone: String,
-    /// The address or host name on which this node listens for other nodes (UDP)
-    #[arg(long, env = "DIST_AGENT_LISTEN", value_name = "HOST:PORT", default_value = "127.0.0.1:7101",
-        value_parser = host_address)]
-    pub(crate) listen: HostAddress,
-    #[command(flatten)]
-    pub(crate) http: HttpArgs,
-    /// The address that other nodes use to reach this node, if it differs from --listen
-    #[arg(long, env = "DIST_AGENT_ADVERTISE", value_name = "HOST:PORT", value_parser = host_address)]
-    pub(crate) advertise: Option<HostAddress>,
-    /// The directory for the node's data
+    /// The directory for the node's data. Required without --memory
     #[arg(long, env = "DIST_AGENT_DATA_DIR", value_name = "DIR", required_unless_present = "memory")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Keep all data in memory. The cluster loses its data when a majority of its nodes stops
     #[arg(long, env = "DIST_AGENT_MEMORY", conflicts_with = "data_dir", value_parser = BoolishValueParser::new())]
     pub(crate) memory: bool,
     /// Immediately take the place of an unreachable node that has the same name as this node. Use this if the old
-    /// node's data is lost. By default, this node waits until the old one is declared dead
+    /// node's data is lost. By default, this node waits ten minutes, until the old one is declared dead
     #[arg(long, env = "DIST_AGENT_REPLACE", value_parser = BoolishValueParser::new())]
     pub(crate) replace: bool,
-    #[command(flatten)]
-    pub(crate) others: SeedArgs,
     /// The number of replicas of every Raft group: 3, 5 or 7, to survive the loss of 1, 2 or 3 nodes. Use the same
     /// value on all nodes. While they differ, the highest value counts
     #[arg(long, env = "DIST_AGENT_REPLICAS", value_name = "N", default_value = "3", value_parser = replicas)]
     pub(crate) replicas: u32,
-    #[command(flatten)]
-    pub(crate) certificates: CertificateArgs,
     /// A TOML file with settings. Its keys are the flag names without "--". Flags and environment variables override
     /// the file
     #[arg(long, env = "DIST_AGENT_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// The length of a tick, such as 250ms or 1s. Agents' timers count in ticks. Use the same value on all nodes
+    /// The resolution of agents' timers: 10ms to 1h. Use the same value on all nodes
     #[arg(long, env = "DIST_AGENT_TICK_INTERVAL", value_name = "TIME", default_value = "1s", value_parser = tick_interval)]
     pub(crate) tick_interval: Duration,
-    /// How long a Raft group must be without commands before it hibernates (stops sending messages). Give a time such
-    /// as 500ms, 5s or 2m, or `never`
+    /// How long a Raft group must be without commands before it hibernates (stops sending messages): at least 100ms, or
+    /// `never`
     #[arg(long, env = "DIST_AGENT_SLEEP_AFTER", value_name = "TIME", default_value = "5s", value_parser = sleep_after)]
     pub(crate) sleep_after: SleepAfter,
     /// How long a rollback stays possible once all nodes have been upgraded, such as 30m or 24h
@@ -163,21 +152,23 @@ pub(crate) struct NodeArgs {
     /// as 512MiB or 10GiB. The log takes about twice this size on disk
     #[arg(long, env = "DIST_AGENT_MAX_KEPT_LOG", value_name = "SIZE", default_value = "10GiB", value_parser = size)]
     pub(crate) max_kept_log: u64,
-    /// The time within which deleted and overwritten data leaves this node's files, such as 24h or 30d. The node
-    /// rewrites its changed data three times in this period
+    /// The time within which deleted and overwritten data leaves this node's files, such as 24h or 30d: at least 2m.
+    /// The node rewrites its changed data three times in this period
     #[arg(long, env = "DIST_AGENT_ERASE_WITHIN", value_name = "TIME", default_value = "7d", value_parser = erase_within)]
     pub(crate) erase_within: Duration,
-    /// How often the node slowly reads all its files to find damage, such as 6h or 7d
+    /// How often the node slowly reads all its files to find damage, such as 6h or 7d: at least 1s
     #[arg(long, env = "DIST_AGENT_VERIFY_EVERY", value_name = "TIME", default_value = "24h", value_parser = duration)]
     pub(crate) verify_every: Duration,
-    /// The memory of the whole node, such as 512MiB or 10GiB. To stay within it, the node moves idle data to its data
-    /// directory. It needs about 64MiB without any data. The default is three quarters of the cgroup's limit, or
-    /// otherwise half of the machine's memory, less 64MiB for each runner of --app
+    /// The memory of the whole node, such as 512MiB or 10GiB: at least 1MiB. To stay within it, the node moves idle
+    /// data to its data directory. It needs about 64MiB without any data. The default is three quarters of the cgroup's
+    /// limit, otherwise half of the machine's memory, and 2GiB outside Linux. Each runner of --app lowers the default
+    /// by 64MiB, down to half. The nodes of `dev` share the default
     #[arg(long, env = "DIST_AGENT_MAX_MEMORY", value_name = "SIZE", value_parser = max_memory)]
     pub(crate) max_memory: Option<u64>,
-    /// The maximum size of the data that this node has in memory, such as 512MiB or 10GiB. Data that is only on the
-    /// disk does not count, and the node moves data there early enough. While a node is at its limit, the cluster
-    /// refuses writes. With --memory, a third of the machine's memory is a good value. By default, there is no limit
+    /// The maximum size of the data that this node has in memory, such as 512MiB or 10GiB: at least 1MiB. Data that is
+    /// only on the disk does not count, and the node moves data there early enough. While a node is at its limit, the
+    /// cluster rejects writes. With --memory, a third of the machine's memory is a good value. By default, there is no
+    /// limit
     #[arg(long, env = "DIST_AGENT_MAX_DATA", value_name = "SIZE", value_parser = max_data)]
     pub(crate) max_data: Option<u64>,
     /// How long the node keeps serving after it gets the signal to stop. Give a time such as 5s, at most 1h. Meanwhile,
@@ -187,13 +178,27 @@ pub(crate) struct NodeArgs {
     /// How many threads run the node's tasks and its network. Agents' handlers always run on separate threads
     #[arg(long, env = "DIST_AGENT_THREADS", value_name = "THREADS", default_value = "auto", ignore_case = true)]
     pub(crate) threads: Threads,
-    #[command(flatten)]
-    pub(crate) app: AppArgs,
-    #[command(flatten)]
-    pub(crate) sinks: SinkArgs,
     /// The format of the log, which is written to standard error
     #[arg(long, env = "DIST_AGENT_LOG_FORMAT", value_name = "FORMAT", default_value = "human", ignore_case = true)]
     pub(crate) log_format: LogFormat,
+    /// The address or host name on which this node listens for other nodes (UDP)
+    #[arg(long, env = "DIST_AGENT_LISTEN", value_name = "HOST:PORT", default_value = "127.0.0.1:7101",
+        value_parser = host_address, help_heading = OTHER_NODES)]
+    pub(crate) listen: HostAddress,
+    /// The address that other nodes use to reach this node, if it differs from --listen
+    #[arg(long, env = "DIST_AGENT_ADVERTISE", value_name = "HOST:PORT",
+        value_parser = host_address, help_heading = OTHER_NODES)]
+    pub(crate) advertise: Option<HostAddress>,
+    #[command(flatten, next_help_heading = OTHER_NODES)]
+    pub(crate) others: SeedArgs,
+    #[command(flatten, next_help_heading = OTHER_NODES)]
+    pub(crate) certificates: CertificateArgs,
+    #[command(flatten, next_help_heading = "HTTP")]
+    pub(crate) http: HttpArgs,
+    #[command(flatten, next_help_heading = "Agents in Python")]
+    pub(crate) app: AppArgs,
+    #[command(flatten, next_help_heading = "Sinks")]
+    pub(crate) sinks: SinkArgs,
 }
 
 /// The flags for the certificates of connections between nodes.

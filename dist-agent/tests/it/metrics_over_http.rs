@@ -3,7 +3,6 @@
 mod problems;
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 
 use crate::support::{Client, Cluster};
 
@@ -38,24 +37,4 @@ fn keyspaces_that_came_and_went_leave_no_series() {
     // Allow a few new series, because the counter for a rare event appears only when the event first happens.
     let new: Vec<_> = after.difference(&before).collect();
     assert!(new.len() < KEYSPACES, "{new:#?}");
-}
-
-/// Returns all files in a folder and its subfolders.
-fn sources(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
-}
-
-#[test]
-fn the_page_on_metrics_names_those_that_there_are_and_no_others() {
-    let names = |text: &str, quote: char| -> BTreeSet<String> {
-        text.split(quote).filter(|part| part.starts_with("dist_agent_")).map(str::to_owned).collect()
-    };
-    let folder = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").unwrap());
-    let files = ["src", "app/src", "core/src"].map(|part| sources(&folder.join(part))).concat();
-    // Skip `meanings.rs`, which only has the help texts of the metrics and records none.
-    let files = files.into_iter().filter(|path| !path.ends_with("node/http/meanings.rs"));
-    let recorded: BTreeSet<String> =
-        files.flat_map(|path| names(&std::fs::read_to_string(path).unwrap(), '"')).collect();
-    assert_eq!(names(testkit::page("docs/reference/metrics.md"), '`'), recorded);
 }

@@ -136,13 +136,3 @@ async fn every_metric_of_a_group_moves() {
     learner.shutdown().await;
     leader.shutdown().await;
 }
-
-#[test]
-fn the_page_on_metrics_names_every_one() {
-    let page = testkit::page("docs/reference/metrics.md");
-    let names = names(include_str!("../../src/stats.rs"), "rafted_value_");
-    assert_eq!(names.len(), 18);
-    for name in names {
-        assert!(page.contains(&format!("`{name}`")), "{name}");
-    }
-}

@@ -11,7 +11,7 @@ use crate::workspace;
 /// The crate that depends on all others.
 const TOP: &str = "dist-agent";
 /// The crates whose tests read pages outside their own folders.
-const READERS_OF_PAGES: [&str; 4] = [TOP, "dist-agent-api", "batched-comm", "rafted-value"];
+const READERS_OF_PAGES: [&str; 2] = [TOP, "dist-agent-api"];
 
 struct Crate {
     name: String,
@@ -97,10 +97,7 @@ mod tests {
             "the core's tests use the node"
         );
         assert_eq!(names(&["raft-kv/tests/it/main.rs", "quota/examples/limits.rs"]), "quota raft-kv");
-        assert_eq!(
-            names(&["docs/start.md", "quota/README.md"]),
-            "batched-comm dist-agent dist-agent-api quota rafted-value"
-        );
+        assert_eq!(names(&["docs/start.md", "quota/README.md"]), "dist-agent dist-agent-api quota");
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
             "dist-agent dist-agent-app dist-agent-backup dist-agent-core dist-agent-ctl simulation"
@@ -113,10 +110,10 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn all_crates_that_read_pages_are_listed() {
-        let call = ["testkit", "page("].join("::");
+        let call = ["testkit", r"(page|generated_table)\("].join("::");
         let files = workspace::output(&mut crate::test::program(&[
             "grep",
-            "-rlF",
+            "-rlE",
             "--include=*.rs",
             "--exclude-dir=target",
             &call,

@@ -16,11 +16,13 @@ mod s3;
 mod process;
 mod executables;
 mod machine;
+mod manual;
 mod random;
 pub mod wait;
 
 pub use crate::executables::{build_messages, example, link_program, remove_cargo_run_variables};
-pub use crate::machine::{copy_directory, free_tcp, free_udp, number_from, page};
+pub use crate::machine::{copy_directory, free_tcp, free_udp, number_from};
+pub use crate::manual::{generated_table, page};
 pub use crate::process::Process;
 pub use crate::random::Random;
 #[cfg(feature = "s3")]

@@ -50,9 +50,3 @@ pub fn copy_directory(from: &Path, to: &Path) {
         }
     }
 }
-
-/// Reads a page of the repository, such as `docs/start.md`. With `include_str!`, each edit would recompile the test.
-pub fn page(path: &str) -> &'static str {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);
-    std::fs::read_to_string(file).unwrap_or_else(|error| panic!("cannot read {path}: {error}")).leak()
-}

@@ -19,7 +19,7 @@ pub(crate) struct RestoreArgs {
     /// Use the point with this name from `backups list`. The number before the dash is enough, such as 6
     #[arg(long, value_name = "NAME", conflicts_with_all = ["before", "end"])]
     pub(crate) point: Option<String>,
-    /// Refuse the writes of all clients with status 503 until the restore has ended, even if it is interrupted
+    /// Reject the writes of all clients with status 503 until the restore has ended, even if it is interrupted
     #[arg(long, conflicts_with_all = ["check", "dry_run"])]
     pub(crate) block_clients: bool,
     /// Restore nothing. Give up all unfinished or awaited restores, and let clients write again

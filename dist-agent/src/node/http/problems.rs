@@ -180,7 +180,7 @@ fn with_command(found: rafted_value::Problem) -> Problem {
 fn old_cron_timers(node: &str, modules: &[String]) -> Option<Problem> {
     let message = format!(
         "cron timers of {} run on each day that matches one of their two day fields, while crontab needs both. The log \
-         of {node} names one. After the upgrade is released, set them again, or rename the job",
+         of {node} names one. After the upgrade is finalized, set them again, or rename the job",
         named(modules)
     );
     (!modules.is_empty()).then(|| Problem::new(Severity::Warning, "cron_differs", node, message))

@@ -227,45 +227,35 @@ mod tests {
         assert!(args.others.bootstrap_expect == Some(3) && args.check().is_ok(), "{args:?}");
     }
 
-    #[test]
-    fn the_manual_names_every_flag() {
-        let page = testkit::page("docs/reference/settings.md");
-        let command = CommandLine::command();
-        for name in command.find_subcommand(NODE).unwrap().get_arguments().filter_map(Arg::get_long) {
-            let rows = [" ", "`"].map(|end| format!("\n| `--{name}{end}"));
-            assert!(rows.iter().any(|row| page.contains(row)), "{name}");
+    /// Returns a flag's default, or otherwise a value of its form. A switch has no value.
+    fn sample_value(arg: &Arg) -> Option<String> {
+        let (name, form) = (arg.get_long()?, arg.get_value_names().map_or("", |names| names[0].as_str()));
+        if !arg.get_action().takes_values() {
+            return None;
         }
-    }
-
-    /// Returns a flag's default from the manual, or otherwise a value of the form that the manual gives.
-    fn documented_value(name: &str) -> Option<String> {
-        let page = testkit::page("docs/reference/settings.md");
-        let row = page.lines().find_map(|line| line.strip_prefix(&format!("| `--{name} ")))?;
-        let (form, default) = row.split_once("` | ").unwrap();
-        let default = default.split(' ').next().unwrap();
-        if default.starts_with(|first: char| first == '`' || first.is_ascii_digit()) {
-            return Some(default.replace(['`', ','], ""));
+        if let Some(default) = arg.get_default_values().first().filter(|default| !default.is_empty()) {
+            return Some(default.display().to_string());
         }
         let value = match form {
             _ if name == "seed-srv" => "_db._udp.test",
             _ if name == "allowed-origins" => "https://app.test",
             "HOST:PORT" => "127.0.0.1:9",
             "NAME=URL" => "a=http://127.0.0.1:9/",
-            "N" => "3",
+            "N" | "[NAME=]N" => "3",
             "NAME=N" => "a=3",
-            "SIZE" => "4GiB",
-            "TIME" => "5s",
+            "SIZE" | "[NAME=]SIZE" => "4GiB",
+            "TIME" | "[NAME=]TIME" => "5s",
             _ => "word",
         };
         Some(value.to_owned())
     }
 
     #[test]
-    fn each_documented_value_means_the_same_in_the_file_as_in_its_flag() {
+    fn each_value_means_the_same_in_the_file_as_in_its_flag() {
         let command = CommandLine::command();
         for arg in settable(command.find_subcommand(NODE).unwrap()) {
             let name = arg.get_long().unwrap();
-            let value = documented_value(name);
+            let value = sample_value(arg);
             let in_file = match &value {
                 None => "true".to_owned(),
                 Some(value) if matches!(arg.get_action(), ArgAction::Append) => format!("[{value:?}]"),

@@ -32,20 +32,22 @@ pub(crate) struct HttpArgs {
     /// has a ca.pem, clients can authenticate with certificates from that authority
     #[arg(id = "http_tls", long = "http-tls", env = "DIST_AGENT_HTTP_TLS", value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
-    /// A file that lists the allowed HTTP clients and their roles. It is reloaded when it changes
+    /// A file that lists the allowed HTTP clients with their roles, and the signers of user tokens. It is reloaded when
+    /// it changes
     #[arg(long, env = "DIST_AGENT_TOKENS", value_name = "FILE")]
     pub(crate) tokens: Option<PathBuf>,
     /// Give full access to everybody who can reach --http. Requests are accepted from any machine, and with any Host
     /// header. So if a browser can reach the node, any web page that is open in that browser has full access, too
     #[arg(long, env = "DIST_AGENT_INSECURE_HTTP", conflicts_with = "tokens", value_parser = BoolishValueParser::new())]
     pub(crate) insecure_http: bool,
-    /// Let web pages of these origins call the node, such as `https://app.example.com`. Separate several with commas
+    /// Let web pages of exactly these origins call the node, without cookies. Separate several with commas, as in
+    /// `https://a.example,http://localhost:5173`
     #[arg(long, env = "DIST_AGENT_ALLOWED_ORIGINS", value_name = "ORIGINS", value_parser = super::origins::origins)]
     pub(crate) allowed_origins: Vec<OriginList>,
-    /// The maximum number of concurrent HTTP requests. Further requests get status 429
+    /// The maximum number of concurrent HTTP requests: 1 to 16,000. Further requests get status 429
     #[arg(long, env = "DIST_AGENT_MAX_OPEN_REQUESTS", value_name = "N", default_value = "4096", value_parser = clap::value_parser!(u32).range(1..=MAX_OPEN_REQUESTS))]
     pub(crate) max_open_requests: u32,
-    /// The maximum number of streams: listeners, and watches of agents and keys. They do not count as open requests.
+    /// The maximum number of streams, which are listeners and watches: 0 to 98,000. They do not count as open requests.
     /// Each one needs a file descriptor, so a low limit on open files lowers this maximum
     #[arg(long, env = "DIST_AGENT_MAX_LISTENERS", value_name = "N", default_value = "20000", value_parser = clap::value_parser!(u32).range(0..=MAX_LISTENERS))]
     pub(crate) max_listeners: u32,

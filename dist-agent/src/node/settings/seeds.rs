@@ -15,21 +15,21 @@ pub(crate) struct SeedArgs {
     /// the first seed is the node that creates a new cluster
     #[arg(long = "seed", env = "DIST_AGENT_SEED", value_name = "HOST:PORT", value_parser = nodes)]
     seeds: Vec<Listed>,
-    /// A file with one seed per line: an address, a host name or an SRV name. It is read again on every attempt to find
-    /// other nodes
+    /// A file with one seed per line: an address, a host name or an SRV name. `#` begins a comment. The file is read
+    /// again on every attempt to find other nodes
     #[arg(long, env = "DIST_AGENT_SEED_FILE", value_name = "FILE")]
     seed_file: Option<PathBuf>,
     /// A DNS name whose SRV records list nodes, in the form _NAME._PROTOCOL.DOMAIN
     #[arg(long = "seed-srv", env = "DIST_AGENT_SEED_SRV", value_name = "NAME", value_parser = services)]
     services: Vec<Listed>,
-    /// The number of nodes that must find each other before a new cluster is created. Without this flag, the node only
-    /// joins an existing cluster
+    /// The number of nodes that must find each other before a new cluster is created: 1 to 64. Without this flag, the
+    /// node only joins an existing cluster
     #[arg(long, env = "DIST_AGENT_BOOTSTRAP_EXPECT", value_name = "N", requires = "others", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) bootstrap_expect: Option<u32>,
     /// The name of the node that creates a new cluster. By default, this is the node that listens on the first --seed
     #[arg(long, env = "DIST_AGENT_BOOTSTRAP_NODE", value_name = "NAME", requires = "bootstrap_expect", value_parser = node_name)]
     pub(crate) bootstrap_node: Option<String>,
-    /// If the cluster is new, refuse the writes of clients until `ctl restore` has restored a backup. Give this flag to
+    /// If the cluster is new, reject the writes of clients until `ctl restore` has restored a backup. Give this flag to
     /// all nodes. An existing cluster ignores it
     #[arg(long, env = "DIST_AGENT_AWAIT_RESTORE", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) await_restore: bool,

@@ -24,15 +24,15 @@ pub(crate) struct SinkArgs {
         value_parser = HiddenValue)]
     urls: Vec<Vec<(String, SinkUrl)>>,
     /// How long one call of the sink NAME may take before it is cancelled and retried: 100ms to 1h. Without NAME, the
-    /// time applies to all other sinks. May be repeated. The default for an HTTP sink is 30s
+    /// time applies to all other sinks. May be repeated. The default is 30s for an HTTP sink, and 10m for a task
     #[arg(long, env = "DIST_AGENT_SINK_PATIENCE", value_name = "[NAME=]TIME", value_parser = patiences)]
     sink_patience: Vec<PerSink<Duration>>,
-    /// How many calls of the sink NAME this node makes at the same time. Without NAME, the number applies to each other
-    /// sink. May be repeated. The default is 256
+    /// How many calls of the sink NAME this node makes at the same time: 1 to 4,096. Without NAME, the number applies
+    /// to each other sink. May be repeated. The default is 256, or 4,096 for a task
     #[arg(long, env = "DIST_AGENT_SINK_CONCURRENCY", value_name = "[NAME=]N", value_parser = concurrencies)]
     sink_concurrency: Vec<PerSink<u32>>,
-    /// Sends the effects for the HTTP sink NAME as JSON arrays of up to N items. May be repeated. By default, each
-    /// effect has its own request
+    /// Sends the effects for the HTTP sink NAME as JSON arrays of up to N items: 1 to 1,000. May be repeated. By
+    /// default, each effect has its own request
     #[arg(long, env = "DIST_AGENT_SINK_BATCH", value_name = "NAME=N", value_parser = batches)]
     sink_batch: Vec<PerSink<usize>>,
     /// How much data of one agent may wait for the sink NAME. Without NAME, the size applies to each other sink. May be

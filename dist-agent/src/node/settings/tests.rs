@@ -100,6 +100,39 @@ fn wrong_flags_are_usage_errors() {
 }
 
 #[test]
+fn generate_the_tables_of_flags() {
+    use clap::CommandFactory as _;
+    let command = CommandLine::command();
+    let flags = Vec::from_iter(command.find_subcommand("node").unwrap().get_arguments());
+    let sections = Vec::from_iter(flags.chunk_by(|one, next| one.get_help_heading() == next.get_help_heading()));
+    assert_eq!(sections.len(), testkit::page("docs/reference/settings.md").matches("<!-- generated:").count());
+    for section in sections {
+        let heading = section[0].get_help_heading().unwrap_or("The node");
+        let rows = section.iter().map(|flag| row_of(flag));
+        testkit::generated_table("docs/reference/settings.md", heading, ["flag", "default", "meaning"], rows);
+    }
+}
+
+fn row_of(flag: &clap::Arg) -> [String; 3] {
+    let form = flag.get_value_names().filter(|_| flag.get_action().takes_values());
+    let usage =
+        format!("`--{}{}`", flag.get_long().unwrap(), form.map_or(String::new(), |form| format!(" {}", form[0])));
+    let default = match flag.get_default_values() {
+        [default] if !default.is_empty() => format!("`{}`", default.display()),
+        _ if flag.is_required_set() => "required".to_owned(),
+        _ => String::new(),
+    };
+    let values = flag.get_possible_values();
+    let choices = values.iter().filter_map(|value| Some(format!("<br>`{}`: {}.", value.get_name(), value.get_help()?)));
+    let help = flag.get_help().unwrap().to_string();
+    let words = help.split(' ').map(|word| match word.trim_end_matches([',', '.', ':']) {
+        other if other.starts_with("--") => word.replace(other, &format!("`{other}`")),
+        _ => word.to_owned(),
+    });
+    [usage, default, format!("{}.{}", Vec::from_iter(words).join(" "), String::from_iter(choices))]
+}
+
+#[test]
 fn the_manual_names_every_command_of_ctl() {
     use clap::CommandFactory as _;
     let page = testkit::page("docs/reference/commands.md");
