@@ -363,6 +363,10 @@ mod beat {
         pub fn daily(&mut self, cx: &mut Context<Self>) {
             cx.timer("beat").cron("@daily", "UTC").daily();
         }
+
+        pub fn on_first_sundays(&mut self, cx: &mut Context<Self>) {
+            cx.timer("beat").cron("0 0 1-7 * */7", "UTC").daily();
+        }
     }
 }
 
@@ -412,4 +416,21 @@ fn cron_timers_and_jobs_need_forms_5_and_only_a_job_marks_its_agent_as_untouched
         let Decided::Command { next: Next::Set(cell), .. } = &released else { panic!("{released:?}") };
         assert_eq!(cell.name >= jobs::UNTOUCHED, is_marked);
     }
+}
+
+#[test]
+fn a_cron_timer_follows_crontab_from_forms_6_on() {
+    let (mut replica, table, hands_over) = (Replica::new(), rafted_value::Table::default(), Cell::new(false));
+    replica.registry.register::<beat::Beat>().unwrap();
+    let bytes = encode(&beat::BeatCommand::OnFirstSundays {}).unwrap().to_vec();
+    let days_until_due = [5, 6].map(|forms| {
+        let context = replica.context().with_version(AgentCell::version_in(forms)).with_table(&table, 1);
+        let deciding = Deciding::new(Basis::Known { value: None, is_settled: true }, context, &hands_over);
+        let sent = UserCommand { command: bytes.clone(), ..command(&NoiseCommand::Keep) };
+        let decided = decide(&deciding, "acme/beat/k", AgentCommand::User(sent).into());
+        let Decided::Command { next: Next::Set(cell), .. } = &decided else { panic!("{decided:?}") };
+        cell.schedule.due().unwrap() * cell.tick_millis / 86_400_000
+    });
+    // The replica's time is on Thursday, 1 January 1970.
+    assert_eq!(days_until_due, [1, 3]);
 }
