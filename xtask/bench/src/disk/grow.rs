@@ -75,6 +75,10 @@ impl Samples {
         wait(SAMPLE_INTERVAL)?;
         let (answer, names) = (servers.api.get("/v1/nodes")?, servers.nodes.names());
         let (nodes, seconds) = (array(&answer, "nodes")?, self.start.elapsed().as_secs_f64());
+        // A new leader of the cluster group has no sizes at first.
+        if nodes.iter().all(|node| node["bytes"].is_null()) {
+            return Ok(false);
+        }
         self.megabytes.resize(names.len(), Line::new());
         self.leaders.resize(names.len(), Line::new());
         let mut sizes = Vec::new();
