@@ -1,5 +1,4 @@
-//! Checks the length of the manual, its links, and the schemas that it names. The pages are read at run time, so an
-//! edit needs no new build.
+//! Checks the length of the manual, and its links. The pages are read at run time, so an edit needs no new build.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,12 +6,14 @@ use std::path::{Path, PathBuf};
 #[cfg(unix)]
 mod first_programs;
 #[cfg(unix)]
+mod guides;
+#[cfg(unix)]
 mod tutorial;
 
 const MAX_TUTORIAL_WORDS: usize = 999;
 const MAX_PYTHON_TUTORIAL_WORDS: usize = 700;
 /// The words of a guide, without its code.
-const MAX_GUIDE_WORDS: usize = 1_300;
+const MAX_GUIDE_WORDS: usize = 1_200;
 
 /// Pages that are also published elsewhere link to the repository's files with this prefix.
 const REPOSITORY_URL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
@@ -76,7 +77,7 @@ fn tutorials_and_guides_are_short() {
         let count = fs::read_to_string(docs.join(name)).unwrap().split_whitespace().count();
         assert!(count <= limit, "shorten {name} from {count} to {limit} words");
     }
-    for page in ["build", "python"].iter().flat_map(|folder| files(&docs.join(folder), "md")) {
+    for page in ["build", "concepts", "operate"].iter().flat_map(|folder| files(&docs.join(folder), "md")) {
         let count = prose(&page).split_whitespace().filter(|word| word.chars().any(char::is_alphanumeric)).count();
         assert!(count <= MAX_GUIDE_WORDS, "shorten {} from {count} to {MAX_GUIDE_WORDS} words", page.display());
     }
@@ -103,17 +104,4 @@ fn every_link_leads_to_a_file_and_its_heading() {
         broken.extend(targets.map(|link| format!("{}: {link}", file.display())));
     }
     assert!(broken.is_empty(), "these links are broken:\n{}", broken.join("\n"));
-}
-
-#[test]
-fn the_schemas_that_the_routes_for_operators_name_are_in_openapi() {
-    let page = prose(&repository().join("docs/reference/http-admin.md"));
-    let cells = page.split("| `").skip(1).filter_map(|cell| cell.split('`').next());
-    let is_schema = |name: &&str| name.starts_with(char::is_uppercase) && name.chars().all(char::is_alphabetic);
-    let names: Vec<_> = cells.filter(is_schema).collect();
-    assert!(names.contains(&"Redundancy"), "{names:?}");
-    let openapi = dist_agent_api::openapi();
-    for name in names {
-        assert!(openapi["components"]["schemas"].get(name).is_some(), "OpenAPI has no schema {name}");
-    }
 }

@@ -97,6 +97,12 @@ def test_typescript_calls_are_checked_and_run(project: Project) -> None:
     (project.folder / "tsconfig.json").write_text(json.dumps(settings))
     (project.folder / "package.json").write_text('{"type": "module"}')
     (project.folder / "replies.ts").write_text("\n".join(built_in_replies(project)))
+    manual = (CLIENTS.parents[1] / "docs/build/types.md").read_text().split("```typescript")[1].split("```")[0]
+    manual = manual.replace("./agents.js", "./chat.js").replace("http://127.0.0.1:8101", project.variables["CHAT"])
+    (project.folder / "manual.ts").write_text(manual)
     project.run("node", compiler)
     project.run(TOOLS / ".bin/oxlint", "--deny-warnings", "calls.ts")
     project.run("node", "dist/calls.js")
+    assert project.run("node", "dist/manual.js") == ""
+    with Client(project.variables["CHAT"]) as client:
+        assert client.agent("default", "room", "lobby").query({"history": {}})[-1]["text"] == "hi"
