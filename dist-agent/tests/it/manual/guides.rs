@@ -161,7 +161,10 @@ fn compile(folder: &Path) {
         .replace(r#"Identity::dev("tls""#, &format!("Identity::dev({:?}", folder.join("tls")))
         .replace("data/{name}", &format!("{}/{{name}}", folder.display()));
     for port in 7001..=7003 {
-        source = source.replace(&format!("{port})"), &format!("{})", free_udp().port()));
+        let free = free_udp().port();
+        for before in ['(', ' '] {
+            source = source.replace(&format!("{before}{port})"), &format!("{before}{free})"));
+        }
     }
     source += "fn argument(flag: &str) -> String { std::env::args().skip_while(|one| one != flag).nth(1).unwrap() }";
     fs::write(folder.join("examples.rs"), source).unwrap();
@@ -194,7 +197,7 @@ fn the_examples_that_need_a_node_run() {
     });
 
     let task = start("task");
-    task.client(0).command("default/chat/c1", r#"{"say": {"text": "hi"}}"#).expect(200);
+    task.client(0).post("/v1/agents/default/chat/c1/command", r#"{"say": {"text": "hi"}}"#).expect(200);
     let answers = || task.client(0).get("/v1/agents/default/chat/c1").json()["collections"][0]["rows"].clone();
     until(START, "the task has answered", || (answers() == json!(1)).then_some(()));
 
