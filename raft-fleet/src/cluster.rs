@@ -391,6 +391,11 @@ impl Cluster {
         nodes.chain(removed.map(|(at, _)| *at)).fold(self.horizon, u64::max)
     }
 
+    /// Whether applying `delta` to this copy may change a node, or [`Self::nodes_changed_at`].
+    pub(crate) fn may_change_nodes(&self, delta: &Delta) -> bool {
+        delta.whole || !delta.nodes.is_empty() || !delta.forgotten.is_empty() || delta.horizon > self.horizon
+    }
+
     /// Whether another copy has the same nodes, ignoring the progress of drains and `changed_at`.
     pub(crate) fn has_same_nodes(&self, other: &Self) -> bool {
         let same = |(a, b): (&Arc<NodeRecord>, &Arc<NodeRecord>)| {

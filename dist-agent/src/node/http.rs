@@ -146,7 +146,8 @@ impl SharedState {
     /// Returns the parts of the node that handlers use, or an error if the node is not serving. A handler calls this
     /// first and keeps the `Arc`, so that it can finish its request even if the node begins to stop.
     fn serving(&self) -> Result<Arc<Serving>, ApiError> {
-        self.serving.borrow().clone().ok_or_else(|| ApiError::new(Code::NotReady, self.not_serving()))
+        let serving = self.serving.borrow().clone();
+        serving.ok_or_else(|| ApiError::new(Code::NotReady, self.not_serving()))
     }
 
     /// Explains why the node is not serving.

@@ -53,7 +53,8 @@ impl Fleet {
     /// group.
     #[doc(hidden)]
     pub fn cluster_problems(&self, is_current: bool) -> Vec<Problem> {
-        let (nodes, groups) = (self.watch_nodes().borrow().clone(), self.groups());
+        let nodes = self.watch_nodes().borrow().clone();
+        let groups = self.groups();
         let mut problems = Vec::from_iter((!is_current).then(|| cut_off(self.name().as_str())));
         let leaderless = self.known_leaderless();
         problems.extend(groups.iter().filter_map(|group| {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rafted_value::LogTime;
 use tokio::sync::watch;
 
@@ -16,6 +17,9 @@ pub(crate) struct View {
     /// The list of nodes, derived from the cluster's state. The list is updated before `current`, so it is never older
     /// than `current`.
     nodes: watch::Sender<Arc<NodeList>>,
+    /// Orders the writers. A writer must never lock both channels at once, because users can borrow the list while they
+    /// call a method that reads `current`.
+    writing: Mutex<()>,
 }
 
 impl View {
@@ -47,18 +51,28 @@ impl View {
 
     /// Applies changes to the copy. Changes that are older than the copy are ignored.
     pub(crate) fn apply(&self, delta: Delta) {
-        self.current.send_if_modified(|current| {
-            let before = current.changed_at;
-            Arc::make_mut(current).apply(delta);
-            // Update the list inside this closure, so that no reader sees the new state together with the old list.
-            self.list_nodes(current);
-            current.changed_at > before
-        });
+        let _writing = self.writing.lock();
+        if self.get().may_change_nodes(&delta) {
+            let mut cluster = Cluster::clone(&self.get());
+            cluster.apply(delta);
+            self.list_nodes(&cluster);
+            let cluster = Arc::new(cluster);
+            self.current
+                .send_if_modified(|current| std::mem::replace(current, cluster).changed_at < current.changed_at);
+        } else {
+            // Most changes concern only groups. Apply them in place, because a cluster may have thousands of groups.
+            self.current.send_if_modified(|current| {
+                let before = current.changed_at;
+                Arc::make_mut(current).apply(delta);
+                current.changed_at > before
+            });
+        }
     }
 
     /// Replaces the copy with a complete state, even an older one. This is needed after a recovery of the cluster,
     /// which can roll the state back.
     pub(crate) fn reset(&self, all: Delta) {
+        let _writing = self.writing.lock();
         let mut cluster = Cluster::default();
         cluster.apply(all);
         self.list_nodes(&cluster);
@@ -91,10 +105,12 @@ impl View {
     pub(crate) async fn wait<T>(&self, mut check: impl FnMut(&Cluster) -> Option<T>) -> T {
         let mut changes = self.subscribe();
         loop {
-            let found = check(&changes.borrow_and_update());
-            if let Some(found) = found {
+            // Unlock the channel first, so that `check` may read the copy, too.
+            let cluster = changes.borrow_and_update().clone();
+            if let Some(found) = check(&cluster) {
                 return found;
             }
+            drop(cluster);
             if changes.changed().await.is_err() {
                 // This cannot happen, because the sender is a field of `self`, which is borrowed during this call.
                 std::future::pending::<()>().await;
@@ -124,5 +140,44 @@ fn node_info(name: &str, record: &NodeRecord) -> NodeInfo {
             leaderships: drain.leaderships,
             since: LogTime::from_millis(drain.since),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+    use std::time::Duration;
+
+    use rafted_value::{Context, Value};
+
+    use super::*;
+    use crate::cluster::Command;
+    use crate::cluster::tests::cluster_of;
+
+    #[test]
+    fn a_thread_that_borrows_the_nodes_can_read_the_state_while_nodes_change() {
+        const LAST_INDEX: u64 = 2_000;
+        let (view, (done, ended)) = (Arc::new(View::default()), mpsc::channel());
+        let written = view.clone();
+        thread::spawn(move || {
+            let mut cluster = cluster_of(&[(true, "")]);
+            for index in 100..=LAST_INDEX {
+                let command = Command::SetReachable { node: "n1".into(), node_id: 1, reachable: index % 2 == 1 };
+                cluster.command_in(&Context::new(LogTime::from_millis(index), index, None), command);
+                written.apply(cluster.delta(written.get().changed_at).unwrap());
+            }
+        });
+        thread::spawn(move || {
+            let (nodes, mut seen) = (view.watch_nodes(), 0);
+            while seen < LAST_INDEX {
+                let list = nodes.borrow();
+                thread::yield_now();
+                seen = view.get().changed_at;
+                assert!(list.revision >= seen, "the list is older than the state");
+            }
+            done.send(()).unwrap();
+        });
+        ended.recv_timeout(Duration::from_secs(30)).expect("the reader hangs, or has panicked");
     }
 }

@@ -108,7 +108,8 @@ pub(super) fn selected(mut problems: Vec<Problem>) -> (Vec<Problem>, usize) {
 /// with the *cluster group*, the Raft group that stores which nodes and groups exist.
 pub(super) fn of_cluster(serving: &Serving, is_current: bool) -> Vec<Problem> {
     let fleet = serving.fleet();
-    let (nodes, groups) = (fleet.watch_nodes().borrow().clone(), fleet.groups());
+    let nodes = fleet.watch_nodes().borrow().clone();
+    let groups = fleet.groups();
     let mut problems = Vec::from_iter(fleet.cluster_problems(is_current).into_iter().map(with_command));
     problems.extend(old_programs(&nodes.nodes, &groups, |module| serving.agents.version_for_all(module) > 0));
     problems.extend(apps::missing(serving));

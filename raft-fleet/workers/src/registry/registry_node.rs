@@ -536,7 +536,8 @@ impl<W: Worker> RegistryNode<W> {
         // Ask the directory which nodes are reachable, because the cluster may be unable to update its list of nodes.
         let is_reachable = |process| this.directory.lock().nodes.reaches(process);
         let is_other = |m: &Participant| m.serves && m.process != this.here && is_reachable(m.process);
-        let has_others = || this.list(&nodes.borrow()).members.iter().any(is_other);
+        let listed = || this.list(&nodes.borrow());
+        let has_others = || listed().members.iter().any(is_other);
         let is_drained = this.is_draining();
         if this.inputs.is_closed() || !has_others() {
             return;
