@@ -57,6 +57,11 @@ impl<T> RwLock<T> {
     }
 
     #[track_caller]
+    pub fn read_recursive(&self) -> RwLockReadGuard<'_, T> {
+        Guard::new(self.deref().read_recursive())
+    }
+
+    #[track_caller]
     pub fn write(&self) -> Guard<parking_lot::RwLockWriteGuard<'_, T>> {
         Guard::new(self.deref().write())
     }

@@ -102,8 +102,8 @@ impl Comparer {
     /// Returns whether all members have taken part, and how long this replica has computed.
     async fn compare(&self, rests_until: &mut Instant) -> (bool, Duration) {
         let _permit = self.store.comparisons().acquire().await;
-        let (index, others) =
-            (self.peers.raft.metrics().borrow_watched().last_log_index.unwrap_or(0), self.peers.others());
+        let index = self.peers.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
+        let others = self.peers.others();
         let ask = others
             .iter()
             .map(|(id, member)| self.peers.ask(*id, member, RequestBody::Digest { index }, ANSWER_TIMEOUT));

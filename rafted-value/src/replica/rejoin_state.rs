@@ -149,7 +149,8 @@ impl UntypedReplica {
 
     pub(super) fn add_introduced(&self, member: Member) -> Answer {
         let introduced = &self.inner.participation.introduced;
-        let (known, count) = (introduced.borrow().get(&member.name).cloned(), introduced.borrow().len());
+        let known = introduced.borrow().get(&member.name).cloned();
+        let count = introduced.borrow().len();
         let is_new = known.as_ref() != Some(&member) && (known.is_some() || count < MAX_INTRODUCED);
         if is_new {
             introduced.send_modify(|introduced| drop(introduced.insert(member.name.clone(), member)));

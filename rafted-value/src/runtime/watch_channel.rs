@@ -45,6 +45,12 @@ impl Drop for Waiting<'_> {
 }
 
 impl<T> Channel<T> {
+    /// Locks the value, even if a writer waits. Otherwise, a thread that already borrows it would wait for that writer,
+    /// which waits for the thread.
+    fn read(&self) -> RwLockReadGuard<'_, T> {
+        self.value.read_recursive()
+    }
+
     /// Wakes the waiting receivers. Call this after a change of `version` or `senders`. No wake-up is lost, because a
     /// receiver increments `waiting` before it reads these two fields. So either the receiver sees the change, or this
     /// method sees that the receiver is waiting.
@@ -71,7 +77,7 @@ impl<T> Sender<T> {
     }
 
     pub(crate) fn borrow(&self) -> RwLockReadGuard<'_, T> {
-        self.0.value.read()
+        self.0.read()
     }
 
     pub(crate) fn send_replace(&self, mut value: T) -> T {
@@ -100,11 +106,11 @@ impl<T> Sender<T> {
 
 impl<T> Receiver<T> {
     pub(crate) fn borrow(&self) -> RwLockReadGuard<'_, T> {
-        self.channel.value.read()
+        self.channel.read()
     }
 
     fn borrow_and_mark_seen(&mut self) -> RwLockReadGuard<'_, T> {
-        let value = self.channel.value.read();
+        let value = self.channel.read();
         self.seen = self.channel.version.load(SeqCst);
         value
     }
@@ -251,5 +257,20 @@ mod tests {
         }
         drop(ping);
         echo.await.unwrap();
+    }
+
+    #[test]
+    fn a_thread_can_borrow_twice_while_a_writer_waits() {
+        let (sender, (done, ended)) = (Sender::new(1), std::sync::mpsc::channel());
+        std::thread::spawn(move || {
+            let receiver = sender.subscribe();
+            let first = receiver.borrow();
+            std::thread::spawn(move || sender.send_replace(2));
+            while receiver.channel.value.try_read().is_some() {
+                std::thread::yield_now();
+            }
+            done.send(*first + *receiver.borrow()).unwrap();
+        });
+        assert_eq!(ended.recv_timeout(std::time::Duration::from_secs(30)), Ok(2));
     }
 }
