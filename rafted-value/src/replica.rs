@@ -235,7 +235,7 @@ impl UntypedReplica {
     }
 
     /// Reads this replica's own value, which may lag behind; `None` if the value is not a `V`. `read` runs on the
-    /// caller's thread and blocks commands while it runs, so keep it short.
+    /// caller's thread and blocks commands while it runs, so keep it short. It must not read this replica again.
     pub fn read_local<V: Value, T>(&self, read: impl FnOnce(&V, &Context<'_>) -> T) -> Option<T> {
         self.inner
             .shared
