@@ -1,4 +1,5 @@
 //! Generates the manual's tables of routes from the OpenAPI description.
+#![allow(clippy::unwrap_used, reason = "a test panics where it fails")]
 
 use serde_json::Value;
 
