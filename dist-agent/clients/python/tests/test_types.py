@@ -19,6 +19,7 @@ from dist_agent import Client
 
 PROGRAM = os.environ.get("DIST_AGENT_PROGRAM", "")
 CLIENTS = Path(__file__).parents[2]
+MANUAL = Path(os.environ.get("MANUAL", CLIENTS / "../../docs"))
 TYPESCRIPT = CLIENTS / "typescript"
 TOOLS = TYPESCRIPT / "node_modules"
 
@@ -97,7 +98,7 @@ def test_typescript_calls_are_checked_and_run(project: Project) -> None:
     (project.folder / "tsconfig.json").write_text(json.dumps(settings))
     (project.folder / "package.json").write_text('{"type": "module"}')
     (project.folder / "replies.ts").write_text("\n".join(built_in_replies(project)))
-    manual = (CLIENTS.parents[1] / "docs/build/types.md").read_text().split("```typescript")[1].split("```")[0]
+    manual = (MANUAL / "build/types.md").read_text().split("```typescript")[1].split("```")[0]
     manual = manual.replace("./agents.js", "./chat.js").replace("http://127.0.0.1:8101", project.variables["CHAT"])
     (project.folder / "manual.ts").write_text(manual)
     project.run("node", compiler)
