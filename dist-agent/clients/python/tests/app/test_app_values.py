@@ -32,6 +32,7 @@ from test_app_calls import Plan, call
 
 from dist_agent.app import (
     Agent,
+    AgentId,
     Changed,
     Failure,
     Map,
@@ -128,6 +129,7 @@ def test_a_change_that_the_type_asks_for_is_no_loss(annotation: object, value: o
 def test_a_zoned_time_follows_summer_time() -> None:
     assert (stored(ZonedDatetime | None, LESSON) + timedelta(weeks=1)).isoformat() == "2027-03-30T09:00:00+02:00"
     assert stored(ZonedDatetime | Box[int], Box[int](item=1)).item == 1
+    assert stored(AgentId | ZonedDatetime, LESSON).tzinfo == LESSON.tzinfo
     rows = Rows("rows", ZonedDatetime)
     for value, text in [
         (LESSON, "2027-03-23T09:00:00+01:00[Europe/Berlin]"),

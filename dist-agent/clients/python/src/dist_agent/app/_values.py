@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Self
 
 from pydantic import ValidationError
-from pydantic_core import core_schema, from_json, to_json
+from pydantic_core import PydanticSerializationUnexpectedValue, core_schema, from_json, to_json
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
@@ -61,8 +61,10 @@ class AgentId:
         text = core_schema.no_info_after_validator_function(cls.parse, core_schema.str_schema())
         either = core_schema.union_schema([core_schema.is_instance_schema(cls), text])
 
-        # In a union, pydantic also offers the values of the other members.
         def write(value: object) -> object:
+            if not isinstance(value, (cls, str)):
+                # In a union, pydantic then tries the next member, which may have its own JSON.
+                raise PydanticSerializationUnexpectedValue(f"expected an AgentId, and got {type(value).__name__}")
             return str(value) if isinstance(value, cls) else value
 
         writer = core_schema.plain_serializer_function_ser_schema(write, when_used="json")
