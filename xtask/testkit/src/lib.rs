@@ -21,7 +21,7 @@ mod random;
 pub mod wait;
 
 pub use crate::executables::{build_messages, example, link_program, remove_cargo_run_variables};
-pub use crate::machine::{copy_directory, free_tcp, free_udp, number_from};
+pub use crate::machine::{bytes_in, copy_directory, free_tcp, free_udp, number_from};
 pub use crate::manual::{generated_table, page};
 pub use crate::process::Process;
 pub use crate::random::Random;

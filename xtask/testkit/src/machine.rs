@@ -1,5 +1,6 @@
 //! The resources of the machine that tests use: ports, environment variables and directories.
 
+use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::path::Path;
@@ -49,4 +50,22 @@ pub fn copy_directory(from: &Path, to: &Path) {
             std::fs::copy(entry.path(), target).unwrap();
         }
     }
+}
+
+/// Adds up the files in and below a node's data directory. Copies of a table share their files by hard links, so each
+/// inode counts once.
+pub fn bytes_in(directory: &Path) -> u64 {
+    uncounted_bytes(directory, &mut HashSet::new())
+}
+
+fn uncounted_bytes(directory: &Path, counted: &mut HashSet<u64>) -> u64 {
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => uncounted_bytes(&entry.path(), counted),
+        #[cfg(unix)]
+        Ok(metadata) if !counted.insert(std::os::unix::fs::MetadataExt::ino(&metadata)) => 0,
+        Ok(metadata) => metadata.len(),
+        // The node has removed the file meanwhile.
+        Err(_) => 0,
+    };
+    std::fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }

@@ -13,6 +13,7 @@ use dist_agent_dev::processes::ProcessStatus;
 use dist_agent_dev::{ports, signals};
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::bytes_in;
 
 use super::api::Api;
 use crate::cgroups::{Cgroup, PROCESSES};
@@ -235,13 +236,4 @@ fn processes(folder: &Path) -> impl Iterator<Item = u32> {
 
 fn largest_memory(folder: &Path) -> u64 {
     processes(folder).filter_map(anonymous_memory_of).max().unwrap_or(0)
-}
-
-fn bytes_in(folder: &Path) -> u64 {
-    let size = |entry: fs::DirEntry| {
-        // The node may have removed the file meanwhile.
-        let metadata = entry.metadata().ok()?;
-        Some(if metadata.is_dir() { bytes_in(&entry.path()) } else { metadata.len() })
-    };
-    fs::read_dir(folder).into_iter().flatten().flatten().filter_map(size).sum()
 }

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use testkit::bytes_in;
+
 use super::super::nodes::Nodes;
 
 /// After the faults, a node may use `before * MEMORY_GROWTH + MEMORY_SLACK` bytes of memory. Here, `before` is the
@@ -55,20 +57,21 @@ pub fn grown(before: &[Usage], after: &[Usage]) -> Vec<String> {
     grown
 }
 
-fn bytes_in(directory: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        // The file was removed meanwhile.
-        Err(_) => 0,
-    };
-    entries.flatten().map(size).sum()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(unix)]
+    #[test]
+    fn a_file_with_two_links_counts_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        std::fs::create_dir(path("copy")).unwrap();
+        std::fs::write(path("shared"), [0; 1_000]).unwrap();
+        std::fs::hard_link(path("shared"), path("copy/shared")).unwrap();
+        std::fs::write(path("copy/own"), [0; 20]).unwrap();
+        assert_eq!(bytes_in(directory.path()), 1_020);
+    }
 
     #[test]
     fn usage_beyond_the_limit_is_reported() {
