@@ -176,7 +176,10 @@ impl Cluster<'_> {
             let check = async move |kv: Kv| {
                 let shards = kv.shards("texts").await.map_err(|error| error.to_string())?;
                 let is_there = |group: &str| kv.fleet().places(group, 3).iter().any(|place| **place == *name);
-                Ok::<_, String>(!shards.iter().any(|shard| is_there(&shard.group)))
+                // Find the groups by their type, because the target of a running split is not a shard yet.
+                let groups = kv.fleet().groups();
+                let first = groups.iter().find(|group| group.name == shards[0].group).ok_or("a shard has no group")?;
+                Ok::<_, String>(!groups.iter().any(|group| group.type_name == first.type_name && is_there(&group.name)))
             };
             self.on(0, check).await
         };
