@@ -23,7 +23,7 @@ use crate::bulk::{BulkListener, BulkSender};
 use crate::compression::Compressions;
 use crate::config::{Batching, EndpointConfig};
 use crate::error::{BindError, BulkError, ConfigError, ConnectError, MailboxError, SendError};
-use crate::hello::{Introduction, Purpose};
+use crate::hello::{FORMS, Introduction, Purpose};
 use crate::link::{Close, Connector, MAX_DATAGRAM_BYTES, dialled_by_peer, dialled_by_us};
 use crate::mailbox::Mailbox;
 use crate::message::Message;
@@ -162,8 +162,7 @@ impl Endpoint {
         let own = Introduction {
             name: identity.name().clone(),
             is_client: config.is_client(),
-            reads_outlines: true,
-            accepts_flows: true,
+            forms: Some(FORMS),
             cluster: None,
             instance,
             compressions: Compressions::OWN,
@@ -278,6 +277,16 @@ impl Endpoint {
         address: SocketAddr,
         within: Duration,
     ) -> impl Future<Output = Result<NodeName, ConnectError>> + Send {
+        self.probe_forms(address, within).map(|probed| Ok(probed?.0))
+    }
+
+    /// Like [`Endpoint::probe`], but also returns the node's [`FORMS`].
+    #[doc(hidden)]
+    pub fn probe_forms(
+        &self,
+        address: SocketAddr,
+        within: Duration,
+    ) -> impl Future<Output = Result<(NodeName, u16), ConnectError>> + Send {
         async move {
             let connector = &self.shared().connector;
             let probing = async { connector.send_hello(connector.connect(address, None).await?, Purpose::Probe).await };
@@ -291,7 +300,7 @@ impl Endpoint {
                 stored.truncate(MAX_ADDRESSES - 1);
                 stored.insert(0, address);
             });
-            Ok(name)
+            Ok((name, link.peer.forms.unwrap_or(0)))
         }
         .boxed()
     }

@@ -144,6 +144,7 @@ pub struct ConfigError {
 /// The reason why a connection was refused. Both nodes show the same error text. So the texts avoid the words "this
 /// node", which would be ambiguous.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum Refusal {
     /// The two nodes have different protocol versions.
     #[error("the protocol versions {given} and {spoken} do not match: install the same release on both nodes")]
@@ -152,6 +153,12 @@ pub enum Refusal {
         given: u16,
         /// The version of the node that refused it.
         spoken: u16,
+    },
+    /// A node runs a release from before forms 5.
+    #[error("{name} runs a release that is too old to connect: stop all nodes, and start them with the same release")]
+    OlderRelease {
+        /// The name of that node.
+        name: NodeName,
     },
     /// The two nodes belong to different clusters.
     #[error(
@@ -477,12 +484,6 @@ pub enum StreamError {
         peer: NodeName,
         /// The timeout.
         after: Duration,
-    },
-    /// The node runs an earlier release, which has no streams.
-    #[error("{peer} runs a release of batched-comm without streams: upgrade it, or send each message as a call")]
-    Unsupported {
-        /// The node.
-        peer: NodeName,
     },
     /// The stream has ended, because its mailbox was closed.
     #[error(

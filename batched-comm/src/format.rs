@@ -54,7 +54,7 @@ type Verdict = Result<Arc<Agreement>, String>;
 /// The sender's outline of a message.
 #[derive(Clone, Default)]
 pub(crate) enum Label {
-    /// The sender has sent bytes, or runs an earlier release.
+    /// The sender has sent bytes.
     #[default]
     Unknown,
     /// The outline is that of a format of this process. Threads need not share a reference count for such a label.

@@ -148,8 +148,7 @@ pub fn hello(bytes: &[u8]) {
     let own = Introduction {
         name,
         is_client: false,
-        reads_outlines: false,
-        accepts_flows: false,
+        forms: Some(crate::hello::FORMS),
         cluster: Some(ClusterId { id: 1, generation: 2 }),
         instance: 3,
         compressions: Compressions::default(),
@@ -211,8 +210,7 @@ mod tests {
         let node = |cluster| Introduction {
             name: "n1".parse().unwrap(),
             is_client: false,
-            reads_outlines: false,
-            accepts_flows: false,
+            forms: Some(crate::hello::FORMS),
             cluster,
             instance: 9,
             compressions: Compressions::default(),

@@ -4,7 +4,7 @@
 //! **Other versions read this format, so it must not change. The tests below check the exact bytes.**
 //!
 //! ```text
-//! magic 4 | version u16 | bytes u16 | code u8 | flags u8 | name_bytes u16 | text_bytes u16 | 0 u16,
+//! magic 4 | version u16 | bytes u16 | code u8 | flags u8 | name_bytes u16 | text_bytes u16 | forms u16,
 //! cluster u128 | generation u64 | instance u64, name, text, zeros to 16
 //! ```
 //!
@@ -19,7 +19,9 @@
 //! decompress. Bit `0x8` is set if the sender is a *client*: an endpoint that cannot be dialled. A client may use the
 //! same certificate, and thus the same `name`, as other processes. Bit `0x10` is set if the sender reads
 //! [outlines](crate::outline), which describe the types of messages. Bit `0x20` is set if it also accepts
-//! [flows](crate::flow).
+//! [flows](crate::flow). A peer without these two bits is refused.
+//!
+//! `forms` is the sender's [`FORMS`]. Releases before forms 7 send 0.
 
 use thiserror::Error;
 
@@ -30,6 +32,9 @@ use crate::name::{ClusterId, NodeName};
 
 /// The version of the whole wire protocol.
 pub(crate) const VERSION: u16 = 1;
+
+/// The number of this release's data formats. The crates above use it to recognize nodes of older releases.
+pub const FORMS: u16 = 7;
 
 /// The maximum length of a hello or an answer.
 pub(crate) const MAX_HELLO_BYTES: usize = 1024;
@@ -46,8 +51,7 @@ const HAS_CLUSTER: u8 = 1;
 const UNPACKS_LZ4: u8 = 2;
 const UNPACKS_ZSTD: u8 = 4;
 const IS_CLIENT: u8 = 8;
-const READS_OUTLINES: u8 = 16;
-const ACCEPTS_FLOWS: u8 = 32;
+const HAS_OUTLINES_AND_FLOWS: u8 = 16 | 32;
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,10 +72,8 @@ pub(crate) struct Introduction {
     /// [`Introduction::known_as`], which adds the instance number if the sender is a client.
     pub name: NodeName,
     pub is_client: bool,
-    /// Whether frames to the node may describe their types. Earlier releases cannot read such frames.
-    pub reads_outlines: bool,
-    /// Whether the node reads the frames of flows. Earlier releases would close the connection.
-    pub accepts_flows: bool,
+    /// The node's [`FORMS`]; `None` if its release has no outlines or flows.
+    pub forms: Option<u16>,
     pub cluster: Option<ClusterId>,
     pub instance: u64,
     /// The compression algorithms that the node can decompress.
@@ -162,6 +164,7 @@ fn refusal_code(refusal: &Refusal) -> u8 {
         Refusal::Busy => 6,
         Refusal::ShuttingDown => 7,
         Refusal::Malformed(_) => 8,
+        Refusal::OlderRelease { .. } => 9,
         Refusal::Other { code, .. } => *code,
     }
 }
@@ -183,13 +186,12 @@ fn encode(magic: [u8; 4], code: u8, own: &Introduction, text: &str) -> Vec<u8> {
         (own.compressions.lz4, UNPACKS_LZ4),
         (own.compressions.zstd, UNPACKS_ZSTD),
         (own.is_client, IS_CLIENT),
-        (own.reads_outlines, READS_OUTLINES),
-        (own.accepts_flows, ACCEPTS_FLOWS),
+        (own.forms.is_some(), HAS_OUTLINES_AND_FLOWS),
     ];
     out.push(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
     out.extend_from_slice(&(name.len() as u16).to_le_bytes());
     out.extend_from_slice(&(text.len() as u16).to_le_bytes());
-    out.extend_from_slice(&[0; 2]);
+    out.extend_from_slice(&own.forms.unwrap_or(0).to_le_bytes());
     out.extend_from_slice(&frame::encode_cluster(cluster));
     out.extend_from_slice(&own.instance.to_le_bytes());
     out.extend_from_slice(name.as_bytes());
@@ -217,12 +219,12 @@ fn decode(magic: [u8; 4], bytes: &[u8]) -> Result<(u8, Introduction, String), He
         .and_then(|name| name.parse().ok())
         .ok_or(HelloError::Malformed("its name is not a valid node name"))?;
     let text = text_at(name_end, text_end).ok_or(HelloError::Malformed("its text is not valid UTF-8"))?;
-    let has = |flag: u8| fixed[9] & flag != 0;
+    let has = |flag: u8| fixed[9] & flag == flag;
     let cluster = frame::decode_cluster(&fixed[16..40]).ok().filter(|_| has(HAS_CLUSTER));
     let compressions = Compressions { lz4: has(UNPACKS_LZ4), zstd: has(UNPACKS_ZSTD) };
     let (is_client, instance) = (has(IS_CLIENT), frame::number_u64(fixed, 40));
-    let (reads_outlines, accepts_flows) = (has(READS_OUTLINES), has(ACCEPTS_FLOWS));
-    let node = Introduction { name, is_client, reads_outlines, accepts_flows, cluster, instance, compressions };
+    let forms = has(HAS_OUTLINES_AND_FLOWS).then(|| u16::from_le_bytes([fixed[14], fixed[15]]));
+    let node = Introduction { name, is_client, forms, cluster, instance, compressions };
     Ok((fixed[8], node, text.to_owned()))
 }
 
@@ -233,15 +235,7 @@ mod tests {
     fn own(cluster: Option<u128>) -> Introduction {
         let cluster = cluster.map(|id| ClusterId { id, generation: 3 });
         let (name, compressions) = ("n1".parse().unwrap(), Compressions::default());
-        Introduction {
-            name,
-            is_client: false,
-            reads_outlines: false,
-            accepts_flows: false,
-            cluster,
-            instance: 0x1122,
-            compressions,
-        }
+        Introduction { name, is_client: false, forms: None, cluster, instance: 0x1122, compressions }
     }
 
     #[test]
@@ -271,12 +265,11 @@ mod tests {
             None lz4 false zstd false client true: 8
         "#]]
         .assert_eq(&table);
-        let node = Introduction { reads_outlines: true, ..own(None) };
-        let bytes = encode_hello(&node, Purpose::Lane);
-        assert_eq!((bytes[9], decode_hello(&bytes)), (0x10, Ok((node, Purpose::Lane))));
-        let node = Introduction { accepts_flows: true, ..own(None) };
-        let bytes = encode_hello(&node, Purpose::Lane);
-        assert_eq!((bytes[9], decode_hello(&bytes)), (0x20, Ok((node, Purpose::Lane))));
+        let node = Introduction { forms: Some(7), ..own(None) };
+        let mut bytes = encode_hello(&node, Purpose::Lane);
+        assert_eq!((bytes[9], &bytes[14..16], decode_hello(&bytes)), (0x30, &[7, 0][..], Ok((node, Purpose::Lane))));
+        bytes[9] = 0x10;
+        assert_eq!(decode_hello(&bytes).unwrap().0.forms, None, "both bits are needed");
     }
 
     #[test]

@@ -50,14 +50,20 @@ mod sync;
 pub use rkyv;
 pub use versioned_types::{Wire, messages};
 
+#[doc(no_inline)]
+pub use bulk::{BulkReceiver, BulkSender};
 pub use config::{Batching, Compression, EndpointConfig, EndpointConfigBuilder};
 pub use endpoint::{Endpoint, MessageStream, Sender};
+#[doc(no_inline)]
+pub use error::{BulkError, CallError};
 pub use mailbox::{Incoming, Mailbox, ReplyHandle};
 pub use message::{Body, Message, Request};
 pub use name::{Address, MailboxName, NodeName};
 pub use peer::{DownReason, PeerEvent, PeerState, PeerStatus};
 #[doc(inline)]
 pub use tls::Identity;
+#[doc(no_inline)]
+pub use tls::MemoryCa;
 pub use typed_mailbox::{Reply, TypedMailbox};
 pub use watches::Watch;
 
@@ -75,30 +81,11 @@ pub mod limits {
     pub use crate::peer::MAX_ADDRESSES;
 }
 
-// These items are documented in the modules `bulk`, `error`, `limits`, `stats`, `test_net` and `tls`. They are
-// re-exported here so that their old paths at the crate root still work.
-#[doc(hidden)]
-#[cfg(feature = "test-net")]
-pub use test_net::TestNet;
-#[doc(hidden)]
-pub use {
-    bulk::{BulkListener, BulkReceiver, BulkSender},
-    error::{
-        BindError, BulkError, CallError, ConfigError, ConnectError, DecodeError, EncodeError, IdentityError,
-        MailboxError, NameError, Refusal, SendError, WatchEnded,
-    },
-    limits::{
-        MAX_ADDRESSES, MAX_BATCH_BYTES, MAX_BULK_BACKLOG, MAX_BULK_HEADER_BYTES, MAX_CLIENTS, MAX_MAILBOX_BYTES,
-        MAX_MAILBOX_CAPACITY, MAX_MAILBOX_NAME_BYTES, MAX_MESSAGE_BYTES, MAX_NODE_NAME_BYTES, MAX_PEERS,
-    },
-    stats::{PerBatch, Traffic},
-    tls::MemoryCa,
-};
-
 // For the crates that are built on this one: `rafted-value` and `raft-fleet`.
 #[doc(hidden)]
 pub use {
     endpoint::{PeerWatch, PeersWatch},
+    hello::FORMS,
     message::{decode, encode},
     name::ClusterId,
 };

@@ -484,6 +484,7 @@ fn check(own: &Introduction, peer: &Introduction, certified: &[NodeName]) -> Res
     }
     match (own.cluster, peer.cluster) {
         (Some(own), Some(given)) if own != given => Err(Refusal::OtherCluster { given, own }),
+        _ if peer.forms.is_none() => Err(Refusal::OlderRelease { name: peer.name.clone() }),
         _ => Ok(()),
     }
 }
@@ -544,8 +545,7 @@ mod tests {
         let introduction = |name: &str, id| Introduction {
             name: name.parse().unwrap(),
             is_client: false,
-            reads_outlines: true,
-            accepts_flows: true,
+            forms: Some(hello::FORMS),
             cluster: Some(ClusterId { id, generation: 1 }),
             instance: 1,
             compressions: Compressions::default(),
@@ -557,5 +557,10 @@ mod tests {
         assert_eq!(by_dialled, by_dialler);
         expect_test::expect!["the node that dialled belongs to cluster 0000000000000000000000000000000a.1, the one that was dialled to 0000000000000000000000000000000b.1: check the addresses, or wipe the node that is wrong"]
             .assert_eq(&by_dialler.to_string());
+
+        let old = Introduction { forms: None, ..introduction("b", 0xa) };
+        let refusal = Err(Refusal::OlderRelease { name: old.name.clone() });
+        assert_eq!([check, check_answer].map(|check| check(&dialler, &old, &names(&old))), [refusal.clone(), refusal]);
+        assert_eq!(check(&dialler, &Introduction { forms: Some(0), ..old.clone() }, &names(&old)), Ok(()));
     }
 }

@@ -73,8 +73,8 @@ struct OutboxState {
     /// buffer, and then ends the lane.
     finishing: Option<Finish>,
     batcher: Batcher,
-    /// The outlines that were sent over this lane. `None` if the peer cannot read outlines.
-    outlines: Option<SentOutlines>,
+    /// The outlines that were sent over this lane.
+    outlines: SentOutlines,
     /// The bytes of ordinary messages in the buffer. Messages and answers have separate limits, so that neither can
     /// take the room of the other.
     message_bytes: usize,
@@ -183,15 +183,12 @@ impl OutboxState {
 
     /// Encodes a message for the peer of the current lane.
     fn append(&mut self, head: &Head<'_>, content: &dyn Content, max_bytes: usize) -> Result<Pushed, SendError> {
-        let labelled = self.outlines.as_mut().zip(content.format());
-        let tag = match &labelled {
-            Some((outlines, format)) => outlines.tag(format)?,
-            None => Tag::default(),
-        };
+        let format = content.format();
+        let tag = format.map_or(Ok(Tag::default()), |format| self.outlines.tag(format))?;
         let encode = |buffer: &mut AlignedVec| content.write(buffer, tag.number != 0, max_bytes);
         let pushed = self.batcher.push(head, tag, &self.batching, max_bytes, &encode)?;
-        if let Some((outlines, format)) = labelled {
-            outlines.sent(format, tag);
+        if let Some(format) = format {
+            self.outlines.sent(format, tag);
         }
         Ok(pushed)
     }
@@ -357,9 +354,9 @@ impl Outbox {
     }
 
     /// Starts accepting messages for a new lane.
-    pub(crate) fn open(&self, lane: u64, reads_outlines: bool) {
+    pub(crate) fn open(&self, lane: u64) {
         let mut state = self.state.lock();
-        state.outlines = reads_outlines.then(SentOutlines::default);
+        state.outlines = SentOutlines::default();
         state.lane = Some(lane);
         self.pending.open(lane);
         state.finishing = None;
@@ -482,7 +479,7 @@ mod tests {
     fn outbox() -> Outbox {
         let config = EndpointConfig::new().with_max_queued_bytes(BOUND).unwrap();
         let outbox = Outbox::new("n2".parse().unwrap(), &config, config.batching());
-        outbox.open(1, true);
+        outbox.open(1);
         outbox
     }
 
@@ -500,24 +497,17 @@ mod tests {
     }
 
     #[test]
-    fn each_lane_gets_an_outline_once_and_an_earlier_release_gets_plain_bytes() {
+    fn each_lane_gets_an_outline_once() {
         let outbox = outbox();
         let pay = |fee| outbox.push(&HEAD, MessageClass::Message, &Typed::message(&Pay { cents: 7, fee }));
         for lane in [2, 3] {
-            outbox.open(lane, true);
+            outbox.open(lane);
             assert!(pay(0).is_ok() && pay(1).is_ok());
             let (sent, mut unpacker) = (outbox.close(), Unpacker::default());
             let frames = next_batch(&sent.buffer).unwrap().unwrap().frames(&mut unpacker).unwrap();
             let tags = frames.map(|frame| frame.unwrap().tag).map(|tag| (tag.number, tag.outline.is_empty()));
             assert_eq!(Vec::from_iter(tags), [(1, false), (1, true)]);
         }
-        outbox.open(4, false);
-        assert!(matches!(pay(1), Err(PushError::Refused(error)) if error.to_string().contains("needs version 2")));
-        assert!(pay(0).is_ok());
-        let typed = outbox.close();
-        outbox.open(5, true);
-        assert!(outbox.push(&HEAD, MessageClass::Message, &Raw([7_u8])).is_ok());
-        assert_eq!(typed.buffer.to_vec(), outbox.close().buffer.to_vec());
     }
 
     #[test]
@@ -607,7 +597,7 @@ mod tests {
         assert!(matches!(writer.await.unwrap(), (Next::Batches(_), Next::End)));
         assert!(matches!(outbox.push(&REPLY, answer, &bytes(1)), Err(PushError::NoLane)), "the lane has ended");
         // If a handler never answers, the lane must still end.
-        outbox.open(2, true);
+        outbox.open(2);
         let _pending = PendingReply::new(outbox.clone(), 2);
         outbox.finish(Finish::AfterAnswers);
         let next = tokio::time::timeout(std::time::Duration::from_millis(20), outbox.next(2, Batches::default()));
@@ -615,7 +605,7 @@ mod tests {
         outbox.finish(Finish::Now);
         assert!(matches!(outbox.next(2, Batches::default()).await, Next::End));
         // Calls that were received over an old lane do not delay the end of the next one.
-        outbox.open(3, true);
+        outbox.open(3);
         outbox.finish(Finish::AfterAnswers);
         let next = tokio::time::timeout(std::time::Duration::from_secs(10), outbox.next(3, Batches::default()));
         assert!(matches!(next.await, Ok(Next::End)));

@@ -236,7 +236,6 @@ struct Status {
     state: PeerState,
     /// The id of the current lane.
     lane: Option<u64>,
-    accepts_flows: bool,
     last_address: Option<SocketAddr>,
     instance: Option<u64>,
     /// The cluster that the peer has reported as its own.
@@ -256,7 +255,6 @@ impl Peer {
         let status = Status {
             state: PeerState::Idle,
             lane: None,
-            accepts_flows: false,
             last_address: None,
             instance: None,
             cluster: None,

@@ -53,7 +53,7 @@ fn a_send_queue_loses_no_message_and_no_wake_up() {
 async fn send_queue_round() {
     let config = EndpointConfig::new().with_max_queued_bytes(MAX_QUEUED_BYTES).unwrap();
     let outbox = Arc::new(Outbox::new("n2".parse().unwrap(), &config, config.batching()));
-    outbox.open(LANE, true);
+    outbox.open(LANE);
     let (count, mut counted) = watch::channel(0);
     let writer = on_thread(write(outbox.clone(), count));
     // The first two senders answer calls.

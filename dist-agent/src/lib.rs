@@ -18,7 +18,6 @@ extern crate self as dist_agent;
 
 #[cfg(feature = "node")]
 mod node;
-mod released;
 
 pub use dist_agent_core::Failure;
 pub use dist_agent_core::{
@@ -48,7 +47,7 @@ pub mod requests {
     };
     pub use dist_agent_core::config::DEFAULT_TIMEOUT;
     pub use dist_agent_core::error::IdempotencyKey;
-    pub use dist_agent_core::quotas::client::{Quota, QuotaBytes};
+    pub use dist_agent_core::quotas::client::{MaxBytes, Quota};
     pub use raft_kv::request::KeyChange;
 }
 
@@ -76,11 +75,12 @@ pub mod wire {
 pub mod errors {
     #[cfg(feature = "node")]
     pub use crate::node::SignError;
-    pub use dist_agent_api::Code as ErrorCode;
+    pub use dist_agent_api::{Code as ErrorCode, RefusalReason};
     pub use dist_agent_core::agents::keys::KeysError;
     pub use dist_agent_core::builder::StartError;
     pub use dist_agent_core::config::ConfigError;
     pub use dist_agent_core::error::IdempotencyKeyError;
+    pub use dist_agent_core::error::cause::Cause as ErrorCause;
     pub use dist_agent_core::id::IdError;
     pub use dist_agent_core::state_machine::registry::RegisterError;
     pub use dist_agent_core::stored::listeners::feed::PositionError;
@@ -88,16 +88,7 @@ pub mod errors {
     pub use rafted_value::{UpgradeError, WireError};
 }
 
-// These re-exports are hidden from the docs. Each item is either documented in one of the modules above, or used only
-// by other crates of this repository.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub use crate::modules::Json;
-#[doc(hidden)]
-#[allow(deprecated, reason = "programs may use it")]
-pub use crate::released::*;
-#[doc(hidden)]
-pub use crate::{errors::*, requests::*, wire::*};
+// Only other crates of this repository, and the code that the macros generate, use these items.
 #[doc(hidden)]
 pub use dist_agent_core::error::MAX_CLIENT_BYTES;
 #[doc(hidden)]

@@ -43,7 +43,6 @@ use dist_agent_core::agent::hook::AgentHook;
 use dist_agent_core::agent::listeners::Tells;
 use dist_agent_core::agent::methods::{Methods, Unsent};
 use dist_agent_core::agents::Agents;
-use dist_agent_core::budget::WideBudget;
 use dist_agent_core::generated::show_state;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry, RegistryBuilder};
 use parking_lot::Mutex;
@@ -147,10 +146,8 @@ impl NodeBuilder {
     /// ```
     pub fn show_state<A: HttpAgent + Serialize>(mut self) -> Self {
         self.codecs.show::<A>();
-        // A node runs another type in place of a budget.
-        let show = if json::codec::is_budget::<A>() { show_state::<WideBudget> } else { show_state::<A> };
         self.modules.add(|registry| {
-            registry.add_view(A::MODULE, show);
+            registry.add_view(A::MODULE, show_state::<A>);
             Ok(())
         });
         self

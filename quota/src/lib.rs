@@ -20,8 +20,3 @@ pub use ledger::{Account, Ledger, PutOutcome, RESERVATION_SHARE, SettleOutcome, 
 pub use limiter::{DEFAULT_IDLE_AFTER, DEFAULT_MAX_BUCKETS, Limiter, UnknownBuckets};
 pub use meter::{Meter, Refill, Rule};
 pub use reservation::{Grant, Incarnation, Recall, Report, Reservation, ReservationId};
-
-// The former names of renamed enums. A deprecated type alias would warn its users, but an enum's variants cannot be
-// imported through an alias. So these names are plain re-exports, and cause no warning.
-#[doc(hidden)]
-pub use ledger::{PutOutcome as Put, SettleOutcome as Settled};

@@ -24,10 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 use self::survey::{Pass, Survey};
 use crate::cluster::assignments::Assign;
 use crate::cluster::{Command, NodePhase, Reply};
-use crate::forms::BALANCING_FORMS;
 use crate::messages::balancing::AskWeights;
 use crate::node_context::{Node, leadership};
-use crate::upgrade::Agreed;
 
 /// The pause between two passes while nothing changes.
 const CALM_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,7 +52,7 @@ pub(crate) async fn balance(node: Arc<Node>) {
                 break;
             }
             let is_wanted = !node.balancing.weighers.lock().is_empty();
-            if is_wanted && Agreed::of(&node.view.get()).released >= BALANCING_FORMS && pass(&node, &mut survey).await {
+            if is_wanted && pass(&node, &mut survey).await {
                 busy_until = Instant::now() + CALM_INTERVAL;
             }
         }

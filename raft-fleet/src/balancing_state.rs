@@ -55,21 +55,19 @@ impl BalancingState {
 /// first of the nodes that are assigned to hold its replicas.
 #[derive(Debug, Default)]
 pub(crate) struct PreferredLeaders {
-    /// Each node comes with whether it overrides the planner.
-    by_group: Mutex<BTreeMap<String, (String, bool)>>,
+    by_group: Mutex<BTreeMap<String, String>>,
 }
 
 impl PreferredLeaders {
     /// Replaces all preferences. Returns the groups whose preference has changed.
-    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>, overrides: bool) -> Vec<String> {
-        let leaders = leaders.into_iter().map(|(group, node)| (group, (node, overrides))).collect();
+    pub(crate) fn replace(&self, leaders: BTreeMap<String, String>) -> Vec<String> {
         let mut by_group = self.by_group.lock();
         let before = std::mem::replace(&mut *by_group, leaders);
         let groups: BTreeSet<&String> = before.keys().chain(by_group.keys()).collect();
         groups.into_iter().filter(|group| before.get(*group) != by_group.get(*group)).cloned().collect()
     }
 
-    pub(crate) fn of(&self, group: &str, is_planned: bool) -> Option<String> {
-        self.by_group.lock().get(group).filter(|(_, overrides)| *overrides || !is_planned).map(|(node, _)| node.clone())
+    pub(crate) fn of(&self, group: &str) -> Option<String> {
+        self.by_group.lock().get(group).cloned()
     }
 }

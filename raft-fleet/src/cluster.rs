@@ -245,9 +245,9 @@ messages! {
         Recover { group: String, recovery: Recovery, absent: Vec<(String, u64)> },
         /// Records that a node has deleted its replicas of these removed groups. Idempotent.
         CleanedUp { node: String, groups: Vec<(String, u64)> },
-        /// Removes a group that still waits for its imported value. Only from `IMPORT_FORMS` on.
+        /// Removes a group that still waits for its imported value.
         CancelImport { group: String, incarnation: u64 },
-        /// Only from `BALANCING_FORMS` on. The box keeps the encoding of the other commands.
+        /// The box keeps the encoding of the other commands.
         Assign(Box<Assign>),
     }
 

@@ -64,7 +64,7 @@ async fn report(node: &Node, report: DiskReport) {
     node.disk_faults.record(node.name.as_str(), report.clone());
     let view = node.view.get();
     let others = view.nodes().filter(|(name, _)| !node.is_here(name) && !node.peers.is_silent(name));
-    // Ignore errors: the other node may be down, or run an older program.
+    // Ignore errors: the other node may be down.
     join_all(others.map(|(name, _)| node.call(name, &report, REPORT_TIMEOUT))).await;
 }
 

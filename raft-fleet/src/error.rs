@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use batched_comm::{BindError, IdentityError, NameError};
-use rafted_value::{CommandError, NotHappened, QueryError, StoreError, UnknownOutcome};
+use batched_comm::error::{BindError, IdentityError, NameError};
+use rafted_value::CommandError;
+use rafted_value::error::{NotHappened, QueryError, StoreError, UnknownOutcome};
 
 /// Why a node did not start or did not become ready.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +56,7 @@ pub enum FleetError {
 
 /// Why a started node is no longer part of its cluster. The failure is permanent, so your program should exit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NodeFailure {
     /// This node's data directory and its seeds belong to different clusters. The *seeds* are the nodes through which
     /// this node is configured to find its cluster.
@@ -112,6 +114,20 @@ pub enum NodeFailure {
     /// The node was shut down.
     #[error("the node was shut down")]
     ShutDown,
+    /// The cluster has older data formats than the previous release, and nodes with an older program still run. This
+    /// node's former program can still use its data.
+    #[error(
+        "the cluster has forms below {oldest}, and {} an older program, so this node cannot start; its former \
+         program can still use its data. To upgrade, stop all nodes, copy their data directories, and start all \
+         with this program. To upgrade node by node instead, first bring the cluster to the release with forms \
+         {oldest} (see CHANGELOG.md), end any hold, and run `ctl upgrade release` or `Fleet::release_upgrade` there",
+        if nodes.len() == 1 { format!("{} runs", nodes[0]) } else { format!("{} run", nodes.join(", ")) },
+        oldest = rafted_value::Forms::OLDEST
+    )]
+    OlderNodes {
+        /// The nodes that run an older program.
+        nodes: Vec<String>,
+    },
 }
 
 /// Why a client did not connect to its cluster.
@@ -268,17 +284,6 @@ pub enum ImportError {
     /// The cluster has refused the group, or the outcome is unknown.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The cluster can still be rolled back to a program that cannot import a value of this size. Nothing has changed.
-    #[error(
-        "the value takes {bytes} bytes, but may take at most {max_bytes} until the upgrade is released; upgrade all \
-         nodes and call `release_upgrade`, or import into a new cluster"
-    )]
-    UpgradePending {
-        /// The encoded size of the value.
-        bytes: usize,
-        /// The maximum size in bytes.
-        max_bytes: usize,
-    },
     /// The cluster has removed the unfinished group. You can repeat the import.
     #[error("the import of {name} was cancelled, and can be repeated: {reason}")]
     Cancelled {

@@ -460,22 +460,11 @@ impl Fleet {
     /// [assigned](Fleet::places) to the group. All other groups prefer their first assigned node.
     ///
     /// Each call replaces the previous map, and the map lasts until the process ends. Set the same map on every node,
-    /// or the nodes transfer leadership back and forth. The map is ignored while any node runs an older version of this
-    /// crate that lacks `prefer_leaders`.
+    /// or the nodes transfer leadership back and forth.
     #[doc(hidden)]
     pub fn prefer_leaders(&self, leaders: BTreeMap<String, String>) {
-        self.set_preferred_leaders(leaders, true);
-    }
-
-    /// Like `prefer_leaders`, but for each group only until it is [balanced](Fleet::balance).
-    #[doc(hidden)]
-    pub fn prefer_leaders_until_balanced(&self, leaders: BTreeMap<String, String>) {
-        self.set_preferred_leaders(leaders, false);
-    }
-
-    fn set_preferred_leaders(&self, leaders: BTreeMap<String, String>, overrides_planner: bool) {
         let node = self.node();
-        for group in node.balancing.preferred_leaders.replace(leaders, overrides_planner) {
+        for group in node.balancing.preferred_leaders.replace(leaders) {
             for hosted in node.replicas.all_of_group(&group) {
                 node.replicas.dirty.mark(hosted.id());
             }

@@ -3,7 +3,6 @@
 //! [Formats]: https://github.com/dist-agent/dist-agent/blob/main/docs/reference/formats.md
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 
-mod released;
 mod fleet;
 mod node_rpc;
 mod balancing;
@@ -89,10 +88,6 @@ pub mod limits {
     pub use crate::recovery::redundancy::MAX_COPY_WAIT;
 }
 
-// Programs may also import these names from the crate's root. Their docs are in the modules above.
-#[doc(hidden)]
-pub use crate::{disaster_recovery::*, discovery::*, info::*, limits::*, released::*};
-
 // Public only for the crates that are built on this one.
 #[doc(hidden)]
 pub use crate::{
@@ -100,7 +95,7 @@ pub use crate::{
     fleet::group::LedReplica,
     fleet::local_replica::LocalReplica,
     fleet::purging::PurgeReport,
-    forms::BALANCING_FORMS,
+    forms::CLUSTER as CLUSTER_VERSIONS,
     messages::balancing::{BalanceReport, NodeUsage, ReplicaMove},
     replicas::stored_type_name,
     upgrade::{awaits_first_release, held_note, released_forms},

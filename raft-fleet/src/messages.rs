@@ -123,7 +123,7 @@ messages! {
         pub(crate) since: u64,
     }
 
-    /// Like `PollState`, but the reply may be `Assigned`. Only from `BALANCING_FORMS` on.
+    /// Like `PollState`, but the reply may be `Assigned`.
     pub(crate) struct PollAssigned {
         pub(crate) poll: PollState,
         /// Whether the client has got assignments so far. If not, it gets the complete state as soon as there are any.
@@ -329,7 +329,7 @@ messages! {
         pub(crate) waited_ms: u64,
     }
 
-    /// Starts a purge, unless the receiver's process already knows this id. Only for nodes that read `PURGE_FORMS`.
+    /// Starts a purge, unless the receiver's process already knows this id.
     pub(crate) struct AskPurge {
         pub(crate) id: u64,
     }
@@ -341,7 +341,7 @@ messages! {
         Failed(String),
     }
 
-    /// Asks a node whether the files of its replicas are intact. Only for nodes that read `VERIFY_FORMS`.
+    /// Asks a node whether the files of its replicas are intact.
     pub(crate) struct AskVerified {
         /// The id of each replica, and how many ms ago its verification may have ended.
         pub(crate) replicas: Vec<(u64, u64)>,
@@ -357,11 +357,11 @@ messages! {
         Pending,
         Intact { runs: bool },
         Damaged,
-        /// The node's program is too old to verify its files.
+        /// Never sent. Peers compare the types of their messages, so the variant stays.
         Unsupported,
     }
 
-    /// A request to the node that runs the import `id`. Only from `IMPORT_FORMS` on.
+    /// A request to the node that runs the import `id`.
     pub(crate) struct AskImport {
         pub(crate) id: u64,
         pub(crate) step: ImportStep,

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use batched_comm::{Address, CallError, Endpoint, Message, NodeName, PeerState, Request};
 use parking_lot::Mutex;
-use rafted_value::{DirectoryStart, QueryError, ReplicaId, Store};
+use rafted_value::error::QueryError;
+use rafted_value::{DirectoryStart, ReplicaId, Store};
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
@@ -36,7 +37,7 @@ use crate::routing::leader_cache::Leaders;
 use crate::routing::leaderless_since::Leaderless;
 use crate::routing::peer_liveness::Peers;
 use crate::routing::routes::Contacts;
-use crate::upgrade::{OwnUpgradeState, all_prefer_leaders};
+use crate::upgrade::OwnUpgradeState;
 
 /// The progress of a node's startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -213,9 +214,9 @@ impl Node {
     /// Returns the nodes to which the replicas of a group are assigned, the preferred leader first.
     pub(crate) fn places<'a>(&self, view: &'a Cluster, group: &str, replicas: u32) -> Vec<&'a str> {
         let mut places = view.places(group, replicas);
-        let preferred = self.balancing.preferred_leaders.of(group, view.assignments.of(group).is_some());
+        let preferred = self.balancing.preferred_leaders.of(group);
         let preferred = preferred.and_then(|node| places.iter().position(|place| *place == node));
-        if let Some(at) = preferred.filter(|at| *at > 0 && all_prefer_leaders(view)) {
+        if let Some(at) = preferred {
             places[..=at].rotate_right(1);
         }
         places
@@ -251,8 +252,8 @@ impl Node {
         }
     }
 
-    fn mailbox_of(&self, node: &str) -> Result<Address, batched_comm::SendError> {
-        let unknown = || batched_comm::SendError::UnknownPeer { peer: self.name.clone() };
+    fn mailbox_of(&self, node: &str) -> Result<Address, batched_comm::error::SendError> {
+        let unknown = || batched_comm::error::SendError::UnknownPeer { peer: self.name.clone() };
         let name: NodeName = node.parse().map_err(|_| unknown())?;
         Address::new(&name, FLEET_MAILBOX).map_err(|_| unknown())
     }

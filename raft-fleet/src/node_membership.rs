@@ -12,4 +12,5 @@ pub(crate) mod state_sync;
 pub(crate) mod join;
 pub(crate) mod copied_directory;
 pub(crate) mod contacts;
+mod older_nodes;
 pub(crate) mod waiting;

@@ -43,7 +43,8 @@ pub(crate) mod hex_text;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use rafted_value::{LogTime, PlanError, messages, plan_recovery};
+use rafted_value::recovery::{PlanError, plan_recovery};
+use rafted_value::{LogTime, messages};
 
 use crate::bootstrap::ClusterKey;
 use crate::cluster::replica_report::{MemberRecord, Recovery, Report};

@@ -13,9 +13,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use rafted_value::error::{InitializeError, StartError};
+use rafted_value::recovery::RecoveryPlan as LogRecoveryPlan;
 use rafted_value::{
-    ClusterTag, GroupConfig, InitializeError, LogTime, Member, RecoveryPlan as LogRecoveryPlan, ReplicaId, ReplicaSpec,
-    Role, StartError, Store, StoredReplica, Transport, UntypedReplica, ValueFactory, messages,
+    ClusterTag, GroupConfig, LogTime, Member, ReplicaId, ReplicaSpec, Role, Store, StoredReplica, Transport,
+    UntypedReplica, ValueFactory, messages,
 };
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;

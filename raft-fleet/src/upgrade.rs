@@ -4,9 +4,8 @@
 //! putting upgrades on *hold*. This module does no I/O.
 //!
 //! Each node reports its own upgrade state in one of its attributes, which are key-value pairs that all nodes can read.
-//! A node with an older program may report no upgrade state. It still stores the other nodes' attributes, without
-//! interpreting them. One part of the state, `Agreed`, is common to all nodes. Each node copies `Agreed` into its own
-//! attribute, so that `Agreed` survives the removal of any node.
+//! The nodes of the first release have reported no upgrade state. One part of the state, `Agreed`, is common to all
+//! nodes. Each node copies `Agreed` into its own attribute, so that `Agreed` survives the removal of any node.
 //!
 //! One node may get a request for a release while another node gets a request for a hold. The two nodes take the
 //! following steps, so that only one request wins:
@@ -42,8 +41,6 @@ pub(crate) const ATTRIBUTE: &str = "upgrade";
 /// The key of the note that an operator can attach to a hold. The attribute consists of `key=value` pairs that are
 /// separated by spaces. The note comes last, because it may contain spaces itself.
 const NOTE: &str = " note=";
-/// The part of the attribute which shows that the node's program supports `Fleet::prefer_leaders`.
-const PREFERS_LEADERS: &str = "leaders=1";
 /// The value of [`Complete::since`] while the countdown to the release has not started.
 const NOT_YET: u64 = u64::MAX;
 
@@ -131,7 +128,7 @@ impl Default for Agreed {
 impl UpgradeState {
     /// Returns the first state that a node reports after it starts. `before` is the last state that the node's previous
     /// process reported, and `agreed` is the state that all nodes have agreed on. `founds` is true if the node is one
-    /// of those that create the cluster.
+    /// of those that create the cluster. Older data is raised to [`Forms::OLDEST`] (`older_nodes.rs`).
     pub(crate) fn first(before: Option<&UpgradeState>, agreed: Agreed, founds: bool) -> Self {
         let turn = agreed.complete.turn;
         let complete = match before {
@@ -140,7 +137,8 @@ impl UpgradeState {
             _ if founds && turn <= 1 => Complete { turn: 1, since: 0 },
             _ => Complete { turn: turn + 1, since: NOT_YET },
         };
-        Self { reads: Forms::NEWEST, releasing: 0, agreed: Agreed { complete, ..agreed } }
+        let released = agreed.released.max(Forms::OLDEST);
+        Self { reads: Forms::NEWEST, releasing: 0, agreed: Agreed { released, complete, ..agreed } }
     }
 
     /// Reads the state that a node has reported. Missing or unreadable parts get their default values.
@@ -184,7 +182,7 @@ impl fmt::Display for UpgradeState {
             u8::from(hold.is_held),
             hold.since
         )?;
-        write!(f, " complete={} since={} {PREFERS_LEADERS}{NOTE}{}", complete.turn, complete.since, hold.note)
+        write!(f, " complete={} since={}{NOTE}{}", complete.turn, complete.since, hold.note)
     }
 }
 
@@ -220,16 +218,6 @@ pub(crate) fn node_programs(cluster: &Cluster) -> Vec<NodeProgram> {
     alive.map(program).collect()
 }
 
-/// Whether the programs of all nodes, except dead ones, support `Fleet::prefer_leaders`. That method chooses the node
-/// that should lead a group. A program without this support would move the leadership away from the chosen node.
-pub(crate) fn all_prefer_leaders(cluster: &Cluster) -> bool {
-    let supports_it = |node: &NodeRecord| {
-        let text = node.attributes.get(ATTRIBUTE).map_or("", String::as_str);
-        text.split(NOTE).next().is_some_and(|own| own.split(' ').any(|reported| reported == PREFERS_LEADERS))
-    };
-    cluster.nodes().all(|(_, node)| node.phase == NodePhase::Dead || supports_it(node))
-}
-
 /// Returns the reason why this program's newest data formats cannot be released, or `None` if they can.
 pub(crate) fn release_blocker(agreed: &Agreed, nodes: &[NodeProgram]) -> Option<ReleaseBlocker> {
     if agreed.hold.is_held {
@@ -252,7 +240,7 @@ pub fn held_note(nodes: &[NodeInfo]) -> Option<String> {
 #[doc(hidden)]
 pub fn released_forms(nodes: &[NodeInfo]) -> u32 {
     let states = nodes.iter().filter_map(|node| node.attributes.get(ATTRIBUTE));
-    states.map(|text| UpgradeState::read(text).agreed.released).max().unwrap_or(Forms::FIRST)
+    states.map(|text| UpgradeState::read(text).agreed.released).fold(Forms::OLDEST, u32::max)
 }
 
 /// Whether `nodes` form a new cluster that has yet to release its data formats. Such a cluster releases them without a

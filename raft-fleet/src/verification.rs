@@ -16,12 +16,10 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::replica_report::Report;
-use crate::forms::VERIFY_FORMS;
 use crate::messages::{AskVerified, Verdict, Verified};
 use crate::node_context::Node;
 use crate::purge;
 use crate::replicas::ReplicaFailure;
-use crate::upgrade::UpgradeState;
 
 /// The speed of a pass. A pass is faster if its tables would otherwise take more than half of `verify_every`.
 const MIN_BYTES_PER_SECOND: u64 = 8 << 20;
@@ -48,20 +46,14 @@ pub(crate) async fn run_verifications(node: Arc<Node>) {
 /// Asks the nodes of these replicas for a verification that has ended within the given time. Repeat the call until the
 /// verdicts are no longer pending. The replicas of a node that does not answer are left out.
 pub(crate) async fn verdicts(node: &Node, asked: Vec<(&Report, Duration)>) -> BTreeMap<u64, Verdict> {
-    let (view, mut verdicts, mut by_node) = (node.view.get(), BTreeMap::new(), BTreeMap::<String, Vec<_>>::new());
+    let mut by_node = BTreeMap::<String, Vec<_>>::new();
     for (report, max_age) in asked {
-        if view.node(&report.node).is_some_and(|record| UpgradeState::of(record).reads < VERIFY_FORMS) {
-            verdicts.insert(report.replica, Verdict::Unsupported);
-        } else {
-            by_node.entry(report.node.clone()).or_default().push((report.replica, max_age.as_millis() as u64));
-        }
+        by_node.entry(report.node.clone()).or_default().push((report.replica, max_age.as_millis() as u64));
     }
     let calls = by_node
         .into_iter()
         .map(|(name, replicas)| async move { node.call(&name, &AskVerified { replicas }, CALL_TIMEOUT).await });
-    let answers = join_all(calls).await;
-    verdicts.extend(answers.into_iter().flatten().flat_map(|answer| answer.verdicts));
-    verdicts
+    join_all(calls).await.into_iter().flatten().flat_map(|answer| answer.verdicts).collect()
 }
 
 /// Answers immediately, and starts the verifications that are missing.

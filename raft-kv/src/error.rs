@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use rafted_value::{CommandError, NotHappened, QueryError, UnknownOutcome};
+use rafted_value::CommandError;
+use rafted_value::error::{NotHappened, QueryError, UnknownOutcome};
 
 use crate::keyspaces::MAX_KEYSPACES;
 use crate::policy::PolicyError;
@@ -19,11 +20,11 @@ pub const MAX_KEY_BYTES: usize = 2_048;
 pub const MAX_NAME_BYTES: usize = 128;
 
 /// The maximum length of a client name, in bytes. See
-/// [`CommandRequest::idempotency`](crate::request::CommandRequest::idempotency).
+/// [`CommandRequest::run_once`](crate::request::CommandRequest::run_once).
 pub const MAX_CLIENT_BYTES: usize = 64;
 
 /// The maximum length of a request name, in bytes. See
-/// [`CommandRequest::idempotency_key`](crate::request::CommandRequest::idempotency_key).
+/// [`CommandRequest::run_once`](crate::request::CommandRequest::run_once).
 pub const MAX_REQUEST_NAME_BYTES: usize = 255;
 
 /// Why a request failed.

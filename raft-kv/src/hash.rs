@@ -119,7 +119,7 @@ pub enum Remainder {
 /// Returns a 64-bit hash of the bytes. A shard compares such hashes of requests to tell a retry from a different
 /// request.
 ///
-/// See [`CommandRequest::idempotency`](crate::request::CommandRequest::idempotency). This function also hashes keys: a
+/// See [`CommandRequest::run_once`](crate::request::CommandRequest::run_once). This function also hashes keys: a
 /// [`KeyHash`] is the upper 32 bits of the result.
 pub fn fingerprint(bytes: &[u8]) -> u64 {
     rafted_value::stable_hash(bytes.iter().copied())

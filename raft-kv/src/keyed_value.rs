@@ -408,7 +408,7 @@ pub struct Outcome<V, R> {
     /// split. An ordinary command adds 1.
     pub load: u32,
     /// Whether the command counts as run. A caller can give a request a serial number, so that a retry does not run the
-    /// command twice (see `CommandRequest::idempotency`). If `ran` is `false`, the key does not remember that number,
+    /// command twice (see `CommandRequest::run_once`). If `ran` is `false`, the key does not remember that number,
     /// so a retry runs the command again.
     pub ran: bool,
 }

@@ -33,11 +33,9 @@ pub(crate) mod drafts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rafted_value::{
-    Context, DescribedTypes, LogTime, PieceError, PieceWriter, UpgradeError, Value, Wire, decode, encode,
-};
+use rafted_value::{Context, DescribedTypes, LogTime, UpgradeError, Value, Wire, decode, encode};
 
-use crate::forms::{FIRST_RELEASE_VERSION, KEYSPACES, LARGE_SHARDS_FORMS};
+use crate::forms::{FIRST_RELEASE_VERSION, KEYSPACES};
 use crate::hash::{HashRange, Remainder};
 use crate::keyspaces::move_state::{Ended, Move, MoveNext, MoveStep};
 use crate::keyspaces::shard_load::LARGE_REPORT_INTERVAL;
@@ -292,9 +290,11 @@ impl Value for Keyspaces {
     }
 
     fn downgrade_command(version: u32, command: &KeyspacesCommand) -> Option<Vec<u8>> {
+        // During a hold, a leader with forms 6 accepts only the version that the group has used so far.
+        const _: rafted_value::Gate = rafted_value::Gate::new(7);
         let command = match *command {
             KeyspacesCommand::Rename { .. } => return None,
-            _ if version >= KEYSPACES.at(LARGE_SHARDS_FORMS) => command,
+            _ if version >= KEYSPACES.at(4) => command,
             KeyspacesCommand::ReplacePolicy { .. } => return None,
             KeyspacesCommand::Done { keyspace, effect, ended: Ended::LowerIsLighter } => {
                 &KeyspacesCommand::Done { keyspace, effect, ended: Ended::Done }
@@ -302,18 +302,6 @@ impl Value for Keyspaces {
             _ => command,
         };
         has_same_format(version).then(|| encode(command).ok().map(|bytes| bytes.to_vec())).flatten()
-    }
-
-    /// Writes a snapshot for a program with the given `version`. The format has not changed since
-    /// `FIRST_RELEASE_VERSION`, so no conversion is needed. But a command of a newer version may store data that an
-    /// older program would misread, such as the flag `ENDS_COOL_DOWN`. So the snapshot suits the older program only
-    /// until such a command has run.
-    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
-        let is_written = (FIRST_RELEASE_VERSION..=Self::VERSION).contains(&version);
-        if is_written {
-            self.write_pieces(pieces)?;
-        }
-        Ok(is_written)
     }
 
     fn upgrade(version: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {

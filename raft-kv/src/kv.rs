@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, FleetBuilder, FleetError, LedGroup, supervise};
-use rafted_value::{NotHappened, UnknownOutcome};
+use raft_fleet::info::LedGroup;
+use raft_fleet::{Fleet, FleetBuilder, FleetError, supervise};
+use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;

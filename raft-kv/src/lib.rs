@@ -47,7 +47,7 @@ pub use {raft_fleet, rafted_value};
 /// The requests that the methods of a [`Keyspace`] return, and their replies. A request is sent when it is awaited.
 pub mod request {
     pub use crate::kv::keyspace::{CommandRequest, Page, QueryRequest, Scan, ScanCursor, Watch, WatchedKey};
-    pub use crate::kv::keyspace::{KeyChange, PrefixWatch};
+    pub use crate::kv::keyspace::{IdempotencyKey, KeyChange, PrefixWatch};
     pub use crate::routing::request::Request;
     pub use crate::shard::VersionedReply;
 }
@@ -66,16 +66,11 @@ pub mod limits {
     };
 }
 
-// Programs may also import these items from the root of the crate. Their docs are in the modules above.
-#[doc(hidden)]
-pub use crate::{limits::*, released::*, request::*};
-
 // Crates that are built on this one use these items to access the shards that a node leads.
 #[doc(hidden)]
 pub use crate::{
     blocking::{BeingRead, run_blocking, yielding},
     error::is_request_name,
-    forms::{IMPORT_FORMS, INDEX_FORMS, VERSION_SCAN_FORMS},
     hash::HashRange,
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
@@ -106,7 +101,7 @@ pub use crate::{
 // The internal messages between nodes and shards. These types may change in any version.
 #[doc(hidden)]
 pub use crate::{
-    hash::{Remainder, Remainder as Rest},
+    hash::Remainder,
     keyspaces::move_state::{Ended, Move, MoveKind, MoveStep},
     keyspaces::split_merge_plan::Report,
     keyspaces::workflow::{Deregistration, Effect, Registration},

@@ -4,7 +4,6 @@
 //! | | |
 //! |---|---|
 //! | `load_reporter` | on every node: reports to the `keyspaces` group which shards to split or merge |
-//! | `leader_spread` | on every node: chooses the leader of each shard that the fleet does not balance yet |
 //! | `executor` | on the node that leads the `keyspaces` group: keeps a `driver` running |
 //! | `driver`, `move_executor` | run the steps of a split or merge; another node can safely repeat a step |
 //! | `group_ops` | the driver's interface to groups; tests use it to stop the driver between any two steps |
@@ -15,6 +14,5 @@
 pub(crate) mod executor;
 pub(crate) mod driver;
 pub(crate) mod load_reporter;
-pub(crate) mod leader_spread;
 pub(crate) mod move_executor;
 pub(crate) mod group_ops;

@@ -71,11 +71,11 @@ mod message;
 mod backup_messages;
 mod history_messages;
 mod search_messages;
-mod change_clock;
 mod moves;
 mod time_index;
 mod new_fields;
 mod size_check;
+mod rules;
 mod version;
 mod archive;
 
@@ -101,8 +101,9 @@ use self::parking::{KeyReader, Parker, Parking};
 use self::prefix_scan::PageCells;
 use self::requests::{ReceiptRows, RequestWriter};
 use self::row_store::RowStore;
+use self::rules::SHARED_ENTRIES_SINCE;
 use self::size_check::SizeCheck;
-use crate::forms::{FORMAT, SHARD, SHARED_ENTRIES_SINCE};
+use crate::forms::{FORMAT, SHARD};
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 
@@ -129,14 +130,15 @@ pub use self::requests::{
     KEPT_FOR, MAX_CLIENTS_PER_KEY, MAX_KEPT_BYTES_PER_KEY, MAX_KEPT_FOR, MAX_KEPT_REPLY_BYTES, MAX_PROGRAMS_PER_KEY,
     MAX_REQUEST_NAMES_PER_KEY, MIN_KEPT_FOR, PROGRAM, Position, SavedReply, TEXT, WINDOW, saved_parents,
 };
+pub use self::rules::keeps_counters;
 pub(crate) use self::salvaging::{Doubts, KeyRemains};
 pub(crate) use self::saved_types::check_saved_types;
 pub(crate) use self::search_messages::{EntryPage, IndexAnswer, IndexQuery, KeySet};
 pub use self::search_messages::{GroupProgress, Hit, IndexedKey, IndexedKeys, KeyAnswer, Search};
 pub use self::tally::{KeyCount, Tally};
 pub(crate) use self::version::reads_schema;
+pub use self::version::written_version;
 pub(crate) use self::version::{has_format, in_users_versions};
-pub use self::version::{keeps_counters, written_version};
 
 /// The keys of one hash range, which a shard's group replicates.
 #[derive(Debug, Clone)]
@@ -246,7 +248,6 @@ impl<K: KeyedValue> Value for Shard<K> {
 
     fn command_in(&mut self, context: &Context<'_>, command: Self::Command) -> Self::Reply {
         let now = context.log_time();
-        self.cells.clock.advance(context);
         self.receipts.switch_on(context);
         let is_tick = matches!(command, ShardCommand::Tick { .. } | ShardCommand::Timeouts { .. });
         if self.checkpoints.needs_cleaning(now) {

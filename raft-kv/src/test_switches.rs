@@ -1,6 +1,7 @@
 //! Lower bounds and planted bugs for the simulation of all layers (feature `test-switches`).
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
 /// With [`TestSwitch::ShortPages`], a shard's page has at most this many entries.
 const SHORT_PAGE_ENTRIES: usize = 8;
@@ -8,6 +9,8 @@ const SHORT_PAGE_ENTRIES: usize = 8;
 thread_local! {
     /// One bit for each switch.
     static ENABLED: Cell<u8> = const { Cell::new(0) };
+    /// The replay rules that an entry on this thread has lacked, and whether each is forced.
+    static RULES: RefCell<BTreeMap<&'static str, bool>> = RefCell::default();
 }
 
 /// A change of behaviour that no interface can inject.
@@ -30,9 +33,33 @@ impl TestSwitch {
         ENABLED.set(ENABLED.get() | (1 << self as u8));
     }
 
+    /// Returns the replay rules that an entry on this thread has lacked. The oldest entries lack all of them.
+    pub fn rules() -> Vec<&'static str> {
+        RULES.with_borrow(|rules| rules.keys().copied().collect())
+    }
+
+    /// Sets whether old entries on this thread get the new behaviour of a replay rule.
+    pub fn force_rule(rule: &'static str, is_forced: bool) {
+        RULES.with_borrow_mut(|rules| rules.insert(rule, is_forced));
+    }
+
+    /// Whether a replay rule is forced. This also adds the rule to [`TestSwitch::rules`].
+    pub fn is_forced(rule: &'static str) -> bool {
+        RULES.with_borrow_mut(|rules| *rules.entry(rule).or_default())
+    }
+
     pub(crate) fn is_enabled(self) -> bool {
         ENABLED.get() & (1 << self as u8) != 0
     }
+}
+
+/// Whether an old entry gets the new behaviour of a replay rule (`shard/rules.rs`).
+#[doc(hidden)]
+#[macro_export]
+macro_rules! is_rule_forced {
+    ($rule:ident) => {
+        $crate::TestSwitch::is_forced(stringify!($rule))
+    };
 }
 
 pub(crate) fn ends_page(entries: usize, examined: usize) -> bool {

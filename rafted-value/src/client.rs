@@ -140,7 +140,7 @@ impl GroupClient {
 
     fn with_types(&self, types: Option<&'static DescribedTypes>) -> Self {
         let client = self.clone();
-        Self { labeler: client.labeler.with_types(types), ..client }
+        Self { labeler: Labeler { types }, ..client }
     }
 
     /// Returns this client's types, if they differ from those of the local replica.
@@ -385,7 +385,7 @@ impl GroupClient {
         async move { self.command(group, encode_config_change(config, id), timeout).await.map(drop) }.boxed()
     }
 
-    /// Sends an encoded query of at most [`MAX_QUERY_BYTES`](crate::MAX_QUERY_BYTES) to the leader, and returns a
+    /// Sends an encoded query of at most [`MAX_QUERY_BYTES`](crate::limits::MAX_QUERY_BYTES) to the leader, and returns a
     /// linearizable answer.
     pub fn query<'a>(
         &'a self,

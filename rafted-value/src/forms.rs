@@ -13,6 +13,9 @@
 //! replicated value may use while the cluster has that number. Once a program has been published, later programs must
 //! return the same versions for its forms numbers: they may only add new forms numbers.
 //!
+//! Nodes are upgraded one by one only from the previous release, so this program writes only the forms from
+//! [`Forms::OLDEST`] on. It reads all forms. Code that only the previous release needs names a [`Gate`].
+//!
 //! Some values cannot be written in the older format. As long as the upgrade is not released, a group with such a value
 //! takes no snapshots, and keeps its log instead. After a downgrade, the older program can rebuild the value from that
 //! log.
@@ -30,8 +33,42 @@ const MAX_KEPT_LOG_BYTES: u64 = 10 << 30;
 /// takes some memory, and is applied again when the node starts.
 const MAX_KEPT_ENTRIES: u64 = 10_000_000;
 
-/// From these forms on, every program reads commands with results.
-const RESULTS_FORMS: u32 = 6;
+/// A feature that the previous release does not know. It may be used once the cluster has the gate's forms. Until then,
+/// old writers and fallbacks for old peers do its job.
+///
+/// Declare each gate as a constant. When [`Forms::OLDEST`] reaches its forms, the constant no longer compiles. Then
+/// delete it, together with the code for the closed gate.
+///
+/// ```
+/// use rafted_value::{Forms, Gate};
+/// const OPEN: Gate = Gate::new(Forms::NEWEST);
+/// assert!(OPEN.is_open(Forms::NEWEST) && !OPEN.is_open(Forms::OLDEST));
+/// ```
+///
+/// ```compile_fail,E0080
+/// const EXPIRED: rafted_value::Gate = rafted_value::Gate::new(rafted_value::Forms::OLDEST);
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gate(u32);
+
+impl Gate {
+    /// The gate that opens with these forms.
+    pub const fn new(forms: u32) -> Self {
+        assert!(forms > Forms::OLDEST, "every cluster has these forms: delete this gate, and the code that it keeps");
+        assert!(forms <= Forms::NEWEST, "no cluster gets these forms: use the number of `Forms::NEWEST`");
+        Self(forms)
+    }
+
+    /// The forms with which the gate opens.
+    pub const fn forms(self) -> u32 {
+        self.0
+    }
+
+    /// Whether a cluster with these forms may use the feature.
+    pub const fn is_open(self, forms: u32) -> bool {
+        forms >= self.0
+    }
+}
 
 /// The formats in which a node's groups may store data. Clones share the same state.
 #[derive(Debug, Clone)]
@@ -104,10 +141,13 @@ impl VersionByForms {
 impl Forms {
     /// The forms number of the first published version of this crate.
     pub const FIRST: u32 = 1;
+    /// The forms of the previous release, and the oldest that this program writes. A fleet with older data raises its
+    /// number to this one when it starts.
+    pub const OLDEST: u32 = 6;
     /// The highest forms number that this program supports. This constant grows by at most one from each published
     /// version of this crate to the next. So when you add a format, increment the constant only if it still has the
     /// value of the last published version.
-    pub const NEWEST: u32 = 6;
+    pub const NEWEST: u32 = 7;
 
     /// Allows the formats of the forms number `number` and of all lower numbers.
     pub fn new(number: u32) -> Self {
@@ -169,9 +209,10 @@ impl Forms {
         self.is_held() || self.number() < Self::NEWEST
     }
 
-    /// Whether every program to which the cluster can be downgraded reads commands with results.
-    pub(crate) fn reads_results(&self) -> bool {
-        self.number() >= RESULTS_FORMS
+    /// Whether the node does not know yet that its cluster has at least [`Forms::OLDEST`]. Its peers may then run any
+    /// release, so it must leave its data as it is.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.number() < Self::OLDEST
     }
 
     /// The groups on this node that skip snapshots and keep their log, because an older program could not read a
@@ -247,12 +288,12 @@ mod tests {
 
     #[test]
     fn the_forms_number_never_decreases_and_clones_share_it() {
-        let forms = Forms::new(Forms::FIRST);
+        let forms = Forms::new(Forms::OLDEST);
         let same = forms.clone();
-        same.raise(3);
-        same.raise(2);
+        same.raise(Forms::NEWEST);
+        same.raise(Forms::OLDEST);
         same.hold(true);
-        assert!((forms.number(), forms.is_held()) == (3, true));
+        assert!((forms.number(), forms.is_held()) == (Forms::NEWEST, true));
     }
 
     fn long(bytes: u64) -> LogSize {
@@ -261,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_log_is_kept_until_it_is_too_long_and_not_again_after_that() {
-        let forms = Forms::new(Forms::FIRST).with_max_kept_log_bytes(10);
+        let forms = Forms::new(Forms::OLDEST).with_max_kept_log_bytes(10);
         assert!(forms.keeps_log("a", long(8)) && forms.keeps_log("b", long(10)));
         assert_eq!((forms.keeping_log().len(), forms.kept_log_bytes()), (2, 10));
         assert!(!forms.keeps_log("a", long(11)) && !forms.keeps_log("a", long(1)), "a partial log is useless");
@@ -273,7 +314,7 @@ mod tests {
 
     #[test]
     fn a_kept_log_is_also_limited_by_entry_count_and_free_disk_space() {
-        let forms = Forms::new(Forms::FIRST);
+        let forms = Forms::new(Forms::OLDEST);
         assert!(
             forms.keeps_log("a", long(100)) && !forms.keeps_log("b", long(101)),
             "a log is kept only if it is no larger than the free disk space"
@@ -286,7 +327,7 @@ mod tests {
 
     #[test]
     fn no_log_is_kept_once_a_downgrade_is_impossible() {
-        let forms = Forms::new(Forms::FIRST).with_max_kept_log_bytes(10);
+        let forms = Forms::new(Forms::OLDEST).with_max_kept_log_bytes(10);
         assert!(forms.keeps_log("a", long(1)) && !forms.keeps_log("b", long(11)));
         forms.raise(Forms::NEWEST);
         assert_eq!((forms.keeping_log(), forms.past_log()), (vec![], vec![]), "the lists are cleared immediately");

@@ -49,6 +49,8 @@ mod formats;
 mod damage;
 
 pub use crate::config::{GroupConfig, GroupConfigBuilder};
+#[doc(no_inline)]
+pub use crate::error::{CommandError, PieceError, UpgradeError};
 pub use crate::health::{Health, Problem};
 #[cfg(feature = "quic")]
 pub use crate::standalone::{Replica, ReplicaBuilder, value_client::ValueClient};
@@ -88,13 +90,16 @@ pub use versioned_types::{self, hash::stable_hash};
 pub mod requests {
     pub use crate::sessions::client_session::{ClientSession, RequestId};
     #[cfg(feature = "quic")]
+    pub use crate::sessions::idempotency_key::IdempotencyKey;
+    #[cfg(feature = "quic")]
     pub use crate::standalone::{CommandRequest, ConfigRequest, MembershipRequest, QueryRequest, watch::Watch};
 }
 
 /// Recovery of a group that has permanently lost its majority.
 ///
 /// 1. Stop the surviving nodes, and collect [`Store::recovery_reports`] from all of them.
-/// 2. Pass the reports of one group to [`plan_recovery`]. Print the plan to see what may be lost.
+/// 2. Pass the reports of one group to [`plan_recovery`](recovery::plan_recovery). Print the plan to see
+///    what may be lost.
 /// 3. Pass the same plan to [`Store::recover`] on every surviving node, and start the nodes.
 pub mod recovery {
     pub use crate::membership::unsafe_recovery::{
@@ -123,32 +128,6 @@ pub mod limits {
     pub use crate::standalone::{DEFAULT_MEMBERSHIP_TIMEOUT, DEFAULT_TIMEOUT};
 }
 
-// The docs show these items in the modules `error`, `inspection`, `limits`, `recovery` and `requests`. The items used
-// to be in the crate root, and these re-exports keep those paths valid.
-#[doc(hidden)]
-#[cfg(feature = "quic")]
-pub use crate::standalone::{
-    CommandRequest, ConfigRequest, DEFAULT_MEMBERSHIP_TIMEOUT, DEFAULT_TIMEOUT, MembershipRequest, QueryRequest,
-};
-#[doc(hidden)]
-pub use crate::{
-    config::{ConfigError, MAX_QUERY_BYTES},
-    error::{
-        CommandError, DeleteError, InitializeError, MembersError, MembershipError, NotHappened, QueryError, StartError,
-        StoreError, UnknownOutcome,
-    },
-    membership::plan::MAX_CATCH_UP_LAG,
-    membership::unsafe_recovery::{PlanError, RecoveryPlan, RecoveryReport, plan as plan_recovery},
-    sessions::client_session::{MAX_OPEN_SERIALS, MAX_REPEATABLE, MAX_SERIAL_WINDOW, RECORD_MARGIN, RequestId},
-    storage::inspection::{
-        Finding, InspectedRecord, InspectedReplica, InspectedVote, Inspection, RecordContent, Verification,
-    },
-    storage::store::{Recovered, RecoveryError},
-    storage::wal::{InspectedSegment, LogEnd, SegmentState, WalError},
-    value::UpgradeError,
-    value::snapshot_pieces::PieceError,
-};
-
 // Used by `raft-fleet`, which runs many groups in one process, and by the crates above it.
 #[doc(hidden)]
 #[cfg(feature = "quic")]
@@ -160,7 +139,7 @@ pub use crate::{
     clock::{Clock, SystemClock},
     codec::Malformed,
     exported::ExportedValue,
-    forms::Forms,
+    forms::{Forms, Gate},
     membership::boot_history::{Start as DirectoryStart, Starts as DirectoryStarts},
     membership::plan::is_close,
     membership::unsafe_recovery::RECOVERY_TERM_STEP,
@@ -207,9 +186,6 @@ pub use crate::testing::decider_harness::{DeciderHarness, HarnessCommand, Harnes
 pub use crate::testing::replays::{assert_unchanged, recordings, replay_contexts};
 #[doc(hidden)]
 pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
-
-#[doc(hidden)]
-pub use crate::released::*;
 
 // Used by the code that the macro `messages!` generates.
 #[doc(hidden)]

@@ -9,9 +9,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use batched_comm::{
-    Address, BulkReceiver, CallError, Endpoint, Incoming, Mailbox, MailboxError, MailboxName, NameError, NodeName,
-};
+use batched_comm::error::{MailboxError, NameError};
+use batched_comm::{Address, BulkReceiver, CallError, Endpoint, Incoming, Mailbox, MailboxName, NodeName};
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -22,6 +21,8 @@ use tokio::time::Instant;
 use crate::rpc::{ClientRequest, is_for_any_replica, not_for_clients, not_processed, overloaded, peek_request};
 use crate::stats;
 use crate::transport::{Body, BoxFuture, Handler, Transport, TransportError};
+
+const _: () = assert!(batched_comm::FORMS as u32 == crate::forms::Forms::NEWEST, "a hello has the newest forms");
 
 /// The type number that batched-comm attaches to this crate's messages. The mailbox receives only requests, so one type
 /// number is enough.

@@ -325,7 +325,7 @@ impl UntypedReplica {
     }
 
     /// Whether the member `id` reports that it is far behind in applying its log, as it may be after a large snapshot
-    /// or a restart. As the leader, it could answer nothing until it has caught up. An older program reports nothing.
+    /// or a restart. As the leader, it could answer nothing until it has caught up.
     ///
     /// If this leader has applied no entry of its term, it may have a backlog itself. The member must then confirm that
     /// it has applied the whole log, so that two slow replicas do not pass the leadership back and forth.

@@ -296,7 +296,7 @@ pub(crate) enum Answer {
     OlderTypes {
         version: u32,
     },
-    /// Replaces `NotHappened::Malformed` for a labeled request, because older programs answer any label with that.
+    /// Replaces `NotHappened::Malformed` for a labeled request. Senders with forms 6 would repeat it without a label.
     Refused(String),
     /// The answer to `RequestBody::Digest`.
     Digest {

@@ -12,7 +12,7 @@
 //! commands.
 
 #[cfg(feature = "quic")]
-mod idempotency_key;
+pub(crate) mod idempotency_key;
 pub(crate) mod encoding;
 pub(crate) mod command_requests;
 pub(crate) mod client_session;

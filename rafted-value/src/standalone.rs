@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use batched_comm::{Endpoint, NodeName};
 use parking_lot::Mutex;
@@ -40,9 +40,10 @@ use crate::quic::{QuicTransport, serve};
 use crate::replica::{RejoinState, ReplicaSpec, UntypedReplica};
 use crate::rpc::ClusterTag;
 use crate::runtime;
-use crate::sessions::client_session::{ClientSession, MAX_OPEN_SERIALS, MAX_REPEATABLE, RequestId};
+use crate::sessions::client_session::{ClientSession, MAX_OPEN_SERIALS, RequestId};
 use crate::sessions::command_envelope::CommandId;
 use crate::sessions::encoding::{reply_of, send_query};
+use crate::sessions::idempotency_key::IdempotencyKey;
 use crate::standalone::bootstrap::{Formation, JoinMode, discover_incarnation};
 use crate::standalone::local_member::LocalMember;
 use crate::standalone::rejoin::RollbackCheck;
@@ -132,12 +133,12 @@ impl<V: Value> Replica<V> {
     /// Runs a command once. The reply comes when the command is durable on a majority. To send the command, await the
     /// request; you can set a [`timeout`](CommandRequest::timeout) first.
     pub fn command(&self, command: V::Command) -> CommandRequest<V> {
-        CommandRequest { caller: self.caller(), command, timeout: DEFAULT_TIMEOUT, id: None, key: None }
+        CommandRequest { caller: self.caller(), command, timeout: DEFAULT_TIMEOUT, key: None }
     }
 
     /// Returns an id for a single command. Use it if you may have to retry the command. With this id, the command runs
     /// once, however often you send it. The id expires after `valid_for`, which is capped at
-    /// [`MAX_REPEATABLE`]. See [`CommandRequest::idempotency`].
+    /// [`MAX_REPEATABLE`](crate::limits::MAX_REPEATABLE). See [`CommandRequest::run_once`].
     pub async fn request_id(&self, valid_for: Duration) -> Result<RequestId, CommandError> {
         self.inner.check_member()?;
         Ok(self.inner.open(valid_for).await?)
@@ -228,7 +229,7 @@ impl Inner {
     }
 
     /// Sends a command that runs only once. `number` is the caller's id, or `None` to use a new one.
-    async fn run_once<T, F: Future<Output = Result<T, CommandError>>>(
+    async fn send_once<T, F: Future<Output = Result<T, CommandError>>>(
         &self,
         number: Option<CommandId>,
         timeout: Duration,
@@ -443,15 +444,14 @@ pub struct CommandRequest<V: Value> {
     caller: Caller,
     command: V::Command,
     timeout: Duration,
-    /// The id that the caller gave, if any.
-    id: Option<CommandId>,
-    /// The idempotency key and its expiry time. They take precedence over `id`.
-    key: Option<(String, SystemTime)>,
+    key: Option<IdempotencyKey>,
 }
 
 impl<V: Value> CommandRequest<V> {
-    /// Sends the command with an id that the caller keeps. After [`CommandError::Unknown`], you can send the same
-    /// command again with the same id, and it runs only once. Without an id, every call is a new command.
+    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within an hour.
+    /// A retry gets the first reply. Without a name, every call is a new command.
+    ///
+    /// [`IdempotencyKey`] has the limits, and the other kinds of names. This loop uses an id:
     ///
     /// ```no_run
     /// # use std::time::{Duration, Instant};
@@ -466,7 +466,7 @@ impl<V: Value> CommandRequest<V> {
     /// let valid_for = Duration::from_secs(600);
     /// let (id, begun) = (count.request_id(valid_for).await?, Instant::now());
     /// loop {
-    ///     match count.command(5).idempotency(&id).await {
+    ///     match count.command(5).run_once(&id).await {
     ///         // The same id: it runs once.
     ///         Err(error) if error.is_unknown() && begun.elapsed() < valid_for => {
     ///             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -479,34 +479,9 @@ impl<V: Value> CommandRequest<V> {
     ///
     /// If the id has expired, or the group has discarded the command's reply, a retry also returns an unknown outcome.
     /// In that case, query the value to find out whether the command ran.
-    pub fn idempotency(mut self, id: &RequestId) -> Self {
-        self.id = Some(id.id());
+    pub fn run_once(mut self, key: impl Into<IdempotencyKey>) -> Self {
+        self.key = Some(key.into());
         self
-    }
-
-    /// Names the command, such as `order-4711`, so that any process can retry it, even after a restart. With the same
-    /// `key` and `expires`, the command runs at most once. So save both before the first call, or derive them from
-    /// saved data. The key replaces an id from [`CommandRequest::idempotency`].
-    ///
-    /// Until `expires`, a retry gets the first reply. Afterwards, the command no longer runs, and fails with
-    /// [`Expired`](crate::error::UnknownOutcome::Expired): query the value then. `expires` is rounded down to seconds,
-    /// and compared with the group's [log time](crate::LogTime). It may be at most 2 h ahead. A group remembers about
-    /// 450,000 keys, and then refuses new ones with `Overloaded` until some expire. So choose a short time if you send
-    /// many.
-    ///
-    /// Give each command its own key, which must not be empty. The group compares only keys: another command with a
-    /// used key does not run, and gets the first command's reply. `NotHappened` describes only this call, so an
-    /// earlier call with the key may still have run.
-    pub fn idempotency_key(mut self, key: &str, expires: SystemTime) -> Self {
-        self.key = Some((key.to_owned(), expires));
-        self
-    }
-
-    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within an hour.
-    /// A retry gets the first reply, and a later one runs again. [`CommandRequest::idempotency_key`] has the limits.
-    pub fn run_once(self, key: &str) -> Self {
-        let expires = self.caller.session().1.wall() + MAX_REPEATABLE;
-        self.idempotency_key(key, expires.into())
     }
 
     /// Sets how long the request may take, including retries (default [`DEFAULT_TIMEOUT`]).
@@ -518,10 +493,7 @@ impl<V: Value> CommandRequest<V> {
     async fn run(self) -> Result<V::Reply, CommandError> {
         let (client, group) = (self.caller.client()?, self.caller.group());
         let (session, clock) = self.caller.session();
-        let id = match &self.key {
-            Some((key, expires)) => Some(CommandId::of_key(key, *expires)?),
-            None => self.id,
-        };
+        let id = self.key.as_ref().map(|key| key.id(clock.wall())).transpose()?;
         let send = |id, left| client.typed_command::<V>(group, &self.command, Some(id), 0, left);
         reply_of::<V>(&session.run(group, id, self.timeout, || clock.wall(), send).await?)
     }

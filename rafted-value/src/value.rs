@@ -364,7 +364,7 @@ pub trait Value: Wire + Clone + Default {
     /// older program. With the default, commands of the new version are refused until every member can read them
     /// ([`NotHappened::VersionNotReadable`]).
     ///
-    /// [`NotHappened::VersionNotReadable`]: crate::NotHappened::VersionNotReadable
+    /// [`NotHappened::VersionNotReadable`]: crate::error::NotHappened::VersionNotReadable
     fn downgrade_command(version: u32, command: &Self::Command) -> Option<Vec<u8>> {
         conversions::downgrade_command::<Self>(version, command)
     }

@@ -61,7 +61,7 @@ mod tests {
     fn no_flow_may_open_while_too_many_reports_are_unsent() {
         let config = EndpointConfig::new();
         let outbox = Arc::new(Outbox::new("n2".parse().unwrap(), &config, config.batching()));
-        outbox.open(1, true);
+        outbox.open(1);
         let (reporter, report) = (outbox.reporter(1), Report { state: FlowState::Open, taken_bytes: 0 });
         for flow in 1..MAX_UNSENT_REPORTS as u64 {
             reporter.report(flow, report);

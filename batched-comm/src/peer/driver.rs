@@ -270,12 +270,11 @@ impl Driver {
             status.last_address = Some(connection.remote_address());
             status.instance = Some(instance);
             status.lane = Some(self.lanes);
-            status.accepts_flows = introduction.accepts_flows;
             status.cluster = introduction.cluster;
             status.last_error = name_conflict;
         }
         self.peer.stats.connected();
-        self.peer.outbox.open(self.lanes, introduction.reads_outlines);
+        self.peer.outbox.open(self.lanes);
         self.peer.lane_state.send_replace(LaneState::Up);
         // Report the peer as up only after opening the outbox, because user code may send messages as soon as it sees
         // the new state.

@@ -16,8 +16,7 @@ impl Peer {
         // Keep the lock, so that no flow is added for a lane after `lose_flows`.
         let status = self.status.lock();
         match status.lane {
-            Some(lane) if status.accepts_flows => Ok(self.flows.get(mailbox, lane)),
-            Some(_) => Err(StreamError::Unsupported { peer: self.name.clone() }),
+            Some(lane) => Ok(self.flows.get(mailbox, lane)),
             None => Err(StreamError::Lost { peer: self.name.clone() }),
         }
     }
@@ -41,20 +40,5 @@ impl Peer {
     pub(super) fn lose_flows(&self) {
         self.status.lock().lane = None;
         self.flows.lose_all();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::EndpointConfig;
-
-    #[test]
-    fn an_earlier_release_gets_no_flow() {
-        let config = EndpointConfig::new();
-        let (peer, _offers) = Peer::new("old".parse().unwrap(), &config, config.batching(), Default::default());
-        peer.status.lock().lane = Some(1);
-        let refused = peer.flow(&"in".parse().unwrap()).err();
-        assert_eq!(refused, Some(StreamError::Unsupported { peer: peer.name.clone() }));
     }
 }

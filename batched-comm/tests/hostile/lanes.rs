@@ -4,7 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use batched_comm::{CallError, SendError};
+use batched_comm::CallError;
+use batched_comm::error::SendError;
 use tokio::time::timeout;
 
 use crate::stranger::{BULK, LANE, batch, batch_of, frame, hello, soon};

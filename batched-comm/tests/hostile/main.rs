@@ -46,8 +46,8 @@ const HANDSHAKE_BYTES: usize = 48 * KIB;
 const MAX_NON_PEER_CONNECTIONS: usize = 1024;
 /// The maximum sizes of a message and of a batch with its header. A receive buffer grows to the size of a batch only as
 /// the bytes arrive.
-const MAX_MESSAGE_BYTES: usize = batched_comm::MAX_MESSAGE_BYTES;
-const MAX_BATCH_BYTES: usize = batched_comm::MAX_BATCH_BYTES + MAX_MESSAGE_BYTES;
+const MAX_MESSAGE_BYTES: usize = batched_comm::limits::MAX_MESSAGE_BYTES;
+const MAX_BATCH_BYTES: usize = batched_comm::limits::MAX_BATCH_BYTES + MAX_MESSAGE_BYTES;
 /// The peak memory for receiving one batch. It covers the receive buffer and a copy of one message body. It also covers
 /// the previous receive buffer, which has half the size and still exists while the buffer grows.
 const RECEIVED_BYTES: usize = MAX_BATCH_BYTES + MAX_BATCH_BYTES / 2 + MAX_MESSAGE_BYTES;

@@ -92,7 +92,7 @@ pub fn hello(name: &str, version: u16, purpose: u8, instance: u64) -> Vec<u8> {
     let mut hello = b"BChi".to_vec();
     hello.extend_from_slice(&version.to_le_bytes());
     hello.extend_from_slice(&(bytes as u16).to_le_bytes());
-    hello.extend_from_slice(&[purpose, 0, name.len() as u8, 0, 0, 0, 0, 0]);
+    hello.extend_from_slice(&[purpose, 0x30, name.len() as u8, 0, 0, 0, 7, 0]);
     hello.resize(40, 0);
     hello.extend_from_slice(&instance.to_le_bytes());
     hello.extend_from_slice(name.as_bytes());

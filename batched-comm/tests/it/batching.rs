@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use batched_comm::stats::Traffic;
 use batched_comm::test_net::TestNet;
-use batched_comm::{Batching, Compression, Endpoint, EndpointConfig, Mailbox, Traffic};
+use batched_comm::{Batching, Compression, Endpoint, EndpointConfig, Mailbox};
 
 use crate::refusals::{hello, victim};
 use crate::support::*;
@@ -111,7 +112,7 @@ async fn small_large_and_incompressible_messages_pass_through_compression() {
         a.set_batching(compressed(compression));
         let mut mailbox = b.mailbox("in", 100).unwrap();
         let noise: Vec<u8> = (0..2_000_000u32).map(|n| (n.wrapping_mul(0x9e37_79b1) >> 13) as u8).collect();
-        let bodies = [vec![], vec![1; 10], vec![2; batched_comm::MAX_MESSAGE_BYTES], noise, vec![3; 5000]];
+        let bodies = [vec![], vec![1; 10], vec![2; batched_comm::limits::MAX_MESSAGE_BYTES], noise, vec![3; 5000]];
         for body in &bodies {
             a.send_bytes(&at(&b, "in"), 1, body).await.unwrap();
         }
@@ -122,7 +123,7 @@ async fn small_large_and_incompressible_messages_pass_through_compression() {
         }
         let sent = traffic(&a, &b);
         let saved = sent.raw_bytes_sent - sent.bytes_sent;
-        assert!(saved > batched_comm::MAX_MESSAGE_BYTES as u64 * 9 / 10, "{compression:?}: {sent:?}");
+        assert!(saved > batched_comm::limits::MAX_MESSAGE_BYTES as u64 * 9 / 10, "{compression:?}: {sent:?}");
     }
 }
 

@@ -133,7 +133,7 @@ async fn a_reply_that_is_too_large_fails_without_blaming_the_sender() {
     let mut listener = b.bulk_listener("files", 4).unwrap();
     let _sender = a.open_bulk(&at(&b, "files"), b"").await.unwrap();
     let receiver = soon("a transfer", listener.accept()).await.unwrap();
-    let error = receiver.reply(&vec![0; batched_comm::MAX_MESSAGE_BYTES + 1]).await.unwrap_err();
+    let error = receiver.reply(&vec![0; batched_comm::limits::MAX_MESSAGE_BYTES + 1]).await.unwrap_err();
     let expected = "the transfer is not valid: the reply has 8388609 bytes, and at most 8388608 are allowed";
     assert_eq!(error.to_string(), expected);
 }
@@ -156,7 +156,7 @@ async fn a_missing_listener_and_a_full_backlog_are_reported() {
             errors.extend(attempt.ok().and_then(Result::err));
         }
         assert!(errors.iter().any(|e| matches!(e, BulkError::Busy { .. })), "{errors:?}");
-        let header = vec![0; batched_comm::MAX_BULK_HEADER_BYTES + 1];
+        let header = vec![0; batched_comm::limits::MAX_BULK_HEADER_BYTES + 1];
         let error = a.open_bulk(&at(b, "one"), &header).await.unwrap_err();
         assert!(matches!(error, BulkError::HeaderTooLarge { .. }), "{error}");
     })

@@ -1,6 +1,7 @@
 //! Tests clients: endpoints that open connections, but accept none. Several clients can share one certificate.
 
-use batched_comm::{ConnectError, Endpoint, EndpointConfig, Identity, NodeName};
+use batched_comm::error::ConnectError;
+use batched_comm::{Endpoint, EndpointConfig, Identity, NodeName};
 
 use crate::support::*;
 

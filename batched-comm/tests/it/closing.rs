@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use batched_comm::{CallError, Endpoint, EndpointConfig, Mailbox, PeerState, SendError};
+use batched_comm::error::SendError;
+use batched_comm::{CallError, Endpoint, EndpointConfig, Mailbox, PeerState};
 use tokio::time::{Instant, sleep};
 
 use crate::support::*;

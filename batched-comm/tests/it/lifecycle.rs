@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use batched_comm::{
-    Address, BindError, CallError, ConnectError, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent, PeerState,
-    SendError,
-};
+use batched_comm::error::{BindError, ConnectError, SendError};
+use batched_comm::{Address, CallError, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent, PeerState};
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 
@@ -297,12 +295,12 @@ async fn a_peer_that_comes_back_at_once_is_down_before_it_is_up() {
 async fn at_the_bound_a_peer_without_an_address_makes_room() {
     let ca = ca();
     let (a, b) = (bind(&ca, "a").await, bind(&ca, "b").await);
-    for n in 0..batched_comm::MAX_PEERS {
+    for n in 0..batched_comm::limits::MAX_PEERS {
         a.set_peer(&format!("gone{n}").parse().unwrap(), Vec::new());
     }
-    assert_eq!(a.peers().len(), batched_comm::MAX_PEERS);
+    assert_eq!(a.peers().len(), batched_comm::limits::MAX_PEERS);
     connect(&b, &a).await;
-    assert_eq!(a.peers().len(), batched_comm::MAX_PEERS);
+    assert_eq!(a.peers().len(), batched_comm::limits::MAX_PEERS);
 }
 
 #[tokio::test]

@@ -3,9 +3,9 @@
 
 use std::net::SocketAddr;
 
-use batched_comm::{
-    CallError, MAX_ADDRESSES, MAX_BULK_BACKLOG, MAX_MAILBOX_CAPACITY, MAX_PEERS, MailboxError, NodeName, SendError,
-};
+use batched_comm::error::{MailboxError, SendError};
+use batched_comm::limits::{MAX_ADDRESSES, MAX_BULK_BACKLOG, MAX_MAILBOX_CAPACITY, MAX_PEERS};
+use batched_comm::{CallError, NodeName};
 
 use crate::support::*;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use batched_comm::{Batching, CallError, Endpoint, EndpointConfig, Incoming, SendError};
+use batched_comm::error::SendError;
+use batched_comm::{Batching, CallError, Endpoint, EndpointConfig, Incoming};
 use tokio::task::JoinSet;
 
 use crate::support::*;
@@ -139,7 +140,7 @@ async fn a_dropped_request_is_reported_to_its_caller() {
 async fn an_oversized_message_is_refused_and_the_largest_arrives() {
     let (a, b) = pair().await;
     let mut mailbox = b.mailbox("in", 10).unwrap();
-    let max = batched_comm::MAX_MESSAGE_BYTES;
+    let max = batched_comm::limits::MAX_MESSAGE_BYTES;
     let large = vec![7; max + 1];
     for target in [&a, &b] {
         let error = a.send_bytes(&at(target, "in"), 1, &large).await.unwrap_err();
@@ -155,7 +156,7 @@ async fn an_oversized_message_is_refused_and_the_largest_arrives() {
 #[tokio::test]
 async fn an_oversized_answer_fails_local_and_remote_calls() {
     let (a, b) = pair().await;
-    let max = batched_comm::MAX_MESSAGE_BYTES;
+    let max = batched_comm::limits::MAX_MESSAGE_BYTES;
     for target in [&a, &b] {
         let mut mailbox = target.mailbox("large", 10).unwrap();
         let serving = tokio::spawn(async move {

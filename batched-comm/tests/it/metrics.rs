@@ -145,7 +145,7 @@ async fn drops_are_recorded_by_their_reason() {
     assert_eq!((recorded.drops("b", "no_connection"), recorded.drops("a", "no_connection")), (1, 1));
     assert_eq!((recorded.drops("a", "unknown_mailbox"), a.dropped_casts()), (1, 2));
     connect(&a, &b).await;
-    a.cast_bytes(&at(&b, "full"), 1, &vec![0; batched_comm::MAX_MESSAGE_BYTES + 1]);
+    a.cast_bytes(&at(&b, "full"), 1, &vec![0; batched_comm::limits::MAX_MESSAGE_BYTES + 1]);
     assert_eq!(recorded.drops("b", "unsendable"), 1);
     for _ in 0..3 {
         a.cast_bytes(&at(&b, "full"), 1, b"");

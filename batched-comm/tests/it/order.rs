@@ -18,10 +18,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use batched_comm::error::SendError;
 use batched_comm::test_net::{Link, TestNet};
-use batched_comm::{
-    Address, Batching, CallError, Compression, Endpoint, EndpointConfig, Identity, PeerState, SendError,
-};
+use batched_comm::{Address, Batching, CallError, Compression, Endpoint, EndpointConfig, Identity, PeerState};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -1,7 +1,8 @@
 //! Tests which connections are refused, and how a node handles invalid bytes. The other side gets an error with the
 //! reason, and the node keeps working. A *hello* is the first message on a connection.
 
-use batched_comm::{ClusterId, ConnectError, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent, Refusal};
+use batched_comm::error::{ConnectError, Refusal};
+use batched_comm::{ClusterId, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent};
 
 use crate::quic_client::quic_client;
 use crate::support::*;
@@ -160,7 +161,7 @@ pub fn hello(name: &str, version: u16, purpose: u8) -> Vec<u8> {
     let mut hello = b"BChi".to_vec();
     hello.extend_from_slice(&version.to_le_bytes());
     hello.extend_from_slice(&(bytes as u16).to_le_bytes());
-    hello.extend_from_slice(&[purpose, 0, name.len() as u8, 0, 0, 0, 0, 0]);
+    hello.extend_from_slice(&[purpose, 0x30, name.len() as u8, 0, 0, 0, 7, 0]);
     hello.resize(40, 0);
     hello.extend_from_slice(&77u64.to_le_bytes());
     hello.extend_from_slice(name.as_bytes());

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use batched_comm::{ConnectError, Endpoint, Identity, tls};
+use batched_comm::error::ConnectError;
+use batched_comm::{Endpoint, Identity, tls};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 

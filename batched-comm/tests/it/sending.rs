@@ -1,6 +1,7 @@
 //! Tests the different ways to send a message, and the typed handles `Sender` and `TypedMailbox`.
 
-use batched_comm::{CallError, EndpointConfig, Message, Request, SendError, Sender, TypedMailbox, rkyv};
+use batched_comm::error::SendError;
+use batched_comm::{CallError, EndpointConfig, Message, Request, Sender, TypedMailbox, rkyv};
 
 use crate::support::*;
 
@@ -29,7 +30,7 @@ async fn a_cast_never_fails_and_what_cannot_be_taken_is_counted() {
         let incoming = soon("a cast", mailbox.recv()).await.unwrap();
         assert_eq!(incoming.decode::<Note>().unwrap(), note(n));
     }
-    a.cast_bytes(&to, 9, &vec![0; batched_comm::MAX_MESSAGE_BYTES + 1]);
+    a.cast_bytes(&to, 9, &vec![0; batched_comm::limits::MAX_MESSAGE_BYTES + 1]);
     assert_eq!(dropped(), 3 + full, "an oversized cast must be counted");
     a.cast(&at(&a, "none"), &note(0));
     assert_eq!(a.dropped_casts(), 2, "a cast to an unknown local mailbox must be counted");

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use batched_comm::error::BindError;
 use batched_comm::test_net::TestNet;
 use batched_comm::{
-    Address, BindError, Endpoint, EndpointConfig, Identity, Mailbox, MemoryCa, Message, PeerEvent, PeerState, Request,
-    rkyv,
+    Address, Endpoint, EndpointConfig, Identity, Mailbox, MemoryCa, Message, PeerEvent, PeerState, Request, rkyv,
 };
 use tokio::sync::broadcast;
 

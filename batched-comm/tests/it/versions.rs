@@ -1,6 +1,7 @@
 //! Tests messages between programs whose types differ. Each module stands for one program.
 
-use batched_comm::{CallError, Endpoint, Message, Request, SendError, rkyv};
+use batched_comm::error::SendError;
+use batched_comm::{CallError, Endpoint, Message, Request, rkyv};
 
 use crate::support::{DEADLINE, at, pair, soon};
 

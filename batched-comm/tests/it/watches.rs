@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use batched_comm::{Endpoint, PeerState, SendError};
+use batched_comm::error::SendError;
+use batched_comm::{Endpoint, PeerState};
 use tokio::time::timeout;
 
 use crate::support::*;

@@ -36,9 +36,9 @@ headers! {
     RateLimit = "x-rate-limit",
     /// Refuses every integer that would be rounded. By default, JavaScript's notation for a large double is accepted.
     ExactIntegers = "x-exact-integers",
-    /// Allows an answer that is up to this old, so that any replica can answer. Older nodes ignore it.
+    /// Allows an answer that is up to this old, so that any replica can answer.
     MaxAge = "x-max-age-ms",
-    /// The time after which the key is deleted. The answer repeats this header, unless an older node has ignored it.
+    /// The time after which the key is deleted. The answer repeats this header.
     ExpiresIn = "x-expires-in-ms",
     /// A list of ETags, one of which must match the value; or `*` if the key must exist.
     IfMatch = "if-match",

@@ -1,8 +1,6 @@
 #![cfg_attr(any(doc, doctest), doc = include_str!("../README.md"))]
 #![cfg_attr(not(any(doc, doctest)), doc = "See README.md.")]
 
-#[cfg(feature = "json")]
-mod released;
 #[cfg(all(test, feature = "json"))]
 mod route_tables;
 #[cfg(feature = "json")]

@@ -100,7 +100,7 @@ reasons! {
     /// The agent has too many pending effects, or its backlog for a sink is full.
     PendingEffects = "pending_effects", Overloaded, Some(1_000),
         Some("Agents have too many pending effects: `ctl effects` shows why they wait");
-    /// The agent or key remembers the maximum number of clients with numbered idempotency keys, before forms 5.
+    /// The agent or key remembers the maximum number of clients with numbered idempotency keys.
     IdempotencyKeys = "idempotency_keys", Overloaded, Some(60_000),
         Some("Agents or keys remember too many clients: reuse the client names in numbered idempotency keys");
     /// The node applies rate limits to the maximum number of agents or end users.

@@ -123,8 +123,8 @@ impl<Q, B, A> Endpoint<Q, B, A> {
 }
 
 impl<Q: Body, B: Body, A: Body> Call<Q, B, A> {
-    /// Adds the URL's parameters. Those that are `None` or `false` are left out, because older nodes refuse unknown
-    /// parameters.
+    /// Adds the URL's parameters. Those that are `None` or `false` are left out, because a node of the previous
+    /// release refuses a parameter that it does not know.
     #[must_use]
     pub fn query(self, query: &Q) -> Self {
         Self { target: with_query(self.target, &serde_json::json!(query)), ..self }

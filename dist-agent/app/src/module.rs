@@ -19,7 +19,6 @@ use dist_agent_core::agent::module::{
     Converter as _, Inputs, Module, Ran, Work, dynamic, refuse_outsider, visit_rows_with,
 };
 use dist_agent_core::agent::versions::conversions::ModuleType;
-use dist_agent_core::error::cause::RequestError;
 use dist_agent_core::runner_gate::RunnerGate;
 use dist_agent_core::selecting::{RowView, View};
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
@@ -40,9 +39,6 @@ use crate::stored::{self, Invocation};
 use crate::task_call::TaskCall;
 
 pub use self::classes::RustModules;
-
-/// The data formats that an app's agents need.
-const APP_FORMS: u32 = 5;
 
 /// Creates a module for each class. Call this once in a process, because modules are never freed.
 pub fn modules(pool: &Arc<Pool>, rust: Arc<dyn RustModules>) -> Result<Vec<&'static AppModule>, String> {
@@ -130,24 +126,20 @@ impl Module for AppModule {
         self.manifest().keeps_refused_effects
     }
 
-    fn refiring_forms(&self) -> Option<u32> {
-        None
+    fn always_refires(&self) -> bool {
+        false
     }
 
     fn max_collection_bytes(&self) -> u64 {
         self.class.max_collection_bytes()
     }
 
-    fn forms(&self) -> u32 {
-        APP_FORMS
+    fn has_rows(&self) -> bool {
+        true
     }
 
-    fn newest_version_forms(&self) -> u32 {
-        APP_FORMS
-    }
-
-    fn successor(&self) -> Option<&'static dyn Module> {
-        None
+    fn raises_commands(&self) -> bool {
+        false
     }
 
     fn runs_when_full(&self, _: &[u8]) -> bool {
@@ -160,8 +152,8 @@ impl Module for AppModule {
         (_, command): (u32, &[u8]),
         caller: &Caller,
         _: &BTreeSet<String>,
-    ) -> Result<(), RequestError> {
-        let malformed = |reason| RequestError::from(AgentError::Malformed { module: self.name().to_owned(), reason });
+    ) -> Result<(), AgentError> {
+        let malformed = |reason| AgentError::malformed(self.name(), reason);
         let call = Invocation::parse(command).map_err(malformed)?;
         if stored::streamed(command).is_some() && matches!(caller, Caller::Sink(_)) {
             return Ok(());

@@ -49,11 +49,6 @@ impl Error {
         if let Self::Refused { code, .. } = self { *code } else { None }
     }
 
-    /// Whether the cluster lacks the route or the data formats for the request.
-    pub fn needs_upgrade(&self) -> bool {
-        matches!(self.code(), Some(Code::NotFound | Code::UpgradePending))
-    }
-
     /// Whether a shard has lost its checkpoint, so that the backup must begin again.
     pub fn is_lost(&self) -> bool {
         matches!(self, Self::Refused { detail: Some(Detail::BackUpAgain), .. })

@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::path::Path;
 
-use dist_agent_api::Code;
 use dist_agent_api::bodies::BackupQuery;
 use dist_agent_core::agents::{self, MAX_RESTORED_BYTES};
 use dist_agent_core::node_support::backup::{self, Block};
@@ -28,8 +27,8 @@ pub struct Saved {
     /// The time of the backup in ms since 1970, if all shards were saved as of the same moment.
     pub moment: Option<u64>,
     pub counts: Counts,
-    /// The number of idempotency keys, if the cluster can save them. All numbered keys of one client count as one.
-    pub requests: Option<u64>,
+    /// The number of idempotency keys. All numbered keys of one client count as one.
+    pub requests: u64,
     /// The agents that are too large to be restored, each with the reason.
     pub too_large: Vec<String>,
 }
@@ -52,8 +51,8 @@ pub fn write_file(
                 saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
             }
             Block::Requests { requests, .. } => {
-                *saved.requests.get_or_insert(0) += requests.iter().count() as u64;
-                // Leave out an empty block, so that older programs can read a backup without idempotency keys.
+                saved.requests += requests.iter().count() as u64;
+                // Most keyspaces send an empty block, which would cost a restore one request.
                 if requests.0.is_empty() {
                     bytes.clear();
                 }
@@ -79,14 +78,7 @@ pub(crate) fn for_each_block(
         let query = BackupQuery { cursor, without, moment, idempotency, ..BackupQuery::default() };
         nodes.ask(&Request::Block(query), RETRY_TIMEOUT)
     };
-    let mut first = get(None, (wanted.pauses, idempotency));
-    // Older nodes refuse the parameters that they do not know.
-    for fewer in [(wanted.pauses, false), (false, false)] {
-        if first.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidRequest)) {
-            first = get(None, fewer);
-        }
-    }
-    let mut reply = first?;
+    let mut reply = get(None, (wanted.pauses, idempotency))?;
     loop {
         let (block, bytes, next) = reply.into_block()?;
         let is_last = block == Block::End;

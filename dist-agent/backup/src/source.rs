@@ -11,7 +11,6 @@ mod lanes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dist_agent_api::Code;
 use dist_agent_api::bodies::{
     BackupQuery, CHECKPOINT_LEASE, KeepCheckpoint, SavedRowsQuery, TakeCheckpoint, TakenCheckpoint,
 };
@@ -38,7 +37,7 @@ pub(crate) struct Source<'a> {
     moment: Option<u64>,
     /// The request for the next block. It has no cursor after the last one.
     next: BackupQuery,
-    /// The last hash of each shard, by keyspace. It is empty unless the cluster can list versions.
+    /// The last hash of each shard, by keyspace.
     shards: BTreeMap<String, Vec<u32>>,
     /// The marks of the base. Those of a keyspace are replaced once it is read.
     marks: Marks,
@@ -122,7 +121,7 @@ fn take(nodes: &dyn Nodes, without: &[String]) -> Result<TakenCheckpoint, Error>
     loop {
         let before_moves = nodes.now() - began >= MAX_MOVE_WAIT;
         let request = Request::TakeCheckpoint(TakeCheckpoint { without: without.to_vec(), before_moves });
-        let Reply::Checkpoint(taken) = nodes.ask(&request, RETRY_TIMEOUT).map_err(explain_missing_route)? else {
+        let Reply::Checkpoint(taken) = nodes.ask(&request, RETRY_TIMEOUT)? else {
             return Err(unexpected());
         };
         if taken.moving.is_empty() {
@@ -137,11 +136,4 @@ fn take(nodes: &dyn Nodes, without: &[String]) -> Result<TakenCheckpoint, Error>
         }
         nodes.sleep(PAUSE);
     }
-}
-
-fn explain_missing_route(mut error: Error) -> Error {
-    if let Error::Refused { code: Some(Code::NotFound), message, .. } = &mut error {
-        message.push_str(". The node is too old for a repository: upgrade it, or use `ctl backup FILE`");
-    }
-    error
 }

@@ -201,19 +201,16 @@ impl<'a> Request<'a> {
     }
 
     /// Sets an idempotency key, so that the request runs only once. A later call with the same key does not run it
-    /// again, as long as the nodes remember the key (one day). Keys have the form `CLIENT:SERIAL`, where `CLIENT` names
-    /// the sender and `SERIAL` is the sequence number of its request. If `key` is only a client name, `:0` is appended.
-    pub fn once(self, mut key: String) -> Request<'a> {
-        if key.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
-            key.push_str(":0");
-        }
-        Request { key: Some(Key { key, is_reusable: true }), ..self }
+    /// again, as long as the nodes remember the key (one day). A key is a text such as `order-4711`, or has the form
+    /// `CLIENT:SERIAL`, where `CLIENT` names the sender and `SERIAL` is the sequence number of its request.
+    pub fn run_once(self, key: impl Into<String>) -> Request<'a> {
+        Request { key: Some(Key { key: key.into(), is_reusable: true }), ..self }
     }
 
-    /// Like [`Self::once`], but for a key that only this call uses. The nodes may forget the key a few minutes after
-    /// the call's deadline.
-    pub fn once_short_lived(self, key: String) -> Request<'a> {
-        Request { key: Some(Key { key, is_reusable: false }), ..self }
+    /// Like [`Self::run_once`], but for a key that only this call uses. The nodes may forget the key a few minutes
+    /// after the call's deadline.
+    pub fn run_once_short_lived(self, key: impl Into<String>) -> Request<'a> {
+        Request { key: Some(Key { key: key.into(), is_reusable: false }), ..self }
     }
 
     /// Marks the request as safe to retry, because running it twice has the same effect as running it once.

@@ -104,8 +104,8 @@ fn run_case(client: &Client, call: &[Value], deadline: Duration) -> Result<Value
             let body = call[1].to_string();
             let request = Request::post(format!("{agent}/command"), body.as_bytes());
             let request = match call.get(2) {
-                Some(_) => request.once(text(2)),
-                None => request.once_short_lived("case:1".to_owned()),
+                Some(_) => request.run_once(text(2)),
+                None => request.run_once_short_lived("case:1"),
             };
             Ok(send(request)?.json().unwrap()["reply"].clone())
         }
@@ -120,7 +120,7 @@ fn run_case(client: &Client, call: &[Value], deadline: Duration) -> Result<Value
         "put" => {
             let value = text(2);
             let request = Request::put(format!("/v1/kv/orders/{}", text(1)), value.as_bytes());
-            Ok(json!(send(request.with("If-Match", text(3)).once_short_lived("case:1".to_owned()))?.etag()))
+            Ok(json!(send(request.with("If-Match", text(3)).run_once_short_lived("case:1"))?.etag()))
         }
         "watch" => {
             let mut answers = Vec::new();
@@ -226,7 +226,7 @@ fn a_trial_spares_writes_without_a_key_and_falls_back_to_the_usual_node() {
             client.send(&Request::post(COMMAND, b"1").idempotent(), || false).unwrap();
         }
         for serial in 1..=2 {
-            client.send(&Request::post(COMMAND, b"1").once(format!("web:{serial}")), || false).unwrap();
+            client.send(&Request::post(COMMAND, b"1").run_once(format!("web:{serial}")), || false).unwrap();
         }
         let servers: Vec<usize> = shared.asked.lock().unwrap().iter().map(|one| one.server).collect();
         assert_eq!(&servers[hints..], expected);
@@ -256,7 +256,7 @@ fn waits_selects_which_temporary_failures_are_retried() {
     let busy = json!([[503, "no_leader"], [503, "no_leader"], [503, "no_leader"], {"reply": 1}]);
     for (waits, of_full, of_busy) in [(Waits::ForAll, 2, 4), (Waits::ForNodes, 1, 4), (Waits::Never, 1, 3)] {
         let counted = |answers: &Value| {
-            let (result, count) = sent(Request::post(COMMAND, b"1").once("a:1".into()).waits(waits), answers.clone());
+            let (result, count) = sent(Request::post(COMMAND, b"1").run_once("a:1").waits(waits), answers.clone());
             assert_eq!(result.is_ok(), count == answers.as_array().unwrap().len(), "{waits:?}");
             count
         };
@@ -268,14 +268,14 @@ fn waits_selects_which_temporary_failures_are_retried() {
 fn a_key_counts_as_overtaken_only_if_no_attempt_may_have_run() {
     let old = json!([409, "serial_too_old"]);
     for (answers, is_overtaken) in [(json!([[503, "no_leader"], old]), true), (json!(["break", old]), false)] {
-        let problem = sent(Request::post(COMMAND, b"1").once("a:1".into()), answers).0.unwrap_err();
+        let problem = sent(Request::post(COMMAND, b"1").run_once("a:1"), answers).0.unwrap_err();
         assert_eq!((problem.kind, problem.is_overtaken), (Kind::Unknown, is_overtaken));
     }
 }
 
 #[test]
 fn a_response_from_another_server_is_not_a_success() {
-    let (result, _) = sent(Request::put("/", b"1").once("a:1".into()), json!([[200, null]]));
+    let (result, _) = sent(Request::put("/", b"1").run_once("a:1"), json!([[200, null]]));
     let problem = result.unwrap_err();
     assert_eq!((problem.kind, &*problem.code), (Kind::Unknown, "http_200"), "a login page is not a success");
     let operations = [
@@ -297,7 +297,7 @@ fn a_response_from_another_server_is_not_a_success() {
         assert_eq!((problem.kind, &*problem.code), (Kind::NotHappened, "http_200"), "{read}: only a node may answer");
         assert!(problem.to_string().starts_with("no node answered: "), "{problem}");
     }
-    let (result, count) = sent(Request::put("/", b"1").once("a:1".into()), json!([[301, null]]));
+    let (result, count) = sent(Request::put("/", b"1").run_once("a:1"), json!([[301, null]]));
     let problem = result.unwrap_err();
     assert_eq!((problem.kind, &*problem.code, count), (Kind::Refused, "http_301", 1));
 }
@@ -305,7 +305,7 @@ fn a_response_from_another_server_is_not_a_success() {
 #[test]
 fn a_defect_is_recorded_even_if_the_retry_on_another_node_succeeds() {
     let (client, _) = serve(&json!([[500, "internal"], {"reply": 1}, [409, "serial_too_old"]]), &Value::Null);
-    let send = || client.send(&Request::post(COMMAND, b"1").once("a:1".into()), || false);
+    let send = || client.send(&Request::post(COMMAND, b"1").run_once("a:1"), || false);
     assert!(send().is_ok() && send().is_err());
     let defects = client.take_defects();
     let is_reported = |code: &str| defects.iter().any(|defect| defect.contains(code));

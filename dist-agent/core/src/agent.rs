@@ -15,7 +15,7 @@ pub mod floors;
 
 use std::any::Any;
 
-use rafted_value::{Forms, UpgradeError, Wire, encode};
+use rafted_value::{UpgradeError, Wire, encode};
 
 use crate::agent::collections::Field;
 use crate::agent::effects::{Effect, SinkAnswer};
@@ -29,10 +29,6 @@ use crate::stored::outcome::StateChange;
 use crate::stored::state::{HandlerError, StoredState, abort, failed};
 use crate::stored::timers::{Moment, OnTick};
 
-/// Programs of earlier releases use this path.
-#[doc(hidden)]
-pub use crate::stored::message;
-
 /// An agent type. A value of the implementing type is the state of one agent. Most programs let
 /// [`#[agent]`](macro@crate::agent) implement this trait.
 ///
@@ -42,11 +38,9 @@ pub use crate::stored::message;
 /// directly. Instead, it uses [`Outcome::effect`]. If a handler panics, the caller gets an error, and the state stays
 /// as it was.
 ///
-/// In two cases, every replica runs the handlers. A handler must then be deterministic:
-/// - The cluster was upgraded from an earlier release of the dist-agent library, and can still be rolled back to that
-///   release.
-/// - The cluster is being upgraded to a new [`Agent::VERSION`], and [`Agent::downgrade`] returns `None`. This case
-///   applies only to agent types that do not use the macro `versions!()`.
+/// In one case, every replica runs the handlers, which must then be deterministic: the cluster is being upgraded to a
+/// new [`Agent::VERSION`], and [`Agent::downgrade`] returns `None`. This applies only to agent types that do not use
+/// the macro `versions!()`.
 ///
 /// The first command that sets a state creates the agent. The agent *ends*, which means that it is deleted, when a
 /// handler removes its state. A handler can also set an idle timeout, which ends the agent if no command arrives in
@@ -58,10 +52,6 @@ pub trait Agent: Wire {
     /// The version of the state type and the command type. [`versions!`](crate::versions!) sets it. Without that macro,
     /// raise the version whenever one of these types changes, for instance when it gets a new variant. Commands of an
     /// older version are converted by [`Agent::upgrade_command`].
-    ///
-    /// There is one more reason to raise the version. A cluster that was upgraded from an earlier release of dist-agent
-    /// can be rolled back for some time. During that time, every replica runs the handlers, and all replicas must get
-    /// the same result. So until that time ends, raise the version whenever you change what a handler does.
     const VERSION: u32 = 1;
     /// The version of the query type and the answer type. Raise it when one of these types changes. During an upgrade,
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
@@ -81,15 +71,9 @@ pub trait Agent: Wire {
     #[doc(hidden)]
     const METHODS_DESCRIBED: Option<&'static crate::agent::methods::description::Description> = None;
 
-    /// The minimum version of the cluster's data formats that this agent type needs. The agent type's commands are
-    /// refused until an upgrade allows the cluster to write these formats.
+    /// Whether the agent may have collections and named timers.
     #[doc(hidden)]
-    const FORMS: u32 = Forms::FIRST;
-    /// Like `FORMS`, but only the newest version of the agent type needs these data formats. Until the cluster may
-    /// write them, commands are encoded for the agent type's previous version. A command is refused if that version
-    /// cannot express it. Only built-in agent types set this.
-    #[doc(hidden)]
-    const NEWEST_VERSION_FORMS: u32 = Self::FORMS;
+    const HAS_ROWS: bool = false;
     /// Whether queries see their caller.
     #[doc(hidden)]
     const QUERIES_HAVE_CALLER: bool = false;
@@ -416,8 +400,7 @@ impl<S, R> Outcome<S, R> {
         Self::new(StateChange::Set(state), reply)
     }
 
-    /// Turns [`Outcome::set`] into a [refusal](Outcome::refuse) that still stores its state, and sets its timer. Call
-    /// this only for a state that needs the data formats 4, because earlier programs cannot read such an outcome.
+    /// Turns [`Outcome::set`] into a [refusal](Outcome::refuse) that still stores its state, and sets its timer.
     pub(crate) fn into_refusal(self) -> Self {
         let StateChange::Set(state) = self.next else { return self };
         Self { next: StateChange::SetAndRefuse(state), ..self }

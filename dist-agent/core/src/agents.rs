@@ -88,7 +88,6 @@ use crate::agents::request_counts::{RequestCounts, RequestKind, TypeTotals};
 use crate::agents::usage_reporter::{QuotaReporter, ReportHealth};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
-use crate::error::cause::RequestError;
 use crate::error::{AgentError, COMMAND_TOKENS, IdempotencyKey};
 use crate::id::{AgentId, IdError};
 use crate::quotas::client::Quotas;
@@ -100,8 +99,8 @@ use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use crate::stored::timers::TIMEOUT_RETRY_AFTER;
 
 pub use self::backup::{
-    CELL_VERSIONS, MAX_RESTORED_BYTES, cell_version, check_readable, other_cell_version, targets_of, too_large,
-    version_of_cell, waiting_in,
+    CELL_VERSION, CELL_VERSIONS, MAX_RESTORED_BYTES, check_readable, other_cell_version, targets_of, too_large,
+    waiting_in,
 };
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentEraseRequest, AgentHandle, AgentQueryRequest};
@@ -139,7 +138,6 @@ pub(crate) struct Inner {
     pub(crate) sink_pauses: Mutex<SinkPauses>,
     sink_gate: SinkGate,
     pub(crate) hubs: listening::Hubs,
-    pub(crate) switched_shards: listening::SwitchedShards,
     access: Access,
     /// The background tasks. They are aborted when this field is dropped.
     tasks: Mutex<JoinSet<()>>,
@@ -238,7 +236,7 @@ impl Agents {
         }
         let source = Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() };
         let nodes = Arc::new(Nodes::new(source));
-        let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME), nodes.clone());
+        let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME));
         let node = kv.fleet().name().as_str();
         let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
@@ -297,7 +295,7 @@ impl Agents {
     /// let room = agents.agent::<Room>("acme", "lobby")?;
     /// match room.command("hi".to_owned()).timeout(Duration::from_secs(2)).await {
     ///     Ok(line) => println!("line {line}"),
-    ///     Err(AgentError::Unknown { reason }) => eprintln!("it may or may not have happened: {reason}"),
+    ///     Err(AgentError::Unknown { reason, .. }) => eprintln!("it may or may not have happened: {reason}"),
     ///     Err(error) => return Err(error.into()),
     /// }
     /// # Ok(())
@@ -311,7 +309,7 @@ impl Agents {
     /// [`raft_fleet::Client::builder`].
     pub fn from_client(client: raft_kv::Client) -> Self {
         let nodes = Arc::new(Nodes::new(Source::Client(client.fleet().clone())));
-        let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME), nodes.clone());
+        let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME));
         let mut tasks = manage_quotas(client.fleet().name().as_str(), &quotas);
         let keyspace = client.keyspace(AGENTS_KEYSPACE);
         let counts = Arc::<RequestCounts>::default();
@@ -343,7 +341,6 @@ impl Agents {
             sink_pauses: Mutex::default(),
             sink_gate: SinkGate::default(),
             hubs: listening::Hubs::default(),
-            switched_shards: listening::SwitchedShards::default(),
             access,
             tasks: Mutex::default(),
         };
@@ -406,14 +403,14 @@ impl Agents {
     /// command takes 3 tokens, and a query takes 1. If the bucket has too few tokens, returns
     /// [`AgentError::RateLimited`] with the time to wait.
     pub fn check_rate(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), AgentError> {
-        Ok(self.take_tokens(id, rate, what)?)
+        self.take_tokens(id, rate, what)
     }
 
-    fn take_tokens(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), RequestError> {
+    fn take_tokens(&self, id: &AgentId, rate: Rate, what: Cost) -> Result<(), AgentError> {
         self.inner.limiter.take_with_rate(id.stored(), what.tokens(), rate).map_err(|refused| match refused {
-            TakeError::Wait { retry_after } => AgentError::RateLimited { id: Box::new(id.clone()), retry_after }.into(),
-            TakeError::TooManyBuckets { .. } => RequestError::refusing(RefusalReason::RateBuckets, refused.to_string()),
-            _ => malformed(id, refused.to_string()).into(),
+            TakeError::Wait { retry_after } => AgentError::RateLimited { id: Box::new(id.clone()), retry_after },
+            TakeError::TooManyBuckets { .. } => AgentError::refusing(RefusalReason::RateBuckets, refused.to_string()),
+            _ => malformed(id, refused.to_string()),
         })
     }
 
@@ -427,7 +424,7 @@ impl Agents {
         what: Cost,
         timeout: Duration,
     ) -> Result<(), AgentError> {
-        Ok(self.check_admission(id, given, what, timeout).await?)
+        self.check_admission(id, given, what, timeout).await
     }
 
     /// Like [`Agents::admit`], with the cause of the error.
@@ -438,7 +435,7 @@ impl Agents {
         given: Option<Rate>,
         what: Cost,
         timeout: Duration,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AgentError> {
         let rate = match (given, what) {
             (Some(rate), Cost::Query) => Ok(Some(rate)),
             _ => {
@@ -454,10 +451,10 @@ impl Agents {
     fn admit_at(
         &self,
         id: &AgentId,
-        rate: Result<Option<Rate>, RequestError>,
+        rate: Result<Option<Rate>, AgentError>,
         what: Cost,
         timeout: Duration,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AgentError> {
         let admitted = rate.and_then(|rate| rate.map_or(Ok(()), |rate| self.take_tokens(id, rate, what)));
         if let Err(error) = &admitted {
             // Requests are normally counted when they are sent. This refused request is never sent, so count it here.
@@ -522,7 +519,7 @@ impl Agents {
     ) -> Result<Vec<u8>, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         self.inner.quotas.check_unblocked(timeout).await?;
-        Ok(self.command_from(Caller::Program, id, command, key, left(deadline)).await?)
+        self.command_from(Caller::Program, id, command, key, left(deadline)).await
     }
 
     /// Like [`Agents::command_bytes`], for any caller. For a client, call [`Agents::admit`] first.
@@ -534,13 +531,13 @@ impl Agents {
         command: Vec<u8>,
         key: Option<IdempotencyKey>,
         timeout: Duration,
-    ) -> Result<Vec<u8>, RequestError> {
+    ) -> Result<Vec<u8>, AgentError> {
         let module = self.inner.registered(id)?;
         CommandExecution::new(&self.inner, (id, module), command, key, timeout).sent_by(caller).run().await
     }
 
     /// Reads the incarnation of a quota, which must exist. Also returns how much of `timeout` is left.
-    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<(u64, Duration), RequestError> {
+    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<(u64, Duration), AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         let incarnation = self.inner.quotas.incarnation(quota, timeout).await?;
         Ok((incarnation, deadline.saturating_duration_since(Instant::now())))
@@ -649,12 +646,9 @@ async fn make_keyspace(kv: &Kv, config: &AgentsConfig) -> Keyspace<AgentCell> {
 
 /// Converts the error of a preparatory step, such as reading the quota. If such a step fails, the request is never
 /// sent. So the request certainly did not happen, even if the outcome of the step is unknown.
-pub(crate) fn as_not_happened(error: impl Into<RequestError>) -> RequestError {
+pub(crate) fn as_not_happened(error: impl Into<AgentError>) -> AgentError {
     match error.into() {
-        RequestError { kind: AgentError::Unknown { reason } | AgentError::AgentFailed { reason }, cause } => {
-            let reason = cause.into_iter().fold(reason, |start, cause| cause.complete(start));
-            AgentError::NotHappened { reason }.into()
-        }
+        AgentError::Unknown { reason, .. } | AgentError::AgentFailed { reason } => AgentError::not_happened(reason),
         other => other,
     }
 }
@@ -662,7 +656,7 @@ pub(crate) fn as_not_happened(error: impl Into<RequestError>) -> RequestError {
 /// The error for an answer whose kind does not match the request. Only a node that runs a different version of the
 /// program could send such an answer.
 pub(crate) fn unexpected_answer() -> AgentError {
-    AgentError::Unknown { reason: "unexpected answer from the shard: do all nodes run the same version?".to_owned() }
+    AgentError::unknown("unexpected answer from the shard: do all nodes run the same version?".to_owned())
 }
 
 fn not_found(id: &AgentId) -> AgentError {
@@ -674,7 +668,7 @@ fn malformed(id: &AgentId, reason: String) -> AgentError {
 }
 
 fn invalid(module: &str, reason: String) -> AgentError {
-    AgentError::Malformed { module: module.to_owned(), reason }
+    AgentError::malformed(module, reason)
 }
 
 /// Returns the time until a deadline.
@@ -685,15 +679,13 @@ fn left(deadline: Instant) -> Duration {
 /// Converts an answer from the format of `version` to the module's newest format.
 fn read_answer(module: &dyn Module, version: u32, answer: Vec<u8>) -> Result<Vec<u8>, AgentError> {
     let read = module.read_answer(version, answer);
-    read.map_err(|error| AgentError::NotHappened {
-        reason: format!("the answer of version {version} cannot be read: {error}"),
-    })
+    read.map_err(|error| AgentError::not_happened(format!("the answer of version {version} cannot be read: {error}")))
 }
 
 /// The error when the agent's node does not support the version of a query. This can happen during an upgrade.
-fn other_version(id: &AgentId, given: u32, known: u32) -> RequestError {
+fn other_version(id: &AgentId, given: u32, known: u32) -> AgentError {
     let module = id.module();
     let start =
         format!("queries of module {module:?} have version {given} here, but version {known} on the agent's node:");
-    RequestError::refusing(RefusalReason::OtherVersion, start)
+    AgentError::refusing(RefusalReason::OtherVersion, start)
 }

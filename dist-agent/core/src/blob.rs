@@ -151,8 +151,8 @@ mod tests {
             let put = |shard: &mut Shard<Blob>, millis, precondition| {
                 let run =
                     ShardCommand::Run(Run { key: "lock".into(), precondition, once: None, command: put_for(1_000) });
-                let logged = Shard::<Blob>::downgrade_command(version, &run).unwrap();
-                assert_eq!(logged[..], encode(&run).unwrap()[..], "both versions have the same layout");
+                // Both versions have the same layout.
+                let logged = encode(&run).unwrap();
                 let context = Context::new(LogTime::from_millis(millis), millis, None).with_version(version);
                 match shard.command_in(&context, Shard::<Blob>::upgrade_command(version, &logged).unwrap()) {
                     ShardReply::Ran(ran) => ran.version,

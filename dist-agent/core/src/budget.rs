@@ -46,8 +46,6 @@ mod account;
 mod notices;
 mod balance;
 mod invalid;
-mod options;
-mod wide;
 mod messages;
 
 pub use self::handle::{BudgetError, BudgetHandle, BudgetRequest, Hold, Taken};
@@ -59,10 +57,7 @@ pub use self::messages::{
     AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, Notify, OpenHold,
     Reserve, Resets, Settle, Take, Units, Usage, Window,
 };
-pub use self::options::LimitWithOptions;
-#[doc(hidden)]
-pub use self::state::WideBudget;
-pub use self::state::first_version::Budget;
+pub use self::state::Budget;
 
 #[cfg(test)]
 mod tests;

@@ -28,10 +28,8 @@ pub enum Caller {
         /// The client's role. Without `--tokens`, every client is an admin.
         role: Role,
     },
-    /// The command does not name its sender. Earlier releases of dist-agent send such commands. While the cluster can
-    /// still be rolled back to one of those releases, `handle_command_from` gets `Unknown` for every command.
-    ///
-    /// A query gets `Unknown` while the cluster or the sender has forms 4 or earlier.
+    /// The command does not name its sender. Only commands in the logs and histories of old releases lack it. A query
+    /// gets `Unknown` if its module has no use for a caller.
     Unknown,
     /// An end user, whose token the application's server has signed. Such tokens work only for the modules that a
     /// `[[signer]]` names in the file of `--tokens`.

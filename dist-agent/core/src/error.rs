@@ -42,6 +42,8 @@ pub enum AgentError {
         module: String,
         /// Why the request is not valid.
         reason: String,
+        /// See [`AgentError::cause`].
+        cause: Option<Cause>,
     },
     /// The quota does not exist.
     #[error("the quota {quota:?} does not exist: create it first")]
@@ -86,6 +88,8 @@ pub enum AgentError {
         reason: String,
         /// When to try again.
         retry_after: Duration,
+        /// See [`AgentError::cause`].
+        cause: Option<Cause>,
     },
     /// The agent gets requests faster than its rate limit allows. Nothing happened.
     #[error("the agent {id} gets more requests than its rate allows; retry in {retry_after:?}")]
@@ -133,22 +137,20 @@ pub enum AgentError {
     NotHappened {
         /// The reason.
         reason: String,
+        /// See [`AgentError::cause`].
+        cause: Option<Cause>,
     },
     /// The request may have happened, or may still happen.
     #[error("{}{reason}", if self.code() == Code::AlreadyDone { "" } else { MAY_HAVE_HAPPENED })]
     Unknown {
         /// The reason.
         reason: String,
+        /// See [`AgentError::cause`].
+        cause: Option<Cause>,
     },
 }
 
 impl AgentError {
-    /// The code with which the HTTP interface reports this error. It is more precise than the variant. For example, it
-    /// distinguishes a missing leader from an unfinished upgrade, during which a retry is useless.
-    pub fn code(&self) -> Code {
-        self.code_with(Cause::of_public(self))
-    }
-
     /// Whether the request may have happened.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown { .. })
@@ -219,9 +221,6 @@ impl IdempotencyKey {
 
     /// Sets how long an agent remembers the request: 1 minute to 90 days, measured on the cluster's clock (log time).
     /// Default: 24 hours. If the request is sent again after that time, it runs again.
-    ///
-    /// While the cluster can be rolled back to a release that allows only 24 hours, a request with a longer time fails
-    /// with the code `upgrade_pending`.
     pub fn keep_for(self, keep: Duration) -> Result<Self, ConfigError> {
         if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
             let given = format!("{keep:?}");
@@ -247,7 +246,7 @@ impl IdempotencyKey {
         self.serial
     }
 
-    /// Whether the key is kept for longer than earlier releases allow.
+    /// Whether the key is kept for longer than the default.
     pub(crate) fn is_kept_long(&self) -> bool {
         self.keep > REPLIES_KEPT_FOR
     }
@@ -255,7 +254,8 @@ impl IdempotencyKey {
     /// Attaches this idempotency key to a command for an agent or for a value in a keyspace.
     #[doc(hidden)]
     pub fn name<K: KeyedValue>(&self, request: CommandRequest<K>, fingerprint: u64) -> CommandRequest<K> {
-        request.idempotency(&self.name, self.serial, fingerprint).keep_for(self.keep)
+        let key = raft_kv::request::IdempotencyKey::numbered(&self.name, self.serial);
+        request.run_once(key.with_fingerprint(fingerprint)).keep_for(self.keep)
     }
 
     /// Builds a request that asks when an agent or value will have room to remember this idempotency key. `key` is the
@@ -272,11 +272,32 @@ impl std::str::FromStr for IdempotencyKey {
         // Allow only digits, because `parse` accepts a sign, too.
         let numbered = given.split_once(':').filter(|(_, serial)| serial.bytes().all(|byte| byte.is_ascii_digit()));
         let numbered = numbered.and_then(|(client, serial)| Self::new(client, serial.parse().ok()?).ok());
-        // The first release of dist-agent accepts only keys with a serial, so the Python and TypeScript clients send
-        // `order-4711` as `order-4711:0`. Treat both spellings as the same key.
+        // Stored keys, and the clients of forms 6, spell `order-4711` as `order-4711:0`.
         let numbered = numbered.or_else(|| Self::new(given, 0).ok());
         let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR, keeps_refusals: false };
         numbered.or_else(|| is_request_name(given).then(text)).ok_or_else(|| IdempotencyKeyError::of(given))
+    }
+}
+
+/// Lets `run_once` take a text.
+macro_rules! from_text {
+    ($($text:ty),*) => {$(
+        impl TryFrom<$text> for IdempotencyKey {
+            type Error = IdempotencyKeyError;
+
+            fn try_from(text: $text) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+    )*};
+}
+
+from_text!(&str, &String, String);
+
+/// Lets `run_once` take an [`IdempotencyKey`].
+impl From<std::convert::Infallible> for IdempotencyKeyError {
+    fn from(never: std::convert::Infallible) -> Self {
+        match never {}
     }
 }
 
@@ -304,7 +325,7 @@ mod tests {
         use raft_kv::KvError;
         let (client, key) = (|| "c".to_owned(), || IdempotencyKey::new("c", 1).unwrap());
         let may_have_run = [
-            AgentError::Unknown { reason: "no answer".into() },
+            AgentError::unknown("no answer".into()),
             AgentError::AlreadyDone { key: key() },
             AgentError::SerialTooOld { key: key() },
             KvError::AlreadyDone { client: client(), serial: 1 }.into(),

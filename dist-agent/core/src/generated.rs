@@ -27,7 +27,6 @@ pub use crate::agent::module::{Inputs, Successor};
 pub use crate::agent::versions::conversions::{read_command, read_former_state};
 pub use crate::agent::versions::foreign::{Foreign, ForeignType};
 pub use crate::agents::finding::{Finder, Indexed, Search};
-pub use crate::forms::ROWS_FORMS;
 pub use crate::stored::state::{HandlerError, StoredState};
 
 /// `Returned::<T>::IS_RESULT` is whether `T` is a `Result`, because an inherent constant hides that of a trait.

@@ -2,11 +2,8 @@
 //! edge, and works with today's types. `cargo xtask tidy` checks that.
 #![allow(missing_docs, reason = "public only for the node")]
 
-mod phrases;
 mod letters;
-mod names;
 pub(crate) mod blobs;
-pub(crate) mod effect_records;
 pub(crate) mod older_cells;
 pub mod command;
 pub(crate) mod saved_cell;

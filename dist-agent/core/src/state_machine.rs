@@ -319,7 +319,7 @@ impl AgentCell {
                             report_newer_state(context, &id);
                         }
                         if is_newer || module.runner_gate().is_some() {
-                            context.cannot_run(Obstacle::of(&id, &error).into_message());
+                            context.cannot_run(Obstacle::of(&id, &error).for_sender());
                         }
                     }
                     HandlerError::Failed(reason) => {

@@ -13,7 +13,8 @@ pub mod restoring;
 
 use std::sync::Arc;
 
-use fleet_workers::{Saved, StateStore, StateStoreError, StateStoreFuture};
+use fleet_workers::errors::StateStoreError;
+use fleet_workers::saving::{Saved, StateStore, StateStoreFuture};
 use rafted_value::{Wire, decode};
 use tokio::sync::Mutex;
 
@@ -112,7 +113,7 @@ impl AgentStateStore {
         // An empty state means that the worker has not saved a state. When a new worker gets a name that was used
         // before, the registry overwrites the old state with an empty one.
         let state = (!state.is_empty()).then(|| decode(&state)).transpose();
-        state.map_err(|error| AgentError::Malformed { module: WorkerState::MODULE.into(), reason: error.to_string() })
+        state.map_err(|error| AgentError::malformed(WorkerState::MODULE, error.to_string()))
     }
 
     fn agent(&self, key: &str) -> Result<AgentHandle<WorkerState>, StateStoreError> {
@@ -288,9 +289,9 @@ mod tests {
     #[test]
     fn an_unknown_outcome_is_not_reported_as_not_done() {
         let reason = || "the answer was lost".to_owned();
-        assert!(matches!(store_error(AgentError::Unknown { reason: reason() }), StateStoreError::Unknown(_)));
+        assert!(matches!(store_error(AgentError::unknown(reason())), StateStoreError::Unknown(_)));
         for error in [
-            AgentError::NotHappened { reason: reason() },
+            AgentError::not_happened(reason()),
             AgentError::QuotaLimitReached { quota: "q".into(), limit: 1, used: 1 },
             AgentError::AgentFailed { reason: reason() },
         ] {

@@ -270,7 +270,7 @@ impl<A: Agent> TestAgent<'_, A> {
     }
 
     fn malformed(&self, error: impl std::fmt::Display) -> AgentError {
-        AgentError::Malformed { module: self.id.module().to_owned(), reason: error.to_string() }
+        AgentError::malformed(self.id.module(), error.to_string())
     }
 }
 

@@ -14,7 +14,7 @@ use crate::arguments::{AgentArgs, ListenArgs, MaxAgeArgs, OnceArgs, Output};
 /// Sends a command with an idempotency key, so that it runs only once, and prints the reply.
 pub(super) fn command(client: &Client, agent: &AgentArgs, once: &OnceArgs, output: Output) -> Result<(), CtlError> {
     let call = routes::COMMAND.at(&id(agent)).bytes(input::json(&agent.json)?);
-    let body = client.once(Request::of(&call), once)?.body;
+    let body = client.run_once(Request::of(&call), once)?.body;
     print_text(&format!("{}\n", shown(&body, &call.answer(&body)?.reply, output)?))
 }
 
@@ -44,7 +44,7 @@ pub(super) fn end(
     (quota, module, key): (&str, &str, &str),
     once: &OnceArgs,
 ) -> Result<Answer, CtlError> {
-    client.once(Request::of(&routes::END_AGENT.at(&[quota, module, key])), once)?;
+    client.run_once(Request::of(&routes::END_AGENT.at(&[quota, module, key])), once)?;
     Ok(Answer::message(format!("{quota}/{module}/{key} has ended")))
 }
 

@@ -51,18 +51,10 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
         "idempotency_keys": requests,
     });
     let mut text = format!("{} are in {name}", counts.text());
-    text += &match (moment, wanted.pauses) {
-        (Some(time), _) => format!(", as they were at {time}\n"),
-        (None, false) => "\nthe shards were read at different moments, because of --no-pause\n".to_owned(),
-        (None, true) => {
-            "\nthe shards were read at different moments, because the cluster has not finished its upgrade \
-                         to this version: see `ctl upgrade`\n"
-                .to_owned()
-        }
+    text += &match moment {
+        Some(time) => format!(", as they were at {time}\n"),
+        None => "\nthe shards were read at different moments, because of --no-pause\n".to_owned(),
     };
-    if requests.is_none() && counts.keyspaces > 0 {
-        text += "idempotency keys are left out until the cluster has finished its upgrade: see `ctl upgrade status`\n";
-    }
     if !without.is_empty() {
         text += &format!("left out because of --without: {}\n", without.join(", "));
     }

@@ -95,7 +95,10 @@ fn listed(dead: &[EffectRow], waiting: &[EffectRow]) -> String {
 
 fn change_one<A: Body>(client: &Client, call: &Call<(), (), A>, names_letter: bool) -> Result<A, CtlError> {
     Ok(call.answer(
-        &client.once(Request::of(call), &OnceArgs::default()).map_err(|error| without_key(error, names_letter))?.body,
+        &client
+            .run_once(Request::of(call), &OnceArgs::default())
+            .map_err(|error| without_key(error, names_letter))?
+            .body,
     )?)
 }
 

@@ -7,7 +7,7 @@ use dist_agent_api::routes;
 use dist_agent_client::Request;
 use dist_agent_core::agents::history::ALL_MODULES;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
-use dist_agent_core::node_support::time::{duration_in_words, duration_text};
+use dist_agent_core::node_support::time::duration_in_words;
 use dist_agent_dev::table::for_terminal;
 
 use super::{Answer, Client, CtlError, changes, confirmation, print_item};
@@ -33,9 +33,7 @@ pub(super) fn keep(client: &Client, module: &str, given: &str, is_confirmed: boo
             return Err(CtlError::Input("nothing was changed, because the answer was not yes".to_owned()));
         }
     }
-    // Older nodes accept only the short spelling.
-    let keep = if time.is_zero() { OFF.to_owned() } else { duration_text(time) };
-    client.ask(&routes::KEEP_HISTORY.at(&[module]).json(&KeepHistory { keep }))?;
+    client.ask(&routes::KEEP_HISTORY.at(&[module]).json(&KeepHistory { keep: given.to_owned() }))?;
     Ok(Answer::message(match given {
         OFF => format!("the history of {subject} is switched off, and its changes are being deleted"),
         _ => format!("the history of {subject} keeps each change for {given}, and deletes older ones (after {words})"),

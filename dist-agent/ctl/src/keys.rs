@@ -39,19 +39,15 @@ pub(super) fn put(
     let call = routes::PUT_KEY.at(&[keyspace, key]).bytes(input::value(value)?);
     let request = Request::of(&call);
     let Some(lifetime) = expires else {
-        client.once(request, once)?;
+        client.run_once(request, once)?;
         return Ok(Answer::message(format!("{key} is stored")));
     };
-    let millis = lifetime.as_millis().to_string();
-    let answered = client.once(request.with(Header::ExpiresIn.name(), &millis), once)?;
-    if answered.header(Header::ExpiresIn.name()) != Some(&millis) {
-        return Err(CtlError::NoExpiry(key.to_owned()));
-    }
+    client.run_once(request.with(Header::ExpiresIn.name(), lifetime.as_millis().to_string()), once)?;
     Ok(Answer::message(format!("{key} is stored, and expires in {lifetime:?}")))
 }
 
 pub(super) fn delete(client: &Client, keyspace: &str, key: &str, once: &OnceArgs) -> Result<Answer, CtlError> {
-    client.once(Request::of(&routes::DELETE_KEY.at(&[keyspace, key])), once)?;
+    client.run_once(Request::of(&routes::DELETE_KEY.at(&[keyspace, key])), once)?;
     Ok(Answer::message(format!("{key} has no value now")))
 }
 
@@ -74,36 +70,5 @@ pub(super) fn keyspace(client: &Client, command: &KeyspaceCommand) -> Result<Ans
             client.ask(&routes::DELETE_KEYSPACE.at(&[keyspace]))?;
             Ok(Answer::message(format!("{keyspace} is deleted, with all of its keys")))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{BufRead as _, BufReader, Write as _};
-    use std::net::TcpListener;
-
-    use super::*;
-    use crate::arguments::CredentialArgs;
-
-    #[test]
-    fn an_expiry_that_an_older_node_has_ignored_is_an_error() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        // This stand-in for an older node answers the health check, and then the write.
-        let answers =
-            ["200 OK\r\nContent-Length: 3\r\nConnection: close\r\n\r\nok\n", "204 No Content\r\nETag: \"1\"\r\n\r\n"];
-        std::thread::spawn(move || {
-            for (answer, stream) in answers.into_iter().zip(listener.incoming()) {
-                let mut stream = stream.unwrap();
-                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
-                write!(stream, "HTTP/1.1 {answer}").unwrap();
-            }
-        });
-        let timeout = Duration::from_secs(10);
-        let client = Client::new(vec![address], timeout, timeout, &CredentialArgs::default()).unwrap();
-        let (value, once) =
-            (ValueArgs { value: Some("".into()), file: None }, OnceArgs { idempotency_key: None, keep: None });
-        let error = put(&client, ("locks", "printer"), &value, Some(timeout), &once).err();
-        assert!(matches!(error, Some(CtlError::NoExpiry(_))), "{error:?}");
     }
 }

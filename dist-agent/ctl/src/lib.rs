@@ -9,7 +9,6 @@ macro_rules! eprintln {
     }};
 }
 
-mod released;
 mod agent_requests;
 mod inspecting;
 mod types;
@@ -111,12 +110,6 @@ enum CtlError {
         /// The idempotency key of the request.
         key: IdempotencyKey,
     },
-    /// A key was stored without its expiry time, because the node runs an older program that ignores the expiry header.
-    #[error(
-        "{0} is stored, but it will not expire, because the node runs an older program: delete the key, or upgrade \
-         the cluster and store the key again"
-    )]
-    NoExpiry(String),
     /// The user's input is missing or invalid, so no request was sent.
     #[error("{0}")]
     Input(String),
@@ -264,11 +257,11 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::QueryAll(all) => return query_all::run(client, all, args.output).map(|()| None),
         CtlCommand::Find(search) => {
-            return find::run(client, search, args.output).map(|()| None).map_err(released::explain_old_node);
+            return find::run(client, search, args.output).map(|()| None);
         }
-        CtlCommand::Indexes { command: None } => indexes::list(client).map_err(released::explain_old_node),
+        CtlCommand::Indexes { command: None } => indexes::list(client),
         CtlCommand::Indexes { command: Some(IndexCommand::Check { quota, module }) } => {
-            indexes::check(client, quota.as_deref(), module.as_deref(), args.output).map_err(released::explain_old_node)
+            indexes::check(client, quota.as_deref(), module.as_deref(), args.output)
         }
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},

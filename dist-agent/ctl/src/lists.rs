@@ -4,12 +4,12 @@ use dist_agent_api::bodies::{
     AgentListQuery, AgentRow, AllAgentsQuery, Balancing, GroupRow, Health, NodeList, NodeRow, ShardOfAll, ShardRow,
     Workers,
 };
-use dist_agent_api::{Code, routes};
+use dist_agent_api::routes;
 use dist_agent_core::agents::data_limit::Size;
 use serde_json::json;
 
 use super::table::render;
-use super::{Answer, Client, CtlError, quota, redundancy, stale_note, top};
+use super::{Answer, Client, CtlError, redundancy, stale_note, top};
 use crate::arguments::BalancingCommand;
 use crate::backup::report;
 use crate::table::table;
@@ -137,27 +137,15 @@ pub(super) fn all_agents(
     quota: Option<&str>,
     module: Option<&str>,
 ) -> Result<Vec<AgentRow>, CtlError> {
-    let query = AllAgentsQuery { module: module.map(str::to_owned), ..AllAgentsQuery::default() };
-    let mut all = match quota {
-        Some(name) => agents_of(client, &[name.to_owned()], query.module)?,
-        None => match client.list(&routes::ALL_AGENTS.at(&[]).query(&query)) {
-            // Nodes of earlier releases lack this route. The first release answers 403 for an unknown route.
-            Err(CtlError::Refused { code: Some(Code::NotFound | Code::Forbidden), .. }) => {
-                agents_of(client, &quota::names(client)?, query.module)?
-            }
-            listed => listed?.body.agents,
-        },
-    };
-    all.sort_by(|one, other| one.quota.cmp(&other.quota));
-    Ok(all)
-}
-
-fn agents_of(client: &Client, quotas: &[String], module: Option<String>) -> Result<Vec<AgentRow>, CtlError> {
-    let (query, mut all) = (AgentListQuery { module, ..AgentListQuery::default() }, Vec::new());
-    for quota in quotas {
+    let module = module.map(str::to_owned);
+    if let Some(quota) = quota {
+        let query = AgentListQuery { module, ..AgentListQuery::default() };
         let agents = client.list(&routes::AGENTS.at(&[quota]).query(&query))?.body.agents;
-        all.extend(agents.into_iter().map(|agent| AgentRow { quota: Some(quota.clone()), ..agent }));
+        return Ok(agents.into_iter().map(|agent| AgentRow { quota: Some(quota.to_owned()), ..agent }).collect());
     }
+    let query = AllAgentsQuery { module, ..AllAgentsQuery::default() };
+    let mut all = client.list(&routes::ALL_AGENTS.at(&[]).query(&query))?.body.agents;
+    all.sort_by(|one, other| one.quota.cmp(&other.quota));
     Ok(all)
 }
 

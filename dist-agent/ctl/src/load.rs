@@ -208,9 +208,8 @@ impl Load<'_> {
                     rows.iter().zip(are_new).filter(|(_, is_new)| *is_new).for_each(|(row, _)| chunk.mark_unsent(*row));
                 }
                 self.client.http.prefer_next_node();
-                return match (problem.kind, problem.status) {
-                    (_, Some(405)) => Err(self.stopped("the node runs an older program, so upgrade it first")),
-                    (Kind::Refused, _) => Err(self.stopped(&failed(problem, None).to_string())),
+                return match problem.kind {
+                    Kind::Refused => Err(self.stopped(&failed(problem, None).to_string())),
                     _ => Ok(Some(failed(problem, None).to_string())),
                 };
             }

@@ -4,9 +4,8 @@
 //! processes on one machine share a client name. A serial combines the current time with the process id, so it is
 //! unique on the machine.
 //!
-//! The name is shared because an agent has room for only a limited number of client names, and remembers each for a
-//! day. With one name per process, `ctl` could fill that room, and the agent would then reject other clients. The limit
-//! is as low as 256 while the cluster can still be rolled back to the first version of dist-agent.
+//! The name is shared because an agent remembers each client name for a day, but only the highest serials of a name.
+//! With one name per process, each run of `ctl` would add a record to the agent.
 
 use std::cell::Cell;
 use std::hash::{BuildHasher as _, RandomState};
@@ -32,7 +31,7 @@ const PROCESS_BITS: u32 = 22;
 
 impl Client {
     /// Sends a request with an idempotency key, and retries it on one node after another. The request runs only once.
-    pub(super) fn once(&self, request: Request<'_>, once: &OnceArgs) -> Result<Answered, CtlError> {
+    pub(super) fn run_once(&self, request: Request<'_>, once: &OnceArgs) -> Result<Answered, CtlError> {
         let (began, given) = (Instant::now(), once.idempotency_key.as_ref());
         let request = match once.keep {
             Some(keep) => request.with(Header::Keep.name(), keep.as_millis().to_string()),
@@ -61,7 +60,7 @@ impl Client {
             }
             false
         };
-        self.http.send(&self.retrying(request.once(key.to_string()), began), print_key)
+        self.http.send(&self.retrying(request.run_once(key.to_string()), began), print_key)
     }
 }
 
@@ -144,7 +143,7 @@ mod tests {
 
     fn run(answers: &[&'static str], given: Option<&IdempotencyKey>) -> (Result<String, String>, Vec<String>) {
         let (client, keys) = node(answers.to_vec());
-        let answered = client.once(
+        let answered = client.run_once(
             Request::post("/v1/agents/q/m/k/command", b"1"),
             &OnceArgs { idempotency_key: given.cloned(), keep: None },
         );
@@ -186,7 +185,7 @@ mod tests {
         let started = Instant::now();
         let path = "/v1/agents/q/m/k/command";
         let error =
-            client.once(Request::post(path, b"1"), &OnceArgs { idempotency_key: None, keep: None }).unwrap_err();
+            client.run_once(Request::post(path, b"1"), &OnceArgs { idempotency_key: None, keep: None }).unwrap_err();
         assert!(matches!(error, CtlError::NoNode { .. }), "the error must say that no node answered: {error}");
         assert!(started.elapsed() < REQUEST_TIMEOUT, "{:?}", started.elapsed());
     }

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::time::Instant;
 
 use dist_agent_api::bodies::{Answers, KeyAnswer, PageQuery};
-use dist_agent_api::{Code, routes};
+use dist_agent_api::routes;
 use dist_agent_client::Request;
 use dist_agent_core::node_support::own_name::own_name;
 use serde_json::value::RawValue;
@@ -81,13 +81,7 @@ fn print_pages(
 /// Returns the body of one page.
 fn fetch(client: &Client, request: Request<'_>) -> Result<Vec<u8>, CtlError> {
     let request = client.retrying(request, Instant::now());
-    match client.http.send(&request, || false).map_err(|problem| failed(problem, None)) {
-        Err(CtlError::Refused { code: code @ Some(Code::NotFound), detail, message }) => {
-            let message = format!("{message}. The node runs a program without `query-all`: upgrade all nodes first");
-            Err(CtlError::Refused { code, detail, message })
-        }
-        answered => Ok(answered?.body),
-    }
+    Ok(client.http.send(&request, || false).map_err(|problem| failed(problem, None))?.body)
 }
 
 /// Formats a row as one line. `number` is the number by which the row is ranked.

@@ -2,7 +2,7 @@
 //! the size of its agents.
 
 use dist_agent_api::bodies::{Limits, ListedQuota, QuotaListQuery, QuotaRow};
-use dist_agent_api::{Code, routes};
+use dist_agent_api::routes;
 use dist_agent_core::node_support::rate;
 use serde_json::{Value, json};
 
@@ -30,32 +30,11 @@ pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, Ctl
 }
 
 fn list(client: &Client) -> Result<Answer, CtlError> {
-    let listed = match listed(client, true) {
-        // A node of the first release refuses the parameter `details`.
-        Err(CtlError::Refused { code: Some(Code::InvalidRequest), .. }) => listed(client, false)?,
-        listed => listed?,
-    };
-    let mut quotas = Vec::new();
-    for quota in listed {
-        quotas.push(match quota {
-            ListedQuota::Details(row) => row,
-            ListedQuota::Name(name) => match client.ask(&routes::QUOTA.at(&[&name])) {
-                // The quota was deleted in the meantime.
-                Err(CtlError::Refused { code: Some(Code::QuotaNotFound), .. }) => continue,
-                found => found?.body,
-            },
-        });
-    }
+    let query = QuotaListQuery { details: true, cursor: None, limit: None };
+    let listed = client.list(&routes::QUOTAS.at(&[]).query(&query))?.body.quotas;
+    let details = |quota| if let ListedQuota::Details(row) = quota { Some(row) } else { None };
+    let quotas = Vec::from_iter(listed.into_iter().filter_map(details));
     Ok(Answer::new(table(&quotas), json!({"quotas": quotas})))
-}
-
-pub(super) fn names(client: &Client) -> Result<Vec<String>, CtlError> {
-    let name = |(ListedQuota::Name(quota) | ListedQuota::Details(QuotaRow { quota, .. }))| quota;
-    Ok(listed(client, false)?.into_iter().map(name).collect())
-}
-
-fn listed(client: &Client, details: bool) -> Result<Vec<ListedQuota>, CtlError> {
-    Ok(client.list(&routes::QUOTAS.at(&[]).query(&QuotaListQuery { details, cursor: None, limit: None }))?.body.quotas)
 }
 
 fn table(quotas: &[QuotaRow]) -> String {

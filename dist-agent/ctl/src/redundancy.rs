@@ -41,7 +41,7 @@ pub(super) fn wait(client: &Client) -> Result<Answer, CtlError> {
     }
 }
 
-/// Returns a line that says how many nodes may fail; `None` if the node's program is too old to report that.
+/// Returns a line that says how many nodes may fail; `None` if the node knows no group.
 fn tolerance(found: &Redundancy) -> Option<String> {
     let (may_fail, replicas) = (found.may_fail?, found.replicas as usize);
     let limit = if may_fail < replicas / 2 {

@@ -132,14 +132,9 @@ impl Run<'_> {
             to: self.to.clone(),
             command: command.clone(),
             cause: cause.clone(),
-            refire_timers: self.refire_timers(),
+            refire_timers: Some(self.args.refire_timers),
         };
         self.client.ask_with_retries(&routes::REWIND_PLAN.at(&[quota, module, key]).query(&query))
-    }
-
-    /// Returns the option for a request. Older nodes refuse it, so it is sent only if it is set.
-    fn refire_timers(&self) -> Option<bool> {
-        self.args.refire_timers.then_some(true)
     }
 
     /// Prints the plan of one agent, and adds the agent to the list unless it is skipped.
@@ -230,7 +225,7 @@ impl Run<'_> {
             to: self.to.clone(),
             newest: *newest,
             despite_effects: self.args.despite_effects,
-            refire_timers: self.refire_timers(),
+            refire_timers: Some(self.args.refire_timers),
         };
         let call = routes::REWIND.at(&[&self.args.quota, &self.args.module, key]).json(&rewind);
         loop {
@@ -280,13 +275,8 @@ fn plan_text(plan: &RewindPlan, effects: Option<String>) -> String {
     lines.extend(plan.undone.iter().map(|change| format!("undoes {}", changes::heading(change))));
     let more = plan.changes.saturating_sub(plan.undone.len() as u64);
     lines.extend((more > 0).then(|| format!("undoes {more} more, which `ctl history show` lists")));
-    // An older node sends no note.
-    let note = plan.timer_note.as_deref().unwrap_or("a timer that has fired is not set again");
-    if plan.undone.iter().any(|change| change.cause == "timer") {
-        lines.push(format!("WARNING: {note}"));
-    } else if more > 0 {
-        lines.push(note.to_owned());
-    }
+    let warning = if plan.undone.iter().any(|change| change.cause == "timer") { "WARNING: " } else { "" };
+    lines.extend(plan.timer_note.iter().map(|note| format!("{warning}{note}")));
     lines.extend(effects.map(|effects| format!("WARNING: {effects}")));
     changes::block(&format!("rewind {}", plan.key), &lines)
 }

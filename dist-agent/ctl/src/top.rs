@@ -8,7 +8,7 @@ use dist_agent_core::agents::data_limit::Size;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Answer, Client, CtlError, upgrade};
+use super::{Answer, Client, CtlError};
 use crate::table::{render, table};
 
 /// The number of recent metric samples that are summed up for each node. Together, these samples cover the last minute.
@@ -129,8 +129,7 @@ fn percentile(buckets: &[u64], bounds: &[f64], percent: u64) -> Option<f64> {
 /// The health that a node reports, for `ctl status`, and the text of its problems.
 pub(super) fn health(client: &Client) -> (Option<Health>, String) {
     let Ok(health) = client.ask(&routes::HEALTH.at(&[])) else {
-        // An older node has no `/v1/health`, so fall back to the problems that `/v1/upgrade` reports.
-        return (None, upgrade::problems_text(client));
+        return (None, String::new());
     };
     let text = |problem: &Problem| {
         let command = problem.command.as_ref().map(|command| format!("         {command}\n"));

@@ -28,7 +28,7 @@ fn source(openapi: &Value, language: Language, wanted: &[String]) -> Result<Stri
     const HINT: &str = "Only built-in modules and those written with `#[agent]` or in Python describe their methods";
     let mut described = Vec::from_iter(interface::described(openapi));
     if described.is_empty() {
-        return Err(format!("the node describes no module. {HINT}. If the node has such modules, upgrade it"));
+        return Err(format!("the node describes no module. {HINT}"));
     }
     if let Some(name) = wanted.iter().find(|name| !described.contains(&name.as_str())) {
         return Err(format!("the node describes no module {name:?}: use one of {}. {HINT}", described.join(", ")));

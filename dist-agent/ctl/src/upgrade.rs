@@ -40,6 +40,12 @@ fn mixed_modules(nodes: &[NodeRow]) -> String {
 
 fn describe(upgrade: &Upgrade, now: Duration) -> String {
     let mut text = format!("{}\n\n{}", state(upgrade, now), table!(upgrade.nodes; name, can_go_back, reason));
+    if upgrade.forms < upgrade.newest_forms {
+        let forms = upgrade.forms;
+        text.push_str(&format!(
+            "\nThe data has forms {forms}, so a node cannot go back to a release with lower forms.\n"
+        ));
+    }
     text.extend(upgrade.problems.iter().map(|problem| format!("\nProblem: {problem}\n")));
     let (modules, groups) = (&upgrade.modules_on_replicas, &upgrade.keeping_log);
     if !modules.is_empty() {
@@ -56,12 +62,6 @@ fn describe(upgrade: &Upgrade, now: Duration) -> String {
         ));
     }
     text
-}
-
-/// Returns the upgrade's problems as text for `ctl status`. The text is empty if no problem is known.
-pub(super) fn problems_text(client: &Client) -> String {
-    let upgrade = client.ask(&routes::UPGRADE.at(&[])).map(|upgrade| upgrade.body).unwrap_or_default();
-    upgrade.problems.iter().map(|problem| format!("Problem: {problem}\n")).collect()
 }
 
 fn state(upgrade: &Upgrade, now: Duration) -> String {
@@ -112,6 +112,7 @@ mod tests {
             (upgrade(1, true, Some(5)), "all nodes can go back until `ctl upgrade hold --end`"),
             (upgrade(1, false, None), "Not all nodes are upgraded"),
             (upgrade(1, false, Some(1_000_000_000 + 23 * hour + 60_000)), "for 23 h 1 min more"),
+            (upgrade(1, false, Some(5)), "The data has forms 1, so a node cannot go back to a release with lower"),
             (upgrade(1, false, Some(5)), "for 0 h 0 min more"),
         ];
         for (upgrade, expected) in rows {

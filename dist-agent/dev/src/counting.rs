@@ -300,7 +300,7 @@ impl<'a> Counting<'a> {
         }
         let path = format!("/v1/agents/{QUOTA}/{MODULE}/{}-{at}/command", self.name);
         // As in the libraries' keys, the last two digits say that no earlier request is open.
-        let request = Request::post(path, ADD_ONE).once(format!("_auto7_{}00", self.next_id()));
+        let request = Request::post(path, ADD_ONE).run_once(format!("_auto7_{}00", self.next_id()));
         let Some(answer) = self.tally.send_until_known(self.client, "an increment", &request) else { return };
         let expected = self.counts[at] + 1;
         let reply = reply(&answer);
@@ -341,7 +341,7 @@ impl<'a> Counting<'a> {
     fn write(&mut self, at: usize) {
         let value = (self.values[at] + 1).to_string();
         let path = self.key(at);
-        let request = Request::put(path, value.as_bytes()).once(self.next_id());
+        let request = Request::put(path, value.as_bytes()).run_once(self.next_id());
         if self.tally.send_until_known(self.client, "a write", &request).is_some() {
             self.values[at] += 1;
             self.tally.counts.writes.fetch_add(1, Ordering::Relaxed);

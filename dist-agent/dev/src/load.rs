@@ -197,7 +197,7 @@ impl<'a> LoadGenerator<'a> {
                 // numbers reach the node in increasing order.
                 let serial = self.serial.fetch_add(1, Ordering::Relaxed) + 1;
                 let key = format!("{}-{client}:{serial}", self.name);
-                let request = Request::post(path, b"{\"add\":1}").once_short_lived(key);
+                let request = Request::post(path, b"{\"add\":1}").run_once_short_lived(key);
                 self.client.send(&request, || false).map_err(|problem| problem.to_string())?;
                 done.fetch_add(1, Ordering::SeqCst);
                 Ok(())
@@ -218,7 +218,7 @@ impl<'a> LoadGenerator<'a> {
             let mut latencies = Vec::new();
             while start.elapsed() < duration && !signals::interrupted() {
                 let sent = Instant::now();
-                let request = Request::post(&path, b"{\"add\":1}").once_short_lived(self.next_key());
+                let request = Request::post(&path, b"{\"add\":1}").run_once_short_lived(self.next_key());
                 match http.send(&request, || start.elapsed() >= duration) {
                     Ok(_) => latencies.push(sent.elapsed()),
                     Err(error) => {
@@ -246,7 +246,7 @@ impl<'a> LoadGenerator<'a> {
 
     fn write(&self, key: &str, value: &[u8], should_cancel: impl Fn() -> bool) -> Result<(), String> {
         self.record().sending(key, value);
-        let request = Request::put(path_of(key), value).once_short_lived(self.next_key());
+        let request = Request::put(path_of(key), value).run_once_short_lived(self.next_key());
         let sent = self.client.send(&request, should_cancel);
         let mut record = self.record();
         match sent.as_ref().map_err(|problem| problem.kind) {

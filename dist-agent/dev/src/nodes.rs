@@ -35,8 +35,8 @@ const READY_POLL: Duration = Duration::from_millis(50);
 /// How long a node may take to exit after SIGTERM. This is slightly longer than the node's own shutdown timeout.
 const STOP_DEADLINE: Duration = Duration::from_secs(22);
 
-/// The environment variable with the number of nodes that share this machine's memory. Unlike a flag, it is ignored by
-/// earlier releases, and does not override the user's `--max-memory`.
+/// The environment variable with the number of nodes that share this machine's memory. Unlike a flag, it does not
+/// override the user's `--max-memory`.
 pub const NODES_VARIABLE: &str = "DIST_AGENT_DEV_NODES";
 
 /// How many lines of a log are shown.

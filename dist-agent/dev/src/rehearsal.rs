@@ -168,8 +168,6 @@ impl Rehearsal<'_> {
         if !self.restart_with(first, Program::New)? {
             return Ok(modules);
         }
-        // A node with the old program might not support this request. `put` retries the request until some node accepts
-        // it.
         self.client.put("/v1/upgrade", r#"{"hold":true}"#)?;
         modules.extend(self.compare_modules(first, &others[0])?);
         for name in others {
@@ -238,7 +236,7 @@ impl Rehearsal<'_> {
             signals::check()?;
             thread::sleep(STEP_POLL);
         }
-        // Ignore errors, because the old program may not support this request.
+        // The clients already notice a node that does not answer.
         let health = self.client.send_to(name, &Request::get("/v1/health"));
         let health = health.ok().and_then(|health| health.json().ok()).unwrap_or_default();
         for problem in health["problems"].as_array().into_iter().flatten() {

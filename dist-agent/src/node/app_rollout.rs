@@ -9,9 +9,9 @@ use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{Others, ReleaseRecord};
 use dist_agent_core::agents::app_classes::{ALL_MISSING, ASIDE_ATTRIBUTE, CLASSES_ATTRIBUTE, listed};
 use dist_agent_core::agents::listing::first_agents;
-use dist_agent_core::agents::nodes::{UNCHECKED_ATTRIBUTE, modules_of};
 use dist_agent_core::id::AgentId;
-use raft_fleet::{Fleet, FleetBuilder, FleetError, NodeInfo, NodeState};
+use raft_fleet::info::{NodeInfo, NodeState};
+use raft_fleet::{Fleet, FleetBuilder, FleetError};
 use raft_kv::Kv;
 
 /// The attribute with the ids of the releases that a node has accepted.
@@ -24,10 +24,6 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Adds the attributes of a node that has yet to check its release.
 pub(super) fn with_attributes(mut builder: FleetBuilder, record: &ReleaseRecord) -> FleetBuilder {
-    // Nodes of earlier releases know only this way to ignore a node.
-    if !record.dropped(&Others { classes: record.former_classes().clone(), ..Others::default() }).is_empty() {
-        builder = builder.attribute(UNCHECKED_ATTRIBUTE, "1");
-    }
     if let Some(classes) = joined(record.classes()) {
         builder = builder.attribute(CLASSES_ATTRIBUTE, &classes);
     }
@@ -40,9 +36,7 @@ pub(super) async fn check(kv: &Kv, record: &ReleaseRecord) -> Result<Others, Fle
     kv.ready().await;
     let mut others = Others::default();
     for node in other_nodes(kv.fleet()).filter(|node| node.state != NodeState::Dead) {
-        // Nodes of earlier releases do not publish which of their modules are classes.
-        let known = modules_of(&node).into_keys().filter(|module| record.former_classes().contains(*module));
-        others.classes.extend(known.chain(listed(&node, CLASSES_ATTRIBUTE)).map(str::to_owned));
+        others.classes.extend(listed(&node, CLASSES_ATTRIBUTE).map(str::to_owned));
         others.accepted.extend(listed(&node, RELEASES_ATTRIBUTE).filter_map(|id| id.parse::<u32>().ok()));
     }
     let dropped = record.dropped(&others);
@@ -104,9 +98,7 @@ pub(super) fn accept(
 fn failing_methods(fleet: &Fleet, pool: &Pool) -> BTreeSet<String> {
     let others = Vec::from_iter(other_nodes(fleet).filter(|node| node.state == NodeState::Active));
     let has_app = |node: &NodeInfo| node.attributes.contains_key(CLASSES_ATTRIBUTE);
-    // A node of an earlier release has neither attribute. It would not report that a call fails there, too.
-    let do_all_compare = others.iter().all(|node| has_app(node) || node.attributes.contains_key(ASIDE_ATTRIBUTE));
-    let can_take_over = do_all_compare && others.iter().any(has_app) && fleet.min_replicas() > 1;
+    let can_take_over = others.iter().any(has_app) && fleet.min_replicas() > 1;
     let failing = BTreeSet::from_iter(others.iter().flat_map(|node| listed(node, FAILING_ATTRIBUTE)));
     pool.compare_failures(can_take_over.then_some(&failing))
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use batched_comm::{Endpoint, Identity, IdentityError, tls};
+use batched_comm::error::IdentityError;
+use batched_comm::{Endpoint, Identity, tls};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;

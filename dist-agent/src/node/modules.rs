@@ -221,7 +221,7 @@ impl Agent for Lease {
     ]));
     // Without its timeout, a rewound lease would be held for ever.
     const BUILT_IN: BuiltIn<Self> = BuiltIn {
-        refiring_forms: Some(0),
+        always_refires: true,
         runs_when_full: |command| matches!(command, LeaseCommand::Release(_)),
         ..BuiltIn::NONE
     };

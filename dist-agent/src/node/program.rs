@@ -14,6 +14,7 @@ use dist_agent_app::versions::TypeRecord;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::registry::{RegisterError, Registry};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use raft_fleet::{FleetError, NodeFailure};
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 use tokio::task::JoinSet;
 use tracing::Subscriber;
@@ -155,7 +156,7 @@ async fn run(args: &NodeArgs, parts: ServerParts) -> Result<ExitCode, Box<dyn Er
     }
     let mut code = match ended.unwrap_or(Ok(())) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => fail_to_start(&error),
     };
     let stopping = async {
         for error in running.end_own_code().await {
@@ -321,6 +322,7 @@ async fn gather_samples(metrics: PrometheusHandle) {
 fn fail_to_start(error: &ServerError) -> ExitCode {
     let is_usage = match error {
         ServerError::Setting(_) | ServerError::FleetSetting(_) | ServerError::Clients(_) => true,
+        ServerError::Fleet(FleetError::Refused(NodeFailure::OlderNodes { .. })) => true,
         ServerError::Certificate(error) => !error.may_be_temporary(),
         _ => false,
     };

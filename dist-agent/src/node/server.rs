@@ -210,6 +210,7 @@ impl Server {
         tokio::select! {
             failure = fleet.failed() => match failure {
                 NodeFailure::Removed if fleet.was_drained() => Ok(()),
+                failure @ NodeFailure::OlderNodes { .. } => Err(FleetError::Refused(failure).into()),
                 failure => Err(ServerError::Failed(failure.to_string())),
             },
             refused = refused(&mut self.starting) => Err(refused),

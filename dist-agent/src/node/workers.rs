@@ -8,7 +8,8 @@ use dist_agent_api::bodies::WorkerRow;
 use dist_agent_api::rfc3339;
 use dist_agent_core::id::IdError;
 use dist_agent_core::state_store::AgentStateStore;
-use fleet_workers::{Failure, GroupOverview, RegistryOverview, Workers};
+use fleet_workers::monitoring::{GroupOverview, RegistryOverview};
+use fleet_workers::{Failure, Workers};
 use tokio::sync::oneshot;
 
 use super::NodeBuilder;

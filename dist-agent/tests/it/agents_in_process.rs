@@ -3,11 +3,10 @@
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use dist_agent::{Agent, AgentError, AgentId, IdempotencyKey, OnTick, Outcome, messages};
+use dist_agent::requests::IdempotencyKey;
+use dist_agent::{Agent, AgentError, AgentId, OnTick, Outcome, messages};
 
-use crate::in_process::{self, Site, stop_all};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::in_process::{self, stop_all};
 
 messages! {
     /// A chat room that stores lines. It can be deactivated after a given time, or ring a bell on each timeout.
@@ -15,25 +14,6 @@ messages! {
     pub enum RoomCommand { Say(String), SayAndStay { line: String, ticks: u64 }, Ring { ticks: u64 }, Break }
     pub enum RoomQuery { Since(u64), Bells }
     pub enum RoomAnswer { Lines(Vec<String>), Bells(u64) }
-
-    /// Replies with as many bytes as a command requests, and counts its commands.
-    pub struct Verbose { commands: u64 }
-}
-
-impl Agent for Verbose {
-    const MODULE: &'static str = "verbose";
-    type Command = u32;
-    type Reply = Vec<u8>;
-    type Query = ();
-    type Answer = u64;
-
-    fn handle_command(_: &AgentId, state: Option<&Self>, bytes: u32) -> Outcome<Self, Vec<u8>> {
-        Outcome::set(Self { commands: state.map_or(0, |verbose| verbose.commands) + 1 }, vec![7; bytes as usize])
-    }
-
-    fn handle_query(&self, _: &AgentId, (): ()) -> u64 {
-        self.commands
-    }
 }
 
 impl Agent for Room {
@@ -108,7 +88,7 @@ async fn agents_are_commanded_read_woken_and_ended_from_any_node() {
 
     let key = IdempotencyKey::new("test", 7).unwrap();
     for at in 0..3 {
-        assert_eq!(room(at, "once").command(say("hi")).idempotency(key.clone()).await.unwrap(), 1);
+        assert_eq!(room(at, "once").command(say("hi")).run_once(key.clone()).await.unwrap(), 1);
     }
 
     room(0, "tower").command(RoomCommand::Ring { ticks: 2 }).await.unwrap();
@@ -189,25 +169,5 @@ async fn the_last_slot_is_granted_even_if_nodes_hold_unused_slots() {
     }
     let refused = agents.agent::<Room>("acme", "one-more").unwrap().command(say()).await.unwrap_err();
     assert!(matches!(refused, AgentError::QuotaLimitReached { limit: 40, used: 40, .. }), "{refused:?}");
-    stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_reply_that_no_message_can_carry_is_lost_at_every_node_and_its_command_runs_once() {
-    // Simulate an upgrade that is not final yet, so that every replica runs the handlers. Once the upgrade is final,
-    // only the leader runs them, and a command with such a large reply fails.
-    let nodes = Site::new(3, 1).upgraded().start_all(|_| in_process::registry::<Verbose>()).await;
-    nodes[0].agents.quotas().put("acme", None, TIMEOUT).await.unwrap();
-    let key = |at: usize| IdempotencyKey::new("test", at as u64).unwrap();
-    for (at, node) in nodes.iter().enumerate() {
-        let verbose = node.agents.agent::<Verbose>("acme", "v").unwrap();
-        for _ in 0..2 {
-            let sent = verbose.command(8 << 20).idempotency(key(at)).timeout(TIMEOUT).await;
-            assert_eq!(sent.map(|reply| reply.len()), Err(AgentError::AlreadyDone { key: key(at) }), "at {at}");
-        }
-        assert_eq!(verbose.query(()).timeout(TIMEOUT).await, Ok(2 * at as u64 + 1));
-        let unnamed = verbose.command(8 << 20).timeout(TIMEOUT).await.unwrap_err();
-        assert!(unnamed.is_unknown() && unnamed.to_string().starts_with("the request ran, and its reply"), "{unnamed}");
-    }
     stop_all(nodes).await;
 }

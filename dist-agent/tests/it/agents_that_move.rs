@@ -148,7 +148,11 @@ async fn the_shards_of_agents_split_and_merge_while_an_upgrade_can_be_taken_back
         }
     }
     let forms = nodes.iter().map(|node| node.kv.fleet().upgrade().forms);
-    assert_eq!(forms.collect::<Vec<_>>(), [1; 3], "the data format must not change before the release");
+    assert_eq!(
+        forms.collect::<Vec<_>>(),
+        [dist_agent::rafted_value::Forms::OLDEST; 3],
+        "the data format must not change before the release"
+    );
     stop_all(nodes).await;
 }
 

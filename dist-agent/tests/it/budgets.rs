@@ -96,7 +96,7 @@ async fn work_under_a_hold_is_charged_unless_it_fails() {
     let reserve = |hold| budget.reserve(hold, [("tokens", 100)], MINUTE).limits([("tokens", Limit::total(250))]);
     let used = async || budget.usage().await.map(|usage| (usage["tokens"].used, usage["tokens"].held));
 
-    let failure = BudgetError::Agent(AgentError::NotHappened { reason: "the model is down".to_owned() });
+    let failure = BudgetError::Agent(AgentError::not_happened("the model is down".to_owned()));
     let hold = reserve("fails").await.unwrap();
     assert_eq!(hold.run(async { Err::<(), _>(failure.clone()) }).await, Err(failure));
     assert_eq!(used().await, Ok((0, 0)));
@@ -148,8 +148,7 @@ async fn budgets_of_users_who_have_left_free_their_slots_in_the_quota() {
     let rate = Limit::rate(60, MINUTE).forget_after(Duration::from_secs(2));
     for user in 0..15 {
         let budget = agents.budget("q", &user.to_string()).unwrap();
-        let take =
-            async || budget.take([("requests", 1)]).limits_with_options([("requests", rate.clone())]).await.map(drop);
+        let take = async || budget.take([("requests", 1)]).limits([("requests", rate.clone())]).await.map(drop);
         eventually("the new user is served", Ok(()), take).await;
     }
     stop_all(nodes).await;
@@ -160,7 +159,7 @@ async fn a_refusal_is_final_only_if_the_key_keeps_refusals() {
     let nodes = cluster::<Budget>(1, 1).await;
     let budget = nodes[0].agents.budget("default", "acme").unwrap();
     let (plain, keeping) = (IdempotencyKey::new("c", 1).unwrap(), IdempotencyKey::new("c", 2).unwrap().keep_refusals());
-    let is_refused = async |key: &IdempotencyKey| match budget.take([("credits", 5)]).idempotency(key.clone()).await {
+    let is_refused = async |key: &IdempotencyKey| match budget.take([("credits", 5)]).run_once(key.clone()).await {
         Ok(_) => false,
         Err(BudgetError::LimitReached { .. }) => true,
         Err(error) => panic!("{error}"),
@@ -174,20 +173,6 @@ async fn a_refusal_is_final_only_if_the_key_keeps_refusals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn budgets_wait_until_the_upgrade_is_released() {
-    let site = Site::new(1, 1).upgraded();
-    let nodes = site.start_all(|_| registry::<Budget>()).await;
-    let agents = &nodes[0].agents;
-    agents.quotas().put("q", None, MINUTE).await.unwrap();
-    let set = || agents.budget("q", "b").unwrap().set([("a", Limit::total(1))]);
-    let refused = set().await.unwrap_err().to_string();
-    assert!(refused.contains("ctl upgrade release"), "{refused}");
-    agents.fleet().unwrap().release_upgrade(MINUTE).await.unwrap();
-    set().await.unwrap();
-    stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
 #[ignore = "long"]
 async fn an_agent_remembers_more_than_10_000_clients() {
     let nodes = cluster::<Budget>(1, 1).await;
@@ -195,7 +180,7 @@ async fn an_agent_remembers_more_than_10_000_clients() {
     budget.set([("orders", Limit::total(1 << 40))]).await.unwrap();
     let take = |key: String| {
         let key = key.parse::<IdempotencyKey>().unwrap().keep_for(5 * MINUTE).unwrap();
-        budget.take([("orders", 1)]).idempotency(key).into_future()
+        budget.take([("orders", 1)]).run_once(key).into_future()
     };
     for batch in 0..20 {
         let taken = join_all((0..500).map(|number| take(format!("c{batch}-{number}:1")))).await;
@@ -257,8 +242,8 @@ fn a_refusal_with_an_effect_or_a_timer_is_an_error() {
 async fn a_refusal_that_causes_a_notice_can_be_retried_with_its_key() {
     let nodes = cluster::<Budget>(1, 1).await;
     let budget = nodes[0].agents.budget("default", "acme").unwrap();
-    budget.set_with_options([("credits", Limit::total(0).notifying_on_refusal("mail", [100]))]).await.unwrap();
-    let take = || budget.take([("credits", 5)]).idempotency("job/1".parse().unwrap());
+    budget.set([("credits", Limit::total(0).notifying_on_refusal("mail", [100]))]).await.unwrap();
+    let take = || budget.take([("credits", 5)]).run_once("job/1");
     assert!(matches!(take().await, Err(BudgetError::LimitReached { .. })));
     budget.add([("credits", 12)]).await.unwrap();
     for _ in 0..2 {
@@ -297,7 +282,6 @@ async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_an_agent() {
     let mut registry = registry::<Budget>();
     registry.register::<Biller>().unwrap();
     let node = Site::new(1, 1).start(0, registry).await.unwrap();
-    node.kv.fleet().release_upgrade(Duration::from_secs(20)).await.unwrap();
     node.agents.agent::<Biller>("default", "b").unwrap().command(()).await.unwrap();
     let budget = node.agents.budget("default", "acme").unwrap();
     let left = async || budget.usage().await.ok().and_then(|usage| Some(usage.get("a")?.left));
@@ -309,13 +293,12 @@ async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_an_agent() {
 async fn a_purchase_after_a_downgrade_is_kept_if_both_come_from_a_plain_handle() {
     let site = Site::new(1, 1);
     let node = site.start(0, registry::<Budget>()).await.unwrap();
-    node.kv.fleet().release_upgrade(Duration::from_secs(20)).await.unwrap();
     // A client has no registered modules.
     let client = site.client("web").await;
     let budget = client.budget("default", "acme").unwrap();
     for (number, command) in purchase_after_downgrade().into_iter().enumerate() {
         let key = format!("step-{number}").parse::<IdempotencyKey>().unwrap();
-        let send = || budget.agent().command(command.clone()).idempotency(key.clone());
+        let send = || budget.agent().command(command.clone()).run_once(key.clone());
         let reply = send().await.unwrap();
         assert!(matches!(reply, BudgetReply::Changed { .. } | BudgetReply::Taken { .. }), "{reply:?}");
         assert_eq!(send().await.unwrap(), reply);

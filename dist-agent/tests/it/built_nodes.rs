@@ -4,7 +4,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use dist_agent::{Agent, AgentId, Agents, Identity, Outcome, StartError, messages};
+use dist_agent::errors::StartError;
+use dist_agent::{Agent, AgentId, Agents, Identity, Outcome, messages};
 
 use crate::support::{free_udp, until};
 

@@ -94,7 +94,7 @@ async fn a_client_commands_reads_and_watches_agents_and_harms_none_with_a_module
     let outdated = client.agent::<Former>("acme", "c").unwrap().command(()).await;
     // Over HTTP, an error that ends with this text becomes a 503 with the code `other_version`.
     let end = "reads none before 2: ask another node, or upgrade the older program";
-    assert!(matches!(&outdated, Err(AgentError::NotHappened { reason }) if reason.ends_with(end)), "{outdated:?}");
+    assert!(matches!(&outdated, Err(AgentError::NotHappened { reason, .. }) if reason.ends_with(end)), "{outdated:?}");
     assert!(nodes[0].agents.agent::<Stranger>("acme", "s").unwrap().command(()).await.is_err());
     let page = client.list("acme", None, None, 10, Duration::from_secs(5)).await.unwrap();
     assert_eq!(page.agents, [AgentId::new("acme", "clock", "c").unwrap()]);

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use dist_agent::{Agent, AgentError, AgentId, Agents, IdempotencyKey, Moment, OnTick, Outcome, messages};
+use dist_agent::requests::IdempotencyKey;
+use dist_agent::{Agent, AgentError, AgentId, Agents, Moment, OnTick, Outcome, messages};
 use rafted_value::{Forms, LogTime};
 
 use crate::in_process::{Node, Site, eventually, registry, stop_all};
@@ -147,7 +148,7 @@ async fn draw(agents: Agents, client: String, key: String, stopped: Arc<AtomicBo
             break;
         }
         let name = IdempotencyKey::new(&client, serial).unwrap();
-        let send = |timeout| agent.command(DrawCommand::Draw).idempotency(name.clone()).timeout(timeout);
+        let send = |timeout| agent.command(DrawCommand::Draw).run_once(name.clone()).timeout(timeout);
         let impatient = match serial % 4 {
             // Use a very short timeout. If the request times out, its command may still run.
             0 => send(Duration::from_millis(20)).await.ok(),
@@ -385,49 +386,6 @@ async fn each_of_many_random_timeouts_runs_once_though_the_leader_is_killed() {
 #[ignore = "long"]
 async fn heavy_each_of_1_500_random_timeouts_runs_once_though_the_leader_is_killed() {
     wake_all(1_500, Duration::from_secs(120)).await;
-}
-
-/// Earlier programs ran each handler on every replica. An upgraded cluster keeps doing so until the upgrade is
-/// *released* (made final). Until then, the replicas store different random values.
-#[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn states_from_before_the_release_become_equal_with_the_next_command() {
-    const AGENTS: usize = 6;
-    let (site, keys) = (Site::new(3, 2).upgraded().on_disk(), keys(AGENTS));
-    let nodes = site.start_all(|_| registry::<Draws>()).await;
-    nodes[0].agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
-    let draw_all = async || {
-        let mut replies = Vec::new();
-        for key in &keys {
-            let agent = nodes[1].agents.agent::<Draws>(QUOTA, key).unwrap();
-            replies.push(agent.command(DrawCommand::Draw).timeout(TIMEOUT).await.unwrap());
-        }
-        replies
-    };
-    draw_all().await;
-    let mut states = Vec::new();
-    for at in 0..nodes.len() {
-        lead(&nodes, at).await;
-        states.push(read_all::<Draws>(&nodes[at].agents, &keys).await);
-    }
-    assert!(states[0] != states[1] && states[1] != states[2], "each replica runs the handlers at first");
-
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    eventually("only the leader runs the handlers", true, async || {
-        draw_all().await;
-        lead(&nodes, 0).await;
-        let first = read_all::<Draws>(&nodes[0].agents, &keys).await;
-        lead(&nodes, 1).await;
-        first == read_all::<Draws>(&nodes[1].agents, &keys).await
-    })
-    .await;
-    for _ in 0..3 {
-        let replies = draw_all().await;
-        for (state, (place, draw)) in equal_states::<Draws>(&nodes, &keys).await.into_iter().zip(replies) {
-            assert_eq!((state.draws.len() as u64, state.draws.last()), (place + 1, Some(&draw)));
-        }
-    }
-    stop_all(nodes).await;
 }
 
 /// Repeatedly adds 1 to an agent's total until `stopped` is set. Returns the replies.

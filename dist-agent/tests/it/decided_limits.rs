@@ -4,7 +4,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use dist_agent::{Agent, AgentError, AgentId, Outcome, UpgradeError, messages};
+use dist_agent::errors::UpgradeError;
+use dist_agent::{Agent, AgentError, AgentId, Outcome, messages};
 use rafted_value::{decode, encode};
 
 use crate::decided::{equal_states, lead};

@@ -88,9 +88,8 @@ async fn a_command_that_sets_a_new_field_is_refused_until_the_hold_ends() {
     let began = tokio::time::Instant::now();
     let refused = dice.command(second::DiceCommand::Roll).timeout(TIMEOUT).await;
     assert!(began.elapsed() < TIMEOUT / 4, "the command was retried: {refused:?}");
-    // The HTTP layer matches the end of this message to answer with 409 `upgrade_pending`.
     let end = "`ctl upgrade hold --end`, or see `ctl upgrade status`";
-    assert!(matches!(&refused, Err(AgentError::NotHappened { reason }) if reason.ends_with(end)), "{refused:?}");
+    assert!(matches!(&refused, Err(AgentError::NotHappened { reason, .. }) if reason.ends_with(end)), "{refused:?}");
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(node.kv.fleet().known_leaderless().is_empty());
     assert_eq!(dice.query(()).timeout(TIMEOUT).await, Ok(0));
@@ -113,47 +112,5 @@ async fn the_command_of_an_older_client_runs_once_when_all_nodes_have_the_new_ve
     let rolled = roll::<first_by_hand::Dice>(&app, first_by_hand::DiceCommand::Roll).await.unwrap();
     assert_eq!(equal_states::<second_by_hand::Dice>(&nodes, &["d".to_owned()]).await, [rolled]);
     app.shutdown().await;
-    stop_all(nodes).await;
-}
-
-dist_agent::messages! { struct Echo; }
-
-/// Like the built-in timer, this module has a version 2 that earlier releases cannot read. It replies with the version
-/// in which the command was stored. Version 1 can express only the command 0.
-impl Agent for Echo {
-    const MODULE: &'static str = "echo";
-    const VERSION: u32 = 2;
-    const NEWEST_VERSION_FORMS: u32 = 3;
-    type Command = u64;
-    type Reply = u64;
-    type Query = ();
-    type Answer = ();
-
-    fn handle_command(_: &dist_agent::AgentId, _: Option<&Self>, command: u64) -> dist_agent::Outcome<Self, u64> {
-        dist_agent::Outcome::keep(if command == u64::MAX { 1 } else { 2 })
-    }
-
-    fn handle_query(&self, _: &dist_agent::AgentId, (): ()) {}
-
-    fn downgrade_command(_: u32, command: &u64) -> Option<Vec<u8>> {
-        (*command == 0).then(Vec::new)
-    }
-
-    fn upgrade_command(_: u32, _: &[u8]) -> Result<u64, dist_agent::errors::UpgradeError> {
-        Ok(u64::MAX)
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_new_version_of_a_built_in_module_is_used_only_after_the_release() {
-    let site = Site::new(1, 1).upgraded();
-    let nodes = site.start_all(|_| registry::<Echo>()).await;
-    let agents = &nodes[0].agents;
-    agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
-    assert_eq!(roll::<Echo>(agents, 0).await, Ok(1));
-    let refused = roll::<Echo>(agents, 7).await.unwrap_err().to_string();
-    assert!(refused.contains("ctl upgrade release"), "{refused}");
-    agents.fleet().unwrap().release_upgrade(TIMEOUT).await.unwrap();
-    assert_eq!([roll::<Echo>(agents, 7).await, roll::<Echo>(agents, 0).await], [Ok(2), Ok(2)]);
     stop_all(nodes).await;
 }

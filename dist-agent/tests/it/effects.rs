@@ -221,7 +221,7 @@ async fn an_effect_that_waits_for_long_is_done_though_nobody_writes_its_shard() 
 async fn an_agent_is_watched_from_any_node_and_answers_no_faster_than_its_rate() {
     let nodes = bank(Site::real(3, 4), &Mailbox::default(), &Notes::default()).await;
     let mut watch = nodes[2].agents.agent::<Account>(QUOTA, "a").unwrap().watch(&()).unwrap();
-    let next = async |watch: &mut dist_agent::TypedWatch<Account>| {
+    let next = async |watch: &mut dist_agent::requests::TypedWatch<Account>| {
         tokio::time::timeout(Duration::from_secs(20), watch.next()).await.unwrap().unwrap()
     };
     assert_eq!(next(&mut watch).await, None);
@@ -249,7 +249,7 @@ async fn an_agent_is_watched_from_any_node_and_answers_no_faster_than_its_rate()
     assert_eq!(account.query(()).rate_limit(rate).await, Ok(1));
 
     // A quota's rate limit applies to requests that do not set their own.
-    let limits = QuotaLimits { agents: None, rate: Rate::new(Duration::from_secs(60), 3).ok() };
+    let limits = QuotaLimits { rate: Rate::new(Duration::from_secs(60), 3).ok(), ..QuotaLimits::default() };
     nodes[0].agents.quotas().put("slow", limits, Duration::from_secs(10)).await.unwrap();
     let account = nodes[1].agents.agent::<Account>("slow", "a").unwrap();
     assert_eq!(account.command(AccountCommand::Deposit(1)).await, Ok(1));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dist_agent::raft_fleet::GroupState;
+use dist_agent::raft_fleet::info::GroupState;
 use dist_agent::{
     Agent, AgentError, AgentHandle, AgentId, Agents, Delivery, Effect, NotDelivered, OnTick, Outcome, Registry, Sink,
     messages,
@@ -114,7 +114,7 @@ async fn an_agent_ends_alone_and_with_its_timeout_and_effects() {
     assert_eq!(*mailbox.mails.lock(), ["lobby2", "timeout of lobby2"]);
 
     // A retry has the result of the first attempt, whatever has happened to the agent since.
-    let end = |key: &str| lobby2.end().idempotency(key.parse().unwrap());
+    let end = |key: &str| lobby2.end().run_once(key);
     assert_eq!((end("first").await, end("first").await), (Ok(()), Ok(())));
     assert!(is_missing(end("second").await));
     lobby2.command(RoomCommand::Fill(1)).await.unwrap();
@@ -211,7 +211,7 @@ async fn a_full_follower_makes_a_client_refuse_commands_until_an_agent_is_ended(
     assert_eq!(room(&app, "large").query(()).await, Ok(()));
     #[cfg(feature = "workers")]
     {
-        use dist_agent::fleet_workers::StateStore as _;
+        use dist_agent::fleet_workers::saving::StateStore as _;
         let store = dist_agent::AgentStateStore::new(&nodes[1].agents, QUOTA).unwrap();
         assert_eq!(store.open("devices#a", 1).await, Ok(None), "a worker can still start");
     }

@@ -164,7 +164,7 @@ async fn pages_are_limited_in_rows_and_bytes_and_take_no_tokens() {
     let agents = &nodes[0].agents;
     fill(agents, 9, Item::Bytes(100 << 10)).await;
     let rate = Rate::new(Duration::from_secs(3_600), 3).unwrap();
-    agents.quotas().put("default", QuotaLimits { agents: None, rate: Some(rate) }, TIMEOUT).await.unwrap();
+    agents.quotas().put("default", QuotaLimits { rate: Some(rate), ..None.into() }, TIMEOUT).await.unwrap();
     for (limit, expected) in [(1, 1), (2, 2), (4, 3), (1_000, 3)] {
         let (found, most) = read_all(items(agents, "default").limit(limit)).await;
         assert_eq!((found.values().flatten().count(), most), (9, expected), "limit {limit}");
@@ -239,17 +239,5 @@ async fn each_agent_appears_once_while_shards_split_merge_and_lose_leaders() {
     while read_page(&mut slow, &mut found).await.is_some() {}
     assert_eq!(found, (0..AGENTS).map(|key| (key.to_string(), Ok(1))).collect());
     client.shutdown().await;
-    stop(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_query_of_all_agents_is_refused_until_the_upgrade_is_released() {
-    let nodes = Site::new(1, 1).upgraded().start_all(|_| registry::<Item>()).await;
-    fill(&nodes[0].agents, 2, Item::Bytes(1)).await;
-    let mut pass = items(&nodes[0].agents, "default");
-    let refused = pass.next_page().await.unwrap_err().to_string();
-    assert!(refused.contains("a query of all agents") && refused.contains("ctl upgrade release"), "{refused}");
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    assert_eq!(read_all(pass).await.0.len(), 2);
     stop(nodes).await;
 }

@@ -70,19 +70,6 @@ async fn a_node_and_a_client_read_and_write_the_same_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_expiry_is_refused_until_the_upgrade_is_released() {
-    let (node, client) = start(|builder| builder.fleet_settings(|fleet| Ok(fleet.as_if_upgraded()))).await;
-    let notes = client.keys("notes").unwrap();
-    let put = async || notes.put("a", "x").expires_in(Duration::from_secs(60)).await;
-    let refused = put().await;
-    assert!(matches!(&refused, Err(KeysError::Refused(why)) if why.to_string().contains("upgrade")), "{refused:?}");
-    notes.put("plain", "x").await.unwrap();
-    node.fleet().unwrap().release_upgrade(Duration::from_secs(30)).await.unwrap();
-    put().await.unwrap();
-    node.shutdown().await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_full_node_refuses_only_writes_that_add_data() {
     let (node, client) =
         start(|builder| builder.config(AgentsConfig::default().with_max_data_bytes(1 << 20).unwrap())).await;
@@ -127,19 +114,15 @@ async fn a_nearly_full_disk_refuses_only_writes_that_add_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_an_upgrade_shards_get_larger_and_a_split_leaves_the_heavy_part() {
+async fn shards_with_former_defaults_get_larger_and_a_split_leaves_the_heavy_part() {
     let (directory, disk) = (tempfile::tempdir().unwrap(), FaultyDisk::default());
-    let upgraded = |builder| on_disk(builder, &directory, &disk).fleet_settings(|fleet| Ok(fleet.as_if_upgraded()));
-    let (node, client) = start(upgraded).await;
+    let (node, client) = start(|builder| on_disk(builder, &directory, &disk)).await;
     let (kv, notes) = (node.kv().unwrap(), client.keys("notes").unwrap());
     let former = Policy::builder().max_load_per_shard(700_000).max_keys_per_shard(1_000_000);
     let former = |most| former.clone().max_bytes_per_shard(256 << 20).shards(1..=most).build().unwrap();
     kv.set_policy("notes", former(64)).await.unwrap();
     kv.set_policy("agents", former(63)).await.unwrap();
     let info = async |name| kv.keyspace_info(name).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(11)).await;
-    assert_eq!(info("notes").await.policy, former(64));
-    kv.fleet().release_upgrade(Duration::from_secs(30)).await.unwrap();
     eventually("the default is replaced", Policy::by_load(), async || info("notes").await.policy).await;
     assert_eq!(info("agents").await.policy, former(63));
 

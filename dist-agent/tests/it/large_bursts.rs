@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use batched_comm::test_net::Link;
-use dist_agent::Json;
+use dist_agent::modules::Json;
 use dist_agent::modules::{Register, RegisterCommand};
 use futures_util::future::join_all;
 use tokio::time::Instant;

@@ -89,30 +89,26 @@ fn all_nodes_know_the_same_backup_after_a_restart() {
 
 #[test]
 fn a_backup_is_reported_after_it_is_stored_and_succeeds_if_the_report_fails() {
-    for (status, error, warns) in [(404, "not_found", false), (409, "upgrade_pending", false), (503, "not_ready", true)]
-    {
-        let (folder, node) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-        let (file, address) = (folder.path().join("backup"), node.local_addr().unwrap().to_string());
-        let stored = file.clone();
-        // This node has an empty backup. It returns the file's content at the time of the report.
-        let node = std::thread::spawn(move || {
-            node.incoming().flatten().find_map(|mut stream| {
-                let (head, _) = read_request(&mut BufReader::new(&stream))?;
-                let content = head[""].contains("/v1/backup/stored").then(|| std::fs::read(&stored));
-                let (status, body) = match content {
-                    Some(_) => (status, json!({"error": error, "message": "refused"}).to_string().into_bytes()),
-                    None if head[""].contains("/v1/backup") => (200, Block::End.to_bytes()),
-                    None => (200, b"ok\n".to_vec()),
-                };
-                let head =
-                    format!("HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
-                stream.write_all(&[head.as_bytes(), &body].concat()).unwrap();
-                content
-            })
-        });
-        let (code, text) = run(&["ctl", "--http", &address, "backup", file.to_str().unwrap()]);
-        assert_eq!((code, text.contains("the backup is stored, but")), (0, warns), "{text}");
-        until(START, "the backup is reported", || node.is_finished());
-        assert_eq!(node.join().unwrap().unwrap().unwrap(), [&backup::head()[..], &Block::End.to_bytes()[..]].concat());
-    }
+    let (folder, node) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (file, address) = (folder.path().join("backup"), node.local_addr().unwrap().to_string());
+    let stored = file.clone();
+    // This node has an empty backup. It returns the file's content at the time of the report.
+    let node = std::thread::spawn(move || {
+        node.incoming().flatten().find_map(|mut stream| {
+            let (head, _) = read_request(&mut BufReader::new(&stream))?;
+            let content = head[""].contains("/v1/backup/stored").then(|| std::fs::read(&stored));
+            let (status, body) = match content {
+                Some(_) => (503, json!({"error": "not_ready", "message": "refused"}).to_string().into_bytes()),
+                None if head[""].contains("/v1/backup") => (200, Block::End.to_bytes()),
+                None => (200, b"ok\n".to_vec()),
+            };
+            let head = format!("HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+            stream.write_all(&[head.as_bytes(), &body].concat()).unwrap();
+            content
+        })
+    });
+    let (code, text) = run(&["ctl", "--http", &address, "backup", file.to_str().unwrap()]);
+    assert_eq!((code, text.contains("the backup is stored, but")), (0, true), "{text}");
+    until(START, "the backup is reported", || node.is_finished());
+    assert_eq!(node.join().unwrap().unwrap().unwrap(), [&backup::head()[..], &Block::End.to_bytes()[..]].concat());
 }

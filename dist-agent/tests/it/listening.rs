@@ -9,8 +9,7 @@ use dist_agent::{
     AGENTS_KEYSPACE, Agent, AgentError, AgentHandle, AgentId, Listener, Outcome, Position, Received, Tells, messages,
 };
 use futures_util::future::try_join_all;
-use raft_kv::{KvError, Policy};
-use rafted_value::NotHappened;
+use raft_kv::Policy;
 
 use crate::in_process::{Node, Site, cluster, eventually, registry, stop_all};
 use crate::support::{Cluster, until};
@@ -154,56 +153,6 @@ async fn a_listener_learns_what_it_has_missed_and_gets_the_last_message_of_an_en
     let no_quota = node.agents.agent::<Crier>("none", "k").unwrap().listen(None).await;
     assert!(matches!(no_quota, Err(AgentError::QuotaNotFound { .. })), "{no_quota:?}");
     stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn after_an_upgrade_listening_is_refused_until_the_shard_stores_messages() {
-    let site = Site::new(3, 1).upgraded().on_disk();
-    let mut nodes = site.start_all(|_| registry::<Crier>()).await;
-    cry(&nodes[0], 1).await;
-    // A shard keeps its old format while one of its replicas is down.
-    nodes.pop().unwrap().crash().await;
-    cry(&nodes[0], 1).await;
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    let refused = crier(&nodes[0]).listen(None).await.unwrap_err();
-    assert!(matches!(refused, AgentError::NotHappened { .. }), "{refused:?}");
-    nodes.push(site.start(2, registry::<Crier>()).await.unwrap());
-    eventually("listening begins", true, async || crier(&nodes[0]).listen(None).await.is_ok()).await;
-    let mut listener = crier(&nodes[0]).listen(None).await.unwrap();
-    cry(&nodes[1], 1).await;
-    assert_eq!(next(&mut listener).await, Received::Message(2));
-    stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn switching_the_format_waits_for_all_replicas_and_then_outlasts_the_loss_of_one() {
-    let site = Site::new(3, 1).upgraded().on_disk();
-    let mut nodes = site.start_all(|_| registry::<Crier>()).await;
-    cry(&nodes[0], 1).await;
-    nodes.pop().unwrap().crash().await;
-    cry(&nodes[0], 1).await;
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    let refused = nodes[0].kv.switch_format(AGENTS_KEYSPACE).await.unwrap_err();
-    assert!(matches!(refused, KvError::NotHappened(NotHappened::VersionNotReadable { .. })), "{refused:?}");
-    nodes.push(site.start(2, registry::<Crier>()).await.unwrap());
-    nodes[0].kv.switch_format(AGENTS_KEYSPACE).timeout(TIMEOUT).await.unwrap();
-    nodes.pop().unwrap().crash().await;
-    // Only a shard in the newest format accepts listeners.
-    crier(&nodes[0]).listen(None).timeout(TIMEOUT).await.unwrap();
-    nodes[0].kv.switch_format(AGENTS_KEYSPACE).timeout(TIMEOUT).await.unwrap();
-    stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn listening_needs_a_released_upgrade() {
-    let node = Site::new(1, 1).upgraded().start_all(|_| registry::<Crier>()).await.remove(0);
-    cry(&node, 1).await;
-    assert!(crier(&node).listen(None).await.unwrap_err().to_string().contains("ctl upgrade release"));
-    node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    eventually("listening begins", true, async || crier(&node).listen(None).await.is_ok()).await;
-    node.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod in_process;
+mod on_every_replica;
 mod outside;
 mod support;
 
@@ -21,7 +22,6 @@ mod clients_in_process;
 mod clients_over_http;
 mod cluster_over_http;
 mod command_costs;
-mod corrected_on_every_replica;
 mod corrected_over_http;
 mod damaged_tables;
 mod decided;
@@ -69,13 +69,14 @@ mod numbers_over_http;
 #[cfg(unix)]
 mod parked_over_http;
 mod partial_restores;
-mod public_types;
 mod purging;
 mod quota_bytes;
 mod recovery_over_http;
 mod redundancy;
 #[cfg(unix)]
 mod rehearsing;
+#[cfg(unix)]
+mod releases;
 mod replacing;
 mod resizing_over_http;
 mod settings_by_file;

@@ -155,7 +155,7 @@ fn the_rust_client_and_ctl_report_the_whole_refusal() {
     let cluster = start_shop();
     let client = cluster.client(0);
     let rust = dist_agent_client::Client::at([format!("http://{}", client.address)], ureq::Agent::config_builder());
-    let request = Request::post("/v1/agents/q/shop/s/command", SELL_FIVE.as_bytes()).once_short_lived("a:1".into());
+    let request = Request::post("/v1/agents/q/shop/s/command", SELL_FIVE.as_bytes()).run_once_short_lived("a:1");
     for _ in 0..2 {
         let problem = rust.send(&request, || false).unwrap_err();
         assert_eq!((problem.kind, problem.refusal()), (Kind::Refused, Some(r#"{"too_few":{"missing":2}}"#)));

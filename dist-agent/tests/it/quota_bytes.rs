@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use dist_agent::{Agent, AgentError, AgentId, Agents, Effect, Outcome, messages};
+use dist_agent::requests::MaxBytes;
+use dist_agent::{Agent, AgentError, AgentId, Agents, Effect, Outcome, QuotaLimits, messages};
 use dist_agent_api::Code;
 use serde_json::json;
 
@@ -44,7 +45,7 @@ async fn resize(agents: &Agents, quota: &str, key: &str, bytes: u32) -> Result<(
 }
 
 async fn used(agents: &Agents) -> u64 {
-    agents.quotas().get_with_bytes("acme", TIMEOUT).await.unwrap().1.map_or(0, |bytes| bytes.used)
+    agents.quotas().get("acme", TIMEOUT).await.unwrap().bytes
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,16 +53,17 @@ async fn a_full_quota_refuses_only_growth_across_an_upgrade_moves_elections_and_
     let site = Site::new(3, 1).upgraded().on_disk();
     let mut nodes = site.start_all(|_| registry::<File>()).await;
     let agents = &site.client("app").await;
-    let limit = async || agents.quotas().put_with_max_bytes("acme", None, Some(50_000), TIMEOUT).await;
-    assert_eq!(limit().await.unwrap_err().code(), Code::UpgradePending);
-    agents.quotas().put_with_max_bytes("acme", None, None, TIMEOUT).await.unwrap();
+    let limit = async |max_bytes| agents.quotas().put("acme", QuotaLimits { max_bytes, ..None.into() }, TIMEOUT).await;
+    limit(MaxBytes::Unlimited).await.unwrap();
     for key in 0..8 {
         resize(agents, "acme", &key.to_string(), 10_000).await.unwrap();
     }
     eventually("the count", 8, async || agents.quotas().get("acme", TIMEOUT).await.unwrap().count).await;
     nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
     eventually("the bytes of idle agents", 8, async || used(agents).await / 10_000).await;
-    limit().await.unwrap();
+    limit(MaxBytes::Limit(50_000)).await.unwrap();
+    limit(MaxBytes::Unchanged).await.unwrap();
+    assert_eq!(agents.quotas().get("acme", TIMEOUT).await.unwrap().max_bytes, Some(50_000));
     // Advance virtual time by the delay that the manual states.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut expected = used(agents).await;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Effect, OnTick, Outcome, messages};
-use raft_fleet::GroupState;
+use raft_fleet::info::GroupState;
 use tokio::time::Instant;
 
 use crate::in_process::{self, Node, Site, eventually, stop_all};

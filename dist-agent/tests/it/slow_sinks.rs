@@ -282,24 +282,6 @@ async fn the_dead_letters_of_an_ended_agent_are_listed_and_sent_once_while_its_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn before_an_upgrade_is_released_callers_are_checked_and_answers_wait() {
-    let model = Model::default();
-    let nodes = Site::new(1, 1).upgraded().start_all(|node| model.registry(node)).await;
-    let node = &nodes[0];
-    ask(node, "ann", &["hi"], Some("bob")).await;
-    eventually("the sink is called again", true, async || model.calls().len() > 1).await;
-    let forged = clerk(node, "bob").command(ClerkCommand::Note("forged".into())).await.unwrap_err();
-    let letters = node.agents.send_dead_letters(clerk(node, "ann").id(), TIMEOUT).await.unwrap_err();
-    assert!(forged.is_forbidden() && letters.to_string().ends_with("`ctl upgrade status`"), "{forged}; {letters}");
-    assert_eq!(notes(node, "bob").await, ["hi from an unknown caller"]);
-    assert_eq!(notes(node, "ann").await, [""; 0]);
-    node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    let both = async || (notes(node, "ann").await.len(), notes(node, "bob").await.len());
-    eventually("the answer and the note arrive", (1, 1), both).await;
-    stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_stopping_node_finishes_its_running_call_within_a_limit_and_begins_no_other() {
     for (takes, stops_after, calls) in [(4, 4, 2), (12, 10, 3)] {
         let (site, model) =
@@ -322,11 +304,14 @@ async fn a_stopping_node_finishes_its_running_call_within_a_limit_and_begins_no_
 async fn a_backlog_arrives_in_batches_and_again_with_the_same_keys_after_a_restore() {
     let (mut registry, received) = (crate::in_process::registry::<Clerk>(), Arc::new(Mutex::new(None)));
     let batches: Arc<Mutex<Option<Vec<Vec<Delivery>>>>> = received.clone();
+    let arrivals = Arc::new(Mutex::new(Vec::new()));
+    let arrived = arrivals.clone();
     let sink = move |_, batch: Vec<Delivery>| {
         std::future::ready(match batches.lock().as_mut() {
             None => Err(NotDelivered::Later("it is down".into())),
             Some(_) if batch.iter().any(|item| item.payload == b"bad") => Err(NotDelivered::Never("bad".into())),
             Some(batches) => {
+                arrived.lock().extend(batch.iter().map(|_| Instant::now()));
                 batches.push(batch);
                 Ok(())
             }
@@ -358,6 +343,9 @@ async fn a_backlog_arrives_in_batches_and_again_with_the_same_keys_after_a_resto
     };
     let first = drain().await;
     assert!(first.len() < 20 && first.iter().all(|batch| batch.len() <= 50));
+    let arrivals = arrivals.lock().clone();
+    let took = arrivals[140] - arrivals[0];
+    assert!(took < Duration::from_millis(500), "the backlog must drain without pauses, but took {took:?}");
     texts.remove(190);
     assert!(first.iter().flatten().map(|item| &item.payload[..]).eq(texts.iter().map(String::as_bytes)));
 

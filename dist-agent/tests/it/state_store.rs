@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use dist_agent::fleet_workers::{MAX_SAVED_BYTES, Saved, StateStore, StateStoreError};
-use dist_agent::{AgentStateStore, Registry, encode};
+use dist_agent::fleet_workers::errors::StateStoreError;
+use dist_agent::fleet_workers::saving::{MAX_SAVED_BYTES, Saved, StateStore};
+use dist_agent::wire::encode;
+use dist_agent::{AgentStateStore, Registry};
 
 use crate::in_process::{Node, Site, stop_all};
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Outcome, UpgradeError, messages};
-use raft_fleet::ReplicaProblem;
+use dist_agent::errors::UpgradeError;
+use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Outcome, messages};
 use raft_kv::Policy;
 use rafted_value::{decode, encode};
 
@@ -179,7 +179,10 @@ async fn a_command_that_an_older_node_cannot_run_waits_for_its_upgrade() {
     for (refused, why) in [(doubled, "runs version 1"), (piled, "does not know the module")] {
         // The HTTP layer matches the end of this message to answer with 409 `upgrade_pending`.
         let end = format!("node n1 {why}: upgrade that node first, or see `ctl upgrade status`");
-        assert!(matches!(&refused, Err(AgentError::NotHappened { reason }) if reason.ends_with(&end)), "{refused:?}");
+        assert!(
+            matches!(&refused, Err(AgentError::NotHappened { reason, .. }) if reason.ends_with(&end)),
+            "{refused:?}"
+        );
     }
     stop_all(nodes).await;
 }
@@ -247,7 +250,7 @@ async fn commands_outlive_an_upgrade_of_their_module_and_go_in_the_form_that_all
         if at < 2 {
             let refused = new.command(LongCommand::Double).await.unwrap_err();
             assert!(
-                matches!(&refused, AgentError::NotHappened { reason } if reason.contains("version 1")),
+                matches!(&refused, AgentError::NotHappened { reason, .. } if reason.contains("version 1")),
                 "{refused:?}"
             );
             let old = nodes[0].agents.agent::<Tally>("q", "t").unwrap();
@@ -290,33 +293,5 @@ async fn commands_outlive_an_upgrade_of_their_module_and_go_in_the_form_that_all
     let new = nodes[0].agents.agent::<LongTally>("q", "t").unwrap();
     total += 1;
     assert_eq!(new.command(LongCommand::Add(1)).timeout(TIMEOUT).await, Ok(total));
-    stop_all(nodes).await;
-}
-
-/// The node must report its stopped replicas immediately, because the leaders notice them only after a while. In the
-/// meantime, an operator could restart the next node, and the group would lose its majority.
-#[tokio::test(start_paused = true)]
-async fn a_node_whose_program_is_too_old_for_the_log_reports_it_immediately_and_keeps_its_data() {
-    // Simulate an upgrade that is not final yet. In this state, every replica runs the handlers, not only the leader.
-    let site = Site::new(3, 1).on_disk().upgraded();
-    let mut nodes = site.start_all(|_| registry::<LongTally>()).await;
-    nodes[0].agents.quotas().put("q", None, TIMEOUT).await.unwrap();
-    let tally = nodes[0].agents.agent::<LongTally>("q", "t").unwrap();
-    eventually("the new command runs", Ok(0), async || tally.command(LongCommand::Double).await.map_err(drop)).await;
-    nodes.remove(2).stop().await;
-    nodes.push(site.start(2, registry::<Tally>()).await.unwrap());
-    let [stopped] = &nodes[2].kv.fleet().stopped_replicas()[..] else { panic!("expected one stopped replica") };
-    let has = |text| stopped.reason.contains(text);
-    assert!(has("version 2") && has("keep the data") && !has("wipe"), "{}", stopped.reason);
-    for node in &nodes {
-        let groups = node.kv.fleet().group_replicas(TIMEOUT).await.unwrap();
-        let lacking: Vec<_> =
-            groups.iter().flat_map(|group| group.lacking().map(|(node, why)| (&*group.name, node, why))).collect();
-        assert_eq!(lacking, [(&*stopped.group, "n3", ReplicaProblem::Stopped)]);
-    }
-    // With the new program, the node runs again on the same data.
-    nodes.remove(2).stop().await;
-    nodes.push(site.start(2, registry::<LongTally>()).await.unwrap());
-    assert_eq!(nodes[2].kv.fleet().stopped_replicas(), []);
     stop_all(nodes).await;
 }

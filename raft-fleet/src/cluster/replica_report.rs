@@ -5,10 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rafted_value::recovery::SurvivorState;
-use rafted_value::{
-    LogPosition, Member, Members, RECOVERY_TERM_STEP, RecoveryPlan as LogRecoveryPlan, RecoveryReport, ReplicaId,
-    messages,
-};
+use rafted_value::recovery::{RecoveryPlan as LogRecoveryPlan, RecoveryReport};
+use rafted_value::{LogPosition, Member, Members, RECOVERY_TERM_STEP, ReplicaId, messages};
 
 messages! {
     /// A position in a group's log.

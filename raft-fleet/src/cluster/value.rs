@@ -1,6 +1,6 @@
 //! Makes the cluster's state a replicated value: dispatches its commands and queries, and reads and writes its versions.
 
-use rafted_value::{Context, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode_to_vec};
+use rafted_value::{Context, Gate, PieceError, PieceReader, PieceWriter, UpgradeError, Value, decode, encode_to_vec};
 
 use super::{Answer, Cluster, Command, Drain, InitialValue, Query, Reply};
 use crate::forms::{ASSIGNMENTS_SINCE, CLUSTER, FIRST_RELEASE_VERSION};
@@ -30,23 +30,15 @@ impl Value for Cluster {
     }
 
     fn downgrade_command(version: u32, command: &Command) -> Option<Vec<u8>> {
+        // During a hold, a leader with forms 6 accepts only the version that the group has used so far.
+        const _: Gate = Gate::new(7);
         let since = if matches!(command, Command::Assign(_)) { ASSIGNMENTS_SINCE } else { FIRST_RELEASE_VERSION };
         encode_to_vec(command).ok().filter(|_| (since..Self::VERSION).contains(&version))
     }
 
     fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
-        self.write_pieces_as(Self::VERSION, pieces).map(drop)
-    }
-
-    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
-        if check_version(version).is_err() {
-            return Ok(false);
-        }
         pieces.write(self)?;
-        if version >= ASSIGNMENTS_SINCE {
-            pieces.write(&self.assignments)?;
-        }
-        Ok(true)
+        pieces.write(&self.assignments)
     }
 
     fn read_pieces(version: u32, pieces: &mut PieceReader<'_>) -> Result<Self, UpgradeError> {

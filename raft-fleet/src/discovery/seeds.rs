@@ -57,6 +57,8 @@ pub(crate) struct ContactAttempt {
     pub(crate) answered: bool,
     /// The addresses or nodes that did not answer, each with the reason.
     pub(crate) failures: Vec<(String, String)>,
+    /// The nodes whose programs are too old to connect.
+    pub(crate) too_old: Vec<NodeName>,
 }
 
 impl Seeds {
@@ -151,6 +153,7 @@ impl ContactAttempt {
     /// Merges the results of two attempts that were made at the same time.
     pub(crate) fn and(mut self, other: Self) -> Self {
         self.answered |= other.answered;
+        self.too_old.extend(other.too_old);
         for failure in other.failures {
             if !self.failures.iter().any(|(target, _)| *target == failure.0) {
                 self.failures.push(failure);
@@ -276,7 +279,7 @@ mod tests {
     #[test]
     fn failed_contacts_are_listed_with_their_errors() {
         let failed = |at| (format!("n{at}"), if at == 1 { "n1 is gone" } else { "gone" }.to_owned());
-        let text = ContactAttempt { answered: false, failures: (0..10).map(failed).collect() }.to_string();
+        let text = ContactAttempt { failures: (0..10).map(failed).collect(), ..Default::default() }.to_string();
         assert!(text.starts_with("n0 (gone), n1 is gone, ") && text.ends_with("n7 (gone), and 2 more"), "{text}");
         assert!(ContactAttempt::default().to_string().contains("no seed"));
     }

@@ -12,7 +12,6 @@ use crate::cluster::Command;
 use crate::cluster::assignments::Assign;
 use crate::config::USUAL_REPLICAS;
 use crate::error::NodeError;
-use crate::forms::BALANCING_FORMS;
 use crate::info::LedGroup;
 use crate::messages::balancing::BalanceReport;
 
@@ -35,14 +34,7 @@ impl Fleet {
     /// Pauses or resumes [balancing](Fleet::balance) in the whole cluster, also across restarts. Copies that have begun
     /// are completed. Drains and the repair of lost replicas continue during a pause.
     pub fn pause_balancing(&self, is_paused: bool) -> impl Future<Output = Result<(), NodeError>> + Send {
-        async move {
-            if self.written_forms() < BALANCING_FORMS {
-                let reason = "the cluster does not balance before its upgrade is released: release it first";
-                return Err(NodeError::Failed(reason.to_owned()));
-            }
-            Ok(assign(self.node(), Assign::Paused(is_paused), ADMIN_TIMEOUT).await?)
-        }
-        .boxed()
+        async move { Ok(assign(self.node(), Assign::Paused(is_paused), ADMIN_TIMEOUT).await?) }.boxed()
     }
 
     /// Whether balancing is [paused](Fleet::pause_balancing).
@@ -76,7 +68,7 @@ impl Fleet {
             });
             drop(view);
             let leads = || node.replicas.of_group(group).is_some_and(|it| it.replica.status().role == Role::Leader);
-            if is_narrow && self.upgrade().forms >= BALANCING_FORMS && leads() {
+            if is_narrow && leads() {
                 let command = Command::SetReplicas { group: group.to_owned(), replicas };
                 // After a failure, the next call tries again.
                 let _ = node.access.cluster_command(command, CALL_TIMEOUT).await;

@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use batched_comm::error::{BindError, MailboxError};
 #[cfg(feature = "test-net")]
 use batched_comm::test_net::TestNet;
-use batched_comm::{BindError, Endpoint, EndpointConfig, Identity, Mailbox, MailboxError, NodeName};
+use batched_comm::{Endpoint, EndpointConfig, Identity, Mailbox, NodeName};
 use parking_lot::Mutex;
+use rafted_value::error::StoreError;
 use rafted_value::{
-    DirectoryStart, Forms, GroupClient, LeaderHook, QuicTransport, Store, StoreConfig, StoreError, Transport, Value,
-    ValueFactory, serve,
+    DirectoryStart, Forms, GroupClient, LeaderHook, QuicTransport, Store, StoreConfig, Transport, Value, ValueFactory,
+    serve,
 };
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;

@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use batched_comm::error::BindError;
 #[cfg(feature = "test-net")]
 use batched_comm::test_net::TestNet;
-use batched_comm::{BindError, Endpoint, EndpointConfig, Identity, NodeName};
+use batched_comm::{Endpoint, EndpointConfig, Identity, NodeName};
 use rafted_value::{ClientSession, Clock, GroupClient, SystemClock, Value};
 use tokio::task::JoinSet;
 

@@ -4,14 +4,14 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use rafted_value::error::ExportError;
-use rafted_value::limits::MAX_REPEATABLE;
-use rafted_value::requests::Watch;
+use rafted_value::error::{NotHappened, QueryError};
+use rafted_value::requests::{IdempotencyKey, Watch};
 use rafted_value::{
-    CommandError, CommandId, Context, GroupClient, LogTime, NotHappened, ProposeError, QueryError, RequestId, Role,
-    Value, awaited, reply_of, send_query, send_readable,
+    CommandError, Context, GroupClient, LogTime, ProposeError, Role, Value, awaited, reply_of, send_query,
+    send_readable,
 };
 use tokio::io::AsyncWrite;
 use tokio::sync::watch;
@@ -54,9 +54,9 @@ impl<V: Value> Group<V> {
     /// majority of the replicas. If the group holds an election meanwhile, the reply comes later, but the command does
     /// not fail for that reason. You can await the returned value directly, or first set options on it, such as a
     /// timeout.
-    pub fn command(&self, command: V::Command) -> GroupCommand<'static, V> {
+    pub fn command(&self, command: V::Command) -> GroupCommand<V> {
         let timeout = self.access.request_timeout;
-        GroupCommand { group: self.clone(), command, timeout, open: None, key: None, key_hash: 0 }
+        GroupCommand { group: self.clone(), command, timeout, key: None, key_hash: 0 }
     }
 
     /// Sends a linearizable query. You can await the returned value directly, or first set a timeout on it.
@@ -88,42 +88,25 @@ impl<V> fmt::Debug for Group<V> {
 }
 
 /// A command for a group, which is sent when it is awaited.
-pub struct GroupCommand<'a, V: Value> {
+pub struct GroupCommand<V: Value> {
     group: Group<V>,
     command: V::Command,
     timeout: Duration,
-    open: Option<&'a RequestId>,
-    /// The idempotency key and its expiry time. They take precedence over `open`.
-    key: Option<(String, SystemTime)>,
+    key: Option<IdempotencyKey>,
     key_hash: u32,
 }
 
-impl<'a, V: Value> GroupCommand<'a, V> {
+impl<V: Value> GroupCommand<V> {
     /// Sets how long the command may take, retries included.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Sends the command under a request id that you obtained earlier from `ClientSession::open`. If the outcome is
-    /// unknown, you can send the command again with the same id, and it still runs only once. If you divide keys among
-    /// groups, this holds even after the key that the command affects has moved to another group (see `key_hash`).
-    pub fn open<'b>(self, open: &'b RequestId) -> GroupCommand<'b, V> {
-        let Self { group, command, timeout, key, key_hash, .. } = self;
-        GroupCommand { group, command, timeout, open: Some(open), key, key_hash }
-    }
-
-    /// Names the command, so that any node or client can retry it, even after a restart. With the same `key` and
-    /// `expires`, the command runs at most once in this group. `expires` may be at most 2 h ahead.
-    /// [`rafted_value::requests::CommandRequest::idempotency_key`] has the rules.
-    pub fn idempotency_key(self, key: &str, expires: SystemTime) -> Self {
-        Self { key: Some((key.to_owned(), expires)), ..self }
-    }
-
-    /// Names the command, so that it runs once, whichever node or client sends it again within an hour. A retry gets
-    /// the first reply, and a later one runs again.
-    pub fn run_once(self, key: &str) -> Self {
-        let expires = self.group.access.clock.wall() + MAX_REPEATABLE;
-        self.idempotency_key(key, expires.into())
+    /// Names the command, such as `order-4711`, so that it runs once, whichever node or client sends it again within an
+    /// hour. A retry gets the first reply. [`IdempotencyKey`] has the limits, and the other kinds of names. If you
+    /// divide keys among groups, the command runs once even after its key has moved to another group (see `key_hash`).
+    pub fn run_once(self, key: impl Into<IdempotencyKey>) -> Self {
+        Self { key: Some(key.into()), ..self }
     }
 
     /// Sets the hash of the key that the command affects. This matters if your keys can move between groups. A group
@@ -138,16 +121,13 @@ impl<'a, V: Value> GroupCommand<'a, V> {
         let deadline = rafted_value::deadline_in(self.timeout);
         access.find(&self.group.name, deadline).await?;
         let left = deadline.saturating_duration_since(Instant::now());
-        let id = match &self.key {
-            Some((key, expires)) => Some(CommandId::of_key(key, *expires)?),
-            None => self.open.map(RequestId::id),
-        };
+        let id = self.key.as_ref().map(|key| key.id(access.clock.wall())).transpose()?;
         let how = (id, self.key_hash);
         access.command::<V>((&*self.group.client, &access.session), &self.group.name, &self.command, how, left).await
     }
 }
 
-awaited!(GroupCommand<'a, V: Value> + 'a => Result<V::Reply, CommandError>);
+awaited!(GroupCommand<V: Value> => Result<V::Reply, CommandError>);
 
 /// A query of a group, which is sent when it is awaited.
 pub struct GroupQuery<V: Value> {

@@ -5,17 +5,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rafted_value::blocks::Source;
-use rafted_value::{ExportedValue, UnknownOutcome, Value};
+use rafted_value::error::UnknownOutcome;
+use rafted_value::{ExportedValue, Value};
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 
-use super::{ADMIN_TIMEOUT, Fleet, MAX_INITIAL_VALUE_BYTES, check_name, settled};
+use super::{ADMIN_TIMEOUT, Fleet, check_name, settled};
 use crate::cluster::imports::ImportSource;
 use crate::cluster::{Cluster, Command, GroupRecord};
 use crate::error::{GroupError, ImportError};
-use crate::forms::IMPORT_FORMS;
 use crate::import_state::Offer;
-use crate::upgrade::Agreed;
 
 /// The pause before an import tries again to add its group.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -55,11 +54,11 @@ impl Fleet {
             let deadline = Instant::now() + ADMIN_TIMEOUT;
             loop {
                 match self.try_import(name, type_name, replicas, exported.clone()).await {
-                    // A new cluster releases its data formats shortly after its start.
-                    Err(
-                        ImportError::UpgradePending { .. }
-                        | ImportError::Group(GroupError::CleanupOngoing { .. } | GroupError::TooManyWaiting { .. }),
-                    ) if Instant::now() < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                    Err(ImportError::Group(GroupError::CleanupOngoing { .. } | GroupError::TooManyWaiting { .. }))
+                        if Instant::now() < deadline =>
+                    {
+                        tokio::time::sleep(RETRY_PAUSE).await
+                    }
                     outcome => return outcome,
                 }
             }
@@ -75,15 +74,6 @@ impl Fleet {
         exported: ExportedValue,
     ) -> Result<(), ImportError> {
         let node = self.node();
-        // Older programs know only initial values that the cluster group stores.
-        if Agreed::of(&node.view.get()).released < IMPORT_FORMS {
-            let (bytes, max_bytes) = (exported.0.iter().map(Vec::len).sum::<usize>(), MAX_INITIAL_VALUE_BYTES);
-            if bytes > max_bytes {
-                return Err(ImportError::UpgradePending { bytes, max_bytes });
-            }
-            let value = exported.into_value(self.inner.types.factories[type_name].clone()).await?;
-            return Ok(self.add(name, type_name, replicas, Some(value)).await?);
-        }
         let offer = node.imports.offer(exported);
         let value = Some(ImportSource { node: node.name.to_string(), id: offer.id }.to_value());
         let add = Command::AddGroup { group: name.to_owned(), type_name: type_name.to_owned(), replicas, value };

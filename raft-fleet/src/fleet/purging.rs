@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use rafted_value::{LogTime, QueryError};
+use rafted_value::LogTime;
+use rafted_value::error::QueryError;
 
 use super::{CALL_TIMEOUT, Fleet};
-use crate::forms::PURGE_FORMS;
+use crate::cluster::NodePhase;
 use crate::messages::{AskPurge, PurgeProgress};
-use crate::{purge, upgrade};
+use crate::purge;
 
 /// The progress of a purge. Each node of the cluster is in one of the lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -47,18 +48,12 @@ impl Fleet {
             let view = node.view.get();
             let mut report = PurgeReport { since, ..PurgeReport::default() };
             let (request, mut asked) = (&AskPurge { id: since.as_millis() }, Vec::new());
-            let programs = upgrade::node_programs(&view);
-            for (name, _) in view.nodes() {
-                match programs.iter().find(|program| program.name == *name) {
-                    Some(program) if program.reported.reads >= PURGE_FORMS => {
-                        asked.push(
-                            async move { (name.clone(), node.call(name, request, CALL_TIMEOUT.min(timeout)).await) },
-                        );
-                    }
-                    Some(program) if program.answers => {
-                        report.failed.push((name.clone(), "its program is too old to purge; upgrade it".to_owned()));
-                    }
-                    _ => report.down.push(name.clone()),
+            for (name, record) in view.nodes() {
+                if record.phase == NodePhase::Dead {
+                    report.down.push(name.clone());
+                } else {
+                    asked
+                        .push(async move { (name.clone(), node.call(name, request, CALL_TIMEOUT.min(timeout)).await) });
                 }
             }
             for (name, answer) in join_all(asked).await {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use rafted_value::{ReplicaId, StartError, Store};
+use rafted_value::error::StartError;
+use rafted_value::{ReplicaId, Store};
 
 use super::{Fleet, Types};
 use crate::error::FleetError;

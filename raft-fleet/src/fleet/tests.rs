@@ -1,6 +1,7 @@
 //! Tests of the errors of a node's methods for groups.
 
-use rafted_value::{CommandError, NotHappened, UnknownOutcome};
+use rafted_value::CommandError;
+use rafted_value::error::{NotHappened, UnknownOutcome};
 
 use super::*;
 use crate::cluster::tests::cluster_of;

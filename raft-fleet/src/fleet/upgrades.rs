@@ -25,7 +25,7 @@ impl Fleet {
         let forms = &node.profile.upgrade_state.forms;
         let since = agreed.complete_since().filter(|&since| since > 0 && agreed.released < Forms::NEWEST);
         UpgradeInfo {
-            forms: agreed.released,
+            forms: agreed.released.max(forms.number()),
             newest_forms: Forms::NEWEST,
             is_held: agreed.hold.is_held,
             held_since: Some(agreed.hold.since)
@@ -45,9 +45,8 @@ impl Fleet {
     /// that version yet, this returns the newest version that the node's program supports.
     #[doc(hidden)]
     pub fn written_forms(&self) -> u32 {
-        let upgrade_state = &self.node().profile.upgrade_state;
-        match upgrade_state.forms.number() {
-            Forms::FIRST => upgrade_state.released().unwrap_or(Forms::NEWEST),
+        match self.node().profile.upgrade_state.forms.number() {
+            Forms::FIRST => Forms::NEWEST,
             released => released,
         }
     }

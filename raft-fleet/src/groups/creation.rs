@@ -28,7 +28,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use rafted_value::{InitializeError, Member, ReplicaId};
+use rafted_value::error::InitializeError;
+use rafted_value::{Member, ReplicaId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 

@@ -119,13 +119,9 @@ fn other_voters<'a>(view: &Cluster, reports: &'a [Report], own: &StoredReplica) 
     (leader.members_are_committed && others.len() * 2 > size).then_some((others, size))
 }
 
-/// Whether a group of `size` replicas can do without a copy, given the verdicts on its other voters. Old programs
-/// cannot verify, so it is also enough that the group is whole, and that all its other programs have verified their
-/// files.
+/// Whether a group of `size` replicas can do without a copy, given the verdicts on its other voters.
 fn is_dispensable(verdicts: &[Verdict], size: usize) -> bool {
-    let count = |wanted| verdicts.iter().filter(|verdict| **verdict == wanted).count();
-    let intact = count(Verdict::Intact { runs: true });
-    intact * 2 > size || intact + count(Verdict::Unsupported) >= size
+    verdicts.iter().filter(|verdict| **verdict == Verdict::Intact { runs: true }).count() * 2 > size
 }
 
 /// Whether `own` is the next of several damaged followers to be rebuilt. Those with higher ids keep voting meanwhile.
@@ -141,8 +137,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_needed_until_a_majority_is_verified_or_old_programs_make_the_group_whole() {
-        use Verdict::{Damaged, Intact, Pending, Unsupported};
+    fn a_copy_is_needed_until_a_majority_is_verified() {
+        use Verdict::{Damaged, Intact, Pending};
         let intact = Intact { runs: true };
         for (verdicts, size, expected) in [
             (&[intact, intact][..], 3, true),
@@ -150,8 +146,6 @@ mod tests {
             (&[intact], 3, false),
             (&[intact, Pending, Damaged], 3, false),
             (&[intact, Intact { runs: false }], 3, false),
-            (&[intact, Unsupported], 3, false),
-            (&[intact, Unsupported, Unsupported], 3, true),
         ] {
             assert_eq!(is_dispensable(verdicts, size), expected, "{verdicts:?} of {size}");
         }

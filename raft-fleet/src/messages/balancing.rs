@@ -1,4 +1,4 @@
-//! The messages between the planner and the nodes. Only from `BALANCING_FORMS` on.
+//! The messages between the planner and the nodes.
 
 use rafted_value::messages;
 

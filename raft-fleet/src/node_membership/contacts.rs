@@ -4,13 +4,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use batched_comm::{ClusterId, ConnectError, NodeName, Refusal};
+use batched_comm::error::{ConnectError, Refusal};
+use batched_comm::{ClusterId, NodeName};
 use futures_util::future::join_all;
 
 use crate::discovery::seeds::ContactAttempt;
 use crate::error::NodeFailure;
 use crate::messages::{AskBootstrapStatus, BootstrapStatusReply};
 use crate::node_context::Node;
+use crate::node_membership::older_nodes::{check_refusals, too_old};
 
 /// The maximum timeout for a request to another node.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +62,9 @@ pub(crate) async fn ask_all_nodes(node: &Node, timeout: Duration) -> Result<(Con
 /// Searches for the nodes of this node's cluster again.
 pub(crate) async fn find_cluster_nodes(node: &Node) -> Result<(), NodeFailure> {
     let (checked, (tried, answers)) = tokio::join!(check_seeds(node, MAX_TIMEOUT), ask_contacts(node, MAX_TIMEOUT));
-    node.joining.seeds.record_attempt(&tried.and(checked?));
+    let tried = tried.and(checked?);
+    check_refusals(node, &tried)?;
+    node.joining.seeds.record_attempt(&tried);
     let connected = node.connected_peers();
     for (name, address) in answers.iter().flat_map(|(_, answer)| &answer.nodes) {
         // Keep the current address of a connected node, because that address is known to work.
@@ -125,6 +129,7 @@ async fn probe_seeds(
             Err(error) => {
                 tracing::debug!(%seed, %error, "seed was not reached, retrying");
                 tried.failures.push((seed.to_string(), error.to_string()));
+                tried.too_old.extend(too_old(error).cloned());
             }
         }
     }

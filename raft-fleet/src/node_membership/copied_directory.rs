@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use batched_comm::{ConnectError, Refusal};
+use batched_comm::error::{ConnectError, Refusal};
 use tokio::time::Instant;
 
 use crate::error::NodeFailure;

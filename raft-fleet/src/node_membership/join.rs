@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use batched_comm::ClusterId;
-use rafted_value::{Backoff, ClusterTag, InitializeError, Member, ReplicaId};
+use rafted_value::error::InitializeError;
+use rafted_value::{Backoff, ClusterTag, Member, ReplicaId};
 use tokio::time::Instant;
 
 use crate::bootstrap::{Bootstrap, BootstrapRole, BootstrapStatus, ClusterKey, Event};
@@ -19,6 +20,7 @@ use crate::messages::{BootstrapStatusReply, GivePromise};
 use crate::node_context::Node;
 use crate::node_membership::contacts::{Answers, MAX_TIMEOUT, ask_all_nodes, check_seeds};
 use crate::node_membership::copied_directory::{check_namesake, check_original};
+use crate::node_membership::older_nodes::check_refusals;
 use crate::node_membership::waiting::report_bootstrap;
 use crate::replicas::{Hosted, ReplicaMetadata, Replicas};
 
@@ -76,6 +78,7 @@ pub(crate) async fn join(node: &Node) -> Result<(), NodeFailure> {
         let (checked, asked) = tokio::join!(check_seeds(node, timeout), ask_all_nodes(node, timeout));
         let (tried, answers) = asked?;
         let tried = tried.and(checked?);
+        check_refusals(node, &tried)?;
         node.joining.seeds.record_attempt(&tried);
         check_promise(&state, &answers, &mut other_since)?;
         let answering: Vec<String> = answers.iter().map(|(name, _)| name.clone()).collect();

@@ -11,18 +11,19 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use rafted_value::{CommandError, NotHappened, QueryError, StoredReplica};
+use rafted_value::error::NotHappened;
+use rafted_value::{CommandError, StoredReplica};
 use tokio::time::Instant;
 
 use crate::cluster::{CLUSTER_GROUP, Cluster, Command, NodePhase, Refusal, Registration, Reply, min_replicas};
 use crate::config::USUAL_REPLICAS;
 use crate::error::NodeFailure;
-use crate::forms::MIN_REPLICAS_FORMS;
 use crate::hibernation::{queue_after_start, start_asleep};
 use crate::messages::LastStart;
 use crate::node_context::{Node, Progress};
 use crate::node_membership::contacts::find_cluster_nodes;
 use crate::node_membership::copied_directory::NAME_TIMEOUT;
+use crate::node_membership::older_nodes::{check_registered_nodes, check_sources};
 use crate::node_membership::waiting::report_majority;
 use crate::recovery::executor::is_current;
 use crate::replicas::Hosted;
@@ -40,6 +41,7 @@ pub(crate) const MAX_CONCURRENT_STARTS: usize = 8;
 /// Registers this node, and then starts its replicas.
 pub(crate) async fn register(node: &Node) -> Result<(), NodeFailure> {
     confirm_directory(node).await?;
+    read_upgrade_state(node).await?;
     let index = register_until_done(node).await?;
     node.view.reach(index).await;
     node.joining.waiting.end();
@@ -143,11 +145,15 @@ async fn register_until_done(node: &Node) -> Result<u64, NodeFailure> {
             Err(error) => {
                 tracing::debug!(node = %node.name, %error, "registration failed, retrying");
                 in_use_since = None;
-                report_majority(node, cluster_voters(node).into_iter().flatten().collect());
-                find_cluster_nodes(node).await?;
+                look_for_majority(node).await?;
             }
         }
     }
+}
+
+async fn look_for_majority(node: &Node) -> Result<(), NodeFailure> {
+    report_majority(node, cluster_voters(node).into_iter().flatten().collect());
+    find_cluster_nodes(node).await
 }
 
 fn namesake_reason(node: &Node, node_id: u64) -> String {
@@ -181,7 +187,7 @@ fn final_failure(refusal: Refusal, name: &str, in_use_for: Duration) -> Option<N
 pub(crate) async fn send_registration(node: &Node, timeout: Duration) -> Result<Reply, CommandError> {
     let session = node.profile.upgrade_state.session.lock().await;
     if node.profile.upgrade_state.get().is_none() {
-        read_upgrade_state(node, timeout).await?;
+        return Err(NotHappened::NoLeader { group: CLUSTER_GROUP.to_owned(), waited: Duration::ZERO }.into());
     }
     let register = Command::Register(registration(node));
     node.access.command::<Cluster>((&node.access.client, &session), CLUSTER_GROUP, &register, (None, 0), timeout).await
@@ -207,7 +213,7 @@ pub(crate) fn attributes(node: &Node) -> BTreeMap<String, String> {
     if let Some(upgrade_state) = node.profile.upgrade_state.get() {
         attributes.insert(upgrade::ATTRIBUTE.to_owned(), upgrade_state.to_string());
         let min = node.config.min_replicas();
-        if min > USUAL_REPLICAS && upgrade_state.agreed.released >= MIN_REPLICAS_FORMS {
+        if min > USUAL_REPLICAS {
             attributes.insert(min_replicas::ATTRIBUTE.to_owned(), min.to_string());
         }
     }
@@ -217,13 +223,16 @@ pub(crate) fn attributes(node: &Node) -> BTreeMap<String, String> {
 /// Initializes this node's upgrade state from the states that all nodes have reported. The *upgrade state* says which
 /// data formats a node can read, and which the cluster may write. This function must run before the first registration,
 /// because a registration overwrites the state that this node reported before its restart.
-async fn read_upgrade_state(node: &Node, timeout: Duration) -> Result<(), CommandError> {
-    let index = node.changed_at(timeout).await.map_err(|error| match error {
-        QueryError::NotHappened(reason) => CommandError::NotHappened(reason),
-        QueryError::Failed(reason) => CommandError::Failed(reason),
-    })?;
-    let late = |_| NotHappened::NoLeader { group: CLUSTER_GROUP.to_owned(), waited: timeout };
-    tokio::time::timeout(timeout, node.view.reach(index)).await.map_err(late)?;
+async fn read_upgrade_state(node: &Node) -> Result<(), NodeFailure> {
+    let catch_up = async || {
+        let index = node.changed_at(ATTEMPT_TIMEOUT).await.ok()?;
+        tokio::time::timeout(ATTEMPT_TIMEOUT, node.view.reach(index)).await.ok()
+    };
+    while catch_up().await.is_none() {
+        look_for_majority(node).await?;
+        check_sources(node).await?;
+    }
+    check_registered_nodes(node).await?;
     let cluster = node.view.get();
     let before = cluster.node(node.name.as_str()).map(UpgradeState::of);
     let founds = node.joining.is_founder.load(Ordering::Relaxed) && !node.profile.upgrade_state.is_upgraded;

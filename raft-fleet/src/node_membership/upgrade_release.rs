@@ -11,7 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rafted_value::{Forms, NotHappened, UnknownOutcome};
+use rafted_value::Forms;
+use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout_at};
 

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use batched_comm::{ConnectError, Refusal};
+use batched_comm::error::{ConnectError, Refusal};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 

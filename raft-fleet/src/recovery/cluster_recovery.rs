@@ -28,10 +28,11 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use rafted_value::error::StoreError;
+use rafted_value::inspection::Inspection;
 use rafted_value::recovery::SurvivorState;
-use rafted_value::{
-    ClusterTag, Inspection, LogPosition, PlanError, ReplicaId, Store, StoreError, messages, plan_recovery,
-};
+use rafted_value::recovery::{PlanError, plan_recovery};
+use rafted_value::{ClusterTag, LogPosition, ReplicaId, Store, messages};
 
 use crate::bootstrap::{Bootstrap, ClusterKey};
 use crate::cluster::replica_report::{LogEnd, MemberRecord, Recovery, Report, Survivor};

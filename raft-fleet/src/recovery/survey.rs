@@ -85,9 +85,6 @@ const GROUPS_PER_ANSWER: usize = 1_000;
 /// Asks each node for the members of the groups that it leads, and for its stopped replicas. Also records which nodes
 /// answer. Stopped replicas are queried separately, because a node knows immediately that one of its replicas has
 /// stopped, while the group's leader notices only after a while.
-///
-/// A node that runs an older version of the program does not understand these requests, but may still lead groups. For
-/// such a group, the result lists the members that the local replica knows, if there is a local replica.
 pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey {
     let view = node.view.get();
     let is_connected = |name: &str| node.is_here(name) || (node.peers.was_met(name) && !node.peers.is_silent(name));
@@ -109,13 +106,6 @@ pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey 
                 seen.answering.insert(name.clone());
                 groups.into_iter().for_each(|group| seen.learn(group));
             }
-            Err(CallError::Unanswered { .. }) => {
-                seen.answering.insert(name.clone());
-                // The node runs an older program, so fall back on the members that the local replicas know. Give these
-                // member lists term 0, so that any leader's report overrides them.
-                let own = observe_members(&node.replicas, |_| true);
-                own.into_iter().for_each(|group| seen.learn(MembersSeen { term: 0, ..group }));
-            }
             Ok(_) => {}
             Err(error) => tracing::debug!(node = %name, %error, "node did not report the members of its groups"),
         }
@@ -125,15 +115,12 @@ pub(crate) async fn ask_members(node: &Node, timeout: Duration) -> MemberSurvey 
     seen
 }
 
-/// Asks a node for its stopped replicas. Returns an empty list if the node's program does not know this request.
+/// Asks a node for its stopped replicas.
 async fn ask_stopped(node: &Node, name: &str, timeout: Duration) -> Result<Vec<StoppedAt>, CallError> {
     let (mut all, mut more) = (Vec::<StoppedAt>::new(), true);
     while more {
         let after = all.last().map(|last| last.group.clone()).unwrap_or_default();
-        let answer = match node.call(name, &AskStopped { after }, timeout).await {
-            Err(CallError::Unanswered { .. }) => return Ok(all),
-            answer => answer?,
-        };
+        let answer = node.call(name, &AskStopped { after }, timeout).await?;
         more = answer.more && !answer.replicas.is_empty();
         all.extend(answer.replicas);
     }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rafted_value::error::{NotHappened, QueryError};
 use rafted_value::{
-    ClientSession, Clock, CommandError, CommandId, Forms, GroupClient, NotHappened, QueryError, Value, reply_of,
-    send_in_forms, send_query,
+    ClientSession, Clock, CommandError, CommandId, Forms, GroupClient, Value, reply_of, send_in_forms, send_query,
 };
 use tokio::time::Instant;
 
@@ -30,12 +30,12 @@ impl Access {
     /// Runs a command of the cluster group, the Raft group that stores which nodes and groups exist. Retries do not
     /// apply the command twice.
     ///
-    /// The command has the group's first version, because only registrations need a later one. The first command of a
-    /// later version waits for an answer from each member, and that command must not be the one that records a crash.
+    /// The command has the oldest version that is written, because only registrations need a later one. The first
+    /// command of a later version waits for each member's answer, so it must not be the one that records a crash.
     pub(crate) async fn cluster_command(&self, command: Command, timeout: Duration) -> Result<Reply, CommandError> {
         let send = |id, left| {
             let send = move |bytes| self.client.boxed_command(CLUSTER_GROUP, bytes, left);
-            send_in_forms::<Cluster, _>(Forms::FIRST, &command, Some(id), 0, send)
+            send_in_forms::<Cluster, _>(Forms::OLDEST, &command, Some(id), 0, send)
         };
         reply_of::<Cluster>(&self.session.run(CLUSTER_GROUP, None, timeout, || self.clock.wall(), send).await?)
     }

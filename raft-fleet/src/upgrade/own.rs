@@ -35,12 +35,6 @@ impl OwnUpgradeState {
         self.state.lock().clone()
     }
 
-    /// The number of the newest data formats that nodes may write. `None` until this node has learned that number from
-    /// the cluster.
-    pub(crate) fn released(&self) -> Option<u32> {
-        self.state.lock().as_ref().map(|state| state.agreed.released)
-    }
-
     /// Sets the initial state and its formats. Does nothing if the state is already set.
     pub(crate) fn begin(&self, state: UpgradeState) {
         self.state.lock().get_or_insert_with(|| {
@@ -94,10 +88,8 @@ mod tests {
         let released = Agreed { released: Forms::NEWEST, ..Agreed::default() };
         own.apply_agreed(&released);
         assert!(own.forms.has_way_back(), "upgrades may have been put on hold since");
-        assert_eq!(own.released(), None);
         let held = Agreed { hold: Hold { turn: 1, is_held: true, ..Hold::default() }, ..released.clone() };
         own.begin(UpgradeState::first(None, held.clone(), false));
-        assert_eq!(own.released(), Some(Forms::NEWEST));
         assert_eq!(own.forms.number(), Forms::NEWEST, "a later rise would be logged as a release");
         own.apply_agreed(&held);
         assert!(own.forms.has_way_back() && own.forms.number() == Forms::NEWEST);

@@ -45,7 +45,6 @@ fn a_state_survives_its_encoding_and_an_older_program_reports_none() {
     }
     let cluster = cluster_of(&[(true, "")]);
     assert_eq!(UpgradeState::of(cluster.node("n1").unwrap()), UpgradeState::default());
-    assert!(!all_prefer_leaders(&cluster));
 }
 
 #[test]

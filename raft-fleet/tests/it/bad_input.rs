@@ -1,7 +1,7 @@
 //! Tests that a node refuses bad settings and directories, with errors that say what is wrong.
 
-use raft_fleet::batched_comm::BindError;
-use raft_fleet::rafted_value::StoreError;
+use raft_fleet::batched_comm::error::BindError;
+use raft_fleet::rafted_value::error::StoreError;
 use raft_fleet::{Fleet, FleetError, NodeFailure};
 
 use crate::harness::{copy_directory, real, refused, shutdown_all, start, within};

@@ -8,7 +8,7 @@ use raft_fleet::{Fleet, Weight};
 use testkit::wait::Wait;
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{DEADLINE, Int, IntCommand, World, members, places, shutdown_all, simulated, within};
+use crate::harness::{DEADLINE, Int, IntCommand, World, members, shutdown_all, simulated, within};
 
 const PATIENT: Wait = Wait { timeout: Duration::from_secs(120), interval: Duration::from_millis(500) };
 /// The planner takes a pass at least once within this time.
@@ -110,23 +110,5 @@ async fn health_names_a_lone_node_in_its_zone() {
     let problem = PATIENT.until("a problem", async || fleets[4].health().await.problems.pop()).await;
     assert_eq!((problem.code, &*problem.subject, problem.is_critical), ("unbalanced", "n2", false));
     assert!(problem.message.contains("its zone \"z2\" has only one node"), "{}", problem.message);
-    shutdown_all(fleets).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn nothing_is_balanced_until_an_upgrade_is_released() {
-    let world = simulated(4, 4).sleepy().upgraded();
-    let fleets = start(&world, 0..4).await;
-    add_groups(&fleets[0]).await;
-    sleep(2 * PASS).await;
-    for group in GROUPS {
-        let hashed = raft_fleet::place(group, fleets.iter().map(|fleet| (fleet.name().as_str(), "z0")), 3);
-        assert_eq!(fleets[0].places(group, 3), hashed);
-        assert_eq!(members(&fleets[0], group), places(&fleets[0], group, 3));
-    }
-    assert!(fleets[0].pause_balancing(true).await.unwrap_err().to_string().contains("release it first"));
-    within("the release", fleets[0].release_upgrade(DEADLINE)).await.unwrap();
-    let is_even = || shares(&fleets).iter().all(|(held, led)| (4..=5).contains(held) && (1..=2).contains(led));
-    PATIENT.until("the nodes are even", async || is_even()).await;
     shutdown_all(fleets).await;
 }

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft_fleet::rafted_value::{CommandError, Context, NotHappened, Problem, Value, messages, versions};
+use raft_fleet::rafted_value::error::NotHappened;
+use raft_fleet::rafted_value::{CommandError, Context, Problem, Value, messages, versions};
 use raft_fleet::{Fleet, FleetBuilder};
+use rafted_value::requests::IdempotencyKey;
 use tokio::time::{sleep, timeout};
 
 use crate::harness::{DEADLINE, WAIT, World, crash, leader, refused, shutdown_all, start, start_each, within};
@@ -200,7 +202,7 @@ async fn random_results_of_a_burst_are_applied_once_despite_a_crash() {
     // A key whose record has expired runs again, and must get a result of its own.
     for _ in 0..2 {
         let expires = fleets[0].store().clock().wall() + Duration::from_secs(2);
-        let again = dice.command(Roll::Once).idempotency_key("roll-2", expires.into());
+        let again = dice.command(Roll::Once).run_once(IdempotencyKey::until("roll-2", expires.into()));
         let (again, next) = tokio::join!(again.into_future(), roll(0));
         replies.extend([again.unwrap(), next]);
         sleep(Duration::from_secs(5)).await;

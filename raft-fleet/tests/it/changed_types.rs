@@ -1,6 +1,7 @@
 //! Tests of handles and programs whose types differ from those of a group.
 
-use raft_fleet::rafted_value::{CommandError, NotHappened, QueryError, Value, messages};
+use raft_fleet::rafted_value::error::{NotHappened, QueryError};
+use raft_fleet::rafted_value::{CommandError, Value, messages};
 
 use crate::harness::{DEADLINE, Int, World, increment, refused, shutdown_all, simulated, value};
 

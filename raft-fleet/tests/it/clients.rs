@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft_fleet::batched_comm::Identity;
-use raft_fleet::rafted_value::{CommandError, NotHappened};
+use raft_fleet::rafted_value::CommandError;
+use raft_fleet::rafted_value::error::NotHappened;
 use raft_fleet::{Client, ClientError, Fleet, Group};
+use rafted_value::requests::IdempotencyKey;
 use tokio::task::JoinHandle;
 
 use crate::harness::{
@@ -185,7 +187,8 @@ async fn a_restarted_client_retries_with_its_idempotency_key() {
     let expires = std::time::SystemTime::now() + Duration::from_secs(3_600);
     for (key, reply) in [("a", 0), ("b", 1), ("a", 0)] {
         let client = connect(&world, "app", &[0]).await;
-        let command = client.group::<Int>("g").command(IntCommand::Increment).idempotency_key(key, expires);
+        let command =
+            client.group::<Int>("g").command(IntCommand::Increment).run_once(IdempotencyKey::until(key, expires));
         assert_eq!(command.timeout(DEADLINE).await, Ok(reply));
         within("shutdown", client.shutdown()).await;
     }

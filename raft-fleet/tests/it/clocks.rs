@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use raft_fleet::Fleet;
+use raft_fleet::info::NodeState;
 use raft_fleet::rafted_value::{Clock, TokioClock};
-use raft_fleet::{Fleet, NodeState};
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{crash, eventually, shutdown_all, simulated, start, start_each, within};

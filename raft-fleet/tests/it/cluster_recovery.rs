@@ -1,11 +1,12 @@
 //! Tests the offline recovery of a cluster whose cluster group has permanently lost its majority. All nodes are stopped
 //! during such a recovery. A *copy* is a node's replica of the cluster group.
 
-use raft_fleet::rafted_value::{Store, StoredReplica};
-use raft_fleet::{
-    ClusterRecovered, ClusterRecoveryPlan, ClusterReport, Fleet, NodeError, NodeFailure, OfflineError, RecoveryOutcome,
-    cluster_report, discard_set_aside, plan_cluster_recovery, recover_cluster,
+use raft_fleet::disaster_recovery::{
+    ClusterRecovered, ClusterRecoveryPlan, ClusterReport, OfflineError, RecoveryOutcome, cluster_report,
+    discard_set_aside, plan_cluster_recovery, recover_cluster,
 };
+use raft_fleet::rafted_value::{Store, StoredReplica};
+use raft_fleet::{Fleet, NodeError, NodeFailure};
 
 use crate::harness::{
     Int, WAIT, World, eventually, increment, members, places, real, shutdown_all, start, value, within,
@@ -103,7 +104,7 @@ async fn a_cluster_that_lost_its_own_majority_goes_on_from_the_newest_copy_and_k
     shutdown_all(fleets).await;
 }
 
-async fn eventually_plan(fleet: &Fleet) -> raft_fleet::RecoveryPlan {
+async fn eventually_plan(fleet: &Fleet) -> raft_fleet::disaster_recovery::RecoveryPlan {
     WAIT.until("a plan", async || Some(fleet.recovery_plan().await.unwrap()).filter(|plan| !plan.groups.is_empty()))
         .await
 }

@@ -6,9 +6,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raft_fleet::Fleet;
+use raft_fleet::disaster_recovery::{RecoveryOutcome, ReplicaProblem};
 use raft_fleet::rafted_value::rkyv::with::Skip;
 use raft_fleet::rafted_value::{ReplicaId, SnapshotLimits, StoreConfig, Table, Value, messages};
-use raft_fleet::{Fleet, RecoveryOutcome, ReplicaProblem};
 
 use crate::harness::{
     DEADLINE, Int, WAIT, World, crash, eventually, increment, leader, shutdown_all, simulated, voter,

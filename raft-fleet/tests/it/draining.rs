@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_fleet::{DrainProgress, Fleet, FleetEvent, NodeError, NodeState};
+use raft_fleet::info::{DrainProgress, NodeState};
+use raft_fleet::{Fleet, FleetEvent, NodeError};
 
 use crate::harness::{
     DEADLINE, Int, World, eventually, increment, members, places, shutdown_all, simulated, state_of, value, within,

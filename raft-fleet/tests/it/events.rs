@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raft_fleet::{FleetEvent, NodeState};
+use raft_fleet::FleetEvent;
+use raft_fleet::info::NodeState;
 use tokio::sync::broadcast;
 
 use crate::harness::{Int, crash, eventually, increment, shutdown_all, simulated, within};

@@ -87,7 +87,7 @@ async fn heavy_a_group_of_100_mb_is_saved_under_writes_and_restored() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_import_changes_nothing_and_a_removed_group_comes_back() {
-    let world = world(1).upgraded();
+    let world = world(1);
     let fleets = world.start_all(0..1).await;
     let fleet = &fleets[0];
     fill(fleet, "g", 3).await;
@@ -98,15 +98,12 @@ async fn a_refused_import_changes_nothing_and_a_removed_group_comes_back() {
     assert_eq!(import(fleet, "h", &file[..file.len() - 1]).await, Err(ImportError::File(FileError::Truncated)));
     let as_int = fleet.import_group::<Int>("h", 3, &file[..]).await;
     assert!(matches!(as_int, Err(ImportError::File(FileError::OtherType { .. }))), "{as_int:?}");
-    assert!(matches!(import(fleet, "h", &file).await, Err(ImportError::UpgradePending { .. })));
     assert!(info(fleet, "h").is_none());
 
     fleet.add_group::<Notes>("small", 1).await.unwrap();
     write(fleet, "small", "one").await;
     import(fleet, "h", &export(fleet, "small").await).await.unwrap();
-    assert_eq!(write(fleet, "h", "two").await, 2, "a small value needs no release");
-
-    fleet.release_upgrade(DEADLINE).await.unwrap();
+    assert_eq!(write(fleet, "h", "two").await, 2);
     let exists = GroupError::AlreadyExists { name: "h".into() };
     assert_eq!(import(fleet, "h", &file).await, Err(ImportError::Group(exists)));
     assert_eq!(write(fleet, "h", "three").await, 3);

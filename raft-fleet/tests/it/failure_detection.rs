@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use raft_fleet::batched_comm::test_net::Link;
-use raft_fleet::{Fleet, FleetEvent, NodeState};
+use raft_fleet::info::NodeState;
+use raft_fleet::{Fleet, FleetEvent};
 use tokio::time::Instant;
 
 use crate::harness::{Int, World, eventually, increment, leader, shutdown_all, simulated, state_of, value, voter};

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_fleet::{Fleet, NodeInfo, NodeState};
+use raft_fleet::Fleet;
+use raft_fleet::info::{NodeInfo, NodeState};
 
 use crate::harness::{
     Int, crash, eventually, increment, leader, members, places, real, shutdown_all, simulated, start, value, voter,

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_fleet::batched_comm::test_net::Link;
-use raft_fleet::{Fleet, GroupError, GroupState};
+use raft_fleet::info::GroupState;
+use raft_fleet::{Fleet, GroupError};
 use tokio::time::Instant;
 
 use crate::harness::{

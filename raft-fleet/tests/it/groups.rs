@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_fleet::{Fleet, GroupError, GroupInfo, GroupState};
+use raft_fleet::info::{GroupInfo, GroupState};
+use raft_fleet::{Fleet, GroupError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

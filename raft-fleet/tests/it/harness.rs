@@ -1,7 +1,8 @@
 //! The value that most tests replicate, the worlds that know this value, and helpers that inspect groups.
 
+use raft_fleet::info::{GroupInfo, NodeState};
 use raft_fleet::rafted_value::{ReplicaId, Value, messages};
-use raft_fleet::{Fleet, FleetBuilder, FleetError, GroupInfo, NodeState};
+use raft_fleet::{Fleet, FleetBuilder, FleetError};
 pub use testkit::copy_directory;
 pub use testkit::fleet::{
     DEADLINE, WAIT, World, all_ready, crash, eventually, shutdown_all, start, start_each, within,

@@ -42,7 +42,7 @@ async fn a_watch_of_a_group_is_a_stream_that_lets_the_group_hibernate() {
     for expected in 0..3 {
         assert_eq!(within("the count", counts.next()).await, Some(Ok(expected)));
         assert!(timeout(Duration::from_secs(40), counts.next()).await.is_err());
-        assert_eq!(crate::harness::info(&fleets[0], "g").unwrap().state, raft_fleet::GroupState::Hibernating);
+        assert_eq!(crate::harness::info(&fleets[0], "g").unwrap().state, raft_fleet::info::GroupState::Hibernating);
         increment(&fleets[1], "g").await;
         sleep(Duration::from_millis(10)).await;
     }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft_fleet::{Fleet, GroupError, GroupState};
+use raft_fleet::info::GroupState;
+use raft_fleet::{Fleet, GroupError};
 use tokio::time::Instant;
 
 use crate::harness::{

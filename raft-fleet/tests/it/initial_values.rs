@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use raft_fleet::info::{NodeInfo, NodeState};
+use raft_fleet::limits::MAX_INITIAL_VALUE_BYTES;
 use raft_fleet::rafted_value::{Value, messages};
-use raft_fleet::{Fleet, GroupError, MAX_INITIAL_VALUE_BYTES, NodeInfo, NodeState};
+use raft_fleet::{Fleet, GroupError};
 
 use crate::harness::{
     DEADLINE, World, all_ready, crash, eventually, info, leader, members, shutdown_all, simulated, start, voter, within,

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_fleet::{
-    AttributeError, Fleet, FleetEvent, MAX_ATTRIBUTES_BYTES, MAX_WORK_BEFORE_SHUTDOWN, NodeFailure, NodeList, NodeState,
-};
+use raft_fleet::info::{NodeList, NodeState};
+use raft_fleet::limits::{MAX_ATTRIBUTES_BYTES, MAX_WORK_BEFORE_SHUTDOWN};
+use raft_fleet::{AttributeError, Fleet, FleetEvent, NodeFailure};
 use tokio::time::Instant;
 
 use crate::harness::{Int, all_ready, crash, eventually, increment, shutdown_all, simulated, within};

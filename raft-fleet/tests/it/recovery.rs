@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use raft_fleet::disaster_recovery::{AbsenceReason, LeaderlessGroup, RecoveryOutcome, RecoveryPlan};
+use raft_fleet::info::GroupState;
 use raft_fleet::rafted_value::{Store, StoreConfig};
-use raft_fleet::{AbsenceReason, Fleet, FleetEvent, GroupState, LeaderlessGroup, RecoveryOutcome, RecoveryPlan};
+use raft_fleet::{Fleet, FleetEvent};
 
 use crate::harness::{
     Int, IntCommand, WAIT, World, crash, eventually, increment, leader, members, places, shutdown_all, simulated,
@@ -234,7 +236,7 @@ async fn a_plan_of_another_cluster_is_refused_and_a_whole_fleet_has_nothing_to_p
     assert!(plan.is_empty(), "{plan}");
     assert!(a[0].leaderless_groups().await.is_empty());
     assert_eq!(a[0].recover(&plan).await, Ok(Vec::new()));
-    assert!(matches!(b[0].recover(&plan).await, Err(raft_fleet::RecoverError::OtherCluster { .. })));
+    assert!(matches!(b[0].recover(&plan).await, Err(raft_fleet::disaster_recovery::RecoverError::OtherCluster { .. })));
     shutdown_all(a).await;
     shutdown_all(b).await;
 }

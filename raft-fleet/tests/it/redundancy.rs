@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use raft_fleet::{Fleet, FleetConfig, GroupReplicas, NodeError, ReplicaProblem};
+use raft_fleet::disaster_recovery::{GroupReplicas, ReplicaProblem};
+use raft_fleet::{Fleet, FleetConfig, NodeError};
 
 use crate::harness::{
-    DEADLINE, Int, WAIT, eventually, increment, members, places, shutdown_all, simulated, start, start_each, value,
-    within,
+    Int, WAIT, eventually, increment, members, places, shutdown_all, simulated, start, start_each, value, within,
 };
 
 const GROUPS: usize = 8;
@@ -56,15 +56,12 @@ async fn all_is_there(fleets: &[Fleet]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minimum_of_replicas_applies_after_the_release_and_can_be_lowered_again() {
+async fn a_minimum_of_replicas_applies_and_can_be_lowered_again() {
     let world = simulated(5, 5).on_disk();
     let config = |node| FleetConfig::builder().min_replicas(if node == 4 { 5 } else { 3 }).build().unwrap();
-    let mut fleets = start_each(0..5, &|node| world.builder(node).config(config(node)).as_if_upgraded()).await;
+    let mut fleets = start_each(0..5, &|node| world.builder(node).config(config(node))).await;
     fleets[0].add_group::<Int>("g", 3).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 0);
-    assert_eq!(places(&fleets[4], "g", 3).len(), 3, "older programs must compute the same places");
-
-    fleets[0].release_upgrade(DEADLINE).await.unwrap();
     assert_eq!(increment(&fleets[0], "g").await, 1);
     all_groups(&fleets[0], "two nodes may fail", |group| group.tolerated_failures() == 2).await;
     assert_eq!((fleets[0].groups()[0].replicas, fleets[0].requested_replicas("g")), (5, Some(3)));

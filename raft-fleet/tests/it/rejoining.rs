@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use raft_fleet::discovery::SeedFile;
+use raft_fleet::info::NodeState;
 use raft_fleet::rafted_value::Store;
-use raft_fleet::{FleetError, NodeFailure, NodeState, SeedFile};
+use raft_fleet::{FleetError, NodeFailure};
 
 use crate::harness::{
     Int, all_ready, copy_directory, eventually, increment, members, real, refused, shutdown_all, simulated, start,

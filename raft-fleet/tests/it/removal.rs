@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
-use raft_fleet::rafted_value::{Inspection, Value, messages};
-use raft_fleet::{Fleet, FleetBuilder, GroupError, NodeError, NodeState};
+use raft_fleet::info::NodeState;
+use raft_fleet::rafted_value::inspection::Inspection;
+use raft_fleet::rafted_value::{Value, messages};
+use raft_fleet::{Fleet, FleetBuilder, GroupError, NodeError};
 
 use crate::harness::{DEADLINE, World, crash, eventually, shutdown_all, simulated, start, start_each, within};
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, FleetBuilder, FleetError, SeedFile, SeedList};
+use raft_fleet::discovery::{SeedFile, SeedList};
+use raft_fleet::{Fleet, FleetBuilder, FleetError};
 use simple_dns::rdata::{A, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, QTYPE, ResourceRecord, TYPE};
 use tokio::net::UdpSocket;

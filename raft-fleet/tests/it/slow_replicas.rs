@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_fleet::{Fleet, NodeState};
+use raft_fleet::Fleet;
+use raft_fleet::info::NodeState;
 use rafted_value::{Context, Value, messages};
 
 use crate::harness::{DEADLINE, World, crash, eventually, leader, members, real, shutdown_all, state_of};

@@ -35,7 +35,7 @@ async fn a_new_cluster_writes_the_newest_forms_and_an_upgraded_one_after_a_while
     let fleets = upgraded(&world, 3, RELEASE_AFTER).await;
     let begin = tokio::time::Instant::now();
     eventually("the time of the release is set", || fleets[1].upgrade().releases_at).await;
-    assert_eq!(forms(&fleets[1]), Forms::FIRST);
+    assert_eq!(forms(&fleets[1]), Forms::OLDEST);
     all_have(&fleets, Forms::NEWEST).await;
     assert!(begin.elapsed() >= RELEASE_AFTER - Duration::from_secs(1), "{:?}", begin.elapsed());
     shutdown_all(fleets).await;
@@ -46,7 +46,7 @@ async fn a_new_cluster_writes_the_newest_forms_and_an_upgraded_one_after_a_while
 async fn a_hold_outlives_its_node_and_ends_on_request() {
     let world = simulated(3, 3).on_disk();
     let mut fleets = upgraded(&world, 3, RELEASE_AFTER).await;
-    assert_eq!(fleets[0].hold_upgrade(true, "until monday", DEADLINE).await, Ok(Forms::FIRST));
+    assert_eq!(fleets[0].hold_upgrade(true, "until monday", DEADLINE).await, Ok(Forms::OLDEST));
     eventually("all nodes know the hold", || fleets.iter().all(|fleet| fleet.upgrade().is_held)).await;
     // Restart the node that requested the hold. The other nodes also store the hold, so it stays in effect.
     within("shutdown", fleets.remove(0).shutdown()).await;
@@ -56,10 +56,10 @@ async fn a_hold_outlives_its_node_and_ends_on_request() {
     tokio::time::sleep(RELEASE_AFTER * 3).await;
     for fleet in &fleets {
         let upgrade = fleet.upgrade();
-        assert_eq!((upgrade.forms, upgrade.is_held, upgrade.note.as_str()), (Forms::FIRST, true, "until monday"));
+        assert_eq!((upgrade.forms, upgrade.is_held, upgrade.note.as_str()), (Forms::OLDEST, true, "until monday"));
         assert_eq!(fleet.release_upgrade(DEADLINE).await, Err(UpgradeRefused::Held));
     }
-    assert_eq!(fleets[2].hold_upgrade(false, "", DEADLINE).await, Ok(Forms::FIRST));
+    assert_eq!(fleets[2].hold_upgrade(false, "", DEADLINE).await, Ok(Forms::OLDEST));
     all_have(&fleets, Forms::NEWEST).await;
     shutdown_all(fleets).await;
 }
@@ -72,12 +72,12 @@ async fn a_node_that_does_not_answer_is_named_and_nothing_is_released() {
     eventually("n2 is unreachable", || fleets[0].upgrade().nodes.iter().any(|node| !node.answers)).await;
     let refused = fleets[0].release_upgrade(DEADLINE).await;
     assert_eq!(refused, Err(UpgradeRefused::Lagging { nodes: vec!["n2".into()] }));
-    assert_eq!(forms(&fleets[0]), Forms::FIRST);
+    assert_eq!(forms(&fleets[0]), Forms::OLDEST);
     shutdown_all(fleets).await;
 }
 
 /// Races a hold on one node against a release on another node. The hold returns the data formats that the cluster
-/// writes. If these are still the old ones (`Forms::FIRST`), the hold has won, and the cluster must keep them.
+/// writes. If these are still the old ones (`Forms::OLDEST`), the hold has won, and the cluster must keep them.
 async fn hold_and_release(times: usize) {
     let (mut held, mut released) = (0, 0);
     for run in 0..times {
@@ -97,8 +97,8 @@ async fn hold_and_release(times: usize) {
         let (hold, release) = tokio::join!(hold, release);
         tokio::time::sleep(Duration::from_secs(3)).await;
         match (hold, release) {
-            (Ok(Forms::FIRST), Err(UpgradeRefused::Held)) => {
-                assert!(fleets.iter().all(|fleet| forms(fleet) == Forms::FIRST), "run {run}");
+            (Ok(Forms::OLDEST), Err(UpgradeRefused::Held)) => {
+                assert!(fleets.iter().all(|fleet| forms(fleet) == Forms::OLDEST), "run {run}");
                 held += 1;
             }
             (Ok(Forms::NEWEST), Ok(())) => {

@@ -8,8 +8,8 @@ use crate::supervisor::scatter;
 
 /// How a group distributes its messages. You set this when you make the group.
 ///
-/// To define your own rule, see [`GroupBuilder::by_key`](crate::GroupBuilder::by_key) and
-/// [`GroupBuilder::choose`](crate::GroupBuilder::choose).
+/// To define your own rule, see [`GroupBuilder::by_key`](crate::requests::GroupBuilder::by_key) and
+/// [`GroupBuilder::choose`](crate::requests::GroupBuilder::choose).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Balance {

@@ -116,7 +116,7 @@ impl<W: Worker> Group<W> {
         self.0.until(LocalGroup::has_ended).await;
     }
 
-    /// Shuts the group down. Its members get up to [`SHUTDOWN_GRACE`](crate::SHUTDOWN_GRACE) to handle the messages in
+    /// Shuts the group down. Its members get up to [`SHUTDOWN_GRACE`](crate::limits::SHUTDOWN_GRACE) to handle the messages in
     /// their inboxes and to stop. Afterwards, the group's name can be used again.
     pub async fn shutdown(&self) {
         self.0.clone().end(config::SHUTDOWN_GRACE).await;

@@ -7,7 +7,6 @@
 #![cfg_attr(not(feature = "fleet"), allow(dead_code, reason = "some items are used only between nodes"))]
 
 // The modules are in dependency order: a module uses only modules that are declared below it.
-mod released;
 #[cfg(feature = "fleet")]
 mod remote;
 #[cfg(test)]
@@ -62,6 +61,8 @@ pub use crate::error::{AskError, NotHappened, TellError};
 pub use crate::group::Group;
 #[cfg(feature = "fleet")]
 pub use crate::registry::{MovableWorker, Nodes, Registry};
+#[doc(no_inline)]
+pub use crate::saving::MemoryStateStore;
 pub use crate::sizing::Size;
 pub use crate::stop_reason::StopReason;
 pub use crate::supervisor::{Restart, Strategy, When};
@@ -69,15 +70,13 @@ pub use crate::worker::core::{Ref, WorkerContext};
 pub use crate::worker::inbox::{Inbox, Received, ReplyTo};
 pub use crate::worker::{Failure, Handoff, Origin, Worker};
 pub use crate::workers::Workers;
+#[cfg(feature = "fleet")]
+#[doc(no_inline)]
+pub use crate::{errors::NameError, monitoring::NameEvent};
 
 // For programs that monitor their threads.
 #[doc(hidden)]
 pub use crate::polls::observe_polls;
-
-// These items are documented in the public modules below. The hidden re-exports let programs also import them from the
-// crate root.
-#[doc(hidden)]
-pub use crate::{errors::*, limits::*, monitoring::*, released::*, requests::*, rules::*, saving::*};
 
 /// The request and builder types that this crate's methods return. Most of them start their work when they are awaited.
 pub mod requests {
@@ -102,8 +101,6 @@ pub mod errors {
     pub use crate::error::{GroupError, UnknownOutcome};
     #[cfg(feature = "fleet")]
     pub use crate::registry::{NameError, RegistryError};
-    #[doc(hidden)]
-    pub use crate::released::VaultError;
     #[cfg(feature = "fleet")]
     pub use crate::remote::builder::FleetWorkersError;
     pub use crate::state_store::StateStoreError;
@@ -121,9 +118,6 @@ pub mod monitoring {
 
 /// Stores for worker state that must survive a crash.
 pub mod saving {
-    #[doc(hidden)]
-    #[allow(deprecated, reason = "programs may use the former names")]
-    pub use crate::released::{MemoryVault, Vault, VaultFuture};
     pub use crate::state_store::{
         MAX_SAVED_BYTES, MAX_SAVED_KEY_BYTES, MemoryStateStore, Saved, StateStore, StateStoreFuture,
     };

@@ -77,7 +77,7 @@ impl<W: Worker> GroupBuilder<W> {
 
     /// Sets the restart policy: when a member is restarted, with what backoff, and how often. Example:
     /// `OnFailure.back_off(a..b).at_most(5, minute)`. By default, a member is always restarted, with
-    /// [`DEFAULT_BACK_OFF`](crate::DEFAULT_BACK_OFF). If you create the group through `Workers::together`, the policy
+    /// [`DEFAULT_BACK_OFF`](crate::limits::DEFAULT_BACK_OFF). If you create the group through `Workers::together`, the policy
     /// of [`Together::restart`] applies instead.
     pub fn restart(mut self, restart: impl Into<Restart>) -> Self {
         self.restart = restart.into();

@@ -205,7 +205,7 @@ pub struct Attach<M: Send + 'static, R: Send + 'static> {
 impl<M: Send + 'static, R: Send + 'static> Attach<M, R> {
     /// Takes the name even if another worker has it, on any node. That worker is first ended with
     /// [`StopReason::Replaced`](crate::StopReason::Replaced). If the old worker does not end within
-    /// [`DEFAULT_GRACE`](crate::DEFAULT_GRACE), its inbox is closed.
+    /// [`DEFAULT_GRACE`](crate::limits::DEFAULT_GRACE), its inbox is closed.
     ///
     /// Use this, for example, when a device reconnects. The device's name may still belong to the task that served the
     /// old, dead connection.

@@ -77,7 +77,7 @@ pub trait Worker: Sized + Send + 'static {
     /// Close any exclusive resource here, such as a locked file, so that the successor can open it. Open such a
     /// resource in `run`, not in `start`, because only `run` is called again if the move fails.
     ///
-    /// If the call takes longer than [`HANDOFF_TIMEOUT`](crate::HANDOFF_TIMEOUT), its future is dropped at the current
+    /// If the call takes longer than [`HANDOFF_TIMEOUT`](crate::limits::HANDOFF_TIMEOUT), its future is dropped at the current
     /// `await`. The worker then stays on its node, and `run` is called again. But if the node is about to leave the
     /// cluster, the worker moves anyway, as with [`Handoff::Restart`].
     fn begin_handoff(&mut self) -> impl Future<Output = Handoff<Self::State>> + Send {

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use raft_fleet::{awaits_first_release, released_forms};
 use rafted_value::blocks::{BlockReader, BlockWriter, FileError, Format, Sink, Source};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
@@ -25,7 +24,6 @@ use self::error::BackupError;
 use super::checkpoint::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, Selection};
 use super::{Kv, refusal_error};
 use crate::error::{KvError, check_name};
-use crate::forms::{CHECKPOINT_FORMS, IMPORT_FORMS};
 use crate::keyed_value::KeyedValue;
 use crate::keyspaces::drafts::{draft_name, final_name};
 use crate::keyspaces::{KeyspacesCommand, KeyspacesReply};
@@ -80,7 +78,6 @@ impl Kv {
     fn export<'a>(&'a self, name: &'a str, out: Sink<'a>) -> BoxFuture<'a, Counted> {
         async move {
             retry(|| self.find(name)).await?;
-            self.require_forms(CHECKPOINT_FORMS).await?;
             let only = Selection::Only(name.to_owned());
             let checkpoint = retry(|| self.copy_shards(only.clone())).await?;
             let (kv, (running, mut ended)) = (self.clone(), oneshot::channel::<()>());
@@ -170,7 +167,7 @@ impl Kv {
         if all.iter().any(|keyspace| keyspace.name == name) {
             return Err(BackupError::AlreadyExists(name.to_owned()));
         }
-        self.require_forms(IMPORT_FORMS).await
+        Ok(())
     }
 
     /// Writes the remaining pages to the draft, and then renames it.
@@ -205,20 +202,6 @@ impl Kv {
             Err(KvError::KeyspaceNotFound { .. }) => {}
             Err(error) => tracing::warn!(keyspace = draft, %error, "an import may have left this keyspace: delete it"),
         }
-    }
-
-    /// Fails unless the cluster writes these data formats. Waits for a new cluster, which is about to release them.
-    async fn require_forms(&self, forms: u32) -> Result<(), BackupError> {
-        let limit = TimeLimit::new(STEP_TIMEOUT);
-        while self.fleet.written_forms() < forms {
-            let nodes = self.fleet.nodes();
-            let is_coming = awaits_first_release(&nodes) || released_forms(&nodes) >= forms;
-            if !is_coming || limit.is_over() {
-                return Err(BackupError::UpgradePending);
-            }
-            limit.pause(RETRY_PAUSE).await;
-        }
-        Ok(())
     }
 }
 

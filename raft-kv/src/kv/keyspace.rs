@@ -3,6 +3,7 @@
 mod restoring;
 mod at_checkpoint;
 mod histories;
+mod idempotency_key;
 mod searching;
 mod many;
 mod watch;
@@ -16,8 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use rafted_value::{CommandError, LogTime, NotHappened, UnknownOutcome, awaited};
+use rafted_value::error::{NotHappened, UnknownOutcome};
+use rafted_value::{CommandError, awaited};
 
+pub use self::idempotency_key::IdempotencyKey;
 pub use self::many::{PrefixCursor, Scan, ScanCursor};
 use self::sorted::Sorted;
 use crate::error::{KvError, check_client, check_key};
@@ -30,7 +33,7 @@ use crate::routing::dispatcher::{Dispatcher, MIN_TIME_FOR_RETRY, Reading, Target
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::shard::{
     KEPT_FOR, MAX_KEPT_FOR, MAX_KEYS_PER_REQUEST, MIN_KEPT_FOR, Once, Position, Precondition, Refused, Run, Shard,
-    ShardAnswer, ShardCommand, ShardQuery, ShardReply, TEXT, VersionedReply, in_users_versions,
+    ShardAnswer, ShardCommand, ShardQuery, ShardReply, VersionedReply, in_users_versions,
 };
 
 pub use self::searching::Hits;
@@ -187,28 +190,9 @@ impl<K: KeyedValue> Keyspace<K> {
         })
     }
 
-    /// Makes a key forget the requests that a client has numbered with [`CommandRequest::idempotency`]. Call this when
-    /// the client will not send any of these requests again.
-    ///
-    /// A retry may still be in the network. If it arrived after the key has forgotten the request, the request would
-    /// run a second time. So set `after` to a time by which all retries must have arrived. The shard compares `after`
-    /// with its log time, the clock of its Raft group. If `after` has not passed yet, the call does nothing.
-    pub fn forget_client(&self, key: &str, client: &str, after: LogTime) -> Request<()> {
-        let (keyspace, key, client) = (self.clone(), key.to_owned(), client.to_owned());
-        Request::new(DEFAULT_TIMEOUT, async move |limit| {
-            check_key(&key)?;
-            check_client(&client)?;
-            let command = ShardCommand::ForgetClient { key: key.clone(), client, after: after.as_millis() };
-            let read = unpack!(ShardReply::Forgot(_) => ());
-            let account = Some(K::account(&key).unwrap_or_default());
-            keyspace.dispatcher.command::<Shard<K>, _>(keyspace.target(&key), account, &command, limit, read).await
-        })
-    }
-
     /// Returns how long to wait until a key has room to remember the request with this `client` and `serial`. A key
     /// remembers only a limited number of requests, and gets room when old records expire. The result assumes that no
-    /// other request takes the room first. It is `None` if the key already remembers this request. Fails if the shard's
-    /// leader runs an older program, one without version 3 of the cluster's data formats.
+    /// other request takes the room first. It is `None` if the key already remembers this request.
     #[doc(hidden)]
     pub fn time_until_room(&self, key: &str, client: &str, serial: u64) -> Request<Option<Duration>> {
         let (keyspace, key) = (self.clone(), key.to_owned());
@@ -479,33 +463,16 @@ impl<K: KeyedValue> CommandRequest<K> {
         self
     }
 
-    /// Gives the request a client name and a serial number, so that it runs only once even if another process sends it
-    /// again.
-    ///
-    /// A client can have up to 64 numbered requests in flight on one key, and they may arrive in any order.
-    /// `fingerprint` is a hash of the request (see [`fingerprint`](crate::fingerprint)). The shard uses it to detect
-    /// that a serial number is reused for a different request. The shard keeps the reply for 24 hours of log time, or
-    /// for the time set with [`CommandRequest::keep_for`].
+    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again. A retry gets
+    /// the first reply for 24 hours of log time, or for the time set with [`CommandRequest::keep_for`].
+    /// [`IdempotencyKey`] has the limits, and the other kinds of names.
     ///
     /// When a request is sent again, its error describes only the last attempt. Suppose that one attempt ends with
     /// [`KvError::Unknown`], and a later one with [`KvError::NotHappened`]. The command may then still have run, in the
     /// earlier attempt.
-    pub fn idempotency(mut self, client: &str, serial: u64, fingerprint: u64) -> Self {
-        self.run.once = Some(Once { client: client.to_owned(), serial, fingerprint });
+    pub fn run_once(mut self, key: impl Into<IdempotencyKey>) -> Self {
+        self.run.once = Some(key.into().0);
         self
-    }
-
-    /// Like [`CommandRequest::idempotency`], but identifies the request by a name, such as `order-4711`, instead of a
-    /// client name and a serial number. The name has 1 to
-    /// [`MAX_REQUEST_NAME_BYTES`](crate::limits::MAX_REQUEST_NAME_BYTES) visible ASCII characters.
-    pub fn idempotency_key(self, name: &str, fingerprint: u64) -> Self {
-        self.idempotency(&format!("{TEXT}{name}"), 0, fingerprint)
-    }
-
-    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within a day. A
-    /// retry gets the first reply. Unlike [`CommandRequest::idempotency_key`], this does not compare the commands.
-    pub fn run_once(self, key: &str) -> Self {
-        self.idempotency_key(key, 0)
     }
 
     /// Makes the request the next one in the sequence of `sender`, so that it runs once. `sequences.rs` has the
@@ -526,12 +493,7 @@ impl<K: KeyedValue> CommandRequest<K> {
 
     /// Sets for how long the key remembers a request that has a name or a serial number. The time is measured in log
     /// time, and can range from [`MIN_KEPT_FOR`](crate::limits::MIN_KEPT_FOR) to 90 days. The default is 24 hours. If
-    /// the request is sent again after that time, it runs again. A key remembers any number of request names. Before
-    /// version 5 of the cluster's data formats, it remembers a limited number of
-    /// [clients](crate::limits::MAX_CLIENTS_PER_KEY).
-    ///
-    /// Until the upgrade to version 4 of the cluster's data formats is released, a request with more than 24 hours is
-    /// refused.
+    /// the request is sent again after that time, it runs again. A key remembers any number of names.
     pub fn keep_for(mut self, keep: Duration) -> Self {
         self.keep = keep;
         self

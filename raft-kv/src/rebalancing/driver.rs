@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use rafted_value::{CommandError, NotHappened};
+use rafted_value::CommandError;
+use rafted_value::error::NotHappened;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 

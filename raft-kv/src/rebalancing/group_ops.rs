@@ -5,7 +5,8 @@
 //! each operation (`driver/crash_tests.rs`). Examples of such faults are a stopped node and a lost answer.
 
 use raft_fleet::GroupError;
-use rafted_value::{BoxFuture, CommandError, QueryError};
+use rafted_value::error::QueryError;
+use rafted_value::{BoxFuture, CommandError};
 
 use crate::keyspaces::{Keyspaces, KeyspacesCommand};
 use crate::shard::{ShardId, StepRefused};

@@ -8,10 +8,9 @@
 //! at that shard. New passes start in the meantime and skip that shard, so that all other shards can still be split and
 //! merged.
 //!
-//! The reporter also weighs the shards for the fleet, which balances them. Until an upgrade to forms 6 is released, it
-//! chooses the leaders of keyspaces with `Policy::by_load` itself.
+//! The reporter also weighs the shards for the fleet, which balances them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,14 +21,12 @@ use raft_fleet::{Fleet, Weight};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::blocking::{BeingRead, run_blocking};
-use crate::forms::LARGE_SHARDS_FORMS;
 use crate::hash::HashRange;
 use crate::keyspaces::node_demand::{NodeDemand, demands};
 use crate::keyspaces::shard_load::{AllowedMoves, ShardLoad};
 use crate::keyspaces::split_merge_plan::{Report, middle};
 use crate::keyspaces::{Keyspaces, KeyspacesCommand, MAX_REPORTS_AT_ONCE};
 use crate::policy::Policy;
-use crate::rebalancing::leader_spread::spread;
 use crate::routing::dispatcher::{Dispatcher, KEYSPACES_GROUP};
 use crate::routing::{Route, RouteShard};
 use crate::types::registry::{KeyedType, KeyedTypes};
@@ -86,15 +83,8 @@ impl LoadReporter {
 
     async fn report_loads(&self) {
         let (loads, mut passes) = (ShardLoads::default(), FuturesUnordered::new());
-        let mut spread_for = None;
         loop {
             sleep(SAMPLE_INTERVAL).await;
-            let nodes = self.fleet.watch_nodes().borrow().clone();
-            let revisions = Some((self.dispatcher.routing.revision(), nodes.revision));
-            if std::mem::replace(&mut spread_for, revisions) != revisions {
-                let reporter = self.clone();
-                run_blocking(move || reporter.spread_leaders(&nodes)).await;
-            }
             let (sampler, shared) = (self.clone(), loads.clone());
             passes.push(run_blocking(move || sampler.sample_all(&shared)));
             while let Ok(Some(found)) = timeout(SAMPLE_INTERVAL, passes.next()).await {
@@ -103,24 +93,6 @@ impl LoadReporter {
                 }
             }
         }
-    }
-
-    /// Chooses the leaders of the shards in all keyspaces that use `Policy::by_load`.
-    fn spread_leaders(&self, nodes: &NodeList) {
-        let eligible: Vec<_> = eligible_nodes(nodes).collect();
-        let mut leaders = BTreeMap::new();
-        for route in self.dispatcher.routing.all().iter().filter(|route| route.policy.follows_cluster()) {
-            // Sort new shards last, so that a new shard rarely changes the leaders of older shards.
-            let mut shards: Vec<&RouteShard> = route.shards.iter().collect();
-            shards.sort_by_key(|shard| shard.number);
-            let replicas = self.replicas(&route.policy);
-            let assigned_nodes =
-                |shard: &&RouteShard| raft_fleet::place(&shard.group, eligible.iter().copied(), replicas);
-            let assigned_nodes: Vec<_> = shards.iter().map(assigned_nodes).collect();
-            let led = shards.iter().zip(spread(&assigned_nodes));
-            leaders.extend(led.filter_map(|(shard, leader)| Some((shard.group.to_string(), leader?.to_owned()))));
-        }
-        self.fleet.prefer_leaders_until_balanced(leaders);
     }
 
     /// Returns how many replicas each shard gets. The cluster's minimum may raise the policy's number.
@@ -153,7 +125,7 @@ impl LoadReporter {
     /// Gives larger shards to keyspaces that have `Policy::by_load` of an earlier release, once their keys can go to
     /// the disk. Other policies stay, because the user may have chosen their numbers.
     async fn replace_former_defaults(&self) {
-        if self.fleet.written_forms() < LARGE_SHARDS_FORMS || self.fleet.store().table_stats().is_none() {
+        if self.fleet.store().table_stats().is_none() {
             return;
         }
         for route in self.dispatcher.routing.all().iter().filter(|route| route.policy.follows_cluster()) {

@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use rafted_value::{CommandError, NotHappened, QueryError};
+use rafted_value::CommandError;
+use rafted_value::error::{NotHappened, QueryError};
 
 use crate::keyspaces::move_state::{CopyAction, Ended, Move, MoveKind, MoveStep, next_copy};
 use crate::rebalancing::group_ops::{EffectError, GroupOps, add_group, remove_group};

@@ -100,7 +100,7 @@ fn the_logs_continue_from_the_snapshots_of_replicas_that_park_keys() {
 fn commands_and_snapshots_are_written_as_they_were() {
     for line in lines() {
         let written = match line.kind {
-            "command" => Shard::<Item>::downgrade_command(line.version, &read(&line.given)).unwrap(),
+            "command" => encode_to_vec(&Shard::<Item>::upgrade_command(line.version, &line.given).unwrap()).unwrap(),
             "snapshot" => encode_to_vec(&read::<Shard<Item>>(&line.given)).unwrap(),
             _ => continue,
         };

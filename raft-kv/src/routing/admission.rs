@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::{NotHappened, UnknownOutcome};
+use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 

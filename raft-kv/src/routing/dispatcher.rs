@@ -31,17 +31,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use rafted_value::error::{NotHappened, QueryError, UnknownOutcome};
+use rafted_value::limits::MAX_OPEN_SERIALS;
+use rafted_value::requests::RequestId;
 use rafted_value::versioned_types::wire::with_encoded;
 use rafted_value::{
-    BoxFuture, ClientSession, CommandError, GroupClient, LogTime, MAX_OPEN_SERIALS, NotHappened, QueryError, RequestId,
-    UnknownOutcome, Value, WireError, decode_answer, encode_query, reply_of, send_in_forms, send_query,
+    BoxFuture, ClientSession, CommandError, GroupClient, LogTime, Value, WireError, decode_answer, encode_query,
+    reply_of, send_in_forms, send_query,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, debug_span};
 
 use crate::error::KvError;
-use crate::forms::NODE_QUERY_FORMS;
 use crate::hash::KeyHash;
 use crate::keyspaces::{Keyspaces, KeyspacesAnswer, KeyspacesCommand, KeyspacesQuery, KeyspacesReply};
 use crate::routing::admission::{Admission, Permit};
@@ -91,7 +93,7 @@ async fn query_encoded(
     limit: TimeLimit,
 ) -> Vec<Result<Bytes, QueryError>> {
     let mut answers = Vec::with_capacity(queries.len());
-    if queries.len() > 1 && groups.forms() >= NODE_QUERY_FORMS {
+    if queries.len() > 1 {
         let mut together = groups.query_many(queries.clone(), limit.attempt_timeout() / 2).await.into_iter();
         queries.retain(|_| together.next().flatten().map(|answer| answers.push(Ok(answer))).is_none());
     }

@@ -153,21 +153,14 @@ impl Subscribers {
         }
     }
 
-    /// Makes the subscribers of a range unsure, and returns their number.
-    pub(crate) fn report_unsure(&self, range: HashRange) -> usize {
-        let mut count = 0;
+    /// Makes the subscribers of a range unsure.
+    fn report_unsure(&self, range: HashRange) {
         for mailbox in self.within(range) {
             mailbox.update(|news| {
                 news.error = None;
                 news.add_range(range);
             });
-            count += 1;
         }
-        count
-    }
-
-    pub(crate) fn has_prefixes(&self) -> bool {
-        !self.prefixes.is_empty()
     }
 
     pub(crate) fn report_error(&self, range: HashRange, error: KvError) {

@@ -22,7 +22,6 @@ use itertools::Itertools;
 use rafted_value::LogTime;
 
 use super::archive::Key;
-use super::change_clock::ChangeClock;
 use super::heap_size::{MAX_SMALL_BYTES, MEASURED_BYTES_PER_TICK, OutdatedSizes};
 use super::keys::{Keys, Record, Sizes};
 use super::load::RecentLoad;
@@ -52,7 +51,6 @@ pub(crate) struct Cells<K> {
     sizes: Sizes,
     /// The memory for the records of named requests.
     request_bytes: u64,
-    pub(super) clock: ChangeClock,
     pub(super) batches: Batches,
     pub(super) parked: ParkedTotals,
     pub(super) outdated: OutdatedSizes,
@@ -64,8 +62,6 @@ pub(crate) struct Cell<K> {
     pub(super) keys: Keys<K>,
     pub(super) requests: NamedRequests,
     recent_load: RecentLoad,
-    /// The index of the last command that changed the cell or its hash range (`change_clock.rs`).
-    pub(super) changed_at: u64,
 }
 
 /// The size and load of a cell.
@@ -233,14 +229,14 @@ impl<K: KeyedValue> Cells<K> {
     }
 
     /// Estimates the memory that parking could free.
-    pub(crate) fn movable_bytes(&self, with_work: bool) -> u64 {
-        self.sizes.movable_bytes(with_work)
+    pub(crate) fn movable_bytes(&self) -> u64 {
+        self.sizes.movable
     }
 
     /// Returns the first cell from `hash` on that has something to park. The search wraps around.
-    pub(crate) fn next_movable(&self, hash: u32, with_work: bool) -> Option<(u32, &Cell<K>)> {
+    pub(crate) fn next_movable(&self, hash: u32) -> Option<(u32, &Cell<K>)> {
         let mut cells = self.cells.range(hash..).chain(&self.cells).map(|(lower, cell)| (*lower, &**cell));
-        cells.find(|(_, cell)| cell.summary().sizes.movable_bytes(with_work) > 0)
+        cells.find(|(_, cell)| cell.summary().sizes.movable > 0)
     }
 
     /// Returns the part of [`Self::memory_bytes`] that the records of named requests need.
@@ -351,8 +347,6 @@ impl<K: KeyedValue> Cells<K> {
         self.remove_cell(lower);
         self.insert_cell(lower, below);
         self.insert_cell(at.0, above);
-        self.mark_changed(lower);
-        self.mark_changed(at.0);
     }
 
     /// Removes the cells of the range, and returns them.
@@ -463,18 +457,8 @@ impl<K: KeyedValue> Cells<K> {
         self.insert_cell(lower, cell);
     }
 
-    /// Marks the cell that covers `hash` as changed. If no cell covers it, marks all cells.
-    fn mark_changed(&mut self, hash: u32) {
-        let lower = self.cells.get_prev(&hash).map(|(lower, _)| *lower);
-        match lower.and_then(|lower| self.cells.get_mut(&lower)) {
-            Some(cell) => Arc::make_mut(cell).changed_at = self.clock.index(),
-            None => self.clock.mark_all(),
-        }
-    }
-
-    /// Prepares the addition or removal of a range: puts a cell boundary at each end, and marks all cells as changed.
+    /// Prepares the addition or removal of a range: puts a cell boundary at each end.
     fn cut_around(&mut self, range: HashRange) {
-        self.clock.mark_all();
         self.cut(range.lower());
         if let Some(next) = range.upper().0.checked_add(1) {
             self.cut(KeyHash(next));
@@ -516,7 +500,6 @@ impl<K: KeyedValue> Cells<K> {
         };
         let before = cell.summary();
         let result = change(cell);
-        cell.changed_at = self.clock.index();
         let after = cell.summary();
         let entries = cell.entries();
         if let Some(cell) = new {
@@ -525,8 +508,6 @@ impl<K: KeyedValue> Cells<K> {
         self.update_totals(lower, before, after);
         if entries == 0 {
             self.cells.remove(&lower);
-            // The previous cell now covers the hashes of the removed cell.
-            self.mark_changed(lower);
         } else if entries > MAX_CELL_ENTRIES
             // A cell cannot be divided if all its keys have the same hash. Trying again at every change would waste
             // time, so try when the cell first exceeds `MAX_CELL_ENTRIES`, and then only every `DIVISION_CHECKED_EVERY`
@@ -596,7 +577,6 @@ impl<K> Default for Cells<K> {
             parked: ParkedTotals::default(),
             outdated: OutdatedSizes::default(),
             request_bytes: 0,
-            clock: ChangeClock::default(),
             batches: Batches::default(),
         }
     }
@@ -604,11 +584,6 @@ impl<K> Default for Cells<K> {
 
 impl<K> Default for Cell<K> {
     fn default() -> Self {
-        Self {
-            keys: Keys::default(),
-            requests: NamedRequests::default(),
-            recent_load: RecentLoad::default(),
-            changed_at: 0,
-        }
+        Self { keys: Keys::default(), requests: NamedRequests::default(), recent_load: RecentLoad::default() }
     }
 }

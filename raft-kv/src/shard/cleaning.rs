@@ -9,9 +9,9 @@ use rafted_value::{Context, LogTime, Tidied};
 use super::Shard;
 use super::moves::{Phase, Tracker};
 use super::row_store::SWEPT_PER_TICK;
+use super::rules::EntryRules;
 use super::time_index::{CLEANED_AFTER, DELETED_AFTER, before};
-use super::version::{has_format, schema_in};
-use crate::forms::{PARKED_WORK_SINCE, RECEIPTS_SINCE, ROWS_SINCE};
+use super::version::schema_in;
 use crate::keyed_value::KeyedValue;
 
 /// One tick removes the expired records of at most this many keys. The same limit applies to the number of *pages*,
@@ -20,12 +20,12 @@ const FORGOTTEN_PER_TICK: usize = 1_000;
 
 impl<K: KeyedValue> Shard<K> {
     /// Whether the shard needs a `Tick` to measure values, or to remove garbage rows, expired checkpoints or requests.
-    pub(crate) fn needs_cleaning(&self, context: &Context<'_>, now: LogTime) -> bool {
+    pub(crate) fn needs_cleaning(&self, now: LogTime) -> bool {
         self.checkpoints.needs_cleaning(now)
             || !self.cells.outdated.is_empty()
             || self.has_rows_to_delete(CLEANED_AFTER, now)
             || self.keys().has_expired_clients(before(now, CLEANED_AFTER))
-            || (has_format(context, RECEIPTS_SINCE) && self.cells.has_expired_requests(before(now, CLEANED_AFTER)))
+            || self.cells.has_expired_requests(before(now, CLEANED_AFTER))
     }
 
     /// Does the housekeeping of one tick. Returns whether work is left.
@@ -41,7 +41,7 @@ impl<K: KeyedValue> Shard<K> {
             now,
             SWEPT_PER_TICK / 2,
         );
-        if has_format(context, RECEIPTS_SINCE) {
+        if EntryRules::of(context).has_receipts {
             self.cells.forget_idle(now, FORGOTTEN_PER_TICK);
         }
         self.cells.measure_outdated();
@@ -54,24 +54,18 @@ impl<K: KeyedValue> Shard<K> {
         if context.is_scrubbing() {
             return self.scrub(now);
         }
-        // An older program cannot read parked keys.
-        if !K::PARKS || !has_format(context, ROWS_SINCE) {
+        // Until receipts are rows, the results of old entries depend on the cells, so all replicas need the same ones.
+        let is_early = !self.receipts.is_in_use() && context.written_version().is_some();
+        if !K::PARKS || is_early {
             return tidied;
         }
         let (received, table, schema) = (self.incoming.cells_mut(), self.rows.table_mut(), schema_in::<K>(context));
-        let with_work = has_format(context, PARKED_WORK_SINCE);
-        let goal = (received.movable_bytes(with_work) + self.cells.movable_bytes(with_work)).saturating_sub(bytes);
+        let goal = (received.movable_bytes() + self.cells.movable_bytes()).saturating_sub(bytes);
         // No command uses received keys yet, so they go first.
-        if self.parking.on(received, table).park(
-            goal.saturating_sub(self.cells.movable_bytes(with_work)),
-            schema,
-            with_work,
-        ) && self.parking.on(&mut self.cells, table).park(
-            goal.saturating_sub(received.movable_bytes(with_work)),
-            schema,
-            with_work,
-        ) {
-            tidied.movable_bytes = received.movable_bytes(with_work) + self.cells.movable_bytes(with_work);
+        if self.parking.on(received, table).park(goal.saturating_sub(self.cells.movable_bytes()), schema)
+            && self.parking.on(&mut self.cells, table).park(goal.saturating_sub(received.movable_bytes()), schema)
+        {
+            tidied.movable_bytes = received.movable_bytes() + self.cells.movable_bytes();
         }
         // Parking makes the replicas' cells differ, so the leader's `Step::Sweep` may have left some behind.
         if self.discarded.unswept() > 0 && self.moves.served().is_ok() {

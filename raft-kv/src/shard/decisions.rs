@@ -35,8 +35,7 @@ use super::parking::Found;
 use super::plan::calls::{Call, LateResult, TIMEOUT_ID};
 use super::plan::{Inputs, Plan, Planned};
 use super::results::{self, Results};
-use super::version::{SCHEMA_MASK, format_of};
-use crate::forms::DECISIONS_SINCE;
+use super::version::SCHEMA_MASK;
 use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue};
 use crate::rows::batch::RowBatch;
 
@@ -148,7 +147,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
     }
 
     fn decides_in(&self, version: u32) -> bool {
-        format_of(version) >= DECISIONS_SINCE && version & SCHEMA_MASK >= K::DECIDES_SINCE
+        version & SCHEMA_MASK >= K::DECIDES_SINCE
     }
 }
 

@@ -14,8 +14,7 @@ use super::Shard;
 use super::histories::prefix_of;
 use super::moves::Tracker;
 use super::requests::receipts_prefix;
-use super::version::has_format;
-use crate::forms::{FULL_ERASURE_SINCE, KEPT_VALUES_SINCE, WINDOW_ROWS_SINCE};
+use super::rules::EntryRules;
 use crate::hash::KeyHash;
 use crate::history::layout::{cost_of, is_history, key_id_of, version_of};
 use crate::keyed_value::KeyedValue;
@@ -54,24 +53,24 @@ impl<'a> Progress<'a> {
 impl<K: KeyedValue> Shard<K> {
     /// `first_kept` is the version of the change, if it leaves the key a value.
     pub(super) fn begin_erasure(&mut self, context: &Context<'_>, hash: KeyHash, key: &str, first_kept: Option<u64>) {
-        let (now, is_full) = (context.log_time(), has_format(context, FULL_ERASURE_SINCE));
-        let first_kept = first_kept.filter(|_| has_format(context, KEPT_VALUES_SINCE));
+        let (now, rules) = (context.log_time(), EntryRules::of(context));
+        let first_kept = first_kept.filter(|_| rules.erasures_spare_values);
         self.parker().wake_clients(hash, key);
         let mut requests = self.requests(now);
         requests.replace_pages(hash, key);
         match first_kept {
             Some(_) => requests.move_windows_to_rows(hash, key),
-            None => requests.replace_windows(hash, key, is_full),
+            None => requests.replace_windows(hash, key, rules.erases_fully),
         }
         let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
         self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&Progress { first_kept, position: &[] }.to_bytes()));
-        if is_full {
+        if rules.erases_fully {
             self.rows.drop_staged(&mut tracker, hash);
         }
     }
 
     pub(super) fn hides_deleted_keys(context: &Context<'_>) -> bool {
-        K::EXTENSION.hides_deleted_keys && has_format(context, WINDOW_ROWS_SINCE)
+        K::EXTENSION.hides_deleted_keys && EntryRules::of(context).hides_deleted_keys
     }
 
     /// Removes the text of a key without a value from its records of requests, if its type asks for that. The caller

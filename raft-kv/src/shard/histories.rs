@@ -15,9 +15,8 @@ pub(super) use self::reading::changed_keys;
 pub(super) use self::usage::usage;
 use super::moves::{Ownership, Phase, Tracker};
 use super::row_store::RowStore;
+use super::rules::EntryRules;
 use super::time_index::{DELETED_AFTER, before};
-use super::version::has_format;
-use crate::forms::HISTORY_INDEX_SINCE;
 use crate::hash::KeyHash;
 use crate::history::layout::{
     self, FIXED_BYTES, GARBAGE_PART, PART_BYTES, age_of, age_start, group_of, part_of, row_of_age, version_of,
@@ -219,7 +218,7 @@ impl Histories {
 
     /// Adds a row that does not exist yet.
     fn add<K: KeyedValue>(&mut self, context: &Context<'_>, table: &mut Table, row: &[u8], value: &[u8]) {
-        if self.indexed_after.is_none() && has_format(context, HISTORY_INDEX_SINCE) {
+        if self.indexed_after.is_none() && EntryRules::of(context).indexes_histories {
             let newest =
                 self.groups.iter().filter_map(|(group, totals)| by_age(table, *group, totals.oldest).next_back());
             self.indexed_after = Some(newest.map(|known| version_of(&known.row)).max().unwrap_or(0));

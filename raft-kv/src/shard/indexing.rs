@@ -14,8 +14,6 @@ use super::archive::Key;
 use super::indexes::{Deleted, IndexReader, Member, WALKED};
 use super::message::{Reply, ShardReply};
 use super::moves::{Moved, Phase, Tracker};
-use super::version::has_format;
-use crate::forms::INDEXES_SINCE;
 use crate::hash::{HashRange, KeyHash};
 use crate::index::{IndexGroup, KeyTerms, TermChange};
 use crate::keyed_value::KeyedValue;
@@ -46,7 +44,7 @@ impl<K: KeyedValue> Shard<K> {
     ) {
         let terms = match change {
             TermChange::Same if had_value && has_value => return,
-            TermChange::Set(terms) if has_value && has_format(context, INDEXES_SINCE) => terms.checked(),
+            TermChange::Set(terms) if has_value => terms.checked(),
             _ => None,
         };
         if terms.is_none() && !self.indexes.covers::<K>(key) {

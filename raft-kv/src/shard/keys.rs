@@ -34,20 +34,13 @@ pub(crate) struct Sizes {
     pub(super) memory: u64,
     /// The memory that parking could free.
     pub(super) movable: u64,
-    /// The further memory that parking keys with work could free.
-    pub(super) working: u64,
 }
 
 impl Sizes {
-    pub(super) fn movable_bytes(self, with_work: bool) -> u64 {
-        self.movable + if with_work { self.working } else { 0 }
-    }
-
     pub(super) fn replace(&mut self, old: Self, new: Self) {
         self.data = self.data.saturating_sub(old.data).saturating_add(new.data);
         self.memory = self.memory.saturating_sub(old.memory).saturating_add(new.memory);
         self.movable = self.movable - old.movable + new.movable;
-        self.working = self.working - old.working + new.working;
     }
 }
 
@@ -117,22 +110,15 @@ impl<K: KeyedValue> Record<K> {
     }
 
     /// The memory that parking would free; 0 if the key must stay in its cell.
-    pub(super) fn movable_bytes(&self, with_work: bool) -> u64 {
-        self.sizes().movable_bytes(with_work)
+    pub(super) fn movable_bytes(&self) -> u64 {
+        self.sizes().movable
     }
 
     fn sizes(&self) -> Sizes {
         let (data, memory) = (self.weight(), self.bytes().saturating_add(OVERHEAD_BYTES_PER_KEY));
-        let mut sizes = Sizes { data, memory, movable: 0, working: 0 };
-        if K::PARKS && data <= MAX_PARKED_WEIGHT {
-            let freed = memory + size_of::<K>() as u64;
-            if !(K::EXTENSION.stays_in_memory)(&self.value) {
-                sizes.movable = freed;
-            } else if (K::EXTENSION.parks_with_work)(&self.value) {
-                sizes.working = freed;
-            }
-        }
-        sizes
+        let can_leave = || !(K::EXTENSION.stays_in_memory)(&self.value) || (K::EXTENSION.parks_with_work)(&self.value);
+        let is_movable = K::PARKS && data <= MAX_PARKED_WEIGHT && can_leave();
+        Sizes { data, memory, movable: if is_movable { memory + size_of::<K>() as u64 } else { 0 } }
     }
 
     /// The size including the key's rows.

@@ -14,7 +14,6 @@
 use std::collections::BTreeMap;
 
 use super::backup_messages::{Import, Imported, SaveCursor, SavedPage, VersionPage, VersionScan};
-use super::change_clock::ReadAt;
 use super::history_messages::{HistoryAnswer, HistoryQuery, KeepHistory};
 use super::moves::{Cursor, Destination, Moved, Phase, Step, StepRefused};
 use super::search_messages::{IndexAnswer, IndexQuery, KeyAnswer};
@@ -436,10 +435,9 @@ rafted_value::messages! {
         PrefixPage(Box<PrefixPage>),
         /// For each named request, whether it had already run when the checkpoint was taken.
         Remembered(Vec<Remembered>),
-        /// The answer to [`ShardQuery::ChangesSince`] if a cell has changed, or if the upper end of the shard's hash
-        /// range has changed.
+        /// The answer to [`ShardQuery::ChangesSince`].
         ChangedCells(Box<ChangedCells>),
-        /// The answer to [`ShardQuery::ChangesSince`] or [`ShardQuery::Follow`] if nothing has changed.
+        /// The answer to [`ShardQuery::Follow`] if nothing has changed.
         Unchanged,
         /// The answer to [`ShardQuery::Follow`].
         Journal(Box<JournalPage>),
@@ -552,11 +550,19 @@ rafted_value::messages! {
     pub struct ChangesSince {
         pub(crate) prefix: String,
         pub(crate) range: HashRange,
-        /// When the caller last read the range. With `None`, all cells count as changed.
+        /// Always `None`.
         pub(crate) since: Option<ReadAt>,
     }
 
-    /// One page of the cells that have changed, in the order of their hashes.
+    /// No reader uses this value. It only keeps the layout of two messages as the previous release expects it.
+    #[derive(Default)]
+    pub struct ReadAt {
+        shard: u64,
+        term: Option<u64>,
+        index: u64,
+    }
+
+    /// One page of cells, in the order of their hashes.
     pub struct ChangedCells {
         /// For each cell, its hash range and all its keys that begin with the prefix. Each key comes with its version.
         pub(crate) ranges: Vec<(HashRange, Vec<(String, u64)>)>,

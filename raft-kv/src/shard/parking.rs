@@ -109,13 +109,14 @@ impl Parking {
 
 impl<K: KeyedValue> Parker<'_, K> {
     /// Parks keys until at most `goal` bytes could still be freed. Returns `false` if a key cannot be encoded with this
-    /// `schema`. `with_work` says whether the format allows parked keys with work.
-    pub(super) fn park(&mut self, goal: u64, schema: u32, with_work: bool) -> bool {
-        while self.cells.movable_bytes(with_work) > goal {
-            let Some(oldest) = self.oldest_of_next_cell(with_work) else { return false };
-            if oldest.iter().any(|key| {
-                self.cells.movable_bytes(with_work) > goal && self.park_key(key, (schema, false), with_work).is_none()
-            }) {
+    /// `schema`.
+    pub(super) fn park(&mut self, goal: u64, schema: u32) -> bool {
+        while self.cells.movable_bytes() > goal {
+            let Some(oldest) = self.oldest_of_next_cell() else { return false };
+            if oldest
+                .iter()
+                .any(|key| self.cells.movable_bytes() > goal && self.park_key(key, (schema, false)).is_none())
+            {
                 return false;
             }
         }
@@ -146,10 +147,12 @@ impl<K: KeyedValue> Parker<'_, K> {
         }
     }
 
-    /// Parks one key in the current version of its type, unless it must stay in its cell. `is_new` saves a lookup if
-    /// the key has just got its first value.
+    /// Parks one key in the current version of its type, unless it has work. `is_new` saves a lookup if the key has
+    /// just got its first value.
     pub(super) fn park_restored(&mut self, key: &str, is_new: bool) {
-        self.park_key(&Key::new(key), (K::VERSION, is_new), false);
+        if self.cells.record_of(key).is_none_or(|record| !(K::EXTENSION.stays_in_memory)(&record.value)) {
+            self.park_key(&Key::new(key), (K::VERSION, is_new));
+        }
     }
 
     /// Moves the clients of a key back to its cell, if they are parked.
@@ -219,23 +222,22 @@ impl<K: KeyedValue> Parker<'_, K> {
     }
 
     /// Visits a cell, and returns the keys to park.
-    fn oldest_of_next_cell(&mut self, with_work: bool) -> Option<Vec<Key>> {
-        let (lower, cell) = self.cells.next_movable(self.state.hand, with_work)?;
+    fn oldest_of_next_cell(&mut self) -> Option<Vec<Key>> {
+        let (lower, cell) = self.cells.next_movable(self.state.hand)?;
         self.state.hand = lower.wrapping_add(1);
-        let movable = cell.keys.entries().filter(|(_, record)| record.movable_bytes(with_work) > 0);
+        let movable = cell.keys.entries().filter(|(_, record)| record.movable_bytes() > 0);
         let mut by_age: Vec<(u64, &Key)> = movable.map(|(key, record)| (record.version, key)).collect();
         // Clients follow their key. If the key cannot be parked, they count as the oldest.
-        let is_alone =
-            |key: &&Key| cell.keys.get(key.as_str()).is_none_or(|record| record.movable_bytes(with_work) == 0);
+        let is_alone = |key: &&Key| cell.keys.get(key.as_str()).is_none_or(|record| record.movable_bytes() == 0);
         by_age.extend(cell.requests.clients.entries().map(|(key, _)| key).filter(is_alone).map(|key| (0, key)));
         by_age.sort_unstable_by_key(|(version, _)| *version);
         by_age.truncate(by_age.len().div_ceil(PARKED_SHARE));
         Some(by_age.into_iter().map(|(_, key)| key.clone()).collect())
     }
 
-    fn park_key(&mut self, shared: &Key, how: (u32, bool), with_work: bool) -> Option<()> {
+    fn park_key(&mut self, shared: &Key, how: (u32, bool)) -> Option<()> {
         let (key, hash) = (shared.as_str(), KeyHash::of(shared.as_str()));
-        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes(with_work) > 0) {
+        if let Some(record) = self.cells.get(hash, key).filter(|record| record.movable_bytes() > 0) {
             let summary = layout::store(self.table, (hash, key), record, how)?;
             self.count((hash, key), &summary, 1);
             self.cells.remove(key);

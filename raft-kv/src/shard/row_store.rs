@@ -14,8 +14,7 @@ use rafted_value::{Context, LogTime, Table};
 use super::message::StagedRows;
 use super::moves::{Ownership, Tracker};
 use super::requests::{Slot, is_receipt};
-use super::version::has_format;
-use crate::forms::CHECKED_ROWS_SINCE;
+use super::rules::EntryRules;
 use crate::hash::{HashRange, KeyHash};
 use crate::history::layout::{cost_of, is_history, part_of};
 use crate::index::layout::{derived_rows, is_terms};
@@ -199,7 +198,7 @@ impl RowStore {
         next: &Next<K>,
     ) {
         let Next::Set(next) = next else { return };
-        let is_checked = !K::EXTENSION.is_built_in && has_format(context, CHECKED_ROWS_SINCE);
+        let is_checked = !K::EXTENSION.is_built_in && EntryRules::of(context).checks_rows;
         let Some(rows) = next.rows().filter(|_| is_checked) else { return };
         let (table, garbage) = (&self.table, &self.garbage_rows);
         let origin = Origin { context, hash, table, garbage };

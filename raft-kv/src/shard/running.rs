@@ -10,8 +10,8 @@ use super::message::{Precondition, Refused, Removed, Reply, Run, ShardReply, Sta
 use super::moves::{Moved, Tracker};
 use super::requests::{KeptReply, KeyRequests, Mark, Named, Position, RequestCells as _, RequestId, Rules, window_of};
 use super::results::{Results, or_stop, read_outcome, read_reply};
-use super::version::{has_format, schema_in};
-use crate::forms::FULL_ERASURE_SINCE;
+use super::rules::EntryRules;
+use super::version::schema_in;
 use crate::hash::KeyHash;
 use crate::history::{first_version_after, time_of_version};
 use crate::keyed_value::{KeyedValue, Outcome};
@@ -165,7 +165,7 @@ impl<K: KeyedValue> Shard<K> {
             if let Some((_, key)) = window {
                 self.parker().wake_clients(hash, key);
             }
-            self.requests(now).restore(entry, value.unwrap_or_default(), has_format(context, FULL_ERASURE_SINCE));
+            self.requests(now).restore(entry, value.unwrap_or_default(), EntryRules::of(context).erases_fully);
             if let Some((_, key)) = window {
                 self.hide_if_deleted(context, hash, key);
             }

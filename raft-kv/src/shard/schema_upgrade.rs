@@ -4,15 +4,9 @@
 use rafted_value::{UpgradeError, decode, encode};
 
 use super::message::{Chunk, DueKey, Run, ShardCommand};
-use super::moves::Cursor;
 use super::version::{declared, format_of, join, reads_schema, schema_of, unknown};
-use crate::forms::{
-    BLOCKS_SINCE, CHECKPOINTS_SINCE, FIRST_FORMAT, FORMAT, HISTORY_SINCE, IMPORT_SINCE, INDEXES_SINCE,
-    RECEIPT_ROWS_SINCE, ROWS_SINCE,
-};
-use crate::index::layout::belongs_to_indexes;
+use crate::forms::{FORMAT, OLDEST_FORMAT};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
-use crate::rows::batch::RowBatch;
 
 /// Implements `Value::upgrade_command`.
 pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<ShardCommand<K::Command>, UpgradeError> {
@@ -37,28 +31,7 @@ pub(super) fn upgrade<K: KeyedValue>(version: u32, bytes: &[u8]) -> Result<Shard
 
 /// Implements `Value::downgrade_command`.
 pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::Command>) -> Option<Vec<u8>> {
-    let oldest_format = match command {
-        ShardCommand::Run(Run { once: Some(once), .. }) => once.oldest_format(),
-        ShardCommand::Pause { .. } | ShardCommand::Resume { .. } => CHECKPOINTS_SINCE,
-        ShardCommand::Install(chunk) if chunk.is_block() => BLOCKS_SINCE,
-        ShardCommand::Install(chunk) if has_index_rows(chunk) => INDEXES_SINCE,
-        ShardCommand::StageRows(_) | ShardCommand::Install(Chunk { to: Cursor::Rows(_), .. }) => ROWS_SINCE,
-        ShardCommand::RestoreRequests(_) => RECEIPT_ROWS_SINCE,
-        ShardCommand::KeepHistory(_) => HISTORY_SINCE,
-        ShardCommand::Import(_) => IMPORT_SINCE,
-        ShardCommand::IndexGroup(_) | ShardCommand::SetTerms(_) => INDEXES_SINCE,
-        _ => FIRST_FORMAT,
-    };
-    let schema = schema_of(version).filter(|_| format_of(version) >= oldest_format)?;
-    let mut copy = None;
-    // In the first format, a key always keeps a client's records for a day. So remove the retention time.
-    if format_of(version) == FIRST_FORMAT && matches!(command, ShardCommand::Run(Run { once: Some(_), .. })) {
-        // Copy the command by encoding and decoding it, because the user's command type need not be `Clone`.
-        if let ShardCommand::Run(Run { once: Some(once), .. }) = copy.insert(decode(&encode(command).ok()?).ok()?) {
-            once.take_retention();
-        }
-    }
-    let command = copy.as_ref().unwrap_or(command);
+    let schema = schema_of(version).filter(|_| format_of(version) >= OLDEST_FORMAT)?;
     if schema == K::VERSION {
         return encode(command).ok().map(|bytes| bytes.to_vec());
     }
@@ -85,10 +58,6 @@ pub(super) fn downgrade<K: KeyedValue>(version: u32, command: &ShardCommand<K::C
         Some(part) => part.write(schema, command).ok(),
         None => K::older(schema, WriteCommand { command }),
     }
-}
-
-fn has_index_rows(chunk: &Chunk) -> bool {
-    matches!(chunk.from, Cursor::Rows(_)) && RowBatch(chunk.keys.clone()).iter().any(|(row, _)| belongs_to_indexes(row))
 }
 
 /// Decodes a command in an older format, and upgrades it.

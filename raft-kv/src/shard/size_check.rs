@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use rafted_value::versioned_types::{ConversionError, Detail, describe};
 use rafted_value::{Context, encode};
 
-use super::version::{declared, has_format, oldest_declared, schema_in};
-use crate::forms::CHECKED_SIZES_SINCE;
+use super::rules::EntryRules;
+use super::version::{declared, oldest_declared, schema_in};
 use crate::keyed_value::{KeyedValue, Next};
 
 #[derive(Debug, Clone, Default)]
@@ -27,7 +27,7 @@ impl SizeCheck {
     /// Panics if the next value cannot be stored. Like a panic in the value's own code, this fails only one command.
     pub(super) fn assert_storable<K: KeyedValue>(&self, context: &Context<'_>, next: &Next<K>) {
         let Next::Set(value) = next else { return };
-        let is_checked = !K::EXTENSION.is_built_in && has_format(context, CHECKED_SIZES_SINCE);
+        let is_checked = !K::EXTENSION.is_built_in && EntryRules::of(context).checks_sizes;
         if !is_checked || !*self.has_sizes.get_or_init(Self::has_sizes::<K>) {
             return;
         }

@@ -5,9 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rafted_value::{Context, LogTime, Value, decode, encode};
 
 use super::heap_size::MEASURED_BYTES_PER_TICK;
-use super::version::join;
 use super::{Precondition, Run, Shard, ShardCommand, ShardId, ShardReply, Step};
-use crate::forms::CHECKED_ROWS_SINCE;
 use crate::{HashRange, KeyedValue, Outcome, Rows};
 
 rafted_value::messages! {
@@ -91,7 +89,7 @@ fn context() -> Context<'static> {
 fn strings_count_at_once_unless_the_value_was_large_and_then_after_a_tick() {
     let mut shard = serving();
     let state = |shard: &Shard<Folder>| {
-        (shard.stats().bytes - size_of::<Folder>() as u64 - 1, shard.needs_cleaning(&context(), LogTime::default()))
+        (shard.stats().bytes - size_of::<Folder>() as u64 - 1, shard.needs_cleaning(LogTime::default()))
     };
     for (bytes, counted) in [(80, 80), (100_000, 100_000), (200_000, 100_000), (16, 200_000), (0, 0)] {
         shard.command(run("a", Edit::Note(bytes)));
@@ -164,7 +162,7 @@ fn foreign_rows_fail_only_their_own_timeout_and_no_command_of_an_old_log() {
     let rows = put(&mut shard, "a", None, &[(1, 1)]);
     shard.command(run("b", Edit::Plan(rows.clone())));
     assert!(matches!(shard.command(TICK), ShardReply::Ticked(ticked) if ticked.failed == ["b"]));
-    let old = context().with_version(join(CHECKED_ROWS_SINCE - 1, 1));
+    let old = context().with_version(Shard::<Folder>::version_in(4));
     shard.command_in(&old, run("c", Edit::Put(Some(rows.clone()), Vec::new())));
     assert_eq!(shard.value("c").unwrap().rows, rows);
 }

@@ -1,10 +1,11 @@
 //! The version of a shard's commands and snapshots. Its upper bits are the shard's own *format* (`forms.rs`). Its lower
 //! bits are the *schema*: the version of the user's value type.
 
+use rafted_value::error::NotHappened;
 use rafted_value::versioned_types::Part;
-use rafted_value::{Context, NotHappened, UpgradeError};
+use rafted_value::{Context, UpgradeError};
 
-use crate::forms::{FIRST_FORMAT, FORMAT, KEEPS_COUNTERS_SINCE};
+use crate::forms::{FIRST_FORMAT, FORMAT};
 use crate::keyed_value::{KeyedValue, OlderForm, OlderForms};
 
 pub(super) const SCHEMA_BITS: u32 = 16;
@@ -15,11 +16,6 @@ pub(super) const SCHEMA_MASK: u32 = (1 << SCHEMA_BITS) - 1;
 /// results for its commands and timeouts.
 pub fn written_version(context: &Context<'_>) -> u32 {
     context.written_version().unwrap_or(0) & SCHEMA_MASK
-}
-
-/// Whether the current command may call `Rows::keep_counters`. Replicas with an older program would not do that.
-pub fn keeps_counters(context: &Context<'_>) -> bool {
-    has_format(context, KEEPS_COUNTERS_SINCE)
 }
 
 pub(super) const fn join(format: u32, schema: u32) -> u32 {

@@ -5,7 +5,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use raft_fleet::LedReplica;
-use rafted_value::{Context, LogTime, NotHappened, encode_to_vec};
+use rafted_value::error::NotHappened;
+use rafted_value::{Context, LogTime, encode_to_vec};
 
 use crate::error::KvError;
 use crate::index::{IndexGroup, KeyTerms, in_batches};

@@ -220,22 +220,17 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         let now = shard.latest_log_time();
         // An unfinished import only cleans up. The hooks of its timeouts would act on data that may be discarded.
         if is_draft || shard.read(|_, context| (K::EXTENSION.holds_timeouts)(context))? {
-            let is_needed = shard.read(|shard, context| shard.needs_cleaning(context, now))?;
+            let is_needed = shard.read(|shard, _| shard.needs_cleaning(now))?;
             return is_needed.then(|| Box::pin(async move { drop(shard.propose_tick(0).await) }) as BoxFuture<()>);
         }
-        let is_due = shard.read(|shard, context| shard.due(now) > 0 || shard.needs_cleaning(context, now))?;
-        // After an upgrade, a shard switches to the newest format when it applies a command in that format. The switch
-        // should happen soon, for two reasons. In the old format, the leader does not compute the results of commands
-        // in advance (`K::DECIDES`). The shard also refuses new kinds of commands whenever one of its replicas is down.
-        //
-        // Clients may still run older programs, so they may never send a command in the newest format. But a `Tick`,
-        // the command that runs timeouts, comes from this node and has the newest format. So propose a `Tick` even if
-        // no timeout is due, as soon as the upgrade is *released*, which means that it can no longer be rolled back.
-        // Skip this `Tick` while an operator has put upgrades on *hold*, because a hold keeps the shard on its current
-        // format.
+        let is_due = shard.read(|shard, _| shard.due(now) > 0 || shard.needs_cleaning(now))?;
+        // After an upgrade, a shard switches to the newest format when it applies a command in that format. Until then,
+        // it refuses new kinds of commands whenever one of its replicas is down. Clients may still run the previous
+        // program, so they may never send such a command. But a `Tick`, the command that runs timeouts, comes from this
+        // node. So propose one even if no timeout is due, as soon as the upgrade is released and not on hold.
         let (schema, format) = (K::version_in(fleet.written_forms()), SHARD.at(fleet.written_forms()));
         // A value with attributes must switch, too, because its new fields are reset until then.
-        let switches = K::VERSIONS.is_some() || schema > K::version_in(Forms::FIRST);
+        let switches = K::VERSIONS.is_some() || schema > K::version_in(Forms::OLDEST);
         let is_behind = shard
             .read(|_, context| (switches && written_version(context) < schema) || !has_format(context, format))?
             && !fleet.upgrade().is_held;

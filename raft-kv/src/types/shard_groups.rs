@@ -4,9 +4,9 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use raft_fleet::{Fleet, GroupError};
-use rafted_value::{BoxFuture, CommandError, NotHappened, QueryError};
+use rafted_value::error::{NotHappened, QueryError};
+use rafted_value::{BoxFuture, CommandError};
 
-use crate::forms::LARGE_SHARDS_FORMS;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::shard::{
@@ -26,7 +26,7 @@ pub(crate) trait ShardGroups: Send + Sync {
     fn export(&self, group: String, part: ChunkRequest, timeout: Duration) -> BoxFuture<Result<Exported, QueryError>>;
     /// Returns the size, load and phase of a shard.
     fn stats(&self, group: String, timeout: Duration) -> BoxFuture<Result<ShardStats, QueryError>>;
-    /// Returns the estimated bytes of a shard below `at`, and from `at` on. Both are 0 while older programs may run.
+    /// Returns the estimated bytes of a shard below `at`, and from `at` on.
     fn weigh(&self, group: String, at: KeyHash, timeout: Duration) -> BoxFuture<Result<(u64, u64), QueryError>>;
     /// Pauses a shard, so that it copies its keys for the checkpoint `id`. A *checkpoint* is a copy of all shards at
     /// one moment. Returns the range that the shard serves; `None` if the shard serves nothing, or has not replied.
@@ -125,9 +125,6 @@ impl<K: KeyedValue> ShardGroups for FleetShards<K> {
     }
 
     fn weigh(&self, group: String, at: KeyHash, timeout: Duration) -> BoxFuture<Result<(u64, u64), QueryError>> {
-        if self.fleet.written_forms() < LARGE_SHARDS_FORMS {
-            return Box::pin(async { Ok((0, 0)) });
-        }
         let shard = self.fleet.group::<Shard<K>>(&group);
         Box::pin(async move {
             match shard.query(ShardQuery::Weigh(at)).timeout(timeout).await? {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use raft_kv::request::IdempotencyKey;
 use raft_kv::{BackupError, KeyedTypes, KeyedValue, Kv, KvError, Outcome, Policy, Rows};
 use rafted_value::{Context, FaultyDisk, StoreConfig};
 use tokio::fs::File;
@@ -263,8 +264,16 @@ async fn heavy_a_gigabyte_is_saved_and_restored_in_bounded_memory() {
 async fn saved_list(kv: &Kv) -> Vec<u8> {
     let mut file = Vec::new();
     kv.create_keyspace::<List>("lists", policy(1)).timeout(DEADLINE).await.unwrap();
-    lists(kv).command("a", ListCommand::Append(7)).idempotency("web", 1, 1).await.unwrap();
-    lists(kv).command("a", ListCommand::Append(8)).idempotency_key("order", 2).await.unwrap();
+    lists(kv)
+        .command("a", ListCommand::Append(7))
+        .run_once(IdempotencyKey::numbered("web", 1).with_fingerprint(1))
+        .await
+        .unwrap();
+    lists(kv)
+        .command("a", ListCommand::Append(8))
+        .run_once(IdempotencyKey::from("order").with_fingerprint(2))
+        .await
+        .unwrap();
     assert_eq!(kv.export_keyspace("lists", &mut file).await.unwrap(), 1);
     file
 }
@@ -315,8 +324,17 @@ async fn an_interrupted_import_shows_nothing_and_can_be_repeated() {
         }
     }
     // The retries of saved requests do not run again.
-    assert_eq!(copied.command("a", ListCommand::Append(7)).idempotency("web", 1, 1).await, Ok(1));
-    assert_eq!(copied.command("a", ListCommand::Append(8)).idempotency_key("order", 2).await, Ok(2));
+    assert_eq!(
+        copied
+            .command("a", ListCommand::Append(7))
+            .run_once(IdempotencyKey::numbered("web", 1).with_fingerprint(1))
+            .await,
+        Ok(1)
+    );
+    assert_eq!(
+        copied.command("a", ListCommand::Append(8)).run_once(IdempotencyKey::from("order").with_fingerprint(2)).await,
+        Ok(2)
+    );
     assert_eq!(copied.query("a", ()).await, Ok(vec![7, 8]));
     stop_all(nodes).await;
 }
@@ -429,15 +447,4 @@ async fn each_page_may_be_written_twice_over_existing_rows() {
     seen.dedup();
     assert_eq!(seen, [(2, 31), (1, 30)]);
     stop(kv).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_import_is_refused_while_the_cluster_can_return_to_an_older_release() {
-    let source = start_all(&simulated(1)).await.remove(0);
-    let file = saved_list(&source).await;
-    let target = start_all(&simulated(1).upgraded()).await.remove(0);
-    eventually("the node knows the formats", || target.fleet().written_forms() == 1).await;
-    assert!(matches!(target.import_keyspace::<List>("copy", &file[..]).await, Err(BackupError::UpgradePending)));
-    assert!(names(&target).await.is_empty());
-    stop_all(vec![source, target]).await;
 }

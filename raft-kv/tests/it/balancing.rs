@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use raft_fleet::GroupState;
+use raft_fleet::info::GroupState;
 use raft_kv::{KeyedTypes, KeyedValue, Kv, Outcome, Policy};
 use testkit::recorder::Recorded;
 use tokio::time::sleep;

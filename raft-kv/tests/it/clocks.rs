@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use raft_kv::request::IdempotencyKey;
 use raft_kv::{Kv, Policy, fingerprint};
 use tokio::time::sleep;
 
@@ -37,7 +38,12 @@ impl Writer {
                 let kv = &nodes[(key + item as usize) % nodes.len()];
                 let name = format!("k{key}");
                 let append = lists(kv).command(&name, ListCommand::Append(item)).timeout(ELECTION);
-                let appended = append.idempotency("writer", item.into(), fingerprint(&item.to_le_bytes())).await;
+                let appended = append
+                    .run_once(
+                        IdempotencyKey::numbered("writer", item.into())
+                            .with_fingerprint(fingerprint(&item.to_le_bytes())),
+                    )
+                    .await;
                 assert_eq!(appended, Ok(u64::from(item) + 1), "{what}, {name}");
             }
         }

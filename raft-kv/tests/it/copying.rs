@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raft_kv::request::VersionedReply;
 use raft_kv::{
     Cursor, Frozen, HashRange, KeyedValue, Once, Precondition, Run, Shard, ShardAnswer, ShardCommand, ShardId,
-    ShardQuery, ShardReply, Step, StepRefused, StepTaken, Transfer, VersionedReply,
+    ShardQuery, ShardReply, Step, StepRefused, StepTaken, Transfer,
 };
 use rafted_value::{Context, LogTime, Value};
 

@@ -8,7 +8,7 @@ use raft_kv::{
     Effect, Ended, HashRange, IndexGroup, KeyHash, KeyTerms, Keyspaces, KeyspacesCommand, Once, Policy, Precondition,
     Report, Run, Shard, ShardCommand, ShardId, Step, Term, Terms,
 };
-use rafted_value::{Context, Forms, LogTime, PieceWriter, Value, decode, encode};
+use rafted_value::{Context, Forms, LogTime, Value, decode, encode};
 
 use crate::values::{List, ListCommand};
 
@@ -71,7 +71,7 @@ fn a_command_has_these_bytes() {
 fn a_command_with_a_retention_time_has_these_bytes() {
     let ShardCommand::Run(ran) = run(77, ListCommand::Append(0xAABB_CCDD)) else { unreachable!() };
     let once = ran.once.clone().map(|once| once.kept_for(Duration::from_secs(300)));
-    let command = ShardCommand::Run(Run { once, ..ran.clone() });
+    let command = ShardCommand::Run(Run { once, ..ran });
     let bytes = encode(&command).unwrap();
     expect![[r#"
         61206b65 79206f66 20736f6d 65206c65 6e677468 01333030 30303001 636c6965
@@ -86,8 +86,6 @@ fn a_command_with_a_retention_time_has_these_bytes() {
     "#]]
     .assert_eq(&hex(&bytes));
     assert_eq!(decode::<ShardCommand<ListCommand>>(&bytes).unwrap(), command);
-    let older = Shard::<List>::downgrade_command(Shard::<List>::version_in(Forms::FIRST), &command);
-    assert_eq!(older.unwrap(), encode(&ShardCommand::Run(ran)).unwrap().to_vec());
 }
 
 #[test]
@@ -209,15 +207,6 @@ fn the_keyspaces_have_these_bytes() {
         c0fcffff 01000000
     "#]]
     .assert_eq(&hex(&encode(&keyspaces).unwrap()));
-    assert_eq!(as_first_released(&keyspaces), [encode(&keyspaces).unwrap().to_vec()]);
-}
-
-/// Returns the pieces of a snapshot in the format that every released program reads.
-fn as_first_released<V: Value>(value: &V) -> Vec<Vec<u8>> {
-    let mut pieces = Vec::new();
-    let version = V::version_in(Forms::FIRST);
-    assert!(value.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap(), "version {version}");
-    pieces
 }
 
 /// A program with a newer version keeps writing the previous release's formats until the upgrade is released (made
@@ -229,7 +218,6 @@ fn with_the_forms_of_a_release_its_versions_are_written() {
         assert_eq!(Shard::<List>::version_in(forms), shard, "forms {forms}");
     }
     assert_eq!(Shard::<List>::INNER_VERSION_BITS, 16, "the version of the values is in the lower 16 bits");
-    assert!(!as_first_released(&shard()).is_empty());
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raft_kv::request::IdempotencyKey;
 use raft_kv::{KeyEvent, KeyedHook, KeyedTypes, Policy, ShardId};
 
 use crate::harness::{DEADLINE, eventually, lists, simulated, start_with, stop_all, within};
@@ -62,7 +63,7 @@ async fn a_hook_is_called_for_every_key_with_its_values_before_and_after() {
     for key in 0..20 {
         let (key, node) = (format!("k{key}"), &nodes[key % 2]);
         let append = lists(node).command(&key, ListCommand::Append(1)).timeout(DEADLINE);
-        append.idempotency_key("order-4711", 1).await.unwrap();
+        append.run_once(IdempotencyKey::from("order-4711").with_fingerprint(1)).await.unwrap();
         wait_for_call(&format!("{key} Append(1) = 1: None -> Some(1)")).await;
     }
     keyspace.command("a", ListCommand::Until(Some(1))).await.unwrap();

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv::{KeyHash, Keyspace, KvError, Policy, ScanCursor};
+use raft_kv::request::ScanCursor;
+use raft_kv::{KeyHash, Keyspace, KvError, Policy};
 
 use crate::harness::{DEADLINE, lists, simulated, start_all, stop_all, within};
 use crate::values::{List, ListCommand};

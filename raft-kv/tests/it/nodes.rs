@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_fleet::GroupState;
-use raft_kv::{Kv, KvError, Page, Phase, Policy, Precondition, PutOutcome, ShardId};
+use raft_fleet::info::GroupState;
+use raft_kv::request::IdempotencyKey;
+use raft_kv::request::Page;
+use raft_kv::{Kv, KvError, Phase, Policy, Precondition, PutOutcome, ShardId};
 use tokio::time::Instant;
 
 use crate::harness::{DEADLINE, eventually, lists, real, shard_groups, simulated, start_all, stop, stop_all, within};
@@ -196,8 +198,18 @@ async fn conditions_names_and_ticks_hold_over_the_network() {
     nodes[0].create_keyspace::<List>("lists", policy(2)).timeout(DEADLINE).await.unwrap();
     let append = |node: usize, item| lists(&nodes[node]).command("k", ListCommand::Append(item));
 
-    let first = append(0, 1).require(Precondition::Absent).idempotency("c", 5, 1).versioned().await.unwrap();
-    let again = append(1, 1).require(Precondition::Absent).idempotency("c", 5, 1).versioned().await.unwrap();
+    let first = append(0, 1)
+        .require(Precondition::Absent)
+        .run_once(IdempotencyKey::numbered("c", 5).with_fingerprint(1))
+        .versioned()
+        .await
+        .unwrap();
+    let again = append(1, 1)
+        .require(Precondition::Absent)
+        .run_once(IdempotencyKey::numbered("c", 5).with_fingerprint(1))
+        .versioned()
+        .await
+        .unwrap();
     assert_eq!((again.reply, again.version, again.repeated), (first.reply, first.version, true));
     let found = KvError::PreconditionFailed { version: first.version };
     assert_eq!(append(2, 1).require(Precondition::Absent).await, Err(found));
@@ -307,14 +319,14 @@ async fn keys_outlive_a_restart_of_all_nodes() {
     nodes[0].create_keyspace::<List>("lists", policy(3)).timeout(DEADLINE).await.unwrap();
     for number in 0..20 {
         let append = lists(&nodes[1]).command(&format!("k{number}"), ListCommand::Append(number));
-        assert_eq!(append.idempotency("c", 1, 0).await, Ok(1));
+        assert_eq!(append.run_once(IdempotencyKey::numbered("c", 1)).await, Ok(1));
     }
     stop_all(nodes).await;
     let nodes = start_all(&world).await;
     for number in 0..20 {
         let (key, keyspace) = (format!("k{number}"), lists(&nodes[2]));
         assert_eq!(keyspace.query(&key, ()).timeout(DEADLINE).await.unwrap(), [number]);
-        let again = keyspace.command(&key, ListCommand::Append(number)).idempotency("c", 1, 0);
+        let again = keyspace.command(&key, ListCommand::Append(number)).run_once(IdempotencyKey::numbered("c", 1));
         assert!(again.versioned().await.unwrap().repeated, "{key}");
     }
     stop_all(nodes).await;

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raft_kv::request::VersionedReply;
 use raft_kv::{
     HashRange, KeyHash, Once, Precondition, Refused, Removed, Run, Shard, ShardAnswer, ShardCommand, ShardId,
-    ShardQuery, ShardReply, Step, StepTaken, Ticked, VersionedReply,
+    ShardQuery, ShardReply, Step, StepTaken, Ticked,
 };
 use rafted_value::{Context, LogTime, Value, decode, encode};
 use rand::rngs::StdRng;

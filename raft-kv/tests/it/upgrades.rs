@@ -5,14 +5,14 @@ mod deciding;
 
 use std::time::Duration;
 
+use raft_kv::request::VersionedReply;
 use raft_kv::{
     Chunk, Cursor, HashRange, KeyedTypes, KeyedValue, Kv, KvError, OlderForm, OlderForms, Once, Outcome, Policy,
     Precondition, Refused, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step, StepRefused,
-    Transfer, VersionedReply, written_version,
+    Transfer, written_version,
 };
-use rafted_value::{
-    Context, Forms, LogTime, NotHappened, PieceReader, PieceWriter, UpgradeError, Value, decode, encode,
-};
+use rafted_value::error::NotHappened;
+use rafted_value::{Context, Forms, LogTime, PieceReader, PieceWriter, UpgradeError, Value, decode, encode};
 
 use crate::copying::{ID, at, copy, hand_over, run};
 use crate::harness::{
@@ -68,7 +68,7 @@ impl KeyedValue for Mute {
     type Answer = u64;
 
     fn version_in(forms: u32) -> u32 {
-        if forms > Forms::FIRST { Self::VERSION } else { 1 }
+        if forms > Forms::OLDEST { Self::VERSION } else { 1 }
     }
 
     fn command(current: Option<&Self>, _key: &str, add: u64) -> Outcome<Self, u64> {
@@ -212,7 +212,7 @@ impl KeyedValue for Longs {
     type Answer = Vec<u32>;
 
     fn version_in(forms: u32) -> u32 {
-        if forms > Forms::FIRST { Self::VERSION } else { List::VERSION }
+        if forms > Forms::OLDEST { Self::VERSION } else { List::VERSION }
     }
 
     fn command(current: Option<&Self>, _key: &str, command: LongsCommand) -> Outcome<Self, u64> {
@@ -298,8 +298,8 @@ fn a_snapshot_of_an_older_program_is_read_with_all_that_is_in_it() {
 
 #[test]
 fn a_snapshot_is_written_as_the_older_program_reads_it() {
-    let (older, version) = (older_shard(), Shard::<Longs>::version_in(Forms::FIRST));
-    assert_eq!(version, Shard::<List>::version_in(Forms::FIRST));
+    let (older, version) = (older_shard(), Shard::<Longs>::version_in(Forms::OLDEST));
+    assert_eq!(version, Shard::<List>::version_in(Forms::OLDEST));
     assert_eq!(Shard::<Longs>::version_in(Forms::NEWEST), Shard::<Longs>::VERSION);
     let mut pieces = Vec::new();
     assert!(upgraded(&older).write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap());
@@ -322,11 +322,11 @@ fn a_shard_of_the_first_release_has_room_for_256_clients_and_of_300_later_ones_n
         let once = Once { client: format!("c{client}"), serial: 1, fingerprint: 2 };
         ShardCommand::Run(Run { once: Some(once.kept_for(Duration::from_secs(300))), ..run })
     };
-    // Converts a command to the format of the first release and back. While the upgrade can still be rolled back, every
-    // command goes through this conversion.
-    let in_first_form = |client| {
-        let bytes = Shard::<List>::downgrade_command(first, &command(client)).unwrap();
-        Shard::<List>::upgrade_command(first, &bytes).unwrap()
+    // The first release has logged no retention time.
+    let in_first_form = |client: u64| {
+        let ShardCommand::Run(run) = command(client) else { unreachable!() };
+        let once = Some(Once { client: format!("c{client}"), serial: 1, fingerprint: 2 });
+        Shard::<List>::upgrade_command(first, &encode(&ShardCommand::Run(Run { once, ..run })).unwrap()).unwrap()
     };
     let mut shard = Shard::<List>::default();
     shard.command_in(&at(1), ShardCommand::Take(Step::Serve { id: ID, range: HashRange::ALL }));
@@ -473,7 +473,7 @@ async fn shards_split_and_merge_while_a_value_upgrade_can_be_rolled_back() {
         }
         assert_eq!(longs.query("large", ()).timeout(DEADLINE).await.unwrap().len(), 200_000);
     }
-    assert_eq!(written_forms(&nodes), [Forms::FIRST; 3], "the upgrade must not be released yet");
+    assert_eq!(written_forms(&nodes), [Forms::OLDEST; 3], "the upgrade must not be released yet");
     stop_all(nodes).await;
 }
 

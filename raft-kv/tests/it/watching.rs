@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use raft_fleet::GroupState;
-use raft_kv::{Kv, Policy, Watch, WatchedKey};
+use raft_fleet::info::GroupState;
+use raft_kv::request::{Watch, WatchedKey};
+use raft_kv::{Kv, Policy};
 
 use crate::harness::{DEADLINE, eventually, lists, simulated, start_all, stop, stop_all, within};
 use crate::values::{List, ListCommand};

@@ -52,7 +52,6 @@ type Batch = Vec<(usize, GroupQuery)>;
 
 impl GroupClient {
     /// Sends each group its encoded query, and returns the linearizable answers that have come at the first attempt.
-    /// All nodes must read forms 6.
     #[doc(hidden)]
     pub fn query_many(&self, queries: Vec<(Arc<str>, Bytes)>, timeout: Duration) -> BoxFuture<Vec<Option<Bytes>>> {
         let (client, timeout) = (self.clone(), timeout.min(FIRST_ATTEMPT_TIMEOUT));

@@ -252,9 +252,9 @@ impl Shared {
         last.log_time.saturating_add(self.clock.monotonic().saturating_sub(last.at))
     }
 
-    /// The newest version of any applied command; `None` before the first command.
+    /// The newest version of any applied command, but at least the floor. All members read this version.
     pub(crate) fn version_in_use(&self) -> Option<u32> {
-        *self.version_in_use.lock()
+        self.factory.floored(*self.version_in_use.lock())
     }
 
     /// The newest version whose commands may be proposed, as far as this node knows.

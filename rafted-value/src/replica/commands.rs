@@ -165,6 +165,11 @@ impl UntypedReplica {
     async fn check_other_version(&self, command: Command) -> Result<(), ProposeError> {
         let (group, factory) = (&self.inner.spec.group, self.inner.shared.factory().clone());
         let (own, parts) = (factory.version(), factory.version_parts());
+        // A leader decides only by today's rules. Older ones exist to replay logs.
+        if factory.decides() && !parts.covers(command.schema, factory.floor()) {
+            let reason = "the command has the format of an old release: upgrade its sender".to_owned();
+            return Err(refused(NotHappened::Malformed(reason)));
+        }
         let checked = self.inner.store.threads().run(move || factory.check(command.schema, &command.payload)).await;
         checked.map_err(|error| refused(NotHappened::stopped(group, error)))?.map_err(|error| match error {
             UpgradeError::UnknownVersion { found: version, .. } if !parts.covers(own, version) => {

@@ -16,7 +16,7 @@
 //!
 //! The *version in use* is the newest version of any applied command, and is part of the replicated state. Once a
 //! version is in use, the members are no longer asked about it, so a member that is down does not block commands of
-//! that version.
+//! that version. The versions of the previous release always count as in use (`ValueFactory::floor`).
 //!
 //! A member may be downgraded to an older program after it has reported its version. It then rejects the entries that
 //! it cannot read (`log_compatibility.rs`). The leader keeps resending these entries, and the member accepts them once

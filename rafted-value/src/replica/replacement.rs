@@ -50,7 +50,7 @@ impl UntypedReplica {
             let names = Vec::from_iter(others.iter().map(|(_, member)| &member.name));
             return Err(format!("name one of the other members, which are {names:?}"));
         };
-        let silent = || format!("{node} does not answer, or runs an older program");
+        let silent = || format!("{node} does not answer");
         let answers = async || peers.ask(*source, member, RequestBody::VersionAndTime, STEP_TIMEOUT).await.is_some();
         if !answers().await {
             return Err(silent());

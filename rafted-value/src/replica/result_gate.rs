@@ -116,6 +116,6 @@ impl ResultGate {
 /// results, unless the group is new. A standalone group does not know which program it has had before.
 pub(crate) fn takes_results(shared: &Shared, is_alone: bool) -> bool {
     let forms = shared.factory().forms();
-    let is_free = !forms.is_held() || shared.version_in_use().is_none() || !is_alone && forms.reads_results();
+    let is_free = !forms.is_held() || shared.version_in_use().is_none() || !is_alone;
     shared.factory().runs_on_leader() && is_free
 }

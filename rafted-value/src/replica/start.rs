@@ -74,7 +74,7 @@ impl UntypedReplica {
         let (round_trips, log_end) = (Arc::<RoundTrips>::default(), runtime::watch::Sender::new(0));
         let network = Network {
             sender: sender.clone(),
-            labeler: Labeler::default().with_types(shared.factory().types()),
+            labeler: Labeler { types: shared.factory().types() },
             throttle: store.throttle().clone(),
             transport: transport.clone(),
             window: store.round_window().clone(),

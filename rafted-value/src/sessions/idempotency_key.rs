@@ -9,13 +9,67 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ring::digest::{SHA256, digest};
 
 use crate::error::NotHappened;
+use crate::sessions::client_session::{MAX_REPEATABLE, RequestId};
 use crate::sessions::command_envelope::{CommandId, KEY_SERIAL, SessionId};
 use crate::value::LogTime;
 
+/// The argument of `run_once`, which names a command so that a retry does not run it again. You can pass:
+///
+/// | argument | who can retry | for how long |
+/// |---|---|---|
+/// | a text, such as `"order-4711"` | any process, even after a restart | an hour; a later retry runs again |
+/// | [`IdempotencyKey::until`] | any process, even after a restart | until the given time; a later retry fails |
+/// | a reference to a [`RequestId`] | this process | while the id is valid; the group forgets it when you drop it |
+///
+/// Give each command its own text, which must not be empty. The group compares only keys: another command with a used
+/// key does not run, and gets the first command's reply. `NotHappened` describes only one call, so an earlier call
+/// with the key may still have run. A group remembers about 450,000 texts, and then refuses new ones with `Overloaded`
+/// until some expire. So choose a short time if you send many.
+#[derive(Debug, Clone)]
+pub struct IdempotencyKey(Name);
+
+#[derive(Debug, Clone)]
+enum Name {
+    Text(String, Option<SystemTime>),
+    Id(CommandId),
+}
+
+impl IdempotencyKey {
+    /// With the same `key` and `expires`, a command runs at most once. So save both before the first call, or derive
+    /// them from saved data.
+    ///
+    /// Until `expires`, a retry gets the first reply. Afterwards, the command no longer runs, and fails with
+    /// [`Expired`](crate::error::UnknownOutcome::Expired): query the value then. `expires` is rounded down to seconds,
+    /// and compared with the group's [log time](crate::LogTime). It may be at most 2 h ahead.
+    pub fn until(key: &str, expires: SystemTime) -> Self {
+        Self(Name::Text(key.to_owned(), Some(expires)))
+    }
+
+    /// Returns the id of a command that is sent at the time `now`.
+    #[doc(hidden)]
+    pub fn id(&self, now: LogTime) -> Result<CommandId, NotHappened> {
+        match &self.0 {
+            Name::Text(key, expires) => CommandId::of_key(key, expires.unwrap_or((now + MAX_REPEATABLE).into())),
+            Name::Id(id) => Ok(*id),
+        }
+    }
+}
+
+impl<T: AsRef<str> + ?Sized> From<&T> for IdempotencyKey {
+    fn from(key: &T) -> Self {
+        Self(Name::Text(key.as_ref().to_owned(), None))
+    }
+}
+
+impl From<&RequestId> for IdempotencyKey {
+    fn from(id: &RequestId) -> Self {
+        Self(Name::Id(id.id()))
+    }
+}
+
 impl CommandId {
     /// Returns the id for an idempotency key. The result must be the same in all releases.
-    #[doc(hidden)]
-    pub fn of_key(key: &str, expires: SystemTime) -> Result<Self, NotHappened> {
+    pub(crate) fn of_key(key: &str, expires: SystemTime) -> Result<Self, NotHappened> {
         if key.is_empty() {
             return Err(NotHappened::Malformed("the idempotency key is empty; give each command its own key".into()));
         }

@@ -36,7 +36,7 @@ impl<V: Value> ConfigRequest<V> {
         let inner = &self.replica.inner;
         inner.check_member()?;
         let send = |id, left| inner.member.client.change_config(&inner.group, &self.config, id, left);
-        inner.run_once(None, self.timeout, send).await
+        inner.send_once(None, self.timeout, send).await
     }
 }
 

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use batched_comm::{Endpoint, MailboxName, NameError, NodeName};
+use batched_comm::error::NameError;
+use batched_comm::{Endpoint, MailboxName, NodeName};
 use bytes::Bytes;
 use parking_lot::Mutex;
 

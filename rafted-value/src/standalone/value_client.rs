@@ -46,9 +46,9 @@ impl<V: Value> ValueClient<V> {
     }
 
     /// Runs a command once, like [`Replica::command`](crate::Replica::command). If you may have to retry it, give it an
-    /// [idempotency key](CommandRequest::idempotency_key).
+    /// [idempotency key](CommandRequest::run_once).
     pub fn command(&self, command: V::Command) -> CommandRequest<V> {
-        CommandRequest { caller: self.caller.clone(), command, timeout: DEFAULT_TIMEOUT, id: None, key: None }
+        CommandRequest { caller: self.caller.clone(), command, timeout: DEFAULT_TIMEOUT, key: None }
     }
 
     /// Answers a query linearizably, like [`Replica::query`](crate::Replica::query).

@@ -97,6 +97,7 @@ pub struct ValueFactory {
     version: u32,
     version_parts: VersionParts,
     version_in: fn(u32) -> u32,
+    floor: u32,
     can_write: fn(u32) -> bool,
     forms: Forms,
     can_read: fn(u32, &[u8]) -> Result<(), UpgradeError>,
@@ -122,6 +123,7 @@ impl ValueFactory {
         let may_reject = types.is_some_and(|types| types.needs_decoding || types.has_opaque_command());
         // A container computes its results in its own decider.
         let runs_on_leader = V::RUNS_ON_LEADER && (V::HAS_TABLE || V::decider().is_none());
+        let version_parts = VersionParts { inner_bits: V::INNER_VERSION_BITS };
         Self {
             types,
             admit: if may_reject { check_by_decoding::<V> } else { validate::<V> },
@@ -134,8 +136,9 @@ impl ValueFactory {
                 Ok(Box::new(TypedValue { value: read.map_err(PieceError::Failed)??, version: V::VERSION }))
             },
             version: V::VERSION,
-            version_parts: VersionParts { inner_bits: V::INNER_VERSION_BITS },
+            version_parts,
             version_in: V::version_in,
+            floor: version_parts.changed(V::version_in(Forms::FIRST), V::version_in(Forms::OLDEST)),
             // Try to write an empty value. Whether the type supports `version` does not depend on the content.
             can_write: |version| {
                 let write = || write_snapshot(&V::default(), version, &mut PieceWriter::to_list(&mut Vec::new()));
@@ -179,20 +182,32 @@ impl ValueFactory {
         &self.forms
     }
 
+    /// The oldest version that this program writes, and that every member reads. It covers only the parts that follow
+    /// the forms, so it is 0 for a user's type.
+    pub(crate) fn floor(&self) -> u32 {
+        if self.forms.is_unsettled() { 0 } else { self.floor }
+    }
+
+    /// Raises the newest version among the applied commands to the floor. Applying a command never depends on the
+    /// result, because old entries must replay as they first ran.
+    pub(crate) fn floored(&self, in_use: Option<u32>) -> Option<u32> {
+        in_use.map(|in_use| self.version_parts.newer(in_use, self.floor()))
+    }
+
     /// The newest version of the value that new commands may use, as far as this node knows. `in_use` is the newest
     /// version among the commands that the group has applied.
     pub(crate) fn writable(&self, in_use: Option<u32>) -> u32 {
         let allowed = (self.version_in)(self.forms.number());
-        match in_use {
+        match self.floored(in_use) {
             Some(in_use) if self.forms.is_held() => in_use,
             in_use => in_use.map_or(allowed, |in_use| self.version_parts.newer(in_use, allowed)),
         }
     }
 
     /// The version in which snapshots should be written. `in_use` is the newest version among the applied commands. The
-    /// result is never newer than `in_use`, so a program that can read those commands can also read the snapshots.
+    /// result is never newer than `in_use` and the floor, so the previous program can also read the snapshots.
     pub(crate) fn snapshot_version(&self, in_use: Option<u32>) -> u32 {
-        self.version_parts.older(in_use.unwrap_or_else(|| self.writable(None)), self.version)
+        self.version_parts.older(self.floored(in_use).unwrap_or_else(|| self.writable(None)), self.version)
     }
 
     /// Like `snapshot_version`, but returns `None` if this program cannot write that version.

@@ -30,6 +30,11 @@ impl VersionParts {
         self.by_part(one, other, u32::min)
     }
 
+    /// Returns the parts of `later` that differ from those of `first`. The other parts are 0.
+    pub(crate) fn changed(self, first: u32, later: u32) -> u32 {
+        self.by_part(first, later, |first, later| if first == later { 0 } else { later })
+    }
+
     /// Returns the version of the user's types: the inner version, if there is one.
     pub(crate) fn content(self, version: u32) -> u32 {
         if self.inner_bits == 0 { version } else { version & self.inner_mask() }

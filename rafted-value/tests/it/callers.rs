@@ -2,7 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use rafted_value::{CommandError, NotHappened, QueryError, Replica, UnknownOutcome, ValueClient};
+use rafted_value::error::{NotHappened, QueryError, UnknownOutcome};
+use rafted_value::requests::IdempotencyKey;
+use rafted_value::{CommandError, Replica, ValueClient};
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::{Command, Journal, Query, TIMEOUT, wall};
@@ -78,15 +80,20 @@ async fn a_command_with_a_key_runs_once_for_all_callers() {
     let (now, hour) = (SystemTime::from(wall()), Duration::from_secs(3_600));
     // The client knows only a follower, which reports the leader's address.
     let (client, endpoint) = site.client(&["n2"]).await;
-    assert_eq!(client.command(Command::Add(7)).idempotency_key("a", now + hour).await, Ok(1));
+    assert_eq!(client.command(Command::Add(7)).run_once(IdempotencyKey::until("a", now + hour)).await, Ok(1));
     assert_eq!(client.command(Command::Add(8)).await, Ok(2));
     endpoint.shutdown().await;
     site.stop("n1").await;
 
     let (client, endpoint) = site.client(&["n2"]).await;
-    let add = |key: &str, expires| client.command(Command::Add(7)).idempotency_key(key, expires).timeout(TIMEOUT);
+    let add = |key: &str, expires| {
+        client.command(Command::Add(7)).run_once(IdempotencyKey::until(key, expires)).timeout(TIMEOUT)
+    };
     assert_eq!(add("a", now + hour).await, Ok(1));
-    assert_eq!(site.replica("n3").command(Command::Add(7)).idempotency_key("a", now + hour).await, Ok(1));
+    assert_eq!(
+        site.replica("n3").command(Command::Add(7)).run_once(IdempotencyKey::until("a", now + hour)).await,
+        Ok(1)
+    );
     assert_eq!(add("b", now + hour).await, Ok(3));
     assert!(matches!(add("c", now - hour).await, Err(CommandError::Unknown(UnknownOutcome::Expired { .. }))));
     assert!(add("d", now + 24 * hour).await.unwrap_err().to_string().contains("at most 2 h"));

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use batched_comm::Endpoint;
 use futures_util::StreamExt;
-use rafted_value::{CommandError, NotHappened, Replica, Role, Store, Value, messages, versions};
+use rafted_value::error::NotHappened;
+use rafted_value::{CommandError, Replica, Role, Store, Value, messages, versions};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Command, Query, WAIT};

@@ -1,10 +1,11 @@
 //! Several releases of an invoice service. Marked changes go out node by node, and unmarked ones are refused.
 
 use bytes::Bytes;
+use rafted_value::error::{NotHappened, QueryError, StartError};
 use rafted_value::rkyv::{self, rancor, with};
 use rafted_value::{
-    Candidate, CommandError, CommandId, Decider, Decision, GroupConfig, NotHappened, QueryError, Replica, Round,
-    StartError, Value, ValueFactory, answer_fingerprint, encode_command, reply_of, send_query,
+    Candidate, CommandError, CommandId, Decider, Decision, GroupConfig, Replica, Round, Value, ValueFactory,
+    answer_fingerprint, encode_command, reply_of, send_query,
 };
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, WAIT, eventually, wall};

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rafted_value::error::{QueryError, StartError, StoreError};
 use rafted_value::{
-    ClientSession, Clock, ClusterTag, CommandError, GroupClient, GroupConfig, LogTime, Member, QueryError, ReplicaId,
-    ReplicaSpec, Role, Route, StartError, Store, StoreError, SystemClock, TokioClock, UntypedReplica, Value,
-    ValueFactory, decode_answer, decode_reply, encode_command, encode_query,
+    ClientSession, Clock, ClusterTag, CommandError, GroupClient, GroupConfig, LogTime, Member, ReplicaId, ReplicaSpec,
+    Role, Route, Store, SystemClock, TokioClock, UntypedReplica, Value, ValueFactory, decode_answer, decode_reply,
+    encode_command, encode_query,
 };
 use tokio::time::Instant;
 

@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use rafted_value::error::{NotHappened, QueryError};
+use rafted_value::limits::MAX_QUERY_BYTES;
 use rafted_value::{
-    Clock, ClusterTag, CommandError, GroupConfig, MAX_QUERY_BYTES, NotHappened, PieceError, PieceWriter, QueryError,
-    ReplicaSpec, Role, SystemClock, UntypedReplica, Value, ValueFactory, decode_answer, decode_reply, encode_command,
-    encode_query,
+    Clock, ClusterTag, CommandError, GroupConfig, PieceError, PieceWriter, ReplicaSpec, Role, SystemClock,
+    UntypedReplica, Value, ValueFactory, decode_answer, decode_reply, encode_command, encode_query,
 };
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, eventually};

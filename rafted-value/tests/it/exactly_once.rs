@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rafted_value::{
-    Clock, CommandError, GroupConfig, LogTime, NotHappened, RECORD_MARGIN, RequestId, SystemClock, UnknownOutcome,
-    encode_command,
-};
+use rafted_value::error::{NotHappened, UnknownOutcome};
+use rafted_value::limits::RECORD_MARGIN;
+use rafted_value::requests::RequestId;
+use rafted_value::{Clock, CommandError, GroupConfig, LogTime, SystemClock, encode_command};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rafted_value::{CommandError, GroupConfig, Inspection, LogTime, MembersError, ProposeError, Role, encode_command};
+use rafted_value::error::MembersError;
+use rafted_value::inspection::Inspection;
+use rafted_value::{CommandError, GroupConfig, LogTime, ProposeError, Role, encode_command};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 

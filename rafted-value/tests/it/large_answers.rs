@@ -3,11 +3,9 @@
 
 use std::time::Duration;
 
+use rafted_value::error::{NotHappened, QueryError, UnknownOutcome};
 use rafted_value::limits::MAX_ANSWER_BYTES;
-use rafted_value::{
-    CommandError, GroupConfig, NotHappened, QueryError, UnknownOutcome, Value, ValueFactory, encode_command,
-    encode_query,
-};
+use rafted_value::{CommandError, GroupConfig, Value, ValueFactory, encode_command, encode_query};
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT};
 

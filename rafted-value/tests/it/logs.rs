@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use rafted_value::{GroupConfig, Inspection, LogPosition, RecordContent, encode_command};
+use rafted_value::inspection::{Inspection, RecordContent};
+use rafted_value::{GroupConfig, LogPosition, encode_command};
 
 use crate::cluster::{Cluster, Command, Journal, TIMEOUT, eventually};
 
@@ -14,7 +15,7 @@ fn logged(dir: &Path) -> (Vec<(LogPosition, u64)>, Vec<LogPosition>) {
     let inspection = Inspection::open(dir).unwrap();
     let (mut live, mut dead) = (Vec::new(), Vec::new());
     for replica in inspection.replicas() {
-        let visit = |record: rafted_value::InspectedRecord| match record.content {
+        let visit = |record: rafted_value::inspection::InspectedRecord| match record.content {
             RecordContent::Entry { position, payload_bytes, .. } if record.is_live => {
                 live.push((position, payload_bytes));
             }

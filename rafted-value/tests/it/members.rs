@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use rafted_value::{
-    CommandError, DeleteError, GroupConfig, MAX_OPEN_SERIALS, MembershipError, NotHappened, QueryError, Replica, Role,
-    StartError,
-};
+use rafted_value::error::{DeleteError, MembershipError, NotHappened, QueryError, StartError};
+use rafted_value::limits::MAX_OPEN_SERIALS;
+use rafted_value::{CommandError, GroupConfig, Replica, Role};
 
 use crate::cluster::{Command, Journal, Query, TIMEOUT, eventually};
 use crate::site::Site;
@@ -282,14 +281,14 @@ async fn a_command_under_its_callers_number_runs_once_however_often_it_is_asked_
     let replica = site.replica("n1");
     let number = replica.request_id(TIMEOUT).await.unwrap();
     // After this short timeout, the outcome may be unknown.
-    let hasty = replica.command(Command::Add(1)).idempotency(&number).timeout(Duration::from_millis(1)).await;
+    let hasty = replica.command(Command::Add(1)).run_once(&number).timeout(Duration::from_millis(1)).await;
     assert!(hasty.is_ok() || hasty.is_err_and(|error| error.is_unknown() || error.is_retryable()));
     for _ in 0..3 {
-        assert_eq!(replica.command(Command::Add(1)).idempotency(&number).timeout(TIMEOUT).await.unwrap(), 1);
+        assert_eq!(replica.command(Command::Add(1)).run_once(&number).timeout(TIMEOUT).await.unwrap(), 1);
     }
     let other = replica.request_id(TIMEOUT).await.unwrap();
     assert_eq!(
-        replica.command(Command::Add(1)).idempotency(&other).timeout(TIMEOUT).await.unwrap(),
+        replica.command(Command::Add(1)).run_once(&other).timeout(TIMEOUT).await.unwrap(),
         2,
         "a command with a new id must run"
     );

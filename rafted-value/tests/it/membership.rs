@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rafted_value::{Member, MembersError, ReplicaId, Role};
+use rafted_value::error::MembersError;
+use rafted_value::{Member, ReplicaId, Role};
 
 use crate::cluster::{Cluster, TIMEOUT, eventually};
 

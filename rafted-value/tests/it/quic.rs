@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use batched_comm::{Endpoint, Identity};
 use parking_lot::Mutex;
+use rafted_value::error::StartError;
 use rafted_value::{
-    ClusterTag, GroupClient, QuicTransport, Replica, Route, StartError, Store, UntypedReplica, decode_answer,
-    decode_reply, encode_command, encode_query,
+    ClusterTag, GroupClient, QuicTransport, Replica, Route, Store, UntypedReplica, decode_answer, decode_reply,
+    encode_command, encode_query,
 };
 
 use crate::cluster::{Command, Journal, Query, TIMEOUT, eventually};

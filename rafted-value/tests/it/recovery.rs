@@ -1,7 +1,8 @@
 //! Tests of the unsafe recovery of a group that has lost its majority. The surviving members are stopped, and each
 //! reports its state. A recovery plan is computed from the reports, and applied to each survivor.
 
-use rafted_value::{PlanError, Recovered, RecoveryError, RecoveryReport, Role, plan_recovery};
+use rafted_value::Role;
+use rafted_value::recovery::{PlanError, Recovered, RecoveryError, RecoveryReport, plan_recovery};
 
 use crate::cluster::{TIMEOUT, eventually};
 use crate::site::Site;

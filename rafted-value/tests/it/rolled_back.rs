@@ -7,7 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use batched_comm::Endpoint;
-use rafted_value::{CommandError, GroupConfig, NotHappened, Replica, Role, StoreError};
+use rafted_value::error::{NotHappened, StoreError};
+use rafted_value::{CommandError, GroupConfig, Replica, Role};
 use testkit::copy_directory;
 
 use crate::cluster::{Command, Journal, TIMEOUT, eventually, open};

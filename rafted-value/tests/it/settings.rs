@@ -4,9 +4,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rafted_value::{
-    CommandError, GroupConfig, NotHappened, ProposeError, Role, Status, encode_command, encode_config_change,
-};
+use rafted_value::error::NotHappened;
+use rafted_value::{CommandError, GroupConfig, ProposeError, Role, Status, encode_command, encode_config_change};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually, wall};
 use crate::site::Site;

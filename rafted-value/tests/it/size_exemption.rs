@@ -2,7 +2,8 @@
 
 use std::cell::Cell;
 
-use rafted_value::{CommandError, GroupConfig, MAX_DECIDED_BYTES, NotHappened, Value, ValueFactory, encode_command};
+use rafted_value::error::NotHappened;
+use rafted_value::{CommandError, GroupConfig, MAX_DECIDED_BYTES, Value, ValueFactory, encode_command};
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT};
 

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use rafted_value::error::{MembersError, NotHappened, StartError};
 use rafted_value::{
-    CommandError, Context, Forms, GroupConfig, MembersError, NotHappened, PieceError, PieceWriter, ProposeError, Role,
-    StartError, UpgradeError, Value, ValueFactory, decode, decode_reply, encode, encode_command,
+    CommandError, Context, Forms, GroupConfig, PieceError, PieceWriter, ProposeError, Role, UpgradeError, Value,
+    ValueFactory, decode, decode_reply, encode, encode_command,
 };
 
 use crate::cluster::{Cluster, GROUP, TIMEOUT, eventually, wall};
@@ -27,6 +28,8 @@ rafted_value::messages! {
     pub struct Outgrown { added: Vec<i64>, more: u64 }
     #[derive(Default)]
     pub struct Tenfold { added: Vec<i64>, more: u64 }
+    #[derive(Default)]
+    pub struct Floored { added: Vec<i64> }
 }
 
 /// Implements the commands and queries of [`Old`], for `Old` and for the values that behave like it.
@@ -52,6 +55,24 @@ impl Value for Old {
     adds!();
 }
 
+/// Like a built-in value, whose version 1 is older than the previous release.
+impl Value for Floored {
+    const VERSION: u32 = 2;
+    adds!();
+
+    fn version_in(forms: u32) -> u32 {
+        if forms >= Forms::OLDEST { 2 } else { 1 }
+    }
+
+    fn upgrade(_: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
+        Ok(decode(bytes)?)
+    }
+
+    fn upgrade_command(_: u32, bytes: &[u8]) -> Result<OldCommand, UpgradeError> {
+        Ok(decode(bytes)?)
+    }
+}
+
 impl Value for New {
     const VERSION: u32 = 2;
     type Command = NewCommand;
@@ -71,9 +92,9 @@ impl Value for New {
         self.added.len() as u64
     }
 
-    /// Version 2 may be written once `forms`, the cluster's data format number, is at least 2.
+    /// Version 2 may be written once the upgrade from the previous release is released.
     fn version_in(forms: u32) -> u32 {
-        forms.min(2)
+        if forms > Forms::OLDEST { 2 } else { 1 }
     }
 
     fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
@@ -118,7 +139,7 @@ macro_rules! later {
             adds!();
 
             fn version_in(forms: u32) -> u32 {
-                forms.min(2)
+                if forms > Forms::OLDEST { 2 } else { 1 }
             }
 
             fn upgrade(_: u32, bytes: &[u8]) -> Result<Self, UpgradeError> {
@@ -512,7 +533,7 @@ async fn roll(cluster: &mut Cluster, program: &ValueFactory, expected: &mut Vec<
 #[ignore = "long"]
 async fn an_upgrade_can_be_taken_back_until_the_new_forms_are_written() {
     let mut cluster = Cluster::durable_as(&THREE, small_snapshots(), old()).await;
-    let (mut expected, forms) = (Vec::new(), Forms::new(Forms::FIRST));
+    let (mut expected, forms) = (Vec::new(), Forms::new(Forms::OLDEST));
     let program = new().with_forms(forms.clone());
     for _ in 0..2 {
         roll(&mut cluster, &program, &mut expected).await;
@@ -552,7 +573,7 @@ async fn an_upgrade_can_be_taken_back_until_the_new_forms_are_written() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_value_without_an_older_format_keeps_its_log_up_to_the_limit() {
     let (no_older_format, outgrown) = (ValueFactory::of::<NoOlderFormat>(None), ValueFactory::of::<Outgrown>(None));
-    let (held, full) = (|| Forms::new(Forms::FIRST), || Forms::new(Forms::FIRST).with_max_kept_log_bytes(0));
+    let (held, full) = (|| Forms::new(Forms::OLDEST), || Forms::new(Forms::OLDEST).with_max_kept_log_bytes(0));
     let rows = [
         ("no writer", &no_older_format, held(), true),
         ("no writer, and no room", &no_older_format, full(), false),
@@ -602,5 +623,33 @@ async fn snapshots_stay_readable_for_older_programs_while_a_downgrade_is_possibl
     cluster.start_as("n1", program).await.unwrap();
     eventually("a snapshot", || cluster.nodes["n1"].replica.status().snapshot.is_some()).await;
     assert!(forms.keeping_log().is_empty());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_floor_changes_nothing_until_it_is_reached_and_then_needs_no_missing_member() {
+    let mut cluster = Cluster::durable_as(&THREE, small_snapshots(), old()).await;
+    send::<Old>(&cluster, "n1", OldCommand::Add(0)).await.unwrap();
+    for name in THREE {
+        cluster.stop(name).await;
+    }
+    let forms = Forms::new(Forms::FIRST);
+    forms.hold(true);
+    for name in ["n1", "n2"] {
+        cluster.start_as(name, ValueFactory::of::<Floored>(None).with_forms(forms.clone())).await.unwrap();
+    }
+    for n in 1..50 {
+        send::<Old>(&cluster, "n1", OldCommand::Add(n)).await.unwrap();
+    }
+    let refused = send::<Floored>(&cluster, "n1", OldCommand::Add(50)).await;
+    assert!(matches!(refused, Err(CommandError::NotHappened(NotHappened::VersionNotReadable { .. }))), "{refused:?}");
+    let snapshot = || cluster.nodes["n1"].replica.status().snapshot;
+    assert_eq!((snapshot(), forms.keeping_log()), (None, Vec::new()));
+
+    forms.raise(Forms::OLDEST);
+    for n in 50..100 {
+        assert_eq!(send::<Floored>(&cluster, "n1", OldCommand::Add(n)).await, Ok(n as u64 + 1));
+    }
+    eventually("a snapshot is taken", || snapshot().is_some()).await;
     cluster.shutdown().await;
 }

@@ -235,7 +235,7 @@ mod tests {
     fn serial_too_old_is_recorded_as_an_anomaly_immediately() {
         let client = super::super::defective::client(409, "serial_too_old");
         let tally = Tally::new(ANSWER_TIMEOUT, print_anomaly);
-        let request = Request::post("/v1/agents/chaos/counter/c1/command", b"").once("chaos-1:1".to_owned());
+        let request = Request::post("/v1/agents/chaos/counter/c1/command", b"").run_once("chaos-1:1");
         assert_eq!(tally.send_until_known(&client, "an increment", &request), None);
         // The error is recorded twice: `tally` records it as a wrong answer, and `client` records it as a sign of a bug
         // in the node.

@@ -11,7 +11,7 @@ use crate::workspace;
 /// The crate that depends on all others.
 const TOP: &str = "dist-agent";
 /// The crates whose tests read pages outside their own folders.
-const READERS_OF_PAGES: [&str; 2] = [TOP, "dist-agent-api"];
+const READERS_OF_PAGES: [&str; 3] = [TOP, "dist-agent-api", "dist-agent-core"];
 
 struct Crate {
     name: String,

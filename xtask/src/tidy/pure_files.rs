@@ -100,7 +100,6 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
     (
         "raft-kv",
         &[
-            "rebalancing/leader_spread.rs",
             "keyspaces.rs",
             "keyspaces/shard_load.rs",
             "keyspaces/node_demand.rs",
@@ -112,7 +111,6 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "shard/archive.rs",
             "shard/cells.rs",
             "shard/cells/cell.rs",
-            "shard/change_clock.rs",
             "shard/changed_cells.rs",
             "shard/checkpoints.rs",
             "shard/cleaning.rs",
@@ -216,7 +214,6 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "stored/calendar.rs",
             "stored/command.rs",
             "released/command.rs",
-            "released/phrases.rs",
             "rules.rs",
             "error/cause.rs",
             "stored/message.rs",

@@ -2,13 +2,12 @@
 
 use super::source::{Source, Violation, find_word, line_of};
 
-/// The module that has the shapes, names and phrases of earlier releases.
+/// The module that has the stored shapes of earlier releases.
 pub const FOLDER: &str = "released";
 
 /// Code that only [`FOLDER`] may contain, each with the advice for its error message.
-const WORDS: [(&str, &str); 3] = [
+const WORDS: [(&str, &str); 2] = [
     ("AgentCommand::", "use `Command`, and convert it with `into`"),
-    ("#[deprecated", "move the former name there"),
     ("OlderForm<AgentCell>", "move the conversion there"),
 ];
 
@@ -32,16 +31,19 @@ const MAY_SEARCH: [&str; 5] = [
 ];
 
 pub fn check(source: &Source) -> Vec<Violation> {
-    let is_product = |path: &str| !path.contains("tests") && !path.starts_with(FOLDER);
     let is_test_code = ["xtask/", "rafted-value/src/testing/"].iter().any(|prefix| source.path.starts_with(prefix));
-    if !source.is_rust() || is_test_code || !source.in_src().is_some_and(is_product) {
-        return Vec::new();
-    }
     let mut violations = Vec::new();
+    if !source.is_rust() || is_test_code || source.in_src().is_none_or(|path| path.contains("tests")) {
+        return violations;
+    }
     let mut forbid = |word: &str, message: &str| {
         let lines = find_word(&source.shipped, word).map(|at| line_of(&source.shipped, at));
         violations.extend(lines.map(|line| source.violation(line, message)));
     };
+    forbid("#[deprecated", "keep no former name: delete it, and put the upgrade step into CHANGELOG.md");
+    if source.in_src().is_some_and(|path| path.starts_with(FOLDER)) {
+        return violations;
+    }
     for (word, advice) in WORDS {
         forbid(word, &format!("`{word}` is allowed only in the crate's module `{FOLDER}`: {advice}"));
     }
@@ -64,10 +66,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn no_folder_may_keep_a_deprecated_alias() {
+        for path in ["raft-kv/src/lib.rs", "raft-kv/src/released.rs"] {
+            let source = Source::new(path, "\n#[deprecated(note = \"use `New`\")] pub type Old = New;");
+            assert_eq!(Vec::from_iter(check(&source).iter().map(|violation| violation.line)), [2], "{path}");
+        }
+    }
+
+    #[test]
     fn code_for_earlier_releases_is_allowed_only_in_their_folder_and_in_tests() {
         for code in [
             "let command = AgentCommand::User(call);",
-            "#[deprecated(note = \"use `new`\")] fn old() {}",
             "let is_new = written_version(context) >= 6;",
             "let is_full = self.reason.ends_with(FULL);",
             "let is_full = error.to_string().contains(\"full\");",

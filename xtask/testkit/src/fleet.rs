@@ -9,8 +9,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt, LocalBoxFuture, join_all};
+use raft_fleet::batched_comm::error::BindError;
 use raft_fleet::batched_comm::test_net::{Link, TestNet};
-use raft_fleet::batched_comm::{BindError, Identity, MemoryCa};
+use raft_fleet::batched_comm::{Identity, MemoryCa};
 use raft_fleet::rafted_value::TokioClock;
 use raft_fleet::{Client, ClientBuilder, ConfigError, Fleet, FleetBuilder, FleetConfig, FleetError};
 use tempfile::TempDir;

@@ -94,7 +94,7 @@ answers! {
         /// In place of `answer`, the error that the agent's method has returned.
         #[serde(deserialize_with = "even_null")] refusal?: RawJson,
     }
-    // Unknown parameters are ignored, as in the releases in which this route had no parameters.
+    // Unknown parameters are ignored.
     StoredAgentQuery {
         /// If the state's JSON has more bytes than this, the answer has `state_missing` instead of `state`.
         max_state_bytes?: usize,
@@ -158,7 +158,7 @@ answers! {
     #[schemars(rename = "Quota")]
     QuotaRow {
         limit: Option<u64>, quota: String, rate_limit: Option<String>, count: u64,
-        /// The size of all agents. In an upgraded cluster, it is missing until the upgrade is released.
+        /// The size of all agents.
         bytes?: u64,
         /// The limit for `bytes`, if there is one.
         max_bytes?: u64,

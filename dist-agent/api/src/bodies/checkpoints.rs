@@ -58,8 +58,7 @@ answers! {
         cluster: String,
         /// If two checkpoints have different numbers under the same name, a recovery or restore may lie between them.
         epochs: BTreeMap<String, u64>,
-        /// For each keyspace that `GET /v1/backup/values` can read, the last hash of each shard. It is empty until the
-        /// upgrade to data format 6 is released.
+        /// For each keyspace that `GET /v1/backup/values` can read, the last hash of each shard.
         shards: BTreeMap<String, Vec<u32>>,
         /// Whether the node runs with `--drill`.
         drill: bool,

@@ -20,8 +20,7 @@ impl ErrorBody {
     pub fn read(body: &[u8]) -> Option<Self> {
         let json: serde_json::Value = serde_json::from_slice(body).ok()?;
         json.get("error").and(json.get("message"))?;
-        let body: Self = serde_json::from_slice(body).ok()?;
-        Some(Self { detail: body.detail.or_else(|| body.detail_of_older_node()), ..body })
+        serde_json::from_slice(body).ok()
     }
 }
 
@@ -30,12 +29,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_detail_is_read_from_older_and_newer_nodes() {
+    fn a_detail_may_be_unknown_or_missing() {
         let rows = [
             (r#""x", "detail": "not_paused""#, Some(Detail::NotPaused)),
             (r#""x", "detail": "new""#, Some(Detail::Unknown)),
-            (r#""the shards could not be paused at the same time, because""#, Some(Detail::NotPaused)),
-            (r#""x: back up again""#, Some(Detail::BackUpAgain)),
             (r#""x""#, None),
         ];
         for (rest, detail) in rows {

@@ -24,11 +24,10 @@ requests! {
         cursor?: String,
         /// The keyspaces to leave out, separated by commas. Send the same value for each block.
         without?: String,
-        /// Begins a backup of one moment, which pauses all shards briefly, and which older programs cannot read.
-        /// Otherwise, and before the upgrade to data format 3 is released, each block is read at a different time.
+        /// Begins a backup of one moment, which pauses all shards briefly. Otherwise, each block is read at a different
+        /// time.
         #[serde(default)] moment: bool,
-        /// Begins a backup that contains the idempotency keys, in blocks that older programs cannot read. This has no
-        /// effect before the upgrade to data format 4 is released.
+        /// Begins a backup that contains the idempotency keys.
         #[serde(default)] idempotency: bool,
         /// Leaves out the agents and the plain keys, which `GET /v1/backup/values` then reads.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")] without_values: bool,

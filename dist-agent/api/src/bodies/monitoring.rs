@@ -23,8 +23,8 @@ answers! {
         omitted: usize,
         /// The nodes that did not answer within a second.
         missing: Vec<String>,
-        /// The last backup and the schedules. The field is missing until the upgrade to data format 5 is released, or
-        /// if the node has been unable to read them since its start.
+        /// The last backup and the schedules. The field is missing if the node has been unable to read them since its
+        /// start.
         backups?: BackupStatus,
     }
     #[derive(PartialEq, Eq)]

@@ -94,7 +94,7 @@ answers! {
         /// The number of agents whose entries are known to be missing.
         missing: u64,
         /// The number of agents whose entries are searched, but will be computed again after a change of the indexes.
-        #[serde(default)] outdated: u64,
+        outdated: u64,
         /// The number of shards that are still looking for agents. Until it is 0, `missing` may grow.
         unfinished_shards: u64,
         /// Whether the programs of all nodes have this revision of the index.

@@ -21,7 +21,7 @@ pub(super) async fn serve(agents: &Agents, id: &AgentId, call: &TaskCall, reques
         Ok(bytes) => match stored::reply(&bytes) {
             Some(Ok(reply)) => Reply::Done(reply.to_owned()),
             Some(Err(refusal)) => Reply::Refused(refusal.to_owned()),
-            None => failed(AgentError::Unknown { reason: "its reply is not JSON".to_owned() }),
+            None => failed(AgentError::unknown("its reply is not JSON".to_owned())),
         },
         Err(AgentError::AgentNotFound { .. }) => Reply::Refused(stored::AGENT_ENDED.to_owned()),
         Err(error) => failed(error),
@@ -37,13 +37,13 @@ async fn send(agents: &Agents, id: &AgentId, call: &TaskCall, request: &Request)
             Request::Command(json) | Request::Query(json) => call.request(json),
             Request::Stream(message) => call.stream(message),
         };
-        let bytes = bytes.map_err(|reason| AgentError::Malformed { module: id.module().to_owned(), reason })?;
+        let bytes = bytes.map_err(|reason| AgentError::malformed(id.module(), reason))?;
         let result = if matches!(request, Request::Query(_)) {
             agents.query_with(id, bytes, QueryOptions { caller, rate: None, max_age: Duration::ZERO, timeout }).await
         } else {
             agents.command_from(caller, id, bytes, None, timeout).await
         };
-        let (result, retry_at) = (result.map_err(AgentError::from), Instant::now() + backoff.step());
+        let (result, retry_at) = (result, Instant::now() + backoff.step());
         if retry_at >= deadline || !result.as_ref().is_err_and(AgentError::is_retryable) {
             return result;
         }

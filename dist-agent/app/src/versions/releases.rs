@@ -93,11 +93,6 @@ impl ReleaseRecord {
         &self.classes
     }
 
-    /// The classes that have ever run on this node.
-    pub fn former_classes(&self) -> &BTreeSet<String> {
-        &self.former
-    }
-
     /// Whether the node has an app.
     pub fn has_app(&self) -> bool {
         self.id.is_some()

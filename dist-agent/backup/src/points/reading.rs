@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::mem::take;
 
-use dist_agent_core::agents::cell_version;
+use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use raft_kv::RowBatch;
 
@@ -208,7 +208,7 @@ impl Assembly {
             self.finished.push_back(Block::of_keys(self.keyspace.clone(), keys));
         }
         if !agents.is_empty() {
-            self.finished.push_back(Block::Agents { version: cell_version(&agents), agents });
+            self.finished.push_back(Block::Agents { version: CELL_VERSION, agents });
         }
         if !entries.0.is_empty() {
             let keyspace = self.keyspace.clone();

@@ -1,7 +1,7 @@
 //! Small backups and points for the fuzz targets, and access to the bytes behind the checksums of a point.
 #![allow(clippy::unwrap_used, reason = "a panic reports a failure to the fuzzer")]
 
-use dist_agent_core::agents::cell_version;
+use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::agents::saved_rows::MissingPart;
 use dist_agent_core::node_support::backup::Block;
 use raft_kv::RowBatch;
@@ -44,7 +44,7 @@ pub(crate) fn blocks(edition: u8) -> Vec<Block> {
         Block::Requests { keyspace: "a".into(), requests: batch(&[(&entry_name(RECEIPT_ENTRY, "k"), b"reply")]) },
         Block::Keyspace { name: "agents".into(), policy: br#"{"histories":{"*":7}}"#.to_vec() },
         Block::Rows { agent: "q/m/a".into(), stamp: STAMP + u64::from(edition), rows },
-        Block::Agents { version: cell_version(&agents), agents },
+        Block::Agents { version: CELL_VERSION, agents },
         Block::Keyspace { name: "b".into(), policy: b"{}".to_vec() },
         Block::of_keys("b".into(), vec![("k".into(), b"value".to_vec(), Some(7))]),
         Block::TypedKeyspace { name: "own".into(), page: typed_page(&types, &RowBatch::default()) },

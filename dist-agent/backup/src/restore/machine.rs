@@ -33,9 +33,6 @@ const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a
     exactly the saved quota, first run `ctl quota delete`. --replace drops the current pending effects and dead \
     letters of the replaced agents. Check the transfers between the part and the rest.";
 
-const TOO_OLD_TO_BLOCK: &str =
-    "the node is too old for --block-clients: upgrade the cluster, or stop the clients yourself";
-
 /// The flags of a restore.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
@@ -112,7 +109,7 @@ pub(super) struct Restore {
     notes: VecDeque<String>,
     part: Part,
     survey: Survey,
-    /// `None` if the cluster is too old to record restores.
+    /// `None` until the phase `Begin` has ended, and in a dry run.
     record: Option<Record>,
     writing: Writing,
     /// Whether nothing suggests so far that a saved command has run in this cluster.
@@ -180,7 +177,7 @@ impl Restore {
                 if let Block::Agents { agents, .. } = &block {
                     self.survey.targets.remove(agents);
                 }
-                // Older nodes would refuse these fields.
+                // The nodes ignore these fields, and the types may be large.
                 drop((block.take_histories(), block.take_types()));
                 let is_unchanged = self.part.is_whole() && !matches!(block, Block::Keyspace { .. } | Block::Quotas(_));
                 let (request, order) = self.writing.request(&block, is_unchanged.then_some(bytes));
@@ -341,18 +338,11 @@ impl Restore {
 
     fn handle(&mut self, Ended { purpose, result, was_repeated }: Ended<Purpose>) -> Result<(), Error> {
         let code = result.as_ref().err().and_then(Error::code);
-        let is_too_old = result.as_ref().is_err_and(Error::needs_upgrade);
         match (purpose, result) {
-            (Purpose::Block(block), result) => {
-                let note = self.writing.add(&block, (result, was_repeated), &mut self.report)?;
-                self.notes.extend(note.map(str::to_owned));
-            }
+            (Purpose::Block(block), result) => self.writing.add(&block, (result, was_repeated), &mut self.report)?,
             (Purpose::Quota(quota), Ok(Reply::Exists(false))) => self.part.add_missing_quota(quota),
             (Purpose::Types, Ok(Reply::Texts(conflicts))) if !conflicts.is_empty() => {
                 return Err(Error::OtherTypes(conflicts.join("\n")));
-            }
-            (Purpose::Types, _) if is_too_old => {
-                self.notes.push_back("warning: the node is too old to compare its types with the backup's".to_owned());
             }
             (Purpose::Types, _) if code == Some(Code::TooLarge) => {
                 let text = "the backup's types are too large to compare: check them with `ctl restore --check`, and \
@@ -363,17 +353,9 @@ impl Restore {
                 self.record = Some(Record { name, blocks_clients: state.clients_blocked });
                 self.report.is_drill = state.drill;
             }
-            (Purpose::Begin(_), _) if is_too_old && !self.options.block_clients => {}
-            (Purpose::Begin(_), _) if code == Some(Code::NotFound) => {
-                return Err(Error::Input(TOO_OLD_TO_BLOCK.into()));
-            }
             (Purpose::Histories, Ok(Reply::Histories(current))) => {
                 let settings = differences(&self.survey.histories, &current, self.options.replace);
                 settings.into_iter().for_each(|setting| self.set_history(setting));
-            }
-            (Purpose::Histories, _) if is_too_old => {
-                let line = "the settings of histories are left out, because the cluster is too old for them";
-                self.report.histories.push(line.to_owned());
             }
             (Purpose::History(setting), Ok(_)) => self.report.histories.push(setting.line()),
             (Purpose::History(setting), _) if code == Some(Code::UnknownModule) => {

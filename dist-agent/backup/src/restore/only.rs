@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dist_agent_core::agents::{CELL_VERSIONS, cell_version};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
@@ -182,11 +181,8 @@ impl Part {
                 quotas.retain(|(name, _)| self.only.paths.contains(name) || self.missing_quotas.contains(name));
                 !quotas.is_empty()
             }
-            Block::Agents { version, agents } => {
+            Block::Agents { agents, .. } => {
                 agents.retain(|(agent, _)| self.has_agent(agent));
-                if CELL_VERSIONS.contains(version) {
-                    *version = cell_version(agents);
-                }
                 !agents.is_empty()
             }
             Block::Rows { agent, .. } => self.has_agent(agent),

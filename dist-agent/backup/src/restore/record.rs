@@ -19,17 +19,7 @@ pub(super) fn name(only: &Only, moment: Option<u64>, bytes: u64) -> String {
 
 /// Returns the moments of the backups from which an unfinished restore takes this part, the latest restore last.
 pub fn unfinished(nodes: &dyn Nodes, only: &Only, timeout: Duration) -> Result<Vec<u64>, Error> {
-    let names = match nodes.ask(&Request::UnfinishedRestores, timeout) {
-        Ok(Reply::Texts(names)) => names,
-        Ok(_) => return Err(unexpected()),
-        Err(error) if error.needs_upgrade() => {
-            nodes.note(
-                "warning: the cluster is too old to record restores: to continue one, name its point with --point",
-            );
-            return Ok(Vec::new());
-        }
-        Err(error) => return Err(error),
-    };
+    let Reply::Texts(names) = nodes.ask(&Request::UnfinishedRestores, timeout)? else { return Err(unexpected()) };
     let prefix = part_name(only) + OF_MOMENT;
     let times = names.iter().filter_map(|name| read_time(name.strip_prefix(&prefix)?, UNIX_EPOCH).ok());
     Ok(times.map(|time| time.as_millis()).collect())

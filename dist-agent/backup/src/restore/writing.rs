@@ -3,7 +3,6 @@
 use std::mem::replace;
 use std::sync::Arc;
 
-use dist_agent_api::Code;
 use dist_agent_api::bodies::{RestoreCounts, RestoreQuery};
 use dist_agent_core::node_support::backup::Block;
 
@@ -13,9 +12,6 @@ use super::row_check::RowCheck;
 use super::window::Order;
 use crate::Error;
 use crate::nodes::{Reply, Request, unexpected};
-
-const WITHOUT_REQUESTS: &str = "idempotency keys are left out, because the cluster is too old for them: a retried \
-    request may run again. To restore them, release the upgrade, and repeat this command.";
 
 /// The kinds of blocks, as far as their order matters.
 #[derive(Debug, Clone, Copy, Default)]
@@ -55,7 +51,6 @@ pub(super) struct Writing {
     pub(super) held: Held,
     previous: Stage,
     rows: RowCheck,
-    has_skipped_requests: bool,
 }
 
 impl Writing {
@@ -74,24 +69,14 @@ impl Writing {
         (Request::Restore { query: self.query.clone(), block: bytes, is_single }, order)
     }
 
-    /// Adds the answer to a block, in the order of the file. May return a note.
+    /// Adds the answer to a block, in the order of the file.
     pub(super) fn add(
         &mut self,
         block: &Block,
         (result, was_repeated): (Result<Reply, Error>, bool),
         report: &mut Report,
-    ) -> Result<Option<&'static str>, Error> {
-        let mut answer = match (result, block) {
-            (Ok(Reply::Restored(answer)), _) => answer,
-            (Ok(_), _) => return Err(unexpected()),
-            // A cluster from before forms 4 cannot store these keys. Stopping here would leave the agents on hold.
-            (Err(error), Block::Requests { .. })
-                if matches!(error.code(), Some(Code::UpgradePending | Code::InvalidRequest)) =>
-            {
-                return Ok((!replace(&mut self.has_skipped_requests, true)).then_some(WITHOUT_REQUESTS));
-            }
-            (Err(error), _) => return Err(error),
-        };
+    ) -> Result<(), Error> {
+        let Reply::Restored(mut answer) = result? else { return Err(unexpected()) };
         if self.query.check {
             self.rows.add(block);
             self.rows.correct(block, &mut answer);
@@ -111,6 +96,6 @@ impl Writing {
         report.kept.add(block, Some(kept));
         report.expired += expired;
         report.failed.extend(failed);
-        Ok(None)
+        Ok(())
     }
 }

@@ -21,17 +21,15 @@ use std::time::Duration;
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{BackupQuery, Detail};
-use dist_agent_core::agents::cell_version;
+use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::blob::Blob;
-use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS, LASTING_KEYS_FORMS, RESTORES_FORMS, SAVED_TYPES_FORMS};
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::{limits_of, read_all};
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
-use raft_kv::{
-    CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyedValue as _, KvError, ScanCursor, final_name,
-};
+use raft_kv::request::ScanCursor;
+use raft_kv::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyedValue as _, KvError, final_name};
 use rafted_value::LogTime;
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +60,7 @@ enum Cursor {
         without_rows: NextBlock,
         moment: Moment,
     },
-    /// The backup contains idempotency keys. Older nodes cannot read this cursor.
+    /// The backup contains idempotency keys.
     WithRequests {
         with_requests: NextBlock,
         moment: Option<Moment>,
@@ -136,10 +134,10 @@ pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<Stri
             Some(Cursor::WithRequests { with_requests, moment }) => (Some(with_requests), moment, true),
             Some(Cursor::AtMoment { next, moment }) => (Some(next), Some(moment), false),
             Some(Cursor::Plain(next)) => (Some(next), None, false),
-            None => (None, None, asked.idempotency && writes_forms(node, LASTING_KEYS_FORMS).await),
+            None => (None, None, asked.idempotency),
         };
         let first = NextBlock::Quotas { after: None };
-        if next.is_none() && asked.moment && writes_forms(node, CHECKPOINT_FORMS).await {
+        if next.is_none() && asked.moment {
             let moment = begin(node, &without).await?;
             return Ok((Block::Moment { time: moment.time }, Some(Cursor::new(first, Some(moment), has_requests))));
         }
@@ -168,11 +166,6 @@ pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<Stri
     let late = |_| ApiError::new(Code::NoLeader, "the shards did not answer before the request's deadline");
     let (block, next) = tokio::time::timeout(node.timeout(), reading).await.map_err(late)??;
     Ok((block, next.as_ref().map(encoded).transpose()?))
-}
-
-/// Whether the cluster writes these data formats. It does unless it is being upgraded from an older release.
-async fn writes_forms(node: &Node, forms: u32) -> bool {
-    node.agents.nodes().require_forms(forms, "this backup", node.timeout() / 3).await.is_ok()
 }
 
 /// Takes a checkpoint.
@@ -249,13 +242,10 @@ async fn block(
                 return Typed::new(name).block(node, checkpoint).await;
             };
             let is_agents = name == AGENTS_KEYSPACE;
-            let has_histories = is_agents && writes_forms(node, RESTORES_FORMS).await;
             let mut block = Block::Keyspace { name, policy };
-            if has_histories {
+            if is_agents {
                 let settings = node.agents.history_settings(node.timeout()).await?.into_iter();
                 block.put_histories(&settings.map(|one| (one.module, one.keep.as_millis() as u64)).collect());
-            }
-            if is_agents && node.agents.nodes().published().writes_forms(SAVED_TYPES_FORMS) {
                 block.put_types(&node.agents.registry().saved_types());
             }
             Ok((block, Some(next)))
@@ -304,7 +294,7 @@ async fn block(
                 (None, Some(position)) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
                 (None, None) => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
             };
-            Ok((Block::Agents { version: cell_version(&agents), agents }, Some(next)))
+            Ok((Block::Agents { version: CELL_VERSION, agents }, Some(next)))
         }
     }
 }
@@ -329,17 +319,7 @@ async fn scan_keys(
     keyspace: &str,
     from: Option<ScanCursor>,
 ) -> Result<(Vec<SavedKey>, Option<ScanCursor>), KvError> {
-    let (keyspace, nodes) = (node.kv.keyspace::<Blob>(keyspace), node.agents.nodes());
-    // During an upgrade, the cluster may still use older data formats, in which keys cannot expire. In that case, do
-    // not ask for expiry times (*deadlines*), because the shard's leader may be too old to report them.
-    if !nodes.published().writes_forms(EXPIRY_FORMS) {
-        let scan = keyspace.scan((), from.clone()).timeout(node.timeout()).await?;
-        // Check again, because the cluster may have switched to the newer formats a moment ago. In that case, some of
-        // the scanned keys may have an expiry time, so the scan is repeated below.
-        if !nodes.latest(node.timeout() / 2).await.writes_forms(EXPIRY_FORMS) {
-            return Ok((scan.keys.into_iter().map(|(key, value)| (key, value, None)).collect(), scan.next));
-        }
-    }
+    let keyspace = node.kv.keyspace::<Blob>(keyspace);
     let scan = keyspace.scan_with_deadlines((), from).timeout(node.timeout()).await?;
     Ok((scan.keys.into_iter().map(saved_key).collect(), scan.next))
 }
@@ -361,7 +341,7 @@ async fn quotas(node: &Node, after: Option<String>) -> Result<(Block, Option<Nex
         None => NextBlock::Keyspace { after: None },
     };
     let found = read_all(quotas, &names, node.timeout()).await?;
-    let limits = found.into_iter().map(|quota| Ok((quota.0.name.clone(), to_json(&limits_of(&quota))?)));
+    let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&limits_of(&quota))?)));
     Ok((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), Some(next)))
 }
 

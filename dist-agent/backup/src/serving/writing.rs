@@ -11,12 +11,11 @@ use dist_agent_api::bodies::{
 use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
-use dist_agent_core::forms::{CHECKPOINT_FORMS, EXPIRY_FORMS, LASTING_KEYS_FORMS, RESTORES_FORMS};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::quota_limits::{GivenLimits, read_limits, store_limits};
-use dist_agent_core::quotas::client::{QUOTAS_AT_ONCE, Quota};
+use dist_agent_core::node_support::quota_limits::read_limits;
+use dist_agent_core::quotas::client::{MaxBytes, QUOTAS_AT_ONCE, Quota, QuotaLimits};
 use dist_agent_core::quotas::state::{DEFAULT_QUOTA, RestoreStep};
 use dist_agent_core::state_machine::registry::SavedTypes;
 #[cfg(feature = "workers")]
@@ -24,7 +23,7 @@ use dist_agent_core::state_store::restoring;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell, Restored};
 #[cfg(feature = "workers")]
 use futures_util::stream::{self, StreamExt as _};
-use raft_kv::{IMPORT_FORMS, KeyedValue as _, KvError, Policy, Precondition};
+use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
 
 use super::{Node, drilling, from_json};
@@ -59,7 +58,6 @@ pub async fn end(node: &Node, EndRestore { name }: EndRestore) -> Result<Restore
 }
 
 pub async fn unfinished(node: &Node) -> Result<UnfinishedRestores, ApiError> {
-    node.agents.nodes().require_forms(RESTORES_FORMS, "listing unfinished restores", node.timeout()).await?;
     let restores = node.agents.restores(node.timeout()).await?.unfinished;
     Ok(UnfinishedRestores { names: restores.into_iter().map(|restore| restore.name).collect() })
 }
@@ -82,30 +80,9 @@ pub async fn restore(node: &Node, query: RestoreQuery, mut block: Block) -> Resu
     // The client sets the histories after the last block, and has checked the types before the first.
     drop((block.take_histories(), block.take_types()));
     let expired = remove_expired(&mut block, node.fleet().store().clock().wall());
-    let has_forms = match &block {
-        Block::ExpiringKeys { .. } => {
-            let (nodes, feature) = (node.agents.nodes(), "a key that expires");
-            nodes.require_forms(EXPIRY_FORMS, feature, node.timeout()).await.map_err(ApiError::from)
-        }
-        Block::Requests { .. } => {
-            let (nodes, feature) = (node.agents.nodes(), "restoring idempotency keys");
-            nodes.require_forms(LASTING_KEYS_FORMS, feature, node.timeout()).await.map_err(ApiError::from)
-        }
-        Block::TypedKeyspace { .. } | Block::TypedKeys { .. } => {
-            let (nodes, feature) = (node.agents.nodes(), "restoring a keyspace of your own type");
-            nodes.require_forms(IMPORT_FORMS, feature, node.timeout()).await.map_err(ApiError::from)
-        }
-        _ if hold => require_forms(node).await,
-        _ => Ok(()),
-    };
     if check {
-        return Ok(RestoreCounts { expired, ..checked(node, &block, has_forms).await });
+        return Ok(RestoreCounts { expired, ..checked(node, &block).await });
     }
-    if has_forms.is_err() && matches!(block, Block::TypedKeyspace { .. } | Block::TypedKeys { .. }) {
-        // Report the keyspace as failed, so that all other data is still restored.
-        return Ok(checked(node, &block, has_forms).await);
-    }
-    has_forms?;
     node.agents.nodes().published().check_room()?;
     let restored = match block {
         Block::Quotas(quotas) => restore_quotas(node, quotas, replace).await?,
@@ -151,7 +128,6 @@ pub async fn release(node: &Node, Release { agents, send_effects }: Release) -> 
     }
     let ids =
         agents.iter().map(|id| AgentId::from_stored(id)).collect::<Result<Vec<_>, _>>().map_err(AgentError::from)?;
-    require_forms(node).await?;
     let releases = ids.iter().map(|id| node.agents.release(id, send_effects, node.timeout()));
     let released = futures_util::future::join_all(releases).await;
     let partly = |error| {
@@ -159,11 +135,6 @@ pub async fn release(node: &Node, Release { agents, send_effects }: Release) -> 
     };
     released.into_iter().try_for_each(|released| released.map_err(partly))?;
     Ok(())
-}
-
-async fn require_forms(node: &Node) -> Result<(), ApiError> {
-    let feature = "restoring a backup of one moment";
-    Ok(node.agents.nodes().require_forms(CHECKPOINT_FORMS, feature, node.timeout()).await?)
 }
 
 /// Removes the keys that have expired at `now` from a block, and returns their number.
@@ -177,18 +148,14 @@ fn remove_expired(block: &mut Block, now: LogTime) -> u64 {
 }
 
 /// Counts the items of a block that can be restored, and lists those that cannot. Any version of the program can
-/// restore quotas, keyspaces and plain keys. `has_forms` is an error if the cluster does not yet use the data formats
-/// that the block needs.
-async fn checked(node: &Node, block: &Block, has_forms: Result<(), ApiError>) -> RestoreCounts {
+/// restore quotas, keyspaces and plain keys.
+async fn checked(node: &Node, block: &Block) -> RestoreCounts {
     let mut counts = RestoreCounts::default();
     match block {
         Block::Quotas(quotas) => counts.restored = quotas.len() as u64,
         Block::Keyspace { .. } => counts.restored = 1,
         Block::Keys { keys, .. } => counts.restored = keys.len() as u64,
-        Block::ExpiringKeys { keyspace, keys } => match has_forms {
-            Ok(()) => counts.restored = keys.len() as u64,
-            Err(error) => counts.failed.push(format!("{} keys of {keyspace}: {}", keys.len(), error.message)),
-        },
+        Block::ExpiringKeys { keys, .. } => counts.restored = keys.len() as u64,
         Block::Agents { version, agents } if !CELL_VERSIONS.contains(version) => {
             counts.failed.push(format!("{} agents: {}", agents.len(), other_cell_version(*version)));
         }
@@ -200,12 +167,9 @@ async fn checked(node: &Node, block: &Block, has_forms: Result<(), ApiError>) ->
                 }
             }
         }
-        Block::Moment { .. } | Block::Requests { .. } => {
-            counts.failed.extend(has_forms.err().map(|error| error.message))
-        }
-        Block::TypedKeyspace { name, page } => counts = typed::check(&node.kv, name, page, 1, has_forms),
-        Block::TypedKeys { keyspace, keys, page } => counts = typed::check(&node.kv, keyspace, page, *keys, has_forms),
-        Block::Rows { .. } | Block::End => {}
+        Block::TypedKeyspace { name, page } => counts = typed::check(&node.kv, name, page, 1),
+        Block::TypedKeys { keyspace, keys, page } => counts = typed::check(&node.kv, keyspace, page, *keys),
+        Block::Moment { .. } | Block::Requests { .. } | Block::Rows { .. } | Block::End => {}
     }
     counts
 }
@@ -243,24 +207,18 @@ async fn restore_quotas(node: &Node, given: Vec<(String, Vec<u8>)>, replace: boo
 }
 
 /// Returns `false` if an existing quota was kept.
-async fn restore_quota(
-    node: &Node,
-    name: &str,
-    (limits, max_bytes): GivenLimits,
-    replace: bool,
-) -> Result<bool, AgentError> {
+async fn restore_quota(node: &Node, name: &str, mut limits: QuotaLimits, replace: bool) -> Result<bool, AgentError> {
     let quotas = node.agents.quotas();
-    let (found, has_max_bytes) = match quotas.get_with_bytes(name, node.timeout()).await {
-        Ok((found, bytes)) => (Some(found), bytes.is_some_and(|bytes| bytes.max.is_some())),
-        Err(AgentError::QuotaNotFound { .. }) => (None, false),
+    match quotas.get(name, node.timeout()).await {
+        Ok(found) if !replace && (found.max_bytes.is_some() || !is_untouched(&found)) => return Ok(false),
+        Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
         Err(error) => return Err(error),
-    };
-    if !replace && found.is_some_and(|found| has_max_bytes || !is_untouched(&found)) {
-        return Ok(false);
     }
     // If the backup has no byte limit, remove the existing one.
-    let max_bytes = max_bytes.or(has_max_bytes.then_some(None));
-    store_limits(quotas, name, (limits, max_bytes), node.timeout()).await.map(|()| true)
+    if limits.max_bytes == MaxBytes::Unchanged {
+        limits.max_bytes = MaxBytes::Unlimited;
+    }
+    quotas.put(name, limits, node.timeout()).await.map(|()| true)
 }
 
 /// Whether `quota` is the default quota that every new cluster has, still unchanged and without agents. A restore

@@ -8,7 +8,7 @@ from typing import Any
 from both import BOTH, connected, done
 from servers import Asked
 
-from dist_agent import Command, NotHappened, Refused, UnknownOutcome
+from dist_agent import Command, NotHappened, Refused
 
 pytestmark = BOTH
 
@@ -42,16 +42,6 @@ async def test_a_command_never_overtakes_one_that_ended_without_an_outcome(kind:
         one, two, three, four = await done(client.commands("acme", COMMANDS))
     assert (one, type(two), two.code, type(three), four) == (1, NotHappened, "rate_limited", NotHappened, 4)
     assert keys(asked[1]) == keys(asked[0])[:1]
-
-
-async def test_an_older_node_gets_single_commands_under_the_same_keys(kind: Any) -> None:
-    answers = ["break", [405, "method_not_allowed"], {"reply": 1}, {"reply": 2}, {"reply": 3}, [403, "forbidden"]]
-    async with connected(kind, answers) as (client, asked):
-        *replies, error = await done(client.commands("acme", COMMANDS))
-    assert replies == [1, 2, 3]
-    assert isinstance(error, UnknownOutcome), "the first attempt may have run the command"
-    assert [one.headers["idempotency-key"] for one in asked[2:]] == keys(asked[0])
-    assert asked[2].target == "POST /v1/agents/acme/counter/a/command"
 
 
 async def test_an_answer_that_is_not_from_a_node_leaves_the_outcome_unknown(kind: Any) -> None:

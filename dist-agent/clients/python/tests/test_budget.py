@@ -68,7 +68,7 @@ async def test_each_method_sends_its_command(kind: Any) -> None:
         path = "/v1/agents/default/budget/acme"
         assert [one.target for one in asked] == [f"POST {path}/command"] * 10 + [f"DELETE {path}"]
         with_own_key = asked[:6] + asked[8:]
-        assert {*keys(with_own_key)} == {"order-4711:0"}
+        assert {*keys(with_own_key)} == {"order-4711"}
         assert {one.headers["idempotency-keep-ms"] for one in with_own_key} == {"60000"}
 
 

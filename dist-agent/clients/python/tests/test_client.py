@@ -68,15 +68,6 @@ def test_retry_sends_nothing_once_the_idempotency_key_may_have_expired(monkeypat
         assert unknown.value.retry() == 1
 
 
-def test_a_client_with_one_address_opens_a_new_connection_after_503() -> None:
-    answers = [{"reply": 1}, [503, "no_leader"], [503, "no_leader"], {"reply": 2}]
-    with Servers(answers, []) as servers, Client(servers.addresses[0]) as client:
-        agent = client.agent("acme", "counter", "c1")
-        assert [agent.command({"add": 1}), agent.command({"add": 1})] == [1, 2]
-        first, second, third, last = [one.connection for one in servers.asked]
-        assert first == second == third != last
-
-
 def test_a_page_from_a_proxy_does_not_confirm_a_write() -> None:
     weak, strong = ({"bytes": "<html>Log in", "etag": etag} for etag in ('W/"c-1"', '"c-1"'))
     answers = [weak, strong, {"etag": 'W/"c-1"'}, {"etag": ""}, weak, strong]

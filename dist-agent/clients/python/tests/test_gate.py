@@ -157,9 +157,7 @@ def test_concurrent_commands_share_requests_and_keep_their_keys_and_errors(backe
     assert len(pairs) == len({*all_keys(servers.asked)}) == 1_000 < len(all_keys(servers.asked))
 
 
-@pytest.mark.parametrize(
-    "refusal", [[400, "unknown field `ordered`"], [405, "method_not_allowed"], [403, "forbidden"], [413, None]]
-)
+@pytest.mark.parametrize("refusal", [[403, "forbidden"], [405, None], [413, None]])
 def test_the_commands_of_a_refused_batch_are_sent_alone(refusal: list[Any]) -> None:
     def answer(asked: Asked) -> Any:
         return echo(asked) if asked.target.endswith("/command") else refusal

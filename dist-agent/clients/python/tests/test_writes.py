@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from both import BOTH, UNKNOWN, connected, done
 
-from dist_agent import ExpiryIgnored, NotFound, NotHappened, Refused, UnknownOutcome
+from dist_agent import NotFound, NotHappened, Refused, UnknownOutcome
 
 pytestmark = BOTH
 
@@ -63,21 +63,17 @@ async def test_end_returns_whether_the_agent_existed(kind: Any) -> None:
             await done(agent.end())
         assert {one.target for one in asked} == {"DELETE /v1/agents/acme/counter/c1"}
         first, again, own = [one.headers["idempotency-key"] for one in asked[:3]]
-        assert (again, own) == (first, "end-1:0")
+        assert (again, own) == (first, "end-1")
 
 
-async def test_a_node_must_confirm_the_expiry_of_a_key(kind: Any) -> None:
-    answers = [{"no_content": {"ETag": '"8"', "X-Expires-In-Ms": "1500"}}, {"etag": '"9"'}]
-    async with connected(kind, answers) as (client, asked):
+async def test_the_expiry_of_a_key_is_checked_and_sent(kind: Any) -> None:
+    async with connected(kind, [{"etag": '"8"'}]) as (client, asked):
         orders = client.keyspace("orders")
         assert await done(orders.put("o-17", "new", expires=1.5)) == '"8"'
-        with pytest.raises(ExpiryIgnored, match="WITHOUT expiry") as ignored:
-            await done(orders.put("o-17", "new", expires=30))
-        assert ignored.value.etag == '"9"'
         for expires in (0, 0.9, 3650 * 86_400 + 1, float("nan")):
             with pytest.raises(ValueError, match="1 second to 3,650 days"):
                 await done(orders.put("o-17", "new", expires=expires))
-        assert [one.headers["x-expires-in-ms"] for one in asked] == ["1500", "30000"]
+        assert [one.headers["x-expires-in-ms"] for one in asked] == ["1500"]
 
 
 async def test_a_delay_of_hours_ends_the_call_immediately_and_is_reported(kind: Any) -> None:

@@ -66,7 +66,6 @@ export class Batch<Reply> {
    */
   readonly #stuck = new Set<string>();
   #open: Open<Reply>[] = [];
-  #isNodeOld = false;
 
   constructor(client: Sender, quota: string, options: CallOptions) {
     [this.#client, this.#quota, this.#options] = [client, quota, options];
@@ -78,7 +77,7 @@ export class Batch<Reply> {
       for (const part of split(all)) {
         if (this.#stuck.size > 0) break;
         for (const one of part) this.#begin(one);
-        while (this.#open.length > 0) await (this.#isNodeOld ? this.#sendAlone() : this.#sendTogether());
+        while (this.#open.length > 0) await this.#send();
       }
     } finally {
       for (const { sending } of this.#open) sending.serial?.interrupt();
@@ -94,7 +93,7 @@ export class Batch<Reply> {
     this.#open.push({ ...command, sending, call, step: call.begin(performance.now()) });
   }
 
-  async #sendTogether(): Promise<void> {
+  async #send(): Promise<void> {
     // Each agent needs the pause that its first open command asks for. Wait for the longest of these pauses.
     const firsts = new Map(this.#open.toReversed().map(({ request, step }) => [request.path, step]));
     const sends = [...firsts.values()].flatMap((step): Send[] => ("send" in step ? [step.send] : []));
@@ -102,8 +101,6 @@ export class Batch<Reply> {
     const body = `{"commands":[${this.#open.map((one) => itemOf(one.sending)).join(",")}]}`;
     const request = requests.commands(this.#quota, body, this.#open.some((one) => isExact(one.request)));
     const got = await this.#client.attempt(this.#client.prepare(request, this.#options), send, this.#options.signal);
-    this.#isNodeOld = "status" in got && got.status === 405;
-    if (this.#isNodeOld) return;
     const [sent, now] = [this.#open, performance.now()];
     const answers = answersOf(got, sent.length);
     this.#open = [];
@@ -115,24 +112,6 @@ export class Batch<Reply> {
     }
   }
 
-  async #sendAlone(): Promise<void> {
-    const one = this.#open.shift();
-    if (one === undefined) return;
-    // If the command has certainly not run, no node remembers its key yet. So reset the start time, because the
-    // command may have waited long for its turn.
-    const changed = one.call.mayHaveHappened
-      ? { mayHaveHappened: true }
-      : { wallStart: Date.now(), monotonicStart: performance.now() };
-    try {
-      const reply = await this.#client.runAgain({ ...one.sending, ...changed }, this.#options);
-      this.#results[one.position] = { reply };
-    } catch (error) {
-      this.#fail(one, error);
-    }
-    // Give up on the other commands. If the cluster is down, each would wait for its whole timeout.
-    if (this.#stuck.size > 0) for (const other of this.#open.splice(0)) this.#finish(other);
-  }
-
   /** Ends a command. If a retry is still pending, the command ends as if its deadline had passed. */
   #finish(one: Open<Reply>): void {
     let { step } = one;
@@ -141,14 +120,10 @@ export class Batch<Reply> {
     try {
       this.#results[one.position] = { reply: this.#client.settle(one.sending, one.call, step) };
     } catch (error) {
-      this.#fail(one, error);
+      if (!(error instanceof DistAgentError)) throw error;
+      this.#results[one.position] = { error };
+      if (error instanceof NotHappened || error instanceof UnknownOutcome) this.#stuck.add(one.request.path);
     }
-  }
-
-  #fail({ position, request }: Open<Reply>, error: unknown): void {
-    if (!(error instanceof DistAgentError)) throw error;
-    this.#results[position] = { error };
-    if (error instanceof NotHappened || error instanceof UnknownOutcome) this.#stuck.add(request.path);
   }
 }
 

@@ -34,7 +34,6 @@
 
 import { parse } from "./json.js";
 import { LeaderSearch } from "./leader.js";
-import { guessDetail } from "./released.js";
 
 /**
  * The maximum number of serials from a name's oldest open serial to its newest serial, inclusive. Nodes remember only
@@ -93,8 +92,6 @@ export interface Answer {
   readonly status: number;
   readonly body: Uint8Array;
   readonly etag?: string | null;
-  /** Whether the response has the header `X-Expires-In-Ms`. */
-  readonly confirmsExpiry?: boolean;
   /** The header `X-Leader`. */
   readonly leader?: string | undefined;
   /** Where to retry after a 401, if the client can get a new token. */
@@ -121,11 +118,6 @@ export interface Send {
   readonly timeout: number;
   /** The timeout to send to the node in `X-Timeout-Ms`. It is slightly shorter than `timeout`. */
   readonly nodeTimeout: number;
-  /**
-   * Whether to close the connection after this attempt. A new connection may reach another node behind the same
-   * address.
-   */
-  readonly isLastOfConnection: boolean;
 }
 
 /**
@@ -144,7 +136,7 @@ export interface Problem {
   readonly code: string;
   readonly message: string;
   readonly status?: number;
-  /** Whether the node has refused a token because it has expired. */
+  /** Whether a node or a proxy has refused a token because it has expired. */
   readonly hasTokenExpired?: true;
   /** How long to wait before a retry. Set if the node specified a delay, or if the failure is permanent. */
   readonly retryAfter?: number | undefined;
@@ -210,7 +202,7 @@ export function readError({ status, body }: Answer): Omit<Problem, "kind" | "sta
     if (typeof code === "string" && typeof message === "string") {
       // Unlike `JSON.parse`, `parse` keeps all digits of large integers.
       if (code === "refused") return { code, message, refusal: (parse(text) as Problem).refusal };
-      if ((detail ?? guessDetail(status, message)) === "token_expired") {
+      if (detail === "token_expired" || isExpiredAtProxy(status, code, message)) {
         return { code, message, hasTokenExpired: true };
       }
       return typeof retryAfter === "number" ? { code, message, retryAfter } : { code, message };
@@ -220,7 +212,12 @@ export function readError({ status, body }: Answer): Omit<Problem, "kind" | "sta
   }
   const message = `status ${status} is not from a node: ${text.slice(0, 200).trim()}`;
   const error = { code: `http_${status}`, message };
-  return guessDetail(status, message) === "token_expired" ? { ...error, hasTokenExpired: true } : error;
+  return isExpiredAtProxy(status, error.code, message) ? { ...error, hasTokenExpired: true } : error;
+}
+
+/** Whether a proxy has refused an expired token. Unlike a node, a proxy reports that only in its text. */
+function isExpiredAtProxy(status: number, code: string, message: string): boolean {
+  return status === 401 && code !== "unauthenticated" && message.includes("expired");
 }
 
 /** Returns the timeout to send to the node for an attempt with this timeout. */
@@ -243,7 +240,6 @@ export class Call {
   #deadline: number;
   #attemptBegan = 0;
   #mayHaveHappened: boolean;
-  #closesConnection = false;
   #attemptTimeout = FIRST_ATTEMPT_TIMEOUT;
   #roundPause = FIRST_PAUSE;
   #asked = 0;
@@ -277,11 +273,6 @@ export class Call {
     if (this.#isKeyless) this.#attemptTimeout = MAX_TIMEOUT;
   }
 
-  /** Whether an attempt so far may have taken effect. */
-  get mayHaveHappened(): boolean {
-    return this.#mayHaveHappened;
-  }
-
   /** When the call must end. */
   get deadline(): number {
     return this.#deadline;
@@ -313,10 +304,6 @@ export class Call {
       const longest = this.#deadline === Infinity ? LONGEST_RECONNECT : MAX_TIMEOUT;
       this.#attemptTimeout = Math.min(this.#attemptTimeout * 2, longest);
     }
-    // If the only address returned 503, close the connection after the next attempt. The address may be a Kubernetes
-    // Service, which chooses a node per connection, not per request. Newer nodes close the connection themselves after
-    // a 503.
-    this.#closesConnection = this.#nodes === 1 && problem.status === 503;
     // Without a minimum pause, streams that end right after their first event would cause a busy loop.
     const pause = Math.max(this.#chooseNode(problem, next), this.#deadline === Infinity ? FIRST_PAUSE : 0);
     if (problem.status !== undefined && problem.retryAfter) this.#delay = { problem, end: now + problem.retryAfter };
@@ -380,7 +367,7 @@ export class Call {
     this.#attemptBegan = now + pause;
     const timeout = Math.min(this.#deadline - now - pause, longest);
     const nodeTimeout = nodeTimeoutOf(timeout);
-    return { send: { node: this.node, pause, timeout, nodeTimeout, isLastOfConnection: this.#closesConnection } };
+    return { send: { node: this.node, pause, timeout, nodeTimeout } };
   }
 
   #end(problem: Problem, isUnknown: boolean): Step {

@@ -9,7 +9,7 @@ export class DistAgentError extends Error {
   override readonly name: string = "DistAgentError";
   /**
    * The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-   * client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`, `no_token`,
+   * client's own codes: `unreachable`, `connection_lost`, `limit_reached`, `hold_ended`, `no_token`,
    * `too_many_streams`, or `http_STATUS` (such as `http_502`) for a response that does not come from a node.
    */
   readonly code: string;
@@ -105,20 +105,6 @@ export class UnknownOutcome extends DistAgentError {
     super(problem);
     this.retry = retry;
     this.retryAfter = problem.retryAfter;
-  }
-}
-
-/** The value was stored, but will never expire, because the node is too old to support `expires`. */
-export class ExpiryIgnored extends DistAgentError {
-  override readonly name = "ExpiryIgnored";
-  /** The ETag of the stored value. To remove the value, pass this ETag to `delete` as `ifMatch`. */
-  readonly etag: string;
-
-  /** @internal */
-  constructor(etag: string) {
-    const message = "the value was stored WITHOUT expiry, because the node is too old: delete it, or upgrade all nodes";
-    super({ code: "expiry_ignored", message: `${message} and put it again`, status: 204 });
-    this.etag = etag;
   }
 }
 

@@ -49,9 +49,6 @@ const MAX_BATCHED_BYTES = 64 << 10;
 /** The time between two attempts to connect to an unreachable node. */
 const PROBE_PAUSE = 100;
 
-/** How long a node gets no batches after it has turned out to be too old for them. */
-const OLD_NODE_PAUSE = 60_000;
-
 /**
  * A ticket that has waited is sent only if it has twice the duration of the latest successful request left, or this
  * time. Otherwise, a long queue would send each call just before its deadline, and all outcomes would be unknown.
@@ -128,7 +125,6 @@ export class Gate {
   #unreachable: Lost | undefined;
   #probeAt = -Infinity;
   #answeredAt = -Infinity;
-  #isOldUntil = -Infinity;
   #neededTime = 0;
 
   constructor(first: FirstNodes, transmit: Transmit, host: Host | undefined) {
@@ -172,7 +168,7 @@ export class Gate {
     for (const [lane, queue] of this.#lanes) {
       const [head] = queue;
       if (room <= 0 || head === undefined) break;
-      const isBatched = lane !== ALONE && time >= this.#isOldUntil;
+      const isBatched = lane !== ALONE;
       const turn = isBatched ? this.#nextTurn(lane) : time;
       if (turn > time) {
         nextTurn = Math.min(nextTurn, turn);
@@ -228,8 +224,7 @@ export class Gate {
       ticket.sending.attempts += 1;
     }
     const timeout = Math.min(...tickets.map((ticket) => ticket.timeoutAt(began)));
-    const isLastOfConnection = tickets.some(({ send }) => send.isLastOfConnection);
-    const send = { ...first.send, timeout, nodeTimeout: nodeTimeoutOf(timeout), isLastOfConnection };
+    const send = { ...first.send, timeout, nodeTimeout: nodeTimeoutOf(timeout) };
     const [sending, signal] = tickets.length === 1 ? [first.sending, first.signal] : [combined(tickets), undefined];
     this.#land(flight, await this.#transmit(sending, send, signal).catch(() => undefined));
   }
@@ -255,7 +250,7 @@ export class Gate {
   /** Gives each ticket its result. Returns the result that shows the node's state: a final one, if there is any. */
   #share(tickets: Flight["tickets"], got: Result): Result {
     if (tickets.length > 1 && "status" in got && got.status >= 300 && !isTemporary(got)) {
-      this.#sendAlone(tickets, got);
+      this.#sendAlone(tickets);
       return got;
     }
     const results = tickets.length === 1 ? [got] : answersOf(got, tickets.length);
@@ -264,12 +259,10 @@ export class Gate {
   }
 
   /**
-   * Queues the tickets of a refused batch again. The refusal may not apply to single commands: older nodes have no such
-   * route or no field `ordered`, and a proxy may have rules of its own.
+   * Queues the tickets of a refused batch again. The refusal may not apply to single commands, because a proxy may have
+   * rules of its own.
    */
-  #sendAlone(tickets: readonly Ticket[], { status, body }: Answer): void {
-    const isOld = status === 405 || (status === 400 && new TextDecoder().decode(body).includes("`ordered`"));
-    if (isOld) this.#isOldUntil = now() + OLD_NODE_PAUSE;
+  #sendAlone(tickets: readonly Ticket[]): void {
     for (const ticket of tickets.filter(({ isDone }) => !isDone)) {
       ticket.sending.attempts -= 1;
       ticket.lane = ALONE;

@@ -12,8 +12,6 @@ export function outgoing({ request, serial, kept }: Sending<unknown>, send: Send
     "Accept-Encoding": "identity",
     ...(token === undefined ? {} : { Authorization: `Bearer ${token}` }),
     ...request.headers,
-    // Browsers drop the `Connection` header.
-    ...(send.isLastOfConnection ? { Connection: "close" } : {}),
     ...(request.key === undefined ? {} : { "Idempotency-Key": request.key }),
     ...(request.keep === undefined ? {} : { "Idempotency-Keep-Ms": String(request.keep) }),
     ...(serial === undefined ? {} : { "Idempotency-Key": serial.key, "Idempotency-Keep-Ms": String(Math.ceil(kept)) }),
@@ -29,5 +27,5 @@ export async function read(response: Response): Promise<Incoming> {
 /** Keeps the parts of a response that the client needs. */
 export function answerOf({ status, headers, body }: Incoming): Answer {
   const [leader, etag] = [headers.get("x-leader") ?? undefined, headers.get("etag") ?? null];
-  return { status, body, leader, etag, confirmsExpiry: typeof headers.get("x-expires-in-ms") === "string" };
+  return { status, body, leader, etag };
 }

@@ -8,7 +8,6 @@ export { Client } from "./client.js";
 export type { Agent, ClientOptions, Keyspace } from "./client.js";
 export {
   DistAgentError,
-  ExpiryIgnored,
   HoldEnded,
   LimitReached,
   NotFound,

@@ -1,7 +1,7 @@
 /** Builds the requests of the HTTP interface, and parses their responses. Like `core.ts`, this module does no I/O. */
 
 import type { Answer as NodeAnswer } from "./core.js";
-import { ExpiryIgnored, Refused } from "./errors.js";
+import { Refused } from "./errors.js";
 import { parse, write, writeExact } from "./json.js";
 
 /** An HTTP request, with the function that parses its response. */
@@ -130,10 +130,7 @@ export interface Conditions {
 
 /** The expiry of a key in a keyspace. */
 export interface Expiry {
-  /**
-   * Delete the key after this many milliseconds: 1 second to 3,650 days. If the node is too old to support expiry, it
-   * stores the value without expiry, and the write fails with `ExpiryIgnored`.
-   */
+  /** Delete the key after this many milliseconds: 1 second to 3,650 days. */
   readonly expires?: number | undefined;
 }
 
@@ -163,7 +160,6 @@ const EXACT = { "X-Exact-Integers": "true" };
  * and spaces from the key.
  */
 const KEY = /^(?![ "])[ -~]{1,255}(?<![ "])$/;
-const NAME = /^[A-Za-z0-9_-]{1,64}$/;
 
 const LONE_SURROGATE = /\p{Surrogate}/u;
 
@@ -350,8 +346,7 @@ export function put(
   if (expires !== undefined) {
     headers["X-Expires-In-Ms"] = String(milliseconds("expires", expires, 1_000, 3_650 * DAY, "1 second to 3,650 days"));
   }
-  const read = expires === undefined ? newEtag : expiringEtag;
-  return { method: "PUT", path: `${path}/${quoted(key)}`, read, body: bodyOf(value), headers, changes: true };
+  return { method: "PUT", path: `${path}/${quoted(key)}`, read: newEtag, body: bodyOf(value), headers, changes: true };
 }
 
 /** Builds the request that deletes a key. */
@@ -507,9 +502,6 @@ function checkedKey({ key, keep }: OwnKey): OwnKey {
 }
 
 function ownKey(key: string): string {
-  // Append the serial 0. Nodes treat `NAME` and `NAME:0` as the same key, but nodes of the first release accept only
-  // keys with a serial.
-  if (NAME.test(key)) return `${key}:0`;
   if (KEY.test(key)) return key;
   const allowed = "1 to 255 printable ASCII characters, without a quote or a space at either end";
   throw new TypeError(`the key ${JSON.stringify(key)} must be ${allowed}`);
@@ -556,14 +548,6 @@ function newEtag(answer: NodeAnswer): string {
   const found = etag(answer);
   // Reject a weak ETag. Nodes never send one, but web frameworks add weak ETags to pages such as a login form.
   if (!found.startsWith('"')) throw new TypeError(`the ETag ${JSON.stringify(found)} is not a strong ETag`);
-  return found;
-}
-
-function expiringEtag(answer: NodeAnswer): string {
-  const found = newEtag(answer);
-  // A node that supports expiry repeats the header `X-Expires-In-Ms` in its response. An older node ignores the header,
-  // and stores the value permanently.
-  if (!answer.confirmsExpiry) throw new ExpiryIgnored(found);
   return found;
 }
 

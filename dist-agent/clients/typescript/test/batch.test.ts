@@ -43,16 +43,6 @@ test("a command never overtakes one that ended without an outcome", async (conte
   assert.deepEqual(keys(asked[1]), keys(asked[0]).slice(0, 1));
 });
 
-test("an older node gets single commands under the same keys", async (context) => {
-  const singles = [{ reply: 1 }, { reply: 2 }, { reply: 3 }, [403, "forbidden"]] as const;
-  const [client, asked] = await connect(context, ["break", [405, "method_not_allowed"], ...singles]);
-  // The first attempt may have run the last command.
-  assert.deepEqual(shown(await client.commands("acme", COMMANDS)), [1, 2, 3, "UnknownOutcome"]);
-  const sent = asked.slice(2).map(({ headers }) => headers["idempotency-key"]);
-  assert.deepEqual(sent, keys(asked[0]));
-  assert.equal(asked[2]?.target, "POST /v1/agents/acme/counter/a/command");
-});
-
 test("an answer that is not from a node leaves the outcome unknown", async (context) => {
   const [client, asked] = await connect(context, [{ bytes: "<html>" }, { reply: 7 }]);
   const [result] = await client.commands("acme", COMMANDS.slice(0, 1));

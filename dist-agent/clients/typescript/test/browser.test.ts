@@ -48,6 +48,7 @@ test("in a browser, a refusal proves nothing about a write if its cause may be n
     ["refused", renewable, refusal(400)],
     ["refused", renewable, refusal(409, "refused")],
     ["refused", refusal(401)],
+    ["refused", { status: 401, body: Buffer.from('{"error": "unauthenticated", "message": "no signer is expired"}') }],
     ["refused", refusal(403)],
     ["not happened", { code: "no_token", reason: "", wasSent: false }],
   ];

@@ -74,7 +74,7 @@ test("each method sends its command", async (context) => {
   const path = "/v1/agents/default/budget/acme";
   assert.deepEqual([...new Set(asked.map(({ target }) => target))], [`POST ${path}/command`, `DELETE ${path}`]);
   for (const { headers } of [...asked.slice(0, 7), ...asked.slice(9)]) {
-    assert.deepEqual([headers["idempotency-key"], headers["idempotency-keep-ms"]], ["order-4711:0", "60000"]);
+    assert.deepEqual([headers["idempotency-key"], headers["idempotency-keep-ms"]], ["order-4711", "60000"]);
   }
 });
 

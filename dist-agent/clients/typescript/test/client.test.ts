@@ -237,16 +237,6 @@ test("an outcome stays unknown until a node returns the result", async (context)
   assert.equal(new Set(servers.asked.map(({ headers }) => headers["idempotency-key"])).size, 1);
 });
 
-test("a client with one address opens a new connection after 503", async (context) => {
-  const servers = await Servers.start([[503, "no_leader"], [503, "no_leader"], { reply: 1 }]);
-  context.after(() => servers.stop());
-  const agent = new Client(servers.addresses[0] ?? "").agent("acme", "counter", "c1");
-  assert.equal(await agent.command({ add: 1 }), 1);
-  assert.deepEqual(servers.asked.map(({ headers }) => headers.connection), ["keep-alive", "close", "close"]);
-  const [, second, third] = servers.asked;
-  assert.notEqual(second?.connection, third?.connection);
-});
-
 test("a command fails with NotHappened if the node never accepts the connection", async (context) => {
   // This server's accept queue is full, so the kernel does not respond to connection attempts.
   const script = `

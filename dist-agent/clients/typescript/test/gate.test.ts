@@ -79,7 +79,7 @@ test("a reply in a batch is read like a single reply", async (context) => {
 });
 
 test("the commands of a refused batch are sent alone", async (context) => {
-  for (const refusal of [[400, "unknown field `ordered`"], [405, "method_not_allowed"], [413, null]] as const) {
+  for (const refusal of [[403, "forbidden"], [405, null], [413, null]] as const) {
     const answer = (one: Asked): Answer => (isSingle(one) ? echo(one) : refusal);
     const [client, asked] = await connect(context, Array<Answer>(100).fill(answer));
     const calls = many(30, (number) => client.agent("acme", "counter", "c").command(number, PATIENT));

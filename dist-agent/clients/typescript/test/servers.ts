@@ -24,8 +24,6 @@ export interface Asked {
   readonly at: number;
   readonly headers: IncomingHttpHeaders;
   readonly body: string;
-  /** The client's TCP port, which identifies the connection. */
-  readonly connection: number | undefined;
   /** The method and the path, such as `GET /v1/kv/orders`. */
   readonly target: string;
   /** Resolves when the response has ended, or when the client has closed the connection. */
@@ -45,10 +43,10 @@ export class Servers {
         let body = "";
         request.setEncoding("utf8").on("data", (part: string) => (body += part));
         request.on("end", () => {
-          const { headers, socket, method, url } = request;
-          const [connection, target] = [socket.remotePort, `${method} ${url}`];
+          const { headers, method, url } = request;
+          const target = `${method} ${url}`;
           const closed = new Promise((resolve) => response.on("close", resolve));
-          const asked = { server: number, at: performance.now(), headers, body, connection, target, closed };
+          const asked = { server: number, at: performance.now(), headers, body, target, closed };
           servers.asked.push(asked);
           give(response, answers[servers.asked.length - 1] ?? [400, "one_too_many"], asked);
         });

@@ -54,20 +54,17 @@ test("end returns whether the agent existed", async (context) => {
   await assert.rejects(agent.end(), { name: "UnknownOutcome", message: /a node would send 204/ });
   for (const { target } of asked) assert.equal(target, "DELETE /v1/agents/acme/counter/c1");
   const [first, again, own] = asked.map(({ headers }) => headers["idempotency-key"]);
-  assert.deepEqual([again, own], [first, "end-1:0"]);
+  assert.deepEqual([again, own], [first, "end-1"]);
 });
 
-test("a node must confirm the expiry of a key", async (context) => {
-  const answers = [{ noContent: { ETag: '"8"', "X-Expires-In-Ms": "1500" } }, { etag: '"9"' }];
-  const [client, asked] = await connect(context, answers);
+test("the expiry of a key is checked and sent", async (context) => {
+  const [client, asked] = await connect(context, [{ etag: '"8"' }]);
   const orders = client.keyspace("orders");
   assert.equal(await orders.put("o-17", "new", { expires: 1_500.2 }), '"8"');
-  const ignored = { name: "ExpiryIgnored", message: /WITHOUT expiry/, etag: '"9"' };
-  await assert.rejects(orders.put("o-17", "new", { expires: 30_000 }), ignored);
   for (const expires of [0, 999, 3_650 * 86_400_000 + 1, Number.NaN]) {
     assert.throws(() => orders.put("o-17", "new", { expires }), /1 second to 3,650 days/);
   }
-  assert.deepEqual(asked.map(({ headers }) => headers["x-expires-in-ms"]), ["1500", "30000"]);
+  assert.deepEqual(asked.map(({ headers }) => headers["x-expires-in-ms"]), ["1500"]);
 });
 
 test("a delay of hours ends the call immediately and is reported", { timeout: 30_000 }, async (context) => {

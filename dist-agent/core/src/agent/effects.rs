@@ -32,7 +32,6 @@ impl Effect {
     /// Limits a command to an agent that exists when the command arrives. Otherwise, the command is dropped: it creates
     /// no agent, and leaves no dead letter.
     ///
-    /// In a cluster with forms 4, the sender's command is refused until the upgrade is released.
     #[must_use]
     pub fn if_exists(mut self) -> Self {
         self.require_target();
@@ -123,7 +122,6 @@ impl SinkAnswer {
     /// Limits the answer to an agent that exists, so that it cannot bring back an ended or erased one. If the agent is
     /// missing, the delivery is done, and leaves no dead letter. A new agent with the same key does get the answer.
     ///
-    /// Until the upgrade to forms 5 is released, such an answer cannot be stored, and the delivery is retried.
     #[must_use]
     pub fn if_exists(mut self) -> Self {
         if let Some(Ok(command)) = &mut self.0 {

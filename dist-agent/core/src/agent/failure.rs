@@ -5,7 +5,7 @@ use std::any::{Any, TypeId, type_name};
 
 use dist_agent_api::Code;
 
-use crate::error::cause::RequestError;
+use crate::error::AgentError;
 
 /// The texts of [`Failure::NotFound`] and [`Failure::AlreadyExists`]. They are stored forms.
 const NOT_FOUND: &str = "agent_not_found";
@@ -42,7 +42,7 @@ impl<E> Failure<E> {
         }
     }
 
-    pub(crate) fn of(error: &RequestError) -> Self {
+    pub(crate) fn of(error: &AgentError) -> Self {
         match error.code() {
             Code::AgentNotFound => Self::NotFound,
             Code::AlreadyExists => Self::AlreadyExists,

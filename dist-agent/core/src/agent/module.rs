@@ -21,7 +21,7 @@ use super::indexes::{Index, IndexValues};
 use super::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::caller::Caller;
 use crate::error::AgentError;
-use crate::error::cause::{Cause, RequestError};
+use crate::error::cause::Cause;
 use crate::id::{AgentId, MAX_NAME_BYTES};
 use crate::runner_gate::RunnerGate;
 use crate::selecting::{RowView, View};
@@ -31,7 +31,7 @@ use crate::stored::outcome::HandlerOutcome;
 use crate::stored::state::{HandlerError, StoredState, failed, unable};
 
 pub use self::calling::{Inputs, Ran};
-pub(crate) use self::calling::{create_default, next_timeout, too_early_to_declare};
+pub(crate) use self::calling::{create_default, next_timeout};
 pub use self::converting::{Converter, Work, visit_rows_with};
 
 /// The maximum size of an encoded error that an `or_else` gets.
@@ -43,16 +43,14 @@ pub trait Module: Send + Sync {
     fn version(&self) -> u32;
     fn query_version(&self) -> u32;
     fn keeps_refused_effects(&self) -> bool;
-    /// [`BuiltIn::refiring_forms`].
-    fn refiring_forms(&self) -> Option<u32>;
+    /// [`BuiltIn::always_refires`].
+    fn always_refires(&self) -> bool;
 
     fn max_collection_bytes(&self) -> u64;
-    /// The version of the cluster's data formats that the module needs.
-    fn forms(&self) -> u32;
-    /// The version of the cluster's data formats that the module's newest version needs.
-    fn newest_version_forms(&self) -> u32;
-    /// The module that nodes run in place of this one, if there is one.
-    fn successor(&self) -> Option<&'static dyn Module>;
+    /// [`Agent::HAS_ROWS`].
+    fn has_rows(&self) -> bool;
+    /// [`BuiltIn::raises_commands`].
+    fn raises_commands(&self) -> bool;
     /// Whether `command` may run even while a node of the cluster is at its data limit. `command` must be encoded in
     /// the module's newest format.
     fn runs_when_full(&self, command: &[u8]) -> bool;
@@ -66,7 +64,7 @@ pub trait Module: Send + Sync {
         command: (u32, &[u8]),
         caller: &Caller,
         public_sinks: &BTreeSet<String>,
-    ) -> Result<(), RequestError>;
+    ) -> Result<(), AgentError>;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
     /// Checks that a state can be read.
@@ -197,7 +195,6 @@ pub trait Module: Send + Sync {
     }
 
     /// If this delivery's failure matters only while its agent exists, returns the last bytes of that agent's states.
-    /// Only a module that needs forms 5 may return them.
     fn owner_suffix(&self, _sink: &str, _payload: &[u8]) -> Option<Vec<u8>> {
         None
     }
@@ -215,15 +212,15 @@ pub trait Module: Send + Sync {
 
 impl dyn Module + '_ {
     /// Like [`Module::check_caller`], for a query in the newest format.
-    pub(crate) fn check_query(&self, query: &[u8], caller: &Caller) -> Result<(), RequestError> {
+    pub(crate) fn check_query(&self, query: &[u8], caller: &Caller) -> Result<(), AgentError> {
         if caller.is_internal() {
             return Ok(());
         }
-        let malformed = |reason| AgentError::Malformed { module: self.name().to_owned(), reason };
+        let malformed = |reason| AgentError::malformed(self.name(), reason);
         match self.is_internal_query(query) {
             Ok(false) => Ok(()),
             Ok(true) => Err(malformed(format!("the method is internal, so {caller}")).because(Cause::InternalQuery)),
-            Err(error) => Err(malformed(error.to_string()).into()),
+            Err(error) => Err(malformed(error.to_string())),
         }
     }
 
@@ -241,11 +238,10 @@ impl dyn Module + '_ {
         Ok(HandlerOutcome { rows, ..outcome })
     }
 
-    /// If this is a built-in module, converts a command of an earlier `version` to the newest one. The public types of
-    /// such a module may be those of its first version. A command of that version would store the state in that
-    /// version, too, and lose what only the newest version can record.
+    /// If this is a built-in module, converts a command of an earlier `version` to the newest one. A stored effect may
+    /// have such a version. It would store the state in that version, too, and lose what only the newest one records.
     pub(crate) fn raised_command(&self, version: u32, command: &[u8]) -> Option<Vec<u8>> {
-        let is_outdated = version < self.version() && self.newest_version_forms() > self.forms();
+        let is_outdated = version < self.version() && self.raises_commands();
         is_outdated.then(|| self.downgrade(version, self.version(), command)).flatten()
     }
 
@@ -333,12 +329,11 @@ pub struct BuiltIn<A: Agent> {
     pub runs_when_full: fn(&A::Command) -> bool,
     /// Returns the sinks that a command delivers to. An HTTP client may use only sinks that the operator has configured.
     pub named_sinks: fn(&A::Command) -> Vec<&str>,
-    /// From these forms on, each rewind brings back the timeout that has fired, because the earlier state is invalid
-    /// without it. If the cluster's forms cannot bring a timeout back yet, such a rewind is refused.
-    pub refiring_forms: Option<u32>,
-    /// The module that runs in place of this one. A built-in module keeps its public types unchanged, so its later
-    /// versions have their own types.
-    pub successor: Option<Successor>,
+    /// Whether each rewind brings back the timeout that has fired, because the earlier state is invalid without it.
+    pub always_refires: bool,
+    /// Whether the module has several versions. Senders then convert each command to the newest one, and the earlier
+    /// versions are never retired.
+    pub raises_commands: bool,
 }
 
 impl<A: Agent> BuiltIn<A> {
@@ -346,8 +341,8 @@ impl<A: Agent> BuiltIn<A> {
         invalid_command: |_| None,
         runs_when_full: |_| false,
         named_sinks: |_| Vec::new(),
-        refiring_forms: None,
-        successor: None,
+        always_refires: false,
+        raises_commands: false,
     };
 }
 
@@ -358,7 +353,7 @@ fn former<A: Agent>(version: u32) -> Option<&'static dyn Module> {
 
 /// Whether a state of this version can be converted only together with its collections.
 pub fn needs_rows_to_convert<A: Agent>(version: u32) -> bool {
-    former::<A>(version).is_some_and(|former| former.forms() >= crate::forms::ROWS_FORMS)
+    former::<A>(version).is_some_and(|former| former.has_rows())
 }
 
 fn former_for_query<A: Agent>(version: u32, state: u32) -> Option<&'static dyn Module> {
@@ -382,24 +377,20 @@ impl<A: Agent> Module for TypedModule<A> {
         A::KEEPS_REFUSED_EFFECTS
     }
 
-    fn refiring_forms(&self) -> Option<u32> {
-        A::BUILT_IN.refiring_forms
+    fn always_refires(&self) -> bool {
+        A::BUILT_IN.always_refires
     }
 
     fn max_collection_bytes(&self) -> u64 {
         A::MAX_COLLECTION_BYTES
     }
 
-    fn forms(&self) -> u32 {
-        A::FORMS
+    fn has_rows(&self) -> bool {
+        A::HAS_ROWS
     }
 
-    fn successor(&self) -> Option<&'static dyn Module> {
-        A::BUILT_IN.successor.map(|successor| successor.0)
-    }
-
-    fn newest_version_forms(&self) -> u32 {
-        A::NEWEST_VERSION_FORMS
+    fn raises_commands(&self) -> bool {
+        A::BUILT_IN.raises_commands
     }
 
     fn runs_when_full(&self, command: &[u8]) -> bool {
@@ -412,14 +403,14 @@ impl<A: Agent> Module for TypedModule<A> {
         (version, command): (u32, &[u8]),
         caller: &Caller,
         public_sinks: &BTreeSet<String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), AgentError> {
         // A command that cannot be decoded passes this check. A later step refuses that command, with a more helpful
         // error.
         let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
         match catch_panic(id, refusal) {
             Ok(None) => Ok(()),
             Ok(Some(error)) => Err(error),
-            Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }.into()),
+            Err(error) => Err(AgentError::AgentFailed { reason: error.to_string() }),
         }
     }
 
@@ -630,17 +621,17 @@ fn run_index_methods(
 }
 
 /// Refuses an internal command of an app's module, unless `caller` may send it.
-pub fn refuse_outsider(module: &str, caller: &Caller) -> Result<(), RequestError> {
+pub fn refuse_outsider(module: &str, caller: &Caller) -> Result<(), AgentError> {
     if caller.is_internal() {
         return Ok(());
     }
     let reason = format!("the method is internal, so {caller}");
-    Err(AgentError::Malformed { module: module.to_owned(), reason }.because(Cause::InternalCommand))
+    Err(AgentError::malformed(module, reason).because(Cause::InternalCommand))
 }
 
 /// Returns the error if `caller` may not send this command.
-fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<RequestError> {
-    let malformed = |reason| AgentError::Malformed { module: A::MODULE.to_owned(), reason };
+fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<AgentError> {
+    let malformed = |reason| AgentError::malformed(A::MODULE, reason);
     if A::is_internal_command(command) && !caller.is_internal() {
         return Some(malformed(format!("the method is `#[internal]`, so {caller}")).because(Cause::NotAllowed));
     }
@@ -653,7 +644,7 @@ fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTree
     let sink = (A::BUILT_IN.named_sinks)(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
     let shown: String = sink.chars().take(MAX_NAME_BYTES).collect();
     let advice = "correct the name, or start the nodes with --sink NAME=URL";
-    Some(malformed(format!("this node has no HTTP sink {shown:?}: {advice}")).into())
+    Some(malformed(format!("this node has no HTTP sink {shown:?}: {advice}")))
 }
 
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`

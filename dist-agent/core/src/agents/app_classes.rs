@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_fleet::NodeInfo;
+use raft_fleet::info::NodeInfo;
 
 /// The attribute with the comma-separated classes of a node's app.
 pub const CLASSES_ATTRIBUTE: &str = "agents.classes";

@@ -6,29 +6,24 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{Precondition, run_blocking};
-use rafted_value::{Context, LogTime};
 
 use super::saved_versions::{check_conversions, modules_in};
 use super::{Agents, malformed, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::{CELL, DECLARED_TIMERS_FORMS, LARGE_AGENTS_FORMS};
+use crate::forms::CELL;
 use crate::id::AgentId;
-use crate::released::saved_cell::oldest_forms_of_saved;
 use crate::state_machine::registry::Registry;
 use crate::stored::command::Command;
 use crate::stored::message::{AgentCell, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
-use crate::stored::named_timers::{NamedTimers, TIMERS};
 
-/// The versions of encoded cells that can be restored. See [`cell_version`].
-pub const CELL_VERSIONS: [u64; 3] = [CELL.at(1) as u64, CELL.at(4) as u64, CELL.at(5) as u64];
+/// The version of the encoded cells in new backups.
+pub const CELL_VERSION: u64 = CELL.at(5) as u64;
+
+/// The versions of encoded cells that can be restored.
+pub const CELL_VERSIONS: [u64; 3] = [CELL.at(1) as u64, CELL.at(4) as u64, CELL_VERSION];
 
 /// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
 pub const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
-
-/// The maximum size of a restored agent while the cluster uses data formats older than [`LARGE_AGENTS_FORMS`]. The
-/// restore command is then limited to 2 MiB, of which 2 KiB are reserved for the agent's key and the command's other
-/// fields.
-const MAX_SMALL_AGENT_BYTES: usize = (2 << 20) - (2 << 10);
 
 /// How many agents of a block may wait for their quotas or modules concurrently.
 const CHECKED_AT_ONCE: usize = 256;
@@ -42,17 +37,6 @@ pub fn too_large(bytes: usize) -> String {
         0 => format!("it was too large to be backed up, and at most {MAX_RESTORED_BYTES} bytes can be restored"),
         bytes => format!("it has {bytes} bytes, and at most {MAX_RESTORED_BYTES} can be restored"),
     }
-}
-
-/// Returns the version of a block of saved agents. If an agent has rows or effects that older programs do not know,
-/// the version is higher, so that those programs refuse the block.
-pub fn cell_version(agents: &[(String, Vec<u8>)]) -> u64 {
-    agents.iter().map(|(_, cell)| version_of_cell(cell)).max().unwrap_or(CELL_VERSIONS[0])
-}
-
-/// Like [`cell_version`], for one agent.
-pub fn version_of_cell(cell: &[u8]) -> u64 {
-    CELL.at(oldest_forms_of_saved(cell)).into()
 }
 
 /// Explains why agents that were saved in this format version cannot be restored.
@@ -113,7 +97,7 @@ impl Agents {
         let (agents, key, cell) = (self.clone(), key.to_owned(), cell.to_vec());
         let checked = run_blocking(move || (agents.check_saved_agent(&key, &cell), drop(permit)).0).await;
         // During an outage, a valid agent would seem malformed.
-        gate.check().map_err(|reason| AgentError::NotHappened { reason }).and(checked)
+        gate.check().map_err(AgentError::not_happened).and(checked)
     }
 
     /// Runs the module's code, which may block.
@@ -124,31 +108,13 @@ impl Agents {
             return Err(AgentError::TooLarge { reason: too_large(cell.len()) });
         }
         let published = self.inner.nodes.published();
-        if cell.len() > MAX_SMALL_AGENT_BYTES {
-            // Report the error as `TooLarge`, so that the restore skips only this agent and continues with the others.
-            let released = published.check_forms(LARGE_AGENTS_FORMS, "an agent above 2 MiB");
-            released.map_err(|error| AgentError::TooLarge { reason: error.to_string() })?;
-        }
         let saved = cell;
         let cell = AgentCell::from_saved(cell).map_err(|error| malformed(error.to_string()))?;
-        if cell.outbox.is_some() {
-            published.check_forms(oldest_forms_of_saved(saved), "an agent with effects from a newer cluster")?;
-        }
-        // An older leader would fire a cron timer once, and then drop it. `restore_rows` checks the rows in pages.
-        let timers = || NamedTimers::new(cell.rows.open(&Context::new(LogTime::default(), 1, None), key, TIMERS));
-        if !published.writes_forms(DECLARED_TIMERS_FORMS) && timers().has_cron() {
-            published.check_forms(DECLARED_TIMERS_FORMS, "an agent with a cron timer")?;
-        }
         let found = cell.version;
         let known = published.known(id.module()).map_or(0, |known| known.newest.0);
         if known == 0 {
             return Err(self.inner.unknown_module(id));
         }
-        let forms = match self.inner.registry.module(id.module()) {
-            Some(module) if found == module.version() => module.newest_version_forms(),
-            module => module.map_or(0, |module| module.forms()),
-        };
-        published.check_forms(forms, &format!("the module {:?}", id.module()))?;
         let Some(state) = cell.stored() else { return Ok(()) };
         if found > known {
             return Err(malformed(format!(
@@ -383,7 +349,7 @@ mod tests {
             "{failed:?}"
         );
 
-        let failed_timeouts = || inner.registry.local.failed_timeouts.recent(LogTime::default(), timeout);
+        let failed_timeouts = || inner.registry.local.failed_timeouts.recent(rafted_value::LogTime::default(), timeout);
         let fails = async {
             while !failed_timeouts().contains_key(key) {
                 tokio::time::sleep(Duration::from_millis(20)).await;

@@ -9,8 +9,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use dist_agent_api::{Code, RefusalReason};
-use raft_kv::{CommandRequest, HashRange, KvError, PROGRAM, Permit, fingerprint};
-use rafted_value::{Backoff, UnknownOutcome};
+use raft_kv::request::CommandRequest;
+use raft_kv::{HashRange, KvError, PROGRAM, Permit, fingerprint};
+use rafted_value::Backoff;
+use rafted_value::error::UnknownOutcome;
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
@@ -21,9 +23,8 @@ use super::{Inner, as_not_happened};
 use crate::agent::module::Module;
 use crate::agents::request_counts::RequestKind;
 use crate::caller::Caller;
-use crate::error::cause::{Cause, RequestError};
+use crate::error::cause::Cause;
 use crate::error::{AgentError, IdempotencyKey};
-use crate::forms::{END_USER_FORMS, LOSSLESS_FORMS};
 use crate::id::AgentId;
 use crate::quotas::cache::Slots;
 use crate::quotas::cache::{Room, Terms};
@@ -64,7 +65,7 @@ pub(crate) struct CommandExecution<'a> {
     caller: Caller,
     effect: Option<Box<SentEffect>>,
     /// While a node or the quota is full, the error for this command in case it would add data.
-    full: Option<Box<RequestError>>,
+    full: Option<Box<AgentError>>,
     /// Whether the cause of `full` is a disk. The leader then decides whether the idempotency key has room.
     lacks_disk: bool,
     /// If the command is a sink's answer, the effect that it answers.
@@ -100,7 +101,7 @@ pub(crate) enum EffectEnd {
     /// The handler has refused the effect with this reply.
     Refused(Vec<u8>),
     /// The target has committed this failure, so no copy of the effect can run later.
-    Failed(Box<RequestError>),
+    Failed(Box<AgentError>),
     /// An earlier attempt was refused or has failed, with a reply that was too large to keep.
     FailedBefore,
     /// The target cannot tell whether an earlier attempt has run.
@@ -114,7 +115,7 @@ enum Attempt {
     /// The quota was deleted and created again.
     QuotaChanged,
     /// The leader has refused the command, because upgrades are on hold.
-    Held(Box<RequestError>),
+    Held(Box<AgentError>),
     /// The command would create the agent, and needs a slot. `log_time` is the time on the shard's own clock in ms, or
     /// 0 if it is unknown.
     NeedsSlot {
@@ -179,7 +180,7 @@ impl<'a> CommandExecution<'a> {
         version: u32,
         origin: Origin,
         kind: &EffectKind,
-    ) -> Result<EffectEnd, RequestError> {
+    ) -> Result<EffectEnd, AgentError> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
         (self.caller, self.if_exists) = (Caller::Agent(sender.clone()), kind.requires_target());
         let (sequence, then) = (kind.sequence(sender.as_stored()), kind.follow_ups().then.clone());
@@ -203,7 +204,7 @@ impl<'a> CommandExecution<'a> {
         self.effect.is_some() || self.answers.is_some()
     }
 
-    pub(crate) async fn run(&mut self) -> Result<Vec<u8>, RequestError> {
+    pub(crate) async fn run(&mut self) -> Result<Vec<u8>, AgentError> {
         let span = debug_span!("command of an agent", agent = %self.id);
         let (agents, module, began) = (self.agents, self.id.module(), self.began);
         let kind = if self.is_from_effect() { RequestKind::Effect } else { RequestKind::Command };
@@ -216,11 +217,11 @@ impl<'a> CommandExecution<'a> {
     }
 
     /// Thousands of these futures exist at once. So the rare steps are boxed, to keep the future small.
-    async fn execute(&mut self) -> Result<Vec<u8>, RequestError> {
+    async fn execute(&mut self) -> Result<Vec<u8>, AgentError> {
         let bytes = self.command.len();
         if bytes > MAX_SENT_BYTES {
             let reason = format!("the command has {bytes} bytes, and at most {MAX_SENT_BYTES} are allowed: split it");
-            return Err(AgentError::TooLarge { reason }.into());
+            return Err(AgentError::TooLarge { reason });
         }
         self.module.check_caller(
             self.id,
@@ -228,18 +229,9 @@ impl<'a> CommandExecution<'a> {
             &self.caller,
             &self.agents.registry.public_sinks,
         )?;
-        if let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) {
-            key.check_keep(&self.agents.nodes, self.timeout).await?;
-            self.timeout = self.left();
-        }
-        if self.caller.subject().is_some() {
-            Box::pin(self.agents.nodes.require_forms(END_USER_FORMS, "an end user's command", self.timeout)).await?;
-            self.timeout = self.left();
-        }
         let published = self.agents.nodes.published();
-        if !published.writes_forms(self.module.newest_version_forms()) || published.room.full_node(|| None).is_some() {
-            Box::pin(self.check_cluster()).await?;
-            Box::pin(self.convert_for_rollback()).await?;
+        if published.room.full_node(|| None).is_some() {
+            Box::pin(self.check_room()).await?;
             self.timeout = self.left();
         }
         self.convert_to_newest();
@@ -250,7 +242,7 @@ impl<'a> CommandExecution<'a> {
         drop(published);
         let (mut given, mut hashed_from) = (None, 0);
         // The error to return if the deadline passes.
-        let mut why: Option<Box<RequestError>> = None;
+        let mut why: Option<Box<AgentError>> = None;
         // The first attempt gets the full timeout, which saves reading the clock.
         let mut left = self.timeout;
         while !left.is_zero() {
@@ -284,7 +276,7 @@ impl<'a> CommandExecution<'a> {
                 Err(error) if error.code() == Code::IdempotencyConflict && self.try_next_hash(&mut hashed_from) => {
                     continue;
                 }
-                Err(error) if error.cause == Some(Cause::Held) => Attempt::Held(Box::new(error)),
+                Err(error) if error.cause() == Some(Cause::Held) => Attempt::Held(Box::new(error)),
                 attempt => attempt?,
             };
             match attempt {
@@ -305,7 +297,7 @@ impl<'a> CommandExecution<'a> {
             }
             left = self.left();
         }
-        let timed_out = || AgentError::NotHappened { reason: "timed out before the command ran".to_owned() }.into();
+        let timed_out = || AgentError::not_happened("timed out before the command ran".to_owned());
         Err(why.map_or_else(timed_out, |why| *why))
     }
 
@@ -328,8 +320,8 @@ impl<'a> CommandExecution<'a> {
         &mut self,
         pool: PoolName,
         log_time: u64,
-        why: &mut Option<Box<RequestError>>,
-    ) -> Result<Option<Box<Slot>>, RequestError> {
+        why: &mut Option<Box<AgentError>>,
+    ) -> Result<Option<Box<Slot>>, AgentError> {
         let quota = self.id.quota();
         let asked = self.agents.quotas.request_slot(&pool, log_time, self.left());
         let refused = match asked.instrument(debug_span!("place of a quota", quota)).await.map_err(as_not_happened)? {
@@ -338,9 +330,9 @@ impl<'a> CommandExecution<'a> {
                 self.agents.quotas.forget(quota);
                 return Ok(None);
             }
-            SlotAnswer::Held => RequestError::all_slots_held(quota),
+            SlotAnswer::Held => AgentError::all_slots_held(quota),
             SlotAnswer::LimitReached { limit, used } => {
-                let refused = AgentError::QuotaLimitReached { quota: quota.to_owned(), limit, used }.into();
+                let refused = AgentError::QuotaLimitReached { quota: quota.to_owned(), limit, used };
                 if self.is_settled() {
                     return Err(refused);
                 }
@@ -352,16 +344,13 @@ impl<'a> CommandExecution<'a> {
         Ok(None)
     }
 
-    /// Refuses the command if its module needs data formats that the cluster does not write yet. If a node is *full*
-    /// (at its data limit), prevents the command from adding data.
-    async fn check_cluster(&mut self) -> Result<(), RequestError> {
-        let (nodes, feature) = (&self.agents.nodes, format!("the module {:?}", self.id.module()));
-        nodes.require_forms(self.module.forms(), &feature, self.left()).await?;
-        let published = nodes.published();
+    /// If a node is *full* (at its data limit), prevents the command from adding data.
+    async fn check_room(&mut self) -> Result<(), AgentError> {
+        let published = self.agents.nodes.published();
         let node = published.room.full_node(|| self.agents.keyspace.group_of(self.id.as_stored()));
         let Some(node) = node.filter(|_| !self.runs_when_full()) else { return Ok(()) };
         let (full, lacks_disk) = (node.refusal(), node.lacks_disk());
-        if published.writes_forms(LOSSLESS_FORMS) && (self.key.is_none() || lacks_disk || node.has_room_for_records()) {
+        if self.key.is_none() || lacks_disk || node.has_room_for_records() {
             (self.full, self.lacks_disk) = (Some(Box::new(full)), lacks_disk);
             return Ok(());
         }
@@ -379,12 +368,12 @@ impl<'a> CommandExecution<'a> {
         if let (Room::Full { bytes, max_bytes }, None) = (terms.room, &self.full)
             && !self.runs_when_full()
         {
-            self.full = Some(Box::new(RequestError::quota_full(self.id.quota(), bytes, max_bytes)));
+            self.full = Some(Box::new(AgentError::quota_full(self.id.quota(), bytes, max_bytes)));
         }
     }
 
     /// An idempotency key that lasts longer than a day counts as new data, unless the command is a retry.
-    async fn check_lasting_key(&mut self) -> Result<(), RequestError> {
+    async fn check_lasting_key(&mut self) -> Result<(), AgentError> {
         let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) else { return Ok(()) };
         let is_retry = key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await;
         self.full.take_if(|_| !is_retry).map_or(Ok(()), |full| Err(*full))
@@ -402,7 +391,7 @@ impl<'a> CommandExecution<'a> {
         incarnation: u64,
         (slot, own): (Option<Box<Slot>>, Option<SlotGrant>),
         permit: Option<Box<Permit>>,
-    ) -> Result<Attempt, RequestError> {
+    ) -> Result<Attempt, AgentError> {
         let grant = slot.as_deref().map(Slot::grant).copied().or(own);
         let ran = match self.request(incarnation, grant, permit).versioned().await {
             Ok(ran) => ran,
@@ -458,19 +447,23 @@ impl<'a> CommandExecution<'a> {
             request = match id.position() {
                 Some(position) => request.in_sequence(sequence, position),
                 None => {
-                    request.idempotency(&format!("{PROGRAM}{}", id.epoch.name(sender)), id.serial, self.fingerprint)
+                    let key = raft_kv::request::IdempotencyKey::numbered(
+                        &format!("{PROGRAM}{}", id.epoch.name(sender)),
+                        id.serial,
+                    );
+                    request.run_once(key.with_fingerprint(self.fingerprint))
                 }
             };
         }
         request
     }
 
-    fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, RequestError> {
+    fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, AgentError> {
         if let (AgentReply::Refused(Refusal::WouldGrow), Some(full)) = (&reply, &self.full) {
             return Err((**full).clone());
         }
         if let (AgentReply::Refused(Refusal::Malformed(reason)), false) = (&reply, self.is_from_effect())
-            && let Some(held) = RequestError::from_logged_hold(reason)
+            && let Some(held) = AgentError::from_code(reason).filter(|error| error.cause() == Some(Cause::Held))
         {
             return Err(held);
         }
@@ -483,7 +476,7 @@ impl<'a> CommandExecution<'a> {
             AgentReply::Refused(Refusal::SlotExpired { log_time }) => Ok(Attempt::NeedsSlot { log_time }),
             AgentReply::Refused(Refusal::OldIncarnation) => Ok(Attempt::QuotaChanged),
             AgentReply::Refused(Refusal::TooLate) if self.answers.is_some() => Ok(Attempt::Replied(Vec::new())),
-            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id).into()),
+            AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id)),
             reply => {
                 if let AgentReply::Ran { activated, .. } = reply {
                     if activated {
@@ -522,11 +515,11 @@ impl<'a> CommandExecution<'a> {
     }
 
     /// Fetches the routing data, and returns the hash range of the shard that owns the agent.
-    async fn find_range(&self) -> Result<HashRange, RequestError> {
+    async fn find_range(&self) -> Result<HashRange, AgentError> {
         let (keyspace, stored) = (&self.agents.keyspace, self.id.as_stored());
         keyspace.find().timeout(self.left()).await.map_err(as_not_happened)?;
         let reason = || "the keyspace of agents was not found".to_owned();
-        keyspace.range_of(stored).ok_or_else(|| AgentError::NotHappened { reason: reason() }.into())
+        keyspace.range_of(stored).ok_or_else(|| AgentError::not_happened(reason()))
     }
 
     fn pool(&self, incarnation: u64, range: HashRange) -> PoolName {
@@ -577,14 +570,14 @@ pub(crate) async fn refused(
     key: Option<&IdempotencyKey>,
     (agents, id): (&Inner, &AgentId),
     timeout: Duration,
-) -> RequestError {
+) -> AgentError {
     match (error, key) {
         (KvError::TooManyClients, Some(key)) => key.no_room(&agents.keyspace, id.as_stored(), timeout).await,
-        (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() }.into(),
+        (KvError::SerialTooOld { .. }, Some(key)) => AgentError::SerialTooOld { key: key.clone() },
         (KvError::AlreadyDone { .. } | KvError::Unknown(UnknownOutcome::ReplyGone), Some(key)) => {
-            AgentError::AlreadyDone { key: key.clone() }.into()
+            AgentError::AlreadyDone { key: key.clone() }
         }
-        (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() }.into(),
+        (KvError::IdempotencyConflict { .. }, Some(key)) => AgentError::IdempotencyConflict { key: key.clone() },
         (error, _) => error.into(),
     }
 }

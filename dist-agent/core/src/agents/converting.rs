@@ -28,7 +28,6 @@ use crate::agent::module::{Module, catch_panic};
 use crate::agent::versions::conversions::split_reply;
 use crate::error::AgentError;
 use crate::error::cause::Cause;
-use crate::forms::CONVERSION_FORMS;
 use crate::id::AgentId;
 use crate::state_machine::converting::oldest_in;
 use crate::state_machine::local_state::retirements::Retirement;
@@ -103,7 +102,6 @@ impl Agents {
         let version = module.version();
         let mut progress =
             progress.unwrap_or_else(|| Conversion { stage: COUNTING.into(), version, ..Conversion::default() });
-        self.inner.nodes.require_forms(CONVERSION_FORMS, "a conversion", timeout).await?;
         let published = self.inner.nodes.latest(timeout).await;
         let obstacle = match published.known(&name).map(|known| &known.newest) {
             _ if progress.version != version => Some("the nodes run different programs: upgrade them".to_owned()),
@@ -116,7 +114,7 @@ impl Agents {
         };
         if let Some(obstacle) = obstacle {
             let reason = format!("the module {name:?} cannot be converted, because {obstacle}, or");
-            return Err(Cause::UPGRADE_PENDING.not_happened(reason).into());
+            return Err(Cause::UPGRADE_PENDING.not_happened(reason));
         }
         let step = Step { agents: self, fleet: self.own_node(&name)?, module, timeout };
         step.take(&mut progress, check, force).await.map_err(as_not_happened)?;
@@ -281,7 +279,7 @@ impl Step<'_> {
     async fn purge(&self, progress: &mut Conversion) -> Result<(), AgentError> {
         let entry = Retirement { round: progress.round, ..self.entry() };
         let report = self.fleet.purge(progress.purge_ms.map(LogTime::from_millis), self.timeout).await;
-        let report = report.map_err(|error| AgentError::NotHappened { reason: error.to_string() })?;
+        let report = report.map_err(|error| AgentError::not_happened(error.to_string()))?;
         progress.purge_ms = Some(report.since.as_millis());
         if !report.running.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -370,7 +368,7 @@ impl Step<'_> {
             AgentReply::Refused(Refusal::NotFound) => Ok(OldData::default()),
             other => Err(super::replies::replied(&id, self.module, other)
                 .err()
-                .unwrap_or_else(|| unexpected_answer().into())
+                .unwrap_or_else(unexpected_answer)
                 .to_string()),
         })
     }

@@ -18,7 +18,8 @@ use std::fmt;
 use std::time::Duration;
 
 use dist_agent_api::RefusalReason;
-use raft_fleet::{Fleet, NodeInfo, NodeState, supervise};
+use raft_fleet::info::{NodeInfo, NodeState};
+use raft_fleet::{Fleet, supervise};
 use raft_kv::{DataMeter, Kv};
 use rafted_value::LogTime;
 use tokio::task::JoinSet;
@@ -27,7 +28,7 @@ use tokio::time::MissedTickBehavior;
 use self::disk::FullDisk;
 pub(crate) use self::room::Room;
 use crate::config::AgentsConfig;
-use crate::error::cause::RequestError;
+use crate::error::AgentError;
 
 /// The attribute that a node has while it is full. Its value is the size of the node's data and the node's limit, as
 /// `BYTES/MAX_BYTES`.
@@ -225,9 +226,9 @@ impl FullNode {
     }
 
     /// The error for a request that may add data.
-    pub(crate) fn refusal(&self) -> RequestError {
+    pub(crate) fn refusal(&self) -> AgentError {
         let reason = if self.lacks_disk() { RefusalReason::DiskNearlyFull } else { RefusalReason::DataFull };
-        RequestError::refusing(reason, self.to_string())
+        AgentError::refusing(reason, self.to_string())
     }
 }
 

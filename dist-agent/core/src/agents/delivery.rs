@@ -29,7 +29,6 @@ use self::schedule::{EffectSchedule, LaneId, TurnEnd};
 use self::turn::{TurnReport, run_turns};
 use crate::agents::{Agents, Inner};
 use crate::config::AgentsConfig;
-use crate::released::effect_records::TargetRecords;
 use crate::state_machine::local_state::LocalState;
 use crate::state_machine::local_state::effect_health::{KeptLetters, SinkBacklog};
 use crate::state_machine::registry::Registry;
@@ -58,7 +57,6 @@ pub(crate) struct EffectSender {
     config: Arc<AgentsConfig>,
     schedule: EffectSchedule,
     turns: JoinSet<()>,
-    records: TargetRecords,
     local: Arc<LocalState>,
     /// The sinks whose failure was logged recently, each with the time of that warning.
     warned: BTreeMap<Arc<str>, Instant>,
@@ -69,16 +67,7 @@ impl EffectSender {
         let (schedule, config) = (EffectSchedule::new(config.clone()), Arc::new(config));
         let local = agents.upgrade().map(|agents| agents.registry.local.clone()).unwrap_or_default();
         local.effect_health.failures.lock().clear();
-        Self {
-            agents,
-            kv,
-            config,
-            schedule,
-            turns: JoinSet::new(),
-            records: TargetRecords::default(),
-            local,
-            warned: BTreeMap::new(),
-        }
+        Self { agents, kv, config, schedule, turns: JoinSet::new(), local, warned: BTreeMap::new() }
     }
 
     /// Runs until this future is dropped, or until all `Agents` handles are dropped.
@@ -113,7 +102,6 @@ impl EffectSender {
                         std::panic::resume_unwind(panic);
                     }
                 }
-                Some(_) = self.records.forgetting.join_next() => {}
                 () = sleep_until(next_turn.map_or(next_summary, |next| next.min(next_summary))) => {}
             }
             let Some(inner) = self.agents.upgrade() else { return };
@@ -122,7 +110,6 @@ impl EffectSender {
                 self.warned.retain(|_, warned| warned.elapsed() < WARNING_INTERVAL);
                 next_summary = Instant::now() + SEARCH_INTERVAL;
             }
-            self.records.forget(&inner.keyspace);
             self.begin(&Agents { inner }, &report);
         }
     }
@@ -154,7 +141,7 @@ impl EffectSender {
         for (lane, group) in self.schedule.begin(Instant::now().into_std()) {
             // The turn would end without a call, so do not read the outbox for it.
             if lane.is_to_sink() && agents.inner.sink_gate.is_closed() {
-                let _ = report.send(TurnReport::new(lane, TurnEnd::Finished));
+                let _ = report.send(TurnReport { lane, end: TurnEnd::Finished });
                 continue;
             }
             by_agent.entry((lane.agent.clone(), group)).or_default().push(lane);
@@ -166,16 +153,15 @@ impl EffectSender {
         for ((_, group), lanes) in by_agent {
             let Some(shard) = led.iter().find(|shard| shard.group() == &*group) else {
                 // The receiver exists as long as this task runs.
-                lanes.into_iter().for_each(|lane| drop(report.send(TurnReport::new(lane, TurnEnd::Finished))));
+                lanes.into_iter().for_each(|lane| drop(report.send(TurnReport { lane, end: TurnEnd::Finished })));
                 continue;
             };
             self.turns.spawn(run_turns(agents.clone(), self.config.clone(), shard.clone(), lanes, report.clone()));
         }
     }
 
-    fn ended(&mut self, TurnReport { lane, end, record, over_before }: TurnReport) {
+    fn ended(&mut self, TurnReport { lane, end }: TurnReport) {
         let (now, agent) = (Instant::now(), lane.agent.clone());
-        self.records.track(&lane.agent, &lane.target, record);
         if let TurnEnd::Failed(reason) = &end
             && lane.is_to_sink()
             && !self.warned.contains_key(&lane.target)
@@ -189,7 +175,6 @@ impl EffectSender {
             TurnEnd::Failed(reason) if self.schedule.has_lane(&lane) => failures.lock().insert(failed_lane, reason),
             _ => failures.lock().remove(&failed_lane),
         };
-        self.records.finish(&agent, over_before, self.schedule.has_agent(&agent));
     }
 }
 

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
 use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
-use crate::error::cause::RequestError;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 use crate::stored::command::Command;
@@ -37,7 +36,7 @@ impl Agents {
         let began = Instant::now();
         let ended = self.end_until(id, key, rafted_value::deadline_after(began, timeout)).await;
         self.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
-        Ok(ended?)
+        ended
     }
 
     /// Whether an agent is stored, although no node has its module.
@@ -55,19 +54,11 @@ impl Agents {
         {
             Ok(_) => Ok(true),
             Err(KvError::KeyNotFound { .. }) => Ok(false),
-            Err(error) => Err(as_not_happened(error).into()),
+            Err(error) => Err(as_not_happened(error)),
         }
     }
 
-    async fn end_until(
-        &self,
-        id: &AgentId,
-        key: Option<IdempotencyKey>,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        if let Some(key) = &key {
-            key.check_keep(&self.inner.nodes, left(deadline)).await?;
-        }
+    async fn end_until(&self, id: &AgentId, key: Option<IdempotencyKey>, deadline: Instant) -> Result<(), AgentError> {
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened);
         let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         let precondition = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
@@ -75,7 +66,7 @@ impl Agents {
             // The agent may be missing because an earlier attempt of this request has ended it. Send a command that
             // changes nothing, so that the shard looks up the idempotency key and repeats that attempt's reply.
             false if key.is_some() => NEVER,
-            false => return Err(not_found(id).into()),
+            false => return Err(not_found(id)),
         };
         let request = self.inner.keyspace.command(id.as_stored(), Command::Drop { incarnation }.into());
         let mut request = request.require(precondition).timeout(left(deadline));
@@ -89,19 +80,19 @@ impl Agents {
             }
             // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
             // deleted and created again during this request.
-            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id).into()),
+            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
             Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
         }
     }
 
     /// Whether anything is stored for the agent in this incarnation of its quota, such as a state or waiting effects.
-    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, RequestError> {
+    async fn is_stored(&self, id: &AgentId, incarnation: u64, deadline: Instant) -> Result<bool, AgentError> {
         let ask = |query| self.inner.keyspace.query(id.as_stored(), query).timeout(left(deadline));
         let answer = match ask(AgentQuery::CheckExists { incarnation }).await {
             Ok(AgentAnswer::NotFound { newer: true }) => {
                 self.inner.quotas.forget(id.quota());
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
-                return Err(AgentError::NotHappened { reason }.into());
+                return Err(AgentError::not_happened(reason));
             }
             // Either the agent belongs to an older incarnation, or it has no state but still has other data, such as
             // waiting effects. To find out which, read its *cell*: everything that is stored for the agent.
@@ -116,7 +107,7 @@ impl Agents {
             // harm.
             Ok(AgentAnswer::Failed(_)) => Ok(true),
             Err(KvError::KeyNotFound { .. }) => Ok(false),
-            Ok(_) => Err(unexpected_answer().into()),
+            Ok(_) => Err(unexpected_answer()),
             Err(error) => Err(error.into()),
         }
     }

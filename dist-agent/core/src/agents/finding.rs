@@ -22,7 +22,6 @@ use super::replies::answered;
 use super::{Agents, left, other_version, unexpected_answer};
 use crate::error::AgentError;
 use crate::error::cause::Cause;
-use crate::forms::INDEX_FORMS;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, UserQuery};
 
@@ -73,9 +72,7 @@ impl Agents {
                             sent = Some(adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?);
                             continue 'read;
                         }
-                        Some(((module, _), answer)) => {
-                            Some(answer.and_then(|one| Ok(answered(&id, module, version, one)?)))
-                        }
+                        Some(((module, _), answer)) => Some(answer.and_then(|one| answered(&id, module, version, one))),
                     };
                     rows.push(FoundRow { id, value, answer, fields: None });
                     if rows.len().is_multiple_of(ROWS_PER_YIELD) {
@@ -113,7 +110,6 @@ impl Agents {
     /// enough, as for a command, because the deletion of a quota waits until all caches have dropped it.
     async fn searched_incarnation(&self, selection: &Selection, deadline: Instant) -> Result<u64, AgentError> {
         let (inner, any) = (&self.inner, AgentId::of(&selection.quota, &selection.module, "any")?);
-        inner.nodes.require_forms(INDEX_FORMS, "a search", left(deadline)).await?;
         let is_known = || inner.nodes.published().modules().any(|module| module == any.module());
         if !is_known() {
             inner.nodes.latest(left(deadline)).await;
@@ -121,7 +117,7 @@ impl Agents {
                 return Err(inner.unknown_module(&any));
             }
         }
-        Ok(inner.quotas.incarnation(&selection.quota, left(deadline)).await?)
+        inner.quotas.incarnation(&selection.quota, left(deadline)).await
     }
 
     /// Repeats a request while it returns `None`, which means that the index is incomplete.
@@ -161,6 +157,6 @@ impl Agents {
         };
         let name = &index.name;
         let start = format!("the index {name:?} of module {module:?} is incomplete, because {cause}:");
-        Cause::IndexBuilding.not_happened(start).into()
+        Cause::IndexBuilding.not_happened(start)
     }
 }

@@ -14,7 +14,6 @@ use rafted_value::deadline_in;
 use super::{Agents, invalid, left};
 use crate::agent::indexes::Index;
 use crate::error::AgentError;
-use crate::forms::INDEX_FORMS;
 use crate::id::AgentId;
 use crate::stored::message::AgentQuery;
 
@@ -63,7 +62,6 @@ impl Agents {
     ) -> impl Future<Output = Result<Vec<IndexProgress>, AgentError>> + Send {
         async move {
             let (inner, deadline, mut all) = (&self.inner, deadline_in(timeout), Vec::new());
-            inner.nodes.require_forms(INDEX_FORMS, "an index", timeout).await?;
             for (module, indexes) in inner.registry.indexed_modules() {
                 let progress = inner.keyspace.index_progress(module).timeout(left(deadline)).await?;
                 for index in indexes {
@@ -111,7 +109,6 @@ impl Agents {
                 let reason = "the cursor is not valid for this quota and module: pass `next` from the previous page";
                 return Err(invalid(module, reason.to_owned()));
             }
-            inner.nodes.require_forms(INDEX_FORMS, "an index", timeout).await?;
             inner.quotas.incarnation(quota, left(deadline)).await?;
             let request = inner.keyspace.indexed_keys(&prefix, cursor, MAX_KEYS_PER_REQUEST, AgentQuery::Terms);
             let (page, indexes) = (request.timeout(left(deadline)).await?, inner.registry.indexes(module));

@@ -7,7 +7,6 @@ use rafted_value::LogTime;
 
 use super::{Agents, not_found, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::ROWS_FORMS;
 use crate::id::AgentId;
 use crate::stored::effects::dead_letter;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, RowsQuery};
@@ -40,7 +39,6 @@ impl Agents {
         query: RowsQuery,
         timeout: Duration,
     ) -> Result<(Vec<(Vec<u8>, Vec<u8>)>, bool), AgentError> {
-        self.inner.nodes.require_forms(ROWS_FORMS, "a collection", timeout).await?;
         let (incarnation, left) = self.incarnation(id.quota(), timeout).await?;
         let query = AgentQuery::Rows { incarnation, query: Box::new(query) };
         match self.inner.keyspace.query(id.as_stored(), query).timeout(left).await {
@@ -68,7 +66,7 @@ impl Agents {
         if found != incarnation {
             return Ok(StoredAgent::default());
         }
-        let unreadable = |error: rafted_value::WireError| AgentError::NotHappened { reason: error.to_string() };
+        let unreadable = |error: rafted_value::WireError| AgentError::not_happened(error.to_string());
         let cell = AgentCell::from_saved(&cell).map_err(unreadable)?;
         let (effects_waiting, dead_letters) = cell
             .outbox

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::{Agents, Inner};
 use crate::config::DEFAULT_TIMEOUT;
-use crate::forms::DECLARED_TIMERS_FORMS;
 use crate::id::AgentId;
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
 use crate::stored::timers::TIMEOUT_RETRY_AFTER;
@@ -84,7 +83,6 @@ async fn step(agents: &Agents, id: &AgentId, before: Option<Progress>) -> Progre
 
 fn check_nodes(inner: &Inner, id: &AgentId) -> Result<(), String> {
     let published = inner.nodes.published();
-    published.check_forms(DECLARED_TIMERS_FORMS, "a job").map_err(|error| error.to_string())?;
     if inner.registry.local.has_common_jobs() != Some(true) {
         return Err("the nodes have different jobs or versions: run the same program on all of them".to_owned());
     }

@@ -15,7 +15,6 @@ use super::{Access, Agents};
 use crate::blob::{Blob, BlobCommand, LIFETIMES, MAX_VALUE_BYTES};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::{AgentError, IdempotencyKey};
-use crate::forms::EXPIRY_FORMS;
 use crate::id::{MAX_KEY_BYTES, check_name};
 use crate::stored::message::AGENTS_KEYSPACE;
 
@@ -270,7 +269,7 @@ impl KeyPutRequest {
 
     async fn send(self) -> Result<u64, KeysError> {
         let Self { keys, key, bytes, lifetime, condition } = self;
-        let (nodes, deadline) = (keys.agents.nodes(), deadline_in(keys.timeout));
+        let deadline = deadline_in(keys.timeout);
         check_key(&key)?;
         if bytes.len() > MAX_VALUE_BYTES {
             return Err(KeysError::TooLarge { bytes: bytes.len() });
@@ -279,11 +278,7 @@ impl KeyPutRequest {
         let millis = lifetime.map(lifetime_millis).transpose()?;
         keys.agents.check_room_for(&keys.keyspace, (&key, &bytes), None, deadline).await?;
         let command = match millis {
-            Some(millis) => {
-                let released = nodes.require_forms(EXPIRY_FORMS, "a key that expires", keys.timeout).await;
-                released.map_err(KeysError::refused)?;
-                BlobCommand::PutFor(Box::new((bytes, millis)))
-            }
+            Some(millis) => BlobCommand::PutFor(Box::new((bytes, millis))),
             None => BlobCommand::Put(bytes),
         };
         let left = deadline.saturating_duration_since(Instant::now());

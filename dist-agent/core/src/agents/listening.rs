@@ -10,31 +10,26 @@
 
 pub mod feed_copy;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_kv::{HashRange, KvError};
+use raft_kv::KvError;
 use rafted_value::awaited;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::feed_copy::{CopiedMessage, FeedCopy, Next, OwnPage, OwnPages, Page, Place};
 use crate::agent::listeners::{self, Tells};
-use crate::agents::{Agents, as_not_happened, unexpected_answer};
+use crate::agents::{Agents, unexpected_answer};
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
-use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
-use crate::stored::command::Command;
 use crate::stored::listeners::feed::Position;
 use crate::stored::message::{AgentAnswer, AgentQuery};
 
-/// The maximum number of ranges in [`SwitchedShards`]. A limit is needed because outdated ranges stay in that set when
-/// shards split or merge.
-const MAX_SWITCHED_SHARDS: usize = 8_192;
 /// The pause after a failed read.
 const RETRY: Duration = Duration::from_millis(250);
 /// The timeout of one read of a feed. An election takes much less time.
@@ -119,11 +114,6 @@ pub struct EncodedListener {
 #[derive(Debug, Default)]
 pub(crate) struct Hubs(Mutex<HashMap<String, Weak<Hub>>>);
 
-/// The hash ranges of the shards that have switched to a data format that can store messages. To learn whether a shard
-/// has switched, a process must send it a command. This cache avoids sending that command more than once per shard.
-#[derive(Debug, Default)]
-pub(crate) struct SwitchedShards(Mutex<HashSet<HashRange>>);
-
 #[derive(Debug)]
 struct Hub {
     reader: Arc<FeedReader>,
@@ -158,15 +148,14 @@ impl Agents {
         timeout: Duration,
     ) -> Result<EncodedListener, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
-        self.inner.nodes.require_forms(OUTGOING_FORMS, "listening to an agent", timeout).await?;
         let hub = self.inner.hubs.hub_of(self, id);
         let (mut place, failures) = {
             let state = hub.state.borrow();
             (Place::new(after.unwrap_or(Position::END), &state.copy), state.failures)
         };
-        let first_read = self.inner.keyspace.in_turn(id.as_stored(), || hub.reader.read_first(place.position));
+        let first_read = self.inner.keyspace.in_turn(id.as_stored(), || hub.reader.read_own(place.position));
         let Ok(page) = tokio::time::timeout_at(deadline, first_read).await else {
-            return Err(AgentError::NotHappened { reason: format!("the agent {id} could not be read in {timeout:?}") });
+            return Err(AgentError::not_happened(format!("the agent {id} could not be read in {timeout:?}")));
         };
         place.continue_with(page?);
         Ok(EncodedListener { place, reading: None, state: hub.state.clone(), failures, hub })
@@ -232,7 +221,7 @@ fn now() -> std::time::Instant {
 }
 
 fn stopped() -> AgentError {
-    AgentError::NotHappened { reason: "this process has stopped listening".to_owned() }
+    AgentError::not_happened("this process has stopped listening".to_owned())
 }
 
 impl Hubs {
@@ -248,21 +237,6 @@ impl Hubs {
         let hub = Arc::new(Hub { reader, state, task });
         hubs.insert(id.stored(), Arc::downgrade(&hub));
         hub
-    }
-}
-
-impl SwitchedShards {
-    fn contains(&self, range: Option<HashRange>) -> bool {
-        range.is_some_and(|range| self.0.lock().contains(&range))
-    }
-
-    /// If the set is full, this first forgets all ranges. Each shard is then asked again.
-    fn add(&self, range: Option<HashRange>) {
-        let mut ranges = self.0.lock();
-        if ranges.len() >= MAX_SWITCHED_SHARDS {
-            ranges.clear();
-        }
-        ranges.extend(range);
     }
 }
 
@@ -320,15 +294,6 @@ impl FeedReader {
         }
     }
 
-    /// Reads for a new listener, and checks that the agent's messages will be kept.
-    async fn read_first(&self, after: Position) -> Result<OwnPage, AgentError> {
-        let own = self.read_own(after).await?;
-        if own.page.end() == Position::START {
-            self.require_kept_messages().await?;
-        }
-        Ok(own)
-    }
-
     /// Reads for a listener that has fallen behind the hub.
     async fn catch_up(self: Arc<Self>, after: Position) -> Result<OwnPage, AgentError> {
         let read = self.agents.inner.keyspace.in_turn(self.id.as_stored(), || self.read_own(after)).await;
@@ -358,7 +323,7 @@ impl FeedReader {
                 Ok(AgentAnswer::NotFound { newer: true }) => {
                     inner.quotas.forget(self.id.quota());
                     let reason = format!("the quota {:?} was just deleted and created again", self.id.quota());
-                    return Err(AgentError::NotHappened { reason });
+                    return Err(AgentError::not_happened(reason));
                 }
                 Ok(AgentAnswer::NotFound { .. }) | Err(KvError::KeyNotFound { .. }) => None,
                 Ok(_) => return Err(unexpected_answer()),
@@ -370,41 +335,5 @@ impl FeedReader {
             }
             from = Position::START;
         }
-    }
-
-    /// Returns an error if the agent's shard would drop messages. The data format of earlier releases cannot store
-    /// messages. Even after an upgrade is final, a shard keeps that format until all its replicas are reachable.
-    async fn require_kept_messages(&self) -> Result<(), AgentError> {
-        let inner = &self.agents.inner;
-        let range = inner.keyspace.range_of(self.id.as_stored());
-        if inner.switched_shards.contains(range) {
-            return Ok(());
-        }
-        let request = inner.keyspace.command(self.id.as_stored(), Command::RequireNewestFormat.into());
-        request.await.map_err(as_not_happened)?;
-        // Remember the range only if it is unchanged. If shards have split or merged meanwhile, the command may have
-        // reached a different shard.
-        if range == inner.keyspace.range_of(self.id.as_stored()) {
-            inner.switched_shards.add(range);
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_kv::KeyHash;
-
-    use super::*;
-
-    #[test]
-    fn a_full_set_of_switched_shards_starts_again() {
-        let (shards, range) = (SwitchedShards::default(), |hash| HashRange::new(KeyHash(hash), KeyHash(hash)));
-        let max = MAX_SWITCHED_SHARDS as u32;
-        (0..max).for_each(|hash| shards.add(range(hash)));
-        assert!(shards.contains(range(0)) && !shards.contains(range(max)) && !shards.contains(None));
-        shards.add(range(max));
-        assert!(shards.contains(range(max)));
-        assert_eq!(shards.0.lock().len(), 1);
     }
 }

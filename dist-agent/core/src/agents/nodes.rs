@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_fleet::{
-    Fleet, FleetBuilder, NodeInfo, NodeState, UpgradeRefused, awaits_first_release, held_note, released_forms,
-};
+use raft_fleet::info::{NodeInfo, NodeState};
+use raft_fleet::{Fleet, FleetBuilder, UpgradeRefused, awaits_first_release, held_note, released_forms};
+use rafted_value::Gate;
 use tokio::time::Instant;
 
 use crate::agents::data_limit::Room;
@@ -25,7 +25,7 @@ use crate::agents::published_indexes::{self, PublishedIndexes};
 use crate::agents::{Agents, app_classes};
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::error::cause::{Cause, RequestError};
+use crate::error::cause::Cause;
 use crate::state_machine::local_state::retirements::{self, Entries, Retirement};
 use crate::state_machine::local_state::{DiskRoom, InUse};
 use crate::state_machine::registry::Registry;
@@ -169,21 +169,19 @@ impl Agents {
 }
 
 impl Nodes {
-    /// Refuses a request that needs the data formats `forms`, unless the cluster writes them. `feature` is the name of
-    /// the feature that needs them, such as "a key that expires". Unlike `ClusterModules::check_forms`, this method
-    /// refreshes the cached attributes before it refuses. In a new cluster, it waits up to `timeout` until the formats
-    /// are released.
-    pub async fn require_forms(&self, forms: u32, feature: &str, timeout: Duration) -> Result<(), RequestError> {
-        if self.published().writes_forms(forms) {
+    /// Refuses a request that needs an open `gate`, unless the cluster writes its data formats. `feature` names what
+    /// needs them. In a new cluster, this method waits up to `timeout` until the formats are released.
+    pub async fn require(&self, gate: Gate, feature: &str, timeout: Duration) -> Result<(), AgentError> {
+        if self.published().is_open(gate) {
             return Ok(());
         }
         let deadline = rafted_value::deadline_in(timeout);
         let mut published = self.latest(timeout).await;
-        while published.awaits_first_release && !published.writes_forms(forms) && Instant::now() < deadline {
+        while published.awaits_first_release && !published.is_open(gate) && Instant::now() < deadline {
             tokio::time::sleep_until(deadline.min(Instant::now() + FIRST_RELEASE_POLL)).await;
             published = self.refresh();
         }
-        published.check_forms(forms, feature)
+        published.check(gate, feature)
     }
 
     /// Like [`Nodes::published`], but first waits for changes that have not reached this process yet. If the cluster
@@ -294,27 +292,20 @@ impl ClusterModules {
         self.retirements.get(module).copied().unwrap_or(Retirement::NONE)
     }
 
-    /// Whether the cluster writes the data formats `forms`, or newer ones.
-    pub fn writes_forms(&self, forms: u32) -> bool {
-        self.forms >= forms
+    /// Whether the cluster writes the data formats of `gate`.
+    pub fn is_open(&self, gate: Gate) -> bool {
+        gate.is_open(self.forms)
     }
 
-    /// Whether a message that is never stored may use the formats `forms`. A new cluster reads them from its start.
-    pub(super) fn reads_forms(&self, forms: u32) -> bool {
-        self.writes_forms(forms) || self.awaits_first_release
-    }
-
-    /// Returns an error unless the cluster writes the data formats `forms`. `feature` is the name of the feature that
-    /// needs them. This check uses cached attributes, which may be stale. To decide whether to refuse a request, call
-    /// [`Nodes::require_forms`] instead.
-    pub(crate) fn check_forms(&self, forms: u32, feature: &str) -> Result<(), RequestError> {
-        if self.writes_forms(forms) {
+    fn check(&self, gate: Gate, feature: &str) -> Result<(), AgentError> {
+        if self.is_open(gate) {
             return Ok(());
         }
+        let forms = gate.forms();
         let state = format!("{feature} needs the data formats {forms}, and the cluster still writes {}", self.forms);
         if self.awaits_first_release {
             let reason = format!("{state}, because it is new: make sure that all its nodes are up, and retry");
-            return Err(AgentError::NotHappened { reason }.into());
+            return Err(AgentError::not_happened(reason));
         }
         let hold = if self.is_held { "end the hold with `ctl upgrade hold --end`, " } else { "" };
         Err(Cause::UPGRADE_PENDING
@@ -322,7 +313,7 @@ impl ClusterModules {
     }
 
     /// Refuses a request that may add data to any shard, if one of them has no room.
-    pub fn check_room(&self) -> Result<(), RequestError> {
+    pub fn check_room(&self) -> Result<(), AgentError> {
         self.room.full_node(|| None).map_or(Ok(()), |full| Err(full.refusal()))
     }
 
@@ -437,7 +428,11 @@ fn known<'a>(
 
 #[cfg(test)]
 mod tests {
+    use rafted_value::Forms;
+
     use super::*;
+
+    const NEWEST: Gate = Gate::new(Forms::NEWEST);
 
     #[test]
     fn an_upgrade_hold_freezes_the_module_versions_in_use() {
@@ -494,16 +489,18 @@ mod tests {
                 NodeInfo { name, node_id: 1, zone, address, attributes, state, since, boot: 1, drain: None }
             };
             let published = ClusterModules::new(upgrades.iter().map(node).collect(), None);
-            let checked = published.check_forms(3, "this").map_err(|error| error.cause == Some(Cause::UPGRADE_PENDING));
-            assert_eq!(published.reads_forms(3), checked != Err(true), "{upgrades:?}");
-            checked
+            published.check(NEWEST, "this").map_err(|error| error.cause() == Some(Cause::UPGRADE_PENDING))
         };
-        let new = format!("reads={} released=1 complete=1 since=0", rafted_value::Forms::NEWEST);
-        assert_eq!(check(&[&new, "reads=3 released=3"]), Ok(()));
+        let new = format!("reads={} released={} complete=1 since=0", Forms::NEWEST, Forms::OLDEST);
+        assert_eq!(check(&[&new, &format!("released={}", Forms::NEWEST)]), Ok(()));
         assert_eq!(check(&[&new, &new]), Err(false));
         assert_eq!(check(&[&new, "reads=2"]), Err(true), "a node runs an older program");
         assert_eq!(check(&[&format!("{new} hold=1 held=1")]), Err(true), "the upgrade is on hold");
-        assert_eq!(check(&["reads=3 released=2 complete=3 since=17"]), Err(true), "the cluster was upgraded");
+        assert_eq!(
+            check(&[&format!("reads={} complete=3 since=17", Forms::NEWEST)]),
+            Err(true),
+            "the cluster was upgraded"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -517,11 +514,11 @@ mod tests {
             builder.seeds(addresses.to_vec()).bootstrap_expect(2).in_test_net(&net).in_memory().start().await.unwrap()
         };
         let fleets = [start(0).await, start(1).await];
-        let (fleet, forms) = (fleets[0].clone(), rafted_value::Forms::NEWEST);
+        let (fleet, gate) = (fleets[0].clone(), NEWEST);
         fleet.watch_nodes().wait_for(|list| !list.nodes.is_empty()).await.unwrap();
         let nodes = Nodes::new(Source::Node { fleet, registry: Arc::default(), config: AgentsConfig::default() });
-        assert!(!nodes.published().writes_forms(forms), "the request must come before the release");
-        assert_eq!(nodes.require_forms(forms, "this", Duration::from_secs(30)).await, Ok(()));
+        assert!(!nodes.published().is_open(gate), "the request must come before the release");
+        assert_eq!(nodes.require(gate, "this", Duration::from_secs(30)).await, Ok(()));
         for fleet in fleets {
             fleet.shutdown().await;
         }

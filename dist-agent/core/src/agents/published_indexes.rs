@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use raft_fleet::{FleetBuilder, NodeInfo};
+use raft_fleet::FleetBuilder;
+use raft_fleet::info::NodeInfo;
 
 use crate::agent::indexes::Index;
 use crate::state_machine::registry::Registry;

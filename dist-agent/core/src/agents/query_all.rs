@@ -22,7 +22,6 @@ use crate::agent::module::{Module, module_of};
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
-use crate::forms::QUERY_ALL_FORMS;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, UserQuery};
 
@@ -147,7 +146,6 @@ impl Agents {
             let mut from = request.start(&prefix)?;
             let (deadline, search_until) = (deadline_in(timeout), deadline_in(MAX_SEARCH_TIME.min(timeout / 2)));
             let left = || deadline.saturating_duration_since(Instant::now());
-            inner.nodes.require_forms(QUERY_ALL_FORMS, "a query of all agents", timeout).await?;
             let caller = self.checked_caller(module, query, caller)?;
             if cursor.is_none() {
                 // Evict the quota from the cache, so that it is read again. The quota may just have been deleted, and
@@ -193,7 +191,7 @@ impl Agents {
                                 adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?;
                             continue 'read;
                         }
-                        answer => answer.and_then(|answer| Ok(answered(&id, module, version, answer)?)),
+                        answer => answer.and_then(|answer| answered(&id, module, version, answer)),
                     };
                     bytes += key.len() + answer.as_ref().map_or(0, Vec::len);
                     part.push(AnswerRow { id, answer });

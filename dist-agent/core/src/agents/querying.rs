@@ -13,7 +13,6 @@ use super::{Agents, Cost, as_not_happened, not_found, other_version};
 use crate::agent::module::Module;
 use crate::caller::Caller;
 use crate::error::AgentError;
-use crate::error::cause::RequestError;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, UserQuery};
 
@@ -31,17 +30,12 @@ pub struct QueryOptions {
 impl Agents {
     /// Runs an encoded query as a linearizable read. The agent's module must be registered on this node.
     pub async fn query_bytes(&self, id: &AgentId, query: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, AgentError> {
-        Ok(self.query_of(id, self.inner.registered(id)?, query, &Caller::Program, Duration::ZERO, timeout).await?)
+        self.query_of(id, self.inner.registered(id)?, query, &Caller::Program, Duration::ZERO, timeout).await
     }
 
     /// Like [`Agents::admit_and_query`], for a module that is registered on this node.
     #[doc(hidden)]
-    pub async fn query_with(
-        &self,
-        id: &AgentId,
-        query: Vec<u8>,
-        options: QueryOptions,
-    ) -> Result<Vec<u8>, RequestError> {
+    pub async fn query_with(&self, id: &AgentId, query: Vec<u8>, options: QueryOptions) -> Result<Vec<u8>, AgentError> {
         self.admit_and_query(id, self.inner.registered(id)?, query, options).await
     }
 
@@ -52,7 +46,7 @@ impl Agents {
         module: &dyn Module,
         query: Vec<u8>,
         QueryOptions { caller, rate, max_age, timeout }: QueryOptions,
-    ) -> Result<Vec<u8>, RequestError> {
+    ) -> Result<Vec<u8>, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
         let rate = match rate {
             Some(rate) => Ok(Some(rate)),
@@ -70,7 +64,7 @@ impl Agents {
         caller: &Caller,
         max_age: Duration,
         timeout: Duration,
-    ) -> Result<Vec<u8>, RequestError> {
+    ) -> Result<Vec<u8>, AgentError> {
         let began = Instant::now();
         let deadline = rafted_value::deadline_after(began, timeout);
         let answer = self.query_until(id, module, query, caller, max_age, (deadline, timeout)).await;
@@ -87,7 +81,7 @@ impl Agents {
         caller: &Caller,
         mut max_age: Duration,
         (deadline, mut left): (Instant, Duration),
-    ) -> Result<Vec<u8>, RequestError> {
+    ) -> Result<Vec<u8>, AgentError> {
         let inner = &self.inner;
         let caller = self.checked_caller(module, &query, caller)?;
         let (mut version, mut adapted) = (module.query_version(), None);
@@ -98,7 +92,7 @@ impl Agents {
             left = deadline.saturating_duration_since(Instant::now());
             let answer = match inner.keyspace.query(id.as_stored(), asked).max_age(max_age).timeout(left).await {
                 Ok(answer) => answer,
-                Err(KvError::KeyNotFound { .. }) => return Err(not_found(id).into()),
+                Err(KvError::KeyNotFound { .. }) => return Err(not_found(id)),
                 Err(error) => return Err(error.into()),
             };
             // With a `max_age`, any replica may answer. During an upgrade, that replica may run a program that does not
@@ -120,7 +114,7 @@ impl Agents {
                     left = deadline.saturating_duration_since(Instant::now());
                     continue;
                 }
-                AgentAnswer::UnknownModule => Err(inner.unknown_module(id).into()),
+                AgentAnswer::UnknownModule => Err(inner.unknown_module(id)),
                 answer => answered(id, module, version, answer),
             };
         }

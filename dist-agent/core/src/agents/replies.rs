@@ -7,37 +7,37 @@ use super::{malformed, not_found, other_version, read_answer, unexpected_answer}
 use crate::agent::Agent;
 use crate::agent::module::Module;
 use crate::error::AgentError;
-use crate::error::cause::{Cause, RequestError};
+use crate::error::cause::Cause;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentReply, Refusal};
 
 /// Returns the reply to a command, in the newest format of the module (agent type). Some refusals never reach this
 /// function, because the calling code fixes their cause and retries. For instance, a shard refuses to create an agent
 /// unless room is reserved in the tenant's quota. The calling code then reserves room, and sends the command again.
-pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> Result<Vec<u8>, RequestError> {
-    let unknown = |reason| AgentError::Unknown { reason };
+pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> Result<Vec<u8>, AgentError> {
+    let unknown = AgentError::unknown;
     Err(match reply {
         AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => match module.read_reply(reply) {
             Ok(reply) => return Ok(reply),
-            Err(error) => unknown(format!("the command ran, but its reply cannot be read: {error}")).into(),
+            Err(error) => unknown(format!("the command ran, but its reply cannot be read: {error}")),
         },
-        AgentReply::Failed(reason) => AgentError::AgentFailed { reason }.into(),
-        AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason).into(),
-        AgentReply::Refused(Refusal::NotFound) => not_found(id).into(),
+        AgentReply::Failed(reason) => AgentError::AgentFailed { reason },
+        AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason),
+        AgentReply::Refused(Refusal::NotFound) => not_found(id),
         AgentReply::Refused(Refusal::Exists) => malformed(id, format!("the agent {id}")).because(Cause::Exists),
         AgentReply::Refused(Refusal::TooManyEffects) => {
-            RequestError::refusing(RefusalReason::PendingEffects, format!("the agent {id}"))
+            AgentError::refusing(RefusalReason::PendingEffects, format!("the agent {id}"))
         }
         AgentReply::Refused(Refusal::Rewinding) => being_rewound(id),
         AgentReply::Refused(Refusal::TooLate) => {
-            AgentError::NotHappened { reason: "the effect expired before it arrived".to_owned() }.into()
+            AgentError::not_happened("the effect expired before it arrived".to_owned())
         }
-        _ => unknown("the shard's reply does not match the command".to_owned()).into(),
+        _ => unknown("the shard's reply does not match the command".to_owned()),
     })
 }
 
-pub(super) fn being_rewound(id: &AgentId) -> RequestError {
-    RequestError::refusing(RefusalReason::Rewinding, format!("the agent {id}"))
+pub(super) fn being_rewound(id: &AgentId) -> AgentError {
+    AgentError::refusing(RefusalReason::Rewinding, format!("the agent {id}"))
 }
 
 /// Decodes a reply or an answer, and extracts the result of the method that was called.
@@ -52,11 +52,11 @@ pub(crate) fn answered(
     module: &dyn Module,
     version: u32,
     answer: AgentAnswer,
-) -> Result<Vec<u8>, RequestError> {
-    Ok(match answer {
+) -> Result<Vec<u8>, AgentError> {
+    match answer {
         AgentAnswer::Answer(answer) => read_answer(module, version, answer),
         AgentAnswer::NotFound { .. } | AgentAnswer::Effects { .. } => Err(not_found(id)),
-        AgentAnswer::OtherVersion { known } => return Err(other_version(id, version, known)),
+        AgentAnswer::OtherVersion { known } => Err(other_version(id, version, known)),
         AgentAnswer::Malformed(reason) => Err(malformed(id, reason)),
         AgentAnswer::Failed(reason) => Err(AgentError::AgentFailed { reason }),
         AgentAnswer::Cell { .. }
@@ -65,7 +65,7 @@ pub(crate) fn answered(
         | AgentAnswer::SavedRows(_)
         | AgentAnswer::EffectFailures(_)
         | AgentAnswer::UnknownModule => Err(unexpected_answer()),
-    }?)
+    }
 }
 
 /// The part of an agent's answers that a watch, or a query of all agents, returns.

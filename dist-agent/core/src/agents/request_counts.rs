@@ -18,7 +18,7 @@ use std::time::Duration;
 use dist_agent_api::Code;
 use rafted_value::stats::{TIME_BOUNDS_MICROS, TimeCounts, time_bucket};
 
-use crate::error::cause::RequestError;
+use crate::error::AgentError;
 
 /// The maximum number of agent types that are counted separately. Further types are counted together.
 pub(crate) const MAX_TYPES: usize = 64;
@@ -59,12 +59,12 @@ pub const FAILURES: [&str; 14] = [
 
 /// The name under which an error is counted.
 #[cfg(all(test, feature = "node"))]
-pub(crate) fn failure(error: &RequestError) -> &'static str {
+pub(crate) fn failure(error: &AgentError) -> &'static str {
     FAILURES[failure_index(error)]
 }
 
 /// The index of an error in [`FAILURES`].
-fn failure_index(error: &RequestError) -> usize {
+fn failure_index(error: &AgentError) -> usize {
     // The list is fixed, because its names are labels of metrics, and other processes send counts by its indexes.
     let code = match error.code() {
         Code::Forbidden => Code::InvalidRequest,
@@ -121,7 +121,7 @@ rafted_value::messages! {
 
 impl RequestCounts {
     /// Counts a request that has ended.
-    pub fn count<T>(&self, module: &str, kind: RequestKind, took: Duration, end: &Result<T, RequestError>) {
+    pub fn count<T>(&self, module: &str, kind: RequestKind, took: Duration, end: &Result<T, AgentError>) {
         let counts = self.of(module);
         let kind = &counts.kinds[kind as usize];
         let buckets = match end {
@@ -237,7 +237,7 @@ mod tests {
     fn each_request_is_counted_once_with_its_type_time_and_error() {
         let counts = RequestCounts::default();
         let millis = Duration::from_millis;
-        let late = || Err::<(), _>(crate::AgentError::Unknown { reason: String::new() }.into());
+        let late = || Err::<(), _>(crate::AgentError::unknown(String::new()));
         counts.count("room", RequestKind::Command, millis(2), &Ok(()));
         counts.count("room", RequestKind::Query, millis(0), &Ok(()));
         counts.count("cart", RequestKind::Command, millis(9_000), &late());

@@ -21,7 +21,6 @@ use crate::agents::listening::ListenRequest;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::IdempotencyKeyError;
-use crate::error::cause::RequestError;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
@@ -75,7 +74,7 @@ impl<A: Agent> AgentHandle<A> {
     /// Returns [`AgentError::AgentNotFound`] if the agent has no state, waiting effects, dead letters or recent
     /// messages.
     pub fn end(&self) -> AgentEndRequest<A> {
-        AgentEndRequest { handle: self.clone(), key: None, timeout: DEFAULT_TIMEOUT }
+        AgentEndRequest { handle: self.clone(), key: Ok(None), timeout: DEFAULT_TIMEOUT }
     }
 
     /// Erases the agent with its history, as [`Agents::erase`] does. Await the returned request to send it.
@@ -157,16 +156,10 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
         self
     }
 
-    /// Sets an idempotency key, so that the command runs only once even if another process sends it again.
-    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
-        self.key = Ok(Some(key));
-        self
-    }
-
-    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within a day. If
-    /// the text is no [`IdempotencyKey`], the command fails.
-    pub fn run_once(mut self, key: &str) -> Self {
-        self.key = key.parse().map(Some);
+    /// Names the command, such as `order-4711`, so that it runs once, whichever process sends it again within a day. Pass
+    /// a text, or an [`IdempotencyKey`], which has options. If the text is no valid key, the command fails.
+    pub fn run_once(mut self, key: impl TryInto<IdempotencyKey, Error: Into<IdempotencyKeyError>>) -> Self {
+        self.key = key.try_into().map(Some).map_err(Into::into);
         self
     }
 
@@ -189,7 +182,7 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
             .run()
             .await
             .inspect_err(count_refusal)?;
-        result_of(&reply, self.read).map_err(|reason| AgentError::Unknown { reason })
+        result_of(&reply, self.read).map_err(AgentError::unknown)
     }
 }
 
@@ -256,7 +249,7 @@ impl<A: Agent, R> AgentQueryRequest<A, R> {
         let query = encode_to_vec(&self.query).map_err(|error| malformed(id, error.to_string()))?;
         let answer =
             agents.admit_and_query(id, module_of::<A>(), query, self.options).await.inspect_err(count_refusal)?;
-        result_of(&answer, self.read).map_err(|reason| AgentError::NotHappened { reason })
+        result_of(&answer, self.read).map_err(AgentError::not_happened)
     }
 }
 
@@ -266,7 +259,7 @@ awaited!(AgentQueryRequest<A: Agent, R: Any> => Result<R, AgentError>);
 #[must_use = "the agent is ended when the request is awaited"]
 pub struct AgentEndRequest<A: Agent> {
     handle: AgentHandle<A>,
-    key: Option<IdempotencyKey>,
+    key: Result<Option<IdempotencyKey>, IdempotencyKeyError>,
     timeout: Duration,
 }
 
@@ -279,13 +272,14 @@ impl<A: Agent> AgentEndRequest<A> {
 
     /// Sets an idempotency key. If the request is sent again, it returns its first result. Such a retry does not end an
     /// agent that was created in the meantime.
-    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
-        self.key = Some(key);
+    pub fn run_once(mut self, key: impl TryInto<IdempotencyKey, Error: Into<IdempotencyKeyError>>) -> Self {
+        self.key = key.try_into().map(Some).map_err(Into::into);
         self
     }
 
     async fn run(self) -> Result<(), AgentError> {
-        self.handle.agents.end(&self.handle.id, self.key, self.timeout).await
+        let key = self.key.map_err(|error| malformed(&self.handle.id, error.to_string()))?;
+        self.handle.agents.end(&self.handle.id, key, self.timeout).await
     }
 }
 
@@ -319,6 +313,6 @@ impl<A: Agent> AgentEraseRequest<A> {
 
 awaited!(AgentEraseRequest<A: Agent> => Result<(), AgentError>);
 
-fn count_refusal(error: &RequestError) {
+fn count_refusal(error: &AgentError) {
     Refused::Program.count(error.refusal_reason());
 }

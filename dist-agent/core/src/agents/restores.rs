@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use raft_kv::ScanCursor;
+use raft_kv::request::ScanCursor;
 
 use super::{Agents, left, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::{LOSSLESS_FORMS, RESTORES_FORMS};
 use crate::id::AgentId;
 use crate::quotas::cache::CACHE_LEASE;
 use crate::quotas::state::{RestoreStep, Restores};
@@ -50,7 +49,6 @@ impl Agents {
         timeout: Duration,
     ) -> Result<u64, AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
-        self.inner.nodes.require_forms(LOSSLESS_FORMS, "sending or dropping single dead letters", timeout).await?;
         let repair = if sends { Repair::Send } else { Repair::Drop };
         let command = |incarnation| Command::Repair { incarnation, repair, id: Some(letter.id()) };
         match self.change_outbox(id, command, (None, ""), deadline).await {
@@ -64,10 +62,7 @@ impl Agents {
     /// Returns the restores for which the cluster waits.
     #[doc(hidden)]
     pub async fn restores(&self, timeout: Duration) -> Result<Restores, AgentError> {
-        if !self.inner.nodes.published().writes_forms(RESTORES_FORMS) {
-            return Ok(Restores::default());
-        }
-        Ok(self.inner.quotas.restores(timeout).await?)
+        self.inner.quotas.restores(timeout).await
     }
 
     /// Records that a restore begins or ends. If clients are or were blocked, this takes one more second, after which
@@ -75,7 +70,6 @@ impl Agents {
     #[doc(hidden)]
     pub async fn change_restores(&self, step: RestoreStep, timeout: Duration) -> Result<Restores, AgentError> {
         let (quotas, deadline) = (&self.inner.quotas, rafted_value::deadline_in(timeout));
-        self.inner.nodes.require_forms(RESTORES_FORMS, "recording a restore, or blocking clients,", timeout).await?;
         let before = quotas.restores(left(deadline)).await?;
         let after = quotas.change_restores(step, left(deadline)).await?;
         if before.blocks_clients() || after.blocks_clients() {

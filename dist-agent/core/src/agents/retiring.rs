@@ -9,7 +9,8 @@
 
 use std::time::Duration;
 
-use raft_fleet::{Fleet, FleetBuilder, NodeInfo};
+use raft_fleet::info::NodeInfo;
+use raft_fleet::{Fleet, FleetBuilder};
 use rafted_value::LogTime;
 use versioned_types::FIRST_VERSION;
 
@@ -18,7 +19,6 @@ use super::{Agents, invalid};
 use crate::agent::module::Module;
 use crate::agent::versions::known_types::KnownTypes;
 use crate::error::AgentError;
-use crate::forms::ROWS_FORMS;
 use crate::state_machine::local_state::retirements::{Entries, Retirement, newest, text};
 use crate::state_machine::registry::Registry;
 
@@ -34,7 +34,7 @@ fn modules(registry: &Registry) -> impl Iterator<Item = &'static dyn Module> {
 
 /// Whether attributes or former code can be deleted from a module after a conversion. A built-in module keeps them.
 pub(super) fn has_old_versions(module: &dyn Module) -> bool {
-    module.knows_versions() && module.version() > FIRST_VERSION && module.newest_version_forms() == module.forms()
+    module.knows_versions() && module.version() > FIRST_VERSION && !module.raises_commands()
 }
 
 fn check(module: &dyn Module, entry: Retirement, place: &str) -> Result<(), String> {
@@ -88,7 +88,7 @@ pub(super) fn prepare(mut fleet: FleetBuilder, registry: &Registry) -> Result<Fl
         // Without an entry, only the types show what has run here. Under earlier releases, an agent on the trait may
         // have dropped its old versions long ago.
         let versions = types.state_versions(module.name()).into_iter();
-        let oldest = if module.code_for(0).forms() >= ROWS_FORMS { versions.min() } else { versions.max() };
+        let oldest = if module.code_for(0).has_rows() { versions.min() } else { versions.max() };
         match entries.get(module.name()).copied().or(oldest.map(|oldest| Retirement { oldest, ..Retirement::NONE })) {
             Some(entry) => results.push(check(module, entry, "this node").and_then(|()| {
                 entries.get(module.name()).map_or(Ok(()), |stored| check_gaps(module, *stored, &types))
@@ -181,8 +181,7 @@ impl Agents {
         let changed = Entries::from([(module.to_owned(), entry)]);
         let result = exchange(self.own_node(module)?, &self.inner.registry, changed).await;
         self.inner.nodes.refresh();
-        result
-            .map_err(|error| AgentError::NotHappened { reason: format!("the conversion cannot be recorded: {error}") })
+        result.map_err(|error| AgentError::not_happened(format!("the conversion cannot be recorded: {error}")))
     }
 
     /// Returns the oldest version that all nodes read. The published one omits nodes that are ahead of a hold.

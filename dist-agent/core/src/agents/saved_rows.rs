@@ -8,10 +8,8 @@ use raft_kv::{KvError, RowBatch};
 use super::saved_versions::check_page;
 use super::{Agents, malformed, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::{DECLARED_TIMERS_FORMS, ROWS_FORMS};
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery};
-use crate::stored::named_timers::page_has_cron;
 
 /// A restore stages an agent's rows if the agent was absent at most this long ago.
 const MAX_AGE_OF_ABSENCE: Duration = Duration::from_secs(5);
@@ -78,7 +76,6 @@ impl Agents {
     ) -> Result<(), AgentError> {
         let (id, keyspace) = (AgentId::from_stored(key)?, &self.inner.keyspace);
         let module = self.inner.registered(&id)?;
-        self.inner.nodes.require_forms(ROWS_FORMS, "an agent with collections", timeout).await?;
         let current = self.inner.quotas.incarnation(id.quota(), timeout).await?;
         // Only the leader may say that a page is not needed. But a needless page just expires, so any replica may say
         // that the agent is absent. An agent that only a job has created is replaced.
@@ -88,9 +85,6 @@ impl Agents {
             && self.has_cell((key, current), Duration::ZERO, timeout).await?
         {
             return Ok(());
-        }
-        if page_has_cron(&rows) {
-            self.inner.nodes.require_forms(DECLARED_TIMERS_FORMS, "an agent with a cron timer", timeout).await?;
         }
         check_page(module, &rows).map_err(|reason| malformed(&id, reason))?;
         Ok(keyspace.stage_rows(key, stamp, rows, timeout).await?)

@@ -9,7 +9,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, ScanCursor, VersionPage, VersionScan, fingerprint};
+use raft_kv::request::ScanCursor;
+use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, VersionPage, VersionScan, fingerprint};
 use rafted_value::decode;
 
 use super::{Agents, unexpected_answer};
@@ -176,7 +177,7 @@ fn saved_cell(key: &str, answer: AgentAnswer) -> Result<(Option<u64>, Vec<u8>), 
 }
 
 fn encoded(cell: &AgentCell) -> Result<Vec<u8>, AgentError> {
-    cell.to_saved().map_err(|error| AgentError::NotHappened { reason: error.to_string() })
+    cell.to_saved().map_err(|error| AgentError::not_happened(error.to_string()))
 }
 
 /// Returns the target of an effect, and the idempotency key under which the target remembers the effect. Returns `None`

@@ -29,7 +29,7 @@ use std::future::IntoFuture as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use raft_kv::{Keyspace, Kv, LedShard, Tenure, run_blocking};
@@ -38,10 +38,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::shard_usage::{QuotaId, ShardUsage};
-use crate::agents::nodes::Nodes;
-use crate::error::cause::RequestError;
-use crate::forms::QUOTA_BYTES_FORMS;
-use crate::quotas::client::{ByteForms, Quotas, Reported};
+use crate::quotas::client::{Quotas, Reported};
 use crate::quotas::state::{GROUP_NAME, PendingWork, ShardReport};
 use crate::stored::command::Command;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
@@ -120,16 +117,6 @@ struct ShardReporter {
 /// search from the start would get slower with each deletion.
 type Cursors = HashMap<QuotaId, String>;
 
-impl ByteForms for Nodes {
-    fn writes(&self, forms: u32) -> bool {
-        self.published().writes_forms(forms)
-    }
-
-    fn require(&self, timeout: Duration) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(self.require_forms(QUOTA_BYTES_FORMS, "a limit on the bytes of a quota", timeout))
-    }
-}
-
 impl QuotaReporter {
     pub(crate) fn new(kv: Kv, keyspace: Keyspace<AgentCell>, quotas: Quotas, health: ReportHealth) -> Self {
         let now = Instant::now();
@@ -154,9 +141,7 @@ impl QuotaReporter {
             }
             if now >= self.next_turn {
                 self.next_turn = now + TURN_INTERVAL;
-                if self.quotas.counts_bytes() {
-                    self.shards.iter_mut().for_each(|shard| shard.usage.take_turn());
-                }
+                self.shards.iter_mut().for_each(|shard| shard.usage.take_turn());
             }
             let (mut shards, now) = (std::mem::take(&mut self.shards), Instant::now());
             self.shards = run_blocking(move || {
@@ -246,14 +231,12 @@ impl ShardReporter {
         let Some(report) = self.due.take() else { return };
         let mark = report.mark();
         let reported = quotas.report(report, self.usage.bases(), TIMEOUT).await;
-        let is_old_format = matches!(reported, Ok(Reported::NeedsOldFormat));
-        let reported = if is_old_format { self.report_in_old_format(quotas).await } else { reported };
         match reported {
             Ok(Reported::Accepted(pending)) => {
-                self.usage.accepted(mark, is_old_format);
+                self.usage.accepted(mark);
                 (self.pending, self.failing, self.backoff) = (Some(pending), None, BACKOFF);
             }
-            Ok(Reported::Refused | Reported::NeedsOldFormat) => {
+            Ok(Reported::Refused) => {
                 self.usage.start_over();
                 self.failed("the quota group has another report on this shard");
                 // The other report may be from a later state than this replica has, so get ahead of it.
@@ -264,13 +247,6 @@ impl ShardReporter {
                 self.failed(&error.to_string());
             }
         }
-    }
-
-    /// Sends a report that lists all quotas in one command, as a cluster needs it before its upgrade is released.
-    async fn report_in_old_format(&mut self, quotas: &Quotas) -> Result<Reported, RequestError> {
-        let (Some(position), Some(pending)) = (self.counted, &self.pending) else { return Ok(Reported::Refused) };
-        self.usage.start_over();
-        quotas.report_at_once(self.usage.report(self.tenure, position, pending), TIMEOUT).await
     }
 
     fn failed(&mut self, reason: &str) {

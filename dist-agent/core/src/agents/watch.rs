@@ -4,7 +4,8 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
-use raft_kv::{Watch, fingerprint};
+use raft_kv::fingerprint;
+use raft_kv::request::Watch;
 use tokio::time::Instant;
 
 use super::replies::{AnswerPart, Whole, answered};
@@ -13,7 +14,6 @@ use crate::agent::Agent;
 use crate::agent::module::Module;
 use crate::caller::Caller;
 use crate::error::AgentError;
-use crate::error::cause::RequestError;
 use crate::id::AgentId;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, UserQuery};
 
@@ -32,8 +32,6 @@ pub struct AgentWatch {
     module: &'static dyn Module,
     query: Option<Vec<u8>>,
     caller: Caller,
-    /// Whether `watch` began before queries could name their caller. It must then begin again after the upgrade.
-    omits_caller: bool,
     adapted: Option<AdaptedQuery>,
     watch: Option<Watch<AgentCell>>,
     /// The fingerprint of the last answer to the query. `None` means that there has been no answer yet. `Some(None)`
@@ -76,7 +74,6 @@ impl AgentWatch {
             module,
             query,
             caller: Caller::Program,
-            omits_caller: false,
             adapted: None,
             watch: None,
             last: None,
@@ -96,7 +93,6 @@ impl AgentWatch {
         let query = match &self.query {
             Some(query) => {
                 let caller = self.agents.checked_caller(self.module, query, &self.caller)?;
-                self.omits_caller = self.module.queries_have_caller() && *caller != self.caller;
                 let query = self.adapted.as_ref().map_or(query, |adapted| &adapted.query).clone();
                 UserQuery { incarnation, version, query }.sent_by(caller)
             }
@@ -121,7 +117,6 @@ impl AgentWatch {
             let until = self.adapted.as_ref().map(|adapted| adapted.until);
             let next = tokio::select! {
                 biased;
-                () = self.agents.until_queries_have_callers(), if self.omits_caller => None,
                 next = watch.next() => Some(next),
                 () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => None,
             };
@@ -147,7 +142,7 @@ impl AgentWatch {
                     continue;
                 }
                 Some((answer, changed)) => match answered(&self.id, self.module, version, answer) {
-                    Err(RequestError { kind: AgentError::AgentNotFound { .. }, .. }) => None,
+                    Err(AgentError::AgentNotFound { .. }) => None,
                     answer => Some((answer?, changed)),
                 },
             };
@@ -179,7 +174,7 @@ impl<A: Agent, P: AnswerPart<A>> TypedWatch<A, P> {
     /// Returns `None` if the agent does not exist.
     pub async fn next(&mut self) -> Result<Option<P::Output>, AgentError> {
         let Some((answer, _)) = self.watch.next().await?.answer else { return Ok(None) };
-        self.part.read(&answer).map(Some).map_err(|reason| AgentError::NotHappened { reason })
+        self.part.read(&answer).map(Some).map_err(AgentError::not_happened)
     }
 
     /// Returns the results of [`TypedWatch::next`] as a stream. The stream never ends, not even after an error.

@@ -1,8 +1,8 @@
 //! One limit of a budget, with its balance and its notices.
 
 use super::balance::Balance;
+use super::messages::Limit;
 use super::notices::Notices;
-use super::wide::Limit;
 use crate::agent::effects::Effect;
 use crate::id::AgentId;
 

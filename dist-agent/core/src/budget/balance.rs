@@ -6,7 +6,7 @@
 
 use quota::{Meter, Rule};
 
-use super::wide::Limit;
+use super::messages::Limit;
 
 rafted_value::messages! {
     /// The used and the purchased units of a limit. Call [`Balance::advance`] with the current time before you change

@@ -5,8 +5,7 @@ use std::borrow::Cow;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
-use super::messages::{BudgetQuery, BudgetReply, Units};
-use super::wide::{BudgetAnswer, BudgetCommand, Limits, Take};
+use super::messages::{BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, Limits, Take, Units};
 use crate::agent::methods::description::{Description, Method, SchemaOf};
 
 pub(super) const BUDGET: Description = Description {

@@ -9,23 +9,19 @@ use parking_lot::Mutex;
 use rafted_value::{BoxFuture, LogTime};
 
 use super::messages::{
-    self, AtEnd, BudgetAnswer, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Settle, Units, Usage, by_name, millis,
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, Reserve, Settle, Take,
+    Units, Usage, by_name, millis,
 };
-use super::options::LimitWithOptions;
-use super::state::WideBudget;
-use super::state::first_version::Budget;
-use super::wide::{BudgetCommand, Limits, Reserve, Take, widen};
+use super::state::Budget;
 use crate::agents::{AgentHandle, Agents};
 use crate::config::DEFAULT_TIMEOUT;
-use crate::error::{AgentError, IdempotencyKey};
+use crate::error::{AgentError, IdempotencyKey, IdempotencyKeyError};
 use crate::id::IdError;
 
 /// A handle to one budget, which does not have to exist. Clones are cheap.
 #[derive(Debug, Clone)]
 pub struct BudgetHandle {
     agent: AgentHandle<Budget>,
-    /// The same agent, for commands, which may have options.
-    wide: AgentHandle<WideBudget>,
 }
 
 /// A handle to a hold: units that are reserved under a name. Dropping the handle sends nothing, so the hold then stays
@@ -86,7 +82,7 @@ fn remedy(retry_after: Option<Duration>) -> String {
 pub struct BudgetRequest<T> {
     budget: BudgetHandle,
     kind: Kind<T>,
-    key: Option<IdempotencyKey>,
+    key: Option<Result<IdempotencyKey, IdempotencyKeyError>>,
     timeout: Duration,
     /// The hold to release if this request is cancelled.
     released_if_cancelled: Option<Hold>,
@@ -102,7 +98,7 @@ impl Agents {
     /// Returns a handle to the [budget](crate::budget) with this `quota` (its tenant) and `key` (its name). The module
     /// [`Budget`] must be registered on the nodes.
     pub fn budget(&self, quota: &str, key: &str) -> Result<BudgetHandle, IdError> {
-        Ok(BudgetHandle { agent: self.agent(quota, key)?, wide: self.agent(quota, key)? })
+        Ok(BudgetHandle { agent: self.agent(quota, key)? })
     }
 }
 
@@ -113,24 +109,14 @@ impl BudgetHandle {
     }
 
     /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, held units stay
-    /// held, and extra units from `add` remain.
+    /// held, and extra units from `add` remain. [`Limit::for_plan`] has other rules for used units.
     pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
-        self.command(BudgetCommand::Set(widen(limits)), left)
-    }
-
-    /// Like [`BudgetHandle::set`], for limits with options. [`Limit::for_plan`] has other rules for used units.
-    pub fn set_with_options(
-        &self,
-        limits: impl IntoIterator<Item = (impl Into<String>, LimitWithOptions)>,
-    ) -> BudgetRequest<Left> {
-        self.command(BudgetCommand::Set(widen(limits)), left)
+        self.command(BudgetCommand::Set(by_name(limits)), left)
     }
 
     /// Uses units of all named limits. If a limit has too few, uses nothing and returns [`BudgetError::LimitReached`].
     pub fn take(&self, units: impl IntoIterator<Item = (impl Into<String>, u64)>) -> BudgetRequest<Taken> {
-        self.command(BudgetCommand::Take(messages::Take::new(units).into()), |reply| {
-            left(reply).map(|left| Taken { left })
-        })
+        self.command(BudgetCommand::Take(Take::new(units)), |reply| left(reply).map(|left| Taken { left }))
     }
 
     /// Holds units of all named limits for `time`. If a limit has too few, holds nothing and returns
@@ -141,8 +127,7 @@ impl BudgetHandle {
         units: impl IntoIterator<Item = (impl Into<String>, u64)>,
         time: Duration,
     ) -> BudgetRequest<Hold> {
-        let (command, hold) =
-            (BudgetCommand::Reserve(messages::Reserve::new(hold, units, time).into()), self.hold(hold));
+        let (command, hold) = (BudgetCommand::Reserve(Reserve::new(hold, units, time)), self.hold(hold));
         self.command(command, |reply| left(reply).map(|_| hold))
     }
 
@@ -329,8 +314,8 @@ impl<T> BudgetRequest<T> {
     /// Sets an idempotency key, so that a command runs only once even if it is sent again. If a limit refuses the
     /// command, you can retry with the same key, because the refusal is not remembered (but see
     /// [`IdempotencyKey::keep_refusals`]).
-    pub fn idempotency(mut self, key: IdempotencyKey) -> Self {
-        self.key = Some(key);
+    pub fn run_once(mut self, key: impl TryInto<IdempotencyKey, Error: Into<IdempotencyKeyError>>) -> Self {
+        self.key = Some(key.try_into().map_err(Into::into));
         self
     }
 
@@ -349,9 +334,11 @@ impl<T> BudgetRequest<T> {
         let result = match self.kind {
             Kind::Query(query, read) => read(self.budget.agent.query(query).timeout(self.timeout).await?),
             Kind::Command(command, read) => {
-                let mut request = self.budget.wide.command(command).timeout(self.timeout);
+                let mut request = self.budget.agent.command(command).timeout(self.timeout);
                 if let Some(key) = self.key {
-                    request = request.idempotency(key);
+                    let key = key
+                        .map_err(|error| AgentError::malformed(<Budget as crate::Agent>::MODULE, error.to_string()))?;
+                    request = request.run_once(key);
                 }
                 match request.await? {
                     BudgetReply::Refused { limit, retry_after_ms } => {
@@ -364,7 +351,7 @@ impl<T> BudgetRequest<T> {
             }
         };
         let reason = || "the budget's reply does not match the request".to_owned();
-        result.ok_or_else(|| AgentError::Unknown { reason: reason() }.into())
+        result.ok_or_else(|| AgentError::unknown(reason()).into())
     }
 }
 
@@ -372,12 +359,7 @@ impl BudgetRequest<Taken> {
     /// Makes the request create each of `limits` that does not exist yet. A budget then needs no `set` before its first
     /// use. A refused request creates no limits.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
-        self.with_limits(widen(limits))
-    }
-
-    /// Like `limits`, for limits with options. Call only one of the two methods.
-    pub fn limits_with_options(self, limits: impl IntoIterator<Item = (impl Into<String>, LimitWithOptions)>) -> Self {
-        self.with_limits(widen(limits))
+        self.with_limits(by_name(limits))
     }
 }
 
@@ -385,12 +367,7 @@ impl BudgetRequest<Hold> {
     /// Makes the request create each of `limits` that does not exist yet. A budget then needs no `set` before its first
     /// use. A refused request creates no limits.
     pub fn limits(self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> Self {
-        self.with_limits(widen(limits))
-    }
-
-    /// Like `limits`, for limits with options. Call only one of the two methods.
-    pub fn limits_with_options(self, limits: impl IntoIterator<Item = (impl Into<String>, LimitWithOptions)>) -> Self {
-        self.with_limits(widen(limits))
+        self.with_limits(by_name(limits))
     }
 
     /// Sets what happens if the hold times out: its units are either free again, or charged. The default is

@@ -4,8 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::messages::millis;
-use super::wide::Limit;
+use super::messages::{Limit, millis};
 
 /// The maximum number of limits in a budget.
 pub const MAX_LIMITS: usize = 1_000;

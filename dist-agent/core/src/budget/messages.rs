@@ -1,13 +1,14 @@
 //! The commands, replies, queries and answers of a budget. Durations are in milliseconds. Points in time are in
 //! milliseconds since 1970.
-//!
-//! Never add a field or variant to these types, because users store them in their own agents. Add it in `wide.rs`.
 
 #[cfg(feature = "node")]
-pub(super) mod take_json;
+mod take_json;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::num::NonZeroU64;
+use std::time::{Duration, SystemTime};
+
+use quota::{Period, Refill};
 
 /// A map from the name of a limit to a number of its units, such as requests or tokens.
 pub type Units = BTreeMap<String, u64>;
@@ -22,6 +23,7 @@ crate::messages! {
     /// The definition of a limit.
     #[derive(Eq)]
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct Limit {
         /// The number of units.
         pub units: u64,
@@ -38,6 +40,18 @@ crate::messages! {
         /// The sink (external system) to notify when the usage reaches a given percentage of the limit.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub notify: Option<Box<Notify>>,
+        /// Whether the limit is a customer's plan, whose changes make no debt.
+        #[since(2)]
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
+        pub plan: bool,
+        /// The start of any one calendar period, in ms since 1970. It shifts all periods.
+        #[since(2)]
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
+        pub anchor_ms: Option<u64>,
+        /// The idle time after which the budget forgets the limit.
+        #[since(2)]
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
+        pub forget_after_ms: Option<u64>,
     }
 
     /// A sink that gets a notice when the usage of a limit reaches one of the given percentages. Each percentage is
@@ -45,13 +59,114 @@ crate::messages! {
     /// usage may fall below a percentage that was already reported. That percentage can then be reported again.
     #[derive(Eq)]
     #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub struct Notify {
         /// The name of the sink.
         pub sink: String,
         /// The percentages, each from 1 to 100.
         pub at_percent: Vec<u8>,
+        /// Whether the first refusal in a period also sends a notice for 100 %.
+        #[since(2)]
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
+        pub on_refusal: bool,
     }
 
+    /// A command of a budget.
+    #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
+    pub enum BudgetCommand {
+        /// Creates or changes limits. Used, held and added units stay.
+        Set(BTreeMap<String, Limit>),
+        /// Uses units, if all named limits have enough.
+        Take(Take),
+        /// Holds units for `for_ms`, if all named limits have enough.
+        Reserve(Reserve),
+        /// Counts units as used, even if fewer are left. With `hold`, also ends that hold.
+        Settle(Settle),
+        /// Makes an open hold end `for_ms` from now.
+        Extend {
+            /// The name of the hold.
+            hold: String,
+            /// The time from now until the hold ends.
+            for_ms: u64,
+        },
+        /// Ends a hold, and charges nothing.
+        Release {
+            /// The name of the hold.
+            hold: String,
+        },
+        /// Adds extra units, which do not expire.
+        Add(Units),
+        /// Removes limits. Removing the last limit deletes the budget.
+        Drop(Vec<String>),
+    }
+
+    /// The arguments of [`BudgetCommand::Take`].
+    #[derive(Default)]
+    #[non_exhaustive]
+    #[cfg_attr(feature = "node", serde(try_from = "take_json::Members"))]
+    pub struct Take {
+        /// The units to use.
+        pub units: Units,
+        /// Limits to create if they do not exist. A refused command creates none.
+        pub limits: BTreeMap<String, Limit>,
+    }
+
+    /// The arguments of the command that reserves units.
+    #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
+    pub struct Reserve {
+        /// The name of the hold. If an open hold has the same name and the same units, that hold is renewed. Its
+        /// deadline becomes `for_ms` from now, unless the old deadline is later.
+        pub hold: String,
+        /// The units to hold.
+        pub units: Units,
+        /// The time from now until the hold ends.
+        pub for_ms: u64,
+        /// Whether the units are returned or charged if the hold times out.
+        #[cfg_attr(feature = "node", serde(default))]
+        pub at_end: AtEnd,
+        /// Limits to create if they do not exist. A refused command creates none.
+        #[cfg_attr(feature = "node", serde(default))]
+        pub limits: BTreeMap<String, Limit>,
+    }
+
+    /// The answer to a query of a budget.
+    #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
+    pub enum BudgetAnswer {
+        /// The use of each limit, by name.
+        Usage(BTreeMap<String, Usage>),
+        /// A page of the open holds.
+        Holds(HoldPage),
+    }
+
+    /// The use of one limit.
+    #[derive(Eq)]
+    #[non_exhaustive]
+    #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
+    pub struct Usage {
+        /// The definition of the limit.
+        pub limit: Limit,
+        /// The units that were used, and have not come back.
+        pub used: u64,
+        /// The units of open holds.
+        pub held: u64,
+        /// The units that were added on top of the limit.
+        pub added: u64,
+        /// `limit.units + added + waived - used - held`.
+        pub left: i64,
+        /// The end of the open window, or of the calendar period.
+        pub resets_at_ms: Option<u64>,
+        /// The used units that do not count, because the plan has changed.
+        #[since(2)]
+        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
+        pub waived: u64,
+    }
+}
+
+// These types have their own block, so that they keep version 1 inside a user's module.
+crate::messages! {
     /// A kind of time window.
     #[derive(Copy, Eq)]
     #[non_exhaustive]
@@ -89,66 +204,6 @@ crate::messages! {
         Return,
         /// The units count as used.
         Charge,
-    }
-
-    /// A command of a budget.
-    #[non_exhaustive]
-    pub enum BudgetCommand {
-        /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, reserved units
-        /// stay reserved, and extra units from `Add` remain.
-        Set(Limits),
-        /// Uses units, if all named limits have enough.
-        Take(Take),
-        /// Reserves units for a while, if all named limits have enough. The reservation is called a *hold*.
-        Reserve(Reserve),
-        /// Counts units as used, even if fewer are left. If the command names a hold, it also ends that hold.
-        Settle(Settle),
-        /// Makes an open hold end later or earlier.
-        Extend {
-            /// The name of the hold.
-            hold: String,
-            /// The time from now until the hold ends.
-            for_ms: u64,
-        },
-        /// Ends a hold, and charges nothing.
-        Release {
-            /// The name of the hold.
-            hold: String,
-        },
-        /// Adds extra units to the named limits. The extra units are spent after a limit's own units, and do not
-        /// expire.
-        Add(Units),
-        /// Removes limits. Removing the last limit deletes the budget.
-        Drop(Vec<String>),
-    }
-
-    /// The arguments of [`BudgetCommand::Take`].
-    #[derive(Default)]
-    #[non_exhaustive]
-    #[cfg_attr(feature = "node", serde(try_from = "take_json::Members<Limit>"))]
-    pub struct Take {
-        /// The units to use.
-        pub units: Units,
-        /// Limits to create if they do not exist. A refused command creates none.
-        pub limits: Limits,
-    }
-
-    /// The arguments of [`BudgetCommand::Reserve`].
-    #[non_exhaustive]
-    pub struct Reserve {
-        /// The name of the hold. If an open hold has the same name and the same units, that hold is renewed. Its
-        /// deadline becomes `for_ms` from now, unless the old deadline is later.
-        pub hold: String,
-        /// The units to hold.
-        pub units: Units,
-        /// The time from now until the hold ends.
-        pub for_ms: u64,
-        /// Whether the units are returned or charged if the hold times out.
-        #[cfg_attr(feature = "node", serde(default))]
-        pub at_end: AtEnd,
-        /// Limits to create if they do not exist. A refused command creates none.
-        #[cfg_attr(feature = "node", serde(default))]
-        pub limits: Limits,
     }
 
     /// The arguments of [`BudgetCommand::Settle`].
@@ -230,33 +285,6 @@ crate::messages! {
         },
     }
 
-    /// The answer to a [`BudgetQuery`].
-    #[non_exhaustive]
-    pub enum BudgetAnswer {
-        /// The use of each limit, by name.
-        Usage(BTreeMap<String, Usage>),
-        /// A page of the open holds.
-        Holds(HoldPage),
-    }
-
-    /// The use of one limit.
-    #[derive(Eq)]
-    #[non_exhaustive]
-    pub struct Usage {
-        /// The definition of the limit.
-        pub limit: Limit,
-        /// The units that were used, and have not come back.
-        pub used: u64,
-        /// The units of open holds.
-        pub held: u64,
-        /// The units that were added on top of the limit.
-        pub added: u64,
-        /// `limit.units + added - used - held`, plus the units that a [plan](Limit::for_plan) has waived.
-        pub left: i64,
-        /// The end of the open window, or of the calendar period.
-        pub resets_at_ms: Option<u64>,
-    }
-
     /// Up to 1,000 open holds.
     #[non_exhaustive]
     #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
@@ -285,7 +313,16 @@ crate::messages! {
 impl Limit {
     /// A limit whose used units never come back, such as credits or seats.
     pub const fn total(units: u64) -> Self {
-        Self { units, every_ms: None, window: None, resets: None, notify: None }
+        Self {
+            units,
+            every_ms: None,
+            window: None,
+            resets: None,
+            notify: None,
+            plan: false,
+            anchor_ms: None,
+            forget_after_ms: None,
+        }
     }
 
     /// A token bucket with room for `units`. It refills at a constant rate, and goes from empty to full in the time
@@ -302,14 +339,72 @@ impl Limit {
 
     /// A limit of `units` for each calendar period.
     pub const fn resetting(units: u64, resets: Resets) -> Self {
-        Self { units, every_ms: None, window: None, resets: Some(resets), notify: None }
+        let mut limit = Self::total(units);
+        limit.resets = Some(resets);
+        limit
     }
 
     /// Sends a notice in JSON to `sink` when the limit's usage reaches one of these percentages. Each percentage is
     /// reported once per period; see [`Notify`]. A [rate](Limit::rate) has no periods, so it cannot notify.
     #[must_use]
     pub fn notifying(self, sink: &str, at_percent: impl Into<Vec<u8>>) -> Self {
-        Self { notify: Some(Box::new(Notify { sink: sink.to_owned(), at_percent: at_percent.into() })), ..self }
+        let notify = Notify { sink: sink.to_owned(), at_percent: at_percent.into(), on_refusal: false };
+        Self { notify: Some(Box::new(notify)), ..self }
+    }
+
+    /// Like [`Limit::notifying`], but the first refusal in a period also sends a notice for 100 %. A refusal does not
+    /// count if the request would fit without the open holds.
+    #[must_use]
+    pub fn notifying_on_refusal(self, sink: &str, at_percent: impl Into<Vec<u8>>) -> Self {
+        let notify = Notify { sink: sink.to_owned(), at_percent: at_percent.into(), on_refusal: true };
+        Self { notify: Some(Box::new(notify)), ..self }
+    }
+
+    /// Marks the limit as a customer's plan. Setting such a limit makes no debt, so purchased units stay usable:
+    /// - If only the number of units changes, the use above the new number is *waived*: it does not count.
+    /// - If the kind of limit or its period changes, the new plan begins with nothing used.
+    ///
+    /// A request for more units than a plan has is refused, and is no error, because the customer can buy more.
+    #[must_use]
+    pub fn for_plan(self) -> Self {
+        Self { plan: true, ..self }
+    }
+
+    /// Shifts the periods of a [resetting](Limit::resetting) limit, so that one of them begins at `anchor`. For a
+    /// billing day, pass the start of the subscription. If a month is too short for that day, its last day is used.
+    #[must_use]
+    pub fn anchored_at(self, anchor: SystemTime) -> Self {
+        Self { anchor_ms: Some(anchor.duration_since(SystemTime::UNIX_EPOCH).map_or(0, millis)), ..self }
+    }
+
+    /// Makes the budget forget the limit once it has been idle for this time, and has no used, held or purchased units.
+    /// The budget is deleted with its last limit. Pass such a limit with each request, which then creates it again.
+    #[must_use]
+    pub fn forget_after(self, idle: Duration) -> Self {
+        Self { forget_after_ms: Some(millis(idle)), ..self }
+    }
+
+    pub(super) fn refill(&self) -> Refill {
+        match (self.resets.map(Resets::period), self.every_ms.and_then(NonZeroU64::new), self.window) {
+            (Some(period), ..) => {
+                self.anchor_ms.map_or(Refill::Calendar(period), |anchor| Refill::Anchored { period, anchor })
+            }
+            (None, Some(length), Some(Window::Fixed)) => Refill::Window(length),
+            (None, Some(every), None) => Refill::Steady { units: self.units, every },
+            (None, None, _) => Refill::Never,
+        }
+    }
+}
+
+impl Resets {
+    fn period(self) -> Period {
+        match self {
+            Self::Hourly => Period::Hour,
+            Self::Daily => Period::Day,
+            Self::Weekly => Period::Week,
+            Self::Monthly => Period::Month,
+            Self::Yearly => Period::Year,
+        }
     }
 }
 
@@ -341,4 +436,9 @@ pub(super) fn by_name<T>(pairs: impl IntoIterator<Item = (impl Into<String>, T)>
 
 pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(feature = "node")]
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

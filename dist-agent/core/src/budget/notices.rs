@@ -8,7 +8,7 @@
 use std::fmt::Write as _;
 
 use super::balance::Balance;
-use super::wide::Limit;
+use super::messages::Limit;
 
 rafted_value::messages! {
     /// The notices of one limit in its current period.

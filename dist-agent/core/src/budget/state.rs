@@ -21,12 +21,13 @@ use super::invalid::{
     Invalid, MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_LISTED_NAMES, check_limit, check_name, check_time,
     check_units,
 };
-use super::messages::{AtEnd, BudgetQuery, BudgetReply, HoldPage, Left, OpenHold, Settle, Units};
-use super::wide::{BudgetAnswer, BudgetCommand, Limits, Reserve, Take, Usage};
+use super::messages::{
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limits, OpenHold, Reserve, Settle,
+    Take, Units, Usage,
+};
 use crate::agent::effects::Effect;
 use crate::agent::module::BuiltIn;
 use crate::agent::{Agent, Outcome};
-use crate::forms::{BUDGET_FORMS, REFIRING_FORMS, WIDE_BUDGET_FORMS};
 use crate::id::AgentId;
 use crate::stored::timers::{Moment, OnTick};
 
@@ -38,20 +39,18 @@ const MAX_HOLDS_PER_PAGE: usize = 1_000;
 const MAX_NOTICES_PER_TICK: usize = 128;
 
 rafted_value::messages! {
-    /// The state in the newest version of the module `budget`: named limits, and holds on their units.
+    /// The state of the module `budget`: named limits, and holds on their units.
     #[derive(Default)]
     #[unversioned]
-    pub struct WideBudget {
+    pub struct Budget {
         holds: Holds,
         limits: Vec<Account>,
     }
 }
 
-impl Agent for WideBudget {
+impl Agent for Budget {
     crate::versions!();
     const MODULE: &'static str = "budget";
-    const FORMS: u32 = BUDGET_FORMS;
-    const NEWEST_VERSION_FORMS: u32 = WIDE_BUDGET_FORMS;
     #[cfg(feature = "node")]
     const METHODS_DESCRIBED: Option<&'static crate::agent::methods::description::Description> =
         Some(&super::description::BUDGET);
@@ -126,12 +125,12 @@ impl Agent for WideBudget {
             limits.values().filter_map(|limit| Some(limit.notify.as_ref()?.sink.as_str())).collect()
         },
         // While a notice is unsent, no command sets the timer. Without that timer, all later notices would wait, too.
-        refiring_forms: Some(REFIRING_FORMS),
-        ..BuiltIn::NONE
+        always_refires: true,
+        raises_commands: true,
     };
 }
 
-impl WideBudget {
+impl Budget {
     /// Returns the outcome that stores this budget, and sets its timer. `is_sending` is `true` if the timer is already
     /// running for a notice.
     fn into_outcome<R>(mut self, moment: Moment, is_sending: bool, reply: R) -> Outcome<Self, R> {
@@ -172,7 +171,7 @@ impl WideBudget {
 /// Shows the use of each limit at the time when the budget was last stored. Holds may have ended since then, and units
 /// may have come back.
 #[cfg(feature = "node")]
-impl serde::Serialize for WideBudget {
+impl serde::Serialize for Budget {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map([("usage_when_last_changed", Books::at(self.clone(), 0).usage())])
     }
@@ -181,7 +180,7 @@ impl serde::Serialize for WideBudget {
 /// A budget at one point in time. After an error, or a refusal without a notice, the caller discards this value with
 /// all its changes.
 struct Books {
-    budget: WideBudget,
+    budget: Budget,
     now: u64,
     /// The units of open holds, for each limit.
     held: Vec<u64>,
@@ -194,7 +193,7 @@ struct Books {
 
 impl Books {
     /// Ends the holds that have timed out, forgets idle limits, and sums the units of the open holds.
-    fn at(mut budget: WideBudget, now: u64) -> Self {
+    fn at(mut budget: Budget, now: u64) -> Self {
         let (mut held, mut open_holds, mut due) = (vec![0_u64; budget.limits.len()], 0, Vec::new());
         let is_due = |account: &Account| account.forgotten_at().is_some_and(|time| time <= now);
         let mut has_hold = vec![false; held.len()];
@@ -499,7 +498,7 @@ impl Books {
     }
 
     fn open_holds(&self, after: Option<&str>) -> HoldPage {
-        let WideBudget { holds, limits } = &self.budget;
+        let Budget { holds, limits } = &self.budget;
         let open = holds.iter().filter(|record| after.is_none_or(|after| record.name > after.as_bytes()));
         let open = open
             .filter_map(|record| if let Stage::Open(at_end) = record.stage { Some((record, at_end)) } else { None });
@@ -523,7 +522,7 @@ mod tests {
 
     use super::super::holds::{KEPT_SETTLED, MAX_TIMED_OUT};
     use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
-    use super::super::wide::Limit;
+    use super::super::messages::Limit;
     use super::*;
     use crate::stored::outcome::MAX_STATE_BYTES;
 
@@ -533,7 +532,7 @@ mod tests {
         let sink = "s".repeat(MAX_SINK_NAME_BYTES);
         let account =
             |number| Account::new(name(number), Limit::total(1 << 40).notifying(&sink, [1; MAX_PERCENTAGES]), 0);
-        let mut budget = WideBudget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
+        let mut budget = Budget { holds: Holds::default(), limits: (0..MAX_LIMITS).map(account).collect() };
         // These are the numbers of records at which `forget_old` begins to remove some.
         let counts = [
             (Stage::Open(AtEnd::Return), MAX_HOLDS),

@@ -1,6 +1,5 @@
 //! Tests the rules of budgets one by one, in simulated time. `model.rs` compares them with a plain model.
 
-mod builders;
 mod embedded;
 mod forgetting;
 mod model;
@@ -14,7 +13,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use rafted_value::encode_to_vec;
 
 use super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
-use super::wide::{BudgetAnswer, BudgetCommand, Limit, Limits, Reserve, Take, Usage};
 use super::*;
 use crate::agent::versions::{decode_version, encode_version};
 use crate::error::AgentError;
@@ -25,11 +23,11 @@ const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn agents() -> TestAgents {
-    TestAgents::new().with::<WideBudget>()
+    TestAgents::new().with::<Budget>()
 }
 
-fn budget_with<'a>(agents: &'a TestAgents, limits: &[(&str, Limit)]) -> TestAgent<'a, WideBudget> {
-    let budget = agents.agent::<WideBudget>("q", "b");
+fn budget_with<'a>(agents: &'a TestAgents, limits: &[(&str, Limit)]) -> TestAgent<'a, Budget> {
+    let budget = agents.agent::<Budget>("q", "b");
     budget.command(BudgetCommand::Set(messages::by_name(limits.iter().cloned()))).unwrap();
     budget
 }
@@ -55,12 +53,12 @@ fn take_from(name: &str, limit: &Limit, units: u64) -> BudgetCommand {
     BudgetCommand::Take(Take { limits: [(name.to_owned(), limit.clone())].into(), ..Take::new([(name, units)]) })
 }
 
-fn usage(budget: &TestAgent<'_, WideBudget>) -> BTreeMap<String, Usage> {
+fn usage(budget: &TestAgent<'_, Budget>) -> BTreeMap<String, Usage> {
     let Ok(BudgetAnswer::Usage(usage)) = budget.query(BudgetQuery::Usage) else { panic!("no usage") };
     usage
 }
 
-fn left(budget: &TestAgent<'_, WideBudget>) -> Vec<i64> {
+fn left(budget: &TestAgent<'_, Budget>) -> Vec<i64> {
     usage(budget).values().map(|usage| usage.left).collect()
 }
 
@@ -127,7 +125,7 @@ fn a_charge_from_before_a_reset_is_not_refunded_after_the_limit_has_changed() {
 #[test]
 fn limits_that_a_command_brings_along_count_only_for_the_first_use() {
     let agents = agents();
-    let budget = agents.agent::<WideBudget>("q", "b");
+    let budget = agents.agent::<Budget>("q", "b");
     let take =
         |units, most| Take { limits: [("a".to_owned(), Limit::total(most))].into(), ..Take::new([("a", units)]) };
     assert!(budget.command(BudgetCommand::Take(take(4, 3))).is_err());
@@ -241,10 +239,10 @@ fn the_stored_format_stays_as_it_is() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let first = encode_version(1, &budget.state().unwrap()).unwrap();
     assert_eq!(hex(&first), include_str!("tests/stored.txt"), "the bytes that commit bed0190d has stored");
-    assert_eq!(decode_version::<WideBudget>(1, &first).ok(), budget.state());
+    assert_eq!(decode_version::<Budget>(1, &first).ok(), budget.state());
 
     budget_with(&agents, &[("a", Limit::fixed_window(1, MINUTE))]);
-    assert!(encode_version(1, &budget.state().unwrap()).is_some(), "a lowered limit must allow a rollback");
+    assert!(encode_version(1, &budget.state().unwrap()).is_some(), "the replay of version 1 drops excused units");
     let plan = Limit::resetting(1, Resets::Monthly).anchored_at(UNIX_EPOCH + 20_000 * DAY).for_plan();
     let plan = plan.forget_after(DAY).notifying_on_refusal("mail", [80]);
     budget_with(&agents, &[("c", plan.clone())]);
@@ -253,14 +251,14 @@ fn the_stored_format_stays_as_it_is() {
     assert_eq!(encode_version(1, &state), None);
     let second = encode_to_vec(&state).unwrap();
     assert_eq!(hex(&second), include_str!("tests/stored_2.txt"), "the bytes that commit 579527fe has stored");
-    assert_eq!(decode_version::<WideBudget>(2, &second).ok(), Some(state));
+    assert_eq!(decode_version::<Budget>(2, &second).ok(), Some(state));
     let command = take_from("c", &plan, 2);
     let logged = encode_to_vec(&command).unwrap();
     assert_eq!(hex(&logged), include_str!("tests/logged_2.txt"));
     assert_eq!(decode_version::<BudgetCommand>(2, &logged).ok(), Some(command));
 }
 
-/// A command that fits version 1 is sent in that version until the upgrade is released. The others are refused.
+/// The hash by which nodes recognize a retry uses the oldest version that fits the command.
 #[test]
 fn only_commands_with_new_options_need_the_second_version() {
     let plain = || Limit::resetting(1, Resets::Monthly).notifying("mail", [80]);

@@ -38,8 +38,7 @@ pub enum Block {
     },
     /// Keys of a keyspace, with their values.
     Keys { keyspace: String, keys: Vec<(String, Vec<u8>)> },
-    /// Like `Keys`, but with expiry times. Older programs cannot read this kind of block, so it is used only if at
-    /// least one of its keys expires.
+    /// Like `Keys`, but with expiry times. It is used only if at least one of its keys expires.
     ExpiringKeys { keyspace: String, keys: Vec<SavedKey> },
     /// Agents, each as its key and its encoded `AgentCell`. The cell holds everything that is stored for the agent.
     /// `version` is the version of the cells' encoding. It is independent of the backup format's version.
@@ -89,7 +88,7 @@ impl Block {
         Self::Keys { keyspace, keys: keys.into_iter().map(|(key, value, _)| (key, value)).collect() }
     }
 
-    /// Adds the settings of histories to a `Keyspace`. If there are none, older nodes can still restore the block.
+    /// Adds the settings of histories to a `Keyspace`.
     pub fn put_histories(&mut self, histories: &Histories) {
         if !histories.is_empty() {
             self.put_field(HISTORIES_FIELD, histories);

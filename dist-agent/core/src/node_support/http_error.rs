@@ -6,12 +6,12 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use dist_agent_api::bodies::{Detail, ErrorBody};
 use dist_agent_api::{Code, RefusalReason};
-use raft_fleet::{NodeError, RecoverError, UpgradeRefused};
+use raft_fleet::disaster_recovery::RecoverError;
+use raft_fleet::{NodeError, UpgradeRefused};
 use raft_kv::{KeyedValue as _, KvError};
 
 use crate::agents::keys::KeysError;
 use crate::blob::Blob;
-use crate::error::cause::RequestError;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKeyError};
 use crate::id::IdError;
@@ -70,7 +70,7 @@ impl ApiError {
 
     /// Converts the error of a command that has `json_bytes` as JSON, and `encoded_bytes` in the node. If the command
     /// has grown much, it may have exceeded a limit that its sender did not expect.
-    pub fn of_command(error: RequestError, json_bytes: usize, encoded_bytes: usize) -> Self {
+    pub fn of_command(error: AgentError, json_bytes: usize, encoded_bytes: usize) -> Self {
         let mut error = Self::from(error);
         let has_grown = encoded_bytes >= json_bytes + MIN_NOTED_GROWTH_BYTES;
         if has_grown && matches!(error.code, Code::TooLarge | Code::InvalidRequest | Code::AgentFailed) {
@@ -124,9 +124,9 @@ impl IntoResponse for ApiError {
     }
 }
 
-impl From<RequestError> for ApiError {
-    fn from(error: RequestError) -> Self {
-        let (code, refusal, error) = (error.code(), error.refusal_reason(), AgentError::from(error));
+impl From<AgentError> for ApiError {
+    fn from(error: AgentError) -> Self {
+        let (code, refusal) = (error.code(), error.refusal_reason());
         let plain = || match refusal {
             Some(reason) => Self::refusing(reason, error.to_string()),
             None => Self::new(code, error.to_string()),
@@ -139,12 +139,6 @@ impl From<RequestError> for ApiError {
             }
             _ => plain(),
         }
-    }
-}
-
-impl From<AgentError> for ApiError {
-    fn from(error: AgentError) -> Self {
-        RequestError::from_public(error).into()
     }
 }
 
@@ -196,9 +190,9 @@ impl From<KvError> for ApiError {
     fn from(error: KvError) -> Self {
         let message = error.to_string();
         let code = match error {
-            KvError::NotHappened(reason) => return RequestError::from(reason).into(),
+            KvError::NotHappened(reason) => return AgentError::from(reason).into(),
             KvError::Moving { .. } | KvError::NotServing { .. } => Code::NoLeader,
-            KvError::Unknown(reason) => return RequestError::from(reason).into(),
+            KvError::Unknown(reason) => return AgentError::from(reason).into(),
             KvError::Failed(_) => Code::AgentFailed,
             KvError::KeyNotFound { .. } => Code::KeyNotFound,
             KvError::KeyspaceNotFound { name } => {
@@ -243,7 +237,7 @@ impl From<NodeError> for ApiError {
             | NodeError::AlreadyActive { .. }
             | NodeError::Dead { .. }
             | NodeError::Cancelled { .. } => Code::WrongState,
-            NodeError::NotHappened(reason) => return RequestError::from(reason).into(),
+            NodeError::NotHappened(reason) => return AgentError::from(reason).into(),
             NodeError::Unknown(_) => Code::UnknownOutcome,
             NodeError::Failed(_) => Code::Internal,
         };
@@ -265,7 +259,7 @@ impl From<UpgradeRefused> for ApiError {
     fn from(error: UpgradeRefused) -> Self {
         let message = error.to_string();
         let code = match error {
-            UpgradeRefused::NotHappened(reason) => return RequestError::from(reason).into(),
+            UpgradeRefused::NotHappened(reason) => return AgentError::from(reason).into(),
             UpgradeRefused::Unknown(_) | UpgradeRefused::Undecided { .. } => Code::UnknownOutcome,
             UpgradeRefused::Failed(_) => Code::Internal,
             _ => Code::WrongState,
@@ -290,7 +284,8 @@ impl IntoResponse for KeysError {
 
 #[cfg(test)]
 mod tests {
-    use raft_fleet::rafted_value::{LogTime, NotHappened, UnknownOutcome};
+    use raft_fleet::rafted_value::LogTime;
+    use raft_fleet::rafted_value::error::{NotHappened, UnknownOutcome};
 
     use super::*;
     use crate::agents::request_counts::failure;
@@ -300,21 +295,18 @@ mod tests {
     fn each_error_has_its_status_and_code() {
         let reason = String::new;
         let rows = [
-            (AgentError::NotHappened { reason: reason() }, 503, "no_leader"),
-            (AgentError::Unknown { reason: reason() }, 504, "unknown_outcome"),
+            (AgentError::not_happened(reason()), 503, "no_leader"),
+            (AgentError::unknown(reason()), 504, "unknown_outcome"),
             (UnknownOutcome::ReplyGone.into(), 409, "already_done"),
             (AgentError::QuotaNotFound { quota: reason() }, 404, "quota_not_found"),
             (AgentError::RateTooSmall { max_tokens: 2 }, 400, "invalid_request"),
             (AgentError::QuotaLimitReached { quota: reason(), limit: 1, used: 1 }, 429, "quota_limit_reached"),
             (AgentError::AgentFailed { reason: reason() }, 500, "agent_failed"),
             (AgentError::TooLarge { reason: reason() }, 413, "too_large"),
+            (AgentError::refusing(RefusalReason::UpgradePending, reason()), 409, "upgrade_pending"),
+            (AgentError::refusing(RefusalReason::OtherVersion, reason()), 503, "other_version"),
         ];
-        let reasons = [("no leader", 503, "no_leader"), ("see `ctl upgrade status`", 409, "upgrade_pending")];
-        let reasons =
-            reasons.into_iter().chain([("ask another node, or upgrade the older program", 503, "other_version")]);
-        let reasons =
-            reasons.map(|(end, status, text)| (AgentError::NotHappened { reason: format!("x; {end}") }, status, text));
-        for (error, status, text) in rows.into_iter().chain(reasons) {
+        for (error, status, text) in rows {
             let response = ApiError::from(error.clone()).into_response();
             assert_eq!((response.status().as_u16(), ApiError::from(error).code.name()), (status, text));
             assert_eq!(response.headers().contains_key(header::CONNECTION), status == 503, "{text}");
@@ -351,28 +343,24 @@ mod tests {
         let errors = [
             AgentError::Id(IdError::Key { bytes: 0 }),
             AgentError::UnknownModule { module: reason(), known: Vec::new() },
-            AgentError::Malformed { module: reason(), reason: reason() },
+            AgentError::malformed("m", reason()),
             AgentError::QuotaNotFound { quota: reason() },
             AgentError::RateTooSmall { max_tokens: 2 },
             AgentError::QuotaLimitReached { quota: reason(), limit: 1, used: 1 },
             AgentError::AgentNotFound { id: id() },
             AgentError::AgentFailed { reason: reason() },
-            AgentError::Overloaded { reason: reason(), retry_after },
+            AgentError::Overloaded { reason: reason(), retry_after, cause: None },
             AgentError::RateLimited { id: id(), retry_after },
             AgentError::TooLarge { reason: reason() },
             AgentError::IdempotencyConflict { key: key() },
             AgentError::SerialTooOld { key: key() },
             AgentError::AlreadyDone { key: key() },
-            AgentError::NotHappened { reason: reason() },
-            AgentError::Unknown { reason: reason() },
+            AgentError::not_happened(reason()),
+            AgentError::unknown(reason()),
             UnknownOutcome::ReplyGone.into(),
         ];
         for error in errors {
-            assert_eq!(
-                failure(&RequestError::from_public(error.clone())),
-                ApiError::from(error.clone()).code.name(),
-                "{error}"
-            );
+            assert_eq!(failure(&error), ApiError::from(error.clone()).code.name(), "{error}");
         }
     }
 
@@ -380,24 +368,24 @@ mod tests {
     fn a_refusal_names_its_reason_and_keeps_its_code() {
         let (group, log_time) = (|| "n1 is full".to_owned(), LogTime::default());
         let slow = crate::state_machine::local_state::running_handlers::refusal("m");
-        let slow = Cause::Refused(RefusalReason::SlowHandlers).for_sender(slow, true);
+        let slow = Cause::Refused(RefusalReason::SlowHandlers).for_sender(slow);
         let buckets = quota::TakeError::TooManyBuckets { max_buckets: 1 }.to_string();
         let ahead = NotHappened::TooFarAhead { group: group(), log_time, not_after: log_time };
-        let table: [(RequestError, _, _); 9] = [
+        let table: [(AgentError, _, _); 9] = [
             (NotHappened::Overloaded { group: group(), queued: 1 }.into(), "overloaded", Some(Detail::QueueFull)),
             (NotHappened::Stopped { group: group(), reason: slow }.into(), "no_leader", Some(Detail::SlowHandlers)),
             (NotHappened::NoLeader { group: group(), waited: Duration::ZERO }.into(), "no_leader", None),
             (NotHappened::DiskFull { group: group() }.into(), "not_ready", Some(Detail::DiskFull)),
             (ahead.into(), "not_ready", Some(Detail::ClockAhead)),
             (KvError::TooManyClients.into(), "overloaded", Some(Detail::IdempotencyKeys)),
-            (RequestError::refusing(RefusalReason::RateBuckets, buckets), "overloaded", Some(Detail::RateBuckets)),
-            (RequestError::all_slots_held("q"), "overloaded", Some(Detail::QuotaReserved)),
-            (RequestError::quota_full("q", 2, 1), "quota_limit_reached", Some(Detail::QuotaBytes)),
+            (AgentError::refusing(RefusalReason::RateBuckets, buckets), "overloaded", Some(Detail::RateBuckets)),
+            (AgentError::all_slots_held("q"), "overloaded", Some(Detail::QuotaReserved)),
+            (AgentError::quota_full("q", 2, 1), "quota_limit_reached", Some(Detail::QuotaBytes)),
         ];
         for (error, code, detail) in table {
             let body = ApiError::from(error.clone()).body();
             assert_eq!((error.code().name(), body.error.as_str(), body.detail), (code, code, detail), "{error}");
-            let public = ApiError::from(AgentError::from(error)).body();
+            let public = ApiError::from(error).body();
             assert_eq!(format!("{public:?}"), format!("{body:?}"));
         }
     }
@@ -405,7 +393,7 @@ mod tests {
     #[test]
     fn every_429_has_a_retry_delay() {
         let reason = String::new();
-        let error = AgentError::Overloaded { reason, retry_after: Duration::from_millis(1_200) };
+        let error = AgentError::Overloaded { reason, retry_after: Duration::from_millis(1_200), cause: None };
         let response = ApiError::from(error).into_response();
         assert_eq!(response.headers()[header::RETRY_AFTER], "2");
         let limit = ApiError::new(Code::QuotaLimitReached, "").into_response();

@@ -10,10 +10,10 @@ use rafted_value::salvage::Salvage;
 use rafted_value::{Context, LogTime};
 
 use super::backup::{Block, SavedKey};
-use crate::agents::cell_version;
+use crate::agents::CELL_VERSION;
 use crate::agents::saved_rows::missing_rows;
 use crate::blob::Blob;
-use crate::quotas::client::{Quota, QuotaBytes, all_in};
+use crate::quotas::client::{Quota, all_in};
 use crate::quotas::state::{GROUP_NAME, QuotaGroup};
 use crate::state_machine::registry::Registry;
 use crate::stored::effects::dead_letter::{DeadLetter, SAVED_WHILE_WAITING};
@@ -25,7 +25,7 @@ const VALUES_PER_BLOCK: usize = 200;
 
 /// Takes the result of a salvage.
 pub trait Output {
-    fn quotas(&mut self, quotas: &[(Quota, Option<QuotaBytes>)]) -> io::Result<()>;
+    fn quotas(&mut self, quotas: &[Quota]) -> io::Result<()>;
     fn keyspace(&mut self, name: &str, policy: &Policy) -> io::Result<()>;
     fn block(&mut self, block: &Block) -> io::Result<()>;
     /// Takes an agent or a key that is left out.
@@ -47,7 +47,7 @@ pub fn save(salvage: &Salvage, registry: &Arc<Registry>, output: &mut dyn Output
     let group = salvage.values::<QuotaGroup, ()>(GROUP_NAME, None).next();
     let (numbers, quotas): (Vec<_>, Vec<_>) = group.iter().flat_map(|group| all_in(&group.value)).unzip();
     quotas.chunks(VALUES_PER_BLOCK).try_for_each(|quotas| output.quotas(quotas))?;
-    let incarnations = quotas.into_iter().map(|(quota, _)| quota.name).zip(numbers).collect();
+    let incarnations = quotas.into_iter().map(|quota| quota.name).zip(numbers).collect();
     let (keyspace, values, bytes, totals) = Default::default();
     let mut writer = Writer { salvage, output, incarnations, keyspace, values, bytes, totals };
     for keyspace in raft_kv::salvage::keyspaces(salvage) {
@@ -91,7 +91,14 @@ impl Writer<'_> {
     fn has_quota(&mut self, name: &str, incarnation: u64) -> io::Result<bool> {
         if !self.incarnations.contains_key(name) && self.salvage.has_loss(GROUP_NAME) {
             self.salvage.add_loss(&format!("the quota {name}"), "the limits are lost, so none are set");
-            self.output.quotas(&[(Quota { name: name.to_owned(), limit: None, rate: None, count: 0 }, None)])?;
+            self.output.quotas(&[Quota {
+                name: name.to_owned(),
+                limit: None,
+                rate: None,
+                count: 0,
+                bytes: 0,
+                max_bytes: None,
+            }])?;
             self.incarnations.insert(name.to_owned(), 0);
         }
         Ok(self.incarnations.get(name).is_some_and(|known| *known <= incarnation))
@@ -135,7 +142,7 @@ impl Writer<'_> {
         }
         self.totals.agents += values.len() as u64;
         let agents = Vec::from_iter(values.into_iter().map(|(key, cell, _)| (key, cell)));
-        self.output.block(&Block::Agents { version: cell_version(&agents), agents })
+        self.output.block(&Block::Agents { version: CELL_VERSION, agents })
     }
 
     fn leave_out(&mut self, key: &str) -> io::Result<()> {

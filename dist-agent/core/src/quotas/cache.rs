@@ -90,13 +90,8 @@ pub(crate) enum Slots {
 /// Whether the agents of a quota may grow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Room {
-    /// The terms were read before the upgrade that introduced byte limits was released.
-    Unknown,
     Left,
-    Full {
-        bytes: u64,
-        max_bytes: u64,
-    },
+    Full { bytes: u64, max_bytes: u64 },
 }
 
 #[derive(Debug, Clone, Copy)]

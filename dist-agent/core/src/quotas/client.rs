@@ -7,7 +7,6 @@
 mod backups;
 mod blocking;
 mod deletions;
-mod byte_limits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -21,23 +20,18 @@ use parking_lot::Mutex;
 use quota::Rate;
 use raft_fleet::Group;
 use raft_kv::Tenure;
-use rafted_value::{CommandError, NotHappened, QueryError};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::blocking::ClientBlock;
-pub(crate) use self::byte_limits::ByteForms;
-pub use self::byte_limits::QuotaBytes;
-use crate::error::cause::RequestError;
 use crate::error::{AgentError, COMMAND_TOKENS};
-use crate::forms::OWN_SLOTS_FORMS;
 use crate::id::check_name;
 use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Slots, Terms};
 use crate::quotas::reservations::{GrantedSlots, Grants, PoolName, RELEASE_AFTER, Slot};
 use crate::quotas::state::{
-    MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
-    QuotaGroupQuery, QuotaGroupReply, RateLimit, ReportMark, ShardReport,
+    AllLimits, MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
+    QuotaGroupQuery, QuotaGroupReply, RateLimit, ReportMark, ShardReport, SizedEntry,
 };
 
 /// How often the client checks for slots that are not needed any more.
@@ -50,8 +44,6 @@ const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a busy process asks which quotas have changed. The answer has two thirds of the lease to arrive.
 const POLL_INTERVAL: Duration = Duration::from_millis(CACHE_LEASE.as_millis() as u64 / 3);
-/// The pause after the quota group has failed to decode that request, because its leader runs an earlier release.
-const UNSUPPORTED_POLL_PAUSE: Duration = Duration::from_secs(10);
 
 /// The maximum number of quotas that one operation reads or writes concurrently. Concurrent reads share one round of
 /// heartbeats.
@@ -66,7 +58,6 @@ pub struct Quotas {
 
 struct QuotasInner {
     group: Group<QuotaGroup>,
-    forms: Arc<dyn ByteForms>,
     cache: QuotaCache,
     block: ClientBlock,
     grants: Grants,
@@ -85,26 +76,49 @@ pub struct QuotaLimits {
     /// requests. A command costs 3 tokens, and a query costs 1. A request may set its own rate, which is then used
     /// instead of this limit. A change of the limit takes effect within a second.
     pub rate: Option<Rate>,
+    /// The maximum total size of the agents. About a second after they have reached it, commands that add data fail
+    /// with [`AgentError::Overloaded`], whose [code](AgentError::code) is then `quota_limit_reached`. Other commands,
+    /// queries, timers and effects continue.
+    pub max_bytes: MaxBytes,
+}
+
+/// A change of a quota's limit on bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MaxBytes {
+    /// The quota keeps its limit. A new quota has none.
+    #[default]
+    Unchanged,
+    /// The quota gets no limit.
+    Unlimited,
+    /// The quota gets a limit of this many bytes.
+    Limit(u64),
 }
 
 impl From<Option<u64>> for QuotaLimits {
     fn from(agents: Option<u64>) -> Self {
-        Self { agents, rate: None }
+        Self { agents, ..Self::default() }
     }
 }
 
 impl QuotaLimits {
-    /// Returns the limits as the quota group stores them.
-    fn checked(self) -> Result<(Option<u64>, Option<RateLimit>), RequestError> {
-        match self.rate.map(|rate| rate.max_tokens()).filter(|tokens| *tokens < COMMAND_TOKENS) {
-            Some(max_tokens) => Err(AgentError::RateTooSmall { max_tokens }.into()),
-            None => Ok((self.agents, self.rate.map(RateLimit::from))),
+    fn into_command(self, quota: String) -> Result<QuotaGroupCommand, AgentError> {
+        if let Some(max_tokens) = self.rate.map(|rate| rate.max_tokens()).filter(|tokens| *tokens < COMMAND_TOKENS) {
+            return Err(AgentError::RateTooSmall { max_tokens });
         }
+        let (limit, rate) = (self.agents, self.rate.map(RateLimit::from));
+        let max_bytes = match self.max_bytes {
+            MaxBytes::Unchanged => return Ok(QuotaGroupCommand::Put { quota, limit, rate }),
+            MaxBytes::Unlimited => None,
+            MaxBytes::Limit(bytes) => Some(bytes),
+        };
+        Ok(QuotaGroupCommand::PutAll(Box::new(AllLimits { quota, limit, rate, max_bytes })))
     }
 }
 
 /// A quota at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Quota {
     /// The name.
     pub name: String,
@@ -114,6 +128,10 @@ pub struct Quota {
     pub rate: Option<Rate>,
     /// The number of agents in the quota. The count may be a few seconds old.
     pub count: u64,
+    /// The bytes of one copy of the agents, with their keys, states, rows and effects. It may be a few seconds old.
+    pub bytes: u64,
+    /// The limit on `bytes`; `None` means unlimited.
+    pub max_bytes: Option<u64>,
 }
 
 /// The answer to a request for a slot.
@@ -135,28 +153,21 @@ pub(crate) enum Reported {
     Accepted(PendingWork),
     /// The group has a later report, or lacks the earlier one on which this report builds.
     Refused,
-    /// The group cannot store reports in pages yet, because the cluster is being upgraded.
-    NeedsOldFormat,
 }
 
 impl Quotas {
-    pub(crate) fn new(group: Group<QuotaGroup>, forms: Arc<dyn ByteForms>) -> Self {
+    pub(crate) fn new(group: Group<QuotaGroup>) -> Self {
         let (cache, grants, tasks) = (QuotaCache::default(), Grants::default(), Mutex::default());
-        let inner = QuotasInner { group, forms, cache, block: ClientBlock::default(), grants, tasks };
+        let inner = QuotasInner { group, cache, block: ClientBlock::default(), grants, tasks };
         Self { inner: Arc::new(inner) }
     }
 
     /// Creates a quota, or changes its limits. If the new limit is below the current number of agents, the existing
     /// agents stay. Nodes reserve room for new agents in advance. So for up to five seconds after you first set or
-    /// lower the limit, they may still create agents beyond it. The quota keeps its [byte limit](Self::put_with_max_bytes).
+    /// lower the limit, they may still create agents beyond it.
     pub async fn put(&self, quota: &str, limits: impl Into<QuotaLimits>, timeout: Duration) -> Result<(), AgentError> {
         check_name("quota", quota)?;
-        let (limit, rate) = limits.into().checked()?;
-        Ok(self.store(quota, QuotaGroupCommand::Put { quota: quota.to_owned(), limit, rate }, timeout).await?)
-    }
-
-    async fn store(&self, quota: &str, put: QuotaGroupCommand, timeout: Duration) -> Result<(), RequestError> {
-        let reply = self.command(put, timeout).await?;
+        let reply = self.command(limits.into().into_command(quota.to_owned())?, timeout).await?;
         self.forget(quota);
         match reply {
             QuotaGroupReply::Done => Ok(()),
@@ -178,13 +189,15 @@ impl Quotas {
                 Ok(())
             }
             QuotaGroupReply::NotFound => Err(AgentError::QuotaNotFound { quota: quota.to_owned() }),
-            other => Err(unexpected(&other).into()),
+            other => Err(unexpected(&other)),
         }
     }
 
     /// Reads one quota.
     pub async fn get(&self, quota: &str, timeout: Duration) -> Result<Quota, AgentError> {
-        Ok(self.get_with_bytes(quota, timeout).await?.0)
+        check_name("quota", quota)?;
+        let entry = self.entry(quota, timeout).await?;
+        entry.map(|entry| quota_of(quota, &entry)).ok_or_else(|| AgentError::QuotaNotFound { quota: quota.to_owned() })
     }
 
     /// Lists the names of quotas in sorted order, starting after `after`. Returns at most `min(limit, 1000)` names.
@@ -192,12 +205,12 @@ impl Quotas {
         let limit = limit.min(MAX_LISTED);
         match self.query(QuotaGroupQuery::List { after: after.map(str::to_owned), limit }, timeout).await? {
             QuotaGroupAnswer::Names(names) => Ok(names),
-            other => Err(unexpected(&other).into()),
+            other => Err(unexpected(&other)),
         }
     }
 
     /// The incarnation of a quota; see [`Quotas::terms`].
-    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<u64, RequestError> {
+    pub(crate) async fn incarnation(&self, quota: &str, timeout: Duration) -> Result<u64, AgentError> {
         Ok(self.terms(quota, timeout).await?.incarnation)
     }
 
@@ -206,12 +219,12 @@ impl Quotas {
         &self,
         quotas: BTreeSet<&str>,
         timeout: Duration,
-    ) -> Result<BTreeMap<String, u64>, RequestError> {
+    ) -> Result<BTreeMap<String, u64>, AgentError> {
         let reads: Vec<_> = quotas.iter().map(|quota| self.incarnation(quota, timeout)).collect();
         let (mut reads, mut found) = (stream::iter(reads).buffered(QUOTAS_AT_ONCE), BTreeMap::new());
         for quota in &quotas {
             match reads.next().await {
-                Some(Err(RequestError { kind: AgentError::QuotaNotFound { .. }, .. })) | None => {}
+                Some(Err(AgentError::QuotaNotFound { .. })) | None => {}
                 Some(read) => drop(found.insert((*quota).to_owned(), read?)),
             }
         }
@@ -219,7 +232,7 @@ impl Quotas {
     }
 
     /// Returns the terms of a quota. On a cache miss, fetches them from the quota group.
-    pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, RequestError> {
+    pub(crate) async fn terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
         match self.cached_terms(quota, CACHE_LEASE) {
             Some(terms) => Ok(terms),
             // Box this rarely needed future. Otherwise it would enlarge the future of every command.
@@ -230,13 +243,13 @@ impl Quotas {
     /// Returns the cached terms if they are younger than `max_age`, and renews them before they expire.
     fn cached_terms(&self, quota: &str, max_age: Duration) -> Option<Terms> {
         let cached = self.inner.cache.get(quota, max_age, Instant::now())?;
-        if cached.needs_renewal || (cached.terms.room == Room::Unknown && self.counts_bytes()) {
+        if cached.needs_renewal {
             self.renew_terms(quota);
         }
         Some(cached.terms)
     }
 
-    async fn fetch_terms(&self, quota: &str, timeout: Duration) -> Result<Terms, RequestError> {
+    async fn fetch_terms(&self, quota: &str, timeout: Duration) -> Result<Terms, AgentError> {
         let (cache, began) = (&self.inner.cache, Instant::now());
         let request_lock = cache.request_lock(quota);
         let _one_at_a_time = in_time(timeout, request_lock.lock()).await?;
@@ -258,7 +271,7 @@ impl Quotas {
         quota: &str,
         max_age: Duration,
         timeout: Duration,
-    ) -> Result<Terms, RequestError> {
+    ) -> Result<Terms, AgentError> {
         if max_age <= CACHE_LEASE {
             return self.terms(quota, timeout).await;
         }
@@ -275,9 +288,9 @@ impl Quotas {
         quota: &str,
         max_age: Duration,
         timeout: Duration,
-    ) -> Result<Terms, RequestError> {
+    ) -> Result<Terms, AgentError> {
         let began = Instant::now();
-        let query = self.inner.group.query(self.entry_query(quota));
+        let query = self.inner.group.query(entry_query(quota));
         let Some(entry) = entry_in(query.max_age(max_age).timeout(timeout).await?)? else {
             // The quota may have been created a moment ago.
             return self.terms(quota, timeout.saturating_sub(began.elapsed())).await;
@@ -290,7 +303,7 @@ impl Quotas {
     fn renew_terms(&self, quota: &str) {
         let Ok(one_at_a_time) = self.inner.cache.request_lock(quota).try_lock_owned() else { return };
         let (inner, quota, asked) = (Arc::downgrade(&self.inner), quota.to_owned(), Instant::now());
-        let query = self.inner.group.query(self.entry_query(&quota)).timeout(RENEWAL_TIMEOUT);
+        let query = self.inner.group.query(entry_query(&quota)).timeout(RENEWAL_TIMEOUT);
         drop(self.inner.spawn_with_result(async move {
             let _one_at_a_time = one_at_a_time;
             // After a failure, the next query tries again.
@@ -304,20 +317,10 @@ impl Quotas {
     pub(crate) async fn follow_changes(&self) {
         loop {
             let (since, asked) = (self.inner.cache.next_poll().await.map(Box::new), Instant::now());
-            let poll = match self.inner.forms.writes(OWN_SLOTS_FORMS) {
-                true => QuotaGroupQuery::TimedChanges { since },
-                false => QuotaGroupQuery::Changes { since },
-            };
-            match self.inner.group.query(poll).timeout(RENEWAL_TIMEOUT).await {
-                Ok(QuotaGroupAnswer::Changes(changes)) => {
-                    self.inner.cache.confirm((*changes, 0), asked, Instant::now())
-                }
-                Ok(QuotaGroupAnswer::TimedChanges(timed)) => self.inner.cache.confirm(*timed, asked, Instant::now()),
-                Err(QueryError::Failed(_) | QueryError::NotHappened(NotHappened::Malformed(_))) => {
-                    tokio::time::sleep(UNSUPPORTED_POLL_PAUSE).await;
-                }
-                // Until a later attempt succeeds, each quota is read separately.
-                _ => {}
+            // After a failure, each quota is read separately until a later attempt succeeds.
+            let poll = self.inner.group.query(QuotaGroupQuery::TimedChanges { since }).timeout(RENEWAL_TIMEOUT);
+            if let Ok(QuotaGroupAnswer::TimedChanges(timed)) = poll.await {
+                self.inner.cache.confirm(*timed, asked, Instant::now());
             }
             tokio::time::sleep_until(asked + POLL_INTERVAL).await;
         }
@@ -340,7 +343,7 @@ impl Quotas {
         pool: &PoolName,
         holder_time: u64,
         timeout: Duration,
-    ) -> Result<SlotAnswer, RequestError> {
+    ) -> Result<SlotAnswer, AgentError> {
         let deadline = Instant::now() + timeout;
         let left = || deadline.saturating_duration_since(Instant::now());
         let _waiting = self.inner.grants.wait(pool);
@@ -369,7 +372,7 @@ impl Quotas {
         holder_time: u64,
         timeout: Duration,
         one_at_a_time: OwnedMutexGuard<()>,
-    ) -> Result<QuotaGroupReply, RequestError> {
+    ) -> Result<QuotaGroupReply, AgentError> {
         let (group, grants, pool) = (self.inner.group.clone(), self.inner.grants.clone(), pool.clone());
         let ask = async move {
             let _one_at_a_time = one_at_a_time;
@@ -390,7 +393,7 @@ impl Quotas {
             }
             Ok(asked?)
         };
-        let ended = |_| AgentError::NotHappened { reason: "the request for a slot was cancelled".to_owned() };
+        let ended = |_| AgentError::not_happened("the request for a slot was cancelled".to_owned());
         self.inner.spawn_with_result(ask).await.map_err(ended)?
     }
 
@@ -462,7 +465,7 @@ impl Quotas {
         report: ShardReport,
         bases: &[ReportMark],
         timeout: Duration,
-    ) -> Result<Reported, RequestError> {
+    ) -> Result<Reported, AgentError> {
         let id = RandomState::new().hash_one(report.index);
         for page in report.into_pages(id, bases, QUOTAS_PER_PAGE) {
             match self.inner.group.command(QuotaGroupCommand::ReportPage(Box::new(page))).timeout(timeout).await {
@@ -470,100 +473,73 @@ impl Quotas {
                 Ok(QuotaGroupReply::Pending(pending)) => return Ok(Reported::Accepted(pending)),
                 Ok(QuotaGroupReply::ReportRefused) => break,
                 Ok(other) => return Err(unexpected(&other)),
-                Err(CommandError::NotHappened(NotHappened::VersionNotReadable { .. })) => {
-                    return Ok(Reported::NeedsOldFormat);
-                }
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(Reported::Refused)
     }
 
-    /// Sends a report on all quotas as one command, which every release can read.
-    pub(crate) async fn report_at_once(
-        &self,
-        report: ShardReport,
-        timeout: Duration,
-    ) -> Result<Reported, RequestError> {
-        match self.command(QuotaGroupCommand::Report(report), timeout).await {
-            Ok(QuotaGroupReply::Pending(pending)) => Ok(Reported::Accepted(pending)),
-            Ok(other) => Err(unexpected(&other)),
-            Err(RequestError { kind: AgentError::TooLarge { .. }, .. }) => {
-                let reason = "the shard has too many quotas for the data formats before 4: upgrade all nodes, and run \
-                              `ctl upgrade release`";
-                Err(AgentError::TooLarge { reason: reason.to_owned() }.into())
-            }
-            Err(error) => Err(error),
-        }
-    }
-
     pub(crate) async fn pending(
         &self,
         shards: Vec<Tenure>,
         timeout: Duration,
-    ) -> Result<Vec<(Tenure, PendingWork)>, RequestError> {
+    ) -> Result<Vec<(Tenure, PendingWork)>, AgentError> {
         match self.query(QuotaGroupQuery::Pending { shards }, timeout).await? {
             QuotaGroupAnswer::Pending(pending) => Ok(pending),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<Entry>, RequestError> {
+    async fn entry(&self, quota: &str, timeout: Duration) -> Result<Option<SizedEntry>, AgentError> {
         let asked = Instant::now();
-        let answer = self.query(self.entry_query(quota), timeout).await?;
+        let answer = self.query(entry_query(quota), timeout).await?;
         self.inner.block.learn(&answer, asked);
         entry_in(answer)
     }
 
-    fn entry_query(&self, quota: &str) -> QuotaGroupQuery {
-        let quota = quota.to_owned();
-        if self.counts_bytes() { QuotaGroupQuery::GetSized { quota } } else { QuotaGroupQuery::Get { quota } }
-    }
-
-    async fn command(&self, command: QuotaGroupCommand, timeout: Duration) -> Result<QuotaGroupReply, RequestError> {
+    async fn command(&self, command: QuotaGroupCommand, timeout: Duration) -> Result<QuotaGroupReply, AgentError> {
         Ok(self.inner.group.command(command).timeout(timeout).await?)
     }
 
-    async fn query(&self, query: QuotaGroupQuery, timeout: Duration) -> Result<QuotaGroupAnswer, RequestError> {
+    async fn query(&self, query: QuotaGroupQuery, timeout: Duration) -> Result<QuotaGroupAnswer, AgentError> {
         Ok(self.inner.group.query(query).timeout(timeout).await?)
     }
 }
 
-/// A quota, with its bytes if the cluster counts them.
-type Entry = (QuotaEntry, Option<QuotaBytes>);
-
 /// Returns all quotas of a group that is not running, each with its incarnation.
 #[cfg(feature = "node")]
-pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, (Quota, Option<QuotaBytes>))> {
-    group.sized_entries().map(|(name, sized)| {
-        let QuotaEntry { incarnation, limit, used, rate, .. } = sized.entry;
-        let quota = Quota { name: name.to_owned(), limit, rate: rate.and_then(RateLimit::rate), count: used };
-        (incarnation, (quota, Some(QuotaBytes { used: sized.bytes, max: sized.max_bytes })))
-    })
+pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, Quota)> {
+    group.sized_entries().map(|(name, sized)| (sized.entry.incarnation, quota_of(name, &sized)))
 }
 
-fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<Entry>, RequestError> {
+fn quota_of(name: &str, &SizedEntry { entry, bytes, max_bytes, .. }: &SizedEntry) -> Quota {
+    let QuotaEntry { limit, used, rate, .. } = entry;
+    Quota { name: name.to_owned(), limit, rate: rate.and_then(RateLimit::rate), count: used, bytes, max_bytes }
+}
+
+fn entry_query(quota: &str) -> QuotaGroupQuery {
+    QuotaGroupQuery::GetSized { quota: quota.to_owned() }
+}
+
+fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<SizedEntry>, AgentError> {
     match answer {
-        QuotaGroupAnswer::Quota(entry) => Ok(entry.map(|entry| (entry, None))),
-        QuotaGroupAnswer::Sized(sized) | QuotaGroupAnswer::Blocked(sized) => {
-            Ok(sized.map(|sized| (sized.entry, Some(QuotaBytes { used: sized.bytes, max: sized.max_bytes }))))
-        }
+        QuotaGroupAnswer::Sized(sized) | QuotaGroupAnswer::Blocked(sized) => Ok(sized.map(|sized| *sized)),
         other => Err(unexpected(&other)),
     }
 }
 
-fn terms_of((entry, bytes): &Entry) -> Terms {
-    let room = bytes.map_or(Room::Unknown, QuotaBytes::room);
+fn terms_of(&SizedEntry { entry, bytes, max_bytes, .. }: &SizedEntry) -> Terms {
+    let room = max_bytes.filter(|max| bytes >= *max).map_or(Room::Left, |max_bytes| Room::Full { bytes, max_bytes });
     let slots = if entry.limit.is_some() { Slots::Limited } else { Slots::Unconfirmed };
     Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate), room, slots }
 }
 
 impl QuotasInner {
     /// Updates the cache with the quota group's answer to a request that was sent at the time `asked`.
-    fn cache_terms(&self, quota: &str, entry: Option<Entry>, asked: Instant) -> Result<Terms, RequestError> {
+    fn cache_terms(&self, quota: &str, entry: Option<SizedEntry>, asked: Instant) -> Result<Terms, AgentError> {
         let Some(entry) = entry else {
             self.cache.forget(quota);
-            return Err(AgentError::QuotaNotFound { quota: quota.to_owned() }.into());
+            return Err(AgentError::QuotaNotFound { quota: quota.to_owned() });
         };
         let terms = terms_of(&entry);
         self.cache.put(quota, terms, asked);
@@ -598,21 +574,30 @@ impl RateLimit {
     }
 }
 
-impl RequestError {
+impl AgentError {
     pub(crate) fn all_slots_held(quota: &str) -> Self {
         let reason = format!("the last free slots of the quota {quota:?}");
         Self::refusing(RefusalReason::QuotaReserved, reason)
     }
+
+    /// The error for a command that would add data to a full quota.
+    pub(crate) fn quota_full(quota: &str, bytes: u64, max_bytes: u64) -> Self {
+        let reason = format!(
+            "the quota {quota:?} is full, so it refuses commands that add data: its agents have {bytes} bytes, and its \
+             limit is {max_bytes} bytes. An idempotency key that lasts longer than a day counts as data."
+        );
+        Self::refusing(RefusalReason::QuotaBytes, reason)
+    }
 }
 
-async fn in_time<T>(timeout: Duration, waiting: impl Future<Output = T>) -> Result<T, RequestError> {
+async fn in_time<T>(timeout: Duration, waiting: impl Future<Output = T>) -> Result<T, AgentError> {
     let reason = || format!("the quota group did not answer within {timeout:?}");
-    tokio::time::timeout(timeout, waiting).await.map_err(|_| AgentError::NotHappened { reason: reason() }.into())
+    tokio::time::timeout(timeout, waiting).await.map_err(|_| AgentError::not_happened(reason()))
 }
 
 /// The error for a reply whose variant does not match the request. Such a reply can only come from a node that runs a
 /// different version of the program.
-fn unexpected(reply: &impl std::fmt::Debug) -> RequestError {
+fn unexpected(reply: &impl std::fmt::Debug) -> AgentError {
     let reason = format!("the quota group answered {reply:?}: do all nodes run the same version?");
-    AgentError::Unknown { reason }.into()
+    AgentError::unknown(reason)
 }

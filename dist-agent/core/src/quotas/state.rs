@@ -156,7 +156,7 @@ rafted_value::messages! {
         },
         /// Releases the unused slots of a reservation. `filled` is the number of slots that were or may have been used.
         Release { quota: String, incarnation: u64, reservation: u64, filled: u64 },
-        /// Reports a shard's usage of all quotas. Sent only while the cluster cannot write `ReportPage`.
+        /// Reports a shard's usage of all quotas. Only old log entries have this command.
         Report(ShardReport),
         /// Adds a page of a report. The box keeps the encoding of the other commands as it is in earlier versions.
         ReportPage(Box<ReportPage>),
@@ -236,16 +236,15 @@ rafted_value::messages! {
         List { after: Option<String>, limit: u32 },
         /// Asks for the pending work of each of these shards.
         Pending { shards: Vec<Tenure> },
-        /// Asks which quotas were deleted, or have got other terms, since a revision. Earlier releases fail to decode
-        /// this query. The box keeps the encoding of the other queries as these releases expect it.
+        /// Asks which quotas were deleted, or have got other terms, since a revision.
         Changes { since: Option<Box<Revision>> },
-        /// Like `Get`, with the bytes. Earlier releases fail to decode this query, too.
+        /// Like `Get`, with the bytes.
         GetSized { quota: String },
-        /// Asks for the unfinished restores. Only nodes that read forms 5 can decode this query.
+        /// Asks for the unfinished restores.
         Restores,
-        /// Asks for the record of backups. This query needs forms 5, too.
+        /// Asks for the record of backups.
         Backups,
-        /// Like `Changes`, with the expiry of own slots (`own_slots.rs`). This query needs forms 6.
+        /// Like `Changes`, with the expiry of own slots (`own_slots.rs`).
         TimedChanges { since: Option<Box<Revision>> },
     }
 
@@ -256,8 +255,7 @@ rafted_value::messages! {
         Pending(Vec<(Tenure, PendingWork)>),
         Changes(Box<ChangedTerms>),
         Sized(Option<Box<SizedEntry>>),
-        /// Replaces `Quota` and `Sized` while a restore blocks the clients. A client process of an earlier release
-        /// fails to decode this answer, so it sends no commands either.
+        /// Replaces `Quota` and `Sized` while a restore blocks the clients.
         Blocked(Option<Box<SizedEntry>>),
         Restores(Box<Restores>),
         Backups(Box<Backups>),
@@ -344,6 +342,8 @@ impl Value for QuotaGroup {
     }
 
     fn downgrade_command(version: u32, command: &QuotaGroupCommand) -> Option<Vec<u8>> {
+        // During a hold, a leader with forms 6 accepts only the version that the group has used so far.
+        const _: rafted_value::Gate = rafted_value::Gate::new(7);
         let since = match command {
             QuotaGroupCommand::Restore(_) => RESTORES_SINCE,
             QuotaGroupCommand::Backup(_) => BACKUPS_SINCE,
@@ -355,25 +355,11 @@ impl Value for QuotaGroup {
     }
 
     fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
-        self.write_pieces_as(Self::VERSION, pieces).map(drop)
-    }
-
-    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
-        if check_version(version).is_err() {
-            return Ok(false);
-        }
         pieces.write(self)?;
-        if version > UNPAGED_VERSION {
-            pieces.write(&self.partial)?;
-            pieces.write(&self.stored_bytes())?;
-        }
-        if version >= RESTORES_SINCE {
-            pieces.write(&(self.restores.clone(), self.restore_steps))?;
-        }
-        if version >= BACKUPS_SINCE {
-            pieces.write(&self.backups)?;
-        }
-        Ok(true)
+        pieces.write(&self.partial)?;
+        pieces.write(&self.stored_bytes())?;
+        pieces.write(&(self.restores.clone(), self.restore_steps))?;
+        pieces.write(&self.backups)
     }
 
     fn read_pieces(version: u32, pieces: &mut PieceReader<'_>) -> Result<Self, UpgradeError> {

@@ -3,7 +3,6 @@
 
 use raft_kv::{RowChanges, Terms};
 
-use super::saved_cell::oldest_forms_of_saved;
 use crate::caller::Caller;
 use crate::stored::command::{Call, Command};
 use crate::stored::conversion::OldBatch;
@@ -66,37 +65,6 @@ rafted_value::messages! {
 }
 
 impl AgentCommand {
-    /// Returns the oldest forms whose programs can read and run this command.
-    pub(super) fn oldest_forms(&self) -> u32 {
-        use AgentCommand::*;
-        match self {
-            User(_) | Drop { .. } | Settle { .. } => 1,
-            Restore(saved) => oldest_forms_of_saved(&saved.cell),
-            Decided { .. } | DecidedTimeout(_) | FromProgram(_) | Claim(_) | DeadLetters { .. } => 3,
-            Release { .. } | RequireNewestFormat => 3,
-            From { sender, .. } => sender.oldest_forms(),
-            RestoreHeld(saved) => oldest_forms_of_saved(&saved.cell).max(3),
-            WithoutGrowth { sender, .. } => sender.iter().map(Sender::oldest_forms).fold(4, u32::max),
-            Repair { .. } | DecidedWithRows { .. } | TimeoutWithRows(..) | OrElse(_) | Recorded { .. } => 4,
-            Rewind(_) | Erase { .. } => 4,
-            RewindAndRefire(_) | Convert(_) | Converted(_) | ReplaceEffects(_) | CallWithTerms { .. } => 5,
-            TimeoutWithTerms(_) | OrElseWith(_) | SettleOwned(_) => 5,
-            ForExisting { .. } | Forget { .. } => 6,
-        }
-    }
-
-    /// Returns this command for the programs of `forms`, if they can run it. Before forms 3, a call loses its caller.
-    pub(crate) fn in_forms(&self, forms: u32) -> Option<Self> {
-        match self {
-            _ if self.oldest_forms() <= forms => Some(self.clone()),
-            Self::From { sender, .. } if matches!(**sender, Sender::Sink { answers: Some(_), .. }) => None,
-            Self::From { command, .. } | Self::FromProgram(command) if self.oldest_forms() == 3 => {
-                Some(Self::User(command.clone()))
-            }
-            _ => None,
-        }
-    }
-
     /// A restore carries a whole agent, which may have grown through many small commands. A handler's command may be
     /// large because JSON grows when it is encoded.
     pub(crate) fn may_be_large(&self) -> bool {
@@ -122,16 +90,6 @@ impl AgentCommand {
             Decided { command, .. } | DecidedWithRows { command, .. } => Some(command),
             Recorded { command, .. } | CallWithTerms { command, .. } | ForExisting { command, .. } => Some(command),
             _ => None,
-        }
-    }
-}
-
-impl Sender {
-    fn oldest_forms(&self) -> u32 {
-        match self {
-            Self::Agent(_) | Self::Sink { .. } | Self::Client { .. } => 3,
-            Self::Asking { .. } | Self::User(_) => 4,
-            Self::IfExists { .. } | Self::SinkIfExists { .. } => 5,
         }
     }
 }

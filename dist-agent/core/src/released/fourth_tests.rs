@@ -142,9 +142,9 @@ impl Replica {
         self.shard.command_in(&Self::context(&self.registry, self.index, version), command)
     }
 
-    fn snapshot(&self, version: u32) -> Vec<Vec<u8>> {
+    fn snapshot(&self) -> Vec<Vec<u8>> {
         let mut pieces = Vec::new();
-        assert!(self.shard.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap());
+        self.shard.write_pieces(&mut PieceWriter::to_list(&mut pieces)).unwrap();
         pieces
     }
 
@@ -197,7 +197,10 @@ fn replay(from_snapshot: bool) -> Replica {
                 reply = Some(replica.apply(version, Shard::upgrade_command(version, &pieces[0]).unwrap()))
             }
             ("reply", _) => assert_eq!(reply.take(), Some(decode(&pieces[0]).unwrap()), "command {index}"),
-            _ => assert!(replica.snapshot(version) == pieces, "the shard differs after command {index}"),
+            _ => assert!(
+                replica.snapshot() == Replica::new(read(version, pieces), index).snapshot(),
+                "the shard differs after command {index}"
+            ),
         }
     }
     replica

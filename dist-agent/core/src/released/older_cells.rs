@@ -1,4 +1,4 @@
-//! Reads and writes an agent and its commands in the versions of earlier forms.
+//! Reads an agent and its commands in the versions of earlier forms.
 
 use std::convert::identity;
 
@@ -47,36 +47,27 @@ pub(crate) fn select<F: OlderForms<AgentCell>>(version: u32, forms: F) -> F::Fou
     }
 }
 
-/// Implements `OlderForm` for the cell of these forms, from its two conversions.
+/// Implements `OlderForm` for an older cell, from its conversion.
 macro_rules! older_form {
-    ($cell:ty, $forms:literal, $upgrade:expr, $downgrade:expr) => {
+    ($cell:ty, $upgrade:expr) => {
         impl OlderForm<AgentCell> for $cell {
             type Command = AgentCommand;
-            const IS_WRITTEN: bool = true;
 
             fn upgrade(self) -> AgentCell {
                 $upgrade(self)
             }
 
-            fn downgrade(cell: &AgentCell) -> Option<Self> {
-                (cell.oldest_forms() <= $forms).then(|| $downgrade(cell.clone()))
-            }
-
             fn upgrade_command(command: AgentCommand) -> AgentCommand {
                 command
-            }
-
-            fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
-                command.in_forms($forms)
             }
         }
     };
 }
 
-older_form!(SavedCell, 2, SavedCell::into_cell, SavedCell::from);
-older_form!(CellWithoutRows, 3, CellWithoutRows::into_cell, CellWithoutRows::of);
-older_form!(FourthCell, 4, |cell: Self| cell.0, Self);
-older_form!(AgentCell, 5, identity, identity);
+older_form!(SavedCell, SavedCell::into_cell);
+older_form!(CellWithoutRows, CellWithoutRows::into_cell);
+older_form!(FourthCell, |cell: Self| cell.0);
+older_form!(AgentCell, identity);
 
 impl CellWithoutRows {
     fn into_cell(self) -> AgentCell {
@@ -84,12 +75,5 @@ impl CellWithoutRows {
         let extras = extras.and_then(|extras| Extras::new(extras.feed.map(Into::into), extras.claims));
         let rows = Rows::default();
         AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, rows }
-    }
-
-    fn of(cell: AgentCell) -> Self {
-        let (feed, claims) = (cell.feed().map(|feed| feed.newest.clone()), cell.claims().to_vec());
-        let AgentCell { activation, version, tick_millis, schedule, state, outbox, name, form, extras, .. } = cell;
-        let extras = extras.map(|_| Box::new(ExtrasWithoutRows { feed, claims }));
-        Self { activation, version, tick_millis, schedule, state, outbox, name, form, extras }
     }
 }

@@ -19,7 +19,7 @@
 //! state gets a name as usual.
 //!
 //! In two cases, every replica still runs the handler, as in the first two releases of dist-agent:
-//! - The cluster was upgraded from one of those releases, and can still be rolled back to it.
+//! - The replica replays a log entry that has the forms of those releases.
 //! - Some node may run an older version of the module (the agent type), and [`Agent::downgrade`] cannot convert the
 //!   state to that version. This case applies only to modules that do not use the macro `versions!()`.
 //!
@@ -33,7 +33,8 @@ use std::time::Duration;
 
 use dist_agent_api::RefusalReason;
 use raft_kv::{Basis, Decided, Deciding, Next, Outcome};
-use rafted_value::{Context, NotHappened};
+use rafted_value::Context;
+use rafted_value::error::NotHappened;
 
 use self::runners::Purpose;
 use super::local_state::{InUse, running_handlers};
@@ -45,16 +46,14 @@ use crate::agent::module::{Inputs, Module, catch_panic};
 use crate::agent::versions::FIRST_VERSION;
 use crate::error::cause::Cause;
 use crate::id::AgentId;
-use crate::rules::Rules;
 use crate::stored::command::Command;
 use crate::stored::conversion::OldBatch;
-use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::check_size;
 use crate::stored::effects::timer_runs::undelivered;
 use crate::stored::message::{AgentCell, DecidedTimeout, Decision, StateName};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::patch;
-use crate::stored::state::{HandlerError, too_early};
+use crate::stored::state::HandlerError;
 use crate::stored::timers::{Moment, Schedule};
 
 /// An upper bound on the bytes that a log entry needs in addition to the state, the reply and the effects.
@@ -147,16 +146,6 @@ fn truncate_reason(reason: &mut String) {
 /// The result of a handler.
 type Handled = Result<HandlerOutcome, HandlerError>;
 
-/// Whether a log entry from before forms 4 cannot contain this result.
-fn needs_rows_format(handled: &Handled) -> bool {
-    match handled {
-        Ok(outcome) => {
-            outcome.rows.is_some() || outcome.effects.iter().any(|kind| matches!(kind, EffectKind::Linked(_)))
-        }
-        Err(error) => matches!(error, HandlerError::NotFound | HandlerError::Exists),
-    }
-}
-
 /// The next step for a command that cannot be decided now.
 enum Undecided {
     /// Each replica runs the handler.
@@ -188,14 +177,14 @@ impl Obstacle {
         }
     }
 
-    pub(super) fn into_message(self) -> String {
+    fn into_message(self) -> String {
         let Some(cause) = self.cause else { return self.text };
         cause.complete(self.text)
     }
 
-    fn for_sender(self, context: &Context<'_>) -> String {
+    pub(super) fn for_sender(self) -> String {
         let Some(cause) = self.cause else { return self.text };
-        cause.for_sender(self.text, Rules::of(context).sends_causes)
+        cause.for_sender(self.text)
     }
 }
 
@@ -206,14 +195,12 @@ impl From<String> for Obstacle {
 }
 
 impl Undecided {
-    fn into_decided(self, context: &Context<'_>) -> Decided<AgentCell> {
+    fn into_decided(self) -> Decided<AgentCell> {
         match self {
             Self::Unchanged => Decided::Unchanged,
             Self::Later => Decided::Later,
-            Self::Elsewhere(obstacle) => Decided::Elsewhere(obstacle.for_sender(context)),
-            Self::Held(obstacle) => {
-                Decided::Elsewhere(format!("{}{}", NotHappened::HELD, obstacle.for_sender(context)))
-            }
+            Self::Elsewhere(obstacle) => Decided::Elsewhere(obstacle.for_sender()),
+            Self::Held(obstacle) => Decided::Elsewhere(format!("{}{}", NotHappened::HELD, obstacle.for_sender())),
         }
     }
 }
@@ -228,7 +215,7 @@ pub(super) fn decide(deciding: &Deciding<'_, AgentCell>, key: &str, command: Com
         other if other.keeps_state() => Ok(Decided::Neutral),
         _ => Ok(Decided::Unchanged),
     };
-    decided.unwrap_or_else(|undecided| undecided.into_decided(&deciding.context))
+    decided.unwrap_or_else(Undecided::into_decided)
 }
 
 fn predicted(context: &Context<'_>, current: Option<&AgentCell>, mut next: Next<AgentCell>) -> Next<AgentCell> {
@@ -259,9 +246,8 @@ fn decide_conversion(
 }
 
 /// Whether an outcome whose effects have no room should be replaced by [`HandlerError::OutboxFull`].
-fn is_worth_omitting(context: &Context<'_>, decision: &Decision) -> bool {
-    let is_large = decision.outcome.as_ref().is_ok_and(|outcome| outcome.bytes() > MAX_REFUSED_BYTES);
-    is_large && Rules::of(context).is_lossless
+fn is_worth_omitting(decision: &Decision) -> bool {
+    decision.outcome.as_ref().is_ok_and(|outcome| outcome.bytes() > MAX_REFUSED_BYTES)
 }
 
 /// Decides a timeout that is due: runs its handler, and returns the decision together with the cell that the agent will
@@ -287,7 +273,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Err(Undecided::Elsewhere(obstacle)) => {
             Decision::new(StateName::Any, deciding, (None, &[]), Err(HandlerError::Failed(obstacle.into_message())))
         }
-        Err(undecided) => return undecided.into_decided(context),
+        Err(undecided) => return undecided.into_decided(),
     };
     record_failure(context, (key, "timer"), &decision);
     let stored = match decision.clone().into_outcome(Some(cell)) {
@@ -295,7 +281,7 @@ pub(super) fn decide_timeout(deciding: &Deciding<'_, AgentCell>, key: &str) -> D
         Ok(Err(error)) => Err(error.to_string()),
         Err(reason) => Err(reason),
     };
-    if stored.is_err() && is_settled && is_worth_omitting(context, &decision) {
+    if stored.is_err() && is_settled && is_worth_omitting(&decision) {
         decision.outcome = Err(HandlerError::OutboxFull);
     }
     let next = match stored {
@@ -360,10 +346,7 @@ fn run_handler(
         indexing::add_terms(inputs, state, matches!(on, StateName::Unnamed { .. }), &mut outcome)?;
         Ok(outcome)
     };
-    let mut handled = run_code(deciding, id, module, purpose, code)?.and_then(|outcome| outcome.check_format(context));
-    if !Rules::of(context).has_rows && needs_rows_format(&handled) {
-        handled = Err(too_early(&format!("agent {id}")));
-    }
+    let handled = run_code(deciding, id, module, purpose, code)?.and_then(|outcome| outcome.check_format(context));
     match &handled {
         Ok(outcome) if outcome.is_newer => {
             check_may_log(context, module, outcome.version, outcome.newer_item.as_deref())?

@@ -15,9 +15,7 @@ use super::sink_room;
 use crate::agent::floors::floor_of;
 use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
-use crate::rules::Rules;
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
-use crate::stored::effects::outbox::backlog::uses_backlogs;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
 use crate::stored::effects::{EffectKind, timer_runs};
 use crate::stored::named_timers::{MAX_READ_TIMERS, NamedTimers, StoredTimer, TIMERS};
@@ -87,7 +85,7 @@ pub(super) fn timeout(
             break;
         }
         (logged, rows) = (logged.with((*changes).clone()), rows.with(*changes));
-        (bytes, room) = (bytes + size, room - one.effect_bytes(inputs.context));
+        (bytes, room) = (bytes + size, room - one.effect_bytes());
         rows.write_to(&mut table, inputs.id.as_stored());
         all.append(one);
         if matches!(all.next, StateChange::Remove | StateChange::Erase)
@@ -162,7 +160,7 @@ fn fire(
     if let Ok(HandlerOutcome { effects, .. }) = &mut ran {
         let undelivered = undelivered.iter().copied().chain(new.iter().filter_map(EffectKind::timer));
         timer_runs::drop_needless_withdrawals(effects, undelivered);
-        if due.is_declared && Rules::of(inputs.context).has_declared_timers {
+        if due.is_declared {
             timer_runs::mark(effects, name);
         }
     }
@@ -288,7 +286,7 @@ impl HandlerOutcome {
         if self.bytes() > MAX_TIMER_BYTES {
             return Err(failed(format!("it writes {} bytes, and at most {MAX_TIMER_BYTES} are allowed", self.bytes())));
         }
-        if self.effect_bytes(context) > room { Err(HandlerError::OutboxFull) } else { Ok(()) }
+        if self.effect_bytes() > room { Err(HandlerError::OutboxFull) } else { Ok(()) }
     }
 
     fn check_hold(&self, inputs: Inputs<'_>) -> Result<(), HandlerError> {
@@ -307,9 +305,8 @@ impl HandlerOutcome {
     }
 
     /// The size of the effects that need room in the outbox.
-    fn effect_bytes(&self, context: &Context<'_>) -> usize {
-        let has_backlogs = uses_backlogs(context, None);
-        self.effects.iter().filter(|kind| !(has_backlogs && kind.sink().is_some())).map(EffectKind::bytes).sum()
+    fn effect_bytes(&self) -> usize {
+        self.effects.iter().filter(|kind| kind.sink().is_none()).map(EffectKind::bytes).sum()
     }
 
     fn append(&mut self, later: Self) {

@@ -11,7 +11,6 @@ use super::registry::{Registry, local};
 use super::results::find_module;
 use crate::agent::indexes::{Index, IndexValues};
 use crate::agent::module::{Inputs, Module};
-use crate::rules::Rules;
 use crate::stored::command::{Call, Command};
 use crate::stored::history::Rewound;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentReply, DecidedTimeout};
@@ -94,7 +93,7 @@ pub(super) fn add_terms(
 ) -> Result<(), HandlerError> {
     let Some(registry) = inputs.context.environment::<Registry>() else { return Ok(()) };
     let indexes = registry.indexes(inputs.id.module());
-    if indexes.is_empty() || !Rules::of(inputs.context).has_indexes {
+    if indexes.is_empty() {
         outcome.terms = None;
         return Ok(());
     }

@@ -9,9 +9,8 @@ use rafted_value::Context;
 use super::local_state::LocalState;
 use super::registry::jobs::AgentJobs;
 use super::registry::local;
-use crate::agent::module::{Inputs, Module, next_timeout, too_early_to_declare};
+use crate::agent::module::{Inputs, Module, next_timeout};
 use crate::agent::versions::conversions::with_version;
-use crate::rules::Rules;
 use crate::stored::message::AgentCell;
 use crate::stored::named_timers::{NamedTimers, TIMERS};
 use crate::stored::outcome::HandlerOutcome;
@@ -29,9 +28,6 @@ pub(super) fn declare(
     inputs: Inputs<'_>,
     state: Option<StoredState<'_>>,
 ) -> Result<HandlerOutcome, HandlerError> {
-    if !Rules::of(inputs.context).has_declared_timers {
-        return Err(too_early_to_declare());
-    }
     if local(inputs.context).and_then(LocalState::has_common_jobs) != Some(true) {
         return Err(failed("the shard's leader does not yet see the same program on all nodes"));
     }

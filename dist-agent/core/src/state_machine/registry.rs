@@ -91,7 +91,7 @@ impl Registry {
     /// Adds a module that need not have a Rust type.
     #[doc(hidden)]
     pub fn add(&mut self, code: &'static dyn Module) -> Result<(), RegisterError> {
-        let (code, module) = (code.successor().unwrap_or(code), code.name());
+        let module = code.name();
         check_name("module", module)?;
         if code.version() == 0 {
             return Err(RegisterError::NoVersion { module });

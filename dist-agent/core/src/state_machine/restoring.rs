@@ -214,7 +214,6 @@ mod tests {
             for millis in [5, 6] {
                 cell = restore_and_send(&at(millis).with_version(CELL.at(forms)), &cell, holds);
                 assert_eq!(delivery_ids(&cell) == delivery_ids(&first), forms == 5);
-                assert_eq!(cell.oldest_forms() == 5, forms == 5);
             }
         }
     }

@@ -8,7 +8,6 @@ use rafted_value::Context;
 use super::registry::local;
 use crate::config::DEFAULT_SINK_BACKLOG_BYTES;
 use crate::stored::effects::EffectKind;
-use crate::stored::effects::outbox::backlog::uses_backlogs;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox};
 
 /// The limits for the deliveries that are in an agent's cell, and not in rows. Each sink has only a few there, but an
@@ -21,7 +20,7 @@ const ANSWER_FACTOR: u64 = 2;
 
 /// Whether one of the `new` effects is a delivery to a sink whose limit the outbox has reached.
 pub(super) fn is_full(context: &Context<'_>, outbox: Option<&Outbox>, new: &[EffectKind], is_answer: bool) -> bool {
-    let Some(outbox) = outbox.filter(|_| uses_backlogs(context, outbox)) else { return false };
+    let Some(outbox) = outbox else { return false };
     let mut sinks = new.iter().filter_map(EffectKind::sink).peekable();
     if sinks.peek().is_none() {
         return false;

@@ -611,7 +611,6 @@ fn commands_with_terms_have_these_bytes() {
         let bytes = encode(&command).unwrap();
         let (boxed, root) = bytes.split_at(bytes.len() - ROOT_BYTES);
         assert_eq!((boxed, root[0]), (&parts.unwrap()[..], tag));
-        assert_eq!((command.in_forms(4), command.in_forms(5).as_ref()), (None, Some(&command)));
     }
 }
 

@@ -59,7 +59,7 @@ pub async fn restore(
             Err(error) => return Err(error),
         }
     }
-    Err(AgentError::NotHappened { reason: format!("the worker of {id} keeps restarting: restore it later") })
+    Err(AgentError::not_happened(format!("the worker of {id} keeps restarting: restore it later")))
 }
 
 /// Removes the fencing tokens from `cell`, an encoded agent from a backup. Returns two results. The first is the whole

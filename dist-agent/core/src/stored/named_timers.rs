@@ -9,7 +9,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use raft_kv::{Collection, RowBatch, fingerprint};
+use raft_kv::{Collection, fingerprint};
 use rafted_value::{LogTime, decode, encode};
 
 use crate::stored::calendar::Calendar;
@@ -77,10 +77,6 @@ impl NamedTimers {
             let (due, name) = key[1..].split_first_chunk()?;
             Some((String::from_utf8_lossy(name).into_owned(), LogTime::from_millis(u64::from_be_bytes(*due))))
         })
-    }
-
-    pub(crate) fn has_cron(&self) -> bool {
-        self.0.range(Unbounded, Excluded(b"n")).any(|(key, mark)| is_cron_row(&key[..], &mark[..]))
     }
 
     pub(crate) fn earliest(&self) -> Option<LogTime> {
@@ -283,18 +279,6 @@ pub(crate) fn read_timer(key: &[u8], value: &[u8]) -> Option<(String, StoredTime
     Some((String::from_utf8_lossy(key.strip_prefix(b"n")?).into_owned(), decode(value).ok()?))
 }
 
-/// Whether a page of a backup has a cron timer. Each key begins with the id of a collection, whose name is unknown.
-pub(crate) fn page_has_cron(page: &RowBatch) -> bool {
-    page.iter().any(|(key, row)| key.get(size_of::<u64>()..).zip(row).is_some_and(|(key, row)| is_cron_row(key, row)))
-}
-
-/// Whether a row has the form of a cron timer in the index by time.
-fn is_cron_row(key: &[u8], mark: &[u8]) -> bool {
-    key.len() > size_of::<u64>()
-        && key.starts_with(b"d")
-        && matches!(mark, [0 | 1, rest @ ..] if Calendar::from_bytes(rest).is_some_and(|it| it.to_bytes() == rest))
-}
-
 fn by_name(name: &str) -> Vec<u8> {
     [b"n", name.as_bytes()].concat()
 }
@@ -309,19 +293,6 @@ mod tests {
     use rafted_value::Context;
 
     use super::*;
-
-    #[test]
-    fn cron_timers_are_recognized_in_a_saved_cell_and_in_a_page() {
-        let (due, context) = (LogTime::from_millis(60_000), Context::new(LogTime::default(), 1, None));
-        for calendar in [None, Some(Box::new(Calendar::new("0 3 * * *", "UTC").unwrap()))] {
-            let (is_cron, command) = (calendar.is_some(), VersionedCommand { version: 1, bytes: vec![] });
-            let (mut timers, mut rows) = (NamedTimers::default(), Rows::default());
-            timers.set("a", &StoredTimer { due, first: due, period: 0, command, is_declared: true, calendar }).unwrap();
-            rows.store(&context, TIMERS, timers.0).unwrap();
-            assert_eq!(NamedTimers::new(rows.open(&context, "k", TIMERS)).has_cron(), is_cron);
-            assert_eq!(page_has_cron(&rows.write_to(&mut rafted_value::Table::default(), "k")), is_cron);
-        }
-    }
 
     #[test]
     fn a_replica_skips_a_cron_timer_without_knowing_its_zone() {

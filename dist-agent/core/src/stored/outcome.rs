@@ -71,7 +71,7 @@ impl HandlerOutcome {
     /// Refuses an outcome that the format of the current log entry does not allow. Call this right after a handler.
     pub(crate) fn check_format(self, context: &Context<'_>) -> Result<Self, HandlerError> {
         listeners::check_format(context, self.told.as_deref().unwrap_or_default()).map_err(HandlerError::Malformed)?;
-        if self.next == StateChange::Erase && !Rules::of(context).has_histories {
+        if self.next == StateChange::Erase && !Rules::of(context).can_erase {
             let start = "erasing an agent needs newer data formats:".to_owned();
             return Err(HandlerError::Malformed(Cause::UPGRADE_PENDING.complete(start)));
         }

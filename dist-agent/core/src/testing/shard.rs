@@ -18,7 +18,6 @@ use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::error::cause::Cause;
 use crate::id::AgentId;
 use crate::state_machine::indexing::values_of;
 use crate::state_machine::local_state::InUse;
@@ -172,7 +171,7 @@ impl TestShard {
         module.check_query(&query, caller)?;
         let version = module.query_version();
         let query = UserQuery { incarnation: INCARNATION, version, query }.sent_by(caller);
-        Ok(answered(id, module, version, self.answer(id, query))?)
+        answered(id, module, version, self.answer(id, query))
     }
 
     pub(super) fn answer(&self, id: &AgentId, query: AgentQuery) -> AgentAnswer {
@@ -402,8 +401,7 @@ impl TestShard {
         let command = match decided {
             Decided::Command { command, .. } => command,
             Decided::Elsewhere(text) => {
-                let reason = Cause::read_code(&text).map_or(text.as_str(), |(_, message)| message).to_owned();
-                return Err(AgentError::NotHappened { reason });
+                return Err(AgentError::from_code(&text).unwrap_or(AgentError::not_happened(text)));
             }
             _ => command.into(),
         };

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use dist_agent_api::bodies::{BackupStatus, EndBackupSchedule, LastBackup, RecordBackup, ScheduleBackups};
-use dist_agent_api::{Code, routes};
+use dist_agent_api::routes;
 use dist_agent_dev::table::{for_terminal, uptime};
 
 use crate::{Answer, Client, CtlError};
@@ -19,16 +19,12 @@ pub(crate) struct Stored {
     pub(crate) unsaved_agents: usize,
 }
 
-/// Announces regular backups. Call this before each attempt, because the cluster may be new, or newly upgraded.
+/// Announces regular backups. Call this before each attempt, because the cluster may be new.
 pub(crate) fn schedule(client: &Client, target: &str, every: Duration, failed_removals: u64) {
     let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
     let body = ScheduleBackups { target: target.to_owned(), every_ms, failed_removals };
-    match client.ask(&routes::SCHEDULE_BACKUPS.at(&[]).json(&body)) {
-        Ok(_) => {}
-        Err(error) if needs_upgrade(&error) => {
-            warn("the cluster notices overdue backups only after its upgrade is released: see `ctl upgrade status`");
-        }
-        Err(error) => warn(&format!("the schedule could not be reported to the cluster: {error}")),
+    if let Err(error) = client.ask(&routes::SCHEDULE_BACKUPS.at(&[]).json(&body)) {
+        warn(&format!("the schedule could not be reported to the cluster: {error}"));
     }
 }
 
@@ -49,11 +45,8 @@ pub(crate) fn stored(client: &Client, target: &str, backup: Stored) {
         full: backup.is_full,
         unsaved_agents: backup.unsaved_agents as u64,
     };
-    match client.ask(&routes::RECORD_BACKUP.at(&[]).json(&body)) {
-        Err(error) if !needs_upgrade(&error) => {
-            warn(&format!("the backup is stored, but `ctl status` may still show an older one: {error}"));
-        }
-        _ => {}
+    if let Err(error) = client.ask(&routes::RECORD_BACKUP.at(&[]).json(&body)) {
+        warn(&format!("the backup is stored, but `ctl status` may still show an older one: {error}"));
     }
 }
 
@@ -66,7 +59,7 @@ pub(crate) fn end_schedule(client: &Client, target: &str) -> Result<Answer, CtlE
 /// Returns the lines for `ctl status`.
 pub(crate) fn status_text(status: Option<&BackupStatus>) -> String {
     let Some(status) = status else {
-        return "Last backup: unknown; this needs a released upgrade, and a majority of the nodes\n".to_owned();
+        return "Last backup: unknown; this needs a majority of the nodes\n".to_owned();
     };
     let place = status.last.as_ref().map(|last| format!(", in {}", last.target)).unwrap_or_default();
     let mut text = format!("Last backup: {}{place}\n", backup_text(status.last.as_ref()));
@@ -84,10 +77,6 @@ fn backup_text(backup: Option<&LastBackup>) -> String {
         0 => time,
         count => format!("{time}, without {count} of the agents"),
     }
-}
-
-fn needs_upgrade(error: &CtlError) -> bool {
-    matches!(error, CtlError::Refused { code: Some(Code::NotFound | Code::UpgradePending), .. })
 }
 
 pub(super) fn warn(message: &str) {

@@ -24,7 +24,7 @@ pub(super) struct Progress {
     pub(super) ran: u64,
     pub(super) failed: u64,
     /// The lines with `if_exists` whose agents were missing.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default)]
     pub(super) skipped: u64,
     /// All lines up to this one have an outcome.
     pub(super) finished_through: u64,
@@ -35,11 +35,6 @@ pub(super) struct Progress {
     pub(super) unsure: Vec<u64>,
     /// Until this time, in seconds since 1970, the cluster remembers the idempotency keys of all lines in `unsure`.
     pub(super) safe_until: u64,
-}
-
-/// An earlier `ctl` refuses a file with further fields.
-fn is_zero(count: &u64) -> bool {
-    *count == 0
 }
 
 impl Progress {

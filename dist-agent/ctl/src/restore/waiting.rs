@@ -52,7 +52,7 @@ pub(super) fn for_indexes(client: &Client, result: &str) -> (Vec<String>, bool) 
                 }
             }
             Err(CtlError::NoNode { .. }) => {}
-            // The cluster is too old for indexes.
+            // The restore has succeeded, even if its indexes cannot be listed.
             Err(_) => break,
         }
         if began.elapsed() >= limit || advanced.elapsed() >= client.timeout {

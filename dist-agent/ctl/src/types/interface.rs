@@ -32,7 +32,7 @@ pub(super) struct Index {
     pub(super) doc: String,
     /// The members of a tuple, or the whole value.
     pub(super) members: Vec<Shape>,
-    /// For each member, the name of the further values that a search accepts. Older nodes send none.
+    /// For each member, the name of the further values that a search accepts.
     formats: Value,
 }
 
@@ -111,15 +111,10 @@ impl Module {
 /// Returns the types of a module. Each has the last part of its references, its name, and its schema.
 fn named_types<'a>(openapi: &'a Value, module: &str) -> impl Iterator<Item = (&'a str, &'a str, &'a Value)> {
     let (all, own) = (&openapi["components"]["schemas"], format!("agent.{module}"));
-    let mut types = Vec::from_iter(members(all).filter_map(|(key, schema)| {
+    members(all).filter_map(move |(key, schema)| {
         let (owner, name) = key.rsplit_once('.')?;
         (owner == own && schema["$defs"].is_null()).then_some((key.as_str(), name, schema))
-    }));
-    if types.is_empty() {
-        // Nodes with forms 4 only nest the types in one component.
-        types.extend(members(&all[&own]["$defs"]).map(|(name, schema)| (name.as_str(), name.as_str(), schema)));
-    }
-    types.into_iter()
+    })
 }
 
 fn read_methods(post: &Value, is_query: bool, definitions: &Definitions<'_>) -> Vec<Method> {
@@ -165,9 +160,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_found_in_the_descriptions_of_old_and_new_nodes() {
+    fn a_module_has_none_of_the_types_of_a_module_with_a_longer_name() {
         let schemas = serde_json::json!({
-            "agent.old": {"$defs": {"A": {}}},
             "agent.new": {"$defs": {"B": {}, "agent.new.B": {}}},
             "agent.new.B": {},
             "agent.new.v2": {"$defs": {"C": {}, "agent.new.v2.C": {}}},
@@ -175,9 +169,6 @@ mod tests {
         });
         let openapi = serde_json::json!({"components": {"schemas": schemas}});
         let found = |module| Vec::from_iter(named_types(&openapi, module).map(|(key, name, _)| (key, name)));
-        assert_eq!(
-            ["old", "new", "new.v2"].map(found),
-            [[("A", "A")], [("agent.new.B", "B")], [("agent.new.v2.C", "C")]]
-        );
+        assert_eq!(["new", "new.v2"].map(found), [[("agent.new.B", "B")], [("agent.new.v2.C", "C")]]);
     }
 }

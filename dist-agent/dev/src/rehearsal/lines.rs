@@ -81,7 +81,7 @@ impl Line {
     pub fn request(&self, key: &str) -> Request<'_> {
         let body = self.body.as_bytes();
         if self.is_command {
-            Request::post(&self.path, body).once_short_lived(key.to_owned())
+            Request::post(&self.path, body).run_once_short_lived(key.to_owned())
         } else {
             Request::query(&self.path, body)
         }

@@ -35,7 +35,7 @@ impl Agent {
 
                 impl #agent_trait for #name {
                     const MODULE: &'static str = #module;
-                    const FORMS: u32 = __generated::ROWS_FORMS;
+                    const HAS_ROWS: bool = true;
                     type Command = #command;
                     type Reply = #reply;
                     type Query = #query;

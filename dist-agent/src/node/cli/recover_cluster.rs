@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::text_file::{self, FileError};
-use raft_fleet::{
+use raft_fleet::disaster_recovery::{
     ClusterRecovered, ClusterRecoveryPlan, ClusterReport, OfflineError, ParsePlanError, cluster_report,
     discard_set_aside, plan_cluster_recovery, recover_cluster,
 };

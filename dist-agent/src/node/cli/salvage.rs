@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use dist_agent_core::node_support::backup::{self, Block};
 use dist_agent_core::node_support::own_name::own_name;
-use dist_agent_core::node_support::quota_limits::{SizedQuota, limits_of};
+use dist_agent_core::node_support::quota_limits::limits_of;
 use dist_agent_core::node_support::salvage::{Output, Totals, save};
 use dist_agent_core::node_support::time::time_text;
+use dist_agent_core::quotas::client::Quota;
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::Policy;
@@ -96,8 +97,8 @@ impl BackupFile {
 }
 
 impl Output for BackupFile {
-    fn quotas(&mut self, quotas: &[SizedQuota]) -> io::Result<()> {
-        let limits = quotas.iter().map(|quota| Ok((quota.0.name.clone(), serde_json::to_vec(&limits_of(quota))?)));
+    fn quotas(&mut self, quotas: &[Quota]) -> io::Result<()> {
+        let limits = quotas.iter().map(|quota| Ok((quota.name.clone(), serde_json::to_vec(&limits_of(quota))?)));
         self.block(&Block::Quotas(limits.collect::<io::Result<_>>()?))
     }
 

@@ -8,10 +8,12 @@ use std::process::ExitCode;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_ctl::arguments::Output;
 use dist_agent_ctl::table;
-use rafted_value::{
-    Finding, InspectedRecord, InspectedReplica, InspectedSegment, InspectedVote, Inspection, LogEnd, LogPosition,
-    RecordContent, ReplicaId, SegmentState, StoreError, Verification, WalError,
+use rafted_value::error::StoreError;
+use rafted_value::inspection::{
+    Finding, InspectedRecord, InspectedReplica, InspectedSegment, InspectedVote, Inspection, LogEnd, RecordContent,
+    SegmentState, Verification, WalError,
 };
+use rafted_value::{LogPosition, ReplicaId};
 use serde_json::{Value, json};
 
 use crate::node::settings::{WalArgs, WalCommand};

@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use dist_agent_api::bodies::{ModuleList, ModuleRow, WhoAmI};
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::node_support::http_error::ApiError;
-use raft_fleet::{NodeInfo, NodeState};
+use raft_fleet::info::{NodeInfo, NodeState};
 
 use super::Shared;
 use crate::node::http::answer::Answer;

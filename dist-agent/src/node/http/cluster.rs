@@ -10,7 +10,9 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{Balancing, Force, GroupList, MissingReplica, NodeList, Problem, Redundancy};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
-use raft_fleet::{BALANCING_FORMS, Fleet, NodeState, ReplicaProblem};
+use raft_fleet::Fleet;
+use raft_fleet::disaster_recovery::ReplicaProblem;
+use raft_fleet::info::NodeState;
 
 use super::Shared;
 use super::peers::{NodeQuery, ask_all};
@@ -133,7 +135,6 @@ pub(super) async fn balancing(
 ) -> Result<StatusCode, ApiError> {
     let serving = shared.serving()?;
     let Balancing { paused } = from_json(&options.json(body).await?)?;
-    serving.agents.nodes().require_forms(BALANCING_FORMS, "balancing", options.timeout()).await?;
     tokio::time::timeout(options.timeout(), serving.fleet().pause_balancing(paused)).await.map_err(late)??;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -185,7 +186,7 @@ mod tests {
 
     use axum::body::to_bytes;
     use axum::response::IntoResponse;
-    use raft_fleet::rafted_value::{NotHappened, UnknownOutcome};
+    use raft_fleet::rafted_value::error::{NotHappened, UnknownOutcome};
 
     use super::*;
 

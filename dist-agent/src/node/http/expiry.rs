@@ -6,11 +6,9 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderName};
 use dist_agent_api::headers::Header;
 use dist_agent_core::blob::LIFETIMES;
-use dist_agent_core::forms::EXPIRY_FORMS;
 use dist_agent_core::node_support::http_error::ApiError;
 
-use super::request::{Options, text};
-use super::state::Serving;
+use super::request::text;
 
 pub(super) const HEADER: HeaderName = HeaderName::from_static(Header::ExpiresIn.name());
 
@@ -25,11 +23,6 @@ pub(super) fn lifetime_millis(headers: &HeaderMap) -> Result<Option<u64>, ApiErr
              a key that does not expire, omit the header"
         ))
     })
-}
-
-/// Refuses the request if the cluster cannot yet store keys that expire.
-pub(super) async fn require_forms(serving: &Serving, options: &Options) -> Result<(), ApiError> {
-    Ok(serving.agents.nodes().require_forms(EXPIRY_FORMS, "a key that expires", options.timeout()).await?)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use dist_agent_app::pool::Stats;
 use dist_agent_core::agents::request_counts::{FAILURES, KindTotals, TypeTotals};
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::state_machine::local_state::effect_health::SinkBacklog;
-use raft_fleet::DiskFault;
+use raft_fleet::info::DiskFault;
 use rafted_value::TableStats;
 use rafted_value::stats::TIME_BOUNDS_MICROS;
 
@@ -269,7 +269,7 @@ mod tests {
     fn requests_are_a_histogram_by_kind_and_a_counter_by_outcome() {
         let counts = RequestCounts::default();
         counts.count("room", RequestKind::Command, Duration::from_millis(2), &Ok(()));
-        let late = Err::<(), _>(AgentError::Unknown { reason: String::new() }.into());
+        let late = Err::<(), _>(AgentError::unknown(String::new()));
         counts.count("room", RequestKind::Command, Duration::from_secs(9), &late);
         let mut text = String::new();
         requests(&mut text, &counts.totals());

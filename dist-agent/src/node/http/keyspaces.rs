@@ -134,7 +134,7 @@ fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
     }
     // Accept only a JSON object. serde would also accept an array, and take its items as the fields in order.
     let mut fields: Map<String, Value> = from_json(body)?;
-    // A policy is stored, shown and backed up without this field, so that earlier releases can read it.
+    // A policy is stored, shown and backed up without this field.
     let Some(given) = fields.remove("follows_cluster") else {
         return if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) };
     };

@@ -62,10 +62,7 @@ pub(super) async fn put(
     let deadline = rafted_value::deadline_in(options.timeout());
     serving.agents.check_room_for(&keyspace, (&key, &bytes), options.idempotency.as_ref(), deadline).await?;
     let command = match lifetime {
-        Some(millis) => {
-            expiry::require_forms(&serving, &options).await?;
-            BlobCommand::PutFor(Box::new((bytes, millis)))
-        }
+        Some(millis) => BlobCommand::PutFor(Box::new((bytes, millis))),
         None => BlobCommand::Put(bytes),
     };
     let mut response = write(&shared, keyspace, &key, condition, &options, command).await?;
@@ -96,9 +93,6 @@ async fn write(
 ) -> Result<Response, ApiError> {
     let serving = shared.serving()?;
     serving.agents.quotas().check_unblocked(options.timeout()).await?;
-    if let Some(name) = &options.idempotency {
-        name.check_keep(serving.agents.nodes(), options.timeout()).await?;
-    }
     let named = options.idempotency.as_ref().map(|key| (key, fingerprint(&fingerprint_input(&command, &condition))));
     let precondition = match condition {
         Condition::One(precondition) => precondition,

@@ -16,7 +16,8 @@ use dist_agent_core::agents::Agents;
 use dist_agent_core::error::refusal::Refused;
 use dist_agent_core::quotas::state::{Backups, Restores};
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, NodeState};
+use raft_fleet::Fleet;
+use raft_fleet::info::NodeState;
 use tokio::time::Instant;
 
 use self::lagging::LaggingReplicas;
@@ -75,7 +76,7 @@ impl Lasting {
     /// Asks the cluster for its backups. If there is no answer in time, the previous answer counts.
     pub(super) async fn of_backups(&self, agents: &Agents, fleet: &Fleet, timeout: Duration) -> Vec<Problem> {
         if let Ok(answer) = agents.backups(timeout).await {
-            *self.backups.lock() = answer;
+            *self.backups.lock() = Some(answer);
         }
         self.backups.lock().as_ref().map(|known| backups::problems(known, now_ms(fleet))).unwrap_or_default()
     }

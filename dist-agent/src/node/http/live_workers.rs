@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use dist_agent_api::bodies::WorkerRow;
 use futures_util::future::join_all;
-use raft_fleet::batched_comm::{Address, CallError, SendError};
-use raft_fleet::{Fleet, NodeInfo, NodeState};
+use raft_fleet::Fleet;
+use raft_fleet::batched_comm::error::SendError;
+use raft_fleet::batched_comm::{Address, CallError};
+use raft_fleet::info::{NodeInfo, NodeState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;

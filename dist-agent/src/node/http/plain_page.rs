@@ -7,7 +7,8 @@ use std::time::Duration;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::quota_limits::read_all;
 use dist_agent_ctl::table;
-use raft_kv::{KvError, MAX_SHARDS};
+use raft_kv::KvError;
+use raft_kv::limits::MAX_SHARDS;
 use serde_json::{Value, json};
 
 use super::dashboard::escape;

@@ -24,7 +24,8 @@ use dist_agent_core::agents::usage_reporter::FailingReports;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::local_state::failed_timeouts::FailedTimeout;
 use dist_agent_core::stored::timers::TIMEOUT_RETRY_AFTER;
-use raft_fleet::{Fleet, FleetConfig, GroupInfo, ListedNode, NodeState, UpgradeInfo};
+use raft_fleet::info::{GroupInfo, ListedNode, NodeState, UpgradeInfo};
+use raft_fleet::{Fleet, FleetConfig};
 use rafted_value::LogTime;
 use rafted_value::stats::TimeCounts;
 

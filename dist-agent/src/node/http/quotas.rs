@@ -6,7 +6,8 @@ use axum::http::StatusCode;
 use dist_agent_api::bodies::{Limits, ListedQuota, QuotaList, QuotaListQuery, QuotaRow};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::quota_limits::{SizedQuota, limits_of, read_all, read_limits, store_limits};
+use dist_agent_core::node_support::quota_limits::{limits_of, read_all, read_limits};
+use dist_agent_core::quotas::client::Quota;
 
 use super::Shared;
 use super::request::{ApiPath, ApiQuery, Options, Page, cursor, from_json};
@@ -21,7 +22,7 @@ pub(super) async fn put(
     let serving = shared.serving()?;
     check_name("quota", &quota)?;
     let limits = read_limits(from_json(&options.json(body).await?)?)?;
-    store_limits(serving.agents.quotas(), &quota, limits, options.timeout()).await?;
+    serving.agents.quotas().put(&quota, limits, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -30,13 +31,13 @@ pub(super) async fn read(
     ApiPath(quota): ApiPath<String>,
     options: Options,
 ) -> Result<Answer<QuotaRow>, ApiError> {
-    let quota = shared.serving()?.agents.quotas().get_with_bytes(&quota, options.timeout()).await?;
+    let quota = shared.serving()?.agents.quotas().get(&quota, options.timeout()).await?;
     Answer::json(&row(&quota))
 }
 
-pub(super) fn row(sized @ (quota, bytes): &SizedQuota) -> QuotaRow {
-    let Limits { limit, rate_limit, max_bytes } = limits_of(sized);
-    let (bytes, max_bytes) = (bytes.map(|bytes| bytes.used), max_bytes.flatten());
+pub(super) fn row(quota: &Quota) -> QuotaRow {
+    let Limits { limit, rate_limit, max_bytes } = limits_of(quota);
+    let (bytes, max_bytes) = (Some(quota.bytes), max_bytes.flatten());
     QuotaRow { quota: quota.name.clone(), limit, rate_limit, count: quota.count, bytes, max_bytes }
 }
 
@@ -90,11 +91,11 @@ mod tests {
     #[test]
     fn a_limit_is_a_number_or_null_and_always_there() {
         let read = |text: &str| from_json::<Limits>(text.as_bytes()).and_then(read_limits);
-        assert_eq!(read(r#"{"limit": 100}"#).unwrap(), (Some(100).into(), None));
-        assert_eq!(read(r#"{"limit": 1, "max_bytes": null}"#).unwrap().1, Some(None));
-        assert_eq!(read(r#"{"limit": null, "rate_limit": null}"#).unwrap().0, None.into());
+        assert_eq!(read(r#"{"limit": 100}"#).unwrap(), Some(100).into());
+        assert_eq!(read(r#"{"limit": 1, "max_bytes": null}"#).unwrap().max_bytes, crate::requests::MaxBytes::Unlimited);
+        assert_eq!(read(r#"{"limit": null, "rate_limit": null}"#).unwrap(), None.into());
         let rate = Rate::new(std::time::Duration::from_millis(100), 30).ok();
-        assert_eq!(read(r#"{"limit": 1, "rate_limit": "100,30"}"#).unwrap().0, QuotaLimits { agents: Some(1), rate });
+        assert_eq!(read(r#"{"limit": 1, "rate_limit": "100,30"}"#).unwrap(), QuotaLimits { rate, ..Some(1).into() });
         for wrong in [
             "{}",
             r#"{"limit": -1}"#,

@@ -12,8 +12,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use raft_fleet::disaster_recovery::ReplicaProblem;
+use raft_fleet::info::StoppedReplica;
 use raft_fleet::limits::MAX_COPY_WAIT;
-use raft_fleet::{ReplicaProblem, StoppedReplica};
 
 /// A replica is *missing* while its group cannot rely on it. If all missing replicas are stalled for this long, the
 /// node counts as ready anyway. Without this timeout, a cluster that cannot repair itself would be down forever. The

@@ -9,7 +9,8 @@ use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Apply, GroupOutcome, Hopeless, Leaderless, Member, PlannedGroup, Recovered, Recovery};
 use dist_agent_core::node_support::http_error::ApiError;
-use raft_fleet::{AbsenceReason, Fleet, LeaderlessGroup, RecoverError, RecoveryOutcome, RecoveryPlan};
+use raft_fleet::Fleet;
+use raft_fleet::disaster_recovery::{AbsenceReason, LeaderlessGroup, RecoverError, RecoveryOutcome, RecoveryPlan};
 
 use super::Shared;
 use super::request::Options;

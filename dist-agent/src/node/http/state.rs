@@ -6,7 +6,9 @@ use std::time::Duration;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::node_support::time::time_text;
-use raft_fleet::{Fleet, GroupInfo, NodeInfo, ReplicaProblem};
+use raft_fleet::Fleet;
+use raft_fleet::disaster_recovery::ReplicaProblem;
+use raft_fleet::info::{GroupInfo, NodeInfo};
 use raft_kv::{KeyHash, Kv, KvError, Phase, ShardInfo};
 use rafted_value::LogTime;
 
@@ -92,7 +94,7 @@ impl Serving {
     /// Returns the groups with their assigned nodes. Computing the assigned nodes is slow, so use `Fleet::groups` if
     /// you do not need them.
     pub(crate) fn groups(&self) -> Vec<GroupRow> {
-        let row = |group: raft_fleet::GroupInfo| GroupRow {
+        let row = |group: raft_fleet::info::GroupInfo| GroupRow {
             places: self.fleet().places(&group.name, group.replicas),
             name: group.name,
             leader: group.leader.map(|leader| leader.to_string()),

@@ -10,7 +10,7 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{Conversion, Convert, Convertible, Hold, Upgrade, UpgradedNode};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
-use raft_fleet::{NodeUpgrade, UpgradeInfo};
+use raft_fleet::info::{NodeUpgrade, UpgradeInfo};
 use rafted_value::{LogTime, deadline_in};
 use tokio::time::Instant;
 

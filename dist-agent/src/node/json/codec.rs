@@ -3,7 +3,6 @@
 
 mod app;
 
-use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -15,7 +14,6 @@ use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::needs_rows_to_convert;
 use dist_agent_core::agent::versions::conversions::{read, read_command};
 use dist_agent_core::agents::Agents;
-use dist_agent_core::budget::{Budget, WideBudget};
 use dist_agent_core::generated::WAS_REMOVED;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::stored_reply::stored_reply;
@@ -92,17 +90,11 @@ pub(crate) trait Codec: Send + Sync {
 
 impl Codecs {
     pub(crate) fn insert<A: HttpAgent>(&mut self) {
-        if is_budget::<A>() {
-            return self.insert::<WideBudget>();
-        }
         self.codecs.insert(A::MODULE, Arc::new(TypedCodec::<A>(PhantomData)));
     }
 
     /// Lets clients read the states of the module `A`.
     pub(crate) fn show<A: HttpAgent + Serialize>(&mut self) {
-        if is_budget::<A>() {
-            return self.show::<WideBudget>();
-        }
         self.states.insert(A::MODULE, |stored| {
             if needs_rows_to_convert::<A>(stored.version) {
                 return Err(error("it belongs to the former code, until the next command converts it"));
@@ -152,11 +144,6 @@ pub(crate) fn not_shown(module: &str) -> String {
         "the type {module} does not show its state: build the node with .show_state() for it, or in Python set \
          show_state=True"
     )
-}
-
-/// Whether `A` is [`Budget`], in whose place a node runs [`WideBudget`].
-pub(crate) fn is_budget<A: Agent>() -> bool {
-    TypeId::of::<A>() == TypeId::of::<Budget>()
 }
 
 struct TypedCodec<A>(PhantomData<fn() -> A>);
@@ -299,7 +286,7 @@ mod tests {
 
     #[test]
     fn json_inside_a_string_is_never_parsed() {
-        let read = |text: &str| from_json::<crate::Json>(text.as_bytes(), Integers::Exact);
+        let read = |text: &str| from_json::<crate::modules::Json>(text.as_bytes(), Integers::Exact);
         for name in ["$serde_json::private::RawValue", r"\u0024serde_json::private::RawValue"] {
             assert!(read(&format!(r#"[{{ "{name}": "1"}}]"#)).unwrap_err().0.contains("is reserved"), "{name}");
             assert!(read(&format!(r#"{{"text": "{name}"}}"#)).is_ok(), "{name}");

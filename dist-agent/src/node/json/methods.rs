@@ -88,12 +88,7 @@ pub(crate) fn add_to_openapi(openapi: &mut Value, module: &str, description: &De
     definitions.extend(inputs.take_definitions(true));
     let components = &mut openapi["components"]["schemas"];
     for (name, schema) in definitions {
-        let (component, schema) = (format!("agent.{module}.{name}"), in_module(schema, module));
-        // The `ctl types` of forms 4 reads only these copies. One gives the type its name, and references need the other.
-        for key in [&name, &component] {
-            components[format!("agent.{module}")]["$defs"][key] = schema.clone();
-        }
-        components[component] = schema;
+        components[format!("agent.{module}.{name}")] = in_module(schema, module);
     }
 }
 

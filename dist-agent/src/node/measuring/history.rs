@@ -221,8 +221,7 @@ mod tests {
                 &Usage { cpu: Some(Duration::from_secs(cpu)), memory: Some(7), disk, ..Usage::default() },
             );
         };
-        let end =
-            |is_ok: bool| if is_ok { Ok(()) } else { Err(AgentError::NotHappened { reason: String::new() }.into()) };
+        let end = |is_ok: bool| if is_ok { Ok(()) } else { Err(AgentError::not_happened(String::new())) };
         counts.count("room", RequestKind::Command, Duration::ZERO, &end(true));
         add_sample(0, 1, 10, 3);
         counts.count("room", RequestKind::Command, Duration::ZERO, &end(false));

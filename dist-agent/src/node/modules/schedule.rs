@@ -7,7 +7,6 @@ mod timers {
     use std::time::Duration;
 
     use dist_agent_core::agent::module::BuiltIn;
-    use dist_agent_core::forms::DECLARED_TIMERS_FORMS;
 
     #[foreign]
     use crate::node::json::flat::FlatJson;
@@ -143,8 +142,8 @@ mod timers {
     }
 
     impl Agent for Schedule {
-        const NEWEST_VERSION_FORMS: u32 = DECLARED_TIMERS_FORMS;
         const BUILT_IN: BuiltIn<Self> = BuiltIn {
+            raises_commands: true,
             named_sinks: |command| match command {
                 ScheduleCommand::Set { sink, .. } | ScheduleCommand::Fire { sink, .. } => {
                     Vec::from_iter(sink.as_deref())

@@ -241,7 +241,7 @@ fn agents_that_a_release_has_stored_answer_as_they_did() {
     );
     let limit = json!({"units": 9, "plan": true});
     let usage = json!({"limit": limit, "used": 2, "held": 0, "added": 0, "left": 7, "resets_at_ms": null});
-    check::<dist_agent_core::budget::WideBudget>(json!("usage"), json!({"usage": {"tokens": usage}}));
+    check::<dist_agent_core::budget::Budget>(json!("usage"), json!({"usage": {"tokens": usage}}));
     let fired = json!([[0, {"name": "past", "at_ms": 1_798_705_054_001_u64, "note": "fired"}]]);
     check::<super::Schedule>(json!({"fired": {}}), fired);
     let timer = check::<super::Schedule>(json!("pending"), json!([{"name": "daily", "at_ms": 4_000_000_000_000_u64}]));
@@ -307,7 +307,7 @@ fn descriptions_name_every_request() {
     check::<Lease>();
     check::<SinkTimer>();
     check::<Topic>();
-    check::<dist_agent_core::budget::WideBudget>();
+    check::<dist_agent_core::budget::Budget>();
 }
 
 #[test]
@@ -336,4 +336,19 @@ fn a_schedule_with_many_timers_lists_the_earliest() {
     }
     let listed = json!(schedule.pending().unwrap());
     assert_eq!(json!([listed[0]["name"], listed[999]["name"], listed[1_000]]), json!(["1", "1000", null]));
+}
+
+#[test]
+fn generate_the_table_of_versions() {
+    fn row<A: crate::Agent>() -> [String; 2] {
+        [format!("`{}`", A::MODULE), A::VERSION.to_string()]
+    }
+    let first = [row::<Counter>(), row::<Register>(), row::<Log>(), row::<Lease>(), row::<SinkTimer>()];
+    let later = [row::<JsonList>(), row::<super::Schedule>(), row::<Topic>(), row::<crate::budget::Budget>()];
+    testkit::generated_table(
+        "rafted-value/FORMATS.md",
+        "modules",
+        ["module", "version"],
+        first.into_iter().chain(later),
+    );
 }

@@ -11,7 +11,6 @@ use dist_agent_core::agent::effects::Effect;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::BuiltIn;
 use dist_agent_core::agent::{Agent, Outcome};
-use dist_agent_core::forms::OUTGOING_FORMS;
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::{AgentId, check_name};
 use dist_agent_core::stored::effects::outbox::{FORMER_MAX_EFFECTS, MAX_EFFECT_BYTES};
@@ -98,10 +97,6 @@ fn payload(note: &Json) -> Vec<u8> {
 impl Agent for SinkTimer {
     crate::versions!();
     const MODULE: &'static str = Timer::MODULE;
-    /// The cluster's data formats have their own version number. While that number is below 3, commands are encoded for
-    /// the old `Timer`. The reason is that the cluster may still be rolled back to a release of dist-agent that knows
-    /// only `Timer`.
-    const NEWEST_VERSION_FORMS: u32 = OUTGOING_FORMS;
     const METHODS_DESCRIBED: Option<&'static Description> =
         Some(&described::<SinkTimerCommand, super::TimerQuery>(&[command::<()>("after"), query::<Vec<Json>>("fired")]));
     type Command = SinkTimerCommand;
@@ -127,6 +122,7 @@ impl Agent for SinkTimer {
     }
 
     const BUILT_IN: BuiltIn<Self> = BuiltIn {
+        raises_commands: true,
         named_sinks: |SinkTimerCommand::After(after)| Vec::from_iter(after.sink.as_deref()),
         ..BuiltIn::NONE
     };

@@ -3,7 +3,6 @@
 use dist_agent_core::agent::listeners::Tells;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::{Agent, Outcome};
-use dist_agent_core::forms::OUTGOING_FORMS;
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::stored::timers::OnTick;
@@ -48,7 +47,6 @@ impl Tells for Topic {
 
 impl Agent for Topic {
     const MODULE: &'static str = "topic";
-    const FORMS: u32 = OUTGOING_FORMS;
     const METHODS_DESCRIBED: Option<&'static Description> = Some(&Description {
         message: Some(&schemars::SchemaGenerator::subschema_for::<Published>),
         ..described::<TopicCommand, TopicQuery>(&[command::<u64>("publish"), query::<u64>("count")])

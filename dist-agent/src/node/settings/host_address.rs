@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use raft_fleet::Seed;
+use raft_fleet::discovery::Seed;
 
 /// A host with a port.
 #[derive(Debug, Clone, PartialEq, Eq)]

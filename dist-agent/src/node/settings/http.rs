@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use raft_fleet::Seed;
+use raft_fleet::discovery::Seed;
 
 /// The upper bound of `--max-open-requests`. It is below the server's maximum number of connections, so that health
 /// checks can always connect.

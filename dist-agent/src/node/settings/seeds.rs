@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use raft_fleet::{FleetBuilder, Seed, SeedFile, SeedList};
+use raft_fleet::FleetBuilder;
+use raft_fleet::discovery::{Seed, SeedFile, SeedList};
 
 use super::node_name;
 

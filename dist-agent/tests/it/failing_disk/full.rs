@@ -67,7 +67,7 @@ async fn leave_free(disk: &FaultyDisk, mebibytes: u64) {
 /// Sends a command with an idempotency key.
 async fn send(agents: &Agents, key: &str, edit: Edit) -> Result<(), AgentError> {
     let once = rand::random::<u64>().to_string();
-    agents.agent::<Note>("default", key).unwrap().command(edit).idempotency(once.parse().unwrap()).await
+    agents.agent::<Note>("default", key).unwrap().command(edit).run_once(once).await
 }
 
 async fn has_room(agents: &Agents, key: &str, edit: Edit) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dist_agent::{AGENTS_KEYSPACE, Agents};
-use dist_agent_core::agent::message::AgentCell;
+use dist_agent_core::stored::message::AgentCell;
 use futures_util::future::join_all;
 
 use self::room::Room;

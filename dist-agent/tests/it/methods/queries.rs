@@ -6,7 +6,7 @@ use dist_agent::testing::TestAgents;
 use dist_agent::{Caller, Role};
 
 use self::safe::{Combination, Safe};
-use crate::in_process::{Site, eventually, registry, stop_all};
+use crate::in_process::{Site, registry, stop_all};
 
 #[dist_agent::agent("safe")]
 mod safe {
@@ -99,20 +99,5 @@ async fn each_caller_gets_its_own_answer_and_no_internal_one() {
     assert!(safe.visitor().await.unwrap_err().is_not_found());
     assert_eq!(safe.visitor().optional().await, Ok(None));
     assert!(agents.get::<Safe>("missing", "a").unwrap().visitor().optional().await.is_err());
-    stop_all(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_watch_from_before_the_release_gets_its_caller_afterwards() {
-    let site = Site::new(1, 1).upgraded();
-    let nodes = site.start_all(|_| registry::<Safe>()).await;
-    nodes[0].agents.quotas().put("q", None, TIMEOUT).await.unwrap();
-    let safe = nodes[0].agents.get::<Safe>("q", "a").unwrap();
-    let mut watch = safe.visitor().on_behalf_of(user("ann")).watch().unwrap();
-    assert_eq!(watch.next().await, Ok(None));
-    assert!(safe.combination().on_behalf_of(user("ann")).await.unwrap_err().is_forbidden());
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    eventually("methods can run", Ok(()), async || safe.set(1).await).await;
-    assert_eq!(watch.next().await, Ok(Some(format!("{} at 1", user("ann")))));
     stop_all(nodes).await;
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dist_agent::errors::{ErrorCode, UpgradeError};
-use dist_agent::{Agent, AgentError, AgentId, Agents, AgentsConfig, IdempotencyKey, Outcome, Registry};
+use dist_agent::requests::IdempotencyKey;
+use dist_agent::{Agent, AgentError, AgentId, Agents, AgentsConfig, Outcome, Registry};
 use dist_agent_api::bodies::{Conversion, Convert};
 use dist_agent_core::agents::saved_versions::check_conversions;
 use raft_kv::{KeyedTypes, RowBatch};
@@ -146,7 +147,7 @@ async fn an_old_row_in_a_backup_is_noticed_and_a_retry_crosses_the_conversion() 
     let (agents, id) = (&nodes[0].agents, AgentId::new("default", "hall", "h").unwrap());
     agents.get::<first::Hall>("default", "h").unwrap().add(1).await.unwrap();
     let hall = agents.get::<marked::Hall>("default", "h").unwrap();
-    let add = async |seats: u32| hall.add(seats).idempotency("once".parse().unwrap()).await;
+    let add = async |seats: u32| hall.add(seats).run_once("once").await;
     assert_eq!(add(1).await, Ok(2));
     let (key, saved) = agents.save(None, TIMEOUT).await.unwrap().0.remove(0);
     let check = |program: Registry| check_conversions(&program, &id, &saved, &mut std::iter::empty());
@@ -295,7 +296,7 @@ async fn a_module_keeps_its_attributes_until_its_own_replies_have_expired() {
     let agents = &nodes[0].agents;
     let till = agents.agent::<with_since::Till>("default", "t").unwrap();
     for (key, keep) in [("once", 72 * HOUR), ("app:1", HOUR)] {
-        till.command(()).idempotency(key.parse::<IdempotencyKey>().unwrap().keep_for(keep).unwrap()).await.unwrap();
+        till.command(()).run_once(key.parse::<IdempotencyKey>().unwrap().keep_for(keep).unwrap()).await.unwrap();
     }
     assert!(convert(agents, "hall", false).await.unwrap().retired);
     let result = convert(agents, "till", false).await.unwrap();

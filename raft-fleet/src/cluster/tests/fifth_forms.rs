@@ -1,7 +1,7 @@
 //! Tests an unfinished import against the bytes that the release of forms 5 has written. Never record
 //! `fifth_forms.txt` again, because only that release can show what it has written.
 
-use rafted_value::{Context, LogTime, PieceReader, PieceWriter, Value, decode, encode_to_vec};
+use rafted_value::{Context, LogTime, PieceReader, Value, decode, encode_to_vec};
 
 use crate::cluster::imports::ImportSource;
 use crate::cluster::{Cluster, Command, Registration, Reply};
@@ -53,12 +53,6 @@ fn importing() -> Cluster {
     cluster
 }
 
-fn pieces(cluster: &Cluster) -> Vec<Vec<u8>> {
-    let mut pieces = Vec::new();
-    assert!(cluster.write_pieces_as(5, &mut PieceWriter::to_list(&mut pieces)).unwrap());
-    pieces
-}
-
 #[test]
 fn the_commands_of_an_import_keep_their_bytes() {
     assert_eq!(Cluster::version_in(5), 5);
@@ -71,7 +65,6 @@ fn a_snapshot_has_an_unfinished_import_that_can_be_cancelled() {
     let mut cluster = Cluster::read_pieces(5, &mut PieceReader::of_list(&mut stored("snapshot").into_iter())).unwrap();
     assert_eq!(cluster.imports(), [("g".to_owned(), 2, source())]);
     assert_eq!(cluster, importing());
-    assert_eq!(pieces(&importing()), stored("snapshot"));
     run(&mut cluster, 3, decode(&stored("command")[2]).unwrap());
     assert!(cluster.group("g").is_none() && cluster.imports().is_empty());
 }

@@ -4,7 +4,9 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use batched_comm::{Address, EndpointConfig, MemoryCa};
-use rafted_value::{CommandError, MAX_OPEN_SERIALS, NotHappened, Value as _, encode_command_as};
+use rafted_value::error::NotHappened;
+use rafted_value::limits::MAX_OPEN_SERIALS;
+use rafted_value::{CommandError, Value as _, encode_command_as};
 use tempfile::TempDir;
 use testkit::fleet::eventually;
 

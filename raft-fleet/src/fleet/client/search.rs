@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use batched_comm::ConnectError;
+use batched_comm::error::ConnectError;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -22,11 +22,9 @@ use crate::cluster::{CLUSTER_GROUP, Delta};
 use crate::discovery::log_backoff::LogBackoff;
 use crate::discovery::seeds::{ContactAttempt, Seeds};
 use crate::error::ClientError;
-use crate::forms::BALANCING_FORMS;
 use crate::messages::PollAssigned;
 use crate::messages::{PollState, PollStateReply};
 use crate::routing::client_connections::ClientConnections;
-use crate::upgrade::Agreed;
 
 /// The timeout for one round of requests to all seeds.
 const SEED_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,14 +151,9 @@ impl Search {
     async fn poll_node(&self, source: &str) -> PollOutcome {
         let view = self.connections.locator.view.get();
         let poll = PollState { cluster: self.connections.cluster(), since: view.changed_at };
-        let (has_assignments, forms) = (!view.assignments.is_unused(), Agreed::of(&view).released);
+        let has_assignments = !view.assignments.is_unused();
         drop(view);
-        let reply = if forms < BALANCING_FORMS {
-            self.connections.ask(source, &poll, FOLLOW_TIMEOUT).await
-        } else {
-            self.connections.ask(source, &PollAssigned { poll, has_assignments }, FOLLOW_TIMEOUT).await
-        };
-        match reply {
+        match self.connections.ask(source, &PollAssigned { poll, has_assignments }, FOLLOW_TIMEOUT).await {
             Ok(PollStateReply::Assigned(changes)) => self.apply_update((changes.0, changes.1.with(changes.2))),
             Ok(PollStateReply::Changed { cluster, delta }) => self.apply_update((cluster, delta)),
             Ok(PollStateReply::Unchanged) => PollOutcome::Unchanged,

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rafted_value::{Member, Members, MembersError, ReplicaId, Role, Status};
+use rafted_value::error::MembersError;
+use rafted_value::{Member, Members, ReplicaId, Role, Status};
 use tokio::time::Instant;
 
 use crate::cluster::replica_report::LogEnd;

@@ -58,8 +58,7 @@ wire! {
         /// caller owned a slot in all of those views, it already has the slot's data, so the report skips that slot. If
         /// `since` is empty, the report covers all of the caller's slots.
         Ask { stamp: u64, since: Vec<u64>, from: Option<Cursor> },
-        /// Like `Copy`, but for a single slot. Nodes with earlier program versions do not know `Copy`, and use this
-        /// variant instead.
+        /// Unused. It keeps the numbers of the later variants.
         CopyOne(Changes),
         End { name: Name, run: Run, why: EndReason },
         /// Pauses the worker between two messages and requests its state, so that the worker can move to the
@@ -132,8 +131,7 @@ wire! {
         /// One part of a report. `next` is the position at which the report continues. If the last slot in `slots` is
         /// incomplete, this position is inside that slot.
         Report { stamp: u64, slots: Vec<SlotReport>, next: Option<Cursor> },
-        /// The answer to [`Call::CopyOne`], with the same meaning as [`Copied::Has`]. For the outcome [`Copied::Part`],
-        /// that call is answered with `Done` instead.
+        /// Unused. It keeps the numbers of the later variants.
         CopiedOne(Option<u64>),
         State(Option<Bytes>),
         /// The answer to [`Call::Copy`]: one outcome per slot, in the same order as in the call.

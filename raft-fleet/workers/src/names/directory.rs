@@ -210,13 +210,8 @@ impl Directory {
                 let (slots, next) = self.report(from, &since, position);
                 Answer::Report { stamp, slots, next }
             }
-            Call::Ask { .. } => elsewhere,
+            Call::Ask { .. } | Call::CopyOne(_) => elsewhere,
             Call::Copy(copies) => Answer::Copied(copies.into_iter().map(|copy| self.receive(from, copy)).collect()),
-            Call::CopyOne(copy) => match self.receive(from, copy) {
-                Copied::Has(has) => Answer::CopiedOne(has),
-                Copied::Part => Answer::Done,
-                Copied::Nothing => elsewhere,
-            },
             Call::End { ref name, .. } | Call::HandOver { ref name, .. }
                 if self.nodes.registrar(Slot::of(name)) != Some(from) =>
             {

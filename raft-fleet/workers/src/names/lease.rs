@@ -41,7 +41,7 @@ pub(crate) const LEASE: Duration = Duration::from_secs(4);
 /// How long other nodes wait before they take over the names of an unreachable node. The value allows for clocks that
 /// are 9 % off. If the unreachable node's clock is 9 % slow, its lease of 4 s lasts 4.4 s of real time. If a waiting
 /// node's clock is 9 % fast, its wait of 4.8 s also lasts 4.4 s of real time. So even then, the wait just outlasts the
-/// lease. Nodes with an older program version wait 4.1 s, which is enough if the clocks' speeds differ by at most 2 %.
+/// lease.
 pub(crate) const TAKEOVER: Duration = Duration::from_millis(4_800);
 /// A node begins to stop its workers this long before its lease expires.
 pub(crate) const STOP_MARGIN: Duration = Duration::from_millis(500);

@@ -45,7 +45,7 @@ messages! {
     #[derive(Copy)]
     pub(crate) struct Taken(pub(crate) bool);
 
-    /// A call without an effect. It shows whether the receiver refuses the sender's types. Earlier releases drop it.
+    /// A call without an effect. It shows whether the receiver refuses the sender's types.
     pub(crate) struct CompareTypes;
 
     pub(crate) enum MessageOutcome {

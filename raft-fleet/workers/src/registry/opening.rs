@@ -5,8 +5,10 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_fleet::batched_comm::{Address, CallError, MailboxError, SendError, Wire};
-use raft_fleet::{AttributeError, Fleet, FleetError, NodeList, NodeState};
+use raft_fleet::batched_comm::error::{MailboxError, SendError};
+use raft_fleet::batched_comm::{Address, CallError, Wire};
+use raft_fleet::info::{NodeList, NodeState};
+use raft_fleet::{AttributeError, Fleet, FleetError};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -16,8 +16,9 @@ use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Request, Wire, encode,
 };
+use raft_fleet::info::{ListedNode, NodeList, NodeState};
 use raft_fleet::rafted_value::Clock;
-use raft_fleet::{AttributeError, Fleet, ListedNode, NodeList, NodeState, WeakFleet};
+use raft_fleet::{AttributeError, Fleet, WeakFleet};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

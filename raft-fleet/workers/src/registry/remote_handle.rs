@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_fleet::batched_comm::{CallError, SendError, encode};
+use raft_fleet::batched_comm::error::SendError;
+use raft_fleet::batched_comm::{CallError, encode};
 use raft_fleet::rafted_value::Backoff;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};

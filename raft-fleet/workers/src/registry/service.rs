@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_fleet::batched_comm::{Address, CallError, Incoming, Mailbox, NodeName, PeerState};
+use raft_fleet::batched_comm::{Incoming, Mailbox, NodeName, PeerState};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -28,7 +28,7 @@ use super::silence::SilenceTracker;
 use super::trace::trace;
 use crate::config::DEFAULT_GRACE;
 use crate::lease_timer::LeaseTimer;
-use crate::names::call::{Answer, Call, Changes, Copied, Effect, EndReason, Event, Ticket};
+use crate::names::call::{Answer, Call, Effect, EndReason, Event, Ticket};
 use crate::names::directory::Mode;
 use crate::names::lease::STOP_MARGIN;
 use crate::names::run::{Name, ProcessId};
@@ -258,7 +258,7 @@ impl<W: MovableWorker> Service<W> {
                 };
                 spawn(async move {
                     let directory_call = DirectoryCall { from: registry.here, clock, call };
-                    let input = match ask(&registry, &address, directory_call, time_limit).await {
+                    let input = match registry.call_node(&address, &directory_call, time_limit).await.ok() {
                         Some(DirectoryAnswer { clock, answer }) => Input::Answered { id, clock, answer },
                         None => Input::Event(Event::Answered { id, answer: None }),
                     };
@@ -326,48 +326,6 @@ impl<W: MovableWorker> Service<W> {
             self.events.push_back(Event::Silent(silent));
         }
     }
-}
-
-/// Sends a call to another node's directory. Returns `None` if no answer came.
-async fn ask<W: Worker>(
-    registry: &RegistryNode<W>,
-    to: &Address,
-    directory_call: DirectoryCall,
-    time_limit: Duration,
-) -> Option<DirectoryAnswer> {
-    let result = registry.call_node(to, &directory_call, time_limit).await;
-    let is_unanswered = matches!(result, Err(CallError::Unanswered { .. }));
-    match directory_call.call {
-        // This call carries copies of several slots (hash ranges of names), and it got no answer. The other node may
-        // run an earlier version of the program, which cannot decode such a call. So resend the copies one by one.
-        Call::Copy(copies) if is_unanswered => {
-            Some(Box::pin(copy_singly(registry, to, directory_call.clock, copies)).await)
-        }
-        _ => result.ok(),
-    }
-}
-
-async fn copy_singly<W: Worker>(
-    registry: &RegistryNode<W>,
-    to: &Address,
-    clock: u64,
-    copies: Vec<Changes>,
-) -> DirectoryAnswer {
-    let (mut latest, mut outcomes) = (clock, Vec::new());
-    for copy in copies {
-        let directory_call = DirectoryCall { from: registry.here, clock, call: Call::CopyOne(copy) };
-        // Stop at the first error. Copies that have no entry in `outcomes` count as not stored.
-        let Ok(DirectoryAnswer { clock, answer }) = registry.call_node(to, &directory_call, SHORT_TIMEOUT).await else {
-            break;
-        };
-        latest = latest.max(clock);
-        outcomes.push(match answer {
-            Answer::CopiedOne(has) => Copied::Has(has),
-            Answer::Done => Copied::Part,
-            _ => Copied::Nothing,
-        });
-    }
-    DirectoryAnswer { clock: latest, answer: Answer::Copied(outcomes) }
 }
 
 /// Periodically does a linearizable read of the cluster's list of nodes, and reports the result to the directory.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_fleet::Fleet;
-use raft_fleet::batched_comm::{Mailbox, MailboxError, Wire};
+use raft_fleet::batched_comm::error::MailboxError;
+use raft_fleet::batched_comm::{Mailbox, Wire};
 use tokio::task::JoinSet;
 
 use super::group::RemoteGroup;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, Incoming, Mailbox, MailboxName, Message, NodeName, PeerState, Request,
 };
-use raft_fleet::{ListedNode, NodeList, NodeState};
+use raft_fleet::info::{ListedNode, NodeList, NodeState};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_fleet::batched_comm::error::SendError;
 use raft_fleet::batched_comm::formats::Format;
-use raft_fleet::batched_comm::{CallError, NodeName, SendError, Wire, encode};
+use raft_fleet::batched_comm::{CallError, NodeName, Wire, encode};
 use tokio::time::{Instant, sleep};
 
 use super::group_nodes::{GroupId, GroupNodes, Host};

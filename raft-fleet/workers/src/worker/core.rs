@@ -463,7 +463,7 @@ impl<W: Worker> WorkerContext<W> {
         self.token
     }
 
-    /// Saves the state of this worker in the [store](crate::StateStore) of its registry, where it survives a crash of
+    /// Saves the state of this worker in the [store](crate::saving::StateStore) of its registry, where it survives a crash of
     /// the node. The next instance receives the last saved state in [`Worker::end_handoff`], with
     /// [`Origin::Crashed`](crate::Origin::Crashed).
     ///

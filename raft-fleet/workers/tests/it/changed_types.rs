@@ -2,7 +2,8 @@
 
 use std::marker::PhantomData;
 
-use fleet_workers::{Attached, Failure, Inbox, Nodes, RegistryError, Worker, WorkerContext, Workers};
+use fleet_workers::errors::RegistryError;
+use fleet_workers::{Attached, Failure, Inbox, Nodes, Worker, WorkerContext, Workers};
 use raft_fleet::rafted_value::messages;
 use testkit::fleet::shutdown_all;
 

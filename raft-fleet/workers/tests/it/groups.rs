@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use fleet_workers::Strategy::OneForAll;
 use fleet_workers::When::{Always, OnFailure};
+use fleet_workers::errors::GroupError;
+use fleet_workers::limits::{LOOK_EVERY, LOOKS_TO_SHRINK};
+use fleet_workers::monitoring::Ended;
+use fleet_workers::rules::{Choose, Members};
 use fleet_workers::{
-    AskError, Attached, Balance, Choose, Ended, Failure, GroupError, Inbox, LOOK_EVERY, LOOKS_TO_SHRINK, Members,
-    NotHappened, Ref, StopReason, Worker, WorkerContext, Workers,
+    AskError, Attached, Balance, Failure, Inbox, NotHappened, Ref, StopReason, Worker, WorkerContext, Workers,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};

@@ -12,9 +12,10 @@ mod saved;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleet_workers::limits::NAME_TIMEOUT;
 use fleet_workers::{
-    AskError, Attached, Failure, Handoff, Inbox, NAME_TIMEOUT, NameError, NotHappened, Origin, Ref, Registry,
-    StopReason, Worker, WorkerContext, Workers,
+    AskError, Attached, Failure, Handoff, Inbox, NameError, NotHappened, Origin, Ref, Registry, StopReason, Worker,
+    WorkerContext, Workers,
 };
 use parking_lot::Mutex;
 use raft_fleet::Fleet;
@@ -509,7 +510,8 @@ async fn a_node_ends_with_its_last_fleet_also_while_others_use_its_names() {
     let OnNode { fleet, workers: _workers, devices, sessions: _sessions } = nodes.remove(index);
     drop(fleet);
     let mut list = nodes[0].fleet.watch_nodes();
-    let is_gone = |list: &Arc<raft_fleet::NodeList>| list.get(&host).is_some_and(|n| n.unreachable_since.is_some());
+    let is_gone =
+        |list: &Arc<raft_fleet::info::NodeList>| list.get(&host).is_some_and(|n| n.unreachable_since.is_some());
     within("the node is listed as unreachable", list.wait_for(is_gone)).await.unwrap();
     let device = within("found", nodes[0].devices.whereis("a")).await.unwrap().unwrap();
     assert_ne!(add(&device, 0).await.node, host);

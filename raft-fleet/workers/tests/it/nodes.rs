@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fleet_workers::errors::FleetWorkersError;
 use fleet_workers::{
-    AskError, Balance, Each, Failure, FleetWorkersError, Group, Inbox, NotHappened, Ref, StopReason, Worker,
-    WorkerContext, Workers,
+    AskError, Balance, Each, Failure, Group, Inbox, NotHappened, Ref, StopReason, Worker, WorkerContext, Workers,
 };
 use parking_lot::Mutex;
 use raft_fleet::Fleet;

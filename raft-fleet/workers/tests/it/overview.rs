@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use fleet_workers::{Attached, Failure, Overview, StopReason, Worker, Workers};
+use fleet_workers::monitoring::Overview;
+use fleet_workers::{Attached, Failure, StopReason, Worker, Workers};
 use tokio::time::sleep;
 
 use crate::test_worker::{Job, Log, TestWorker, ms, run};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use fleet_workers::Strategy::{OneForAll, OneForOne, RestForOne};
 use fleet_workers::When::{Always, Never, OnFailure};
+use fleet_workers::errors::UnknownOutcome;
 use fleet_workers::{
-    AskError, Balance, Failure, Group, Inbox, NotHappened, Ref, StopReason, UnknownOutcome, Worker, WorkerContext,
-    Workers,
+    AskError, Balance, Failure, Group, Inbox, NotHappened, Ref, StopReason, Worker, WorkerContext, Workers,
 };
 use tokio::time::{Instant, sleep, timeout};
 

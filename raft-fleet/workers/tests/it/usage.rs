@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use fleet_workers::Strategy::OneForAll;
 use fleet_workers::When::OnFailure;
-use fleet_workers::{AskError, Each, Failure, GroupError, Inbox, Ref, Worker, WorkerContext, Workers};
+use fleet_workers::errors::GroupError;
+use fleet_workers::{AskError, Each, Failure, Inbox, Ref, Worker, WorkerContext, Workers};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinSet;

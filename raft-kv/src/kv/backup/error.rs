@@ -32,9 +32,6 @@ pub enum BackupError {
     /// A shard no longer has the copy that the export was reading.
     #[error("a shard has lost its copy, because a node has restarted, or too many backups have begun: export again")]
     CopyLost,
-    /// The cluster still uses the data formats of a release that has no such backups.
-    #[error("this needs newer data formats: upgrade all nodes, release the upgrade, and try again")]
-    UpgradePending,
 }
 
 rafted_value::versioned_types::from_causes!(BackupError: Write(std::io::Error), File(FileError));

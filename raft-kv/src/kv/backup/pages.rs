@@ -13,11 +13,11 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use rafted_value::blocks::{Fields, FileError, put};
-use rafted_value::{NotHappened, UnknownOutcome, WireError, decode, encode_to_vec};
+use rafted_value::error::{NotHappened, UnknownOutcome};
+use rafted_value::{WireError, decode, encode_to_vec};
 
 use super::error::BackupError;
 use crate::error::KvError;
-use crate::forms::IMPORT_FORMS;
 use crate::hash::{HashRange, KeyHash};
 use crate::kv::Kv;
 use crate::policy::Policy;
@@ -68,13 +68,8 @@ impl Kv {
             };
             let target = Target { keyspace, id: None, type_name: &route.type_name, key: "", hash: cursor.hash };
             let query = CheckpointQuery { id, from: cursor.hash, read: CheckpointRead::Saved(Box::new(cursor)) };
-            let page = match pages.read(&self.dispatcher, target, query, TimeLimit::new(timeout)).await {
-                // The shard's leader has an older program, which does not know this query.
-                Err(KvError::NotHappened(NotHappened::Malformed(_))) if self.fleet.written_forms() < IMPORT_FORMS => {
-                    return Err(BackupError::UpgradePending);
-                }
-                found => found?.ok_or(BackupError::CopyLost)?.map_err(BackupError::NotSavable)?,
-            };
+            let page = pages.read(&self.dispatcher, target, query, TimeLimit::new(timeout)).await?;
+            let page = page.ok_or(BackupError::CopyLost)?.map_err(BackupError::NotSavable)?;
             let keys = count_keys(&page.entries)?;
             let (kind, content) = match from {
                 [] => (HEAD, encode_to_vec(&route.policy).map_err(malformed)?),

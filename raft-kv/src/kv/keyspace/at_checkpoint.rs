@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use rafted_value::{LogTime, NotHappened, WireError, decode, encode_to_vec};
+use rafted_value::error::NotHappened;
+use rafted_value::{LogTime, WireError, decode, encode_to_vec};
 
 use super::{Keyspace, Scan, ScanCursor, error_after_changes};
 use crate::error::KvError;

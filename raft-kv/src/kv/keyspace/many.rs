@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
-use rafted_value::{LogTime, NotHappened, encode};
+use rafted_value::error::NotHappened;
+use rafted_value::{LogTime, encode};
 
 use super::{CheckedRun, Keyspace, MAX_SHARDS_AT_ONCE, error_after_changes, worst_error};
 use crate::error::KvError;

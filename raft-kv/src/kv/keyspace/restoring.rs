@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _};
-use rafted_value::{NotHappened, UnknownOutcome, decode, encode_to_vec};
+use rafted_value::error::{NotHappened, UnknownOutcome};
+use rafted_value::{decode, encode_to_vec};
 
 use super::{CheckedRun, Keyspace};
 use crate::error::KvError;
-use crate::forms::IMPORT_FORMS;
 use crate::hash::{HashRange, KeyHash};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::unpack;
@@ -77,8 +77,7 @@ impl<K: KeyedValue> Keyspace<K> {
 
     /// A block is never converted for an older program. Nor are its replies, which a user's type could change.
     fn may_send_blocks(&self) -> bool {
-        let forms = self.dispatcher.forms();
-        K::EXTENSION.is_built_in && forms >= IMPORT_FORMS && K::version_in(forms) == K::VERSION
+        K::EXTENSION.is_built_in && K::version_in(self.dispatcher.forms()) == K::VERSION
     }
 
     /// Returns the results with their positions. A command without a result has not run, and must be sent alone.

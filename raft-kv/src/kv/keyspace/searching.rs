@@ -11,7 +11,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rafted_value::{NotHappened, encode_to_vec};
+use rafted_value::encode_to_vec;
+use rafted_value::error::NotHappened;
 
 use super::sorted::{Sorted, first};
 use super::{Keyspace, keys_to_request, mismatch};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rafted_value::{NotHappened, answer_fingerprint};
+use rafted_value::answer_fingerprint;
+use rafted_value::error::NotHappened;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -32,11 +33,6 @@ const READ_INTERVAL_WITHOUT_WAIT: Duration = Duration::from_millis(100);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How often a waiting follower checks that it still has subscribers.
 const NEED_CHECK: Duration = Duration::from_secs(1);
-/// A leader of an earlier release has no journal, so its subscribers read again after a pause. The pause has these
-/// three parts.
-const PAUSE_WITHOUT_JOURNAL: Duration = Duration::from_millis(10);
-const PAUSE_FOR_PREFIXES: Duration = Duration::from_millis(200);
-const PAUSE_PER_SUBSCRIBER: Duration = Duration::from_millis(1);
 /// The maximum number of reads of one shard that [`Keyspace::in_turn`] runs at a time.
 const MAX_READS_AT_ONCE: usize = 128;
 
@@ -187,13 +183,6 @@ impl<K: KeyedValue> FollowerTask<K> {
                         }
                         place = Some(page.next);
                         began + READ_INTERVAL
-                    }
-                    // The leader runs an earlier release, which cannot decode the query.
-                    Err(KvError::Failed(_)) => {
-                        place = None;
-                        let count = u32::try_from(subscribers.report_unsure(self.follower.range)).unwrap_or(u32::MAX);
-                        let for_prefixes = PAUSE_FOR_PREFIXES * u32::from(subscribers.has_prefixes());
-                        Instant::now() + PAUSE_WITHOUT_JOURNAL + for_prefixes + PAUSE_PER_SUBSCRIBER * count
                     }
                     // The wait may have used up the time for retries, so the failure may have been brief.
                     Err(_) if until.is_some() => began,

@@ -148,8 +148,7 @@ impl<K: KeyedValue> Keyspace<K> {
     /// bytewise, then [`KeyChange::Ready`], and then each change. The process keeps the keys in memory, once for all
     /// watches of the same prefix.
     ///
-    /// The watch continues if shards are split, are merged, or elect new leaders. It fails if a shard's leader runs an
-    /// older program, one without version 3 of the cluster's data formats.
+    /// The watch continues if shards are split, are merged, or elect new leaders.
     pub fn watch_prefix(&self, prefix: &str) -> PrefixWatch<K> {
         PrefixWatch { keyspace: self.clone(), prefix: prefix.into(), reader: None }
     }
@@ -371,16 +370,9 @@ impl<K: KeyedValue> CopyTask<K> {
         let target = Target { id: Some(self.id), hash, ..self.keyspace.target(&self.prefix) };
         let ask =
             || self.keyspace.dispatcher.query::<Shard<K>, _>(target, &query, TimeLimit::new(READ_TIMEOUT), unpack);
-        let found = match read {
+        match read {
             Read::Range(_) => self.keyspace.in_turn_at(hash, ask).await,
             Read::Keys(_) => ask().await,
-        };
-        match (found, read) {
-            // The new leader runs an earlier release, which can only list ranges.
-            (Err(KvError::Failed(_)), Read::Keys(_)) => {
-                Ok(Found { keys: Vec::new(), range: None, rest: Some(Read::Range(HashRange::ALL)) })
-            }
-            (found, _) => found,
         }
     }
 }

@@ -12,9 +12,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_fleet::GroupError;
-use rafted_value::{
-    BoxFuture, Context, HarnessOutcome, LogTime, QueryError, UnknownOutcome, Value, ValueHarness, decode, encode,
-};
+use rafted_value::error::{QueryError, UnknownOutcome};
+use rafted_value::{BoxFuture, Context, HarnessOutcome, LogTime, Value, ValueHarness, decode, encode};
 
 use super::*;
 use crate::hash::KeyHash;

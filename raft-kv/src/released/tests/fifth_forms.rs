@@ -72,7 +72,7 @@ struct Writer {
 
 impl Writer {
     fn send(&mut self, command: ShardCommand<Edit>) -> ShardReply<released::Edited> {
-        self.log.push(Shard::<released::Note>::downgrade_command(SHARD_VERSION, &command).unwrap());
+        self.log.push(encode_to_vec(&command).unwrap());
         self.shard.command_in(&context(self.log.len()), command)
     }
 

@@ -13,6 +13,7 @@ use crate::keyed_value::{KeyedValue, OlderForm, OlderForms, Outcome};
 use crate::keyspaces::move_state::{CopyAction, next_copy};
 use crate::kv::keyspace::{Keyspace, Page};
 use crate::policy::Policy;
+use crate::request::IdempotencyKey;
 use crate::shard::{
     Frozen, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step, StepTaken, Transfer,
 };
@@ -539,7 +540,7 @@ async fn a_wrong_type_and_invalid_names_are_refused_before_anything_is_sent() {
     assert!(matches!(error, KvError::WrongType { .. }), "{error}");
     let error = keyspace.command("", ()).await.unwrap_err();
     assert_eq!(error, KvError::InvalidKey { bytes: 0 });
-    let error = keyspace.command("k", ()).idempotency("a b", 1, 0).await.unwrap_err();
+    let error = keyspace.command("k", ()).run_once(IdempotencyKey::numbered("a b", 1)).await.unwrap_err();
     assert_eq!(error, KvError::InvalidClient { given: "a b".into() });
     let not_found = KvError::KeyNotFound { keyspace: "a".into(), key: "k".into() };
     assert_eq!(keyspace.query("k", ()).await, Err(not_found));
@@ -551,13 +552,21 @@ async fn a_named_request_runs_once_across_processes() {
     let (world, _, keyspace) = world(3);
     let other_process = Arc::new(Dispatcher::new(Arc::new(world.clone()), ClientSession::random()));
     let from_there = Keyspace::<Count>::new(other_process, "a");
-    assert_eq!(keyspace.command("k", ()).idempotency("c", 1, 7).await, Ok(1));
-    assert_eq!(from_there.command("k", ()).idempotency("c", 1, 7).await, Ok(1));
-    let repeated = from_there.command("k", ()).idempotency("c", 1, 7).versioned().await.unwrap();
+    assert_eq!(keyspace.command("k", ()).run_once(IdempotencyKey::numbered("c", 1).with_fingerprint(7)).await, Ok(1));
+    assert_eq!(from_there.command("k", ()).run_once(IdempotencyKey::numbered("c", 1).with_fingerprint(7)).await, Ok(1));
+    let repeated = from_there
+        .command("k", ())
+        .run_once(IdempotencyKey::numbered("c", 1).with_fingerprint(7))
+        .versioned()
+        .await
+        .unwrap();
     assert!(repeated.repeated);
     let conflict = KvError::IdempotencyConflict { client: "c".into(), serial: 1 };
-    assert_eq!(from_there.command("k", ()).idempotency("c", 1, 8).await, Err(conflict));
-    assert_eq!(from_there.command("k", ()).idempotency("c", 2, 7).await, Ok(2));
+    assert_eq!(
+        from_there.command("k", ()).run_once(IdempotencyKey::numbered("c", 1).with_fingerprint(8)).await,
+        Err(conflict)
+    );
+    assert_eq!(from_there.command("k", ()).run_once(IdempotencyKey::numbered("c", 2).with_fingerprint(7)).await, Ok(2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,6 @@ use rafted_value::rkyv::Archive;
 use rafted_value::{Context, Wire, encode};
 
 use super::batch::{Batch, ReceiptBatch};
-use crate::forms::BLOCKS_SINCE;
 use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::history::rules::HistoryRules;
 use crate::index::layout::{derived_rows, is_terms};
@@ -24,7 +23,7 @@ use crate::shard::moves::Cursor;
 use crate::shard::parking::{KeyReader, copy_of};
 use crate::shard::requests::{KeyClients, NameHash, PageId, RequestCells as _, SavedKeys as _, take_pages};
 use crate::shard::row_store::RowStore;
-use crate::shard::version::{declared, has_format, schema_in};
+use crate::shard::version::{declared, schema_in};
 
 /// The maximum number of keys in a chunk.
 const MAX_KEYS_PER_CHUNK: usize = 512;
@@ -104,7 +103,7 @@ impl<K: KeyedValue> Export<'_, K> {
             return Err(format!("round {round} of workflow {workflow} cannot be exported: this shard {phase}").into());
         };
         let schema = schema_in::<K>(context);
-        let has_blocks = round == 0 && self.keys.has_parked() && has_format(context, BLOCKS_SINCE);
+        let has_blocks = round == 0 && self.keys.has_parked();
         let (pass, mut sessions) = (Round { range, is_first: round == 0, has_blocks, schema }, Vec::new());
         let after_rows = if is_last { Cursor::Sessions(None) } else { Cursor::End };
         let has_rows = self.rows_to_copy(pass, &[]).next().is_some();

@@ -429,7 +429,7 @@ fn with_parked_key(id: ShardId, range: HashRange) -> (Shard<Count>, String) {
     let mut shard = Shard::default();
     take(&mut shard, Step::Serve { id, range });
     shard.command(to(0, &key, CountCommand::AddRow).command);
-    assert!(shard.parker().park(0, Count::VERSION, false));
+    assert!(shard.parker().park(0, Count::VERSION));
     (shard, key)
 }
 

@@ -13,8 +13,8 @@ use crate::index::{IndexGroup, KeyTerms, Term, TermChange, Terms};
 use crate::keyed_value::{Extension, KeyedValue, Outcome};
 use crate::rows::batch::RowBatch;
 use crate::shard::{
-    Chunk, Cursor, Frozen, Import, Precondition, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery,
-    ShardReply, Step, StepTaken, Transfer,
+    Cursor, Frozen, Import, Precondition, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply, Step,
+    StepTaken, Transfer,
 };
 
 const INDEX: u64 = 7;
@@ -272,7 +272,7 @@ fn a_backfill_takes_bounded_steps_and_leaves_keys_parked() {
     assert_eq!(shard.command_in(&context(), world.backfill(0)), ShardReply::TermsSet(20));
     assert_eq!((shard.cells.parked.keys, shard.last_version), (20, version));
     assert!(shard.indexes().is_complete("g", "a", INDEX) && !shard.indexes().is_complete("g", "a", INDEX + 1));
-    assert!(!shard.needs_cleaning(&context(), context().log_time()));
+    assert!(!shard.needs_cleaning(context().log_time()));
 }
 
 #[test]
@@ -307,19 +307,4 @@ fn only_changed_terms_write_rows_and_only_unknown_terms_wake_the_task() {
     assert_eq!((shard.indexes().terms("ag"), WAKES.get()), (Some(Terms::default()), wakes + 1));
     shard.command_in(&context(), run("ag", Edit::Remove));
     assert!(shard.table().is_empty());
-}
-
-#[test]
-fn a_held_upgrade_stores_nothing_of_indexes() {
-    let (mut world, [old, new]) = (World::new(0), [4, 5].map(Shard::<Tagged>::version_in));
-    let (shard, mut rows) = (&mut world.shards[0][0], RowBatch::default());
-    shard.command_in(&context().with_version(old), run("ag", Edit::WithTerms(1)));
-    assert!(shard.table().is_empty() && shard.indexes.to_stored().is_none());
-    rows.push(&[10], None);
-    let (from, to, keys, sessions) = (Cursor::Rows(Vec::new()), Cursor::End, rows.0, Vec::new());
-    let chunk = Chunk { workflow: 1, round: 0, chunk: 1, from, to, schema: 1, keys, fragment: None, sessions };
-    for command in [index_group(true), ShardCommand::SetTerms(Vec::new()), ShardCommand::Install(chunk)] {
-        let is_written = [old, new].map(|version| Shard::<Tagged>::downgrade_command(version, &command).is_some());
-        assert_eq!(is_written, [false, true], "{command:?}");
-    }
 }

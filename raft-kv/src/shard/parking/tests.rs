@@ -318,7 +318,7 @@ fn work_of(shard: &Shard<Item>) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn keys_with_work_are_parked_only_after_the_upgrade_and_do_not_hold_up_others() {
+fn keys_with_work_are_parked_if_their_type_allows_it_and_do_not_hold_up_others() {
     let mut world = World::new(0);
     for number in 0..30 {
         let item = Item { bytes: vec![0; number % 3], until: None, is_working: number % 3 > 0 };
@@ -326,11 +326,9 @@ fn keys_with_work_are_parked_only_after_the_upgrade_and_do_not_hold_up_others() 
     }
     let (context, shard) = (world.context(), &mut world.shards[0][0]);
     let work = work_of(shard);
-    for (forms, in_memory) in [(4, 20), (5, 10)] {
-        let tidied = shard.tidy_table(&context.with_version(Shard::<Item>::version_in(forms)), u64::MAX);
-        assert_eq!((shard.iter().count(), tidied.movable_bytes), (in_memory, 0));
-        assert_eq!(work_of(shard), work);
-    }
+    let tidied = shard.tidy_table(&context, u64::MAX);
+    assert_eq!((shard.iter().count(), tidied.movable_bytes), (10, 0));
+    assert_eq!(work_of(shard), work);
 }
 
 /// The windows of the first client are in cells, and can be parked. Those of the second are rows.
@@ -438,12 +436,10 @@ fn an_imported_block_is_parked_only_where_memory_is_short_and_ends_at_a_split() 
 }
 
 #[test]
-fn the_least_recently_written_keys_are_parked_and_only_after_the_upgrade() {
+fn the_least_recently_written_keys_are_parked() {
     let mut world = World::new(0);
     (0..100).for_each(|number| world.put(0, format!("a{number:02}"), None, Some(Item::default())));
     let (context, shard) = (world.context(), &mut world.shards[0][0]);
-    shard.tidy_table(&context.with_version(Shard::<Item>::version_in(3)), u64::MAX);
-    assert!(shard.table().is_empty());
-    shard.tidy_table(&context, shard.cells.movable_bytes(true) / 2);
+    shard.tidy_table(&context, shard.cells.movable_bytes() / 2);
     assert!(shard.iter().map(|(key, _)| key).eq((50..100).map(|number| format!("a{number}"))));
 }

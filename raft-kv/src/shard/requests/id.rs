@@ -14,7 +14,6 @@ use std::time::Duration;
 use rafted_value::LogTime;
 
 use super::retention::{KEPT_FOR, Retention};
-use crate::forms::{FIRST_FORMAT, RECEIPT_ROWS_SINCE, SEQUENCES_SINCE};
 use crate::shard::message::Once;
 
 /// The name prefix of clients that clean up after themselves: they send `ForgetClient` once they no longer need the
@@ -98,15 +97,6 @@ impl Once {
     pub fn kept_for(mut self, time: Duration) -> Self {
         self.client = format!("{RETENTION_DELIMITER}{}{RETENTION_DELIMITER}{}", time.as_millis(), self.client);
         self
-    }
-
-    /// Returns the oldest format of shards that can honour this id. Older formats keep a request for at most a day.
-    pub(crate) fn oldest_format(&self) -> u32 {
-        match self.retention_and_name() {
-            Some((time, _)) if time > KEPT_FOR => RECEIPT_ROWS_SINCE,
-            _ if self.client.starts_with(SEQUENCE) => SEQUENCES_SINCE,
-            _ => FIRST_FORMAT,
-        }
     }
 
     pub(crate) fn remembered_for(&self) -> Duration {

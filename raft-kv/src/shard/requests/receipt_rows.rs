@@ -15,10 +15,9 @@ use super::named_requests::Rules;
 use super::receipts::{NAME_BYTES, NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
 use super::window_layout::{Part, Window, has_blocks, timestamp};
-use crate::forms::{FINISHED_SERIALS_SINCE, FULL_ERASURE_SINCE, RECEIPT_ROWS_SINCE, RECEIPTS_SINCE, WINDOW_ROWS_SINCE};
 use crate::hash::{HashRange, KeyHash};
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
-use crate::shard::version::{format_of, has_format};
+use crate::shard::rules::EntryRules;
 
 /// This many bytes of a row's id depend only on the user's key, so that an erasure finds the key's rows.
 const OWNER_BYTES: usize = 4;
@@ -109,7 +108,7 @@ impl Slot {
 impl ReceiptRows {
     /// Switches to rows, if the current command has their format.
     pub(crate) fn switch_on(&mut self, context: &Context<'_>) {
-        self.is_in_use |= context.written_version().is_some_and(|version| format_of(version) >= RECEIPT_ROWS_SINCE);
+        self.is_in_use |= context.written_version().is_some() && EntryRules::of(context).has_receipt_rows;
     }
 
     pub(crate) fn is_in_use(&self) -> bool {
@@ -118,16 +117,15 @@ impl ReceiptRows {
 
     /// Returns the rules for a request that asks for this retention.
     pub(crate) fn rules(&self, context: &Context<'_>, retention: Retention) -> Rules {
-        let has_rows = self.is_in_use || has_format(context, RECEIPT_ROWS_SINCE);
+        let entry = EntryRules::of(context);
+        let has_rows = self.is_in_use || entry.has_receipt_rows;
         let retention = retention.at_most(if has_rows { MAX_KEPT_FOR } else { KEPT_FOR });
-        let always_checks_erasure = has_format(context, FULL_ERASURE_SINCE);
-        let has_window_rows = has_format(context, WINDOW_ROWS_SINCE);
         Rules {
             has_rows,
-            always_checks_erasure,
-            has_window_rows,
-            drops_finished: has_format(context, FINISHED_SERIALS_SINCE),
-            ..Rules::new(retention, has_format(context, RECEIPTS_SINCE))
+            always_checks_erasure: entry.erases_fully,
+            has_window_rows: entry.has_window_rows,
+            drops_finished: entry.drops_finished_serials,
+            ..Rules::new(retention, entry.has_receipts)
         }
     }
 

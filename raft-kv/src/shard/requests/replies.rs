@@ -6,9 +6,9 @@ use std::sync::Arc;
 use rafted_value::versioned_types::FIRST_VERSION;
 use rafted_value::{Context, Wire, decode, encode_to_vec, mark_reply, unmark_reply};
 
-use crate::forms::VERSIONED_REPLIES_SINCE;
 use crate::keyed_value::KeyedValue;
-use crate::shard::version::{declared, has_format, oldest_declared, reads_schema, schema_in};
+use crate::shard::rules::EntryRules;
+use crate::shard::version::{declared, oldest_declared, reads_schema, schema_in};
 
 /// Encodes a reply in the version of its command, as the replicas with an older program do.
 pub(super) fn write<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R) -> Option<Arc<[u8]>> {
@@ -19,7 +19,7 @@ pub(super) fn write<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R) ->
     };
     let has_header = !K::EXTENSION.is_built_in
         && (schema > FIRST_VERSION || unmark_reply(&bytes).is_some())
-        && (schema > oldest || has_format(context, VERSIONED_REPLIES_SINCE));
+        && (schema > oldest || EntryRules::of(context).marks_replies);
     Some(if has_header { mark_reply(schema, &bytes).into() } else { bytes.into() })
 }
 

@@ -215,8 +215,7 @@ fn each_request_is_remembered_exactly_as_long_as_it_asks() {
         world.forms = 3;
         world.work();
         world.now += 91 * DAY;
-        let needs_cleaning =
-            |world: &World| world.shards[0][0].needs_cleaning(&world.context(), LogTime::from_millis(world.now));
+        let needs_cleaning = |world: &World| world.shards[0][0].needs_cleaning(LogTime::from_millis(world.now));
         assert!(needs_cleaning(&world));
         world.send(0, ShardCommand::Tick { limit: 1 });
         assert!(!needs_cleaning(&world) && world.shards.iter().all(|[shard, _]| request_rows(shard).is_empty()));
@@ -270,15 +269,6 @@ fn a_split_isolates_the_key_that_has_most_receipts() {
     let shard = &world.shards[0][0];
     assert!(shard.stats().bytes > 10_000);
     assert!(shard.split_at(LogTime::default(), false).unwrap().0 - KeyHash::of("k7").0 <= 1);
-}
-
-#[test]
-fn older_formats_refuse_more_than_a_day() {
-    for version in [1, 2, 3].map(Shard::<Echo>::version_in) {
-        let downgraded =
-            |keep| Shard::<Echo>::downgrade_command(version, &request(Name::default(), keep, String::new()));
-        assert!(downgraded(DAY).is_some() && downgraded(DAY + 1).is_none());
-    }
 }
 
 /// Backup files contain these bytes.

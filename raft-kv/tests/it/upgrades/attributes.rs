@@ -172,6 +172,7 @@ fn a_program_without_the_attributes_refuses_older_data() {
 #[test]
 fn a_key_is_parked_in_the_older_version() {
     let mut new = replicas().1;
+    new.command_in(&at(3).with_version(OLD), ShardCommand::Tick { limit: 1 });
     new.tidy_table(&at(3).with_version(OLD), u64::MAX);
     assert_eq!(new.value("k"), None, "the key must be parked");
     assert!(old_pieces(&new).concat().windows(11).any(|bytes| bytes == b"a note on k"));

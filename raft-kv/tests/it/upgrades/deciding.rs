@@ -5,8 +5,9 @@ use std::time::Duration;
 use raft_kv::{KeyedTypes, KeyedValue, Policy, Shard};
 use rafted_value::{Forms, Value};
 
+use super::Longs;
 use crate::harness::{eventually, simulated, start_with, stop, within};
-use crate::values::{List, Versions};
+use crate::values::Versions;
 
 #[tokio::test(start_paused = true)]
 async fn commands_and_timeouts_are_decided_in_the_older_version_during_an_upgrade() {
@@ -29,11 +30,11 @@ async fn commands_and_timeouts_are_decided_in_the_older_version_during_an_upgrad
 /// Otherwise the shard would keep its old rules for as long as one of its replicas is down.
 #[tokio::test(start_paused = true)]
 async fn an_idle_shard_switches_to_the_newest_format_after_the_release() {
-    let kv = start_with(&simulated(1).upgraded(), 0, KeyedTypes::new().with::<List>()).await;
-    kv.put_keyspace("idle", List::NAME, Policy::new().with_shards(1..=1).unwrap()).await.unwrap();
-    let version = || kv.led_shards::<List>("idle").first()?.read(|_, context| context.written_version())?;
-    assert_eq!(eventually("the shard has a leader", version).await, Shard::<List>::version_in(Forms::FIRST));
+    let kv = start_with(&simulated(1).upgraded(), 0, KeyedTypes::new().with::<Longs>()).await;
+    kv.put_keyspace("idle", Longs::NAME, Policy::new().with_shards(1..=1).unwrap()).await.unwrap();
+    let version = || kv.led_shards::<Longs>("idle").first()?.read(|_, context| context.written_version())?;
+    assert_eq!(eventually("the shard has a leader", version).await, Shard::<Longs>::version_in(Forms::OLDEST));
     kv.fleet().release_upgrade(Duration::from_secs(10)).await.unwrap();
-    eventually("the shard switches", || version() == Some(<Shard<List> as Value>::VERSION)).await;
+    eventually("the shard switches", || version() == Some(<Shard<Longs> as Value>::VERSION)).await;
     stop(kv).await;
 }

@@ -24,9 +24,8 @@ impl RaftClient {
     /// First sends `head`, which is a copy of the request without its entries. Then sends the whole encoded `request`
     /// as the body.
     ///
-    /// Returns `None` if the caller must send an ordinary request instead. That is necessary if the other node runs an
-    /// older program, or if that node is busy with its maximum number of snapshot transfers. The request may then
-    /// arrive twice, which does no harm.
+    /// Returns `None` if the caller must send an ordinary request instead. That is necessary if the other node is busy
+    /// with its maximum number of snapshot transfers. The request may then arrive twice, which does no harm.
     pub(super) async fn send_as_body(&self, head: Append, request: Bytes, timeout: Duration) -> Option<Bytes> {
         let (head, body) = (self.request(RequestBody::Append(head)), Box::new(Chunks(request)));
         let answer = self.network.transport.call_with_body(&self.node, head, body, timeout).await.ok()?;

@@ -39,6 +39,9 @@ impl Machine {
     /// Returns the version for a snapshot taken now, or `None` if the replica must keep its log and take no snapshot.
     pub(super) async fn written_version(&self) -> Option<u32> {
         let (forms, group) = (self.shared.factory.forms(), self.shared.group());
+        if forms.is_unsettled() {
+            return None;
+        }
         let (version, is_downgrade_safe) = self.shared.written_version();
         if is_downgrade_safe {
             forms.forget(group);

@@ -58,7 +58,7 @@ pub fn during(
 /// Adds 1 to a counter, once for each `number`.
 pub fn count(api: &Api, counter: &str, number: u64) -> Result<()> {
     let request = Request::post(format!("/v1/agents/{OTHERS}/counter/{counter}/command"), br#"{"add":1}"#);
-    api.send(request.once(format!("add-{number}"))).map(drop)
+    api.send(request.run_once(format!("add-{number}"))).map(drop)
 }
 
 impl Writes {

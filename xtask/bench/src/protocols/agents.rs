@@ -33,7 +33,8 @@ use dist_agent::modules::{After, Counter, CounterCommand, Timer, TimerCommand, T
 use dist_agent::{AGENTS_KEYSPACE, Agents, AgentsConfig, Registry};
 use futures_util::{StreamExt, TryStreamExt};
 use raft_fleet::Fleet;
-use raft_fleet::batched_comm::{Identity, Traffic};
+use raft_fleet::batched_comm::Identity;
+use raft_fleet::batched_comm::stats::Traffic;
 use raft_kv::{KeyedTypes, Kv, Policy};
 use serde_json::{Value as Json, json};
 
@@ -205,7 +206,7 @@ impl Node {
 
     async fn wait(&self, agent: u64, ticks: u64) -> Result<()> {
         let timer = self.agents.agent::<Timer>(QUOTA, &key(agent))?;
-        let after = After { ticks, note: dist_agent::Json::Null };
+        let after = After { ticks, note: dist_agent::modules::Json::Null };
         Ok(timer.command(TimerCommand::After(after)).timeout(TIMEOUT).await?)
     }
 

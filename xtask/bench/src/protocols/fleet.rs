@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::StreamExt;
 use raft_fleet::batched_comm::Identity;
+use raft_fleet::info::GroupState;
 use raft_fleet::rafted_value::{Value, messages};
-use raft_fleet::{Fleet, FleetConfig, GroupState};
+use raft_fleet::{Fleet, FleetConfig};
 use serde_json::{Value as Json, json};
 
 use super::{PeerOptions, input, now_us};

@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use fleet_workers::{Attached, Failure, Handoff, Inbox, Origin, Ref, Registry, Worker, WorkerContext, Workers};
 use futures_util::StreamExt;
+use raft_fleet::Fleet;
 use raft_fleet::batched_comm::{Address, Identity, Mailbox, Message, Request, Sender};
+use raft_fleet::info::ListedNode;
 use raft_fleet::rafted_value::messages;
-use raft_fleet::{Fleet, ListedNode};
 use serde_json::{Value as Json, json};
 
 use super::{Client, PeerOptions, do_work, input, now_us, parse};

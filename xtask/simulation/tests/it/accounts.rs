@@ -163,8 +163,7 @@ pub async fn on_full_disks(cluster: &Cluster<'_>, mut random: Random, reads: imp
                 .until("new data is refused", async || grow().await.filter(|text| text.contains("nearly full")))
                 .await;
         }
-        let empty =
-            async || account.command(Command::Empty).idempotency("empty".parse().unwrap()).await.map_err(explained);
+        let empty = async || account.command(Command::Empty).run_once("empty").await.map_err(explained);
         PATIENT.until("a removal works", empty).await;
         assert!(is_empty().await);
     };

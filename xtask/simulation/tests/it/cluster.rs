@@ -137,7 +137,7 @@ impl<'a> Cluster<'a> {
         request: impl FnOnce(Agents) -> F,
     ) -> Result<T, AgentError> {
         let Some((node, agents)) = random.pick(&self.serving()).cloned() else {
-            return Err(AgentError::NotHappened { reason: "no node serves".into() });
+            return Err(AgentError::not_happened("no node serves".into()));
         };
         on(self.machines.handle(node), request(agents).boxed()).await
     }
@@ -147,7 +147,7 @@ async fn on<T: Send + 'static>(
     machine: Handle,
     request: BoxFuture<'static, Result<T, AgentError>>,
 ) -> Result<T, AgentError> {
-    let lost = |_| Err(AgentError::Unknown { reason: "the calling node has lost power".into() });
+    let lost = |_| Err(AgentError::unknown("the calling node has lost power".into()));
     machine.spawn(request).await.unwrap_or_else(lost)
 }
 

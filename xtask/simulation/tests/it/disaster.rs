@@ -329,7 +329,7 @@ async fn check(requests: &mut Requests<'_>, before: &[Statement], runs: &Runs) {
         loop {
             let node = Node::new(agents.kv().unwrap().clone(), agents.clone(), TIMEOUT);
             let page = letters::handle(&node, asked.clone()).await;
-            asked.cursor = page.map_err(|error| AgentError::Unknown { reason: error.message })?.next;
+            asked.cursor = page.map_err(|error| AgentError::unknown(error.message))?.next;
             if asked.cursor.is_none() {
                 return Ok(());
             }

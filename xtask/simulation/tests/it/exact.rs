@@ -71,7 +71,7 @@ pub async fn run(cluster: &Cluster<'_>, deliveries: &Deliveries, mut random: Ran
 pub async fn purge(cluster: &Cluster<'_>, since: Option<LogTime>, random: &mut Random) -> Result<PurgeReport, String> {
     let request = async move |agents: Agents| {
         let report = agents.fleet().unwrap().purge(since, Duration::from_secs(3)).await;
-        report.map_err(|error| AgentError::Unknown { reason: error.to_string() })
+        report.map_err(|error| AgentError::unknown(error.to_string()))
     };
     cluster.on_node(random, request).await.map_err(|error| error.to_string())
 }

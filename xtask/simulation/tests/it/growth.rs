@@ -216,7 +216,7 @@ async fn append(texts: &Keyspace<Text>, key: String, bytes: usize) {
 /// Counts the bytes of the shards on their actual members, without the planner's own figures.
 async fn check_even(kv: Kv, size: usize) -> Result<(), String> {
     let (shards, groups) = (kv.shards("texts").await.map_err(|error| error.to_string())?, kv.fleet().groups());
-    let held = |node: &raft_fleet::NodeInfo| {
+    let held = |node: &raft_fleet::info::NodeInfo| {
         let is_member = |group: &str| groups.iter().any(|it| it.name == group && it.members.contains(&node.name));
         shards
             .iter()

@@ -155,7 +155,7 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
         has_features && is_small && plan.faults.contains(&Fault::FullDisk) && is_mixed
     };
     let paths = vec![
-        "a long lane in a held upgrade",
+        "a backlog in a held upgrade",
         "a moved backlog",
         "a backlog at Trickle",
         "a backlog at Rewind",
@@ -429,7 +429,7 @@ fn run_here(seed: u64, plant: Option<Plant>) -> ! {
         }
         let mut random = Random(seed);
         if seed >= FIRST_FILTER_SEED {
-            run::run(&Plan::new(&mut random), random);
+            replay::record(seed, || run::run(&Plan::new(&mut random), random));
             exit(0)
         }
         if seed >= disaster::FIRST_SEED as u64 {

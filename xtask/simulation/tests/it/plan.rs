@@ -42,7 +42,7 @@ pub enum Feature {
     ShortPages,
     /// A timer fails, because its effect has no room.
     FullOutbox,
-    /// The cluster begins in the oldest data formats, with an upgrade on hold.
+    /// The cluster begins in the forms of the previous release, with an upgrade on hold.
     Upgrade,
     /// The workload in `exact/diary.rs`.
     App,

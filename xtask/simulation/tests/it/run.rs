@@ -32,6 +32,9 @@ pub fn run(plan: &Plan, mut random: Random) {
     if plan.has(Feature::Aborts) {
         TestSwitch::NoAbortBackoff.enable();
     }
+    if plan.has(Feature::Upgrade) {
+        exact::Card::begin_without_index();
+    }
     let machines = Machines::new(plan.memory_bytes.len());
     machines.run(async {
         let world = new_world(plan, random.number());

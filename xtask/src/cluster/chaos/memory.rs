@@ -7,7 +7,7 @@ use super::super::{
     table::grouped,
 };
 
-/// The variable for `--max-memory`. An old executable ignores it, but would refuse the flag.
+/// The variable for `--max-memory`.
 const VARIABLE: &str = "DIST_AGENT_MAX_MEMORY";
 /// A node with at most this much memory *parks* each key after its command: it moves the key to its shard's table.
 const ALWAYS_PARKING_BYTES: u64 = 64 << 20;

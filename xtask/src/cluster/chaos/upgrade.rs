@@ -115,7 +115,6 @@ impl Upgrade<'_> {
         for name in [first].into_iter().chain(others) {
             self.restart_with(name, &new, "the new program")?;
             if is_held {
-                // A node with the old executable refuses this request. The client then tries another node.
                 self.plan.client.put("/v1/upgrade", r#"{"hold":true}"#)?;
             }
         }

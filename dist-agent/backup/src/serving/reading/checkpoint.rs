@@ -8,20 +8,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{CHECKPOINT_LEASE, KeepCheckpoint, SavedRowsQuery, TakeCheckpoint, TakenCheckpoint};
-use dist_agent_core::forms::LASTING_KEYS_FORMS;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
-use raft_fleet::GroupState;
-use raft_kv::{
-    KEYSPACES_GROUP, Keyspaces, KeyspacesAnswer, KeyspacesQuery, KvError, MoveStep, VERSION_SCAN_FORMS, final_name,
-};
+use raft_fleet::info::GroupState;
+use raft_kv::{KEYSPACES_GROUP, Keyspaces, KeyspacesAnswer, KeyspacesQuery, KvError, MoveStep, final_name};
 
 use super::{Cursor, LOST, Moment, NextBlock, RENEWAL_TIMEOUT, RESTORING, begin_for, delete, first_block, give_up};
 use crate::serving::{Node, decoded, encoded};
 
 pub async fn take(node: &Node, asked: TakeCheckpoint) -> Result<TakenCheckpoint, ApiError> {
     let TakeCheckpoint { without, before_moves } = asked;
-    node.agents.nodes().require_forms(LASTING_KEYS_FORMS, "a repository of backups", node.timeout() / 3).await?;
     // This check is repeated after the pause, because a restore may begin or end in between.
     restore_steps(node).await?;
     if !before_moves {
@@ -98,9 +94,6 @@ async fn describe(node: &Node, moment: Moment) -> Result<TakenCheckpoint, ApiErr
 
 /// Returns the shards of the keyspaces whose versions can be listed.
 async fn shard_ends(node: &Node) -> Result<BTreeMap<String, Vec<u32>>, KvError> {
-    if !node.agents.nodes().published().writes_forms(VERSION_SCAN_FORMS) {
-        return Ok(BTreeMap::new());
-    }
     let keyspaces = node.kv.keyspaces().await?.into_iter();
     let listed = keyspaces.filter(|keyspace| first_block(&keyspace.name, &keyspace.type_name).is_some());
     Ok(listed

@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dist_agent_core::agents::cell_version;
+use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
@@ -57,6 +57,6 @@ impl LargeAgent {
             let _ = keyspace.keep_shard((id, false), &agent, Default::default(), node.timeout()).await;
         }
         let next = NextBlock::Agents { from: Some(KeyPosition(keyspace_id, KeyHash::of(&agent).0, Some(agent))) };
-        Ok(saved.map(|agents| (Block::Agents { version: cell_version(&agents), agents }, next)))
+        Ok(saved.map(|agents| (Block::Agents { version: CELL_VERSION, agents }, next)))
     }
 }

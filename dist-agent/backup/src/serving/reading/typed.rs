@@ -4,13 +4,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dist_agent_api::Code;
-use dist_agent_core::forms::CHECKPOINT_FORMS;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{BackupError, Checkpoint, KvError};
 use serde::{Deserialize, Serialize};
 
-use super::{LOST, Moment, NextBlock, begin, delete, give_up, renewed, writes_forms};
+use super::{LOST, Moment, NextBlock, begin, delete, give_up, renewed};
 use crate::serving::Node;
 
 /// The position of a backup within such a keyspace.
@@ -62,9 +61,6 @@ impl Typed {
 }
 
 async fn begin_own(node: &Node, keyspace: &str) -> Result<Moment, ApiError> {
-    if !writes_forms(node, CHECKPOINT_FORMS).await {
-        return Err(not_saved(keyspace, &BackupError::UpgradePending));
-    }
     let all = node.kv.keyspaces().await?;
     let others = Vec::from_iter(all.into_iter().map(|other| other.name).filter(|name| name != keyspace));
     begin(node, &others).await

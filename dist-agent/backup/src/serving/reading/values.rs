@@ -2,11 +2,11 @@
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::SavedValuesQuery;
-use dist_agent_core::agents::{CELL_VERSIONS, version_of_cell};
+use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
-use raft_kv::{HashRange, KeyHash, KvError, VERSION_SCAN_FORMS, VersionPage, VersionScan, VersionedKey};
+use raft_kv::{HashRange, KeyHash, KvError, VersionPage, VersionScan, VersionedKey};
 use rafted_value::{WireError, decode};
 
 use super::{LOST, Moment, check_deleted, give_up};
@@ -18,7 +18,6 @@ pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiEr
     let (checkpoint, is_agents) = (decoded::<Moment>(checkpoint)?.checkpoint(), keyspace == AGENTS_KEYSPACE);
     let range = HashRange::new(KeyHash(lower), KeyHash(upper))
         .ok_or_else(|| ApiError::invalid(format!("lower is {lower}: it must not be above upper, which is {upper}")))?;
-    node.agents.nodes().require_forms(VERSION_SCAN_FORMS, "comparing versions", node.timeout() / 3).await?;
     let scan = VersionScan { range, after, known_version, known_stamp };
     let page = match is_agents {
         true => node.agents.save_changed(checkpoint.id, scan, node.timeout()).await?,
@@ -33,8 +32,7 @@ pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiEr
     let Some(VersionPage { keys, upper, next, last_version, live_version, stamp, skipped }) = page else {
         return Err(give_up(node, Some(checkpoint), LOST).await);
     };
-    let cells = keys.iter().filter_map(|found| found.answer.as_deref());
-    let cell_version = is_agents.then(|| cells.map(version_of_cell).max().unwrap_or(CELL_VERSIONS[0]));
+    let cell_version = is_agents.then_some(CELL_VERSION);
     let item = |VersionedKey { key, version, deadline, answer, .. }| match is_agents {
         true => Ok(Item { key, version, value: answer, expiry: None }),
         false => Ok(Item { key, version, value: answer.as_deref().map(decode).transpose()?, expiry: deadline }),

@@ -9,16 +9,9 @@ use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{Kv, KvError, Policy};
 
 /// Reports whether a page with this many items can be restored.
-pub(super) fn check(
-    kv: &Kv,
-    keyspace: &str,
-    page: &[u8],
-    items: u64,
-    has_forms: Result<(), ApiError>,
-) -> RestoreCounts {
-    match (has_forms, kv.check_page(page)) {
-        (Err(error), _) => refused(keyspace, &error.message),
-        (_, Err(error)) => refused(keyspace, &error),
+pub(super) fn check(kv: &Kv, keyspace: &str, page: &[u8], items: u64) -> RestoreCounts {
+    match kv.check_page(page) {
+        Err(error) => refused(keyspace, &error),
         _ => RestoreCounts { restored: items, ..RestoreCounts::default() },
     }
 }

@@ -11,7 +11,6 @@ from ._budget import Budget, Hold
 from ._budget_requests import Limit, Notify, OpenHold, Usage
 from ._errors import (
     DistAgentError,
-    ExpiryIgnored,
     HoldEnded,
     LimitReached,
     NotFound,
@@ -48,7 +47,6 @@ __all__ = [
     "CountOptions",
     "DeadLetter",
     "DistAgentError",
-    "ExpiryIgnored",
     "FindOptions",
     "Found",
     "FoundPage",

@@ -17,7 +17,7 @@ from ._batch import Batch, Command, request_of
 from ._classes import call_of, fix_of, name_of, search_of
 from ._cluster import BROKEN, answer_of, is_stream, lost
 from ._core import Answer, Lost, Problem, Send, Step
-from ._errors import DistAgentError, NotHappened, ReplyLost
+from ._errors import NotHappened, ReplyLost
 from ._find import ALL, MAX_PAGE_ROWS, CountOptions, F, FindOptions, Found, FoundPage, Group, Module, Search
 from ._history import Change, HistoryPage, history_page
 from ._key_changes import KeyChange, KeyChanges, watch_keys
@@ -266,15 +266,8 @@ class AsyncClient(AsyncSender):
         with closing(Batch(self, quota, commands, timeout, self._run_again)) as batch:
             while (request := batch.next_request()) is not None:
                 sending, send = request
-                if send is not None:
-                    await anyio.sleep(send.pause)
-                    batch.after(await connections.attempt(sending, send, time.monotonic() + send.timeout))
-                    continue
-                try:
-                    result = await self._run_again(sending, timeout)
-                except DistAgentError as error:
-                    result = error
-                batch.after_single(result)
+                await anyio.sleep(send.pause)
+                batch.after(await connections.attempt(sending, send, time.monotonic() + send.timeout))
             return batch.results
 
     async def _rows(
@@ -528,8 +521,7 @@ class AsyncKeyspace:
         - `if_match="*"`: write only if the key exists.
         - `if_none_match="*"`: write only if the key does not exist.
 
-        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days. If the node is too old to
-        support expiry, it stores the value without expiry, and the call raises `ExpiryIgnored`.
+        With `expires`, the key is deleted after this many seconds: 1 second to 3,650 days.
         """
         conditions = {"If-Match": if_match, "If-None-Match": if_none_match}
         return await self._client._run(requests.put(self._path, key, value, conditions, expires), timeout)

@@ -80,13 +80,10 @@ class Batch:
         self._stuck: set[str] = set()
         """The agents for which a command has failed with `NotHappened` or `UnknownOutcome`. Their later commands are
         not sent. Once this set has an agent, no further part is sent either."""
-        self._is_node_old = False
         self.results: list[Any] = [NotHappened(Problem(Kind.NOT_HAPPENED, "not_run", _HELD_BACK)) for _ in checked]
 
-    def next_request(self) -> tuple[Sending[Any], Send | None] | None:
-        """Returns the next request, or `None` at the end. If the request comes with a `Send`, the caller must make only
-        that attempt, and then call `after`. Otherwise, the request is a single command: the caller must run it with its
-        retries, and then call `after_single`."""
+    def next_request(self) -> tuple[Sending[Any], Send] | None:
+        """Returns the next attempt, or `None` at the end. The caller must make that attempt, and then call `after`."""
         if not self._open and not self._stuck:
             for checked in next(self._parts, []):
                 sending = self._cluster._prepare(checked.request, self._timeout)
@@ -94,8 +91,6 @@ class Batch:
                 self._open.append(_Open(checked, sending, call, call.begin(time.monotonic())))
         if not self._open:
             return None
-        if self._is_node_old:
-            return self._first_alone(), None
         # Each agent needs the pause that its first open command asks for. Wait for the longest of these pauses.
         firsts = {one.checked.request.path: one.send for one in reversed(self._open)}
         send = max(firsts.values(), key=lambda send: send.pause)
@@ -106,9 +101,6 @@ class Batch:
 
     def after(self, got: Answer | Lost) -> None:
         """Records the result of an attempt."""
-        if isinstance(got, Answer) and got.status == 405 and not self._open[0].checked.request.if_exists:
-            self._is_node_old = True
-            return
         sent, self._open, now = self._open, [], time.monotonic()
         for one, answer in zip(sent, answers_of(got, len(sent)), strict=True):
             step = one.call.after(now, answer)
@@ -118,28 +110,11 @@ class Batch:
             else:
                 self._finish(one, step)
 
-    def after_single(self, result: Any) -> None:
-        """Records the reply or the error of a single command."""
-        self._record(self._open.pop(0), result)
-        if isinstance(result, NotHappened | UnknownOutcome):
-            # Give up on the other commands. If the cluster is down, each would wait for its whole timeout.
-            while self._open:
-                self._give_up(self._open.pop())
-
     def close(self) -> None:
         """Releases the idempotency keys of a cancelled call."""
         for one in self._open:
             if one.sending.serial is not None:
                 one.sending.serial.interrupt()
-
-    def _first_alone(self) -> Sending[Any]:
-        first = self._open[0]
-        first.sending.may_have_happened = first.call.may_have_happened
-        if not first.sending.may_have_happened:
-            # No node remembers the key yet. Reset the start time, because the command may have waited long for its
-            # turn.
-            first.sending.wall_start, first.sending.monotonic_start = time.time(), time.monotonic()
-        return first.sending
 
     def _keep_open(self, one: _Open) -> None:
         if one.checked.request.path in self._stuck:
@@ -160,9 +135,6 @@ class Batch:
             result = self._cluster._settle(sending, one.call, end, lambda timeout: run_again(sending, timeout))
         except DistAgentError as error:
             result = error
-        self._record(one, result)
-
-    def _record(self, one: _Open, result: Any) -> None:
         self.results[one.checked.position] = result
         if isinstance(result, NotHappened | UnknownOutcome):
             self._stuck.add(one.checked.request.path)

@@ -62,8 +62,7 @@ def is_stream(response: httpx2.Response) -> bool:
 def answer_of(response: httpx2.Response) -> Answer:
     """Converts a response to an `Answer`. The response's body must have been read."""
     headers = response.headers
-    etag, leader = headers.get("etag"), headers.get("x-leader")
-    return Answer(response.status_code, response.content, etag, "x-expires-in-ms" in headers, leader)
+    return Answer(response.status_code, response.content, headers.get("etag"), headers.get("x-leader"))
 
 
 _forks = 0
@@ -254,8 +253,6 @@ class Cluster(Generic[H]):
     def _own_headers(self, sending: Sending[Any], send: Send) -> dict[str, str]:
         request = sending.request
         headers = {"X-Timeout-Ms": str(send.node_timeout_ms), **request.headers}
-        if send.is_last_of_connection:
-            headers["Connection"] = "close"
         if sending.serial is not None:
             headers["Idempotency-Key"] = sending.serial.key
             headers["Idempotency-Keep-Ms"] = str(math.ceil(sending.kept * 1000))

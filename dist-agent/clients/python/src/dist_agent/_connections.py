@@ -84,7 +84,7 @@ class Connections:
             return CLOSED
         request = self._cluster._encode(sending, send)
         try:
-            return self._pools[send.node].send(request, send.timeout, is_last=send.is_last_of_connection)
+            return self._pools[send.node].send(request, send.timeout)
         except Exception as error:
             return lost(error)
 
@@ -211,7 +211,7 @@ class AsyncConnections:
             return CLOSED
         request = self._cluster._encode(sending, send)
         try:
-            return await self._pools[send.node].send(request, send.timeout, is_last=send.is_last_of_connection)
+            return await self._pools[send.node].send(request, send.timeout)
         except Exception as error:
             return lost(error)
 

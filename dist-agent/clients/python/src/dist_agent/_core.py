@@ -86,8 +86,6 @@ class Answer:
     status: int
     body: bytes = b""
     etag: str | None = None
-    confirms_expiry: bool = False
-    """Whether the response has the header `X-Expires-In-Ms`."""
     leader: str | None = None
     """The header `X-Leader`."""
 
@@ -112,9 +110,6 @@ class Send:
     """How long to wait before the attempt, in seconds."""
     timeout: float
     """The timeout of the attempt, in seconds."""
-    is_last_of_connection: bool = False
-    """Whether to close the connection after this attempt. A new connection may reach another node behind the same
-    address."""
 
     @property
     def node_timeout_ms(self) -> int:
@@ -242,7 +237,6 @@ class Call:
         self._may_have_happened = may_have_happened
         self._ends_agent = ends_agent
         self._is_keyless = is_keyless
-        self._closes_connection = False
         self._attempt_began = 0.0
         self._delay: tuple[Problem, float] | None = None
         """The latest error in which a node specified a retry delay, and the time at which this delay ends."""
@@ -250,11 +244,6 @@ class Call:
         """The error to report at a search's deadline. The last attempt is short, so it often only times out."""
         self._attempt_timeout, self._round_pause = FIRST_ATTEMPT_TIMEOUT, FIRST_PAUSE
         self._start_round()
-
-    @property
-    def may_have_happened(self) -> bool:
-        """Whether an attempt so far may have taken effect."""
-        return self._may_have_happened
 
     @property
     def deadline(self) -> float:
@@ -285,10 +274,6 @@ class Call:
                 return self._end(problem)
             longest = LONGEST_RECONNECT if self._deadline == math.inf else MAX_TIMEOUT
             self._attempt_timeout = min(self._attempt_timeout * 2, longest)
-        # If the only address returned 503, close the connection after the next attempt. The address may be a Kubernetes
-        # Service, which chooses a node per connection, not per request. Newer nodes close the connection themselves
-        # after a 503.
-        self._closes_connection = self._nodes == 1 and problem.status == 503
         pause = self._choose_node(problem, then)
         if self._deadline == math.inf:
             # Without this pause, streams that end right after their first event would cause a busy loop.
@@ -345,7 +330,7 @@ class Call:
     def _send(self, now: float, pause: float) -> Send:
         self._attempt_began, left = now + pause, self._deadline - now - pause
         timeout = left if self._is_keyless else min(left, self._attempt_timeout)
-        return Send(self.node, pause, timeout, self._closes_connection)
+        return Send(self.node, pause, timeout)
 
     def _end(self, problem: Problem, *, unknown: bool = False) -> Problem:
         if unknown or (problem.kind is Kind.UNKNOWN and self._changes):

@@ -22,8 +22,8 @@ class DistAgentError(Exception):
 
     code: str
     """The machine-readable error code. It is one of the codes in the documentation of the HTTP interface, or one of the
-    client's own codes: `unreachable`, `connection_lost`, `expiry_ignored`, `limit_reached`, `hold_ended`,
-    `unfit_reply`, or `http_STATUS` (such as `http_502`) for a response that does not come from a node."""
+    client's own codes: `unreachable`, `connection_lost`, `limit_reached`, `hold_ended`, `unfit_reply`, or
+    `http_STATUS` (such as `http_502`) for a response that does not come from a node."""
     message: str
     """The human-readable description of the error."""
     status: int | None
@@ -109,18 +109,6 @@ class UnknownOutcome(DistAgentError):
         this method raises `ValueError`, because the nodes may have forgotten the idempotency key.
         """
         return self._retry(timeout)
-
-
-class ExpiryIgnored(DistAgentError):
-    """The value was stored, but will never expire, because the node is too old to support `expires`."""
-
-    etag: str
-    """The ETag of the stored value. To remove the value, pass this ETag to `delete` as `if_match`."""
-
-    def __init__(self, etag: str) -> None:
-        message = "the value was stored WITHOUT expiry, because the node is too old: delete it, or upgrade all nodes"
-        super().__init__(_Report("expiry_ignored", f"{message} and put it again", 204))
-        self.etag = etag
 
 
 class LimitReached(DistAgentError):

@@ -51,9 +51,6 @@ MAX_BATCHED_BYTES = 64 << 10
 PROBE_PAUSE = 0.1
 """The time between two attempts to connect to an unreachable node, in seconds."""
 
-OLD_NODE_PAUSE = 60.0
-"""How long a node gets no batches after it has turned out to be too old for them, in seconds."""
-
 MAX_NEEDED_TIME = 1.0
 """A ticket that has waited is sent only if it has twice the duration of the latest successful request left, or this
 many seconds. Otherwise, a long queue would send each call just before its deadline, and all outcomes would be
@@ -106,8 +103,7 @@ class Flight:
     def request(self, now: float) -> tuple[Sending[Any], Send]:
         """Returns the request, and the plan of its attempt."""
         first = self.tickets[0]
-        is_last = any(ticket.send.is_last_of_connection for ticket in self.tickets)
-        send = replace(first.send, timeout=self.end - now, is_last_of_connection=is_last)
+        send = replace(first.send, timeout=self.end - now)
         if self.lane is None or len(self.tickets) == 1:
             return first.sending, send
         body = b'{"ordered":false,"commands":[%b]}' % b",".join(item_of(ticket.sending) for ticket in self.tickets)
@@ -125,7 +121,7 @@ class Gate:
         self._flights: list[Flight] = []
         """The flights that are open or recent."""
         self._unreachable: Lost | None = None
-        self._probe_at = self._answered_at = self._is_old_until = -math.inf
+        self._probe_at = self._answered_at = -math.inf
         self._needed_time = 0.0
 
     def enter(self, ticket: Ticket, now: float) -> None:
@@ -169,7 +165,7 @@ class Gate:
         first, count = flight.tickets[0], len(flight.tickets)
         first.to_send = None
         if count > 1 and isinstance(got, Answer) and got.status >= 300 and not _is_temporary(got):
-            self._send_alone(flight, got, now)
+            self._send_alone(flight, now)
         else:
             results = [got or _INTERRUPTED] * count if got is None or count == 1 else answers_of(got, count)
             for ticket, result in zip(flight.tickets, results, strict=True):
@@ -187,11 +183,9 @@ class Gate:
             self._turn_away(got, now)
         self._dispatch(now)
 
-    def _send_alone(self, flight: Flight, refusal: Answer, now: float) -> None:
-        """Queues the tickets of a refused batch again. The refusal may not apply to single commands: older nodes have
-        no such route or no field `ordered`, and a proxy may have rules of its own."""
-        if refusal.status == 405 or (refusal.status == 400 and b"`ordered`" in refusal.body):
-            self._is_old_until = now + OLD_NODE_PAUSE
+    def _send_alone(self, flight: Flight, now: float) -> None:
+        """Queues the tickets of a refused batch again. The refusal may not apply to single commands, because a proxy
+        may have rules of its own."""
         for ticket in flight.tickets:
             if ticket.result is None:
                 ticket.sending.attempts -= 1
@@ -216,7 +210,7 @@ class Gate:
         while room > 0 and waiting < len(self._lanes):
             lane, queue = next(iter(self._lanes.items()))
             self._lanes.move_to_end(lane)
-            head, is_batched = next(iter(queue)), lane is not None and now >= self._is_old_until
+            head, is_batched = next(iter(queue)), lane is not None
             if self._is_too_late(head, now):
                 # The ticket waits outside the queue until it times out. Its call would otherwise queue it again.
                 self._unqueue(head)

@@ -103,7 +103,6 @@ class _Response:
             self._status,
             body,
             None if etag is None else etag.decode("latin-1"),
-            b"x-expires-in-ms" in headers,
             None if leader is None else leader.decode("latin-1"),
         )
 
@@ -173,7 +172,7 @@ class Pool(_Pool[httpcore2.NetworkStream]):
         super().__init__(origin, tls)
         self._network = network
 
-    def send(self, request: bytes, seconds: float, *, is_last: bool) -> Answer:
+    def send(self, request: bytes, seconds: float) -> Answer:
         """Returns the response. Only `ConnectError` and `ConnectTimeout` mean that nothing was sent."""
         timeout, response = TimeLeft(time.monotonic() + seconds), _Response()
         while (connection := self._take_idle()) is not None and not connection.is_usable():
@@ -186,7 +185,7 @@ class Pool(_Pool[httpcore2.NetworkStream]):
             while not response.is_complete:
                 response.feed(connection.stream.read(READ_BYTES, timeout))
         finally:
-            if response.is_reusable and not is_last and not self._is_closed:
+            if response.is_reusable and not self._is_closed:
                 self._put_back(connection)
             else:
                 self._discard(connection)
@@ -216,7 +215,7 @@ class AsyncPool(_Pool[httpcore2.AsyncNetworkStream]):
         super().__init__(origin, tls)
         self._network = network
 
-    async def send(self, request: bytes, seconds: float, *, is_last: bool) -> Answer:
+    async def send(self, request: bytes, seconds: float) -> Answer:
         """Returns the response. Only `ConnectError` and `ConnectTimeout` mean that nothing was sent."""
         timeout, response = TimeLeft(time.monotonic() + seconds), _Response()
         while (connection := self._take_idle()) is not None and not connection.is_usable():
@@ -228,7 +227,7 @@ class AsyncPool(_Pool[httpcore2.AsyncNetworkStream]):
             while not response.is_complete:
                 response.feed(await connection.stream.read(READ_BYTES, timeout))
         finally:
-            if response.is_reusable and not is_last and not self._is_closed:
+            if response.is_reusable and not self._is_closed:
                 self._put_back(connection)
             else:
                 await self._discard(connection)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -14,7 +13,7 @@ from urllib.parse import quote, urlencode
 
 from ._core import Answer, Kind, Problem
 from ._encoding import to_json
-from ._errors import DistAgentError, ExpiryIgnored, Refused
+from ._errors import DistAgentError, Refused
 
 T = TypeVar("T")
 
@@ -41,8 +40,6 @@ START = "0"
 """The position before an agent's first message. Pass it to `listen` to begin at the oldest message that is kept."""
 
 DAY = 24 * 3600
-
-_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
 class HoldTime(NamedTuple):
@@ -333,8 +330,7 @@ def put(
     headers = _BYTES | _given(conditions)
     if expires is not None:
         headers["X-Expires-In-Ms"] = str(milliseconds("expires", expires, 1, 3650 * DAY, "1 second to 3,650 days"))
-    read = _new_etag if expires is None else _expiring_etag
-    return Request("PUT", f"{path}/{_quoted(key)}", read, _bytes(value), headers, changes=True)
+    return Request("PUT", f"{path}/{_quoted(key)}", _new_etag, _bytes(value), headers, changes=True)
 
 
 def delete(path: str, key: str, conditions: Mapping[str, str | None]) -> Request[None]:
@@ -477,10 +473,6 @@ def _with_key(request: Request[T], key: str | None, keep: float | None) -> Reque
 
 
 def _own_key(key: str) -> str:
-    # Append the serial 0. Nodes treat `NAME` and `NAME:0` as the same key, but nodes of the first release accept only
-    # keys with a serial.
-    if _NAME.fullmatch(key):
-        return f"{key}:0"
     # Refuse a quote or a space at either end, because a node strips surrounding quotes and spaces from the key.
     if 0 < len(key) <= MAX_KEY and key.isascii() and key.isprintable() and key == key.strip(' "'):
         return key
@@ -533,15 +525,6 @@ def _new_etag(answer: Answer) -> str:
     # Reject a weak ETag. Nodes never send one, but web frameworks add weak ETags to pages such as a login form.
     if not (etag := _etag(answer)).startswith('"'):
         raise ValueError(f"the ETag {etag!r} is not a strong ETag")
-    return etag
-
-
-def _expiring_etag(answer: Answer) -> str:
-    etag = _new_etag(answer)
-    # A node that supports expiry repeats the header `X-Expires-In-Ms` in its response. An older node ignores the
-    # header, and stores the value permanently.
-    if not answer.confirms_expiry:
-        raise ExpiryIgnored(etag)
     return etag
 
 

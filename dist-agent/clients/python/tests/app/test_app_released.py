@@ -19,7 +19,7 @@ from apps import AppNode, Cluster, run_app, wait_for
 from nodes import POLL
 from write_released import AGENTS, DAY_MS, REMINDERS, read, send
 
-pytestmark = pytest.mark.parametrize("release", ["forms-5"])
+pytestmark = pytest.mark.parametrize("release", ["forms-5", "forms-6"])
 
 
 @dataclass(frozen=True)

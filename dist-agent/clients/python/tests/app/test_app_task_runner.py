@@ -54,7 +54,7 @@ class Runner:
 
     def start(self, task: str, **arguments: object) -> None:
         self._number += 1
-        self.send("start", arguments, task=task, id="id", agent="q/box/k")
+        self.send("start", arguments, task=task, id="id", agent="q/box/k", max_requests=1)
 
     def send(self, kind: str, body: object = None, **head: object) -> None:
         head |= {"kind": kind, "number": self._number}

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use raft_kv::request::VersionedReply;
 use raft_kv::{
     Cursor, Frozen, HashRange, Once, Phase, Precondition, Run, ShardAnswer, ShardCommand, ShardId, ShardQuery,
-    ShardReply, Step, StepTaken, Transfer, VersionedReply,
+    ShardReply, Step, StepTaken, Transfer,
 };
 use rafted_value::{
     Context, DeciderHarness, Decision, HarnessCommand, HarnessRound, LogTime, Value, decode, encode_to_vec,

@@ -107,8 +107,7 @@ impl<'a, A: Agent> Context<'a, A> {
         self.id
     }
 
-    /// The sender of the command or query. For a timer, this is the agent itself. Give [`Caller::Unknown`] no rights:
-    /// until an upgrade from forms 4 is released, it is the caller of every query.
+    /// The sender of the command or query. For a timer, this is the agent itself. Give [`Caller::Unknown`] no rights.
     pub fn caller(&self) -> &'a Caller {
         self.caller
     }
@@ -228,8 +227,6 @@ impl<'a, A: Methods> Timer<'a, A> {
     /// - While a [delivery](Context::deliver) of its last run is pending, a repeating timer skips its periods.
     /// - [`cancel`](Self::cancel) also drops the timer's pending deliveries. A running call of the sink may finish,
     ///   but its answer is dropped.
-    ///
-    /// In a cluster with forms 4, the command is refused until the upgrade is released.
     pub fn declared(self) -> Self {
         Self { is_declared: true, ..self }
     }
@@ -271,8 +268,7 @@ impl<'a, A: Methods> Timer<'a, A> {
     /// - If the timer has missed several times, it fires once.
     /// - Setting it again neither repeats nor drops a run that is due.
     ///
-    /// The command is refused if the zone is unknown, or if the expression is invalid or never matches. In a cluster
-    /// with forms 4, it is refused until the upgrade is released.
+    /// The command is refused if the zone is unknown, or if the expression is invalid or never matches.
     #[must_use = "call the method that the timer should run"]
     pub fn cron(self, expression: &str, zone: &str) -> A::Handle<ToTimer<'a, A>> {
         let times = Times::Cron { expression: expression.to_owned(), zone: zone.to_owned() };

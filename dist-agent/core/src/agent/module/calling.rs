@@ -182,7 +182,7 @@ pub(super) fn check_declared_timers(inputs: Inputs<'_>, actions: &Actions) -> Re
 }
 
 /// The error of a handler that declares a timer before the cluster's formats allow that.
-pub(crate) fn too_early_to_declare() -> HandlerError {
+fn too_early_to_declare() -> HandlerError {
     too_early("a cron timer or a declared timer")
 }
 

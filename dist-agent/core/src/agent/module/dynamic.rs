@@ -13,7 +13,8 @@ use crate::agent::listeners::check_size;
 use crate::agent::methods::context::{Actions, Times};
 use crate::agent::versions::FIRST_VERSION;
 use crate::agent::versions::conversions::{split_reply, with_version};
-use crate::error::cause::{Cause, RequestError};
+use crate::error::AgentError;
+use crate::error::cause::Cause;
 use crate::id::AgentId;
 use crate::stored::effects::{EffectKind, FollowUps, VersionedCommand};
 use crate::stored::listeners::feed::Told;
@@ -173,7 +174,7 @@ pub fn missing_method(reason: &str) -> HandlerError {
 }
 
 /// Like [`missing_method`], for an effect that has not been sent yet.
-pub fn refuse_missing_method(reason: &str) -> RequestError {
+pub fn refuse_missing_method(reason: &str) -> AgentError {
     Cause::UPGRADE_PENDING.not_happened(advise_upgrade(reason))
 }
 

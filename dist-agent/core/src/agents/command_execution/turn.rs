@@ -4,15 +4,14 @@
 use std::time::Duration;
 
 use raft_kv::{HashRange, KvError, Permit};
-use rafted_value::NotHappened;
+use rafted_value::error::NotHappened;
 use tokio::time::Instant;
 
 use super::{CommandExecution, put_back};
 use crate::agents::{Agents, as_not_happened};
 use crate::caller::Caller;
+use crate::error::AgentError;
 use crate::error::IdempotencyKey;
-use crate::error::cause::RequestError;
-use crate::forms::CLIENT_IF_EXISTS_FORMS;
 use crate::id::AgentId;
 use crate::quotas::cache::Slots;
 use crate::quotas::client::SlotAnswer;
@@ -43,12 +42,9 @@ impl Agents {
         (command, key): (Vec<u8>, Option<IdempotencyKey>),
         (is_bulk, if_exists): (bool, bool),
         timeout: Duration,
-    ) -> Result<Option<Vec<u8>>, RequestError> {
+    ) -> Result<Option<Vec<u8>>, AgentError> {
         let agent = (id, self.inner.registered(id)?);
         let mut execution = CommandExecution::new(&self.inner, agent, command, key, timeout).sent_by(caller);
-        if if_exists {
-            Box::pin(self.inner.nodes.require_forms(CLIENT_IF_EXISTS_FORMS, "`if_exists`", timeout)).await?;
-        }
         (execution.pacing, execution.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
         let reply = execution.run().await;
         if execution.pacing == Pacing::HadNoTurn { Ok(None) } else { reply.map(Some) }
@@ -70,7 +66,7 @@ impl CommandExecution<'_> {
         &mut self,
         (incarnation, range): (u64, HashRange),
         slot: &mut Option<Box<Slot>>,
-    ) -> Result<(Box<Permit>, Slots), RequestError> {
+    ) -> Result<(Box<Permit>, Slots), AgentError> {
         let (agents, id, had_slot) = (self.agents, self.id, slot.is_some());
         let permit = match self.pacing {
             Pacing::Ordinary => agents.keyspace.admit(id.as_stored(), self.command.len(), self.left()).await,

@@ -5,39 +5,20 @@ use dist_agent_api::RefusalReason;
 use super::CommandExecution;
 use crate::agents::nodes::{ClusterModules, UPGRADE_HOLD};
 use crate::error::AgentError;
-use crate::error::cause::{Cause, RequestError};
+use crate::error::cause::Cause;
 use crate::state_machine::results::unreadable;
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery};
 
 impl CommandExecution<'_> {
-    /// A built-in module may have a version that earlier releases of dist-agent cannot read. While the cluster can be
-    /// rolled back to such a release, this method converts the command to the module's previous version. If that is
-    /// impossible, the command is refused.
-    pub(super) async fn convert_for_rollback(&mut self) -> Result<(), RequestError> {
-        let (nodes, forms, version) = (&self.agents.nodes, self.module.newest_version_forms(), self.version);
-        if forms <= self.module.forms() || version < self.module.version() || nodes.published().writes_forms(forms) {
-            return Ok(());
-        }
-        let Some(older) = self.module.downgrade(version, version - 1, &self.command) else {
-            let feature = format!("this command of the module {:?}", self.id.module());
-            return nodes.require_forms(forms, &feature, self.left()).await;
-        };
-        (self.version, self.command) = (version - 1, older);
-        Ok(())
-    }
-
-    /// Once no rollback is possible, converts a command for a built-in module to the module's newest version.
+    /// Converts a command for a built-in module to the module's newest version.
     pub(super) fn convert_to_newest(&mut self) {
-        let module = self.module.successor().unwrap_or(self.module);
-        if let Some(command) = module.raised_command(self.version, &self.command)
-            && self.agents.nodes.published().writes_forms(module.newest_version_forms())
-        {
-            (self.module, self.version, self.command) = (module, module.version(), command);
+        if let Some(command) = self.module.raised_command(self.version, &self.command) {
+            (self.version, self.command) = (self.module.version(), command);
         }
     }
 
     /// Fails with the leader's refusal during a hold. If the hold has just ended, pauses until the next attempt.
-    pub(super) async fn check_hold(&mut self, error: Box<RequestError>) -> Result<Box<RequestError>, RequestError> {
+    pub(super) async fn check_hold(&mut self, error: Box<AgentError>) -> Result<Box<AgentError>, AgentError> {
         if self.agents.nodes.latest(self.left()).await.in_use(self.id.module()).is_held {
             return Err(*error);
         }
@@ -46,7 +27,7 @@ impl CommandExecution<'_> {
     }
 
     /// Repeats a failed conversion with the nodes' latest versions, because an upgrade or its hold may just have ended.
-    pub(super) async fn convert_after_upgrade(&mut self, error: RequestError) -> Result<(), RequestError> {
+    pub(super) async fn convert_after_upgrade(&mut self, error: AgentError) -> Result<(), AgentError> {
         if error.refusal_reason() != Some(RefusalReason::UpgradePending) {
             return Err(error);
         }
@@ -55,12 +36,12 @@ impl CommandExecution<'_> {
     }
 
     /// Converts the command to a version that every node can read.
-    pub(super) fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), RequestError> {
+    pub(super) fn convert_for_all_nodes(&mut self, published: &ClusterModules) -> Result<(), AgentError> {
         let (module, version) = (self.id.module(), self.version);
         // Refuse a command for an unknown module here. If the command reached the log, it would stop the replicas.
         let known = published.known(module).ok_or_else(|| self.agents.unknown_module(self.id))?;
-        let tick_interval = published.tick_interval.ok_or_else(|| AgentError::NotHappened {
-            reason: "no node of the cluster has published its tick interval yet".to_owned(),
+        let tick_interval = published.tick_interval.ok_or_else(|| {
+            AgentError::not_happened("no node of the cluster has published its tick interval yet".to_owned())
         })?;
         self.tick_millis = u64::try_from(tick_interval.as_millis()).unwrap_or(u64::MAX);
         let oldest_state = published.oldest_state(module);
@@ -106,11 +87,7 @@ impl CommandExecution<'_> {
     ///
     /// The check is skipped in two cases. Either all nodes can read every version of the module's state, or the agent
     /// recently ran a command from this process, which shows that its state is readable.
-    pub(super) async fn check_state(
-        &self,
-        incarnation: u64,
-        (oldest, node): (u32, String),
-    ) -> Result<(), RequestError> {
+    pub(super) async fn check_state(&self, incarnation: u64, (oldest, node): (u32, String)) -> Result<(), AgentError> {
         let asked = self.agents.keyspace.query(self.id.as_stored(), AgentQuery::Cell).timeout(self.left()).await;
         // If the stored agent cannot be fetched, send the command anyway. The replicas also check the state.
         let Ok(AgentAnswer::Cell { incarnation: found, cell }) = asked else { return Ok(()) };
@@ -123,7 +100,7 @@ impl CommandExecution<'_> {
                 // Return a retryable error for an effect, so that the effect is retried until the nodes run a program
                 // that can read the state.
                 let waits = self.is_from_effect();
-                Err(if waits { AgentError::NotHappened { reason } } else { AgentError::AgentFailed { reason } }.into())
+                Err(if waits { AgentError::not_happened(reason) } else { AgentError::AgentFailed { reason } })
             }
         }
     }

@@ -10,7 +10,8 @@
 
 use std::fmt;
 
-use raft_fleet::{Fleet, NodeInfo};
+use raft_fleet::Fleet;
+use raft_fleet::info::NodeInfo;
 use rafted_value::{Store, TableStats};
 use tokio::time::MissedTickBehavior;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raft_fleet::NodeInfo;
+use raft_fleet::info::NodeInfo;
 
 use super::{FullNode, full_nodes, is_reachable};
 use crate::state_machine::local_state::DiskRoom;
@@ -54,7 +54,7 @@ impl Room {
 
 #[cfg(test)]
 mod tests {
-    use raft_fleet::NodeState;
+    use raft_fleet::info::NodeState;
 
     use super::*;
 

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use crate::agents::command_execution::refused;
 use crate::agents::{Agents, as_not_happened, unexpected_answer};
 use crate::error::{AgentError, IdempotencyKey};
-use crate::forms::OUTGOING_FORMS;
 use crate::id::AgentId;
 use crate::stored::command::Command;
 use crate::stored::effects::dead_letter::{self, DeadLetter};
@@ -58,8 +57,7 @@ pub struct DeadLetterSummary {
 pub struct LettersSent {
     /// The number of dead letters that were queued for delivery again.
     pub sent: u64,
-    /// The number of dead letters that are left, because the agent has no room for more waiting effects. Letters
-    /// are left only while the cluster can be rolled back to an earlier release.
+    /// The number of dead letters that are left, because the agent has no room for more waiting effects.
     pub left: u64,
 }
 
@@ -115,7 +113,6 @@ impl Agents {
         timeout: Duration,
     ) -> Result<(u64, u64), AgentError> {
         let deadline = rafted_value::deadline_in(timeout);
-        self.inner.nodes.require_forms(OUTGOING_FORMS, "sending or dropping dead letters", timeout).await?;
         // The string literals below must never change. A shard recognizes a retry by the hash of the literal, and the
         // retry may arrive after an upgrade.
         let request = if send { "send the letters\n" } else { "drop the letters\n" };
@@ -137,9 +134,6 @@ impl Agents {
         (key, request): (Option<IdempotencyKey>, &str),
         deadline: Instant,
     ) -> Result<AgentReply, AgentError> {
-        if let Some(key) = &key {
-            key.check_keep(&self.inner.nodes, deadline.saturating_duration_since(Instant::now())).await?;
-        }
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let (incarnation, left) = self.incarnation(id.quota(), left).await.map_err(as_not_happened)?;
@@ -150,7 +144,7 @@ impl Agents {
             match sent.await {
                 Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.inner.quotas.forget(id.quota()),
                 Ok(reply) => return Ok(reply),
-                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await.into()),
+                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await),
             }
         }
     }
@@ -167,7 +161,7 @@ impl Agents {
     }
 
     /// Returns the targets to which an agent's effects are being retried, each with the reason. The list is empty if
-    /// the leader does not answer, or runs an older program.
+    /// the leader does not answer.
     #[doc(hidden)]
     pub async fn effect_failures(&self, id: &AgentId, timeout: Duration) -> Vec<(String, String)> {
         match self.inner.keyspace.query(id.as_stored(), AgentQuery::EffectFailures).timeout(timeout).await {

@@ -197,12 +197,6 @@ impl EffectSchedule {
         }
     }
 
-    /// Whether the agent has a lane.
-    pub(super) fn has_agent(&self, agent: &Arc<str>) -> bool {
-        let first = LaneId { agent: agent.clone(), target: Arc::default() };
-        self.lanes.range(first..).next().is_some_and(|(id, _)| id.agent == *agent)
-    }
-
     pub(super) fn has_lane(&self, id: &LaneId) -> bool {
         self.lanes.contains_key(id)
     }

@@ -36,8 +36,6 @@ use crate::agents::delivery::schedule::{LaneId, TurnEnd};
 use crate::agents::delivery::sink_gate::SinkPermit;
 use crate::config::AgentsConfig;
 use crate::error::AgentError;
-use crate::error::cause::RequestError;
-use crate::forms::{IF_EXISTS_FORMS, OUTGOING_FORMS, REASONS_FORMS};
 use crate::id::AgentId;
 use crate::stored::command::Command;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
@@ -72,18 +70,6 @@ const FAILED_BEFORE: &str = "it was refused or has failed; the reply was too lar
 pub(super) struct TurnReport {
     pub(super) lane: LaneId,
     pub(super) end: TurnEnd,
-    /// Set if the target may now keep a record that must be deleted later (`effect_records.rs`). The first value is the
-    /// *epoch* of the sender's outbox, which changes whenever the numbering of its effects restarts. The second value
-    /// is the last log time at which the target accepts the effects of this turn.
-    pub(super) record: Option<(OutboxEpoch, u64)>,
-    /// The sender has no waiting effects left from epochs before this one.
-    pub(super) over_before: OutboxEpoch,
-}
-
-impl TurnReport {
-    pub(super) fn new(lane: LaneId, end: TurnEnd) -> Self {
-        Self { lane, end, record: None, over_before: OutboxEpoch::FIRST }
-    }
 }
 
 /// An agent whose outbox was just read.
@@ -126,11 +112,7 @@ pub(super) async fn run_turns(
     let Some(agent) = lanes.first().map(|lane| lane.agent.clone()) else { return };
     let (sender, waiting) = match Sender::read(&agents, &config, shard, &agent).await {
         Ok(read) => read,
-        Err((end, over_before)) => {
-            return lanes
-                .into_iter()
-                .for_each(|lane| report(TurnReport { over_before, ..TurnReport::new(lane, end.clone()) }));
-        }
+        Err(end) => return lanes.into_iter().for_each(|lane| report(TurnReport { lane, end: end.clone() })),
     };
     let (ended, mut unsettled) = mpsc::unbounded_channel();
     let mut by_target = BTreeMap::<String, Vec<PendingEffect>>::new();
@@ -159,15 +141,13 @@ pub(super) async fn run_turns(
 }
 
 impl<'a> Sender<'a> {
-    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails. Each lane still
-    /// needs a report then, so the error contains the values for `TurnReport::end` and [`TurnReport::over_before`].
+    /// Reads an agent's waiting effects. Returns an error if there are none, or if the read fails.
     async fn read(
         agents: &'a Agents,
         config: &'a AgentsConfig,
         shard: LedShard<AgentCell>,
         agent: &Arc<str>,
-    ) -> Result<(Self, Vec<PendingEffect>), (TurnEnd, OutboxEpoch)> {
-        let gone = || (TurnEnd::Finished, OutboxEpoch::FIRST);
+    ) -> Result<(Self, Vec<PendingEffect>), TurnEnd> {
         let (to_read, key) = (shard.clone(), agent.clone());
         let read = move || {
             let (key, claims) = (&*key, |cell: &AgentCell| cell.claims().to_vec());
@@ -176,7 +156,7 @@ impl<'a> Sender<'a> {
             load().map(|claims| (log_time, claims))
         };
         // Stop if the agent was deleted, or has moved to another shard.
-        let (log_time, mut claims) = run_blocking(read).await.ok_or_else(gone)?;
+        let (log_time, mut claims) = run_blocking(read).await.ok_or(TurnEnd::Finished)?;
         // Log time does not advance in a shard without writes. An effect's deadline is computed from the log time. If
         // the log time lags, the deadline may already have passed at the targets. So advance the log time with a tick
         // first.
@@ -185,12 +165,12 @@ impl<'a> Sender<'a> {
         }
         let (log_time, outbox) = match agents.inner.keyspace.query(agent, AgentQuery::Effects).await {
             Ok(AgentAnswer::Effects { log_time, outbox }) => (log_time, outbox),
-            Ok(_) | Err(KvError::KeyNotFound { .. }) => return Err(gone()),
-            Err(error) => return Err((TurnEnd::Failed(error.to_string()), OutboxEpoch::FIRST)),
+            Ok(_) | Err(KvError::KeyNotFound { .. }) => return Err(TurnEnd::Finished),
+            Err(error) => return Err(TurnEnd::Failed(error.to_string())),
         };
         let outbox = outbox.filter(|outbox| outbox.has_effects_to_send());
-        let outbox = outbox.ok_or((TurnEnd::Finished, OutboxEpoch { log_time, index: 0 }))?;
-        let id = AgentId::from_stored(agent).map_err(|_| gone())?;
+        let outbox = outbox.ok_or(TurnEnd::Finished)?;
+        let id = AgentId::from_stored(agent).map_err(|_| TurnEnd::Finished)?;
         claims.retain(|claim| claim.until > log_time);
         let use_by = log_time.saturating_add(millis(EFFECT_LIFETIME));
         Ok((
@@ -201,7 +181,7 @@ impl<'a> Sender<'a> {
 
     /// Carries out the effects of one lane, in order.
     async fn run_turn(&self, lane: LaneId, mut effects: Vec<PendingEffect>) -> Unsettled {
-        let report = TurnReport { over_before: self.epoch, ..TurnReport::new(lane, TurnEnd::Finished) };
+        let report = TurnReport { lane, end: TurnEnd::Finished };
         let mut turn = Unsettled { report, done: Vec::new(), dead: None, owner_suffix: None, permit: None };
         let backlog = effects.iter().position(|effect| effect.kind.is_backlog());
         effects.truncate(backlog.unwrap_or(usize::MAX));
@@ -221,8 +201,6 @@ impl<'a> Sender<'a> {
         if is_claimed && let Some(permit) = &mut turn.permit {
             permit.mark_claimed();
         }
-        turn.report.record =
-            (!turn.report.lane.is_to_sink() && first.position().is_none()).then_some((self.epoch, self.use_by));
         // Settling the last of these effects takes the next ones out of the backlog.
         if backlog.is_some() {
             turn.report.end = TurnEnd::More;
@@ -305,9 +283,6 @@ impl<'a> Sender<'a> {
     async fn claim(&self, lane: &LaneId, effect: EffectId) -> Result<bool, TurnEnd> {
         let patience = self.patience(&lane.target).filter(|patience| *patience > SINK_TRAIT_PATIENCE);
         let (Some(patience), Some(fleet)) = (patience, self.agents.fleet()) else { return Ok(false) };
-        if !self.agents.inner.nodes.published().writes_forms(OUTGOING_FORMS) {
-            return Ok(false);
-        }
         let holder = self.claims.iter().find(|claim| claim.effect == effect).map(|claim| claim.process.clone());
         if holder.as_ref().is_some_and(|holder| is_running_peer(fleet, holder)) {
             return Err(TurnEnd::Claimed);
@@ -384,10 +359,7 @@ impl<'a> Sender<'a> {
         let Some(or_else) = &follow_ups.or_else else { return Err(NotDelivered::Never(rejection)) };
         let completed =
             inner.registry.module(self.id.module()).and_then(|own| own.with_reason(or_else, module, failure));
-        // During an upgrade, the `or_else` runs without its reason, so that a compensation does not wait.
-        let has_reasons =
-            completed.is_some() && inner.nodes.require_forms(REASONS_FORMS, "a reason", COMMAND_TIMEOUT).await.is_ok();
-        let command = Command::OrElse { effect, completed: completed.filter(|_| has_reasons) }.into();
+        let command = Command::OrElse { effect, completed }.into();
         // The target remembers only its last rejection, so store this one before the next effect is sent.
         let replaced = inner.keyspace.command(self.id.as_stored(), command).timeout(SETTLE_TIMEOUT).await;
         replaced.map(|_| None).map_err(|error| NotDelivered::Later(error.to_string()))
@@ -427,8 +399,7 @@ impl<'a> Sender<'a> {
             )));
         }
         let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
-        let (lane, forms) = (&turn.report.lane, if if_exists { IF_EXISTS_FORMS } else { OUTGOING_FORMS });
-        inner.nodes.require_forms(forms, "a sink's answer", COMMAND_TIMEOUT).await.map_err(not_delivered)?;
+        let lane = &turn.report.lane;
         if if_exists {
             // The agent may be erased after the answer has failed. Every state ends with an empty suffix.
             turn.owner_suffix = Some(Vec::new());
@@ -501,18 +472,15 @@ impl<'a> Sender<'a> {
             turns.iter().filter_map(|turn| Some((turn.dead.as_ref()?.0, turn.owner_suffix.clone()?))).collect();
         let settle = Command::Settle(Settlement { epoch: self.epoch, done, dead, owner_suffixes }).into();
         let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
-        let (all, buried) = match settled {
-            Ok(AgentReply::Buried { all, buried }) => (all, *buried),
-            Ok(reply) => (reply == AgentReply::Settled { all: true }, Buried { letters, ..Buried::default() }),
+        let buried = match settled {
+            Ok(AgentReply::Buried { buried, .. }) => *buried,
+            Ok(_) => Buried { letters, ..Buried::default() },
             Err(error) => {
                 return turns.iter_mut().for_each(|turn| turn.report.end = TurnEnd::Failed(error.to_string()));
             }
         };
         self.agents.count_letters(&self.id, &buried);
         for Unsettled { report, dead, owner_suffix, .. } in turns {
-            if all {
-                report.over_before = OutboxEpoch { index: self.epoch.index + 1, ..self.epoch };
-            }
             let Some((serial, reason)) = dead.take() else { continue };
             let (agent, target) = (self.id.as_stored(), &*report.lane.target);
             if buried.without_room.contains(&serial) {
@@ -563,15 +531,15 @@ fn is_running_peer(fleet: &Fleet, process: &Process) -> bool {
 }
 
 /// Whether a command that has failed with this error would always fail again.
-fn is_permanent(error: &RequestError) -> bool {
+fn is_permanent(error: &AgentError) -> bool {
     use AgentError::{AgentFailed, AgentNotFound, Id, Malformed, QuotaNotFound, TooLarge};
     matches!(
-        error.kind,
+        error,
         Id(_) | AgentNotFound { .. } | Malformed { .. } | QuotaNotFound { .. } | AgentFailed { .. } | TooLarge { .. }
     )
 }
 
-fn not_delivered(error: impl Into<RequestError>) -> NotDelivered {
+fn not_delivered(error: impl Into<AgentError>) -> NotDelivered {
     let error = error.into();
     if is_permanent(&error) { NotDelivered::Never(error.to_string()) } else { NotDelivered::Later(error.to_string()) }
 }

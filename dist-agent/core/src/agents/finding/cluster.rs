@@ -12,7 +12,6 @@ use super::selection::{EncodedPage, EncodedQuery, Selection};
 use crate::agents::query_all::read;
 use crate::agents::{Agents, left, unexpected_answer};
 use crate::error::AgentError;
-use crate::forms::SELECT_FORMS;
 use crate::id::AgentId;
 use crate::selecting::Source;
 use crate::selecting::groups::Group;
@@ -65,7 +64,6 @@ impl Agents {
 
     async fn searched_cluster<'a>(&'a self, selection: &'a Selection) -> Result<Cluster<'a>, AgentError> {
         let (deadline, page_end) = (deadline_in(selection.timeout), deadline_in(PAGE_TIME.min(selection.timeout / 4)));
-        self.inner.nodes.require_forms(SELECT_FORMS, "a search by fields or keys", selection.timeout).await?;
         let incarnation = self.searched_incarnation(selection, deadline).await?;
         Ok(Cluster { agents: self, selection, incarnation, page_end, deadline })
     }

@@ -15,7 +15,6 @@ use crate::agents::replies::answered;
 use crate::agents::{invalid, other_version, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
-use crate::error::cause::RequestError;
 use crate::id::AgentId;
 use crate::selecting::groups::{Group, Grouping};
 use crate::selecting::plan::{Planner, is_ordered};
@@ -262,7 +261,7 @@ impl<'a, S: Shards> Run<'a, S> {
         } else if self.shards.is_late() {
             // Clients give their first attempt only a part of the timeout. After this error, they allow more time.
             let reason = format!("the timeout ended a search after {} agents: raise it, or {ADVICE}", self.examined);
-            return Err(AgentError::Unknown { reason });
+            return Err(AgentError::unknown(reason));
         }
         self.round(after, MAX_KEYS_PER_REQUEST).await
     }
@@ -331,9 +330,7 @@ impl<'a, S: Shards> Run<'a, S> {
                     *sent = adapted.ok_or_else(|| other_version(&id, module.query_version(), known))?;
                     return Ok(None);
                 }
-                Some((((module, _), _, sent), answer)) => {
-                    Some(answered(&id, *module, sent.0, answer).map_err(Into::into))
-                }
+                Some((((module, _), _, sent), answer)) => Some(answered(&id, *module, sent.0, answer)),
                 None => omitted_bytes.map(|bytes| Err(too_large_for_page(bytes))),
             };
             found.push(Match { id, position, value, fields, answer });
@@ -382,5 +379,5 @@ fn shortened(mut value: Scalar) -> Scalar {
 
 fn differs(what: &str) -> AgentError {
     let reason = format!("the program of a shard's leader lacks {what}, or gives it another type:");
-    RequestError::refusing(RefusalReason::OtherVersion, reason).into()
+    AgentError::refusing(RefusalReason::OtherVersion, reason)
 }

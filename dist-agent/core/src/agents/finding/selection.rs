@@ -15,7 +15,6 @@ use crate::agents::invalid;
 use crate::caller::Caller;
 use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
-use crate::error::cause::RequestError;
 use crate::id::AgentId;
 use crate::selecting::{Select, Source};
 
@@ -79,7 +78,7 @@ pub struct Selection {
 /// The error for a value that a newer program has stored, such as a new variant of an enum.
 pub fn unknown_value(index: &str) -> AgentError {
     let reason = format!("the index {index:?} has a value that this program does not know:");
-    RequestError::refusing(RefusalReason::OtherVersion, reason).into()
+    AgentError::refusing(RefusalReason::OtherVersion, reason)
 }
 
 impl Selection {

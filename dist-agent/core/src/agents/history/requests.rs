@@ -11,7 +11,6 @@ use crate::agents::{Agents, invalid, left, malformed, unexpected_answer};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::error::cause::Cause::EffectsBeforeErasure;
-use crate::forms::{FORGETTING_FORMS, HISTORY_FORMS, REFIRING_FORMS};
 use crate::id::{AgentId, WORKER_STATES};
 use crate::state_machine::history::reading::{Answer, Query, Shown};
 use crate::stored::command::Command;
@@ -21,9 +20,6 @@ use crate::stored::sender::Sender;
 
 /// A plan shows this many changes.
 const SHOWN_IN_PLAN: u32 = 10;
-
-/// During an upgrade, a rewind searches this many changes for a timer. If it undoes more, it assumes that one has fired.
-const SEARCHED_FOR_TIMERS: u32 = 100;
 
 /// How far a caller's clock may be ahead of a shard's clock.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
@@ -128,8 +124,7 @@ impl Agents {
     /// Whether each rewind of this module's agents brings back the timers that have fired.
     #[doc(hidden)]
     pub fn always_refires(&self, module: &str) -> bool {
-        let forms = self.inner.registry.module(module).and_then(|module| module.refiring_forms());
-        forms.is_some_and(|forms| self.inner.nodes.published().writes_forms(forms))
+        self.inner.registry.module(module).is_some_and(|module| module.always_refires())
     }
 
     async fn run_rewind(
@@ -141,8 +136,7 @@ impl Agents {
     ) -> Result<Rewound, AgentError> {
         let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
         let request = RewindRequest { incarnation, to, newest };
-        let must_search = refires && !self.inner.nodes.published().writes_forms(REFIRING_FORMS);
-        let plan = self.plan(id, request, if must_search { SEARCHED_FOR_TIMERS } else { 1 }, deadline).await?;
+        let plan = self.plan(id, request, 1, deadline).await?;
         if plan.newest.is_some_and(|found| found != newest) {
             return Ok(Rewound::Changed);
         }
@@ -151,12 +145,7 @@ impl Agents {
         }
         if let Some(full) = self.inner.nodes.published().room.full_node(|| self.inner.keyspace.group_of(id.as_stored()))
         {
-            return Err(full.refusal().into());
-        }
-        // If no timer has fired, both commands have the same result, and the older one works during an upgrade.
-        let refires = refires && plan.undoes_timer() != Some(false);
-        if refires {
-            self.inner.nodes.require_forms(REFIRING_FORMS, "a rewind that brings timers back", left(deadline)).await?;
+            return Err(full.refusal());
         }
         self.expect_data_of(id.module(), to).await?;
         loop {
@@ -182,7 +171,6 @@ impl Agents {
     /// With `force`, it drops both. It also succeeds if the agent does not exist.
     pub async fn erase(&self, id: &AgentId, force: bool, timeout: Duration) -> Result<(), AgentError> {
         let (deadline, mut backoff) = (deadline_in(timeout), ERASE_BACKOFF);
-        self.inner.nodes.require_forms(HISTORY_FORMS, "erasing an agent", timeout).await?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
         let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         loop {
@@ -194,7 +182,9 @@ impl Agents {
                 }
                 (AgentReply::Refused(Refusal::TooManyEffects), retry_after) => {
                     let reason = format!("the agent {id} was not erased, because it has pending effects:");
-                    return Err(AgentError::Overloaded { reason, retry_after }.because(EffectsBeforeErasure).into());
+                    return Err(
+                        AgentError::Overloaded { reason, retry_after, cause: None }.because(EffectsBeforeErasure)
+                    );
                 }
                 (reply, _) => return Err(self.refusal(id, reply)),
             }
@@ -213,7 +203,6 @@ impl Agents {
     #[doc(hidden)]
     pub async fn forget_for(&self, caller: Caller, id: &AgentId, timeout: Duration) -> Result<(), AgentError> {
         let (deadline, sender) = (deadline_in(timeout), Sender::new(caller, None, None).map(Box::new));
-        self.inner.nodes.require_forms(FORGETTING_FORMS, "forgetting", timeout).await?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await;
         let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
         let command = self.inner.keyspace.command(id.as_stored(), Command::Forget { incarnation, sender }.into());
@@ -269,7 +258,6 @@ impl Agents {
     }
 
     async fn settings_and_time(&self, timeout: Duration) -> Result<(Vec<Setting>, LogTime), AgentError> {
-        self.inner.nodes.require_forms(HISTORY_FORMS, "the history", timeout).await?;
         let (rules, now) = self.inner.keyspace.history_rules(timeout).await?;
         let settings = rules.into_iter().map(|rule| Setting {
             keep: Duration::from_millis(rule.keep_ms),
@@ -282,7 +270,6 @@ impl Agents {
     /// Returns the incarnation of the agent's quota, and the request's deadline.
     async fn prepare_history(&self, id: &AgentId, timeout: Duration) -> Result<(u64, Instant), AgentError> {
         let deadline = deadline_in(timeout);
-        self.inner.nodes.require_forms(HISTORY_FORMS, "the history", timeout).await?;
         self.check_module(id.module())?;
         Ok((self.inner.quotas.incarnation(id.quota(), left(deadline)).await?, deadline))
     }
@@ -308,9 +295,9 @@ impl Agents {
             AgentReply::Refused(Refusal::OldIncarnation) => {
                 self.inner.quotas.forget(id.quota());
                 let reason = format!("the quota {:?} was just deleted and created again", id.quota());
-                AgentError::NotHappened { reason }
+                AgentError::not_happened(reason)
             }
-            AgentReply::Refused(Refusal::Rewinding) => crate::agents::replies::being_rewound(id).into(),
+            AgentReply::Refused(Refusal::Rewinding) => crate::agents::replies::being_rewound(id),
             AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason),
             AgentReply::Failed(reason) => AgentError::AgentFailed { reason },
             _ => unexpected_answer(),

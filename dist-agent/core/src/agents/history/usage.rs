@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::agents::Agents;
 use crate::error::AgentError;
-use crate::forms::HISTORY_USAGE_FORMS;
 
 /// How long a shard may take for one page. The timeout of the whole measurement may be much longer.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -14,9 +13,8 @@ impl Agents {
     /// Returns the bytes that one replica needs for the history of each quota and module, the largest first.
     #[doc(hidden)]
     pub async fn history_usage(&self, timeout: Duration) -> Result<Vec<((String, String), u64)>, AgentError> {
-        self.inner.nodes.require_forms(HISTORY_USAGE_FORMS, "measuring the histories", timeout).await?;
-        let too_slow = |_| AgentError::NotHappened {
-            reason: format!("reading all histories took more than {timeout:?}: give a longer timeout"),
+        let too_slow = |_| {
+            AgentError::not_happened(format!("reading all histories took more than {timeout:?}: give a longer timeout"))
         };
         let measured = tokio::time::timeout(timeout, self.inner.keyspace.history_usage(PAGE_TIMEOUT)).await;
         let mut usage = Vec::from_iter(measured.map_err(too_slow)??);

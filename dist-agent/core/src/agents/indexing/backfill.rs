@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::answers;
 use crate::agent::indexes::Index;
 use crate::agents::nodes::Nodes;
-use crate::forms::INDEX_FORMS;
 use crate::state_machine::local_state::backfills::Backlog;
 use crate::state_machine::registry::Registry;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell, AgentQuery};
@@ -39,9 +38,6 @@ const BATCH_AGENTS: u32 = if cfg!(test) { 4 } else { MAX_KEYS_PER_REQUEST };
 
 /// Runs one task for each shard that this node leads.
 pub(crate) async fn run((kv, registry, nodes): (Kv, Arc<Registry>, Arc<Nodes>)) {
-    while !nodes.published().writes_forms(INDEX_FORMS) {
-        sleep(LEADER_INTERVAL).await;
-    }
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
     let (rounds, backfills) = (Arc::new(Semaphore::new(MAX_CONCURRENT_ROUNDS)), &registry.local.backfills);
     loop {

@@ -6,7 +6,6 @@ use raft_kv::request::{KeyChange, PrefixWatch};
 
 use super::{Keys, KeysError};
 use crate::blob::Blob;
-use crate::forms::WATCH_FORMS;
 use crate::id::MAX_KEY_BYTES;
 
 /// Watches the keys with a prefix: see [`Keys::watch_prefix`]. Drop it to end the watch.
@@ -16,9 +15,6 @@ pub struct KeysWatch(PrefixWatch<Blob>);
 impl Keys {
     /// Watches the keys that begin with `prefix`. [`KeysWatch::next`] first returns each existing key, then
     /// [`KeyChange::Ready`], and then each change.
-    ///
-    /// Earlier releases of dist-agent have no such watches. While the cluster can still be rolled back to one of them,
-    /// this method fails with [`KeysError::Refused`].
     pub fn watch_prefix<'a>(&'a self, prefix: &'a str) -> impl Future<Output = Result<KeysWatch, KeysError>> + Send {
         async move {
             if prefix.len() > MAX_KEY_BYTES {
@@ -27,8 +23,6 @@ impl Keys {
                     format!("a prefix of {bytes} bytes was given, but a key has at most {MAX_KEY_BYTES} bytes");
                 return Err(KeysError::Invalid(reason));
             }
-            let released = self.agents.nodes().require_forms(WATCH_FORMS, "a watch of keys", self.timeout).await;
-            released.map_err(KeysError::refused)?;
             self.keyspace.find().timeout(self.timeout).await?;
             Ok(KeysWatch(self.keyspace.watch_prefix(prefix)))
         }

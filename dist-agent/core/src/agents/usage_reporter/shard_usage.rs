@@ -38,8 +38,6 @@ pub(super) struct ShardUsage {
     resized: BTreeMap<QuotaId, i64>,
     /// The last quota that has had its turn.
     turn: QuotaId,
-    /// Whether the quota group has a report in the old format, which has no bytes.
-    lacks_bytes: bool,
 }
 
 /// The incarnation and the name of a quota.
@@ -72,17 +70,14 @@ impl ShardUsage {
         count.bytes += change.bytes;
         let unreported = self.resized.entry(quota.clone()).or_default();
         *unreported += change.bytes;
-        let is_large = unreported.unsigned_abs() >= LARGE_CHANGE_BYTES && !self.lacks_bytes;
+        let is_large = unreported.unsigned_abs() >= LARGE_CHANGE_BYTES;
         if change.all != 0 || change.active != 0 || is_large {
             self.changed.insert(quota);
         }
     }
 
-    /// Adds some quotas with small changes to the next report. Call this only if the cluster counts bytes.
+    /// Adds some quotas with small changes to the next report.
     pub(super) fn take_turn(&mut self) {
-        if self.lacks_bytes {
-            self.start_over();
-        }
         let waiting = self.resized.range((Excluded(&self.turn), Unbounded)).chain(self.resized.range(..=&self.turn));
         let next: Vec<QuotaId> = waiting.take(QUOTAS_PER_TURN).map(|(quota, _)| quota.clone()).collect();
         self.turn = next.last().cloned().unwrap_or_default();
@@ -145,9 +140,8 @@ impl ShardUsage {
     }
 
     /// Records that the quota group has accepted the report on the last tally.
-    pub(super) fn accepted(&mut self, report: ReportMark, is_old_format: bool) {
+    pub(super) fn accepted(&mut self, report: ReportMark) {
         if self.bases.is_empty() {
-            self.lacks_bytes = is_old_format;
             self.resized.clear();
         }
         self.bases = vec![report];
@@ -185,10 +179,10 @@ mod tests {
     }
 
     /// Sends a report if one is due, and returns its bytes by incarnation.
-    fn send(usage: &mut ShardUsage, is_old_format: bool) -> Option<Vec<(u64, u64)>> {
+    fn send(usage: &mut ShardUsage) -> Option<Vec<(u64, u64)>> {
         let (tenure, pending) = (Tenure { since: 0, range: HashRange::ALL }, PendingWork::default());
         let report = usage.is_due(1, &pending).then(|| usage.report(tenure, (1, 1), &pending))?;
-        usage.accepted(report.mark(), is_old_format);
+        usage.accepted(report.mark());
         Some(report.used.iter().map(|used| (used.incarnation, used.bytes)).collect())
     }
 
@@ -196,13 +190,13 @@ mod tests {
     fn small_changes_of_busy_quotas_take_turns_and_large_ones_do_not_wait() {
         let (mut usage, quotas) = (ShardUsage::default(), 1..=10 * QUOTAS_PER_TURN as u64);
         quotas.clone().for_each(|quota| add(&mut usage, quota, 1, 100));
-        let mut known: BTreeMap<_, _> = send(&mut usage, false).unwrap().into_iter().collect();
+        let mut known: BTreeMap<_, _> = send(&mut usage).unwrap().into_iter().collect();
         for (is_busy, least) in [(true, 101), (false, 110)] {
             for _ in 0..10 {
                 quotas.clone().filter(|_| is_busy).for_each(|quota| add(&mut usage, quota, 0, 1));
-                assert_eq!(send(&mut usage, false), None);
+                assert_eq!(send(&mut usage), None);
                 usage.take_turn();
-                let listed = send(&mut usage, false).unwrap_or_default();
+                let listed = send(&mut usage).unwrap_or_default();
                 assert!(listed.len() <= QUOTAS_PER_TURN);
                 known.extend(listed);
             }
@@ -210,23 +204,8 @@ mod tests {
         }
         usage.take_turn();
         add(&mut usage, 7, 0, LARGE_CHANGE_BYTES.cast_signed() - 1);
-        assert_eq!(send(&mut usage, false), None);
+        assert_eq!(send(&mut usage), None);
         add(&mut usage, 7, 0, 1);
-        assert_eq!(send(&mut usage, false), Some(vec![(7, 110 + LARGE_CHANGE_BYTES)]));
-    }
-
-    #[test]
-    fn bytes_cause_no_report_in_the_old_format_and_are_all_reported_after_the_release() {
-        let mut usage = ShardUsage::default();
-        (1..=2).for_each(|quota| add(&mut usage, quota, 1, 100));
-        send(&mut usage, true).unwrap();
-        add(&mut usage, 1, 0, 99_900);
-        assert_eq!(send(&mut usage, true), None);
-        add(&mut usage, 3, 1, 5);
-        assert_eq!(send(&mut usage, false), Some(vec![(3, 5)]));
-        for expected in [Some(vec![(1, 100_000), (2, 100), (3, 5)]), None] {
-            usage.take_turn();
-            assert_eq!(send(&mut usage, false), expected);
-        }
+        assert_eq!(send(&mut usage), Some(vec![(7, 110 + LARGE_CHANGE_BYTES)]));
     }
 }

@@ -2,58 +2,50 @@
 //! `{"units": {"requests": 1}, "limits": {…}}`. The values are numbers in the short form, and objects in the long form.
 //! So the forms can be distinguished even if a limit is called `units` or `limits`.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, Visitor};
 
-use super::{Limit, Take, Units};
+use super::{Limits, Take, Units};
 
 const FORMS: &str = r#"write {"NAME": UNITS}, or {"units": {"NAME": UNITS}, "limits": {…}}"#;
 
-/// The members (name-value pairs) of the JSON object, in the short form or the long form. `L` is a limit.
-pub(crate) struct Members<L> {
+/// The members (name-value pairs) of the JSON object, in the short form or the long form.
+pub(super) struct Members {
     numbers: Units,
     units: Option<Units>,
-    limits: Option<BTreeMap<String, L>>,
+    limits: Option<Limits>,
 }
 
 /// Reads the value of the member `name` into `members`.
-struct Member<'a, L> {
+struct Member<'a> {
     name: String,
-    members: &'a mut Members<L>,
+    members: &'a mut Members,
 }
 
-impl<L> Members<L> {
-    /// Returns the units to take, and the limits to create.
-    pub(crate) fn into_parts(self) -> Result<(Units, BTreeMap<String, L>), &'static str> {
-        match self {
-            Self { numbers, units: None, limits: None } => Ok((numbers, BTreeMap::new())),
-            Self { numbers, units: Some(units), limits } if numbers.is_empty() => {
-                Ok((units, limits.unwrap_or_default()))
+impl TryFrom<Members> for Take {
+    type Error = &'static str;
+
+    fn try_from(members: Members) -> Result<Self, Self::Error> {
+        match members {
+            Members { numbers, units: None, limits: None } => Ok(Self { units: numbers, limits: Limits::new() }),
+            Members { numbers, units: Some(units), limits } if numbers.is_empty() => {
+                Ok(Self { units, limits: limits.unwrap_or_default() })
             }
             _ => Err(FORMS),
         }
     }
 }
 
-impl TryFrom<Members<Limit>> for Take {
-    type Error = &'static str;
-
-    fn try_from(members: Members<Limit>) -> Result<Self, Self::Error> {
-        members.into_parts().map(|(units, limits)| Self { units, limits })
-    }
-}
-
-impl<'de, L: Deserialize<'de>> Deserialize<'de> for Members<L> {
+impl<'de> Deserialize<'de> for Members {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self { numbers: Units::new(), units: None, limits: None })
     }
 }
 
-impl<'de, L: Deserialize<'de>> Visitor<'de> for Members<L> {
+impl<'de> Visitor<'de> for Members {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,7 +60,7 @@ impl<'de, L: Deserialize<'de>> Visitor<'de> for Members<L> {
     }
 }
 
-impl<'de, L: Deserialize<'de>> DeserializeSeed<'de> for Member<'_, L> {
+impl<'de> DeserializeSeed<'de> for Member<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -76,7 +68,7 @@ impl<'de, L: Deserialize<'de>> DeserializeSeed<'de> for Member<'_, L> {
     }
 }
 
-impl<'de, L: Deserialize<'de>> Visitor<'de> for Member<'_, L> {
+impl<'de> Visitor<'de> for Member<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -92,7 +84,7 @@ impl<'de, L: Deserialize<'de>> Visitor<'de> for Member<'_, L> {
         let object = MapAccessDeserializer::new(map);
         match self.name.as_str() {
             "units" => self.members.units = Some(Units::deserialize(object)?),
-            "limits" => self.members.limits = Some(BTreeMap::deserialize(object)?),
+            "limits" => self.members.limits = Some(Limits::deserialize(object)?),
             _ => return Err(Error::custom(FORMS)),
         }
         Ok(())

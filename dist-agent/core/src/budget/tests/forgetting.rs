@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn limits_of_users_who_have_left_make_room() {
     let agents = agents();
-    let budget = agents.agent::<WideBudget>("q", "b");
+    let budget = agents.agent::<Budget>("q", "b");
     let rate = Limit::rate(60, MINUTE).forget_after(MINUTE);
     budget.command(BudgetCommand::Set((1..MAX_LIMITS).map(|user| (user.to_string(), rate.clone())).collect())).unwrap();
     budget_with(&agents, &[("a", Limit::total(10))]).command(reserve("h", 3, DAY, AtEnd::Return)).unwrap();

@@ -291,7 +291,7 @@ fn the_module_behaves_like_a_plain_model() {
                 0 => BudgetCommand::Set(NAMES.map(|name| (name.to_owned(), random_limit(name, &mut random))).into()),
                 _ => random_command(&mut random),
             };
-            let outcome = WideBudget::handle_command_at(moment, &id, state.as_ref(), command.clone());
+            let outcome = Budget::handle_command_at(moment, &id, state.as_ref(), command.clone());
             let reply = outcome.reply().clone();
             state = outcome.after(state);
             // The test runner shows this line only if the test fails.

@@ -14,7 +14,7 @@ fn notice(percent: u8, used: u64, units: u64, resets: &str) -> [Effect; 1] {
     [Effect::deliver("mail", format!(r#"{{"budget":"b","limit":"a",{numbers}}}"#))]
 }
 
-fn resets_at(budget: &TestAgent<'_, WideBudget>) -> String {
+fn resets_at(budget: &TestAgent<'_, Budget>) -> String {
     let Ok(BudgetAnswer::Usage(usage)) = budget.query(BudgetQuery::Usage) else { panic!("no usage") };
     usage["a"].resets_at_ms.unwrap().to_string()
 }
@@ -111,9 +111,9 @@ fn commands_have_no_effects_and_timeouts_send_all_notices() {
     let names = || (0..300).map(|number| format!("\\{number}"));
     let limits = names().map(|name| (name, Limit::total(1).notifying("mail", [100]))).collect();
     let command = BudgetCommand::Take(Take { limits, ..Take::new(names().map(|name| (name, 1))) });
-    assert_eq!(WideBudget::handle_command(&id, None, command.clone()).effects(), []);
+    assert_eq!(Budget::handle_command(&id, None, command.clone()).effects(), []);
     let agents = agents();
-    agents.agent::<WideBudget>("q", id.key()).command(command).unwrap();
+    agents.agent::<Budget>("q", id.key()).command(command).unwrap();
     let ticks = [(); 4].map(|()| sent(&agents));
     assert_eq!(ticks.each_ref().map(Vec::len), [128, 128, 44, 0]);
     let first = r#"{"budget":"\"\u000a","limit":"\\0","percent":100,"used":1,"units":1,"resets_at_ms":null}"#;
@@ -133,7 +133,7 @@ fn a_limit_that_cannot_notify_is_invalid() {
     ];
     for (limit, expected) in rows {
         let set = BudgetCommand::Set([("a".to_owned(), limit)].into());
-        let error = agents().agent::<WideBudget>("q", "b").command(set).unwrap_err().to_string();
+        let error = agents().agent::<Budget>("q", "b").command(set).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -4,6 +4,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::stored::effects::{EffectKind, VersionedCommand};
 
 /// The time from 1970 to 1 January 2026, when the tests begin.
 const NEW_YEAR: Duration = Duration::from_secs(1_767_225_600);
@@ -95,7 +96,7 @@ fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
     let (mut spent, mut bought_in_debt) = (0, 0);
     for seed in 0..30 {
         let (agents, mut random) = (agents(), StdRng::seed_from_u64(seed));
-        let [budget, twin] = ["b", "twin"].map(|key| agents.agent::<WideBudget>("q", key));
+        let [budget, twin] = ["b", "twin"].map(|key| agents.agent::<Budget>("q", key));
         let set = |limit: &Limit| {
             for one in [&budget, &twin] {
                 one.command(BudgetCommand::Set([("a".to_owned(), limit.clone())].into())).unwrap();
@@ -135,4 +136,34 @@ fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
         assert_eq!(left(&budget), [purchased], "seed {seed}");
     }
     assert!(spent > 10_000 && bought_in_debt > 10, "{spent} units spent, {bought_in_debt} purchases in debt");
+}
+
+crate::messages! { struct OldBiller; }
+
+/// Sends its commands to a budget in version 1, like the pending effects of earlier releases.
+impl crate::Agent for OldBiller {
+    const MODULE: &'static str = "biller";
+    type Command = Vec<u8>;
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn handle_command(_: &crate::AgentId, _: Option<&Self>, bytes: Vec<u8>) -> crate::Outcome<Self, ()> {
+        let budget = crate::AgentId::new("q", "budget", "b").unwrap();
+        let effect = EffectKind::to(&budget, VersionedCommand { version: 1, bytes });
+        crate::Outcome::keep(()).effect(crate::Effect(Ok(effect)))
+    }
+
+    fn handle_query(&self, _: &crate::AgentId, (): ()) {}
+}
+
+#[test]
+fn a_purchase_after_a_downgrade_is_kept_if_both_are_effects_of_version_1() {
+    let agents = agents().with::<OldBiller>();
+    let set = |units| BudgetCommand::Set(messages::by_name([("a", Limit::fixed_window(units, 5 * SECOND))]));
+    for command in [set(10_000), take(&[("a", 4_000)]), set(1_000), add(500)] {
+        agents.agent::<OldBiller>("q", "biller").command(encode_version(1, &command).unwrap()).unwrap();
+    }
+    agents.pass(MINUTE);
+    assert_eq!(left(&agents.agent::<Budget>("q", "b")), [1_500]);
 }

@@ -29,13 +29,13 @@ fn heavy_recipes_serve_100_000_users_and_5_000_at_a_time() {
 
 fn serve(total: usize, at_a_time: usize) {
     let agents = agents();
-    let organisation = agents.agent::<WideBudget>("q", "acme");
+    let organisation = agents.agent::<Budget>("q", "acme");
     for first in (0..total).step_by(at_a_time) {
         let users = first..first + at_a_time;
         let count = |kind: &str| {
             users
                 .clone()
-                .filter(|user| agents.agent::<WideBudget>("q", &format!("{kind}/{user}")).state().is_some())
+                .filter(|user| agents.agent::<Budget>("q", &format!("{kind}/{user}")).state().is_some())
                 .count()
         };
         users.clone().step_by(CALLS_IN_FLIGHT).for_each(|user| complete(&agents, user..user + CALLS_IN_FLIGHT));
@@ -54,7 +54,7 @@ fn serve(total: usize, at_a_time: usize) {
 /// Runs a command that must succeed, and returns the units that are left in the first limit.
 fn run(agents: &TestAgents, key: &str, command: BudgetCommand) -> Option<i64> {
     use BudgetReply::{Changed, Reserved, Settled, Taken};
-    match agents.agent::<WideBudget>("q", key).command(command) {
+    match agents.agent::<Budget>("q", key).command(command) {
         Ok(Changed { left } | Taken { left } | Reserved { left } | Settled { left }) => left.into_values().next(),
         other => panic!("{key}: {other:?}"),
     }

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use super::{Quotas, unexpected};
-use crate::error::cause::RequestError;
+use crate::error::AgentError;
 use crate::quotas::state::{
     BackupStep, Backups, QuotaGroupAnswer, QuotaGroupCommand, QuotaGroupQuery, QuotaGroupReply,
 };
 
 impl Quotas {
-    pub(crate) async fn backups(&self, timeout: Duration) -> Result<Backups, RequestError> {
+    pub(crate) async fn backups(&self, timeout: Duration) -> Result<Backups, AgentError> {
         match self.query(QuotaGroupQuery::Backups, timeout).await? {
             QuotaGroupAnswer::Backups(backups) => Ok(*backups),
             other => Err(unexpected(&other)),
         }
     }
 
-    pub(crate) async fn change_backups(&self, step: BackupStep, timeout: Duration) -> Result<bool, RequestError> {
+    pub(crate) async fn change_backups(&self, step: BackupStep, timeout: Duration) -> Result<bool, AgentError> {
         match self.command(QuotaGroupCommand::Backup(Box::new(step)), timeout).await? {
             QuotaGroupReply::Done => Ok(true),
             QuotaGroupReply::NotFound | QuotaGroupReply::LimitReached { .. } => Ok(false),

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Quotas, RENEWAL_TIMEOUT, unexpected};
-use crate::error::cause::RequestError;
+use crate::error::AgentError;
 use crate::quotas::cache::CACHE_LEASE;
 use crate::quotas::state::{
     DEFAULT_QUOTA, QuotaGroupAnswer, QuotaGroupCommand, QuotaGroupQuery, QuotaGroupReply, RestoreStep, Restores,
@@ -41,25 +41,25 @@ impl ClientBlock {
         }
     }
 
-    fn check(&self) -> Result<(), RequestError> {
+    fn check(&self) -> Result<(), AgentError> {
         if !self.is_blocked.load(Ordering::SeqCst) {
             return Ok(());
         }
-        Err(RequestError::refusing(RefusalReason::Restoring, "the cluster refuses writes".to_owned()))
+        Err(AgentError::refusing(RefusalReason::Restoring, "the cluster refuses writes".to_owned()))
     }
 }
 
 impl Quotas {
     /// Refuses a client's write if clients are blocked. Otherwise, returns `terms`, which the caller has just read. The
     /// refusal also replaces the error for a missing quota, because the restore may still create that quota.
-    pub(crate) fn unless_blocked<T>(&self, terms: Result<T, RequestError>) -> Result<T, RequestError> {
+    pub(crate) fn unless_blocked<T>(&self, terms: Result<T, AgentError>) -> Result<T, AgentError> {
         self.inner.block.check().and(terms)
     }
 
     /// Refuses a write that has no quota, if clients are blocked. While the quota group does not answer, its last
     /// answer counts, so that plain keys stay available without that group.
     #[doc(hidden)]
-    pub async fn check_unblocked(&self, timeout: Duration) -> Result<(), RequestError> {
+    pub async fn check_unblocked(&self, timeout: Duration) -> Result<(), AgentError> {
         let block = &self.inner.block;
         let age = block.asked.lock().map_or(Duration::MAX, |asked| asked.elapsed());
         if age >= CACHE_LEASE / 2 {
@@ -78,7 +78,7 @@ impl Quotas {
             return;
         }
         let (inner, asked) = (Arc::downgrade(&self.inner), Instant::now());
-        let query = self.inner.group.query(self.entry_query(DEFAULT_QUOTA)).timeout(RENEWAL_TIMEOUT);
+        let query = self.inner.group.query(super::entry_query(DEFAULT_QUOTA)).timeout(RENEWAL_TIMEOUT);
         drop(self.inner.spawn_with_result(async move {
             let (answer, Some(inner)) = (query.await, inner.upgrade()) else { return };
             match answer {
@@ -90,18 +90,18 @@ impl Quotas {
     }
 
     /// Checks that the quota group answers. A node does so before it serves, and so knows of a block from the start.
-    pub(crate) async fn probe(&self, timeout: Duration) -> Result<(), RequestError> {
+    pub(crate) async fn probe(&self, timeout: Duration) -> Result<(), AgentError> {
         self.entry(DEFAULT_QUOTA, timeout).await.map(drop)
     }
 
-    pub(crate) async fn restores(&self, timeout: Duration) -> Result<Restores, RequestError> {
+    pub(crate) async fn restores(&self, timeout: Duration) -> Result<Restores, AgentError> {
         match self.query(QuotaGroupQuery::Restores, timeout).await? {
             QuotaGroupAnswer::Restores(restores) => Ok(*restores),
             other => Err(unexpected(&other)),
         }
     }
 
-    pub(crate) async fn change_restores(&self, step: RestoreStep, timeout: Duration) -> Result<Restores, RequestError> {
+    pub(crate) async fn change_restores(&self, step: RestoreStep, timeout: Duration) -> Result<Restores, AgentError> {
         match self.command(QuotaGroupCommand::Restore(Box::new(step)), timeout).await? {
             QuotaGroupReply::Restores(restores) => Ok(*restores),
             other => Err(unexpected(&other)),

@@ -6,6 +6,7 @@ mod restores;
 mod byte_limits;
 mod formats;
 mod pages;
+mod replay_rules;
 mod version_5;
 
 use std::ops::Range;
@@ -290,11 +291,15 @@ fn the_quota_group_is_unchanged_after_encoding_and_decoding() {
     }
 }
 
-/// Writes a snapshot, and reads it.
-fn restored(group: &QuotaGroup, version: u32) -> QuotaGroup {
+fn pieces(group: &QuotaGroup) -> Vec<Vec<u8>> {
     let mut pieces = Vec::new();
-    assert!(group.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap());
-    QuotaGroup::read_pieces(version, &mut PieceReader::of_list(&mut pieces.into_iter())).unwrap()
+    group.write_pieces(&mut PieceWriter::to_list(&mut pieces)).unwrap();
+    pieces
+}
+
+/// Each version has only added pieces, so an older one reads the first of today's pieces.
+fn restored(group: &QuotaGroup, version: u32) -> QuotaGroup {
+    QuotaGroup::read_pieces(version, &mut PieceReader::of_list(&mut pieces(group).into_iter())).unwrap()
 }
 
 /// The number of equal parts into which the simulation divides the hash space. Each shard owns whole parts.

@@ -19,7 +19,8 @@
 use std::collections::BTreeMap;
 
 use quota::Incarnation;
-use raft_kv::{HashRange, MAX_SHARDS, Tenure};
+use raft_kv::limits::MAX_SHARDS;
+use raft_kv::{HashRange, Tenure};
 use rafted_value::rkyv::with::Skip;
 
 use super::{QuotaUse, ShardReport};

@@ -15,7 +15,6 @@ use super::{
 use crate::agent::module::{Inputs, Module};
 use crate::error::cause::Cause;
 use crate::id::AgentId;
-use crate::rules::Rules;
 use crate::state_machine::registry::Registry;
 use crate::state_machine::registry::jobs::AgentJobs;
 use crate::state_machine::results::{check_app_calls, find_refusal, run_decided};
@@ -118,7 +117,7 @@ impl Admitted<'_> {
             Err(Undecided::Elsewhere(obstacle)) if obstacle.cause == Some(Cause::Held) && !is_from_effect => {
                 match module.runner_gate() {
                     // The refusal is logged, so that a retry of a command that has run still gets its first reply.
-                    Some(_) => Ok(Err(HandlerError::Malformed(obstacle.for_sender(context)))),
+                    Some(_) => Ok(Err(HandlerError::Malformed(obstacle.for_sender()))),
                     None => Err(Undecided::Held(obstacle)),
                 }
             }
@@ -158,14 +157,14 @@ impl Admitted<'_> {
         let Outcome { next, reply, .. } = run_decided(context, self.current, self.key, &call.command, decision.clone());
         // A sink's answer makes room by removing its effect, which this prediction ignores.
         let is_full = reply == AgentReply::Refused(Refusal::TooManyEffects) && call.answers.is_none();
-        if is_full && is_worth_omitting(context, &decision) {
+        if is_full && is_worth_omitting(&decision) {
             // While other commands are in flight, the predicted outbox may contain effects that are already done.
             if !self.is_settled {
                 return Err(Undecided::Later);
             }
             decision.outcome = Err(HandlerError::OutboxFull);
         }
-        let reason = (deciding.has_history && Rules::of(context).has_histories).then(|| call.reason());
+        let reason = deciding.has_history.then(|| call.reason());
         if !self.has_hook || decision.outcome.is_err() {
             call.command.command = Vec::new();
         }

@@ -371,29 +371,20 @@ mod beat {
 }
 
 #[test]
-fn with_forms_4_a_declared_timer_is_refused_and_a_cancellation_logs_nothing_new() {
+fn a_cancellation_of_a_timer_without_deliveries_logs_no_effect() {
     let (mut replica, table, hands_over) = (Replica::new(), rafted_value::Table::default(), Cell::new(false));
     replica.registry.register::<beat::Beat>().unwrap();
-    let context = replica.context().with_version(AgentCell::version_in(4)).with_table(&table, 1);
+    let context = replica.context().with_table(&table, 1);
     let deciding = Deciding::new(Basis::Known { value: None, is_settled: true }, context, &hands_over);
-    let [ordinary, declared] = [false, true].map(|is_declared| {
-        let bytes = encode(&beat::BeatCommand::Restart { is_declared }).unwrap().to_vec();
-        decide(
-            &deciding,
-            "acme/beat/k",
-            AgentCommand::User(UserCommand { command: bytes, ..command(&NoiseCommand::Keep) }).into(),
-        )
-    });
-    assert!(
-        matches!(&declared, Decided::Elsewhere(reason) if reason.ends_with("see `ctl upgrade status`")),
-        "{declared:?}"
-    );
-    let Decided::Command { command: AgentCommand::DecidedWithRows { decision, .. }, .. } = ordinary else { panic!() };
+    let bytes = encode(&beat::BeatCommand::Restart { is_declared: false }).unwrap().to_vec();
+    let sent = UserCommand { command: bytes, ..command(&NoiseCommand::Keep) };
+    let decided = decide(&deciding, "acme/beat/k", AgentCommand::User(sent).into());
+    let Decided::Command { command: AgentCommand::DecidedWithRows { decision, .. }, .. } = decided else { panic!() };
     assert_eq!(decision.0.outcome.unwrap().effects, []);
 }
 
 #[test]
-fn cron_timers_and_jobs_need_forms_5_and_only_a_job_marks_its_agent_as_untouched() {
+fn only_a_job_marks_its_agent_as_untouched() {
     use crate::agent::methods::{Methods, Unsent};
 
     let (mut replica, table, hands_over) = (Replica::new(), rafted_value::Table::default(), Cell::new(false));
@@ -402,18 +393,12 @@ fn cron_timers_and_jobs_need_forms_5_and_only_a_job_marks_its_agent_as_untouched
     replica.registry.local.learn_jobs_from(Box::new(|| Some(true)));
     let daily: beat::BeatCommand = <beat::Beat as Methods>::handle(Unsent).daily();
     for (bytes, random, is_marked) in [(encode(&daily).unwrap().to_vec(), u64::MAX, false), (Vec::new(), 7, true)] {
-        let [early, released] = [4, 5].map(|forms| {
-            let context = replica.context().with_version(AgentCell::version_in(forms)).with_table(&table, 1);
-            let mut deciding = Deciding::new(Basis::Known { value: None, is_settled: true }, context, &hands_over);
-            deciding.random = random;
-            let sent = UserCommand { command: bytes.clone(), ..command(&NoiseCommand::Keep) };
-            decide(&deciding, "acme/beat/k", AgentCommand::User(sent).into())
-        });
-        assert!(
-            matches!(&early, Decided::Elsewhere(reason) if reason.ends_with("see `ctl upgrade status`")),
-            "{early:?}"
-        );
-        let Decided::Command { next: Next::Set(cell), .. } = &released else { panic!("{released:?}") };
+        let context = replica.context().with_table(&table, 1);
+        let mut deciding = Deciding::new(Basis::Known { value: None, is_settled: true }, context, &hands_over);
+        deciding.random = random;
+        let sent = UserCommand { command: bytes, ..command(&NoiseCommand::Keep) };
+        let decided = decide(&deciding, "acme/beat/k", AgentCommand::User(sent).into());
+        let Decided::Command { next: Next::Set(cell), .. } = &decided else { panic!("{decided:?}") };
         assert_eq!(cell.name >= jobs::UNTOUCHED, is_marked);
     }
 }

@@ -373,20 +373,6 @@ fn a_rewind_that_refires_brings_back_all_timers() {
 }
 
 #[test]
-fn a_rewind_that_refires_is_not_written_in_older_forms() {
-    use rafted_value::Value as _;
-    type Shard = raft_kv::Shard<crate::stored::message::AgentCell>;
-
-    let mut world = World::new::<Book>(DAY);
-    for refires in [false, true] {
-        world.rewind = if refires { AgentCommand::RewindAndRefire } else { AgentCommand::Rewind };
-        world.begin_rewind(KEY, world.now());
-        let older = Shard::downgrade_command(Shard::version_in(4), world.logged.as_ref().unwrap());
-        assert_eq!(older.is_none(), refires);
-    }
-}
-
-#[test]
 fn an_end_shows_only_the_earliest_timers_and_its_rewind_restores_all() {
     let (mut world, later) = (World::new::<Book>(DAY), MAX_READ_TIMERS + 5);
     world.call::<Book>(KEY, &BookCommand::PlanEnd { later }, None);

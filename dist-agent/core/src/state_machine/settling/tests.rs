@@ -201,7 +201,7 @@ fn an_answer_may_have_effects_while_thousands_of_effects_wait() {
     let more = vec![Effect::deliver("stock", "tea").0.unwrap(); 2_000];
     cell.outbox = Outbox::with(cell.outbox.as_deref(), &Context::new(LogTime::default(), 0, None), more, 1).unwrap();
     assert_eq!(key.run(CartCommand::CheckOut, None), AgentReply::Refused(Refusal::TooManyEffects));
-    let command = UserCommand { origin: Some(agent::message::Origin::FINAL), ..user(&CartCommand::CheckOut) };
+    let command = UserCommand { origin: Some(crate::stored::message::Origin::FINAL), ..user(&CartCommand::CheckOut) };
     let call = Call { answers: Some(effect), ..Call::new(Caller::Sink("stock".into()), command) };
     let reply = key.apply(Command::Call(call).into());
     assert!(matches!(reply, AgentReply::Ran { .. }), "{reply:?}");

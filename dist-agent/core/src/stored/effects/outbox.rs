@@ -104,11 +104,6 @@ rafted_value::messages! {
 pub(crate) struct OutboxFull;
 
 impl OutboxEpoch {
-    /// A lower bound of all epochs.
-    pub(crate) const FIRST: Self = Self { log_time: 0, index: 0 };
-    /// An upper bound of all epochs.
-    pub(crate) const LAST: Self = Self { log_time: u64::MAX, index: u64::MAX };
-
     fn of(context: &Context<'_>) -> Self {
         Self { log_time: context.log_time().as_millis(), index: context.index() }
     }

@@ -14,7 +14,8 @@
 
 use std::sync::Arc;
 
-use raft_kv::{Collection, MAX_ROW_BYTES, Rows};
+use raft_kv::limits::MAX_ROW_BYTES;
+use raft_kv::{Collection, Rows};
 use rafted_value::Context;
 
 use super::feed::{
@@ -80,7 +81,7 @@ impl StoredFeed {
             self.weight += weight(bytes);
         }
         self.newest.records.shrink_to_fit();
-        let needs_batches = self.newest.bytes() > BATCH_BYTES && Rules::of(context).has_rows;
+        let needs_batches = self.newest.bytes() > BATCH_BYTES && Rules::of(context).batches_messages;
         if !needs_batches && !self.is_too_large() {
             return None;
         }

@@ -9,7 +9,6 @@ use dist_agent_api::bodies::{AgentRow, DeadLetters, Dropped, EffectRow, Effects,
 use dist_agent_api::{Code, Role};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
-use dist_agent_core::forms::LOSSLESS_FORMS;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::command::Command;
@@ -153,7 +152,6 @@ async fn repair(
         return Err(ApiError::invalid(message));
     }
     let (agents, deadline) = (&serving.agents, rafted_value::deadline_in(options.timeout()));
-    agents.nodes().require_forms(LOSSLESS_FORMS, "changing a single effect", options.timeout()).await?;
     let command = |incarnation| Command::Repair { incarnation, repair, id: Some(id.clone()) };
     match agents.change_outbox(&agent, command, (options.idempotency, &format!("{done} {id}")), deadline).await? {
         AgentReply::Buried { buried, .. } if buried.letters == 0 => {

@@ -25,7 +25,6 @@ pub(super) struct Grant {
     pub(super) queries: Vec<String>,
     #[serde(default)]
     pub(super) listen: bool,
-    /// Earlier releases refuse a token with this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) watch: bool,
 }

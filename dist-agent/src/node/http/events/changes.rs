@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use dist_agent_api::bodies::EventBody;
 use dist_agent_api::rfc3339;
-use raft_fleet::{GroupInfo, NodeInfo, NodeState};
+use raft_fleet::info::{GroupInfo, NodeInfo, NodeState};
 use raft_kv::{KeyHash, KnownShards};
 use serde::Serialize;
 
@@ -229,7 +229,7 @@ fn owner(known: &KnownShards, hash: KeyHash) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use raft_fleet::DrainProgress;
+    use raft_fleet::info::DrainProgress;
     use raft_fleet::rafted_value::LogTime;
     use raft_kv::HashRange;
     use serde_json::json;

@@ -10,7 +10,7 @@ use batched_comm::Identity;
 use batched_comm::test_net::{Link, TestNet};
 use dist_agent_core::agents::Agents;
 use dist_agent_core::agents::keys::KeysError;
-use dist_agent_core::blob::{Blob, BlobCommand};
+use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::backup::Block;
 use futures_util::future::join_all;
 use hyper::service::Service as _;
@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::*;
+use crate::node::http::state::Serving;
 use crate::node::http::{Admission, SharedState, router};
 use crate::node::json::codec::Codecs;
 
@@ -61,7 +62,7 @@ impl Node {
 }
 
 /// Starts three nodes with the keyspace `demo`.
-async fn cluster(is_upgraded: bool) -> Vec<Node> {
+async fn cluster() -> Vec<Node> {
     let (net, authority) = (TestNet::new(1), Identity::in_memory_ca().unwrap());
     let delay = |millis| Link::with_delay(Duration::from_millis(millis)..Duration::from_millis(millis));
     net.set_default_link(delay(2));
@@ -70,9 +71,9 @@ async fn cluster(is_upgraded: bool) -> Vec<Node> {
         let (name, net) = (format!("n{}", at + 1), net.clone());
         let builder = Agents::builder(&name).listen(address).identity(authority.issue(&name).unwrap());
         let builder = addresses.into_iter().fold(builder, |builder, member| builder.initial_member(member));
-        let builder = builder.keyspace_types(KeyedTypes::new().with::<Blob>()).fleet_settings(move |fleet| {
-            Ok(if is_upgraded { fleet.as_if_upgraded() } else { fleet }.in_test_net(&net))
-        });
+        let builder = builder
+            .keyspace_types(KeyedTypes::new().with::<Blob>())
+            .fleet_settings(move |fleet| Ok(fleet.in_test_net(&net)));
         builder.start()
     };
     let node = |agents: Agents| {
@@ -105,46 +106,8 @@ fn a_lifetime_is_between_a_second_and_ten_years() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn an_expiry_is_refused_before_the_release_and_works_right_after_it() {
-    let nodes = cluster(true).await;
-    let (first, began) = (&nodes[0], Instant::now());
-    let (status, body) = first.put("a", Some("3000")).await;
-    assert!(status == 409 && body.contains("upgrade_pending") && body.contains("`ctl upgrade release`"), "{body}");
-    assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
-    let block = first.block(2, TIMEOUT);
-    assert_eq!(first.send("POST", "/v1/restore", None, block.clone()).await.0, 409);
-    let (_, checked) = first.send("POST", "/v1/restore?check=true", None, block).await;
-    assert!(checked.contains("2 keys of demo: ") && checked.contains("\"restored\":0"), "{checked}");
-
-    // Before the upgrade is released (made final), shards must already be able to split without losing keys.
-    assert_eq!(first.put("plain", None).await.0, 204);
-    first.serving.kv.set_policy("demo", Policy::new().with_shards(4..=4).unwrap()).await.unwrap();
-    let splitting = async {
-        while !first.serving.kv.keyspace_info("demo").await.is_ok_and(|demo| (demo.shards, demo.moves) == (4, 0)) {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, splitting).await.unwrap();
-
-    // Make each node cache the old version of the data formats. The writes after the release must succeed although this
-    // cache is outdated.
-    nodes.iter().for_each(|node| drop(node.serving.agents.nodes().published()));
-    first.serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    let keys: Vec<String> = (0..12).map(|number| format!("k{number}")).collect();
-    let writes = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| node.put(key, Some("3000")));
-    for (status, body) in join_all(writes).await {
-        assert_eq!(status, 204, "{body}");
-    }
-    assert!(first.has("plain").await);
-    stop(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn shards_without_writes_accept_an_expiry_while_a_node_is_down_after_the_release() {
-    let mut nodes = cluster(true).await;
-    nodes[0].serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    sleep(Duration::from_secs(3)).await;
+async fn shards_without_writes_accept_an_expiry_while_a_node_is_down() {
+    let mut nodes = cluster().await;
     stop(nodes.split_off(2)).await;
     for number in 0..6 {
         let (status, body) = nodes[0].put(&format!("k{number}"), Some("3000")).await;
@@ -157,7 +120,7 @@ async fn shards_without_writes_accept_an_expiry_while_a_node_is_down_after_the_r
 #[ignore = "long"]
 async fn thousands_of_keys_expire_together_on_all_replicas_while_other_writes_continue() {
     const KEYS: usize = 2_500;
-    let nodes = cluster(false).await;
+    let nodes = cluster().await;
     assert_eq!(nodes[2].put("first", Some("1000")).await.0, 204, "a new cluster accepts an expiry immediately");
     assert_eq!((nodes[0].put("kept", Some("1000")).await.0, nodes[1].put("kept", None).await.0), (204, 204));
     let lifetime = Duration::from_secs(5);
@@ -184,7 +147,7 @@ async fn thousands_of_keys_expire_together_on_all_replicas_while_other_writes_co
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_key_is_missing_for_all_requests_before_it_is_deleted() {
-    let nodes = cluster(false).await;
+    let nodes = cluster().await;
     let (node, lifetime) = (&nodes[0], Duration::from_secs(3));
     let (keys, keyspace) = (node.serving.agents.keys("demo").unwrap(), node.serving.kv.keyspace::<Blob>("demo"));
     keys.put("kept", "x").expires_in(TIMEOUT).await.unwrap();
@@ -220,31 +183,12 @@ async fn an_expired_key_is_missing_for_all_requests_before_it_is_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn an_old_read_judges_the_expiry_by_the_time_of_its_data() {
-    let mut nodes = cluster(false).await;
+    let mut nodes = cluster().await;
     let keys = nodes[0].serving.agents.keys("demo").unwrap().with_max_age(TIMEOUT);
     keys.put("lock", "x").expires_in(Duration::from_secs(5)).await.unwrap();
     assert!(keys.get("lock").await.unwrap().is_some());
     stop(nodes.split_off(1)).await;
     sleep(Duration::from_secs(6)).await;
     assert!(keys.get("lock").await.unwrap().is_some(), "the other nodes may have renewed the key");
-    stop(nodes).await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "long"]
-async fn an_idempotency_key_is_kept_for_more_than_a_day_only_after_the_release() {
-    let nodes = cluster(true).await;
-    let delete = async |path: &str, millis: u64| {
-        let request = Request::delete(path).header("host", "localhost").header("idempotency-key", millis);
-        let request = request.header("idempotency-keep-ms", millis).body(Body::empty()).unwrap();
-        let response = TowerToHyperService::new(nodes[0].router.clone()).call(request).await.unwrap();
-        String::from_utf8_lossy(&to_bytes(response.into_body(), usize::MAX).await.unwrap()).into_owned()
-    };
-    assert_eq!(delete("/v1/kv/demo/a", 86_400_000).await, "");
-    assert!(delete("/v1/kv/demo/a", 86_400_001).await.contains("upgrade_pending"));
-    let direct = nodes[0].serving.kv.keyspace::<Blob>("demo").command("a", BlobCommand::Delete).idempotency_key("k", 0);
-    assert!(direct.keep_for(raft_kv::limits::MAX_KEPT_FOR).await.is_err_and(|error| !error.is_unknown()));
-    nodes[0].serving.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    assert_eq!(delete("/v1/kv/demo/a", 86_400_001).await, "");
     stop(nodes).await;
 }

@@ -1,13 +1,14 @@
 //! Finds the replicas on reachable nodes on which their groups cannot rely. It uses the same survey as
 //! `/v1/redundancy`. A survey asks all nodes, so only one node repeats it: the reachable one with the lowest name.
-//! During an upgrade, the nodes with the newest program come first, because earlier releases run no surveys.
+//! During an upgrade, the nodes with the newest program come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dist_agent_api::bodies::{Problem, Severity};
 use parking_lot::Mutex;
-use raft_fleet::{Fleet, GroupReplicas, ReplicaProblem};
+use raft_fleet::Fleet;
+use raft_fleet::disaster_recovery::{GroupReplicas, ReplicaProblem};
 use tokio::time::Instant;
 
 use super::wall_time;

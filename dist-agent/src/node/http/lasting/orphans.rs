@@ -10,7 +10,7 @@ use dist_agent_core::agents::listing::first_agents;
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::id::AgentId;
 use parking_lot::Mutex;
-use raft_fleet::NodeState;
+use raft_fleet::info::NodeState;
 use tokio::time::{Instant, sleep};
 
 use super::surveyed_nodes;

@@ -3,7 +3,7 @@
 use dist_agent_api::bodies::{Problem, Severity};
 use dist_agent_backup::serving::drilling;
 use dist_agent_core::quotas::state::{Restores, UnfinishedRestore};
-use raft_fleet::NodeInfo;
+use raft_fleet::info::NodeInfo;
 use rafted_value::LogTime;
 
 use crate::node::http::problems::BuildProblem as _;

@@ -3,7 +3,7 @@
 use dist_agent_app::health::Problem as AppProblem;
 use dist_agent_app::pool::Pool;
 use dist_agent_core::agents::app_classes::{ASIDE_ATTRIBUTE, CLASSES_ATTRIBUTE, listed};
-use raft_fleet::{NodeInfo, NodeState};
+use raft_fleet::info::{NodeInfo, NodeState};
 
 use super::{BuildProblem as _, Problem, Serving, Severity, named};
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use dist_agent_api::bodies::{Problem, Severity};
-use raft_fleet::{DamagedReplica, Fleet};
+use raft_fleet::Fleet;
+use raft_fleet::info::DamagedReplica;
 
 use super::BuildProblem;
 

@@ -669,20 +669,6 @@ fn memory_does_not_grow_with_registrations_that_have_ended() {
 }
 
 #[test]
-fn the_copy_one_call_of_earlier_program_versions_is_accepted() {
-    let mut nodes = Cluster::new(2);
-    let [registrar, copy, _] = nodes.nodes_of("a");
-    let run = Run { token: 1, host: id_of(registrar) };
-    let (slot, names) = (Slot::of("a"), vec![("a".into(), Some(Record { origin: run, run, args: None }))]);
-    let history = Default::default();
-    let all = Changes { part: 0, has_more: false, slot, revision: 0, since: None, version: 1, history, names };
-    let (ticket, from, call) = (1, id_of(registrar), Call::CopyOne(all));
-    let effects = nodes.directories[copy].step(nodes.now, Event::Called { ticket, from, call });
-    assert_eq!(effects, [Effect::Reply { ticket, answer: Answer::CopiedOne(Some(1)) }]);
-    assert_eq!(nodes.directories[copy].known_run("a"), Some(run));
-}
-
-#[test]
 #[ignore = "long"]
 fn names_survive_a_crash_even_if_they_do_not_fit_into_one_message() {
     let mut nodes = Cluster::new(2);

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use fleet_workers::{Nodes, RegistryBuilder, RegistryError};
+use fleet_workers::Nodes;
+use fleet_workers::errors::RegistryError;
+use fleet_workers::requests::RegistryBuilder;
 
 use super::meter::{HANGS, Meter, ToMeter, ask, elsewhere, end, take};
 use super::*;

@@ -1,6 +1,7 @@
 //! Tests of partitions in a registry with the option `majority_wins`, and of the events that the registry logs.
 
-use fleet_workers::{MemoryStateStore, RegistryBuilder};
+use fleet_workers::MemoryStateStore;
+use fleet_workers::requests::RegistryBuilder;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::{NoSubscriber, set_default};
 use tracing::{Dispatch, Event, Metadata, Subscriber};

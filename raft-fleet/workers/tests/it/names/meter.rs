@@ -1,6 +1,6 @@
 //! `Meter` is a named worker for tests. It logs when it runs and ends, and saves its state on request.
 
-use fleet_workers::RegistryBuilder;
+use fleet_workers::requests::RegistryBuilder;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests of pauses that outlast the lease of a consistent registry. A jump of the virtual clock simulates the pause.
 //! Tasks that were ready before the jump run before the registry's timers fire, which is the worst order.
 
-use fleet_workers::RegistryBuilder;
+use fleet_workers::requests::RegistryBuilder;
 use tokio::time::advance;
 
 use super::meter::{ToMeter, ask, elsewhere, end};

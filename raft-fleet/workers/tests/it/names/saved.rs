@@ -1,6 +1,7 @@
 //! Tests that a worker's state survives a crash or a name conflict.
 
-use fleet_workers::{MemoryStateStore, Saved, StateStore};
+use fleet_workers::MemoryStateStore;
+use fleet_workers::saving::{Saved, StateStore};
 
 use super::meter::{HANGS, ToMeter, ask, elsewhere, end, take};
 use super::*;

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fleet_workers::When::OnFailure;
-use fleet_workers::{Failure, Group, MovableWorker, Registry, UndeliveredMessages, Workers};
+use fleet_workers::monitoring::UndeliveredMessages;
+use fleet_workers::{Failure, Group, MovableWorker, Registry, Workers};
 use raft_fleet::Fleet;
 use raft_fleet::batched_comm::Identity;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

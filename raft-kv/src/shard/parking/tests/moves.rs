@@ -16,8 +16,8 @@ fn set(shard: &mut Shard<Item>, number: usize, bytes: usize) {
     shard.command(ShardCommand::Run(Run { key, command, once: None, precondition: Precondition::None }));
 }
 
-fn in_forms(forms: u32) -> Context<'static> {
-    Context::new(LogTime::default(), 1, None).with_version(Shard::<Item>::version_in(forms))
+fn context() -> Context<'static> {
+    Context::new(LogTime::default(), 1, None)
 }
 
 /// Returns a shard with parked keys of these sizes.
@@ -25,18 +25,18 @@ fn parked(sizes: impl IntoIterator<Item = usize>) -> Shard<Item> {
     let mut shard = Shard::<Item>::default();
     step(&mut shard, Step::Serve { id: ShardId { keyspace: 0, shard: 0 }, range: HashRange::ALL });
     sizes.into_iter().enumerate().for_each(|(number, bytes)| set(&mut shard, number, bytes));
-    shard.tidy_table(&in_forms(5), u64::MAX);
+    shard.tidy_table(&context(), u64::MAX);
     shard
 }
 
 /// Copies the first round to a new shard.
-fn copy_all(source: &mut Shard<Item>, forms: u32) -> (Shard<Item>, Vec<Chunk>) {
+fn copy_all(source: &mut Shard<Item>) -> (Shard<Item>, Vec<Chunk>) {
     let (mut target, mut chunks, mut from) = (Shard::<Item>::default(), Vec::new(), Cursor::Start);
     step(&mut target, Step::Receive { id: ShardId { keyspace: 0, shard: 1 }, transfer: TRANSFER });
     step(source, Step::Send { transfer: TRANSFER });
     while from != Cursor::End {
         let query = ShardQuery::Export { workflow: 1, round: 0, chunk: chunks.len() as u32, from };
-        let ShardAnswer::Exported(chunk) = source.query_in(&in_forms(forms), query) else { panic!("no chunk") };
+        let ShardAnswer::Exported(chunk) = source.query_in(&context(), query) else { panic!("no chunk") };
         for _ in 0..2 {
             assert!(matches!(target.command(ShardCommand::Install(chunk.clone())), ShardReply::Taken(Ok(_))));
         }
@@ -50,7 +50,7 @@ fn copy_all(source: &mut Shard<Item>, forms: u32) -> (Shard<Item>, Vec<Chunk>) {
 #[test]
 fn parked_keys_arrive_as_the_same_rows_in_few_chunks() {
     let mut source = parked([2_000; 10].into_iter().chain([5; 2_100]));
-    let (target, chunks) = copy_all(&mut source, 5);
+    let (target, chunks) = copy_all(&mut source);
     assert_eq!(Vec::from_iter(chunks.iter().map(Chunk::is_block)), [true, true, false]);
     assert!(target.table() == source.table() && target.incoming.cells().count() == 0);
 }
@@ -59,7 +59,7 @@ fn parked_keys_arrive_as_the_same_rows_in_few_chunks() {
 fn woken_keys_and_keys_that_need_fragments_arrive_in_cells() {
     let mut source = parked([600 << 10].into_iter().chain([5; 20]));
     set(&mut source, 1, 9);
-    let (target, _) = copy_all(&mut source, 5);
+    let (target, _) = copy_all(&mut source);
     let cells = target.incoming.cells();
     assert_eq!(["0", "1"].map(|key| cells.record_of(key).unwrap().value.bytes.len()), [600 << 10, 9]);
     assert_eq!(cells.parked.keys, 19);
@@ -67,7 +67,7 @@ fn woken_keys_and_keys_that_need_fragments_arrive_in_cells() {
 
 #[test]
 fn the_chunks_of_a_frozen_range_do_not_wait_behind_slow_queries() {
-    let (mut source, context) = (parked([5, 5]), in_forms(5));
+    let (mut source, context) = (parked([5, 5]), context());
     let export = |round: u32| ShardQuery::<()>::Export { workflow: 1, round, chunk: round, from: Cursor::Start };
     step(&mut source, Step::Send { transfer: TRANSFER });
     let Ok(read) = source.table_query(&context, export(0)) else { panic!("the first round blocks commands") };
@@ -75,16 +75,6 @@ fn the_chunks_of_a_frozen_range_do_not_wait_behind_slow_queries() {
     let round = step(&mut source, Step::Freeze { workflow: 1, finished: 0 }).round;
     assert!(source.table_query(&context, export(round)).is_err());
     assert!(matches!(source.query_in(&context, export(round)), ShardAnswer::Exported(_)));
-}
-
-#[test]
-fn blocks_are_written_only_after_the_upgrade() {
-    for (forms, is_block) in [(4, false), (5, true)] {
-        let chunk = copy_all(&mut parked([5]), forms).1.remove(0);
-        assert_eq!(chunk.is_block(), is_block);
-        let older = Shard::<Item>::downgrade_command(Shard::<Item>::version_in(4), &ShardCommand::Install(chunk));
-        assert_eq!(older.is_none(), is_block);
-    }
 }
 
 #[test]

@@ -61,5 +61,5 @@ async fn repeat(counter: &AgentHandle<Counter>, order: u64) -> Result<()> {
 fn request(counter: &AgentHandle<Counter>, order: u64) -> Result<AgentCommandRequest<Counter>> {
     // The idempotency key of each odd-numbered order is padded to 200 characters.
     let key = if order.is_multiple_of(2) { format!("order-{order}") } else { format!("order-{order:0194}") };
-    Ok(counter.command(CounterCommand::Add(1)).idempotency(key.parse::<IdempotencyKey>()?).timeout(TIMEOUT))
+    Ok(counter.command(CounterCommand::Add(1)).run_once(key.parse::<IdempotencyKey>()?).timeout(TIMEOUT))
 }

@@ -4,8 +4,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
+use dist_agent::modules::Json;
 use dist_agent::modules::{Counter, CounterCommand, Topic, TopicCommand};
-use dist_agent::{Agent, AgentId, Agents, Json, Listener, Outcome, Received};
+use dist_agent::{Agent, AgentId, Agents, Listener, Outcome, Received};
 
 use super::{QUOTA, TIMEOUT, key};
 use crate::protocols::listeners::Topics;

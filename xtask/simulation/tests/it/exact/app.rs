@@ -10,11 +10,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent::IdempotencyKey;
 use dist_agent::agent::indexes::Index;
 use dist_agent::agent::module::Module as _;
 use dist_agent::agents::finding::Selection;
 use dist_agent::state_machine::registry::Registry;
-use dist_agent::{AgentError, AgentId, Agents, AgentsConfig, IdempotencyKey};
+use dist_agent::{AgentError, AgentId, Agents, AgentsConfig};
 use dist_agent_app::module::{AppModule, RustModules, modules};
 use dist_agent_app::pool::Pool;
 use dist_agent_app::tasks;
@@ -97,7 +98,7 @@ pub async fn send(agents: Agents, id: AgentId, command: Value, serial: u64) -> R
     let module = agents.registry().module(id.module()).unwrap();
     let encoded = module.versioned_command(command.to_string().as_bytes());
     // A node with a newer release may know the method.
-    let (_, command) = encoded.map_err(|error| AgentError::NotHappened { reason: error.to_string() })?;
+    let (_, command) = encoded.map_err(|error| AgentError::not_happened(error.to_string()))?;
     let reply = agents.command_bytes(&id, command, Some(key(serial)), TIMEOUT).await?;
     Ok(serde_json::from_slice(&reply).unwrap())
 }

@@ -7,9 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent::IdempotencyKey;
 use dist_agent::state_machine::registry::Registry;
 use dist_agent::stored::message::AgentCell;
-use dist_agent::{Agent, AgentId, Agents, Delivery, Effect, IdempotencyKey, LogTime};
+use dist_agent::{Agent, AgentId, Agents, Delivery, Effect, LogTime};
 use dist_agent::{NotDelivered, Outcome, messages};
 use parking_lot::Mutex;
 use raft_kv::{KeyHash, Shard};
@@ -168,12 +169,11 @@ impl<'a> Backlogs<'a> {
         Self { requests: Requests { cluster, random }, items: &tray.0, id, serial: 0, secret: FIRST_SECRET }
     }
 
-    /// Former programs cannot read a backlog, so a long lane must stay in its cell.
     pub async fn during_held_upgrade(&mut self) {
         self.print(SHORT).await;
-        assert_eq!(self.requests.outbox(&self.id).await, (SHORT.0 as usize, 0));
-        assert!(!self.has_backlog(), "a backlog was stored during a held upgrade");
-        self.requests.cluster.reach("a long lane in a held upgrade");
+        if self.has_backlog() {
+            self.requests.cluster.reach("a backlog in a held upgrade");
+        }
     }
 
     /// Takes each step once, in a random order, and leaves a backlog. Returns the erased secrets.
@@ -319,7 +319,7 @@ impl<'a> Backlogs<'a> {
         let request = |agents: Agents| {
             let printer = agents.agent::<Printer>(self.id.quota(), self.id.key()).unwrap();
             let (command, key) = (command.clone(), key.clone());
-            async move { printer.command(command).idempotency(key).await }
+            async move { printer.command(command).run_once(key).await }
         };
         self.requests.retried("a command for the printer", request).await;
         self.requests.cluster.note(format!("{} {command:?}", self.id.key()));

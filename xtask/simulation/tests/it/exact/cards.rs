@@ -1,12 +1,14 @@
 //! The workload for searches during moves, for failed timers, and for an upgrade. A *card* is a small indexed agent
-//! with one fixed label and one that changes. It is written on the trait, so it runs in all data formats.
+//! with one fixed label and one that changes.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use dist_agent::IdempotencyKey;
 use dist_agent::agent::indexes::{Index, IndexValues, MAX_INDEX_VALUE_BYTES};
 use dist_agent::generated::{IndexValue as _, add_values, show_state};
 use dist_agent::state_machine::registry::Registry;
-use dist_agent::{Agent, AgentError, AgentId, Agents, Effect, IdempotencyKey, OnTick, Outcome, messages};
+use dist_agent::{Agent, AgentError, AgentId, Agents, Effect, OnTick, Outcome, messages};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use testkit::Random;
@@ -46,8 +48,46 @@ messages! {
     }
 }
 
+/// Whether a node that starts gets the program without the index. Each run has its own process.
+static LACKS_INDEX: AtomicBool = AtomicBool::new(false);
+
+/// The card of the program before an upgrade, which has no index.
+mod former {
+    use super::{Agent, AgentId, Command, Label, Outcome, messages};
+
+    messages! {
+        pub struct Card { fixed: Option<String>, text: String }
+    }
+
+    impl Agent for Card {
+        const MODULE: &'static str = super::Card::MODULE;
+        type Command = Command;
+        type Reply = ();
+        type Query = ();
+        type Answer = Vec<Label>;
+
+        fn handle_command(id: &AgentId, _: Option<&Self>, command: Command) -> Outcome<Self, ()> {
+            let Command::Write { text, .. } = command else { unreachable!("only the new program jams cards") };
+            Outcome::set(Self { fixed: super::fixed_label(id), text }, ())
+        }
+
+        fn handle_query(&self, _: &AgentId, (): ()) -> Vec<Label> {
+            super::Card { fixed: self.fixed.clone(), text: self.text.clone() }.labels()
+        }
+    }
+}
+
 impl Card {
+    /// Makes the cluster begin without the index, which [`Cards::create`] then adds.
+    pub fn begin_without_index() {
+        LACKS_INDEX.store(true, Relaxed);
+    }
+
     pub fn register(registry: &mut Registry) {
+        if LACKS_INDEX.load(Relaxed) { registry.register::<former::Card>().unwrap() } else { Self::add_to(registry) }
+    }
+
+    fn add_to(registry: &mut Registry) {
         registry.register::<Self>().unwrap();
         registry.add_view(Self::MODULE, show_state::<Self>);
     }
@@ -68,7 +108,7 @@ impl Agent for Card {
         let timer = OnTick::Timeout { ticks: 1 };
         match command {
             Command::Write { text, sets_timer } => {
-                let card = Self { fixed: id.key().chars().next_back().map(String::from), text };
+                let card = Self { fixed: fixed_label(id), text };
                 Outcome::set(card, ()).on_tick(if sets_timer { timer } else { OnTick::None })
             }
             Command::Jam => {
@@ -111,6 +151,10 @@ impl Agent for Missing {
     fn handle_query(&self, _: &AgentId, (): ()) {}
 }
 
+fn fixed_label(id: &AgentId) -> Option<String> {
+    id.key().chars().next_back().map(String::from)
+}
+
 fn stuck_effect() -> Effect {
     Effect::command::<Missing>("default", "any", &())
 }
@@ -127,11 +171,11 @@ pub struct Cards<'a> {
 }
 
 impl<'a> Cards<'a> {
-    /// Creates the cards. If the plan has an upgrade, that happens before its release, so a backfill must index them.
-    /// `while_held` then runs before the release, too.
+    /// Creates the cards. If the plan has an upgrade, that happens before they have an index, so a backfill must index
+    /// them. `while_held` then runs before the release, too.
     pub async fn create(cluster: &'a Cluster<'a>, mut random: Random, while_held: impl Future<Output = ()>) -> Self {
         let mut registry = Registry::new();
-        Card::register(&mut registry);
+        Card::add_to(&mut registry);
         let read: ReadAll = |agents| read_all(agents).boxed();
         let [mut fixed, changing] =
             [FIXED, CHANGING].map(|at| Section::of::<Card>(at, read, registry.module(Card::MODULE)));
@@ -173,12 +217,14 @@ impl<'a> Cards<'a> {
         join_all(Vec::from_iter(searches)).await;
     }
 
-    /// The end of the hold, the release and the backfill overlap with a round of faults.
+    /// Adds the index. The end of the hold, the release and the backfill overlap with a round of faults.
     async fn release_upgrade(&self, mut requests: Requests<'_>) {
         let (cluster, mut random) = (self.cluster, Random(requests.random.number()));
-        let refusal = cluster.clients[0].count_page(&self.fixed.selection).await.unwrap_err();
-        assert!(refusal.to_string().contains("needs the data formats"), "{refusal}");
         cluster.calm_since.set(None);
+        LACKS_INDEX.store(false, Relaxed);
+        for node in 0..cluster.world.count() {
+            cluster.faults.restart(node, &mut random, cluster).await;
+        }
         let faults = cluster.faults.round(&[Fault::Blackout, Fault::Partition, Fault::Pause], &mut random, cluster);
         let release = async {
             sleep(requests.random.ms(0..1_000)).await;
@@ -190,7 +236,6 @@ impl<'a> Cards<'a> {
         };
         tokio::join!(faults, release);
         cluster.calm_since.set(Some(tokio::time::Instant::now()));
-        // The other workloads need the new formats on all nodes.
         cluster.calm().await;
     }
 
@@ -258,7 +303,7 @@ async fn send(requests: &mut Requests<'_>, id: &AgentId, serial: u64, command: C
         let (card, command) = (agents.agent::<Card>(id.quota(), id.key()).unwrap(), command.clone());
         let key: IdempotencyKey = format!("cards:{serial}").parse().unwrap();
         async move {
-            match card.command(command).idempotency(key).await {
+            match card.command(command).run_once(key).await {
                 Err(AgentError::AgentFailed { reason }) if reason.contains("by_label") => Ok(false),
                 result => result.map(|()| true),
             }
@@ -297,5 +342,5 @@ async fn on_node<F: Future<Output = Result<(), AgentError>> + Send + 'static>(
 }
 
 fn refused(error: raft_fleet::UpgradeRefused) -> AgentError {
-    AgentError::NotHappened { reason: error.to_string() }
+    AgentError::not_happened(error.to_string())
 }

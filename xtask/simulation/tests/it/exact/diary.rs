@@ -51,13 +51,9 @@ impl<'a> Diary<'a> {
         Self { requests, app, id, content, tasks: Vec::new(), serial: 0, secret: FIRST_SECRET }
     }
 
-    /// Former programs cannot read an app's agents, so none may be stored.
     pub async fn during_held_upgrade(&mut self) {
-        let (cluster, id) = (self.requests.cluster, self.id.clone());
-        let request = |agents| send(agents, id, json!({"note": {"value": "held"}}), 1);
-        let refusal = cluster.on_node(&mut self.requests.random, request).await.unwrap_err();
-        assert!(refusal.to_string().contains("needs the data formats"), "{refusal}");
-        cluster.reach("an app in a held upgrade");
+        self.write().await;
+        self.requests.cluster.reach("an app in a held upgrade");
     }
 
     /// Adds data of each kind, and starts a task.
@@ -230,7 +226,7 @@ fn sorted(values: &[Value]) -> Vec<String> {
 
 async fn relay(agents: Agents, id: AgentId, number: u64) -> Result<(), AgentError> {
     let request = agents.get::<Relay>("default", PARTNER).unwrap().pass(id.key().to_owned(), number);
-    request.idempotency(key(number)).await
+    request.run_once(key(number)).await
 }
 
 async fn await_message(agents: Agents, id: AgentId, expected: String) -> Result<(), AgentError> {
@@ -240,7 +236,7 @@ async fn await_message(agents: Agents, id: AgentId, expected: String) -> Result<
             return Ok(());
         }
     }
-    Err(AgentError::NotHappened { reason: format!("the message {expected} is missing") })
+    Err(AgentError::not_happened(format!("the message {expected} is missing")))
 }
 
 async fn is_split(agents: Agents) -> Result<bool, AgentError> {

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use dist_agent::IdempotencyKey;
 use dist_agent::agents::history::Change;
 use dist_agent::stored::history::{Cause, Rewound};
-use dist_agent::{AgentError, AgentId, Agents, IdempotencyKey, LogTime};
+use dist_agent::{AgentError, AgentId, Agents, LogTime};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use testkit::Random;
@@ -396,7 +397,7 @@ impl Driver<'_> {
                     false => agents.rewind(&id, to, newest, true, TIMEOUT).await?,
                 };
                 match outcome {
-                    Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
+                    Rewound::Running => Err(AgentError::not_happened("the rewind is still running".into())),
                     outcome => Ok(outcome),
                 }
             }
@@ -464,7 +465,7 @@ impl Driver<'_> {
         agent.messages.end_era();
         let exists = agent.model.state().is_some();
         let request = |agents| {
-            let request = handle(&agents, &agent.id).end().idempotency(key.clone());
+            let request = handle(&agents, &agent.id).end().run_once(key.clone());
             async move {
                 match request.await {
                     Err(AgentError::AgentNotFound { .. }) if !exists => Ok(()),

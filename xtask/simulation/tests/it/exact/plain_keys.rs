@@ -3,6 +3,7 @@
 
 use dist_agent::Agents;
 use dist_agent::blob::{Blob, BlobCommand};
+use raft_kv::request::IdempotencyKey;
 use raft_kv::{KeyedValue as _, Policy};
 use testkit::Random;
 
@@ -64,7 +65,7 @@ async fn send(cluster: &Cluster<'_>, write: Write, random: &mut Random) {
     let request = move |agents: Agents| async move {
         let command = if write.is_put { BlobCommand::Put(Vec::new()) } else { BlobCommand::Delete };
         let request = agents.kv().unwrap().keyspace::<Blob>(KEYSPACE).command(&text(write.secret, 0, 0), command);
-        Ok(request.idempotency("web", write.serial, 0).timeout(TIMEOUT).await?)
+        Ok(request.run_once(IdempotencyKey::numbered("web", write.serial)).timeout(TIMEOUT).await?)
     };
     let attempt = async || cluster.on_node(random, request).await.map_err(explained);
     assert_eq!(PATIENT.until("a write of a plain key", attempt).await, write.existed, "{write:?}");

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use dist_agent::IdempotencyKey;
 use dist_agent::agents::history::Change;
 use dist_agent::stored::history::Rewound;
-use dist_agent::{AgentError, AgentHandle, AgentId, Agents, IdempotencyKey, LogTime};
+use dist_agent::{AgentError, AgentHandle, AgentId, Agents, LogTime};
 use testkit::Random;
 use testkit::faults::Nodes as _;
 
@@ -78,8 +79,8 @@ impl Requests<'_> {
             let (timeout, abandon_after) = (limit(), limit());
             let request = |agents| {
                 let request = handle(&agents, id).act(command.id, command.secret, command.action.clone());
-                let request = request.idempotency(key.clone()).timeout(timeout);
-                let abandoned = Err(AgentError::Unknown { reason: "the caller has gone away".into() });
+                let request = request.run_once(key.clone()).timeout(timeout);
+                let abandoned = Err(AgentError::unknown("the caller has gone away".into()));
                 async move { tokio::time::timeout(abandon_after, request).await.unwrap_or(abandoned) }
             };
             match self.cluster.anywhere(&mut self.random, request).await {
@@ -119,7 +120,7 @@ impl Requests<'_> {
             let id = id.clone();
             async move {
                 match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
-                    Rewound::Running => Err(AgentError::NotHappened { reason: "the rewind is still running".into() }),
+                    Rewound::Running => Err(AgentError::not_happened("the rewind is still running".into())),
                     outcome => Ok(outcome),
                 }
             }

@@ -20,18 +20,18 @@ pub fn run(run: &Run<'_>) -> Result<String> {
     while !run.is_over() {
         rounds += 1;
         let [kept, brief] = ["kept", "brief"].map(|name| format!("/v1/kv/{KEYSPACE}/{rounds}-{name}"));
-        run.once(expiring(&kept))?;
-        run.once(Request::put(&kept, b"stays"))?;
+        run.run_once(expiring(&kept))?;
+        run.run_once(Request::put(&kept, b"stays"))?;
 
         let sent = Instant::now();
-        run.once(expiring(&brief))?;
+        run.run_once(expiring(&brief))?;
         run.wait_until(&format!("{brief} expires"), || Ok(run.read_key(&brief)?.is_none()))?;
         let lived = sent.elapsed();
         ensure!(lived + TOLERANCE >= LIFETIME, "{brief} should live for {LIFETIME:?}, but was gone after {lived:?}");
         longest = longest.max(lived);
 
         ensure!(run.read_key(&kept)?.is_some(), "{kept} is gone, although a later write had cancelled its expiry");
-        run.once(Request::delete(&kept))?;
+        run.run_once(Request::delete(&kept))?;
     }
     Ok(format!("{rounds} keys lived for at least {LIFETIME:?}, and at most {longest:.1?}"))
 }

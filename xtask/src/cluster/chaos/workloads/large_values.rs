@@ -35,8 +35,7 @@ pub fn run(run: &Run<'_>) -> Result<String> {
 }
 
 fn write(run: &Run<'_>, number: u64) -> Result<()> {
-    // Use an idempotency key of the form `CLIENT:SERIAL`, because a node with an old executable accepts no other form.
-    run.send(&Request::put(path(number), &value(number)).once(format!("large:{number}"))).map(drop)
+    run.send(&Request::put(path(number), &value(number)).run_once(format!("large:{number}"))).map(drop)
 }
 
 /// Checks that the value from `write(run, number)` is still stored.

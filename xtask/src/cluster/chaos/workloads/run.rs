@@ -39,7 +39,7 @@ pub struct Run<'a> {
     pub kills_of_all: AtomicU64,
     /// The URL paths of the agents whose replicas are compared at the end.
     pub replicated: Mutex<Vec<String>>,
-    /// The number of idempotency keys that `once` has used.
+    /// The number of idempotency keys that `run_once` has used.
     keys: AtomicU64,
 }
 
@@ -106,14 +106,14 @@ impl<'a> Run<'a> {
     }
 
     /// Like [`Self::send`], but adds a new idempotency key to the request.
-    pub fn once(&self, request: Request<'_>) -> Result<Vec<u8>> {
-        self.send(&request.once_short_lived(format!("workload/{}", self.keys.fetch_add(1, Ordering::Relaxed))))
+    pub fn run_once(&self, request: Request<'_>) -> Result<Vec<u8>> {
+        self.send(&request.run_once_short_lived(format!("workload/{}", self.keys.fetch_add(1, Ordering::Relaxed))))
     }
 
     /// Runs a command once, and returns its reply. `agent` is the agent's `MODULE/KEY`.
     pub fn command(&self, agent: &str, command: &Value) -> Result<Value> {
-        let body =
-            self.once(Request::post(format!("/v1/agents/{QUOTA}/{agent}/command"), command.to_string().as_bytes()))?;
+        let body = self
+            .run_once(Request::post(format!("/v1/agents/{QUOTA}/{agent}/command"), command.to_string().as_bytes()))?;
         Ok(serde_json::from_slice::<Value>(&body)?["reply"].take())
     }
 

@@ -44,7 +44,7 @@ pub fn watch_keys(run: &Run<'_>) -> Result<String> {
         for _ in 0..CHANGES_PER_ROUND {
             let key = format!("watched-{}", random.below(WATCHED_KEYS));
             let path = format!("/v1/kv/{KEYSPACE}/{key}");
-            run.once(if random.below(3) == 0 { Request::delete(&path) } else { Request::put(&path, b"value") })?;
+            run.run_once(if random.below(3) == 0 { Request::delete(&path) } else { Request::put(&path, b"value") })?;
             match run.read_key(&path)? {
                 Some(found) => stored.insert(key, found.etag().context("a key has no ETag")?),
                 None => stored.remove(&key),
@@ -102,8 +102,6 @@ pub fn watch_agent(run: &Run<'_>) -> Result<String> {
 pub fn listen(run: &Run<'_>) -> Result<String> {
     const TOPIC: &str = "topic/news";
     let mut stream = Stream::open(run, format!("/v1/agents/{QUOTA}/{TOPIC}/listen?after=0"));
-    // After an upgrade, a shard may need a while before it stores messages for listeners. Until then, it refuses
-    // listeners.
     run.wait_until("listening begins", || Ok(stream.next()?.is_some_and(|event| event.name == "ready")))?;
     let (mut published, mut seen) = (0, 0);
     while !run.is_over() {

@@ -84,7 +84,7 @@ fn pay(run: &Run<'_>, client: u64) -> Result<(u64, Money)> {
         let (from, to) = match random.below(20) {
             0 => {
                 command(run, FICKLE, &json!(if random.below(2) == 0 { "close" } else { "reopen" }))?;
-                run.once(Request::post(format!("{}/dead_letters", path(&from)), b""))?;
+                run.run_once(Request::post(format!("{}/dead_letters", path(&from)), b""))?;
                 continue;
             }
             1..=3 => (from, FICKLE.to_owned()),

@@ -83,7 +83,7 @@ impl Service {
     pub fn command(&self, agent: &str, command: Value) -> Result<Value> {
         let (path, body) = (format!("/v1/agents/{QUOTA}/{agent}/command"), command.to_string());
         let key = format!("year/{}", self.idempotency_keys.fetch_add(1, Ordering::Relaxed));
-        let answer = self.send(Request::post(path, body.as_bytes()).once_short_lived(key));
+        let answer = self.send(Request::post(path, body.as_bytes()).run_once_short_lived(key));
         Ok(answer.with_context(|| format!("{body:.60}"))?["reply"].take())
     }
 

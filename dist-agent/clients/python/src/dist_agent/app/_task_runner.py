@@ -12,7 +12,6 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
-from .._async import AsyncClient
 from .._core import Answer, Kind, Lost, Problem
 from .._errors import DistAgentError
 from ._losses import strictness
@@ -48,7 +47,7 @@ async def _serve(tasks: dict[str, Method], calls: int, results: int, strict_modu
     running: dict[int, tuple[_Attempt, asyncio.Task[None]]] = {}
 
     def start(number: int, head: dict[str, Any], arguments: bytes) -> None:
-        attempt = _Attempt(number, results, head.get("max_requests", 0))
+        attempt = _Attempt(number, results, head["max_requests"])
         # The task copies the current context.
         with strictness(AgentId.parse(head["agent"]).module in strict_modules):
             future = loop.create_task(attempt.run(tasks[head["task"]], head, arguments), name=head["task"])
@@ -75,7 +74,7 @@ class _Attempt:
     """The messages of one run of a task."""
 
     def __init__(self, number: int, results: int, max_requests: int) -> None:
-        self._number, self._results, self._max_requests = number, results, max_requests
+        self._number, self._results = number, results
         self._is_closed = False
         # Only a reply frees the turn, even if its request was cancelled. So no request gets the reply to another one.
         self._turn = asyncio.Lock()
@@ -86,7 +85,7 @@ class _Attempt:
         self._last_request = 0
 
     async def run(self, method: Method, head: dict[str, Any], arguments: bytes) -> None:
-        task = Task(head["id"], AgentId.parse(head["agent"]), self._request, self._connect)
+        task = Task(head["id"], AgentId.parse(head["agent"]), self._request, lambda: TaskClient(self._exchange))
         sending = asyncio.create_task(task._stream.send_all())
         try:
             with Writing({}):
@@ -117,11 +116,6 @@ class _Attempt:
             self.receive({}, b"")
         for request in list(self._responses):
             self._respond(request, Lost(_ENDED, was_sent=True))
-
-    def _connect(self) -> AsyncClient:
-        if not self._max_requests:
-            raise RuntimeError("this node is too old for `task.cluster`: upgrade it, or create an `AsyncClient`")
-        return TaskClient(self._exchange)
 
     async def _exchange(self, head: Callable[[], dict[str, object]], body: bytes) -> Answer | Lost:
         await self._http_turns.acquire()

@@ -37,9 +37,8 @@ fn a_lane_has_one_turn_at_a_time_and_gets_another_for_an_effect_that_arrived_mea
     assert_eq!(begin(&mut schedule, now), []);
     schedule.end(lane.clone(), TurnEnd::Finished, now);
     assert_eq!(begin(&mut schedule, now).len(), 1);
-    assert!(schedule.has_agent(&"a".into()));
     schedule.end(lane, TurnEnd::Finished, now);
-    assert!(!schedule.has_agent(&"a".into()) && schedule.pools.is_empty() && schedule.next_due(now).is_none());
+    assert!(schedule.pools.is_empty() && schedule.next_due(now).is_none());
 }
 
 #[test]

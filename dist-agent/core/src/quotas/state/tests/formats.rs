@@ -1,11 +1,10 @@
 //! Tests that the stored bytes stay the same, and that earlier releases can read what they are sent.
 
-use rafted_value::{EncodedValue, Wire};
+use rafted_value::Wire;
 
 use super::byte_limits::put_all;
 use super::pages::{listing, nine_quotas, pages, send};
 use super::*;
-use crate::forms::UNPAGED_VERSION;
 
 rafted_value::messages! {
     enum EarlierQuery { Get { quota: String }, List { after: Option<String>, limit: u32 }, Pending { shards: Vec<Tenure> } }
@@ -36,26 +35,6 @@ fn the_messages_that_earlier_releases_know_keep_their_bytes() {
     assert_eq!(bytes(&QuotaGroupReply::Pending(pending())), bytes(&EarlierReply::Pending(pending())));
 }
 
-#[test]
-fn earlier_releases_mistake_no_new_message_for_one_that_they_know() {
-    for since in [None, Some(Box::new(Revision::of(1)))] {
-        assert!(decode::<EarlierQuery>(&bytes(&QuotaGroupQuery::Changes { since })).is_err());
-    }
-    assert!(decode::<EarlierQuery>(&bytes(&QuotaGroupQuery::GetSized { quota: QUOTA.into() })).is_err());
-    assert_eq!(QuotaGroup::downgrade_command(UNPAGED_VERSION, &put_all(None)), None);
-    assert_eq!(QuotaGroup::downgrade_command(UNPAGED_VERSION, &pages(&listing(1, 1, &[]), &[])[0]), None);
-}
-
-#[test]
-fn during_an_upgrade_the_initial_value_has_the_earlier_format() {
-    rafted_value::messages! {
-        struct Encoded { version: u32, pieces: Vec<Vec<u8>> }
-    }
-    let first = QuotaGroup::first();
-    let initial = EncodedValue::in_version(&first, QuotaGroup::version_in(3)).unwrap();
-    assert_eq!(bytes(&initial), bytes(&Encoded { version: 3, pieces: vec![bytes(&first)] }));
-}
-
 /// The file has five lines: a page, a byte limit, and the pieces of a snapshot that was taken after these commands.
 #[test]
 fn version_4_keeps_its_bytes() {
@@ -67,7 +46,7 @@ fn version_4_keeps_its_bytes() {
     let mut written = vec![bytes(&page), bytes(&put_all(Some(50)))];
     at(&mut group, 0, put_all(Some(50)));
     at(&mut group, 0, page.clone());
-    assert!(group.write_pieces_as(4, &mut PieceWriter::to_list(&mut written)).unwrap());
+    written.extend(pieces(&group).into_iter().take(3));
     let hex = |bytes: &Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
     let stored: Vec<_> = include_str!("version_4.txt").lines().collect();
     assert_eq!(written.iter().map(hex).collect::<Vec<_>>(), stored);

@@ -48,11 +48,13 @@ fn many_interrupted_restores_are_combined_and_keep_their_block() {
 
 #[test]
 fn restores_keep_their_bytes_and_stay_out_of_earlier_versions() {
-    let (mut group, mut pieces) = (QuotaGroup::first(), Vec::new());
+    let mut group = QuotaGroup::first();
     let command = QuotaGroupCommand::Restore(Box::new(begin("a backup", true, true)));
     assert_eq!([3, 4].map(|version| QuotaGroup::downgrade_command(version, &command)), [None, None]);
     assert!(QuotaGroup::downgrade_command(4, &super::byte_limits::put_all(None)).is_some());
     at(&mut group, 7, command);
-    assert!(group.write_pieces_as(5, &mut PieceWriter::to_list(&mut pieces)).unwrap());
-    assert_eq!(pieces[3], b"a backup\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\xe8\xff\xff\xff\x01\0\0\0\x01\0\0\0\0\0\0\0");
+    assert_eq!(
+        pieces(&group)[3],
+        b"a backup\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\xe8\xff\xff\xff\x01\0\0\0\x01\0\0\0\0\0\0\0"
+    );
 }

@@ -47,12 +47,6 @@ fn write_command(command: &QuotaGroupCommand) -> Vec<u8> {
     QuotaGroup::downgrade_command(5, command).unwrap_or_else(|| encode(command).unwrap().to_vec())
 }
 
-fn write(group: &QuotaGroup, version: u32) -> Vec<Vec<u8>> {
-    let mut pieces = Vec::new();
-    assert!(group.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap());
-    pieces
-}
-
 fn read(kind: &str, version: u32) -> QuotaGroup {
     QuotaGroup::read_pieces(version, &mut PieceReader::of_list(&mut stored(kind).into_iter())).unwrap()
 }
@@ -79,14 +73,14 @@ fn a_snapshot_has_an_unfinished_restore_and_a_schedule() {
         failed_removals: 2,
     };
     assert_eq!(group.backups, Backups { last: Some(backup()), schedules: vec![schedule] });
-    assert_eq!(write(&replayed(), 5), stored("snapshot"));
+    assert_eq!(pieces(&replayed()), stored("snapshot"));
 }
 
-/// A new cluster writes its first snapshot in the oldest version.
+/// New clusters of this release wrote their first snapshot in the oldest version.
 #[test]
 fn a_first_snapshot_awaits_a_restore() {
     let group = read("awaiting", 3);
     assert_eq!(group.restores(), Restores { is_awaited: true, unfinished: Vec::new(), steps: 0 });
     assert_eq!(group.names(None, 9), [DEFAULT_QUOTA]);
-    assert_eq!(write(&QuotaGroup::awaiting_restore(), 3), stored("awaiting"));
+    assert_eq!(pieces(&QuotaGroup::awaiting_restore())[..1], stored("awaiting"));
 }

@@ -195,7 +195,8 @@ fn backlogs_begin_with_forms_5() {
     for (forms, count, has_backlog) in [(4, 200, false), (5, 1, true), (4, 1, true)] {
         world.forms = forms;
         assert!(print(world, KEY, "a", count));
-        assert_eq!(world.cell(KEY).unwrap().oldest_forms() == 5, has_backlog);
+        let outbox = world.cell(KEY).unwrap().outbox.clone().unwrap();
+        assert_eq!(outbox.kinds().any(|kind| kind.is_backlog()), has_backlog);
     }
     assert_eq!(drain(world, KEY, "a").0, Vec::from_iter(0..202));
 }

@@ -69,7 +69,7 @@ struct Tail {
 }
 
 /// Whether deliveries can go to backlogs. Once they have, that also holds for commands in older formats.
-pub(crate) fn uses_backlogs(context: &Context<'_>, outbox: Option<&Outbox>) -> bool {
+pub(super) fn uses_backlogs(context: &Context<'_>, outbox: Option<&Outbox>) -> bool {
     Rules::of(context).has_backlogs || outbox.is_some_and(|it| it.kinds().any(EffectKind::is_backlog))
 }
 

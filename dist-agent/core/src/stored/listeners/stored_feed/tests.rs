@@ -54,7 +54,7 @@ fn a_feed_has_the_newest_messages_that_fit_its_limits() {
                 assert!(part.messages().eq(all[from..].iter().cloned()), "seed {seed}");
             }
             assert!(table.rows().map(|(_, row)| row.len()).sum::<usize>() < whole.bytes() + BATCH_BYTES, "seed {seed}");
-            assert!(!Rules::of(&context).has_rows || feed.bytes() <= BATCH_BYTES, "seed {seed}");
+            assert!(!Rules::of(&context).batches_messages || feed.bytes() <= BATCH_BYTES, "seed {seed}");
         }
     }
 }
@@ -148,7 +148,7 @@ impl Replica {
     }
 
     fn restart(&mut self) {
-        let (version, mut pieces) = (Shard::version_in(self.forms), Vec::new());
+        let (version, mut pieces) = (Shard::VERSION, Vec::new());
         assert!(self.shard.write_pieces_as(version, &mut PieceWriter::to_list(&mut pieces)).unwrap());
         self.shard = Shard::read_pieces(version, &mut PieceReader::of_list(&mut pieces.into_iter())).unwrap();
     }
@@ -182,8 +182,6 @@ fn a_feed_moves_to_rows_after_the_upgrade_and_stays_out_of_collections_and_backu
     assert!(cell.size() < 2 * BATCH_BYTES as u64 && cell.rows == Rows::default());
     assert!(replica.shard.stats().bytes > 16_000, "the rows count toward the size of the shard");
     assert_eq!(replica.query(AgentQuery::Cell), saved);
-    let older = replica.shard.write_pieces_as(Shard::version_in(3), &mut PieceWriter::to_list(&mut Vec::new()));
-    assert!(!older.is_ok_and(|is_written| is_written), "the older format would lose messages");
     replica.restart();
     replica.park();
     assert_eq!(replica.check(202, 1_201), epoch);
