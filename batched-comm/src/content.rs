@@ -69,6 +69,7 @@ impl<T: Wire> Content for Typed<'_, T> {
     }
 
     fn write(&self, buffer: &mut AlignedVec, is_labelled: bool, max_bytes: usize) -> Result<(), EncodeError> {
+        self.format.check_sizes().map_err(|reason| EncodeError { reason })?;
         if self.format.has_copies()
             && let Some(part) = self.format.part::<T>()
         {
@@ -195,7 +196,7 @@ pub(crate) fn archive<'a>(
     let Some(sender) = label.announced().filter(|sender| !sender.is_carried()) else {
         return Ok((own.outline.oldest(), body));
     };
-    let chosen = own.accept(sender, from).and_then(|agreement| choose_copy(&agreement.read_as, body));
+    let chosen = own.accept(sender).and_then(|agreement| choose_copy(&agreement.read_as, body));
     chosen.inspect_err(|reason| own.warn_of_refusal(from, reason))
 }
 

@@ -496,6 +496,17 @@ pub enum StreamError {
         /// The mailbox.
         mailbox: String,
     },
+    /// The stream has ended, because its receiver could not decode a message from this node.
+    #[error(
+        "the mailbox {mailbox} of {node} could not decode a message, and has dropped it and all later ones: see the \
+         reason in the log of {node}, give both programs matching types, and open a new stream"
+    )]
+    Undecodable {
+        /// The receiver.
+        node: NodeName,
+        /// The mailbox.
+        mailbox: String,
+    },
     /// The stream has ended together with its connection.
     #[error("the connection to {peer} has ended, and the messages since the last flush may be lost: open a new stream")]
     Lost {

@@ -3,7 +3,7 @@
 //! The sender opens the flow, and the receiver reports how many bytes user code has taken from the mailbox. The sender
 //! may send a message while it is less than [`STREAM_WINDOW_BYTES`] ahead of these reports. The mailbox always has room
 //! for that window, in addition to its capacity. So no message is refused, and the task that reads the connection never
-//! waits. A flow ends with its mailbox or its connection, so the received messages have no gap.
+//! waits. A flow ends with its mailbox, its connection or an undecodable message, so the received messages have no gap.
 //!
 //! **The window and the way of counting are part of the protocol, so they must not change.**
 
@@ -20,7 +20,7 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 /// The state of a flow.
 ///
 /// ```text
-/// Opening --> Open --> Closed, Lost
+/// Opening --> Open --> Closed, Undecodable, Lost
 ///    +------> UnknownMailbox, MailboxFull, Lost
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +35,8 @@ pub(crate) enum FlowState {
     Closed = 4,
     /// The connection has ended. This state is never sent.
     Lost = 5,
+    /// A typed mailbox could not decode the message after the taken ones.
+    Undecodable = 6,
 }
 
 impl FlowState {
@@ -44,6 +46,7 @@ impl FlowState {
             1 => FlowState::Open,
             2 => FlowState::UnknownMailbox,
             3 => FlowState::MailboxFull,
+            6 => FlowState::Undecodable,
             _ => FlowState::Closed,
         }
     }

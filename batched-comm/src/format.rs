@@ -7,7 +7,7 @@
 use std::any::{Any, TypeId, type_name};
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -35,7 +35,8 @@ pub struct Format {
     part: Option<Box<dyn Any + Send + Sync>>,
     /// The format of a request's reply, if `versions!` converts the reply.
     pub(crate) reply: Option<Box<Format>>,
-    has_warned_of_rename: AtomicBool,
+    /// The result of [`Format::check_sizes`].
+    sizes: Result<(), String>,
     refusals: Mutex<Throttle>,
 }
 
@@ -69,10 +70,10 @@ impl Format {
             index: COUNT.fetch_add(1, Relaxed),
             name: type_name::<T>(),
             announced: Announced::new(outline.text()),
+            sizes: outline.check_sizes(),
             outline,
             part: None,
             reply: None,
-            has_warned_of_rename: AtomicBool::new(false),
             refusals: Mutex::default(),
         }
     }
@@ -142,8 +143,17 @@ impl Format {
         self.outline.versions.len() > 1
     }
 
-    /// Compares the outline of the sender `from` with this format, and remembers the result.
-    pub(crate) fn accept(&'static self, sender: &Announced, from: &NodeName) -> Verdict {
+    /// Checks that no `usize` or `isize` of the type can be cut without an error.
+    ///
+    /// # Errors
+    /// The error names the type, and the correction.
+    #[inline]
+    pub fn check_sizes(&self) -> Result<(), String> {
+        self.sizes.clone()
+    }
+
+    /// Compares a sender's outline with this format, and remembers the result.
+    pub(crate) fn accept(&'static self, sender: &Announced) -> Verdict {
         let mut verdicts = sender.verdicts.lock();
         if let Some((_, verdict)) = verdicts.iter().find(|(index, _)| *index == self.index) {
             return verdict.clone();
@@ -156,12 +166,6 @@ impl Format {
             None => Err("the sender's description of the type is invalid: use the same release on both nodes".into()),
         };
         verdicts.push((self.index, verdict.clone()));
-        drop(verdicts);
-        if let Some(renames) = verdict.as_ref().ok().and_then(|agreement| agreement.renames.as_ref())
-            && !self.has_warned_of_rename.swap(true, Relaxed)
-        {
-            tracing::warn!(%from, "`{}` is accepted, although the sender has other names in it: {renames}", self.name);
-        }
         verdict
     }
 
@@ -235,7 +239,7 @@ mod tests {
         let own = Format::plain::<String>();
         let sender = Arc::new(Announced::new(own.announced.text.clone()));
         assert!(!sender.label().is(own));
-        own.accept(&sender, &"n1".parse().unwrap()).unwrap();
+        own.accept(&sender).unwrap();
         assert!(matches!(sender.label(), Label::Own(_)) && sender.label().is(own));
     }
 }

@@ -101,6 +101,16 @@ impl Mailbox {
         })
     }
 
+    /// From now on, a message of a stream counts as taken only after [`Mailbox::confirm`].
+    pub(crate) fn require_confirmations(&mut self) {
+        self.taken.needs_confirmations = true;
+    }
+
+    /// Confirms the last received message. If it belongs to a stream and was not decoded, this ends the stream.
+    pub(crate) fn confirm(&mut self, is_decoded: bool) {
+        self.taken.confirm(is_decoded);
+    }
+
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Incoming>> {
         loop {
             if let Some(incoming) = self.next_taken() {
@@ -221,7 +231,7 @@ impl Incoming {
     pub fn check_carried(&self, own: &'static Format) -> Result<(), String> {
         let sender = self.label.announced().filter(|sender| !self.label.is(own) && sender.is_carried());
         let Some(sender) = sender else { return Ok(()) };
-        own.accept(sender, &self.from).map(drop).inspect_err(|reason| {
+        own.accept(sender).map(drop).inspect_err(|reason| {
             own.warn_of_refusal(&self.from, reason);
             self.reply.iter().for_each(|reply| reply.note_refusal(reason));
         })

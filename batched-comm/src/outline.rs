@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use versioned_types::{Description, Difference, Record};
+use versioned_types::{Change, Description, Difference, Record};
 
 /// The maximum number of versions that an outline describes.
 pub(crate) const MAX_VERSIONS: usize = 256;
@@ -52,8 +52,6 @@ pub(crate) struct Outline {
 pub(crate) struct Agreement {
     /// For each version that the sender describes, the version as which the receiver reads it, if it can.
     pub(crate) read_as: Vec<Option<u32>>,
-    /// The harmless differences, with advice.
-    pub(crate) renames: Option<String>,
 }
 
 impl Outline {
@@ -83,6 +81,11 @@ impl Outline {
         (outline.versions.len() <= MAX_VERSIONS && *outline.versions.last()? <= outline.newest).then_some(outline)
     }
 
+    /// See [`Description::check_sizes`].
+    pub(crate) fn check_sizes(&self) -> Result<(), String> {
+        self.record.check_sizes()
+    }
+
     pub(crate) fn oldest(&self) -> u32 {
         self.versions.first().copied().unwrap_or(self.newest)
     }
@@ -99,7 +102,7 @@ impl Outline {
 
     /// Compares a receiver's outline (`self`) with a sender's. The error is the reason for refusing all its messages.
     pub(crate) fn accept(&self, sender: &Outline) -> Result<Agreement, String> {
-        let mut agreement = Agreement { read_as: Vec::new(), renames: None };
+        let mut agreement = Agreement { read_as: Vec::new() };
         for (index, first) in sender.versions.iter().enumerate() {
             let last = sender.versions.get(index + 1).map_or(sender.newest, |next| next - 1);
             let common = Some(last.min(self.newest)).filter(|common| *common >= self.oldest().max(*first));
@@ -114,16 +117,11 @@ impl Outline {
                     return Err(format!("`{}` differs: use the same type in both programs", ours.name()));
                 }
                 let differences = ours.differences(theirs);
-                let is_harmless = differences.iter().all(Difference::is_harmless);
-                // Carried values have no conversions, so this is their only way to change during an upgrade.
-                if !is_harmless && self.basis == Basis::Carried && ours.differs_only_in_last_variants(theirs) {
-                    continue;
+                // Carried values have no conversions, so a last variant is their only change during an upgrade.
+                let is_extended = || self.basis == Basis::Carried && ours.differs_only_in_last_variants(theirs);
+                if !differences.iter().all(Difference::is_harmless) && !is_extended() {
+                    return Err(self.explain(sender, [differences, theirs.differences(ours)]));
                 }
-                let explained = self.explain(sender, [differences, theirs.differences(ours)], is_harmless);
-                if !is_harmless {
-                    return Err(explained);
-                }
-                agreement.renames = Some(explained);
             }
         }
         if agreement.read_as.iter().all(Option::is_none) {
@@ -133,13 +131,13 @@ impl Outline {
     }
 
     /// An unmarked change does not show which program has made it. So this may give the advice for both cases.
-    fn explain(&self, sender: &Outline, [by_sender, by_receiver]: [Vec<Difference>; 2], is_harmless: bool) -> String {
+    fn explain(&self, sender: &Outline, [by_sender, by_receiver]: [Vec<Difference>; 2]) -> String {
         let next = self.newest.max(sender.newest).saturating_add(u32::from(self.newest == sender.newest));
         let list = |all: &[Difference]| {
-            let listed = all.iter().filter(|one| one.is_harmless() == is_harmless).take(MAX_LISTED);
+            let listed = all.iter().filter(|one| !one.is_harmless()).take(MAX_LISTED);
             let show = |one: &Difference| match self.basis {
-                Basis::Carried => one.to_string(),
-                Basis::Plain | Basis::Converted => format!("{one}. {}", one.advice(next)),
+                Basis::Carried if !matches!(one.change, Change::Renamed(_)) => one.to_string(),
+                _ => format!("{one}. {}", one.advice(next)),
             };
             Vec::from_iter(listed.map(show)).join(". ")
         };
@@ -151,7 +149,7 @@ impl Outline {
             }
             _ => format!("in the sender's program, {by_sender}"),
         };
-        if !is_harmless && [self.basis, sender.basis] == [Basis::Plain; 2] {
+        if [self.basis, sender.basis] == [Basis::Plain; 2] {
             text += ". To convert a type, declare it in `messages!`, and write `batched_comm::versions!();` in \
                      `impl Message`";
         }

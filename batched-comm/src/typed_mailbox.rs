@@ -14,7 +14,8 @@ use crate::name::{MailboxName, NodeName};
 ///
 /// Messages that cannot be decoded as `M` are dropped. If such a message is a call (a message that needs an answer),
 /// its caller gets [`SendError::NotUnderstood`]. If the caller has another version of `M`, it gets the difference in a
-/// [`SendError::Encode`] instead. [`TypedMailbox::undecodable`] counts all dropped messages.
+/// [`SendError::Encode`] instead. If it belongs to a stream, the stream ends. [`TypedMailbox::undecodable`] counts all
+/// such messages.
 #[derive(Debug)]
 pub struct TypedMailbox<M> {
     mailbox: Mailbox,
@@ -24,7 +25,8 @@ pub struct TypedMailbox<M> {
 }
 
 impl<M: Message> TypedMailbox<M> {
-    pub(crate) fn new(mailbox: Mailbox) -> TypedMailbox<M> {
+    pub(crate) fn new(mut mailbox: Mailbox) -> TypedMailbox<M> {
+        mailbox.require_confirmations();
         TypedMailbox { mailbox, undecodable: 0, warnings: Throttle::default(), message: PhantomData }
     }
 
@@ -62,6 +64,7 @@ impl<M: Message> TypedMailbox<M> {
 
     fn decode_or_refuse(&mut self, incoming: Incoming) -> Option<(NodeName, M, Reply<M>)> {
         let decoded = incoming.decode();
+        self.mailbox.confirm(decoded.is_ok());
         let (from, type_number, handle) = incoming.without_body();
         match decoded {
             Ok(message) => Some((from, message, Reply { handle, request: PhantomData })),

@@ -3,10 +3,10 @@
 //!
 //! Run it with `cargo run -p dist-agent --features node,workers --example devices -- dev`.
 
-use std::{process::ExitCode, sync::Arc, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
+use dist_agent::Node;
 use dist_agent::fleet_workers::{Failure, Handoff, Inbox, Origin, Registry, Worker, WorkerContext, Workers};
-use dist_agent::{AgentStateStore, Node};
 
 /// A doorbell. The first field is the number of times that it has rung.
 struct Bell(u64, WorkerContext<Self>);
@@ -22,8 +22,6 @@ impl Worker for Bell {
         Ok(Self(*rang, me.clone()))
     }
     async fn run(&mut self, inbox: &mut Inbox<Self>) -> Result<(), Failure> {
-        // Registering this bell has deleted the count that was saved under its name. So save the count again now.
-        self.1.save(&self.0).await?;
         while let Some(letter) = inbox.recv().await {
             self.0 += letter.message;
             self.1.save(&self.0).await?; // returns when the count is durable on a majority of nodes
@@ -40,12 +38,10 @@ impl Worker for Bell {
     }
 }
 
-async fn ring(workers: Workers, bells: Registry<Bell>, store: Arc<AgentStateStore>) {
+async fn ring(workers: Workers, bells: Registry<Bell>) {
     loop {
         for name in (1..10).map(|door| format!("door-{door}")) {
-            // Pass the saved count to the registration, so that the bell keeps its count even if all nodes were down.
-            let Ok(rang) = store.saved("bells", &name).await else { continue };
-            let Ok(bell) = bells.get_or_register(&name, &rang.unwrap_or(0)).await else { continue };
+            let Ok(bell) = bells.get_or_register(&name, &0).await else { continue };
             eprintln!("{bell} rang {:?}", bell.ask(1).await);
         }
         eprintln!("{} bells heard the broadcast", workers.group::<Bell>("bells").tell_everyone(&0).await.len());
@@ -57,8 +53,8 @@ fn main() -> ExitCode {
     let node = Node::builder().workers(|node| async move {
         let (fleet, store) = (node.fleet(), node.state_store("bells")?);
         let workers = Workers::builder().fleet(fleet).kind::<Bell>().start().await?;
-        let bells = workers.registry(fleet, "bells").majority_wins().state_store(store.clone()).await?;
-        tokio::spawn(ring(workers.clone(), bells, store));
+        let bells = workers.registry(fleet, "bells").state_store(store).await?;
+        tokio::spawn(ring(workers.clone(), bells));
         Ok(workers)
     });
     node.main()

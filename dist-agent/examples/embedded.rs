@@ -39,7 +39,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Create the certificates in memory. Nodes on separate machines would load them from files, with `Identity::load`.
     let authority = Identity::in_memory_ca()?;
     let node = |name: &str, listen| {
-        let builder = Agents::builder(name).listen(listen).identity(authority.issue(name)?).agent::<Counter>();
+        let builder =
+            Agents::builder(name).in_memory().listen(listen).identity(authority.issue(name)?).agent::<Counter>();
         Ok::<_, Box<dyn std::error::Error>>(members.into_iter().fold(builder, |builder, at| builder.initial_member(at)))
     };
     let (n1, n2, n3) = tokio::try_join!(

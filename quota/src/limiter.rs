@@ -69,13 +69,20 @@ pub struct Limiter<K> {
 
 #[derive(Debug)]
 struct Shard<K> {
-    buckets: HashMap<K, Bucket>,
+    buckets: HashMap<K, Entry>,
     /// The number of buckets at which the next sweep is due.
     sweep_at: usize,
     /// No bucket can make room before this time; `None` for never.
     evictable_at: Option<Instant>,
     /// The time of the last sweep to make room, and the pause that follows it.
     evicted: Option<(Instant, Duration)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    bucket: Bucket,
+    /// Whether [`Limiter::insert_at`] has given the key its own rate. Dropping the bucket would lose that rate.
+    is_kept: bool,
 }
 
 impl<K: Hash + Eq> Limiter<K> {
@@ -130,19 +137,17 @@ impl<K: Hash + Eq> Limiter<K> {
         self.rate
     }
 
-    /// Takes `tokens` from the bucket of `key`, at the limiter's rate and the current time.
-    ///
-    /// **This replaces any other rate that the bucket has**, and drops the tokens above the limiter's burst. If a key
-    /// has its own rate, call [`take_with_rate`](Self::take_with_rate) every time.
+    /// Takes `tokens` from the bucket of `key`, at the current time. The bucket keeps its rate, and a new one gets the
+    /// limiter's rate.
     ///
     /// # Errors
     /// See [`TakeError`]. After an error, no token was taken.
     pub fn take(&self, key: K, tokens: u32) -> Result<(), TakeError> {
-        self.take_at(key, tokens, self.rate, Instant::now())
+        self.take_from(key, tokens, None, Instant::now())
     }
 
-    /// Takes tokens like [`take`](Self::take), at another rate. The bucket refills at this rate until the next take,
-    /// which sets the rate again.
+    /// Takes tokens like [`take`](Self::take), and sets the bucket's rate. That rate ends when the bucket is dropped,
+    /// so pass it in every call, or set it with [`insert_at`](Self::insert_at).
     ///
     /// # Errors
     /// See [`TakeError`]. After an error, no token was taken.
@@ -155,30 +160,35 @@ impl<K: Hash + Eq> Limiter<K> {
     /// # Errors
     /// See [`TakeError`]. After an error, no token was taken.
     pub fn take_at(&self, key: K, tokens: u32, rate: Rate, now: Instant) -> Result<(), TakeError> {
-        if tokens > rate.max_tokens() {
-            let max_tokens = rate.max_tokens();
-            return Err(TakeError::MoreThanMax { asked: tokens, max_tokens });
-        }
+        self.take_from(key, tokens, Some(rate), now)
+    }
+
+    /// Without `new_rate`, the bucket keeps its rate.
+    fn take_from(&self, key: K, tokens: u32, new_rate: Option<Rate>, now: Instant) -> Result<(), TakeError> {
         loop {
             let mut shard = self.shard(&key);
-            if let Some(bucket) = shard.buckets.get_mut(&key) {
-                if !self.is_idle(bucket, now) {
-                    if bucket.rate() == rate {
-                        return bucket.take(tokens, rate, now);
-                    }
-                    let taken = bucket.take(tokens, rate, now);
-                    let evictable_at = self.evictable_at(bucket);
+            if let Some(entry) = shard.buckets.get_mut(&key) {
+                if !self.is_idle(entry, now) {
+                    let Some(rate) = new_rate.filter(|rate| *rate != entry.bucket.rate()) else {
+                        return entry.bucket.take(tokens, entry.bucket.rate(), now);
+                    };
+                    let taken = entry.bucket.take(tokens, rate, now);
+                    let evictable_at = self.evictable_at(entry);
                     shard.note_evictable(evictable_at);
                     return taken;
                 }
                 shard.buckets.remove(&key);
                 self.bucket_count.fetch_sub(1, Ordering::Relaxed);
             }
+            let rate = new_rate.unwrap_or(self.rate);
+            if tokens > rate.max_tokens() {
+                return Err(TakeError::MoreThanMax { asked: tokens, max_tokens: rate.max_tokens() });
+            }
             if self.unknown == UnknownBuckets::Refuse {
                 return Err(TakeError::UnknownBucket);
             }
             if self.has_room() {
-                return self.insert_new(&mut shard, key, tokens, rate, now);
+                return self.insert_new(&mut shard, key, tokens, (rate, false), now);
             }
             drop(shard);
             self.make_room(now)?;
@@ -224,7 +234,9 @@ impl<K: Hash + Eq> Limiter<K> {
     where
         K: Borrow<Q>,
     {
-        self.remaining_at(key, self.rate, Instant::now())
+        let now = Instant::now();
+        let own = self.shard(key).buckets.get(key).filter(|it| !self.is_idle(it, now)).map(|it| it.bucket.rate());
+        self.remaining_at(key, own.unwrap_or(self.rate), now)
     }
 
     /// Like [`remaining`](Self::remaining), for a call of [`take_at`](Self::take_at) with this rate and time.
@@ -235,7 +247,7 @@ impl<K: Hash + Eq> Limiter<K> {
     {
         let copy = self.shard(key).buckets.get(key).copied().filter(|bucket| !self.is_idle(bucket, now));
         match (copy, self.unknown) {
-            (Some(mut copy), _) => copy.take(0, rate, now).map_or(0, |()| copy.tokens(now)),
+            (Some(Entry { bucket: mut copy, .. }), _) => copy.take(0, rate, now).map_or(0, |()| copy.tokens(now)),
             (None, UnknownBuckets::Create) => rate.max_tokens(),
             (None, UnknownBuckets::Refuse) => 0,
         }
@@ -260,18 +272,30 @@ impl<K: Hash + Eq> Limiter<K> {
     /// # Errors
     /// [`TakeError::TooManyBuckets`] if there is no room for another bucket.
     pub fn insert(&self, key: K) -> Result<(), TakeError> {
-        self.insert_at(key, self.rate, Instant::now())
+        self.insert_with(key, None, Instant::now())
     }
 
-    /// Creates a bucket like [`insert`](Self::insert), with a rate and a time that the caller passes in. The rate lasts
-    /// only until the next take: [`take`](Self::take) replaces it with the limiter's rate.
+    /// Gives `key` this rate, at a time that the caller passes in. An existing bucket keeps its tokens, and a new one
+    /// is full. If the rate is not the limiter's, the bucket stays until you [`remove`](Self::remove) it.
     ///
     /// # Errors
     /// [`TakeError::TooManyBuckets`] if there is no room for another bucket.
     pub fn insert_at(&self, key: K, rate: Rate, now: Instant) -> Result<(), TakeError> {
+        self.insert_with(key, Some(rate), now)
+    }
+
+    fn insert_with(&self, key: K, new_rate: Option<Rate>, now: Instant) -> Result<(), TakeError> {
+        let rate = new_rate.unwrap_or(self.rate);
+        let is_kept = rate != self.rate;
         loop {
             let mut shard = self.shard(&key);
-            if shard.buckets.get(&key).is_some_and(|bucket| !self.is_idle(bucket, now)) {
+            if let Some(entry) = shard.buckets.get_mut(&key).filter(|entry| !self.is_idle(entry, now)) {
+                if new_rate.is_some() && (is_kept || rate != entry.bucket.rate()) {
+                    entry.is_kept = is_kept;
+                    entry.bucket.take(0, rate, now)?;
+                    let evictable_at = self.evictable_at(entry);
+                    shard.note_evictable(evictable_at);
+                }
                 return Ok(());
             }
             let was_idle = shard.buckets.remove(&key).is_some();
@@ -279,7 +303,7 @@ impl<K: Hash + Eq> Limiter<K> {
                 self.bucket_count.fetch_sub(1, Ordering::Relaxed);
             }
             if was_idle || self.has_room() {
-                return self.insert_new(&mut shard, key, 0, rate, now);
+                return self.insert_new(&mut shard, key, 0, (rate, is_kept), now);
             }
             drop(shard);
             self.make_room(now)?;
@@ -315,14 +339,14 @@ impl<K: Hash + Eq> Limiter<K> {
 
     /// Whether the bucket can be dropped. A bucket counts as idle only after it has had time to refill at its own rate,
     /// which may be slower than the limiter's rate.
-    fn is_idle(&self, bucket: &Bucket, now: Instant) -> bool {
+    fn is_idle(&self, Entry { bucket, is_kept }: &Entry, now: Instant) -> bool {
         let threshold = self.idle_after.max(bucket.rate().refill());
-        now.saturating_duration_since(bucket.updated()) >= threshold
+        !is_kept && now.saturating_duration_since(bucket.updated()) >= threshold
     }
 
-    /// When the bucket may be dropped to make room; `None` if that is beyond the clock's range.
-    fn evictable_at(&self, bucket: &Bucket) -> Option<Instant> {
-        bucket.updated().checked_add(match self.unknown {
+    /// When the bucket may be dropped to make room; `None` for never.
+    fn evictable_at(&self, Entry { bucket, is_kept }: &Entry) -> Option<Instant> {
+        Some(bucket.updated()).filter(|_| !is_kept)?.checked_add(match self.unknown {
             UnknownBuckets::Create => bucket.time_to_fill(),
             UnknownBuckets::Refuse => self.idle_after.max(bucket.rate().refill()),
         })
@@ -333,15 +357,23 @@ impl<K: Hash + Eq> Limiter<K> {
     }
 
     /// Creates a bucket, and takes its first tokens.
-    fn insert_new(&self, shard: &mut Shard<K>, key: K, tokens: u32, rate: Rate, now: Instant) -> Result<(), TakeError> {
+    fn insert_new(
+        &self,
+        shard: &mut Shard<K>,
+        key: K,
+        tokens: u32,
+        (rate, is_kept): (Rate, bool),
+        now: Instant,
+    ) -> Result<(), TakeError> {
         if shard.buckets.len() >= shard.sweep_at {
             self.sweep(shard, |bucket| self.is_idle(bucket, now));
         }
         // A thread with a later time may just have evicted this key. The time in between must not yield tokens twice.
         let mut bucket = Bucket::new(rate, shard.evicted.map_or(now, |(at, _)| at.max(now)));
         bucket.take(tokens, rate, now)?;
-        shard.note_evictable(self.evictable_at(&bucket));
-        shard.buckets.insert(key, bucket);
+        let entry = Entry { bucket, is_kept };
+        shard.note_evictable(self.evictable_at(&entry));
+        shard.buckets.insert(key, entry);
         self.bucket_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -368,7 +400,7 @@ impl<K: Hash + Eq> Limiter<K> {
         Err(TakeError::TooManyBuckets { max_buckets: self.max_buckets })
     }
 
-    fn sweep(&self, shard: &mut Shard<K>, mut is_dropped: impl FnMut(&Bucket) -> bool) -> usize {
+    fn sweep(&self, shard: &mut Shard<K>, mut is_dropped: impl FnMut(&Entry) -> bool) -> usize {
         let before = shard.buckets.len();
         shard.buckets.retain(|_, bucket| !is_dropped(bucket));
         let after = shard.buckets.len();
@@ -544,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_the_remaining_tokens_changes_nothing_but_a_take_replaces_the_rate() {
+    fn reading_the_remaining_tokens_changes_nothing_but_a_take_with_a_rate_replaces_the_rate() {
         let (now, usual, gold) = (Instant::now(), rate(100, 20), rate(1, 1_000));
         let limiter = Limiter::<String>::new(usual);
         assert_eq!((limiter.remaining("a"), limiter.bucket_count()), (20, 0));
@@ -552,6 +584,23 @@ mod tests {
         assert_eq!([usual, gold].map(|rate| limiter.remaining_at("a", rate, now)), [20, 1_000]);
         limiter.take_at("a".to_owned(), 5, usual, now).unwrap();
         assert_eq!(limiter.remaining_at("a", gold, now + MS * 250), 17);
+    }
+
+    #[test]
+    fn a_key_keeps_its_own_rate_through_takes_and_sweeps() {
+        let (now, usual, gold) = (Instant::now(), rate(3_600_000, 2), rate(3_600_000, 100));
+        let limiter = Limiter::new(usual).with_max_buckets(2);
+        limiter.take_with_rate("taken", 10, gold).unwrap();
+        limiter.insert_at("inserted", gold, now).unwrap();
+        limiter.insert("inserted").unwrap();
+        assert_eq!([limiter.take("taken", 50), limiter.take("inserted", 50)], [Ok(()), Ok(())]);
+        assert_eq!([limiter.remaining("taken"), limiter.remaining("inserted")], [40, 50]);
+
+        let later = now + gold.refill() * 2;
+        assert_eq!((limiter.drop_idle(later), limiter.take_at("a", 1, usual, later)), (1, Ok(())));
+        assert!(limiter.take_at("b", 1, usual, later).is_err(), "the full bucket of its own rate makes no room");
+        limiter.insert_at("inserted", usual, later).unwrap();
+        assert_eq!(limiter.take_at("b", 1, usual, later + MS), Ok(()));
     }
 
     #[test]

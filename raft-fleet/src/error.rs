@@ -311,6 +311,18 @@ pub enum NodeError {
         /// The name that was given.
         name: String,
     },
+    /// The node was not removed, because groups without a majority may need its data.
+    #[error(
+        "groups without a majority may need the data of node {name} (known so far: {:?}); start the node again, or if \
+         its data is lost, call `force_remove_node` and recover the groups",
+        &groups[..groups.len().min(5)]
+    )]
+    Needed {
+        /// The name that was given.
+        name: String,
+        /// These groups. The list is empty if too few nodes have answered.
+        groups: Vec<String>,
+    },
     /// The node is being drained already.
     #[error(
         "node {name} is being drained already; see its progress in the node list, or activate it to cancel the drain"

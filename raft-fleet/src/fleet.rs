@@ -537,7 +537,20 @@ impl Fleet {
 
     /// Removes a node from the cluster. The cluster then replaces the node's replicas. The node must either be
     /// unreachable or have finished draining. Otherwise, this returns an error.
+    ///
+    /// A removed node never returns. So this also fails while a group without a majority may need the node's data.
     pub fn remove_node<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), NodeError>> + Send {
+        async move {
+            match self.groups_that_need(name, ADMIN_TIMEOUT).await {
+                Some(groups) if groups.is_empty() => self.force_remove_node(name).await,
+                groups => Err(NodeError::Needed { name: name.to_owned(), groups: groups.unwrap_or_default() }),
+            }
+        }
+        .boxed()
+    }
+
+    /// Like [`Fleet::remove_node`], for a node whose data is lost. Groups without a majority then need a recovery.
+    pub fn force_remove_node<'a>(&'a self, name: &'a str) -> impl Future<Output = Result<(), NodeError>> + Send {
         async move { self.node_command(name, Command::RemoveNode { node: name.to_owned() }).await }.boxed()
     }
 

@@ -24,8 +24,8 @@ pub use self::versions::KeyedVersions;
 ///
 /// A key that was never written, or was removed, has no value: its next command gets `None`.
 ///
-/// Unless your values are large, set [`KeyedValue::RUNS_ON_LEADER`]. The next two paragraphs then do not apply to
-/// commands and timeouts.
+/// Commands and timeouts run on the leader of their shard. The next two paragraphs apply to them only if you set
+/// [`KeyedValue::RUNS_ON_LEADER`] to `false`.
 ///
 /// All functions must be pure: the same arguments give the same result on every replica, forever. So they must not
 /// depend on a clock, random numbers, the iteration order of a hash map, or any other outside input. A function that
@@ -61,13 +61,14 @@ pub trait KeyedValue: Wire + Clone {
     /// random numbers, and a later release may change what it does. A command may run more than once, of which one run
     /// takes effect, so it must not change anything but the value.
     ///
-    /// Each write replicates the key's value, so use this for values of up to about 100 KB, and keep more in [`Rows`].
-    /// A command fails if its result exceeds [`MAX_DECIDED_BYTES`](rafted_value::MAX_DECIDED_BYTES). It is refused if
-    /// its result needs a [version](KeyedValue::VERSION) that the shard cannot use yet.
+    /// Each write replicates the key's value, which suits values of up to about 100 KB. Keep more in [`Rows`]. Health
+    /// reports a value of 1 MiB. A command fails if its result exceeds
+    /// [`MAX_DECIDED_BYTES`](rafted_value::MAX_DECIDED_BYTES). It is refused if its result needs a
+    /// [version](KeyedValue::VERSION) that the shard cannot use yet.
     ///
-    /// To switch an existing type, set this in a release that changes nothing else. It excludes
-    /// [`KeyedValue::DECIDES`].
-    const RUNS_ON_LEADER: bool = false;
+    /// With `false`, every replica runs each command. Change this constant only in a release that changes no command.
+    /// It excludes [`KeyedValue::DECIDES`].
+    const RUNS_ON_LEADER: bool = !Self::DECIDES;
     /// A request that changes a value.
     type Command: Wire;
     /// The reply to a command.
@@ -232,8 +233,8 @@ pub trait KeyedValue: Wire + Clone {
         Duration::from_secs(60)
     }
 
-    /// Like [`KeyedValue::query`], but also gets a [`Context`]. The context has the environment, and its log time is
-    /// that of the shard's last command. Shards call this function; the default calls `query`.
+    /// Like [`KeyedValue::query`], but also gets a [`Context`]. The context has the environment, and the log time
+    /// that a command would get now. Shards call this function; the default calls `query`.
     fn query_in(&self, context: &Context<'_>, key: &str, query: Self::Query) -> Self::Answer {
         let _ = context;
         self.query(key, query)
@@ -270,8 +271,8 @@ pub trait KeyedValue: Wire + Clone {
     /// deadline stays in the past, so this function runs again each second.
     ///
     /// A shard runs its due timeouts in batches of up to 1,000 keys, the earliest deadlines first. A key stays due if
-    /// its timeout panics or does not change the deadline. If 1,000 keys of one shard stay due, they fill every batch,
-    /// and block all later timeouts of the shard. To unblock those timeouts, change or remove some of the 1,000 keys.
+    /// its timeout panics or does not change the deadline. The next batch skips such keys, unless
+    /// [`KeyedValue::RUNS_ON_LEADER`] is `false`: then 1,000 of them block all later timeouts of their shard.
     fn timeout(context: &Context<'_>, current: &Self, key: &str) -> Outcome<Self, ()> {
         let _ = (context, current, key);
         Outcome::keep(())

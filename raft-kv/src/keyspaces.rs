@@ -231,6 +231,7 @@ rafted_value::messages! {
 }
 
 impl Value for Keyspaces {
+    const RUNS_ON_LEADER: bool = false;
     /// Changes by version:
     ///
     /// - 2: hash ranges can move between shards.

@@ -40,8 +40,8 @@ use crate::types::registry::{KeyedType, KeyedTypes};
 
 /// The keyspaces of a cluster, as one of its nodes serves them.
 ///
-/// Clones are handles of the same keyspaces. The background tasks end with [`Kv::shutdown`], or when the last clone is
-/// dropped. Existing [`Keyspace`] handles keep working even after the tasks have ended.
+/// Clones are handles of the same keyspaces. The background tasks end with [`Kv::shutdown`], or when all clones and all
+/// their [`Keyspace`] handles are dropped.
 #[derive(Clone)]
 pub struct Kv {
     fleet: Fleet,
@@ -51,7 +51,6 @@ pub struct Kv {
     value_tick: watch::Sender<Duration>,
     /// Whether [`Kv::open`] has started the node.
     owns_fleet: bool,
-    /// The tasks end when the last clone is dropped.
     tasks: Arc<Mutex<JoinSet<()>>>,
 }
 
@@ -260,7 +259,7 @@ impl Kv {
     /// Returns a handle of the keyspace with this name. This does not check whether the keyspace exists; the first
     /// request does.
     pub fn keyspace<K: KeyedValue>(&self, name: &str) -> Keyspace<K> {
-        Keyspace::new(self.dispatcher.clone(), name)
+        Keyspace::new(self.dispatcher.clone(), name).keeping(self.tasks.clone())
     }
 
     /// Lists all keyspaces, sorted by name. The read is linearizable.

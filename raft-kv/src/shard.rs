@@ -81,6 +81,7 @@ mod archive;
 
 use std::time::Duration;
 
+use rafted_value::versioned_types::wire::with_encoded;
 use rafted_value::{
     CallerParts, Context, Decider, DescribedTypes, Digester, LogTime, LongQuery, NotCompared, PieceError, PieceReader,
     PieceWriter, Table, Tidied, UpgradeError, Value, stable_hash,
@@ -236,6 +237,11 @@ impl<K: KeyedValue> Value for Shard<K> {
         })
     }
 
+    fn largest_content(&self) -> (usize, String) {
+        let sizes = self.iter().map(|(key, value)| (with_encoded(value, <[u8]>::len).unwrap_or(0), key));
+        sizes.max().map(|(bytes, key)| (bytes, format!("the value of the key {key:?}"))).unwrap_or_default()
+    }
+
     /// Runs the command at log time 0.
     fn command(&mut self, command: Self::Command) -> Self::Reply {
         self.command_in(&Context::new(LogTime::default(), 0, None), command)
@@ -267,7 +273,7 @@ impl<K: KeyedValue> Value for Shard<K> {
             }
             ShardCommand::Run(run) => self.run(context, run),
             ShardCommand::Tick { limit } => {
-                Ok(ShardReply::Ticked(self.tick(context, |shard| shard.due_keys(now, limit))))
+                Ok(ShardReply::Ticked(self.tick(context, |shard| shard.due_keys(now, 0, limit))))
             }
             ShardCommand::Timeouts { keys, more } => Ok(ShardReply::Ticked(self.tick(context, |_| (keys, more)))),
             ShardCommand::RemovePrefix { prefix, limit } => self.remove_prefix(context, &prefix, limit),

@@ -18,6 +18,7 @@ use crate::blocks::{BlockReader, Fields, FileError, Format, Source, put};
 use crate::runtime::threads::spawn_blocking;
 use crate::value::encoded_value::EncodedValue;
 use crate::value::erased_value::{AnyValue, ValueFactory, discard};
+use crate::value::size;
 use crate::value::snapshot_pieces::{PieceError, PieceSink, PieceSource};
 
 pub(crate) const FORMAT: Format = Format { magic: "rafted-value export\n", version: crate::formats::EXPORT };
@@ -143,7 +144,10 @@ impl ExportedValue {
     fn try_decoding(&self, factory: &ValueFactory) -> Result<(), FileError> {
         let (version, mut unpacker) = self.open(factory)?;
         let value = factory.restore(version, &mut unpacker);
-        discard(value.map_err(|error| FileError::OtherType { reason: error.to_string() })?);
+        let value = value.map_err(|error| FileError::OtherType { reason: error.to_string() })?;
+        let fits = if factory.runs_on_leader() { size::check(&*value) } else { Ok(()) };
+        discard(value);
+        fits.map_err(|reason| FileError::OtherType { reason })?;
         if unpacker.piece(&mut |_| ())? {
             return Err(FileError::OtherType {
                 reason: "`read_pieces` must read all pieces, and has left some".into(),
@@ -165,7 +169,7 @@ impl ExportedValue {
         if let Some(types) = factory.types() {
             let conflicts = types.record.conflicts_with(&Record::parse(&described));
             let advice = "Import the file with its own type, or mark the change:";
-            types.judge(own, &conflicts).map_err(|lines| refused(format!("and `{own}` differs. {advice}{lines}")))?;
+            types.judge(&conflicts).map_err(|lines| refused(format!("and `{own}` differs. {advice}{lines}")))?;
         }
         Ok((version, Unpacker { blocks, fields: Fields(&[]) }))
     }

@@ -191,4 +191,6 @@ pub use crate::testing::value_harness::{HarnessOutcome, ValueHarness};
 #[doc(hidden)]
 pub use crate::forms::VersionByForms;
 #[doc(hidden)]
+pub use crate::value::size::LARGE_VALUE_ADVICE;
+#[doc(hidden)]
 pub use rkyv;

@@ -17,6 +17,7 @@ mod replacement;
 pub(crate) mod scrub;
 mod start;
 mod guarding;
+mod local_reads;
 pub(crate) mod claims;
 mod comparison;
 mod standalone_membership;
@@ -85,7 +86,7 @@ use crate::rpc::{Answer, ClusterTag, RequestBody};
 use crate::runtime::watch;
 use crate::status::{LogPosition, Member, ReplicaId, Role, Status};
 use crate::storage::store::Store;
-use crate::sync::{AtomicBool, Mutex};
+use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::transport::{Body, BoxFuture, Handler, Transport};
 use crate::value::erased_value::ValueFactory;
 use crate::value::{Context, LogTime, Value};
@@ -138,6 +139,9 @@ struct RunningReplica {
     proposals: mpsc::UnboundedSender<Proposal>,
     limits: Limits,
     queries: Queries,
+    stored: local_reads::LogEnd,
+    /// The number of entries that a restart would certainly apply (`local_reads.rs`).
+    synced: AtomicU64,
     exports: exports::Exports,
     /// Held while an idempotency key is checked against the group's limit.
     key_check: tokio::sync::Mutex<()>,

@@ -164,9 +164,12 @@ impl<V: Value> Replica<V> {
 
     /// Answers a query from the commands that this member has applied. The answer may be stale, but the query needs no
     /// majority.
+    ///
+    /// An answer is never older than an earlier one of this member. So if the member has crashed while commands were
+    /// arriving, the query waits for a leader, and fails after [`DEFAULT_TIMEOUT`].
     pub async fn query_local(&self, query: V::Query) -> Result<V::Answer, QueryError> {
         self.inner.check_member()?;
-        send_query::<V, _>(&query, |query| self.inner.member.replica.read_any(query)).await
+        send_query::<V, _>(&query, |query| self.inner.member.replica.read_monotonic(query, DEFAULT_TIMEOUT)).await
     }
 
     fn caller(&self) -> Caller {
@@ -359,6 +362,7 @@ impl<V: Value> ReplicaBuilder<V> {
         // A store in memory cannot be restored from an older copy, so it needs no check.
         if store.is_durable() {
             runtime::spawn_on(&mut tasks, RollbackCheck { member: member.clone(), initial_peers }.run());
+            runtime::spawn_on(&mut tasks, member.replica.clone().sync_when_idle());
         }
         runtime::spawn_on(&mut tasks, member.clone().maintain());
         let inner = Inner {

@@ -2,8 +2,10 @@
 
 #[cfg(any(test, feature = "test-store"))]
 pub(crate) mod recording;
+pub(crate) mod size;
 pub(crate) mod erased_value;
 mod whole_value_decider;
+mod on_leader;
 pub(crate) mod encoded_value;
 pub(crate) mod decider;
 pub(crate) mod hook;
@@ -37,7 +39,8 @@ use crate::value::wire::Wire;
 
 /// A value that a Raft group replicates.
 ///
-/// For a small value, set [`Value::RUNS_ON_LEADER`]. The next two paragraphs then do not apply to its commands.
+/// Each command runs on the leader, and the log stores the whole next value. For a large value, set
+/// [`Value::RUNS_ON_LEADER`] to `false`. Only then do the next two paragraphs apply to its commands.
 ///
 /// [`Value::command`] and [`Value::query`] must be pure: the same value and argument give the same result on every
 /// replica, at any time. So they must not use a clock (use [`Context::log_time`]), random numbers, the order of a
@@ -78,9 +81,9 @@ use crate::value::wire::Wire;
 /// When a member receives a snapshot, it briefly holds both the old and the new value in memory.
 ///
 /// # Panics in your code
-/// If `command` panics, it does so on every replica. The caller gets an error, and the group continues. The value keeps
-/// the changes that the command made before it panicked, so validate a command before you change anything. A panic is
-/// handled in the same way if it occurs in the code that decodes a command, drops a command or encodes a reply.
+/// If `command` panics, the caller gets an error, and the group continues. The value is unchanged, unless
+/// [`Value::RUNS_ON_LEADER`] is `false`: it then keeps the changes before the panic, so validate a command first. A
+/// panic is handled in the same way if it occurs in the code that drops a command or encodes a reply.
 ///
 /// If `query` panics, the caller gets an error. If `clone` or `write_pieces` panics, no snapshot is taken: the log is
 /// kept and grows, and the snapshot is retried from time to time. A destructor that panics does no harm.
@@ -117,13 +120,14 @@ pub trait Value: Wire + Clone + Default {
     /// does. A command that panics changes nothing. A command may run more than once, of which one run takes effect,
     /// so it must not change anything but the value.
     ///
-    /// Each command clones, encodes and replicates the value, so use this for values of up to about 100 KB. A command
-    /// is refused if it and its result exceed [`MAX_DECIDED_BYTES`](crate::MAX_DECIDED_BYTES). It is also refused if
-    /// its result needs a [version](Value::VERSION) that the group cannot use yet.
+    /// Each command clones, encodes and replicates the value, which suits values of up to about 100 KB. Health reports
+    /// a value of 1 MiB. A command is refused if it and its result exceed
+    /// [`MAX_DECIDED_BYTES`](crate::MAX_DECIDED_BYTES), or if its result needs a [version](Value::VERSION) that the
+    /// group cannot use yet. It fails if it adopts sessions or advances the log time.
     ///
-    /// To switch an existing type, set this in a release that changes nothing else. [`Context::tell_hook`] then has no
-    /// effect, and a command cannot adopt sessions or advance the log time. A [`Value::decider`] takes precedence.
-    const RUNS_ON_LEADER: bool = false;
+    /// With `false`, every replica runs each command, and the value may have any size. Change this constant only in a
+    /// release that changes no command. A [`Value::decider`] takes precedence.
+    const RUNS_ON_LEADER: bool = true;
     /// A command, which changes the value.
     type Command: Wire;
     /// The reply to a command.
@@ -173,6 +177,12 @@ pub trait Value: Wire + Clone + Default {
         digest::of_state(self, version)
     }
 
+    /// Returns the size and the name of the largest piece of data that one command would replicate.
+    #[doc(hidden)]
+    fn largest_content(&self) -> (usize, String) {
+        (size::of(self), "the value".to_owned())
+    }
+
     /// Runs a command. Implement this method or [`Value::command_in`].
     fn command(&mut self, command: Self::Command) -> Self::Reply {
         let _ = command;
@@ -212,8 +222,7 @@ pub trait Value: Wire + Clone + Default {
     }
 
     /// Creates the value's [`Decider`]. A decider runs on the leader before a command is logged, and may replace the
-    /// command with one that contains a precomputed result. By default there is no decider, and every replica runs the
-    /// commands as their callers sent them.
+    /// command with one that contains a precomputed result. By default there is no decider.
     fn decider() -> Option<Box<dyn Decider<Self>>> {
         None
     }

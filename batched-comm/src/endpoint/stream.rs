@@ -23,9 +23,10 @@ use crate::peer::LONGEST_TIMEOUT;
 
 /// Sends messages to one mailbox, and waits if its receiver is slow. [`Endpoint::open_stream`] creates it.
 ///
-/// The receiver gets the messages in order, once, and without gaps. If the connection is lost or the mailbox is
-/// dropped, the stream ends, and all further sends fail. The messages since the last successful
-/// [`flush`](Self::flush) may then be lost. If you drop the stream, its sent messages are still delivered.
+/// The receiver gets the messages in order, once, and without gaps. If the connection is lost, the mailbox is
+/// dropped, or a [`TypedMailbox`](crate::TypedMailbox) cannot decode a message, the stream ends, and all further sends
+/// fail. The messages since the last successful [`flush`](Self::flush) may then be lost.
+/// If you drop the stream, its sent messages are still delivered.
 ///
 /// The streams from one node to one mailbox take turns, and share a window of
 /// [`STREAM_WINDOW_BYTES`](crate::limits::STREAM_WINDOW_BYTES). A waiting send keeps its turn, so either poll its
@@ -91,7 +92,7 @@ impl MessageStream {
     }
 
     /// Waits until the receiver has taken all messages of this stream from its mailbox. The receiver may still fail to
-    /// decode or handle them; to learn the outcome, make a call. This method is cancel safe.
+    /// handle them; to learn the outcome, make a call. This method is cancel safe.
     ///
     /// # Errors
     /// If the stream ends first.
@@ -172,6 +173,7 @@ impl MessageStream {
             FlowState::UnknownMailbox => Err(SendError::UnknownMailbox { node: node(), mailbox: mailbox() }.into()),
             FlowState::MailboxFull => Err(SendError::MailboxFull { node: node(), mailbox: mailbox() }.into()),
             FlowState::Closed => Err(StreamError::Closed { node: node(), mailbox: mailbox() }),
+            FlowState::Undecodable => Err(StreamError::Undecodable { node: node(), mailbox: mailbox() }),
             FlowState::Lost => Err(StreamError::Lost { peer: node() }),
         }
     }

@@ -1,6 +1,7 @@
 //! The receiver's side of flows.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -16,6 +17,8 @@ pub(crate) struct Inflow {
     /// The reporter is dropped when its connection ends.
     reporter: Weak<dyn Reporter>,
     counts: Mutex<Counts>,
+    /// Whether a message was undecodable. The later ones are then dropped, and the sender gets no further report.
+    has_gap: AtomicBool,
 }
 
 struct Counts {
@@ -38,11 +41,21 @@ impl Inflow {
         self.update(|report| report.taken_bytes += message_bytes(body_bytes, outline_bytes));
     }
 
+    /// Ends the flow before an undecodable message.
+    pub(crate) fn end_before_gap(&self) {
+        self.update(|report| report.state = FlowState::Undecodable);
+        self.has_gap.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_gap(&self) -> bool {
+        self.has_gap.load(Ordering::Relaxed)
+    }
+
     /// Changes the report, and sends it. The lock keeps the reports in order.
     fn update(&self, change: impl FnOnce(&mut Report)) {
         let mut counts = self.counts.lock();
         change(&mut counts.report);
-        if let Some(reporter) = self.reporter.upgrade() {
+        if let Some(reporter) = self.reporter.upgrade().filter(|_| !self.has_gap()) {
             reporter.report(self.id, counts.report);
         }
     }
@@ -79,7 +92,8 @@ impl Inflows {
         let report = Report { state: if has_room { FlowState::Open } else { FlowState::MailboxFull }, taken_bytes: 0 };
         if has_room {
             let counts = Mutex::new(Counts { received: Meter::default(), report });
-            self.by_sender.insert(from.clone(), Arc::new(Inflow { id, reporter: Arc::downgrade(reporter), counts }));
+            let flow = Inflow { id, reporter: Arc::downgrade(reporter), counts, has_gap: AtomicBool::new(false) };
+            self.by_sender.insert(from.clone(), Arc::new(flow));
         }
         reporter.report(id, report);
     }

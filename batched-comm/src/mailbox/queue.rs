@@ -329,6 +329,9 @@ pub(super) struct TakenMessages {
     bytes: usize,
     flow_messages: usize,
     emptied: Vec<Messages>,
+    pub(super) needs_confirmations: bool,
+    /// The flow of the last message, and the bytes of its body and its outline, until it is confirmed.
+    unconfirmed: Option<(Arc<Inflow>, usize, u32)>,
 }
 
 impl TakenMessages {
@@ -368,7 +371,15 @@ impl TakenMessages {
             };
             if let Some(flow) = &chunk.flow {
                 self.flow_messages -= 1;
-                flow.take(arrived.body.len(), arrived.outline_bytes);
+                let is_skipped = self.needs_confirmations && flow.has_gap();
+                if self.needs_confirmations && !is_skipped {
+                    self.unconfirmed = Some((flow.clone(), arrived.body.len(), arrived.outline_bytes));
+                } else {
+                    flow.take(arrived.body.len(), arrived.outline_bytes);
+                }
+                if is_skipped {
+                    continue;
+                }
                 return Some((chunk.from.clone(), arrived));
             }
             self.messages -= 1;
@@ -379,6 +390,14 @@ impl TakenMessages {
                 return Some((chunk.from.clone(), arrived));
             }
         }
+    }
+
+    pub(super) fn confirm(&mut self, is_decoded: bool) {
+        let Some((flow, body_bytes, outline_bytes)) = self.unconfirmed.take() else { return };
+        if !is_decoded {
+            flow.end_before_gap();
+        }
+        flow.take(body_bytes, outline_bytes);
     }
 
     /// Closes the queue when the receiver is dropped. Refuses all calls that the receiver has not yet returned to user

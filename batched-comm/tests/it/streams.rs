@@ -190,3 +190,24 @@ async fn heavy_streams_and_calls_lose_nothing_at_a_hundred_times_the_load() {
     stream_under_load(250_000).await;
     serve_under_load(5_000).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_ends_before_a_message_that_its_typed_mailbox_cannot_decode() {
+    let (_net, a, b) = simulated_pair().await;
+    for target in [&a, &b] {
+        let (mut mailbox, to) = (target.typed_mailbox::<Note>("in", 1).unwrap(), at(target, "in"));
+        let mut stream = a.open_stream(&to, DEADLINE).await.unwrap();
+        stream.send(&note(1)).await.unwrap();
+        stream.send_bytes(<Note as batched_comm::Message>::TYPE, b"?").await.unwrap();
+        stream.send(&note(3)).await.unwrap();
+        assert_eq!(soon("the first note", mailbox.recv()).await.unwrap().1, note(1));
+        assert!(timeout(BLOCKED, mailbox.recv()).await.is_err(), "the receiver must see no gap");
+        for result in [soon("the flush", stream.flush()).await, stream.send(&note(4)).await] {
+            assert!(matches!(result, Err(StreamError::Undecodable { .. })), "{result:?}");
+        }
+        let mut next = a.open_stream(&to, DEADLINE).await.unwrap();
+        next.send(&note(2)).await.unwrap();
+        assert_eq!(soon("the next note", mailbox.recv()).await.unwrap().1, note(2));
+        soon("the flush", next.flush()).await.unwrap();
+    }
+}

@@ -25,7 +25,8 @@ macro_rules! program {
 
 program!(old { pub account: u32, pub cents: u32 } { pub id: u32 });
 program!(swapped { pub cents: u32, pub account: u32 } { pub id: u32 });
-program!(renamed { pub account: u32, pub amount: u32 } { pub id: i32 });
+program!(renamed { pub account: u32, #[was("cents")] pub amount: u32 } { pub id: i32 });
+program!(replaced { pub account: u32, pub amount: u32 } { pub id: u32 });
 program!(unmarked { pub account: u32, pub cents: u32, pub fee: u32 } { pub id: u32 });
 program!(no_line { pub account: u32, pub cents: u32, #[since(2)] pub fee: u32 } { pub id: u32 });
 program!(
@@ -80,8 +81,10 @@ async fn a_request_of_another_type_is_refused_with_advice() {
 }
 
 #[tokio::test]
-async fn a_renamed_field_is_accepted_and_a_retyped_reply_is_refused() {
+async fn only_a_marked_rename_is_accepted_and_a_retyped_reply_is_refused() {
     let (a, b) = pair().await;
+    let (received, result) = exchange::<_, replaced::Pay>((&a, &b), &OLD, &replaced::Paid { id: 1 }).await;
+    assert!(received.is_none() && result.unwrap_err().to_string().contains("`#[was(\"cents\")]`"));
     let (received, result) = exchange::<_, renamed::Pay>((&a, &b), &OLD, &renamed::Paid { id: -1 }).await;
     assert_eq!(received, Some(renamed::Pay { account: 7, amount: 500 }));
     assert!(matches!(&result, Err(CallError::Decode(error)) if error.to_string().contains("`Paid::id`")), "{result:?}");
@@ -170,4 +173,16 @@ async fn forwarded_bytes_have_the_oldest_version_or_are_refused() {
         b.send_bytes(&to, 2, &bytes).await.unwrap();
         assert_eq!(soon("the forwarded message", mailbox.recv()).await.unwrap().decode::<new::Pay>().ok(), expected);
     }
+}
+
+#[tokio::test]
+async fn a_message_whose_size_could_be_cut_is_not_sent() {
+    type Count = usize;
+    batched_comm::messages! { struct Counted { count: Count } }
+    impl Message for Counted {
+        const TYPE: u32 = 9;
+    }
+    let (a, b) = pair().await;
+    let error = a.try_send(&at(&b, "in"), &Counted { count: 1 }).unwrap_err().to_string();
+    assert!(error.contains("`Counted` has a `usize`"), "{error}");
 }

@@ -1,6 +1,7 @@
 //! The structure of a type in one version, and its text. Programs store and send these texts, and compare their hashes,
 //! so their layout must never change.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crate::expression::Expression;
@@ -16,6 +17,11 @@ pub struct Description {
     pub(crate) root: String,
     /// The structs and enums that the type uses, in the order in which they first occur.
     pub(crate) types: Vec<DescribedType>,
+    /// For each added field, a hash of the value that older data gets. The key is the index of the type, and the rest
+    /// of the field's path, such as `0::price`.
+    pub(crate) defaults: BTreeMap<String, String>,
+    /// The first place with a `usize` or `isize` that nothing checks. It is not a part of the text.
+    pub(crate) unchecked_size: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +52,16 @@ impl Description {
     /// Whether both types have the same fingerprint. If only the size of one type is known, compares the sizes.
     pub fn is_same(&self, other: &Self) -> bool {
         self.size == other.size && (self.root.is_empty() || other.root.is_empty() || self.stored() == other.stored())
+    }
+
+    /// Fails if encoding a value could cut a `usize` or `isize` without an error.
+    pub fn check_sizes(&self) -> Result<(), String> {
+        let Some(place) = &self.unchecked_size else { return Ok(()) };
+        Err(format!(
+            "`{place}` has a `usize` or `isize` that would be cut to 32 bits without an error. In a declared type, \
+             write `usize` itself instead of an alias, and use no wrapper. Elsewhere, write `u32` or `i32`. Both \
+             keep the stored format"
+        ))
     }
 
     /// A hash of [`Self::stored`]. If two fingerprints differ, [`Self::differences`] shows whether that does harm.
@@ -89,6 +105,9 @@ impl Description {
                 }
             }
         }
+        for (field, hash) in &self.defaults {
+            let _ = writeln!(text, "\tdefault\t{field}\t{hash}");
+        }
         text
     }
 
@@ -102,7 +121,7 @@ impl Description {
 
     pub(crate) fn begin(line: &str) -> Option<Self> {
         let (size, root) = line.split_once('\t')?;
-        Some(Self { size: size.parse().ok()?, root: root.to_owned(), types: Vec::new() })
+        Some(Self { size: size.parse().ok()?, root: root.to_owned(), ..Self::default() })
     }
 
     /// Skips an unknown line, because a later release may add kinds of lines.
@@ -114,6 +133,7 @@ impl Description {
             (&["", "", name], Some(DescribedType { variants, .. })) => {
                 variants.push(DescribedVariant { name: name.to_owned(), fields: Vec::new() });
             }
+            (&["", "default", field, hash], _) => drop(self.defaults.insert(field.to_owned(), hash.to_owned())),
             (&["", name], _) => self.types.push(DescribedType { name: name.to_owned(), variants: Vec::new() }),
             _ => {}
         }

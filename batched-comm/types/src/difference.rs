@@ -35,6 +35,8 @@ pub enum Change {
     Reordered(String, String),
     /// The member was the first text, and is the second. No attribute can express this change.
     Other(String, String),
+    /// The field was added later than its type, and older data would now get another value for it.
+    OtherDefault,
     /// The descriptions differ, but no known part of the format does.
     Redeclared,
     /// The member has this change inside the generic type of this name, where attributes convert nothing.
@@ -44,7 +46,7 @@ pub enum Change {
 impl Difference {
     /// Whether the bytes keep their meaning, as far as the descriptions show.
     pub fn is_harmless(&self) -> bool {
-        matches!(self.change, Change::Renamed(_) | Change::Redeclared)
+        self.change == Change::Redeclared
     }
 
     /// Returns the correction of the source. `version` is the number for a new attribute.
@@ -71,6 +73,9 @@ impl Difference {
             Change::Rekeyed(..) => format!(
                 "A key cannot change: change it back, add another map with `#[since({version})]`, and move the entries"
             ),
+            Change::OtherDefault => "Restore the former default, because stored values get it when they are read. To \
+                                     give new values another one, set it where you create them"
+                .to_owned(),
             Change::Reordered(..) => "Restore the order, which is a part of the format".to_owned(),
             Change::Other(old, new) if new == &format!("`{name}`") && old.starts_with(&format!("`{name} = ")) => {
                 "Restore its number. If the source still has that number, write `#[explicit_tags(N)]` before the enum, \
@@ -103,6 +108,7 @@ impl fmt::Display for Difference {
             Change::Retyped(old, new) | Change::Rekeyed(old, new) => write!(f, "was `{old}`, and is `{new}`"),
             Change::Reordered(first, second) => write!(f, "had `{first}` before `{second}`"),
             Change::Other(old, new) => write!(f, "was {old}, and is {new}"),
+            Change::OtherDefault => f.write_str("has another default"),
             Change::Redeclared => f.write_str("is declared with other types of the same format"),
             Change::InGeneric(_, change) => Self { member: self.member.clone(), change: (**change).clone() }.fmt(f),
         }
@@ -110,9 +116,18 @@ impl fmt::Display for Difference {
 }
 
 impl Description {
-    /// Returns how `now` differs from this earlier description. The result is empty if [`Self::is_same`] holds.
+    /// Returns how `now` differs from this earlier description. If [`Self::is_same`] holds, only defaults can differ.
     pub fn differences(&self, now: &Self) -> Vec<Difference> {
-        self.compare(now, false)
+        if !self.is_same(now) {
+            return self.compare(now, false);
+        }
+        let changed = |(field, hash): (&String, &String)| {
+            self.defaults.get(field).filter(|then| *then != hash)?;
+            let (index, rest) = field.split_once("::")?;
+            let member = format!("{}::{rest}", now.types.get(index.parse::<usize>().ok()?)?.name);
+            Some(Difference { member, change: Change::OtherDefault })
+        };
+        now.defaults.iter().filter_map(changed).collect()
     }
 
     /// Whether the only harmful differences are variants at the end of enums, which leave the layout unchanged. Then
@@ -228,7 +243,7 @@ impl<'a> Walk<'a> {
         let is_root = self.seen.is_empty();
         let is_same_name = || self.then.named(then.clone()).name == self.now.named(now.clone()).name;
         let may_be_same = || is_root || then.is_opaque() == now.is_opaque() || is_same_name();
-        (is_own(then) && is_own(now) && may_be_same() || then.plain_name() == now.plain_name())
+        (is_own(then) && is_own(now) && may_be_same() || stored_name(then) == stored_name(now))
             && then.opaque_size().zip(now.opaque_size()).is_none_or(|(then, now)| then == now)
             && (then.bracket, then.arguments.len()) == (now.bracket, now.arguments.len())
             && then.arguments.iter().zip(&now.arguments).all(|(then, now)| self.matches(then, now, pairs))
@@ -333,6 +348,15 @@ impl<'a> Walk<'a> {
             self.add(path, Change::Reordered(former(two[1].0), former(two[0].0)));
         }
         pairs
+    }
+}
+
+/// Returns the name of a type. A `usize` or `isize` gets the name of the type as which it is stored.
+fn stored_name(ty: &Expression) -> &str {
+    match ty.plain_name() {
+        "usize" => "u32",
+        "isize" => "i32",
+        name => name,
     }
 }
 

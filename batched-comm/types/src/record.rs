@@ -65,6 +65,11 @@ impl Record {
         self.0.iter().all(|(key, description)| other.0.get(key) == Some(description))
     }
 
+    /// Fails if [`Description::check_sizes`] fails for one of the descriptions.
+    pub fn check_sizes(&self) -> Result<(), String> {
+        self.0.values().try_for_each(Description::check_sizes)
+    }
+
     /// Compares a program's types (`self`) with recorded ones. Each difference appears once, even if several subjects,
     /// versions or parts have it.
     pub fn conflicts_with(&self, recorded: &Self) -> Vec<Conflict> {

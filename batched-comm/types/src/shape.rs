@@ -3,16 +3,20 @@
 #![allow(missing_docs, reason = "public only for generated code")]
 
 use std::any::type_name;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{LazyLock, Mutex};
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use crate::description::{DescribedType, DescribedVariant, Description};
 use crate::expression::{Expression, OPAQUE};
+use crate::hash::stable_hash;
 use crate::layout::Layout;
 use crate::wire::{Wire, encoded_size, has_checked_sizes};
 
 /// Stands for the newest version of any type.
 const NEWEST: u32 = u32::MAX - 1;
+
+/// The end of a member that still exists.
+const NEVER: u32 = u32::MAX;
 
 /// See [`Detail::Released`].
 pub(crate) const LAST_GENERATION: u8 = 2;
@@ -56,6 +60,30 @@ pub struct FieldShape {
     pub generation: u8,
     pub layout: fn(u32) -> Layout,
     pub describe: fn(&mut Types, u8) -> String,
+    /// If the field was added later than its variant: that version, and a function that writes the field's default.
+    pub added: Option<(u32, WriteDefault)>,
+}
+
+type WriteDefault = fn() -> Option<Vec<u8>>;
+
+impl FieldShape {
+    /// Hashes the default of an added field, in the format of the version that added the field. Returns `None` if the
+    /// same default could have other bytes in another program.
+    fn hash_of_default(&self) -> Option<String> {
+        let ((_, write), mut types) = (self.added?, Types::new(NEWEST, Detail::Full));
+        let root = (self.describe)(&mut types, self.generation);
+        let mut variants = types.met.iter().flat_map(|(shape, ..)| shape.variants);
+        let has_removed = variants.any(|one| one.until != NEVER || one.fields.iter().any(|it| it.until != NEVER));
+        let ty = Description { root, types: types.met.into_iter().map(|(.., ty)| ty).collect(), ..Default::default() };
+        let ty = ty.stored();
+        let hash = || {
+            let bytes = write()?;
+            // Each hash map has its own order.
+            Some(if ty.contains("Hash") { bytes.len() as u64 } else { stable_hash(bytes) })
+        };
+        let is_comparable = !has_removed && !ty.contains("Foreign");
+        is_comparable.then(hash)?.filter(|first| hash() == Some(*first)).map(|hash| format!("{hash:x}"))
+    }
 }
 
 pub struct Registered(pub &'static Shape);
@@ -126,11 +154,14 @@ pub struct Types {
     version: u32,
     detail: Detail,
     met: Vec<(&'static Shape, u32, DescribedType)>,
+    /// The added fields, by the keys of `Description::defaults`.
+    added: Vec<(String, &'static FieldShape)>,
+    unchecked_size: Option<&'static str>,
 }
 
 impl Types {
     pub(crate) fn new(version: u32, detail: Detail) -> Self {
-        Self { version, detail, met: Vec::new() }
+        Self { version, detail, met: Vec::new(), added: Vec::new(), unchecked_size: None }
     }
 
     /// The version that is being described.
@@ -152,10 +183,14 @@ impl Types {
     }
 
     pub(crate) fn finish(self, name: &str, size: usize, root: String) -> Description {
-        if !has_checked_sizes(name) {
-            warn_of_sizes(name, &root);
+        let unchecked_size = self.unchecked_size.or((has_size(&root) && !has_checked_sizes(name)).then_some(name));
+        Description {
+            size,
+            root,
+            types: self.met.into_iter().map(|(.., ty)| ty).collect(),
+            defaults: self.added.into_iter().filter_map(|(key, it)| Some((key, it.hash_of_default()?))).collect(),
+            unchecked_size: unchecked_size.filter(|_| self.detail == Detail::Full).map(str::to_owned),
         }
-        Description { size, root, types: self.met.into_iter().map(|(.., ty)| ty).collect() }
     }
 
     /// Describes a type, unless it has already been described. Returns its placeholder, such as `#0`.
@@ -170,7 +205,7 @@ impl Types {
             let mut counted = 0_u8;
             let variants = shape.tags(version).map(|(tag, variant)| {
                 let is_counted = std::mem::replace(&mut counted, tag.wrapping_add(1)) == tag;
-                self.variant(variant, Some(tag).filter(|_| !is_counted), version)
+                self.variant(index, variant, Some(tag).filter(|_| !is_counted), version)
             });
             self.met[index].2.variants = variants.collect();
         }
@@ -185,20 +220,34 @@ impl Types {
         fields.map(|field| (field.describe)(self, field.generation)).collect()
     }
 
-    fn variant(&mut self, variant: &VariantShape, tag: Option<u8>, version: u32) -> DescribedVariant {
+    fn variant(
+        &mut self,
+        index: usize,
+        variant: &'static VariantShape,
+        tag: Option<u8>,
+        version: u32,
+    ) -> DescribedVariant {
         let tag = tag.filter(|_| self.detail == Detail::Full);
         let name = tag.map_or_else(|| variant.name.to_owned(), |tag| format!("{} = {tag}", variant.name));
         let is_full = self.detail == Detail::Full;
         let is_shown =
             |field: &&FieldShape| !(is_full && field.name.contains(' ') && (field.layout)(version).size == 0);
-        let describe = |field: &FieldShape| {
+        let describe = |field: &'static FieldShape| {
             // Nothing converts the content of an opaque type, so all versions expect its present format.
             let outer = std::mem::replace(&mut self.version, if field.is_known { version } else { NEWEST });
             let mut ty = (field.describe)(self, field.generation);
             self.version = outer;
             let (is_checked, has_wrapper) = (field.checks_sizes && field.is_known, field.name.contains(' '));
-            if !is_checked && !has_wrapper {
-                warn_of_sizes(variant.path, &ty);
+            // The user's own wrapper may store a `usize` in any way.
+            let is_cut = !is_checked && (field.is_known || !has_wrapper) && (field.layout)(version).size > 0;
+            if is_cut && (field.until, variant.until) == (NEVER, NEVER) && has_size(&ty) {
+                self.unchecked_size.get_or_insert(variant.path);
+            }
+            if is_full && field.added.is_some_and(|(since, _)| since == field.since) {
+                let place = variant.fields_in(version).position(|other| std::ptr::eq(other, field)).unwrap_or_default();
+                let name = field.name.split(' ').next().filter(|name| !name.is_empty());
+                let path = [&index.to_string(), variant.name, &name.map_or(place.to_string(), str::to_owned)];
+                self.added.push((Vec::from_iter(path.into_iter().filter(|one| !one.is_empty())).join("::"), field));
             }
             if let Some(name) = ty.strip_prefix(OPAQUE) {
                 ty = format!("{OPAQUE}{}{OPAQUE}{name}", (field.layout)(version).size);
@@ -231,14 +280,6 @@ fn last_segment(path: &str) -> &str {
     path.rsplit("::").next().unwrap_or(path)
 }
 
-/// Warns once if `ty` has a `usize` or `isize`.
-fn warn_of_sizes(place: &str, ty: &str) {
-    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let has_size = ty.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "usize" || word == "isize");
-    if has_size && WARNED.lock().is_ok_and(|mut warned| warned.insert(place.to_owned())) {
-        tracing::warn!(
-            "`{place}` has a `usize` or `isize` that would be cut to 32 bits without an error: use `u64`, or name the \
-             `usize` directly in a field of a declared type"
-        );
-    }
+fn has_size(ty: &str) -> bool {
+    ty.split(|letter: char| !letter.is_alphanumeric()).any(|word| word == "usize" || word == "isize")
 }

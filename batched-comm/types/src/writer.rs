@@ -180,6 +180,18 @@ impl<'a> Writer<'a> {
         self.output.writer.len() - bytes.len()
     }
 
+    /// Encodes the default of a field in the format of `version`.
+    #[doc(hidden)]
+    pub fn default_bytes(
+        version: u32,
+        write: fn(&mut Writer<'_>) -> Result<Inline, ConversionError>,
+    ) -> Option<Vec<u8>> {
+        rkyv::util::with_arena(|arena| {
+            let mut writer = Writer::new::<()>(version, true, arena.acquire());
+            write(&mut writer).and_then(|default| writer.finish(default)).ok()
+        })
+    }
+
     pub(crate) fn finish(mut self, root: Inline) -> Result<Vec<u8>, ConversionError> {
         self.place(root)?;
         Ok(self.output.writer.to_vec())

@@ -204,6 +204,7 @@ impl Agents {
         registry: Arc<Registry>,
         config: &AgentsConfig,
     ) -> Result<(FleetBuilder, KeyedTypes), FleetError> {
+        registry.types().check_sizes().map_err(FleetError::Setting)?;
         fleet.directory().map_or(Ok(()), |directory| registry.check_types(directory)).map_err(FleetError::Setting)?;
         registry.check_jobs().map_err(FleetError::Setting)?;
         let fleet = retiring::prepare(fleet, &registry).map_err(FleetError::Setting)?;
@@ -222,11 +223,13 @@ impl Agents {
     /// keyspace and the group may have to wait until enough nodes are up.
     #[doc(hidden)]
     pub async fn start(kv: Kv, registry: Arc<Registry>, config: AgentsConfig) -> Self {
+        if let Err(reason) = registry.store_types() {
+            tracing::error!("{reason}");
+        }
         Self::on_node(kv, registry, config, NodeOwner::Caller).await
     }
 
     pub(crate) async fn on_node(kv: Kv, registry: Arc<Registry>, config: AgentsConfig, owner: NodeOwner) -> Self {
-        registry.store_types();
         retiring::begin(kv.fleet(), &registry).await;
         registry.local.clock.get_or_init(|| kv.fleet().store().clock().clone());
         make_quota_group(kv.fleet(), &config).await;

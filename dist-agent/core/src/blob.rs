@@ -46,6 +46,7 @@ rafted_value::messages! {
 }
 
 impl KeyedValue for Blob {
+    const RUNS_ON_LEADER: bool = false;
     const NAME: &'static str = "blob";
     /// Version 2 adds the expiry. Version 3 has the same layout, but its commands treat an expired key as missing.
     const VERSION: u32 = BLOB.newest();

@@ -14,7 +14,7 @@
 //! # async fn call_the_model() -> Result<u64, Box<dyn std::error::Error>> { Ok(850) }
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let agents = Agents::builder("n1").agent::<Budget>().start().await?;
+//! let agents = Agents::builder("n1").in_memory().agent::<Budget>().start().await?;
 //! let budget = agents.budget("default", "acme")?;
 //! let minute = Duration::from_secs(60);
 //! budget.set([("requests", Limit::rate(60, minute)), ("tokens", Limit::resetting(1_000, Resets::Monthly))]).await?;

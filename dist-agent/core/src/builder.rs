@@ -27,13 +27,15 @@ type FleetSettings = Box<dyn FnOnce(FleetBuilder) -> Result<FleetBuilder, FleetE
 /// Collects the settings of a node with agents; see [`Agents::builder`]. Invalid settings are reported by
 /// [`AgentsBuilder::start`].
 ///
-/// By default, the node forms a single-node cluster, keeps its data in memory, and listens on a free local port.
+/// You must choose a [directory](AgentsBuilder::data_dir) for the data, or [memory](AgentsBuilder::in_memory). By
+/// default, the node forms a single-node cluster, and listens on a free local port.
 #[must_use]
 pub struct AgentsBuilder {
     name: String,
     listen: Option<SocketAddr>,
     advertise: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
+    is_in_memory: bool,
     max_memory_bytes: Option<u64>,
     erase_within: Option<Duration>,
     identity: Option<Identity>,
@@ -76,7 +78,7 @@ impl Agents {
     /// # use std::time::Duration;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let agents = Agents::builder("n1").agent::<Counter>().start().await?;
+    /// let agents = Agents::builder("n1").in_memory().agent::<Counter>().start().await?;
     /// agents.quotas().put("acme", None, Duration::from_secs(5)).await?;
     /// assert_eq!(agents.agent::<Counter>("acme", "visits")?.command(1).await?, 1);
     /// agents.shutdown().await;
@@ -89,6 +91,7 @@ impl Agents {
             listen: None,
             advertise: None,
             data_dir: None,
+            is_in_memory: false,
             max_memory_bytes: None,
             erase_within: None,
             identity: None,
@@ -117,9 +120,15 @@ impl AgentsBuilder {
         self
     }
 
-    /// Sets the directory in which the node keeps its data. Without a directory, all data is in memory, and a restarted
-    /// node gets its data from the other nodes. In that case, a shard's data is lost if a majority of the shard's
-    /// replicas are down at the same time.
+    /// Keeps all data in memory, for tests and caches. A restarted node gets its data from the other nodes. A shard's
+    /// data is lost if a majority of its replicas are down at the same time. A [directory](Self::data_dir) takes
+    /// precedence.
+    pub fn in_memory(mut self) -> Self {
+        self.is_in_memory = true;
+        self
+    }
+
+    /// Sets the directory in which the node keeps its data. This or [`AgentsBuilder::in_memory`] is required.
     pub fn data_dir(mut self, directory: impl AsRef<Path>) -> Self {
         self.data_dir = Some(directory.as_ref().to_owned());
         self
@@ -326,7 +335,8 @@ impl AgentsBuilder {
         let mut fleet = Fleet::builder(&self.name);
         fleet = match &self.data_dir {
             Some(directory) => fleet.data_dir(directory),
-            None => fleet.in_memory(),
+            None if self.is_in_memory => fleet.in_memory(),
+            None => fleet,
         };
         if let Some(bytes) = self.max_memory_bytes.or_else(|| self.data_dir.is_some().then(default_max_memory)) {
             if bytes < MIN_MAX_MEMORY_BYTES {

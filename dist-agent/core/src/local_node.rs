@@ -61,6 +61,7 @@ impl LocalNode {
         }
         retiring::check_cluster(fleet, &self.registry).await.map_err(FleetError::Setting)?;
         self.kv.ready().await;
+        self.registry.store_types().map_err(FleetError::Setting)?;
         let agents = Agents::on_node(self.kv.clone(), self.registry.clone(), self.config.clone(), owner).await;
         while let Err(reason) = check_leaders(&self.kv, agents.quotas()).await {
             tracing::debug!(reason, "node not ready yet; will retry");

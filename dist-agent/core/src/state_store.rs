@@ -37,10 +37,8 @@ const PAGE: u32 = 1_000;
 /// worker's name fails with [`StartFailed`](fleet_workers::NameError::StartFailed).
 ///
 /// A worker is started by registering its name in a *registry*. Nodes keep these names only in memory. If all nodes
-/// were down at the same time, you must register the names again. Each registration then starts a new worker, and
-/// deletes the state that the old one saved. To keep that state, read it first, and pass it to the new worker as an
-/// argument, as in the example below. Let the new worker save the state at the beginning of its `run` method, because
-/// until then the state exists only in memory.
+/// were down at the same time, you must register the names again. Each worker then resumes its saved
+/// state.
 ///
 /// The loop in the example registers names one after another, and each registration waits for the network and for
 /// disks. If there are thousands of names, register a few hundred concurrently.
@@ -52,12 +50,11 @@ const PAGE: u32 = 1_000;
 /// #     agents: &dist_agent::Agents, fleet: &raft_fleet::Fleet, workers: &Workers,
 /// # ) -> Result<(), Failure> {
 /// let store = Arc::new(dist_agent::AgentStateStore::new(agents, "devices")?);
-/// let devices = workers.registry(fleet, "devices").majority_wins();
+/// let devices = workers.registry(fleet, "devices");
 /// let devices: Registry<Device> = devices.state_store(store.clone()).await?;
 /// // Nodes keep names in memory. After all nodes were down, this registers the names again, with the saved states:
 /// for name in store.names("devices").await? {
-///     let seen: u64 = store.saved("devices", &name).await?.unwrap_or(0);
-///     devices.get_or_register(&name, &seen).await?;
+///     devices.get_or_register(&name, &0).await?;
 /// }
 /// # Ok(()) }
 /// ```
@@ -110,8 +107,7 @@ impl AgentStateStore {
             Err(AgentError::AgentNotFound { .. } | AgentError::QuotaNotFound { .. }) => return Ok(None),
             kept => kept?.saved.map(|saved| saved.state).unwrap_or_default(),
         };
-        // An empty state means that the worker has not saved a state. When a new worker gets a name that was used
-        // before, the registry overwrites the old state with an empty one.
+        // An empty state means that the worker has not saved a state.
         let state = (!state.is_empty()).then(|| decode(&state)).transpose();
         state.map_err(|error| AgentError::malformed(WorkerState::MODULE, error.to_string()))
     }

@@ -36,7 +36,8 @@ async fn commands_run_exactly_once_while_one_of_three_nodes_shuts_down() {
     let addresses: [SocketAddr; 3] = std::array::from_fn(|_| free_udp());
     let start = |at: usize| {
         let name = format!("n{}", at + 1);
-        let builder = Agents::builder(&name).listen(addresses[at]).identity(authority.issue(&name).unwrap());
+        let builder =
+            Agents::builder(&name).in_memory().listen(addresses[at]).identity(authority.issue(&name).unwrap());
         addresses.iter().fold(builder, |builder, member| builder.initial_member(*member)).agent::<Tally>().start()
     };
     let (one, two, three) = tokio::try_join!(start(0), start(1), start(2)).unwrap();
@@ -71,6 +72,12 @@ async fn a_restarted_node_has_its_agents_and_start_reports_wrong_settings() {
         assert_eq!(agents.agent::<Tally>("q", "t").unwrap().command(()).timeout(TIMEOUT).await, Ok(count));
         agents.shutdown().await;
     }
+    let nowhere = Agents::builder("n1").agent::<Tally>().start().await.unwrap_err().to_string();
+    assert!(nowhere.contains("data directory") && nowhere.contains("`in_memory`"), "{nowhere}");
+    // The record of the types is replaced through this file.
+    std::fs::create_dir(directory.path().join("modules.new")).unwrap();
+    let unrecorded = builder(directory.path()).agent::<dist_agent::budget::Budget>().start().await.unwrap_err();
+    assert!(unrecorded.to_string().contains("cannot be recorded"), "{unrecorded}");
     let twice = builder(directory.path()).agent::<Tally>().start().await;
     assert!(matches!(&twice, Err(StartError::Module(error)) if error.to_string().contains("tally")), "{twice:?}");
     let nobody = builder(directory.path()).listen(free_udp()).seed(free_udp()).start().await;

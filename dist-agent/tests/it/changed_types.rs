@@ -41,13 +41,13 @@ async fn a_mailbox_reads_marked_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_refuses_unmarked_changes_except_renames() {
-    check_unmarked(Layer::Value, "a_value_refuses_unmarked_changes_except_renames").await;
+async fn a_value_refuses_unmarked_changes() {
+    check_unmarked(Layer::Value, "a_value_refuses_unmarked_changes").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_keyed_value_refuses_unmarked_changes_except_renames() {
-    check_unmarked(Layer::KeyedValue, "a_keyed_value_refuses_unmarked_changes_except_renames").await;
+async fn a_keyed_value_refuses_unmarked_changes() {
+    check_unmarked(Layer::KeyedValue, "a_keyed_value_refuses_unmarked_changes").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,9 +56,9 @@ async fn an_agent_refuses_unmarked_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mailbox_refuses_unmarked_changes_except_renames() {
+async fn a_mailbox_refuses_unmarked_changes() {
     for row in ROWS {
-        assert_outcome(row, row.is_rename(), (row.send_unmarked)().await);
+        assert_refused(row, (row.send_unmarked)().await);
     }
 }
 
@@ -77,12 +77,11 @@ async fn check_marked(layer: Layer) {
 
 /// Writes data with the old types. Then runs `test` again for each row, in a child process that has this one change.
 async fn check_unmarked(layer: Layer, test: &str) {
-    let is_accepted = |row: &Row| row.is_rename() && layer != Layer::Agent;
     if let Some(index) = ROWS.iter().position(|row| selected() == Some(row.name)) {
         let directory = std::env::var_os(DIRECTORY_VARIABLE).unwrap();
         let state = run::<plain::State>(layer, Path::new(&directory), Storage::Log, None).await;
         let value = state.map(|state| state.copies[0].texts().remove(index));
-        assert_outcome(&ROWS[index], is_accepted(&ROWS[index]), value);
+        assert_refused(&ROWS[index], value);
         return;
     }
     let directory = tempfile::tempdir().unwrap();
@@ -97,9 +96,6 @@ async fn check_unmarked(layer: Layer, test: &str) {
             .unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.success() && text.contains(" 1 passed"), "{}: {text}", row.name);
-        if is_accepted(row) {
-            assert_eq!(run_old(None).await, Ok(old_state()), "the rollback after {}", row.name);
-        }
     }
     assert_eq!(run_old(None).await, Ok(old_state()), "a refused program has changed the data");
 }
@@ -111,11 +107,7 @@ fn assert_converted(state: &marked::State, copies: usize, place: &str) {
     }
 }
 
-fn assert_outcome(row: &Row, is_accepted: bool, outcome: Result<String, String>) {
-    if is_accepted {
-        assert_eq!(outcome.as_deref(), Ok(row.value), "{}", row.name);
-    } else {
-        let names_member = outcome.as_ref().is_err_and(|refusal| refusal.contains(row.member));
-        assert!(names_member, "{}: expected a refusal with {:?}, but got {outcome:?}", row.name, row.member);
-    }
+fn assert_refused(row: &Row, outcome: Result<String, String>) {
+    let names_member = outcome.as_ref().is_err_and(|refusal| refusal.contains(row.member));
+    assert!(names_member, "{}: expected a refusal with {:?}, but got {outcome:?}", row.name, row.member);
 }

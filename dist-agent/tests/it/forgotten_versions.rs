@@ -89,7 +89,7 @@ async fn a_node_with_other_types_does_not_serve_beside_the_others() {
     let (first, second) = (free_udp(), free_udp());
     let node = |name: &str, address| {
         let identity = Identity::dev(tls.path(), name).unwrap();
-        Agents::builder(name).listen(address).identity(identity)
+        Agents::builder(name).in_memory().listen(address).identity(identity)
     };
     let serves =
         node("n1", first).initial_member(first).agent::<added_to_command::before::State>().start().await.unwrap();

@@ -17,7 +17,7 @@ async fn start(settings: impl FnOnce(AgentsBuilder) -> AgentsBuilder) -> (Agents
     let (net, authority) = (TestNet::new(1), Identity::in_memory_ca().unwrap());
     let address = SocketAddr::from(([127, 0, 0, 1], 7_001));
     let client = raft_fleet::Client::builder(authority.issue("web").unwrap()).seeds(vec![address]).in_test_net(&net);
-    let builder = Agents::builder("n1").listen(address).identity(authority.issue("n1").unwrap());
+    let builder = Agents::builder("n1").in_memory().listen(address).identity(authority.issue("n1").unwrap());
     let builder = builder.keyspace_types(Keys::types()).fleet_settings(move |fleet| Ok(fleet.in_test_net(&net)));
     let node = settings(builder).start().await.unwrap();
     node.keys("notes").unwrap().create().await.unwrap();

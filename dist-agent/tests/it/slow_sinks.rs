@@ -378,6 +378,7 @@ async fn agents_that_wait_for_a_sink_leave_memory_and_are_found_after_a_restart(
             std::future::ready(if is_up { Ok(()) } else { Err(NotDelivered::Later("it is down".into())) })
         };
         let builder = dist_agent::Agents::builder("n1")
+            .in_memory()
             .listen(std::net::SocketAddr::from(([127, 0, 0, 1], 7_001)))
             .identity(authority.issue("n1").unwrap())
             .fleet_settings(move |fleet| Ok(fleet.in_test_net(&net)))

@@ -71,6 +71,8 @@ impl Worker for Counter {
         Handoff::Resume(self.count)
     }
 
+    async fn resolve_conflict(&mut self, _: u64) {}
+
     async fn end_handoff(&mut self, count: u64, _: Origin) {
         self.count = count;
     }
@@ -117,7 +119,7 @@ pub fn main() -> ExitCode {
         let (fleet, store) = (node.fleet(), node.state_store("counters")?);
         let workers = Workers::builder().fleet(fleet).kind::<Counter>().start().await?;
         let consistent = workers.registry(fleet, "consistent").consistent().state_store(store.clone()).await?;
-        let available = workers.registry(fleet, "available").state_store(store).await?;
+        let available = workers.registry(fleet, "available").available().state_store(store).await?;
         registries.get_or_init(|| Registries { consistent, available });
         Ok(workers)
     });

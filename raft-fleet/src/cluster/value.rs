@@ -6,6 +6,7 @@ use super::{Answer, Cluster, Command, Drain, InitialValue, Query, Reply};
 use crate::forms::{ASSIGNMENTS_SINCE, CLUSTER, FIRST_RELEASE_VERSION};
 
 impl Value for Cluster {
+    const RUNS_ON_LEADER: bool = false;
     /// Since version 2, nodes report the group types that they know. Since version 3, groups can have an initial value.
     /// Since version 4, the number of replicas can change. Since version 5, the minimum number of
     /// replicas affects the choice of founders. Since version 6, a second piece has the assignments.

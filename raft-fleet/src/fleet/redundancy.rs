@@ -186,8 +186,8 @@ impl Fleet {
         Some(all_replicas(&node.view.get(), node.config.cluster_voters(), &before, &now))
     }
 
-    /// Lists the groups that have lost their majority, and could regain it if `node` came back with its data. Call this
-    /// before you remove `node`. If the list is not empty, keep the node unless its data is permanently lost.
+    /// Lists the groups that have lost their majority, and could regain it if `node` came back with its data. Unless
+    /// the list is empty, [`Fleet::remove_node`] fails.
     ///
     /// Groups may be in the middle of an election, so this checks again until the list is empty or `timeout` expires.
     /// Returns `None` in the same cases as [`Fleet::group_replicas`]. If the whole cluster was recovered without

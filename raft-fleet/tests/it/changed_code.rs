@@ -73,7 +73,6 @@ impl Value for Counted {
 }
 
 impl Value for Dice {
-    const RUNS_ON_LEADER: bool = true;
     type Command = Roll;
     type Reply = u64;
     type Query = ();

@@ -7,8 +7,8 @@ use crate::harness::{DEADLINE, Int, World, increment, refused, shutdown_all, sim
 
 messages! {
     #[derive(Default)]
-    struct Mirror { total: i64 }
-    enum MirrorCommand { AddOne }
+    struct Mirror { #[was("n")] total: i64 }
+    enum MirrorCommand { #[was("Increment")] AddOne }
     #[derive(Default)]
     struct Wrong { n: u64 }
 }
@@ -41,7 +41,7 @@ impl Value for Wrong {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_of_another_type_is_refused_unless_only_names_differ() {
+async fn a_handle_of_another_type_is_refused_unless_only_marked_names_differ() {
     let world = simulated(2, 2);
     let fleets = world.start_all(0..2).await;
     fleets[0].add_group::<Int>("g", 2).await.unwrap();

@@ -27,6 +27,7 @@ messages! {
 }
 
 impl Value for Rows {
+    const RUNS_ON_LEADER: bool = false;
     const HAS_TABLE: bool = true;
     /// The number of rows to add. Commands and queries read all rows, and return their number.
     type Command = u8;

@@ -150,6 +150,8 @@ async fn a_node_that_is_away_is_needed_only_by_groups_that_lost_their_majority()
     };
     assert_eq!(needing(placed[1].clone()).await, Some(vec!["g".to_owned()]));
     assert_eq!(needing(placed[0].clone()).await, Some(vec!["g".to_owned()]), "the survivor is needed, too");
+    let refusal = fleets[0].remove_node(&placed[1]).await.unwrap_err();
+    assert_eq!(refusal, NodeError::Needed { name: placed[1].clone(), groups: vec!["g".to_owned()] });
     let other = fleets.iter().map(|fleet| fleet.name().to_string()).find(|name| !placed.contains(name)).unwrap();
     assert_eq!(needing(other).await, Some(Vec::new()));
     let number: usize = placed[2][1..].parse().unwrap();

@@ -17,6 +17,7 @@ messages! { #[derive(Default)] pub struct Gated {} }
 
 /// Commands wait while the node's environment is `true`.
 impl Value for Gated {
+    const RUNS_ON_LEADER: bool = false;
     type Command = ();
     type Reply = ();
     type Query = ();

@@ -124,6 +124,12 @@ pub enum GroupError {
     /// A group of this name and kind already exists.
     #[error("the group {0:?} already exists: get it with `group`, or stop it first with `Group::shutdown`")]
     AlreadyMade(String),
+    /// The group has both `by_key` and a range of sizes.
+    #[error(
+        "the group {0:?} has `by_key` and a range of sizes, so its load would move keys away from the members that \
+         have their state: give `run` one number"
+    )]
+    KeysWithRange(String),
     /// None of the new members started.
     #[error("no new member of the group {group:?} started: {why}")]
     StartFailed {

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::config::{DEFAULT_GRACE, HANDOFF_TIMEOUT};
 use crate::guard::caught;
 use crate::stop_reason::StopReason;
-use crate::worker::core::{BoxFuture, Command, Core, StateSaver};
+use crate::worker::core::{BoxFuture, Command, Core, StateOf, StateSaver};
 use crate::worker::{Failure, Handoff, Origin, Worker};
 
 /// The parameters of one start of a named worker.
@@ -37,6 +37,12 @@ pub(crate) trait LifecycleHandler<W: Worker>: Send + Sync {
     /// Called before each start. `instance` counts the worker's starts on this node, beginning at 1. An error counts as
     /// a failed start.
     fn params(self: Arc<Self>, instance: u64) -> BoxFuture<Result<StartParams<W>, Failure>>;
+
+    /// Takes the state of the previous instance, which has lost its lease on this node. Called once nothing else can
+    /// make the start fail. A later instance's saved state wins.
+    fn take_left(&self) -> Option<StateOf<W>> {
+        None
+    }
 
     /// Called when an instance has started, and is about to run.
     fn started(&self, _: &Arc<Core<W>>) {}

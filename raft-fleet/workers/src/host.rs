@@ -19,7 +19,7 @@ use crate::stop_reason::StopReason;
 use crate::supervisor_task::Report;
 use crate::worker::core::{BoxFuture, Core, WorkerContext, spawn};
 use crate::worker::inbox::Inbox;
-use crate::worker::{Failure, Origin, Worker};
+use crate::worker::{Failure, Handoff, Origin, Worker};
 
 /// Starts an instance in a new task. The supervisor can abort this task with the returned handle. `lifecycle` is `None`
 /// for a worker without a name.
@@ -76,7 +76,20 @@ async fn run_instance<W: Worker>(task: &mut InstanceTask<W>) {
     }));
     drop(no_longer_up);
     inbox.ended(task.report.ending());
+    if *task.report.ending() == StopReason::LeaseLost {
+        leave_state(&task.core, &mut worker).await;
+    }
     die(&task.report, &mut worker).await;
+}
+
+/// Keeps the state of an instance that has lost its lease. Otherwise, a short loss of the cluster's majority would
+/// empty all workers. The supervisor limits the time.
+fn leave_state<'a, W: Worker>(core: &'a Core<W>, worker: &'a mut W) -> BoxFutureOf<'a, ()> {
+    Box::pin(async move {
+        if let Ok(Handoff::Resume(state)) = caught(W::KIND, pin!(worker.begin_handoff())).await {
+            core.swap_left_state(Some(state));
+        }
+    })
 }
 
 /// Calls `die`, with the worker's grace period as the timeout. If the supervisor has asked the instance to end, this
@@ -129,11 +142,15 @@ async fn startup<W: Worker>(
         // Fetch the saved state only after `start` has succeeded, because the fetch makes the store refuse all further
         // saves by the previous instance. That instance may still be running on another node, and must be able to
         // continue if `start` fails here.
-        let state = match (state, &me.state_saver) {
-            (None, Some(state_saver)) => state_saver.clone().last(token).await?.map(|state| (state, Origin::Crashed)),
-            (state, _) => state,
+        let saved = match me.state_saver.clone().filter(|_| state.is_none()) {
+            Some(state_saver) => state_saver.last(token).await?,
+            None => None,
         };
-        if let Some((state, from)) = state {
+        me.state_saver.iter().for_each(|state_saver| state_saver.allow_saving(token));
+        let left =
+            lifecycle.take_left().filter(|(left_by, _)| saved.as_ref().is_none_or(|(saved_by, _)| saved_by <= left_by));
+        let earlier = left.map(|(_, state)| (state, Origin::Moved)).or(saved.map(|(_, it)| (it, Origin::Crashed)));
+        if let Some((state, from)) = state.or(earlier) {
             timeout(START_TIMEOUT, worker.end_handoff(state, from)).await.map_err(late)?;
         }
         Ok((worker, may_run))

@@ -56,7 +56,7 @@ impl<W: Worker> GroupBuilder<W> {
     }
 
     /// Sends all messages with the same key to the same member, as long as that member is in the group. Example:
-    /// `.by_key(|job| &job.user)`.
+    /// `.by_key(|job| &job.user)`. The group needs a fixed size.
     pub fn by_key<K: Hash + ?Sized>(mut self, key: impl Fn(&W::Message) -> &K + Send + Sync + 'static) -> Self {
         self.rule = Rule::key(key);
         self
@@ -105,6 +105,9 @@ impl<W: Worker> GroupBuilder<W> {
         let local = LocalGroup::of(&context, &name);
         let (args, size) = run.map_or((None, Size::from(0)), |(args, size)| (Some(Arc::new(args)), size));
         let has_args = args.is_some();
+        if matches!(rule, Rule::Key(_)) && size.0.start() < size.0.end() {
+            return Err(GroupError::KeysWithRange(name));
+        }
         if !local.make(rule, GroupSetup { supervisor, rank, args, inbox, sizing: JoinSet::new(), position: None }) {
             return Err(GroupError::AlreadyMade(name));
         }

@@ -1,6 +1,7 @@
 //! Registries of named workers. Every node of a fleet (a cluster) can look up these workers by name.
 
 mod opening;
+mod announcing;
 mod service;
 mod reception;
 mod list_and_watch;
@@ -10,6 +11,7 @@ mod named_worker;
 mod registry_node;
 mod termination;
 mod state_slot;
+mod saved_state;
 mod messages;
 mod nodes;
 mod silence;
@@ -72,8 +74,8 @@ pub enum NameError {
          this node reaches a majority of the cluster"
     )]
     NotReached(Duration),
-    /// Nothing was done, because this node cannot reach the cluster. Only a registry that was opened with
-    /// `RegistryBuilder::consistent` returns this error.
+    /// Nothing was done, because this node cannot reach the cluster. A registry that was opened with
+    /// `RegistryBuilder::available` never returns this error.
     #[error("this node cannot reach the cluster, which a consistent registry requires: try another node")]
     CutOff,
     /// The outcome is unknown, because the node that is responsible for the name has stopped or did not answer. Call
@@ -103,7 +105,7 @@ impl<W: Worker> fmt::Debug for Registry<W> {
 
 impl<W: MovableWorker> Registry<W> {
     /// Starts a worker under a free name, on the node that is responsible for the name. If that node crashes, another
-    /// node restarts the worker with the same arguments.
+    /// node restarts the worker with the same arguments. If the name has a saved state, the worker resumes it.
     pub async fn register(&self, name: &str, args: &W::Args) -> Result<Ref<W>, NameError> {
         let args = encode(args).map_err(|error| NameError::InvalidArgs(error.to_string()))?;
         if args.len() > MAX_ARGS_BYTES {
@@ -157,7 +159,7 @@ impl<W: MovableWorker> Registry<W> {
     }
 
     /// Ends the worker that has this name, frees the name, and waits until the worker has ended. Returns `false` if no
-    /// worker had the name.
+    /// worker had the name. In both cases, this deletes the name's saved state.
     pub async fn unregister(&self, name: &str) -> Result<bool, NameError> {
         match self.ask(name, Call::Unregister { name: name.into() }).await? {
             Answer::Unregistered(ended) => Ok(ended.is_some()),

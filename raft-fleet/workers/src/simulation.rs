@@ -53,15 +53,6 @@ fn in_available_mode_each_registered_name_has_exactly_one_worker_after_the_fault
 }
 
 #[test]
-#[ignore = "long"]
-fn the_nodes_agree_after_the_faults_if_all_or_some_let_the_majority_win() {
-    for seed in wanted(0..9) {
-        let world = World::new(Mode::Available, PlantedBug::Nothing, seed).with_majority_wins(seed as usize % 3);
-        assert_eq!(world.run(), Ok(()), "seed {seed}");
-    }
-}
-
-#[test]
 fn consistent_names_never_run_twice() {
     check_all(Mode::Consistent, SEEDS);
 }

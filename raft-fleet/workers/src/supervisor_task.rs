@@ -235,6 +235,8 @@ impl SupervisorTask {
         if let Some(on_end) = &self.context.on_end {
             let ended = Ended { worker: entry.member.label(), ending, again_in };
             catch_panic(|| on_end(&ended));
+        } else if ending.is_failure() {
+            tracing::warn!(worker = entry.member.label(), ?again_in, "a worker has ended, because {ending}");
         }
     }
 

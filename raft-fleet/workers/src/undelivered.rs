@@ -119,7 +119,11 @@ impl UndeliveredQueue {
         let mut state = self.state.lock();
         if state.streams == 0 || state.waiting.len() >= MAX_UNDELIVERED {
             state.missed += 1;
+            let (missed, why) = (state.missed, &undelivered.why);
             drop(state);
+            if missed.is_power_of_two() {
+                tracing::warn!(kind, missed, why, "messages are lost: read them from `Workers::undelivered`");
+            }
             return drop(undelivered);
         }
         state.waiting.push_back(undelivered);

@@ -3,6 +3,10 @@
 pub(crate) mod inbox;
 pub(crate) mod core;
 
+use std::future::{Ready, ready};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use self::core::WorkerContext;
 use self::inbox::Inbox;
 use crate::stop_reason::StopReason;
@@ -58,6 +62,7 @@ pub trait Worker: Sized + Send + 'static {
     /// The replies that the worker sends. Use `()` if it sends no replies.
     type Reply: Send + 'static;
     /// The state that an instance hands over to its successor on another node. Use `()` if there is no such state.
+    /// With any other type, a registry requires [`Worker::begin_handoff`] and [`Worker::end_handoff`].
     type State: Send + 'static;
 
     /// Creates an instance. An error or a panic here counts as a failure of the worker. If the worker must end while it
@@ -71,8 +76,9 @@ pub trait Worker: Sized + Send + 'static {
     fn run(&mut self, inbox: &mut Inbox<Self>) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Returns the state for the successor, which is the instance that takes over from this one. This is called when
-    /// the worker must move to another node. It is also called when two instances have the same name, and this one must
-    /// end.
+    /// the worker must move to another node. It is also called before this instance ends because of a name conflict, or
+    /// because its node has lost its lease. In the last case, the call has about 0.2 s, and only a successor on the
+    /// same node gets the state.
     ///
     /// Close any exclusive resource here, such as a locked file, so that the successor can open it. Open such a
     /// resource in `run`, not in `start`, because only `run` is called again if the move fails.
@@ -81,22 +87,22 @@ pub trait Worker: Sized + Send + 'static {
     /// `await`. The worker then stays on its node, and `run` is called again. But if the node is about to leave the
     /// cluster, the worker moves anyway, as with [`Handoff::Restart`].
     fn begin_handoff(&mut self) -> impl Future<Output = Handoff<Self::State>> + Send {
-        async { Handoff::Restart }
+        Omitted(ready(Handoff::Restart))
     }
 
     /// Receives the state that another instance handed over or saved. This is called before `run`.
     fn end_handoff(&mut self, state: Self::State, from: Origin) -> impl Future<Output = ()> + Send {
         let _ = (state, from);
-        async {}
+        Omitted(ready(()))
     }
 
     /// Resolves a name conflict: during a network partition, another instance had the same name, and `theirs` is its
     /// state. This instance keeps the name, and the other instance ends after it has handed over its state. This method
-    /// is called between two messages. Such conflicts cannot occur in a registry that was opened with
-    /// `RegistryBuilder::consistent`.
+    /// is called between two messages. Only a registry that was opened with `RegistryBuilder::available` has such
+    /// conflicts. It requires this method if the worker has a state.
     fn resolve_conflict(&mut self, theirs: Self::State) -> impl Future<Output = ()> + Send {
         let _ = theirs;
-        async {}
+        Omitted(ready(()))
     }
 
     /// Called when an instance ends, even after an error or a panic. It is not called if `start` failed, or if the
@@ -104,6 +110,17 @@ pub trait Worker: Sized + Send + 'static {
     fn die(&mut self, why: StopReason) -> impl Future<Output = ()> + Send {
         let _ = why;
         async {}
+    }
+}
+
+/// The future of a method that a worker has not implemented. A registry recognizes such a method by this type.
+pub(crate) struct Omitted<T>(Ready<T>);
+
+impl<T> Future for Omitted<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        Pin::new(&mut self.0).poll(context)
     }
 }
 
@@ -124,7 +141,7 @@ pub enum Handoff<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {
-    /// The previous instance handed the state over when the worker moved.
+    /// The previous instance handed the state over, usually because the worker has moved.
     Moved,
     /// An earlier instance [saved](crate::WorkerContext::save) the state. No newer state was handed over, usually
     /// because that instance crashed.

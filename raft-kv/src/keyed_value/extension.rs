@@ -41,7 +41,7 @@ pub struct Extension<K: KeyedValue> {
     pub expires_since: Option<u32>,
     /// Whether this node runs no timeouts at present. They stay due.
     pub holds_timeouts: fn(&Context<'_>) -> bool,
-    /// Returns the time that a query sees if it runs now. The default is the log time of the shard's last command.
+    /// Returns the time that a query sees if it runs now. The default is the log time that a command would get.
     pub query_time: fn(&Context<'_>) -> LogTime,
     /// Like [`KeyedValue::query_in`], for a value that was copied earlier. The time is the result of `query_time` at
     /// the moment of the copy.
@@ -69,7 +69,7 @@ pub struct Extension<K: KeyedValue> {
 
     /// Returns the name under which the history and the indexes of a key are switched on.
     pub history_group: fn(&str) -> Option<&str>,
-    /// Like [`KeyedValue::command_in`], for a type with histories.
+    /// Like [`KeyedValue::command_in`], for a type with histories. It must not run on the leader.
     pub recorded_command: fn(&Context<'_>, Option<&K>, &str, K::Command, &mut Recorder) -> Outcome<K, K::Reply>,
     /// Like [`KeyedValue::timeout`], for a type with histories.
     pub recorded_timeout: fn(&Context<'_>, &K, &str, &mut Recorder) -> Outcome<K, ()>,
@@ -108,8 +108,8 @@ impl<K: KeyedValue> Extension<K> {
         hides_deleted_keys: false,
         expires_since: None,
         holds_timeouts: |_| false,
-        query_time: |context| context.log_time(),
-        query_at: |value, context, _, key, query| value.query_in(context, key, query),
+        query_time: |context| context.query_time(),
+        query_at: |value, context, now, key, query| value.query_in(&context.with_log_time(now), key, query),
         remote_queries: None,
         scan_clock: |_| Duration::ZERO,
         side_rows: |_| None,

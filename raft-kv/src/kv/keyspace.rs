@@ -45,6 +45,8 @@ pub use self::watch_prefix::{KeyChange, MAX_WATCHED_KEYS, PrefixWatch, PrefixWat
 pub struct Keyspace<K> {
     dispatcher: Arc<Dispatcher>,
     name: Arc<str>,
+    /// Keeps the tasks of the `Kv` running. Without them, no timeout would run, and no shard would split.
+    tasks: Option<Arc<dyn Send + Sync>>,
     value: PhantomData<fn() -> K>,
 }
 
@@ -81,7 +83,11 @@ pub struct Page {
 
 impl<K: KeyedValue> Keyspace<K> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher>, name: &str) -> Self {
-        Self { dispatcher, name: Arc::from(name), value: PhantomData }
+        Self { dispatcher, name: Arc::from(name), tasks: None, value: PhantomData }
+    }
+
+    pub(crate) fn keeping(self, tasks: Arc<dyn Send + Sync>) -> Self {
+        Self { tasks: Some(tasks), ..self }
     }
 
     /// The name of the keyspace.
@@ -439,7 +445,12 @@ struct ShardRemoval {
 
 impl<K> Clone for Keyspace<K> {
     fn clone(&self) -> Self {
-        Self { dispatcher: self.dispatcher.clone(), name: self.name.clone(), value: PhantomData }
+        Self {
+            dispatcher: self.dispatcher.clone(),
+            name: self.name.clone(),
+            tasks: self.tasks.clone(),
+            value: PhantomData,
+        }
     }
 }
 

@@ -226,8 +226,10 @@ impl<K: KeyedValue> Turn<'_, K> {
 
     /// Decides the timeouts that are due, and combines them into one command.
     fn decide_timeouts(&self, limit: u32) -> InTime<Decision<Command<K>>> {
+        let (now, mut stuck) = (self.round.context().log_time(), self.plan.lock().stuck_timeouts);
+        let skipped = stuck;
         let read = |shard: &Shard<K>| {
-            let (due, more) = shard.due_keys(self.round.context().log_time(), limit);
+            let (due, more) = shard.due_keys(now, skipped, limit);
             let found = due.into_iter().map(|due| (shard.keys().find(&due.key), due.key));
             (Vec::from_iter(found), more, shard.table().clone())
         };
@@ -249,7 +251,9 @@ impl<K: KeyedValue> Turn<'_, K> {
             has_late = self.plan.lock().calls.has_late(&key);
             let (size, max_bytes) = (record.value.size(), MAX_DECIDED_BYTES.saturating_sub(bytes as usize));
             let turn = Turn { id: TIMEOUT_ID, max_bytes, table: &table, spent: &spent, ..*self };
-            match turn.decide_key(&key, Some(record), |deciding| decide(deciding, &key))? {
+            let planned = turn.decide_key(&key, Some(record), |deciding| decide(deciding, &key))?;
+            stuck += usize::from(K::RUNS_ON_LEADER && self.plan.lock().stays_due(&key, now));
+            match planned {
                 Planned::Result(result) => {
                     bytes += result.size() as u64;
                     results.push(*result);
@@ -265,6 +269,7 @@ impl<K: KeyedValue> Turn<'_, K> {
             }
         }
         if K::RUNS_ON_LEADER {
+            self.plan.lock().stuck_timeouts = if more { stuck } else { 0 };
             return Ok(self.results(results, more));
         }
         Ok(Decision::Decided(ShardCommand::Timeouts { keys, more }))

@@ -31,6 +31,8 @@ pub(super) struct Plan<K: KeyedValue> {
     /// An upper bound on the versions that the shard has used, and on those of all results.
     pub(super) last_version: u64,
     pub(super) calls: Calls<K>,
+    /// How many of the earliest due keys the next tick skips, because they have stayed due in the ticks before it.
+    pub(super) stuck_timeouts: usize,
     /// Whether a slow call has requested another leader after the end of its round. The next round passes that on.
     pub(super) has_late_hand_over: bool,
     /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
@@ -140,6 +142,7 @@ impl<K: KeyedValue> Plan<K> {
             last_step: 0,
             last_version: 0,
             calls: Calls::new(),
+            stuck_timeouts: 0,
             has_late_hand_over: false,
             rules,
             rules_read_after: None,
@@ -204,6 +207,11 @@ impl<K: KeyedValue> Plan<K> {
                 table,
             );
         }
+    }
+
+    /// Whether a due key is still due after its pending commands.
+    pub(super) fn stays_due(&self, key: &str, now: LogTime) -> bool {
+        self.prediction(key).is_none_or(|it| it.value.value().and_then(K::deadline).is_some_and(|due| due <= now))
     }
 
     /// Returns the size of the key's predicted value, and of its latest writes to rows.

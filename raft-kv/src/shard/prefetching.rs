@@ -23,7 +23,7 @@ impl<K: KeyedValue> Shard<K> {
                 self.fetch_key(key).into_iter().chain(request).collect()
             }
             ShardCommand::Tick { limit } => {
-                self.due_keys(now, limit).0.into_iter().filter_map(|due| self.fetch_key(due.key)).collect()
+                self.due_keys(now, 0, limit).0.into_iter().filter_map(|due| self.fetch_key(due.key)).collect()
             }
             ShardCommand::Timeouts { keys, .. } => keys.into_iter().filter_map(|due| self.fetch_key(due.key)).collect(),
             _ => Vec::new(),

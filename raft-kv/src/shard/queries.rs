@@ -164,7 +164,8 @@ impl<K: KeyedValue> Shard<K> {
         let found = self.keys().live_record(context, key);
         self.count_query(context, hash, || found.as_ref().map(|record| record.value.query_load(&query)));
         let Some(record) = found else { return Ok(ShardAnswer::NotFound) };
-        Ok(ShardAnswer::Got { answer: record.value.query_in(context, key, query), version: record.version })
+        let answer = (K::EXTENSION.query_at)(&record.value, context, (K::EXTENSION.query_time)(context), key, query);
+        Ok(ShardAnswer::Got { answer, version: record.version })
     }
 
     /// If a `Get` may read the disk or needs a permit, returns a function that answers it without blocking commands.

@@ -1,10 +1,8 @@
 //! Runs commands and timeouts on the leader ([`KeyedValue::RUNS_ON_LEADER`]), and encodes and decodes their results.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use rafted_value::versioned_types::ConversionError;
 use rafted_value::versioned_types::wire::check_sizes;
-use rafted_value::{Context, decode, encode_to_vec};
+use rafted_value::{Context, LARGE_VALUE_ADVICE, decode, encode_to_vec};
 
 use super::version::{declared, schema_in};
 use crate::keyed_value::{
@@ -33,8 +31,8 @@ impl Results {
 pub(super) fn of_command<K: KeyedValue>(deciding: &Deciding<'_, K>, key: &str, command: K::Command) -> Decided<K> {
     let Basis::Known { value, .. } = deciding.basis else { return Decided::Later };
     let schema = schema_in::<K>(&deciding.context);
-    compute(deciding, key, || {
-        let Outcome { next, reply, load, ran } = K::command_in(&deciding.context, value, key, command);
+    compute(deciding, key, |context| {
+        let Outcome { next, reply, load, ran } = K::command_in(context, value, key, command);
         Ok(Outcome { next, reply: write_reply::<K>(schema, &reply)?, load, ran })
     })
 }
@@ -45,8 +43,8 @@ pub(super) fn of_timeout<K: KeyedValue>(deciding: &Deciding<'_, K>, key: &str) -
     if value.deadline().is_none_or(|deadline| deadline > deciding.context.log_time()) {
         return Decided::Later;
     }
-    compute(deciding, key, || {
-        let Outcome { next, load, ran, .. } = K::timeout(&deciding.context, value, key);
+    compute(deciding, key, |context| {
+        let Outcome { next, load, ran, .. } = K::timeout(context, value, key);
         // A timeout that does not count as run changes nothing.
         Ok(Outcome { next: if ran { next } else { Next::Keep }, reply: Vec::new(), load, ran })
     })
@@ -55,38 +53,41 @@ pub(super) fn of_timeout<K: KeyedValue>(deciding: &Deciding<'_, K>, key: &str) -
 fn compute<K: KeyedValue>(
     deciding: &Deciding<'_, K>,
     key: &str,
-    run: impl FnOnce() -> Result<Outcome<K, Vec<u8>>, String>,
+    run: impl FnOnce(&Context<'_>) -> Result<Outcome<K, Vec<u8>>, String>,
 ) -> Decided<K> {
-    let encoded = || {
+    let encoded = |context: &Context<'_>| {
         if deciding.is_overdue {
             return Err(format!("it has run for more than {:?}", K::decision_limit(&deciding.context)));
         }
-        let Outcome { next, reply, load, ran } = run()?;
-        let (bytes, encoded) = match &next {
+        let Outcome { mut next, reply, load, ran } = run(context)?;
+        let (bytes, encoded) = match &mut next {
             Next::Keep => (0, NextBytes::Keep),
             Next::Remove => (0, NextBytes::Remove),
-            Next::Set(value) => match write_value(schema_in::<K>(&deciding.context), value)? {
-                Some(bytes) => (bytes.len(), NextBytes::Set(bytes)),
-                None => return Ok(None),
-            },
+            Next::Set(value) => {
+                if value.rows().is_some() != value.rows_mut().is_some() {
+                    return Err("`rows` and `rows_mut` must return the same field: implement both".to_owned());
+                }
+                let Some(bytes) = write_value(schema_in::<K>(context), value)? else { return Ok(None) };
+                (bytes.len(), NextBytes::Set(bytes))
+            }
         };
         let (bytes, max_bytes) = (bytes + reply.len(), deciding.max_bytes.saturating_sub(ENTRY_MARGIN_BYTES));
         if bytes > max_bytes {
             return Err(format!(
-                "its result has {bytes} bytes, and at most {max_bytes} are allowed with `RUNS_ON_LEADER`: keep growing \
-                 data in `Rows`, and write fewer of them in one command"
+                "its result has {bytes} bytes, and at most {max_bytes} are allowed, including the rows that it \
+                 writes. {LARGE_VALUE_ADVICE}"
             ));
         }
         Ok(Some((KeyOutcome { next: encoded, reply, load, ran }, next)))
     };
-    let encoded = catch_unwind(AssertUnwindSafe(encoded)).unwrap_or_else(|panic| {
-        let message = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
-        Err(message.unwrap_or("no message").to_owned())
-    });
-    let (outcome, next) = match encoded {
-        Ok(Some((outcome, next))) => (Ok(outcome), next),
-        Ok(None) => return Decided::TooEarly,
-        Err(message) => (Err(message), Next::Keep),
+    let (outcome, next) = match deciding.context.on_leader(encoded) {
+        Ok(Ok(Some((outcome, next)))) => (Ok(outcome), next),
+        Ok(Ok(None)) => return Decided::TooEarly,
+        Ok(Err(message)) => (Err(message), Next::Keep),
+        Err(reason) => {
+            deciding.hands_over.set(true);
+            return Decided::Elsewhere(reason);
+        }
     };
     Decided::Result(Box::new(KeyResult { key: key.to_owned(), basis: deciding.version, version: 0, outcome }), next)
 }

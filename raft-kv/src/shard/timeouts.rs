@@ -15,10 +15,11 @@ use crate::keyed_value::{KeyResult, KeyedValue, Outcome};
 type DueKeys<K> = (Vec<DueKey<<K as KeyedValue>::Command>>, bool);
 
 impl<K: KeyedValue> Shard<K> {
-    /// Returns up to `limit` keys whose deadlines have passed at `now`.
-    pub(super) fn due_keys(&self, now: LogTime, limit: u32) -> DueKeys<K> {
+    /// Returns up to `limit` keys whose deadlines have passed at `now`, after the first `skipped` ones.
+    pub(super) fn due_keys(&self, now: LogTime, skipped: usize, limit: u32) -> DueKeys<K> {
         let (Some(range), keys) = (self.served(), self.keys()) else { return (Vec::new(), false) };
-        let mut due = keys.due_keys(now, range).map(|key| DueKey { key: key.as_str().to_owned(), command: None });
+        let mut due =
+            keys.due_keys(now, range).skip(skipped).map(|key| DueKey { key: key.as_str().to_owned(), command: None });
         (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
     }
 

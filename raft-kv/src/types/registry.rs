@@ -1,7 +1,7 @@
 //! The registry of value types, in which each type is found by its name. A node needs the types to serve, create and
 //! open shards.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -27,6 +27,10 @@ use crate::types::shard_groups::{FleetShards, ShardGroups, is_held_back};
 #[derive(Clone, Default)]
 pub struct KeyedTypes {
     by_name: BTreeMap<&'static str, Arc<dyn KeyedType>>,
+    /// For each name: its Rust type, and whether it has an environment or a hook.
+    added: BTreeMap<&'static str, (TypeId, bool)>,
+    /// A name that was added twice, in different ways.
+    conflict: Option<&'static str>,
 }
 
 /// The CPU time that a shard's leader spends on Raft for each command or query, in microseconds. This covers messages,
@@ -83,15 +87,15 @@ impl KeyedTypes {
         Self::default()
     }
 
-    /// Adds a type, or replaces the one with the same name.
+    /// Adds a type. Each type needs its own name.
     pub fn with<K: KeyedValue>(self) -> Self {
-        self.add::<K>(|builder, name| builder.register::<Shard<K>>(name))
+        self.add::<K>(false, |builder, name| builder.register::<Shard<K>>(name))
     }
 
     /// Adds a type together with an environment: a shared object that the type's code can read with
     /// [`Context::environment`](rafted_value::Context::environment).
     pub fn with_environment<K: KeyedValue>(self, environment: Arc<dyn Any + Send + Sync>) -> Self {
-        self.add::<K>(move |builder, name| builder.register_with::<Shard<K>>(name, environment.clone()))
+        self.add::<K>(true, move |builder, name| builder.register_with::<Shard<K>>(name, environment.clone()))
     }
 
     /// Adds a type with a hook, and optionally with an environment. The hook is called for all keys in the shards that
@@ -102,7 +106,7 @@ impl KeyedTypes {
         hook: impl KeyedHook<K>,
     ) -> Self {
         let hook = Arc::new(hook);
-        self.add::<K>(move |builder, name| {
+        self.add::<K>(true, move |builder, name| {
             let hook = ShardHook { hook: hook.clone(), keyed: PhantomData };
             builder.register_with_hook::<Shard<K>>(name, environment.clone(), hook)
         })
@@ -110,8 +114,16 @@ impl KeyedTypes {
 
     fn add<K: KeyedValue>(
         mut self,
+        has_extras: bool,
         register: impl Fn(FleetBuilder, &str) -> Result<FleetBuilder, FleetError> + Send + Sync + 'static,
     ) -> Self {
+        if self
+            .added
+            .insert(K::NAME, (TypeId::of::<K>(), has_extras))
+            .is_some_and(|it| it != (TypeId::of::<K>(), false))
+        {
+            self.conflict = Some(K::NAME);
+        }
         self.by_name.insert(K::NAME, Arc::new(Typed::<K> { register: Box::new(register), value: PhantomData }));
         self
     }
@@ -124,6 +136,12 @@ impl KeyedTypes {
 
     /// Like [`KeyedTypes::add_to`], but returns the error immediately.
     pub fn register(&self, builder: FleetBuilder) -> Result<FleetBuilder, FleetError> {
+        if let Some(name) = self.conflict {
+            return Err(FleetError::Setting(format!(
+                "the keyed type {name:?} was added twice: give each type its own `NAME`, and add it once, together \
+                 with its environment and its hook"
+            )));
+        }
         let builder = builder.register::<Keyspaces>(KEYSPACES_TYPE)?;
         self.by_name.values().try_fold(builder, |builder, keyed| keyed.register(builder))
     }

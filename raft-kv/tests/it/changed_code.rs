@@ -36,7 +36,6 @@ impl Tickets {
 
 impl KeyedValue for Tickets {
     const NAME: &'static str = "tickets";
-    const RUNS_ON_LEADER: bool = true;
     type Command = Draw;
     type Reply = u64;
     /// Numbers that were drawn.
@@ -184,7 +183,7 @@ async fn results_with_rows_are_applied_once_through_splits_merges_and_crashes() 
     let number = copy.command("key 0", Draw::Now).timeout(DEADLINE).await.unwrap();
     assert_eq!(copy.query("key 0", vec![number]).await, Ok((82, 82, true)));
 
-    for (draw, text) in [(Draw::Panic, "the drum is stuck"), (Draw::Large, "with `RUNS_ON_LEADER`")] {
+    for (draw, text) in [(Draw::Panic, "the drum is stuck"), (Draw::Large, "RUNS_ON_LEADER: bool = false")] {
         let error = tickets.command("key 0", draw).await.unwrap_err();
         assert!(matches!(&error, KvError::Failed(why) if why.contains(text)), "{error}");
     }

@@ -5,6 +5,7 @@
 mod backups;
 mod balancing;
 mod changed_code;
+mod defaults;
 mod clients;
 mod clocks;
 mod copying;

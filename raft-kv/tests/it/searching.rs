@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use raft_kv::{KeyAnswer, KeyTerms, Keyspace, Kv, Policy, Search};
+use raft_kv::{KeyAnswer, KeyTerms, KeyedTypes, Keyspace, Kv, Policy, Search};
 use rafted_value::decode;
 
-use crate::harness::{DEADLINE, eventually, lists, simulated, start_all, stop_all, within};
-use crate::values::{BY_ITEM, COUNTED, COUNTED_QUERIES, INDEXED, List, ListCommand, terms_of};
+use crate::harness::{DEADLINE, eventually, simulated, start_all_with, stop_all, within};
+use crate::values::{BY_ITEM, COUNTED, COUNTED_QUERIES, INDEXED, IndexedList, ListCommand, terms_of};
 
 fn policy(shards: u32) -> Policy {
     Policy::new().with_shards(shards..=shards).unwrap().with_replicas(1).unwrap()
@@ -21,12 +21,12 @@ fn all_of(account: &str) -> Search {
 }
 
 /// Creates the keyspace, and switches its index on.
-async fn indexed_lists(kv: &Kv, shards: u32) -> Keyspace<List> {
-    kv.create_keyspace::<List>("lists", policy(shards)).timeout(DEADLINE).await.unwrap();
-    let keyspace = lists(kv);
+async fn indexed_lists(kv: &Kv, shards: u32) -> Keyspace<IndexedList> {
+    kv.create_keyspace::<IndexedList>("lists", policy(shards)).timeout(DEADLINE).await.unwrap();
+    let keyspace = kv.keyspace::<IndexedList>("lists");
     assert_eq!(keyspace.index_progress(INDEXED).timeout(DEADLINE).await.unwrap().unfinished_shards, u64::from(shards));
-    eventually("the node leads all shards", || kv.led_shards::<List>("lists").len() == shards as usize).await;
-    for shard in kv.led_shards::<List>("lists") {
+    eventually("the node leads all shards", || kv.led_shards::<IndexedList>("lists").len() == shards as usize).await;
+    for shard in kv.led_shards::<IndexedList>("lists") {
         assert_eq!(keyspace.search(all_of("a"), 1, None).await, Ok(None), "a shard has not walked its keys");
         while !shard.index_group(INDEXED, true).await.unwrap() {}
     }
@@ -34,13 +34,13 @@ async fn indexed_lists(kv: &Kv, shards: u32) -> Keyspace<List> {
 }
 
 /// Gives each number a list of its own.
-async fn add(keyspace: &Keyspace<List>, account: &str, numbers: std::ops::Range<u32>) {
+async fn add(keyspace: &Keyspace<IndexedList>, account: &str, numbers: std::ops::Range<u32>) {
     let commands = numbers.map(|number| (key(account, number), ListCommand::Append(number)));
     assert!(keyspace.command_many(commands).timeout(DEADLINE).await.unwrap().iter().all(Result::is_ok));
 }
 
 /// Returns the items of all pages.
-async fn items(keyspace: &Keyspace<List>, mut search: Search, limit: u32, query: Option<()>) -> Vec<u32> {
+async fn items(keyspace: &Keyspace<IndexedList>, mut search: Search, limit: u32, query: Option<()>) -> Vec<u32> {
     let mut items = Vec::new();
     loop {
         let page = keyspace.search(search.clone(), limit, query).timeout(DEADLINE).await.unwrap().unwrap();
@@ -58,7 +58,7 @@ async fn items(keyspace: &Keyspace<List>, mut search: Search, limit: u32, query:
 }
 
 /// Returns the count of each page.
-async fn counts(keyspace: &Keyspace<List>, mut search: Search) -> Vec<u64> {
+async fn counts(keyspace: &Keyspace<IndexedList>, mut search: Search) -> Vec<u64> {
     let mut counts = Vec::new();
     while counts.is_empty() || search.after.is_some() {
         let (count, next) = keyspace.count_entries(search.clone()).timeout(DEADLINE).await.unwrap().unwrap();
@@ -76,7 +76,7 @@ fn decoded(answer: &KeyAnswer) -> Vec<u32> {
 #[tokio::test(start_paused = true)]
 async fn a_search_of_several_shards_queries_only_the_values_that_it_returns() {
     let world = simulated(1);
-    let nodes = start_all(&world).await;
+    let nodes = start_all_with(&world, || KeyedTypes::new().with::<IndexedList>()).await;
     let keyspace = indexed_lists(&nodes[0], 4).await;
     add(&keyspace, COUNTED, 0..60).await;
     add(&keyspace, "other", 0..5).await;
@@ -92,7 +92,7 @@ async fn a_search_of_several_shards_queries_only_the_values_that_it_returns() {
 #[tokio::test(start_paused = true)]
 async fn an_unindexed_key_stops_the_searches_of_its_account_until_it_has_terms() {
     let world = simulated(1);
-    let nodes = start_all(&world).await;
+    let nodes = start_all_with(&world, || KeyedTypes::new().with::<IndexedList>()).await;
     let keyspace = indexed_lists(&nodes[0], 2).await;
     add(&keyspace, "a", 0..6).await;
     add(&keyspace, "b", 0..2).await;
@@ -106,7 +106,7 @@ async fn an_unindexed_key_stops_the_searches_of_its_account_until_it_has_terms()
     let progress = keyspace.index_progress(INDEXED).await.unwrap();
     assert_eq!(Vec::from_iter(progress.editions), [(vec![], 4), (vec![BY_ITEM], 4)]);
 
-    for shard in nodes[0].led_shards::<List>("lists") {
+    for shard in nodes[0].led_shards::<IndexedList>("lists") {
         let mut after = None::<String>;
         loop {
             let page = shard.keys_of_edition(INDEXED, &[], after.as_deref(), 1, ()).await.unwrap();
@@ -132,7 +132,7 @@ async fn an_unindexed_key_stops_the_searches_of_its_account_until_it_has_terms()
 #[ignore = "long"]
 async fn the_pages_of_a_long_count_add_up() {
     let world = simulated(1);
-    let nodes = start_all(&world).await;
+    let nodes = start_all_with(&world, || KeyedTypes::new().with::<IndexedList>()).await;
     let keyspace = indexed_lists(&nodes[0], 2).await;
     for number in 0..42 {
         keyspace.command(&key("a", number), ListCommand::Fill(500)).await.unwrap();
@@ -148,7 +148,7 @@ async fn the_pages_of_a_long_count_add_up() {
 #[ignore = "long"]
 async fn each_entry_is_found_once_while_shards_change() {
     let world = simulated(1);
-    let nodes = start_all(&world).await;
+    let nodes = start_all_with(&world, || KeyedTypes::new().with::<IndexedList>()).await;
     let (kv, mut total) = (&nodes[0], 40);
     let keyspace = indexed_lists(kv, 1).await;
     add(&keyspace, "a", 0..total).await;

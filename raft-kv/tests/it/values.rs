@@ -60,7 +60,12 @@ pub fn terms_of(items: &[u32]) -> Terms {
     Terms::new(vec![BY_ITEM], terms.collect())
 }
 
-impl List {
+rafted_value::messages! {
+    /// A list with an index. Only commands that run on all replicas can report terms.
+    pub struct IndexedList(List);
+}
+
+impl IndexedList {
     fn group(key: &str) -> Option<&str> {
         key.split('/').nth(1).filter(|group| *group == INDEXED)
     }
@@ -76,17 +81,41 @@ impl List {
         let has_terms = Self::group(key).is_some() && !matches!(command, ListCommand::Until(_));
         let outcome = Self::command(current, key, command);
         if has_terms && let Next::Set(list) = &outcome.next {
-            recorder.terms = TermChange::Set(terms_of(&list.items));
+            recorder.terms = TermChange::Set(terms_of(&list.0.items));
         }
         outcome
+    }
+}
+
+impl KeyedValue for IndexedList {
+    const NAME: &'static str = "indexed-list";
+    const RUNS_ON_LEADER: bool = false;
+    const PARKS: bool = true;
+    const EXTENSION: Extension<Self> =
+        Extension { history_group: Self::group, recorded_command: Self::indexed_command, ..Extension::NONE };
+    type Command = ListCommand;
+    type Reply = u64;
+    type Query = ();
+    type Answer = Vec<u32>;
+
+    fn command(current: Option<&Self>, key: &str, command: ListCommand) -> Outcome<Self, u64> {
+        let Outcome { next, reply, .. } = List::command(current.map(|list| &list.0), key, command);
+        let Next::Set(list) = next else { panic!("the tests of searches only write") };
+        Outcome::set(Self(list), reply)
+    }
+
+    fn query(&self, key: &str, (): ()) -> Vec<u32> {
+        self.0.query(key, ())
+    }
+
+    fn account(key: &str) -> Option<&str> {
+        List::account(key)
     }
 }
 
 impl KeyedValue for List {
     const NAME: &'static str = "list";
     const PARKS: bool = true;
-    const EXTENSION: Extension<Self> =
-        Extension { history_group: Self::group, recorded_command: Self::indexed_command, ..Extension::NONE };
     type Command = ListCommand;
     type Reply = u64;
     type Query = ();

@@ -384,6 +384,9 @@ impl Shared {
         let (applied, log_time) = (next.meta.last_log_id.map_or(0, |id| id.index + 1), next.log_time);
         self.remember_version(&next);
         self.guards.has_results.store(next.sessions.last_result() > 0, Ordering::Release);
+        if next.sessions.last_result() == 0 && next.sessions.version_in_use().is_some() {
+            self.guards.note_code(applied);
+        }
         self.key_limit.update(&next);
         self.needs_log.store(false, Ordering::Release);
         self.outgrew_older_form.store(false, Ordering::Release);
@@ -400,6 +403,7 @@ impl Shared {
         self.table().inspect(|table| table.wake().notify_one());
         self.remember_stamp(log_time);
         self.applied.send_replace(applied);
+        self.guards.note_size(usize::try_from(bytes).unwrap_or(usize::MAX));
         // Drop the old value only after the lock is released, because dropping a large value takes long.
         discard(old.value);
     }
@@ -424,6 +428,10 @@ impl ReadValue for Shared {
         self.clock.monotonic()
     }
 
+    fn hook_queue(&self) -> Option<&HookQueue> {
+        self.hooks.get().map(Arc::as_ref)
+    }
+
     fn read_value(&self, read: &mut dyn FnMut(&dyn std::any::Any, &Context<'_>)) -> Option<()> {
         self.with_value(|value, context| read(value.as_any(), context))
     }
@@ -432,6 +440,25 @@ impl ReadValue for Shared {
 /// If applying a batch takes longer than this, a warning is logged. While the batch keeps running, the warning repeats
 /// at intervals that double each time.
 const SLOW_APPLY: std::time::Duration = std::time::Duration::from_millis(200);
+
+impl Shared {
+    /// Awaits a batch of commands. If it is slow, logs warnings while it is still running.
+    pub(crate) async fn report_slow<T>(&self, applying: impl Future<Output = T>) -> T {
+        let mut applying = std::pin::pin!(applying);
+        let mut warn_after = SLOW_APPLY;
+        loop {
+            match tokio::time::timeout(warn_after, &mut applying).await {
+                Ok(applied) => return applied,
+                Err(_) => {
+                    let group = &self.group;
+                    stats::count(stats::SLOW_APPLIES, self.factory.type_name());
+                    tracing::warn!(%group, patience = ?warn_after, "applying a batch of commands is slow; later commands of the group wait");
+                    warn_after = warn_after.saturating_mul(2);
+                }
+            }
+        }
+    }
+}
 
 /// openraft's state machine.
 pub(crate) struct Machine {
@@ -451,23 +478,6 @@ impl Machine {
             shared.restore(content, bytes);
         }
         Ok(Self { shared, threads: snapshots.threads().clone(), snapshots, log })
-    }
-
-    /// Awaits `applying`. If the batch is slow, logs warnings while it is still running.
-    async fn watch<T>(&self, applying: impl Future<Output = T>) -> T {
-        let mut applying = std::pin::pin!(applying);
-        let mut warn_after = SLOW_APPLY;
-        loop {
-            match tokio::time::timeout(warn_after, &mut applying).await {
-                Ok(applied) => return applied,
-                Err(_) => {
-                    let group = &self.shared.group;
-                    stats::count(stats::SLOW_APPLIES, self.shared.factory.type_name());
-                    tracing::warn!(%group, patience = ?warn_after, "applying a batch of commands is slow; later commands of the group wait");
-                    warn_after = warn_after.saturating_mul(2);
-                }
-            }
-        }
     }
 }
 
@@ -501,13 +511,13 @@ impl RaftStateMachine<Types> for Machine {
                 .shared
                 .prefetch(&self.threads, batch.iter().flat_map(|(entry, _)| prefetching::commands_of(entry)));
             if let Some(prefetch) = prefetch {
-                self.watch(prefetch).await;
+                self.shared.report_slow(prefetch).await;
             }
             let shared = self.shared.clone();
             let applying = self
                 .threads
                 .run_short(shared.replica, move || shared.count_processor_time(|| shared.apply_batch(batch)));
-            self.watch(applying).await??;
+            self.shared.report_slow(applying).await??;
             self.make_room().await?;
         }
     }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,9 +20,11 @@ use crate::replica::proposal::{Proposal, unreadable};
 use crate::replica::result_gate::Results;
 use crate::runtime::threads::Threads;
 use crate::sessions::command_envelope::{self, Command, CommandId};
+use crate::sync::AtomicBool;
 use crate::value::LogTime;
 use crate::value::decider::progress::Progress;
 use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, LeaderResult, MAX_DECIDED_BYTES, RoundBasis};
+use crate::value::size::LARGE_VALUE_ADVICE;
 
 /// An upper bound on the log time between the start of a round and the stamps of its commands.
 const MAX_STAMP_DELAY: Duration = Duration::from_secs(10);
@@ -47,6 +50,8 @@ pub(crate) struct Decisions {
     /// The last round in which a command bypassed the decider. This happens during an upgrade, while the group still
     /// writes a version that has no decisions. A command's *version* identifies its encoding.
     last_bypass: u64,
+    /// Set when openraft has refused the entries of a round, for example because the leader's lease had expired.
+    pub(crate) was_refused: Arc<AtomicBool>,
     /// A term, and the newest version that all members can read, as the leader has verified in that term.
     admitted: Option<(u64, u32)>,
     /// For a value whose commands run on the leader: whether the next round may log results.
@@ -86,6 +91,7 @@ impl Decisions {
             round: 0,
             last_number: 0,
             last_bypass: 0,
+            was_refused: Arc::default(),
             admitted: None,
             results: None,
         })
@@ -111,6 +117,10 @@ impl Decisions {
         ended: u64,
     ) -> Undecided {
         let have_all_rounds_ended = ended == self.round;
+        // Further results would build on the refused ones, and be logged in vain. So wait as after a bypass.
+        if self.was_refused.swap(false, Ordering::AcqRel) && self.results.is_some() {
+            self.last_bypass = self.round;
+        }
         self.round += 1;
         if matches!(self.results, Some(Results::Unknown)) {
             return Undecided { busy: std::mem::take(batch), ..Undecided::default() };
@@ -149,7 +159,8 @@ impl Decisions {
                 shared.count_processor_time(|| decider.decide(&round, skip_duplicates(&shared, &round, rest)));
             });
             let timeout = if slow.is_empty() { COMMAND_TIMEOUT } else { TIMEOUT_AFTER_SLOW_COMMAND };
-            match progress.watch(call, timeout).await {
+            let watched = progress.watch(call, timeout);
+            match if self.results.is_some() { self.shared.report_slow(watched).await } else { watched.await } {
                 Ok(()) => break,
                 Err(place) => {
                     slow.insert(place);
@@ -324,8 +335,8 @@ fn with_result(proposal: &Proposal, now: LogTime, result: &LeaderResult) -> Deci
     let decided = decided.map_err(|error| unreadable(&error))?;
     match decided.len() {
         bytes if bytes > MAX_DECIDED_BYTES => Err(NotHappened::Malformed(format!(
-            "the command and the value after it have {bytes} bytes, and at most {MAX_DECIDED_BYTES} are allowed with \
-             `RUNS_ON_LEADER`: make the value smaller, or remove that line"
+            "the command and the value after it have {bytes} bytes, and at most {MAX_DECIDED_BYTES} are allowed. \
+             {LARGE_VALUE_ADVICE}"
         ))),
         bytes => Ok((decided, bytes)),
     }

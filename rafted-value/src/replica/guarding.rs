@@ -6,18 +6,23 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::UntypedReplica;
 use super::comparison::{ANSWER_TIMEOUT, DIFFERENCE};
+use super::local_reads::LogEnd;
 use super::peers::known_leader;
 use super::snapshotter::Job;
 use crate::error::NotHappened;
 use crate::health::{Health, Problem};
-use crate::raft::state_machine::Shared;
+use crate::raft::state_machine::{Raft, Shared};
 use crate::rpc::{Answer, RequestBody};
+use crate::runtime::threads::Threads;
 use crate::status::Status;
+use crate::value::erased_value::discard;
+use crate::value::size;
 
 /// How long a shutdown waits for a replica's last snapshot.
 const LAST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,24 +35,62 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// misses all of them. The pause grows with each attempt.
 const COMPARISON_ATTEMPTS: u32 = 5;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(200);
+/// The pause between two snapshots while the group cannot log results yet.
+const CODE_PURGE_PAUSE: Duration = Duration::from_secs(60);
+/// The code of the finding for a large value.
+const LARGE: &str = "value_large";
+/// The pause after measuring a value is this many times as long as the measurement, within the two bounds.
+const SIZE_PAUSE_FACTOR: u32 = 200;
+const MIN_SIZE_PAUSE: Duration = Duration::from_secs(1);
+const MAX_SIZE_PAUSE: Duration = Duration::from_secs(60);
 
 fn may_snapshot(shared: &Shared) -> bool {
     shared.is_downgrade_safe() && !shared.awaits_digest()
 }
 
-/// Whenever a result follows commands that ran on all replicas, replaces those with a snapshot. A later release may
-/// change what commands do, so it must never run them.
-pub(super) async fn purge_before_results(shared: Arc<Shared>, jobs: mpsc::UnboundedSender<Job>) {
+/// Replaces the commands that have run on all replicas with a snapshot. A later release may change what commands do, so
+/// it must never run them. `stored` is the end of the log at the start.
+pub(super) async fn purge_code(raft: Raft, shared: Arc<Shared>, stored: LogEnd, jobs: mpsc::UnboundedSender<Job>) {
+    let guards = &shared.guards;
     loop {
-        shared.guards.switched.notified().await;
-        loop {
-            let (applied, (done, built)) = (*shared.applied_count().borrow(), oneshot::channel());
+        guards.has_run_code.notified().await;
+        stored.applied(&raft).await;
+        let Some(last) = guards.code_entries.swap(0, Ordering::AcqRel).checked_sub(1) else { continue };
+        while raft.metrics().borrow_watched().snapshot.is_none_or(|snapshot| snapshot.index < last) {
+            let (done, built) = oneshot::channel();
             if may_snapshot(&shared) && jobs.send(Job::Build(done)).is_ok() && built.await == Ok(true) {
-                let _ = jobs.send(Job::Purge(applied.saturating_sub(1)));
                 break;
             }
             sleep(RETRY_PAUSE).await;
         }
+        let _ = jobs.send(Job::Purge(last));
+        let _ = timeout(CODE_PURGE_PAUSE, guards.switched.notified()).await;
+    }
+}
+
+/// Reports a value that is large, long before its commands fail.
+pub(super) async fn watch_size(shared: Arc<Shared>, threads: Threads) {
+    loop {
+        shared.guards.resized.notified().await;
+        let (source, began) = (shared.clone(), Instant::now());
+        let measure = move || {
+            let copy = source.freeze_for_export();
+            (size::warning(&*copy), discard(copy)).0
+        };
+        if let Ok(warning) = threads.run_long(measure).await {
+            let was_large = shared.guards.is_large.swap(warning.is_some(), Ordering::AcqRel);
+            let mut findings = shared.guards.findings.lock();
+            findings.remove(LARGE);
+            if let Some(warning) = warning {
+                if !was_large {
+                    tracing::warn!(group = shared.group(), "{warning}");
+                    // A command may have made the value small during the measurement.
+                    shared.guards.resized.notify_one();
+                }
+                findings.insert(LARGE, warning);
+            }
+        }
+        sleep(MIN_SIZE_PAUSE.max(began.elapsed() * SIZE_PAUSE_FACTOR).min(MAX_SIZE_PAUSE)).await;
     }
 }
 
@@ -117,14 +160,14 @@ impl UntypedReplica {
             return;
         }
         for (&code, message) in guards.findings.lock().iter().filter(|(code, _)| **code != DIFFERENCE || self.leads()) {
-            let problem = if code == "field_reset" { Problem::warning } else { Problem::critical };
+            let problem = if matches!(code, "field_reset" | LARGE) { Problem::warning } else { Problem::critical };
             let problem = problem(code, group, format!("in {group}, {message}"));
             health.problems.push(if code == DIFFERENCE { problem.remedy("replace_replica") } else { problem });
         }
         if guards.awaits_results.load(Ordering::Acquire) && !guards.has_results.load(Ordering::Acquire) {
             let message = format!(
-                "all replicas of {group} still run its commands, despite `RUNS_ON_LEADER`. Upgrade all members, end \
-                 the hold if there is one, and send a command, before you change what commands do"
+                "all replicas of {group} still run its commands. Upgrade all members, and send a command, before \
+                 you change what commands do"
             );
             health.problems.push(Problem::warning("not_on_leader", group, message));
         }

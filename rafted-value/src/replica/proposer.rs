@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::Fuse;
@@ -278,8 +279,12 @@ impl Proposer {
         let delivery = match self.raft.client_write_many(entries, Default::default()).await {
             Ok(results) => {
                 let (shared, again) = (self.shared.clone(), self.again.clone());
+                let was_refused = self.decisions.as_ref().map(|decisions| decisions.was_refused.clone());
                 Some(async move {
                     let delay = deliver(&shared, results, sent, (round, &again)).await;
+                    if let Some(was_refused) = was_refused.filter(|_| delay.is_none()) {
+                        was_refused.store(true, Ordering::Release);
+                    }
                     (round, delay.map(|delay| RoundTimes { took: began.elapsed(), delay }))
                 })
             }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest};
 
-use super::result_gate::takes_results;
 use super::{MAX_APPLY_DELAY, SERVE_TIMEOUT, UntypedReplica};
 use crate::codec::Malformed;
 use crate::error::{NotHappened, UnknownOutcome};
@@ -123,9 +122,7 @@ impl UntypedReplica {
             RequestBody::VersionAndTime if exact => self.version_and_time(),
             RequestBody::ReadIndex if exact => self.answer_read_index(timeout).await,
             RequestBody::HasApplied { entries } if exact => self.has_applied(entries).await,
-            RequestBody::TakesResults if exact && takes_results(&self.inner.shared, self.inner.spec.is_alone) => {
-                Answer::Done
-            }
+            RequestBody::TakesResults if exact && self.inner.shared.factory().runs_on_leader() => Answer::Done,
             RequestBody::TakesResults if exact => Answer::NotYet,
             RequestBody::Digest { index } if exact => self.inner.comparer.answer(index).await,
             RequestBody::Compare if exact => match self.inner.comparer.finds_difference().await {

@@ -1,6 +1,7 @@
-//! Decides whether the commands of a value with `RUNS_ON_LEADER` may be logged with their results. An older program
-//! rejects such entries. So while a member runs one, all replicas keep running the commands. Once the group has applied
-//! a result, it never goes back, because later releases may rely on that.
+//! Decides whether the commands of a value with `RUNS_ON_LEADER` may be logged with their results. A member whose
+//! program has `false` objects, because as a leader it would log further commands without results. All replicas then
+//! keep running the commands. Once the group has applied a result, it never goes back, because later releases may rely
+//! on that.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -45,18 +46,17 @@ pub(crate) struct ResultGate {
     /// The members whose last answer was an objection.
     objecting: BTreeSet<ReplicaId>,
     timeout: Duration,
-    is_alone: bool,
 }
 
 impl ResultGate {
-    pub(crate) fn new(peers: Peers, is_alone: bool) -> Self {
-        Self { peers, polled: None, objecting: BTreeSet::new(), timeout: ANSWER_TIMEOUT, is_alone }
+    pub(crate) fn new(peers: Peers) -> Self {
+        Self { peers, polled: None, objecting: BTreeSet::new(), timeout: ANSWER_TIMEOUT }
     }
 
     pub(crate) async fn check(&mut self, shared: &Shared, peer_info: &PeerInfo) -> Results {
         if !shared.guards.has_results.load(Ordering::Acquire) {
             if self.polled.is_none_or(|(at, _)| shared.monotonic().saturating_sub(at) > MAX_AGE) {
-                self.polled = self.poll(shared).await.map(|is_allowed| (shared.monotonic(), is_allowed));
+                self.polled = self.poll().await.map(|is_allowed| (shared.monotonic(), is_allowed));
             }
             match self.polled {
                 Some((_, true)) => {}
@@ -76,10 +76,7 @@ impl ResultGate {
 
     /// Returns whether no member objects; `None` if no majority answers. A member that is down keeps its objection.
     /// Otherwise it catches up later, once it has the new program.
-    async fn poll(&mut self, shared: &Shared) -> Option<bool> {
-        if !takes_results(shared, self.is_alone) {
-            return Some(false);
-        }
+    async fn poll(&mut self) -> Option<bool> {
         let (peers, others, timeout) = (&self.peers, self.peers.others(), self.timeout);
         self.objecting.retain(|id| others.iter().any(|(other, _)| other == id));
         let ask = others
@@ -109,13 +106,4 @@ impl ResultGate {
         self.timeout = MAX_ANSWER_TIMEOUT.min(timeout * 2);
         None
     }
-}
-
-/// Whether this replica lets its group begin to log results. A program without `RUNS_ON_LEADER` objects, because as a
-/// leader it would log further commands without results. A hold keeps the way back to a program that may not read
-/// results, unless the group is new. A standalone group does not know which program it has had before.
-pub(crate) fn takes_results(shared: &Shared, is_alone: bool) -> bool {
-    let forms = shared.factory().forms();
-    let is_free = !forms.is_held() || shared.version_in_use().is_none() || !is_alone;
-    shared.factory().runs_on_leader() && is_free
 }

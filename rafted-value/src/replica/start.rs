@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc};
@@ -20,6 +21,7 @@ use crate::raft::state_machine::{Machine, Raft, Shared};
 use crate::replica::comparison::Comparer;
 use crate::replica::decisions::Decisions;
 use crate::replica::hibernation::Sleeper;
+use crate::replica::local_reads::LogEnd;
 use crate::replica::peers::Peers;
 use crate::replica::proposal::{Limits, Proposal};
 use crate::replica::proposer::{self, Proposer};
@@ -32,9 +34,10 @@ use crate::rpc::sender_identity::SenderIdentity;
 use crate::runtime;
 use crate::storage::snapshot::{SnapshotError, SnapshotStore};
 use crate::storage::store::Store;
-use crate::sync::{AtomicBool, Mutex};
+use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::transport::Transport;
-use crate::value::erased_value::ValueFactory;
+use crate::value::erased_value::{AnyValue, ValueFactory};
+use crate::value::{Context, size};
 
 impl UntypedReplica {
     /// Starts a replica like [`UntypedReplica::start`]. With [`RejoinState::Waiting`], the replica neither votes nor
@@ -65,6 +68,7 @@ impl UntypedReplica {
             snapshots = snapshots.with_table(table);
         }
         let (machine, logged) = read_stored(store, &spec, shared.clone(), snapshots.clone()).await?;
+        let (stored, synced) = (LogEnd::of(store.wal(), replica.get()), *shared.applied_count().borrow());
         store.time().advance_to(shared.log_time());
         // The last settings in the log may not be committed yet. They are safe to use anyway, because openraft reads
         // only the heartbeat interval and the election timeouts from them.
@@ -115,12 +119,16 @@ impl UntypedReplica {
             runtime::spawn_on(&mut tasks, comparer.clone().run());
         }
         if shared.factory().runs_on_leader() {
-            runtime::spawn_on(&mut tasks, guarding::purge_before_results(shared.clone(), snapshot_jobs.clone()));
+            runtime::spawn_on(
+                &mut tasks,
+                guarding::purge_code(raft.clone(), shared.clone(), stored, snapshot_jobs.clone()),
+            );
+            runtime::spawn_on(&mut tasks, guarding::watch_size(shared.clone(), store.threads().clone()));
         }
         let limits = Limits::new();
         let decisions = Decisions::new(&shared, store.threads(), limits.bytes());
         let lease = core_config.election().1;
-        let result_gate = shared.factory().runs_on_leader().then(|| ResultGate::new(peers.clone(), spec.is_alone));
+        let result_gate = shared.factory().runs_on_leader().then(|| ResultGate::new(peers.clone()));
         let proposals =
             start_proposal_tasks(&mut tasks, &peers, &shared, store, lease, (decisions, result_gate), round_trips);
         let queries = Queries::start(&mut tasks, peers.clone(), &shared, sleeper.clone(), store.threads().clone());
@@ -144,6 +152,8 @@ impl UntypedReplica {
             proposals,
             limits,
             queries,
+            stored,
+            synced: AtomicU64::new(synced),
             exports: Default::default(),
             key_check: Default::default(),
             peers,
@@ -191,6 +201,7 @@ async fn read_stored(
         let apply = |entries| shared.replay(entries, committed);
         match log_compatibility::log(shared.factory(), &wal, replica, next, apply) {
             Ok(Ok(settings)) => {
+                check_size(&shared).map_err(|reason| StartError::Invalid(format!("group {group}: {reason}")))?;
                 // An applied entry may have changed nothing, if it was a late retry or had expired.
                 let applied = *shared.applied_count().borrow();
                 Ok((machine, settings.filter(|(index, _)| *index >= applied).map(|(_, settings)| settings)))
@@ -207,6 +218,20 @@ async fn read_stored(
         }
     };
     store.threads().run(read).await.map_err(|error| not_started(spec, &error))?
+}
+
+/// Refuses a value that has grown on all replicas, and is too large to continue on the leader.
+fn check_size(shared: &Shared) -> Result<(), String> {
+    if !shared.factory().runs_on_leader() || shared.guards.code_entries.load(Ordering::Acquire) == 0 {
+        return Ok(());
+    }
+    let measure = |value: &dyn AnyValue, _: &Context<'_>| {
+        size::warning(value).map_or(Ok(()), |_| {
+            shared.guards.resized.notify_one();
+            size::check(value)
+        })
+    };
+    shared.with_value(measure).unwrap_or(Ok(()))
 }
 
 fn not_started(spec: &ReplicaSpec, error: &dyn Display) -> StartError {

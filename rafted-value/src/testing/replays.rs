@@ -110,8 +110,8 @@ pub fn assert_unchanged<T: PartialEq + Debug>(what: &str, step: &str, recorded: 
         recorded == now,
         "the {what} {step} has changed:\n  recorded: {recorded:?}\n  now: {now:?}\nA replay of the log would rewrite \
          acknowledged data. Raise the version, and keep the old result if `written_version` is older. Or first release \
-         `RUNS_ON_LEADER` alone, and then delete this test. If this version was never released, delete its lines from \
-         the file."
+         with `RUNS_ON_LEADER` true, and then delete this test. If this version was never released, delete its lines \
+         from the file."
     );
 }
 

@@ -49,6 +49,7 @@ pub(crate) const COMMAND_BYTES: usize = 40_000;
 pub(crate) struct Bag(Vec<Vec<u8>>);
 
 impl Value for Bag {
+    const RUNS_ON_LEADER: bool = false;
     type Command = Vec<u8>;
     type Reply = ();
     type Query = ();

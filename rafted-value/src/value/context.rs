@@ -63,13 +63,20 @@ impl<'a> Context<'a> {
         self.version_in_use
     }
 
-    /// The command's log time. In a query, this is the log time of the last applied command.
+    /// Sets [`Context::log_time`].
+    #[doc(hidden)]
+    pub fn with_log_time(self, log_time: LogTime) -> Self {
+        Self { log_time, ..self }
+    }
+
+    /// The command's log time. In a query, it is an estimate of the log time that a command would get now, so it also
+    /// advances while the group is idle. A query that allows stale answers gets a time that is as old as its value.
     pub fn log_time(&self) -> LogTime {
         self.log_time
     }
 
-    /// In a query: an estimate of the log time that a command would get now. Unlike [`Context::log_time`], it advances
-    /// while the group is idle or down. Elsewhere, this is the log time.
+    /// In a query: an estimate of the log time that a command would get now. A built-in value needs this, because
+    /// its [`Context::log_time`] is that of the last command. Elsewhere, this is the log time.
     #[doc(hidden)]
     pub fn query_time(&self) -> LogTime {
         self.clock.map_or(self.log_time, |clock| clock().max(self.log_time))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, RwLock};
 use versioned_types::hash::stable_hash;
-use versioned_types::{Change, Conflict, Description, Detail, Record, describe};
+use versioned_types::{Conflict, Description, Detail, Record, describe};
 
 use crate::value::Value;
 use crate::value::conversions::{self, Converter};
@@ -126,14 +126,11 @@ impl DescribedTypes {
         }
     }
 
-    /// Fails with one line for each harmful conflict. If all conflicts are harmless, logs them.
-    pub(crate) fn judge(&self, subject: &str, conflicts: &[Conflict]) -> Result<(), String> {
+    /// Fails with one line for each harmful conflict.
+    pub(crate) fn judge(&self, conflicts: &[Conflict]) -> Result<(), String> {
         let harmful = conflicts.iter().filter(|conflict| !conflict.difference.is_harmless());
         let mut lines: String = harmful.map(|conflict| format!("\n- {conflict}.")).collect();
         if lines.is_empty() {
-            for conflict in conflicts.iter().filter(|conflict| conflict.difference.change != Change::Redeclared) {
-                tracing::warn!(subject, %conflict, "a type has another name in it, but the same format");
-            }
             return Ok(());
         }
         if !self.has_parts {
@@ -146,13 +143,13 @@ impl DescribedTypes {
     pub(crate) fn compare(&self, name: &str, usage: Usage, mut peer: Record) -> Result<(), String> {
         peer.retain(|_, _, part| self.needs(usage, part));
         if usage == Usage::Replication {
-            return self.judge(name, &self.record.conflicts_with(&peer)).map_err(|lines| {
+            return self.judge(&self.record.conflicts_with(&peer)).map_err(|lines| {
                 format!("two members have different types for one version of `{name}`. In the receiver:{lines}")
             });
         }
         let mut conflicts = peer.conflicts_with(&self.record);
         conflicts.extend(self.conflicts_across_versions(&peer));
-        self.judge(name, &conflicts).map_err(|lines| {
+        self.judge(&conflicts).map_err(|lines| {
             format!(
                 "the caller's types differ from those of `{name}`, the group's type: use a handle of that type, or \
                  mark the change. In the caller:{lines}"
@@ -242,7 +239,7 @@ mod tests {
         let table = [
             (asking::<First>(2), true),
             (asking::<Appended>(2), true),
-            (asking::<Renamed>(1), true),
+            (asking::<Renamed>(1), false),
             (asking::<Appended>(1), false),
             (asking::<Inserted>(2), false),
             (asking::<u64>(2), false),

@@ -69,6 +69,8 @@ pub(crate) trait AnyValue: Send + Sync {
     fn apply_result(&mut self, result: &LeaderResult) -> Result<(Bytes, bool), CommandFault>;
     /// Returns the digest of a [frozen](AnyValue::freeze) value.
     fn digest(&self) -> Result<u64, NotCompared>;
+    /// See [`Value::largest_content`].
+    fn largest_content(&self) -> (usize, String);
     /// See [`conversions::settle`].
     fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError>;
     fn start_query(&self, context: &Context<'_>, query: &[u8]) -> Result<Started, String>;
@@ -416,6 +418,10 @@ impl<V: Value> AnyValue for TypedValue<V> {
 
     fn digest(&self) -> Result<u64, NotCompared> {
         catch_panic(|| self.value.digest(self.version)).unwrap_or(Err("its encoding panics"))
+    }
+
+    fn largest_content(&self) -> (usize, String) {
+        catch_panic(|| self.value.largest_content()).unwrap_or_default()
     }
 
     fn settle(&mut self, version: u32) -> Result<Option<&'static str>, UpgradeError> {

@@ -14,6 +14,7 @@
 //! log.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::sync::atomic::Ordering;
@@ -159,8 +160,18 @@ pub(crate) trait ReadValue: Send + Sync {
     fn group(&self) -> &str;
     fn environment(&self) -> Option<&(dyn Any + Send + Sync)>;
     fn monotonic(&self) -> std::time::Duration;
+    fn hook_queue(&self) -> Option<&HookQueue> {
+        None
+    }
     /// Returns `None` if the value's table is damaged. The result of `read` must then be discarded.
     fn read_value(&self, read: &mut dyn FnMut(&dyn Any, &Context<'_>)) -> Option<()>;
+}
+
+/// The data that one command has sent with `tell_hook`, and its approximate size.
+#[derive(Default)]
+pub(crate) struct Told {
+    pub(crate) messages: Vec<HookMessage>,
+    pub(crate) bytes: u64,
 }
 
 /// One call of a hook. Its command and reply are still encoded.
@@ -254,6 +265,8 @@ pub(crate) struct HookQueue {
     applied_term: Mutex<u64>,
     is_leader_of: OnceLock<IsLeader>,
     dropped: AtomicU64,
+    /// The data of commands that have run on this leader, by the numbers of their results, until these are applied.
+    told: Mutex<BTreeMap<u64, Told>>,
 }
 
 /// Whether this replica leads in a term, according to openraft.
@@ -278,6 +291,7 @@ impl HookQueue {
             applied_term: Mutex::new(0),
             is_leader_of: OnceLock::new(),
             dropped: AtomicU64::new(0),
+            told: Mutex::default(),
         };
         (queue, queued)
     }
@@ -331,6 +345,20 @@ impl HookQueue {
     /// The term in which this replica leads; 0 if it does not lead.
     pub(crate) fn leading_term(&self) -> u64 {
         self.leading_term.load(Ordering::Acquire)
+    }
+
+    /// Keeps the data of a command until its result is applied.
+    pub(crate) fn keep_told(&self, number: u64, told: Told) {
+        if !told.messages.is_empty() {
+            self.told.lock().insert(number, told);
+        }
+    }
+
+    /// Returns the data of an applied result. Drops that of earlier results, which were rejected.
+    pub(crate) fn take_told(&self, number: u64) -> Told {
+        let mut told = self.told.lock();
+        *told = told.split_off(&number);
+        told.remove(&number).unwrap_or_default()
     }
 
     /// Queues a call. If the queue is full, drops the call and counts it.

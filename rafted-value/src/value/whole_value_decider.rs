@@ -11,8 +11,9 @@ use crate::codec::{Coded, Malformed, Reader, Writer};
 use crate::value::conversions::{catch_panic, keep_reply, write_snapshot};
 use crate::value::decider::{AnyDecider, Decision, EncodedCandidate, LeaderResult, MAX_DECIDED_BYTES, RoundBasis};
 use crate::value::encoded_value::EncodedValue;
+use crate::value::on_leader::LeaderHost;
 use crate::value::snapshot_pieces::{PieceReader, PieceWriter};
-use crate::value::{Context, Host, LogTime, MalformedRecords, UpgradeError, Value, read_command};
+use crate::value::{Context, UpgradeError, Value, read_command};
 
 /// Further commands wait while the results that are not applied yet have this size.
 const MAX_PENDING_BYTES: usize = 16 << 20;
@@ -135,23 +136,23 @@ impl<V: Value> Prediction<V> {
             Ok(decoded) => decoded,
             Err(reason) => return Decision::Malformed(reason),
         };
-        let (version, term, host) = (round.version, round.term, LeaderHost::default());
-        let context = Context::new(round.log_time, number, round.source.environment()).with_host(&host);
-        let context = context.with_term(term).with_version(version);
-        let run = || -> Result<Option<(V, Outcome)>, String> {
+        let (version, term, hooks) = (round.version, round.term, round.source.hook_queue());
+        let host = LeaderHost { is_hooked: hooks.is_some(), ..LeaderHost::default() };
+        let context = Context::new(round.log_time, number, round.source.environment());
+        let run = |context: &Context<'_>| -> Result<Option<(V, Outcome)>, String> {
             let mut next = self.value.clone();
-            let reply = next.command_in(&context, decoded);
+            let reply = next.command_in(context, decoded);
             let (kept, ran) = (keep_reply::<V>(command.schema, &reply)?, V::ran(&reply));
-            Ok(write(&next, version)?.map(|pieces| (next, Outcome { kept, ran, pieces: Some(pieces) })))
+            Ok(write(&next, version)?.map(|(next, pieces)| (next, Outcome { kept, ran, pieces: Some(pieces) })))
         };
-        let (next, outcome) = match (catch_panic(run).and_then(|ran| ran), host.0.lock().take()) {
-            (_, Some(reason)) => {
+        let (next, outcome) = match host.run(&context.with_term(term).with_version(version), run) {
+            Err(reason) => {
                 round.progress.hand_over();
                 return Decision::Elsewhere(reason);
             }
-            (Ok(None), _) => return Decision::TooEarly,
-            (Ok(Some((next, outcome))), _) => (Some(next), outcome),
-            (Err(message), _) => (None, Outcome { kept: message.into(), ran: true, pieces: None }),
+            Ok(Ok(None)) => return Decision::TooEarly,
+            Ok(Ok(Some((next, outcome)))) => (Some(next), outcome),
+            Ok(Err(message)) => (None, Outcome { kept: message.into(), ran: true, pieces: None }),
         };
         let mut bytes = Writer::default();
         outcome.write(&mut bytes);
@@ -161,14 +162,16 @@ impl<V: Value> Prediction<V> {
             self.number = number;
             if let Some(next) = next {
                 self.value = next;
+                hooks.inspect(|hooks| hooks.keep_told(number, host.told.into_inner()));
             }
         }
         Decision::Result(result)
     }
 }
 
-/// Encodes the next value. Returns `None` if `version` would lose a part of it.
-fn write<V: Value>(value: &V, version: u32) -> Result<Option<Vec<Bytes>>, String> {
+/// Encodes the next value, and also returns it as the replicas will read it. Returns `None` if `version` would lose a
+/// part of it.
+fn write<V: Value>(value: &V, version: u32) -> Result<Option<(V, Vec<Bytes>)>, String> {
     let parts = V::PARTS.filter(|parts| parts.covers(version) && version < parts.state.facts().changed);
     if parts.is_some_and(|parts| matches!(parts.state.write(version, value), Err(ConversionError::TooOld { .. }))) {
         return Ok(None);
@@ -180,26 +183,9 @@ fn write<V: Value>(value: &V, version: u32) -> Result<Option<Vec<Bytes>>, String
         _ => return Ok(None),
     }
     // An unreadable result would stop all replicas.
-    read::<V>(version, pieces.clone()).map_err(|error| format!("the next value could not be read back: {error}"))?;
-    Ok(Some(pieces.into_iter().map(Bytes::from).collect()))
-}
-
-/// The host of a command on the leader. It keeps the reason of [`Context::cannot_run`].
-#[derive(Default)]
-struct LeaderHost(Mutex<Option<String>>);
-
-impl Host for LeaderHost {
-    fn cannot_run(&self, reason: String) {
-        *self.0.lock() = Some(reason);
-    }
-
-    fn adopt_sessions(&self, _: &[u8]) -> Result<(), MalformedRecords> {
-        panic!("a command that runs on the leader cannot adopt sessions: remove `RUNS_ON_LEADER`")
-    }
-
-    fn advance_log_time(&self, _: LogTime) {
-        panic!("a command that runs on the leader cannot advance the log time: remove `RUNS_ON_LEADER`")
-    }
+    let unreadable = |error| format!("the next value could not be read back: {error}");
+    let next = read::<V>(version, pieces.clone()).map_err(unreadable)?;
+    Ok(Some((next, pieces.into_iter().map(Bytes::from).collect())))
 }
 
 #[cfg(test)]

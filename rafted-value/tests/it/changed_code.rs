@@ -45,10 +45,10 @@ release!(OnLeader, 2, true, {}, |_, _| ());
 release!(Audited, 3, true, { #[since(2)] large: u64 }, |ledger, sale| ledger.large += u64::from(sale > 100));
 
 /// The endpoints and stores of three nodes. They stay open while their replicas restart.
-struct Nodes(Vec<(Endpoint, Store)>, #[expect(dead_code, reason = "it owns the directories")] Site);
+pub struct Nodes(pub Vec<(Endpoint, Store)>, #[expect(dead_code, reason = "it owns the directories")] Site);
 
 impl Nodes {
-    async fn new() -> Self {
+    pub async fn new() -> Self {
         let (site, mut nodes) = (Site::durable(), Vec::new());
         for name in THREE {
             nodes.push((site.endpoint(name).await, site.store(name).await));
@@ -56,13 +56,13 @@ impl Nodes {
         Self(nodes, site)
     }
 
-    async fn start<V: Value>(&self, node: usize, is_held: bool) -> Replica<V> {
+    pub async fn start<V: Value>(&self, node: usize, is_held: bool) -> Replica<V> {
         let members = THREE.iter().zip(&self.0);
         let builder = members.fold(Replica::builder("g"), |it, (name, node)| it.member(name, node.0.local_address()));
         builder.hold_upgrade(is_held).start(&self.0[node].1, &self.0[node].0).await.unwrap()
     }
 
-    async fn start_all<V: Value>(&self, is_held: bool) -> [Replica<V>; 3] {
+    pub async fn start_all<V: Value>(&self, is_held: bool) -> [Replica<V>; 3] {
         let all = [self.start(0, is_held).await, self.start(1, is_held).await, self.start(2, is_held).await];
         for replica in &all {
             replica.ready().await.unwrap();
@@ -71,7 +71,7 @@ impl Nodes {
     }
 }
 
-async fn stop_all<V: Value>(replicas: &[Replica<V>]) {
+pub async fn stop_all<V: Value>(replicas: &[Replica<V>]) {
     for replica in replicas {
         replica.shutdown().await;
     }

@@ -24,6 +24,7 @@ macro_rules! release {
             }
 
             impl rafted_value::Value for Numbers {
+                const RUNS_ON_LEADER: bool = false;
                 $($versions)*
                 type Command = Command;
                 type Reply = Self;

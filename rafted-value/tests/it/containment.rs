@@ -58,6 +58,7 @@ impl Drop for Misbehaving {
 const MARKED: u64 = 1 << 40;
 
 impl Value for Misbehaving {
+    const RUNS_ON_LEADER: bool = false;
     type Command = Command;
     type Reply = u64;
     type Query = Query;

@@ -19,6 +19,7 @@ rafted_value::messages! {
 }
 
 impl Value for Verbose {
+    const RUNS_ON_LEADER: bool = false;
     type Command = u32;
     type Reply = Vec<u8>;
     type Query = u32;

@@ -8,6 +8,7 @@ mod changed_types;
 mod clocks;
 mod cluster;
 mod containment;
+mod defaults;
 mod exactly_once;
 mod exports;
 mod failures;

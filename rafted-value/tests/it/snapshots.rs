@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use batched_comm::{Endpoint, Identity};
-use rafted_value::{Clock, GroupConfig, Replica, Role, SnapshotLimits, Store, SystemClock, UntypedReplica};
+use rafted_value::{
+    Clock, GroupConfig, Replica, Role, SnapshotLimits, Store, SystemClock, UntypedReplica, Value, ValueFactory,
+};
 
 use crate::cluster::{Cluster, Command, GROUP, Journal, TIMEOUT, eventually};
 use crate::sleeping::put_to_sleep;
@@ -13,6 +15,22 @@ use crate::sleeping::put_to_sleep;
 const THREE: [&str; 3] = ["n1", "n2", "n3"];
 /// The size of a snapshot that needs several chunks.
 const LARGE: u64 = 3 << 20;
+
+rafted_value::messages! { #[derive(Default)] struct LargeJournal(Journal); }
+
+impl Value for LargeJournal {
+    const RUNS_ON_LEADER: bool = false;
+    type Command = Command;
+    type Reply = u64;
+    type Query = ();
+    type Answer = ();
+
+    fn command(&mut self, command: Command) -> u64 {
+        self.0.command(command)
+    }
+
+    fn query(&self, (): ()) {}
+}
 
 fn config() -> GroupConfig {
     GroupConfig::default().with_snapshot_after_entries(50).unwrap()
@@ -212,7 +230,7 @@ async fn a_new_leader_sends_its_own_snapshot_in_place_of_the_old_leaders() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_state_is_not_written_again_for_every_few_thousand_small_commands() {
-    let cluster = Cluster::durable(&["n1"], GroupConfig::default()).await;
+    let cluster = Cluster::durable_as(&["n1"], GroupConfig::default(), ValueFactory::of::<LargeJournal>(None)).await;
     let replica = &cluster.nodes["n1"].replica;
     cluster.command("n1", Command::Pad(LARGE)).await.unwrap();
     replica.snapshot().await;

@@ -52,11 +52,13 @@ macro_rules! adds {
 }
 
 impl Value for Old {
+    const RUNS_ON_LEADER: bool = false;
     adds!();
 }
 
 /// Like a built-in value, whose version 1 is older than the previous release.
 impl Value for Floored {
+    const RUNS_ON_LEADER: bool = false;
     const VERSION: u32 = 2;
     adds!();
 
@@ -74,6 +76,7 @@ impl Value for Floored {
 }
 
 impl Value for New {
+    const RUNS_ON_LEADER: bool = false;
     const VERSION: u32 = 2;
     type Command = NewCommand;
     type Reply = u64;
@@ -135,6 +138,7 @@ impl Value for New {
 macro_rules! later {
     ($value:ty, $($writer:item)*) => {
         impl Value for $value {
+            const RUNS_ON_LEADER: bool = false;
             const VERSION: u32 = 2;
             adds!();
 
@@ -191,6 +195,7 @@ rafted_value::messages! {
 
 /// A value like [`Old`] that declares, with `keep_log`, that older programs cannot read its snapshots.
 impl Value for Kept {
+    const RUNS_ON_LEADER: bool = false;
     adds!();
 
     fn command_in(&mut self, context: &Context<'_>, command: OldCommand) -> u64 {

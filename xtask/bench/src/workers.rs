@@ -37,15 +37,15 @@ type Group = fn(&Options, &Path) -> Result<Vec<Row>>;
 pub fn measure(options: &Options) -> Result<Vec<Row>> {
     let tls = tempfile::tempdir().context("cannot create a folder for the certificates")?;
     protocols::make_certificates(tls.path(), &NODES)?;
-    let available = |options: &Options, tls: &Path| crash(options, tls, "names-crash", false, 2.0);
-    let consistent = |options: &Options, tls: &Path| crash(options, tls, "names-crash-consistent", true, 6.0);
+    let available = |options: &Options, tls: &Path| crash(options, tls, "names-crash-available", true, 2.0);
+    let consistent = |options: &Options, tls: &Path| crash(options, tls, "names-crash", false, 3.0);
     let groups: [(&[&str], Group); 8] = [
         (&["names-register"], register),
         (&["names-reconnect"], reconnect),
         (&["names-find", "names-find-nobody"], find),
         (&["names-ask"], ask),
-        (&["names-crash"], available),
-        (&["names-crash-consistent"], consistent),
+        (&["names-crash-available"], available),
+        (&["names-crash"], consistent),
         (&["names-move"], moves),
         (&["names-memory", "worker-memory"], memory),
     ];
@@ -192,13 +192,13 @@ fn wait_running(fleet: &mut FleetProcesses<'_>, workers: u64) -> Result<()> {
 }
 
 /// Kills one of three nodes. Measures the time until all workers of that node run again on the other nodes.
-fn crash(options: &Options, tls: &Path, row: &'static str, is_consistent: bool, target: f64) -> Result<Vec<Row>> {
+fn crash(options: &Options, tls: &Path, row: &'static str, is_available: bool, target: f64) -> Result<Vec<Row>> {
     let mut seconds = Rounds::default();
     for _ in 0..options.rounds.min(3) {
         let mut fleet = start(tls)?;
-        if is_consistent {
+        if is_available {
             let nodes = fleet.running();
-            nodes.iter().try_for_each(|node| fleet.begin(*node, "consistent"))?;
+            nodes.iter().try_for_each(|node| fleet.begin(*node, "available"))?;
             nodes.iter().try_for_each(|node| fleet.end(*node).map(drop))?;
         }
         register_all(&mut fleet, 3 * ON_ONE_NODE)?;

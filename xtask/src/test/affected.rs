@@ -97,7 +97,7 @@ mod tests {
             "the core's tests use the node"
         );
         assert_eq!(names(&["raft-kv/tests/it/main.rs", "quota/examples/limits.rs"]), "quota raft-kv");
-        assert_eq!(names(&["docs/start.md", "quota/README.md"]), "dist-agent dist-agent-api quota");
+        assert_eq!(names(&["docs/start.md", "quota/README.md"]), "dist-agent dist-agent-api dist-agent-core quota");
         assert_eq!(
             names(&["dist-agent/core/src/rules.rs"]),
             "dist-agent dist-agent-app dist-agent-backup dist-agent-core dist-agent-ctl simulation"

@@ -173,12 +173,15 @@ impl Code<'_> {
             };
             let checks_sizes = field.checks_sizes() || *until != NEVER;
             let generation = self.block.field_generation(era);
+            let (name_of_type, write, first) = (self.item.name(), self.default_writer(field), field.since());
+            let added = self.default(field).map_or(quote!(None), |_| quote!(Some((#first, #name_of_type::#write))));
             quote! {
                 #(#conditions)*
                 __generated::FieldShape {
                     name: #name, default: #default, since: #since, until: #until, generation: #generation,
                     is_known: #format::IS_KNOWN, checks_sizes: #checks_sizes, layout: #format::layout,
                     describe: <#described as __generated::Describes>::describe,
+                    added: ::core::option::Option::#added,
                 }
             }
         });
@@ -194,7 +197,12 @@ impl Code<'_> {
         }
     }
 
-    /// Generates a function for the default of each added field. It returns the field's present type.
+    fn default_writer(&self, field: &Field) -> Ident {
+        format_ident!("{}_written", self.variant.default_function(field))
+    }
+
+    /// Generates two functions for the default of each added field. One returns it in the field's present type, and
+    /// the other writes it in the field's first type.
     fn defaults(&self) -> TokenStream {
         let declare = |field: &Field| {
             let (name, function, ty) = (self.item.name(), self.variant.default_function(field), &field.present.ty);
@@ -202,8 +210,26 @@ impl Code<'_> {
                 .default
                 .as_ref()
                 .map_or(quote_spanned!(ty.span()=> ::core::default::Default::default()), |value| quote!(#value));
-            let value = steps(field).fold(first, |value, (_, up, _)| quote!((#up)(#value)));
-            quote!(impl #name { #[doc(hidden)] #[allow(non_snake_case)] fn #function() -> #ty { #value } })
+            let value = steps(field).fold(first.clone(), |value, (_, up, _)| quote!((#up)(#value)));
+            let (path, write, era) =
+                (&self.block.path, self.default_writer(field), field.former.first().unwrap_or(&field.present));
+            let conditions = [named(&self.variant.attributes, "cfg"), named(&field.attributes, "cfg")].concat();
+            let (format, first_type, since) = (self.format(field, era), &era.ty, field.since());
+            quote! {
+                #[allow(non_snake_case)]
+                impl #name {
+                    #[doc(hidden)]
+                    fn #function() -> #ty { #value }
+
+                    #(#conditions)*
+                    fn #write() -> ::core::option::Option<::std::vec::Vec<u8>> {
+                        #path::Writer::default_bytes(#since, |__writer| {
+                            let __default: #first_type = #first;
+                            #format::write(&__default, __writer)
+                        })
+                    }
+                }
+            }
         };
         self.variant.fields.iter().filter(|field| self.default(field).is_some()).map(declare).collect()
     }

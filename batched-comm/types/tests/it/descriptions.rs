@@ -30,7 +30,7 @@ differences! {
     retyped: { pub enum A { B(u32) } } => { pub enum A { B(i32) } },
         false, "`A::B::0` was `u32`, and is `i32`. Write `#[changed(2, from = u32)]` before it";
     renamed: { pub struct A { a: u8 } } => { pub struct A { b: u8 } },
-        true, "`A::b` replaces `a`. If this is a rename, write `#[was(\"a\")]` before `b`";
+        false, "`A::b` replaces `a`. If this is a rename, write `#[was(\"a\")]` before `b`";
     renamed_and_moved: { pub struct A { a: u8, b: u8 } } => { pub struct A { b: u8, c: u8 } }, false, "`A::c` replaces `a`";
     swapped: { pub struct A { a: u8, b: u8 } } => { pub struct A { b: u8, a: u8 } }, false, "`A` had `a` before `b`";
     boxed: { pub struct A(u32); } => { pub struct A(Box<u32>); }, false, "`A::0` was `u32`, and is `Box<u32>`";
@@ -50,13 +50,17 @@ differences! {
         false, "`B::0` was `u8`, and is `i8`. Write `#[changed(2, from = u8)]`";
     renamed_inside_a_generic_type: { pub struct A(Opaque<B>); pub struct B { a: u8 } }
         => { pub struct A(Opaque<B>); pub struct B { b: u8 } },
-        true, "`B::b` replaces `a`. If this is a rename";
+        false, "`B::b` replaces `a`. If this is a rename";
     opaque_and_larger: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); #[unversioned] pub struct B(u16); },
         false, "`A::0` was 1 bytes long, and is 2 bytes long";
     former_name_used_again: { pub struct A { a: u8 } } => { pub struct A { #[was("a")] b: u8, a: u8 } },
         false, "`A::a` is new";
     now_opaque: { pub struct A(B); pub struct B(u8); } => { pub struct A(C); #[unversioned] pub struct C(u64); },
         false, "`A::0` was `B`, and is `C`";
+    other_default_of_a_type: { pub struct A { #[since(2)] b: B } #[derive(Default)] pub enum B { #[default] C, D } }
+        => { pub struct A { #[since(2)] b: B } #[derive(Default)] pub enum B { C, #[default] D } },
+        false, "`A::b` has another default. Restore the former default";
+    size_as_it_is_stored: { pub struct A(usize); } => { pub struct A(u32); }, true, "`Vec<A>` is declared with other types";
     declared_later: { pub struct A(B); #[unversioned] pub struct B(u8); } => { pub struct A(B); pub struct B(u8); },
         true, "`Vec<A>` is declared with other types";
 }
@@ -119,5 +123,52 @@ fn a_last_variant_is_tolerated_only_if_the_layout_stays() {
         let (old, new) = (described(old_root, "A:u32 B"), described(new_root, variants));
         let found = [old.differs_only_in_last_variants(&new), new.differs_only_in_last_variants(&old)];
         assert_eq!(found, [expected; 2], "{variants}");
+    }
+}
+
+#[test]
+fn a_default_is_compared_by_its_value_in_the_version_that_added_its_field() {
+    macro_rules! release {
+        ($name:ident, $fee:literal, { $($field:tt)* }, { $($value:tt)* }) => {
+            mod $name {
+                fn plan() -> Plan {
+                    Plan { tags: vec!["a tag that is not inline".into()], fee: $fee, $($value)* }
+                }
+
+                versioned_types::messages! {
+                    pub struct Account { #[since(2, default = plan())] plan: Plan }
+                    pub struct Plan { tags: Vec<String>, fee: u32, $($field)* }
+                }
+            }
+        };
+    }
+    release!(first, 5, {}, {});
+    release!(extended, 5, { #[since(3)] note: String }, { note: "a note that is not inline".into() });
+    release!(dearer, 6, {}, {});
+    let first = Description::parse(&Part::<first::Account>::NEW.describe(2, Detail::Full).text()).unwrap();
+    assert_eq!(first.differences(&Part::<extended::Account>::NEW.describe(2, Detail::Full)), []);
+    let found = first.differences(&describe::<dearer::Account>());
+    assert_eq!(Vec::from_iter(found.iter().map(ToString::to_string)), ["`Account::plan` has another default"]);
+}
+
+#[test]
+fn a_size_that_nothing_checks_is_refused() {
+    type Count = usize;
+    messages! {
+        struct Direct { count: usize, sizes: Vec<(String, isize)>, #[rkyv(with = rkyv::with::Skip)] cache: Count }
+        struct Aliased { count: Count }
+        struct Mended { #[changed(2, from = Count, with = |old| old as u64)] count: u64 }
+        struct Wrapped { #[rkyv(with = rkyv::with::AsVec)] counts: BTreeMap<u8, usize> }
+    }
+    let mended = Part::<Mended>::NEW.describe(1, Detail::Full);
+    for passing in [describe::<Direct>(), describe::<Vec<usize>>(), mended] {
+        assert_eq!(passing.check_sizes(), Ok(()));
+    }
+    for (ty, place) in [
+        (describe::<Vec<Aliased>>(), "`Aliased`"),
+        (describe::<Wrapped>(), "`Wrapped`"),
+        (describe::<(u64, usize)>(), "`(u64, usize)`"),
+    ] {
+        assert!(ty.check_sizes().unwrap_err().starts_with(place), "{place}");
     }
 }

@@ -281,7 +281,7 @@ mod tests {
     #[tokio::test]
     async fn an_agent_that_cannot_be_read_is_not_restored_and_another_is() {
         let timeout = Duration::from_secs(20);
-        let agents = Agents::builder("n1").agent::<Note>().start().await.unwrap();
+        let agents = Agents::builder("n1").in_memory().agent::<Note>().start().await.unwrap();
         agents.agent::<Note>("default", "a").unwrap().command("hi".to_owned()).timeout(timeout).await.unwrap();
         let (saved, _) = agents.save(None, timeout).await.unwrap();
         let cell = AgentCell::from_saved(&saved[0].1).unwrap();
@@ -313,7 +313,7 @@ mod tests {
     #[tokio::test]
     async fn an_unreadable_restored_agent_does_not_block_other_agents() {
         let timeout = Duration::from_secs(20);
-        let agents = Agents::builder("n1").agent::<Note>().start().await.unwrap();
+        let agents = Agents::builder("n1").in_memory().agent::<Note>().start().await.unwrap();
         let inner = &agents.inner;
         let incarnation = inner.quotas.incarnation("default", timeout).await.unwrap();
         let activation = Activation { incarnation, reservation: 1 };

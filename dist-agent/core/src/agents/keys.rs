@@ -26,7 +26,7 @@ use crate::stored::message::AGENTS_KEYSPACE;
 /// # use dist_agent::{Agents, Keys};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let agents = Agents::builder("n1").keyspace_types(Keys::types()).start().await?;
+/// # let agents = Agents::builder("n1").in_memory().keyspace_types(Keys::types()).start().await?;
 /// let sessions = agents.keys("sessions")?;
 /// sessions.create().await?;
 /// let version = sessions.put("ann", "guest").if_absent().await?;

@@ -230,9 +230,10 @@ impl From<NodeError> for ApiError {
         let message = error.to_string();
         let code = match error {
             NodeError::NotFound { .. } => Code::NodeNotFound,
-            NodeError::InUse { .. } | NodeError::LastNode { .. } | NodeError::StillDraining { .. } => {
-                Code::NotRemovable
-            }
+            NodeError::InUse { .. }
+            | NodeError::Needed { .. }
+            | NodeError::LastNode { .. }
+            | NodeError::StillDraining { .. } => Code::NotRemovable,
             NodeError::AlreadyDraining { .. }
             | NodeError::AlreadyActive { .. }
             | NodeError::Dead { .. }

@@ -274,6 +274,7 @@ rafted_value::messages! {
 }
 
 impl Value for QuotaGroup {
+    const RUNS_ON_LEADER: bool = false;
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
     /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes. Since
     /// version 5, restores and backups are recorded. Since version 6, a tombstone waits for own slots.

@@ -166,7 +166,7 @@ impl Registry {
     }
 
     /// Describes the state and message types of every module, in each version that this program knows.
-    fn types(&self) -> KnownTypes {
+    pub(crate) fn types(&self) -> KnownTypes {
         let mut known = KnownTypes::default();
         for (name, module) in &self.modules {
             for ModuleType { part, version, description, full } in module.types() {
@@ -214,15 +214,15 @@ impl Registry {
     }
 
     /// Stores the types in the data directory, so that later programs can compare their types with the stored ones.
-    pub(crate) fn store_types(&self) {
-        let Some((directory, _)) = self.local.directory.get() else { return };
-        if let Err(error) = self.types().write(directory) {
-            tracing::warn!(
-                directory = %directory.display(),
-                %error,
-                "failed to store the types of the modules; a later change to these types may go undetected"
-            );
-        }
+    pub(crate) fn store_types(&self) -> Result<(), String> {
+        let Some((directory, _)) = self.local.directory.get() else { return Ok(()) };
+        self.types().write(directory).map_err(|error| {
+            format!(
+                "the types of the modules cannot be recorded in {}, so a later program could misread their data: \
+                 {error}. Make room there, or correct the permissions",
+                directory.display()
+            )
+        })
     }
 
     /// The indexes of a module. An unknown module has none.

@@ -150,7 +150,7 @@ pub(super) async fn remove(
     if !force {
         refuse_if_needed(&fleet, &node, &options).await?;
     }
-    tokio::time::timeout(options.timeout(), fleet.remove_node(&node)).await.map_err(late)??;
+    tokio::time::timeout(options.timeout(), fleet.force_remove_node(&node)).await.map_err(late)??;
     Ok(StatusCode::NO_CONTENT)
 }
 

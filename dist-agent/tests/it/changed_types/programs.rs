@@ -12,12 +12,6 @@ pub struct Row {
     pub send_unmarked: fn() -> LocalBoxFuture<'static, Result<String, String>>,
 }
 
-impl Row {
-    pub fn is_rename(&self) -> bool {
-        self.name.starts_with("renamed_")
-    }
-}
-
 /// Declares `ROWS`, `old_state`, the programs `plain` and `marked`, and a module with the three types of each row.
 macro_rules! rows {
     ($(

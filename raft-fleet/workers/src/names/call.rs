@@ -241,8 +241,8 @@ pub(crate) enum Effect {
     // The recipient can be this node.
     Call { id: u64, to: ProcessId, call: Call },
     Reply { ticket: Ticket, answer: Answer },
-    // Starts a worker. `is_first` is true for the first run of a registration, and false for a restart or a move.
-    Start { name: Name, token: u64, args: Bytes, state: Option<Bytes>, is_first: bool },
+    // Starts a worker. For a restart or a move, `previous` is the token of the run before this one.
+    Start { name: Name, token: u64, args: Bytes, state: Option<Bytes>, previous: Option<u64> },
     End { name: Name, token: u64, why: EndReason },
     // Pauses a worker between two messages, and gets its state.
     Freeze { name: Name, token: u64 },

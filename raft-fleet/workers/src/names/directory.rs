@@ -72,8 +72,9 @@ const NO_HOST: ProcessId = ProcessId { node_id: 0, boot: 0 };
 /// The guarantee of a registry while nodes cannot reach each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Each side of a network partition keeps working, and the sides merge their names afterwards. Until then, a name
-    /// may have a worker on each side.
+    /// A node that is cut off keeps its workers, while the majority restarts them. It takes over no slots, and its
+    /// tokens stay below those of the majority, whose list is newer. So the majority's workers win when the sides
+    /// merge.
     Available,
     /// No name has two workers. A node needs a lease (a time-limited permission) to run workers. If the node is cut off
     /// and cannot renew the lease, it ends its workers.

@@ -4,12 +4,12 @@
 //! the node as reachable, the node gets a lease.
 //!
 //! ```text
-//! node A   starts a read -> the list shows A as reachable -> A may run workers until 4 s after the read started
-//! others   see A listed as unreachable -> wait 4.8 s -> read again: if A is still unreachable, its workers have ended
+//! node A   starts a read -> the list shows A as reachable -> A may run workers until 1.75 s after its start
+//! others   see A listed as unreachable -> wait 2.1 s -> read again: if A is still unreachable, its workers have ended
 //! ```
 //!
 //! The protocol is safe for the following reasons. Suppose A holds a lease when it is listed as unreachable. The other
-//! nodes wait 4.8 s, and then do a *final read* of the list. By then, A's lease has expired. A can get a new lease only
+//! nodes wait 2.1 s, and then do a *final read* of the list. By then, A's lease has expired. A can get a new lease only
 //! if it is listed as reachable again, which happens either before or after the final read. If it happens before, the
 //! other nodes see A as reachable, and no node takes over A's names. If it happens after, A has already ended all of
 //! its workers. Before A acts again, it asks all nodes for their records, and so learns what has happened to its names.
@@ -36,18 +36,20 @@ use std::time::Duration;
 use super::run::{ProcessId, Time};
 use super::slots::List;
 
-/// How long a node may act, counted from the start of its read.
-pub(crate) const LEASE: Duration = Duration::from_secs(4);
+/// How long a node may act, counted from the start of its read. Without [`STOP_MARGIN`], this must outlast the fast
+/// failover of the cluster group. Otherwise, the crash of its leader's node would end all workers.
+pub(crate) const LEASE: Duration = Duration::from_millis(1_750);
 /// How long other nodes wait before they take over the names of an unreachable node. The value allows for clocks that
-/// are 9 % off. If the unreachable node's clock is 9 % slow, its lease of 4 s lasts 4.4 s of real time. If a waiting
-/// node's clock is 9 % fast, its wait of 4.8 s also lasts 4.4 s of real time. So even then, the wait just outlasts the
-/// lease.
-pub(crate) const TAKEOVER: Duration = Duration::from_millis(4_800);
+/// are 9 % off. If the unreachable node's clock is 9 % slow, its lease lasts 1.92 s of real time. If a waiting node's
+/// clock is 9 % fast, its wait lasts 1.93 s of real time. So even then, the wait just outlasts the lease.
+const TAKEOVER: Duration = Duration::from_millis(2_100);
+/// Replaces [`TAKEOVER`] while a node may have a lease of 4 s, as in the previous release.
+const LONG_TAKEOVER: Duration = Duration::from_millis(4_800);
 /// A node begins to stop its workers this long before its lease expires.
-pub(crate) const STOP_MARGIN: Duration = Duration::from_millis(500);
+pub(crate) const STOP_MARGIN: Duration = Duration::from_millis(300);
 /// The `Directory` (the state machine that manages the names) normally stops the workers. If it is too busy to do so, a
 /// watchdog task stops them this long before the lease expires.
-const LATE_STOP_MARGIN: Duration = Duration::from_millis(350);
+const LATE_STOP_MARGIN: Duration = Duration::from_millis(200);
 /// A node considers itself cut off after this time without a successful read of the list.
 pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
@@ -59,6 +61,11 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 /// updates of the list. One of those updates may have added a process, and a later one may have removed it again. That
 /// process may still hold a lease.
 const UNKNOWN: ProcessId = ProcessId { node_id: 0, boot: 0 };
+
+/// How long to wait until another node's lease has certainly expired.
+pub(crate) fn takeover(has_long_leases: bool) -> Duration {
+    if has_long_leases { LONG_TAKEOVER } else { TAKEOVER }
+}
 
 /// The time until which workers may run on this node. The `Directory` shares this value with a watchdog task, which
 /// stops the workers in time if the `Directory` is busy for too long.
@@ -105,8 +112,8 @@ pub(crate) struct Lease {
     until: Time,
     /// When the last successful read began.
     read: Time,
-    /// Processes that are not listed as reachable, but may still hold a lease. Each value is the time at which this
-    /// node started to wait for the lease to expire.
+    /// Processes that are not listed as reachable, but may still hold a lease. Each value is the time at which that
+    /// lease has certainly expired.
     expiring: BTreeMap<ProcessId, Time>,
     /// Processes whose leases have expired, each with the time at which this node confirmed the expiry. The record of a
     /// name may still say that the name's worker runs in one of these processes.
@@ -129,12 +136,18 @@ impl Lease {
     /// Handles a new list.
     pub(crate) fn learn(&mut self, now: Time, list: Arc<List>) {
         if list.revision <= self.list.revision {
+            // Finalizing an upgrade ends the long leases, but does not change the revision.
+            if list.revision == self.list.revision && list.has_long_leases != self.list.has_long_leases {
+                Arc::make_mut(&mut self.list).has_long_leases = list.has_long_leases;
+            }
             return;
         }
         let old = std::mem::replace(&mut self.list, list);
         let lost = old.members.iter().filter(|member| member.is_reachable && member.process != self.here);
         for member in lost {
-            self.expiring.entry(member.process).or_insert(now);
+            self.expiring
+                .entry(member.process)
+                .or_insert(now + takeover(old.has_long_leases || self.list.has_long_leases));
         }
         let list = &self.list;
         self.expiring.retain(|process, _| !list.is_reachable(*process) && !list.has_ended(*process));
@@ -144,17 +157,16 @@ impl Lease {
     /// Handles a completed linearizable read that started at `begun`. If the read returned a new list, call `learn`
     /// first.
     pub(crate) fn read(&mut self, now: Time, begun: Time) {
-        let gone =
-            self.expiring.iter().filter(|(_, since)| begun >= **since + TAKEOVER).map(|(process, _)| (*process, now));
+        let gone = self.expiring.iter().filter(|(_, end)| begun >= **end).map(|(process, _)| (*process, now));
         self.gone.extend(gone);
-        self.expiring.retain(|_, since| begun < *since + TAKEOVER);
+        self.expiring.retain(|_, end| begun < *end);
         self.gone.retain(|_, since| now < *since + REMEMBERED_FOR);
         self.read = begun.max(self.read);
         if !self.list.is_reachable(self.here) {
             return;
         }
         if now + STOP_MARGIN >= self.until {
-            self.expiring.insert(UNKNOWN, now);
+            self.expiring.insert(UNKNOWN, now + takeover(self.list.has_long_leases));
             self.gone.clear();
             self.from = self.until.max(self.from);
         }
@@ -166,7 +178,7 @@ impl Lease {
     pub(crate) fn assume_lease(&mut self, now: Time, host: ProcessId) {
         let is_over = self.list.has_ended(host) || self.gone.contains_key(&host);
         if !self.list.is_reachable(host) && !is_over && host != self.here {
-            self.expiring.entry(host).or_insert(now);
+            self.expiring.entry(host).or_insert(now + takeover(self.list.has_long_leases));
         }
     }
 
@@ -218,7 +230,7 @@ mod tests {
             changed: 0,
             generation: 0,
         };
-        Arc::new(List { revision, members: members.iter().map(member).collect() })
+        Arc::new(List { revision, members: members.iter().map(member).collect(), has_long_leases: false })
     }
 
     fn at(ms: u64) -> Time {
@@ -229,7 +241,7 @@ mod tests {
     fn settled() -> Lease {
         let mut lease = Lease::new(HERE, at(0));
         lease.learn(at(0), list(1, &[(HERE, true), (OTHER, true)]));
-        for begun in (0..10_000).step_by(1_000) {
+        for begun in (0..=9_000).step_by(200) {
             lease.read(at(begun + 1), at(begun));
         }
         assert_eq!((lease.expiring(), lease.holds(at(9_001))), (0, true));
@@ -239,64 +251,71 @@ mod tests {
     #[test]
     fn a_lease_begins_before_the_read_and_ends_early_enough_to_stop_all_workers() {
         let mut lease = settled();
-        assert!(lease.holds(at(12_499)) && !lease.holds(at(12_500)) && lease.end() == at(13_000));
+        assert!(lease.holds(at(10_449)) && !lease.holds(at(10_450)) && lease.end() == at(10_750));
         assert!(!lease.is_cut_off(at(12_000)) && lease.is_cut_off(at(12_001)));
-        lease.learn(at(12_000), list(2, &[(HERE, false), (OTHER, true)]));
-        lease.read(at(12_100), at(12_000));
-        assert_eq!(lease.end(), at(13_000), "a node that is recorded as unreachable gets no lease");
-        lease.learn(at(12_600), list(3, &[(HERE, true), (OTHER, true)]));
-        lease.read(at(12_700), at(12_600));
-        assert!(!lease.holds(at(12_999)) && lease.holds(at(13_000)), "the old lease's workers must end first");
+        lease.learn(at(10_000), list(2, &[(HERE, false), (OTHER, true)]));
+        lease.read(at(10_100), at(10_000));
+        assert_eq!(lease.end(), at(10_750), "a node that is recorded as unreachable gets no lease");
+        lease.learn(at(10_500), list(3, &[(HERE, true), (OTHER, true)]));
+        lease.read(at(10_600), at(10_500));
+        assert!(!lease.holds(at(10_749)) && lease.holds(at(10_750)), "the old lease's workers must end first");
         assert_eq!(lease.expiring(), 1, "this node may have missed the removal of a node");
-        lease.read(at(12_900), at(12_800));
-        assert!(lease.holds(at(13_000)), "another read should not delay the start of the new lease");
+        lease.read(at(10_700), at(10_650));
+        assert!(lease.holds(at(10_750)), "another read should not delay the start of the new lease");
     }
 
     #[test]
     fn workers_end_in_time_while_their_directory_is_busy_and_stay_ended() {
         let mut lease_deadline = LeaseDeadline::default();
-        assert!(lease_deadline.renew(Some(at(4_000))) && lease_deadline.check_expiry(at(3_600)).is_none());
-        assert_eq!(lease_deadline.check_expiry(at(3_700)), Some(at(4_000)));
-        assert_eq!(lease_deadline.check_expiry(at(3_800)), None, "the deadline should be returned only once");
+        assert!(lease_deadline.renew(Some(at(4_000))) && lease_deadline.check_expiry(at(3_750)).is_none());
+        assert_eq!(lease_deadline.check_expiry(at(3_800)), Some(at(4_000)));
+        assert_eq!(lease_deadline.check_expiry(at(3_850)), None, "the deadline should be returned only once");
         // The `Directory` finishes a long step, during which a read has renewed the lease.
         assert!(!lease_deadline.renew(Some(at(7_000))) && lease_deadline == LeaseDeadline::StoppedByWatchdog);
         let mut lease = settled();
-        assert!(lease.holds(at(12_000)));
+        assert!(lease.holds(at(10_000)));
         lease.use_up();
-        assert!(!lease.holds(at(12_000)) && lease_deadline.renew(None));
-        lease.read(at(12_400), at(12_390));
-        assert!(!lease.holds(at(12_999)) && lease.holds(at(13_000)), "the old lease must expire first");
+        assert!(!lease.holds(at(10_000)) && lease_deadline.renew(None));
+        lease.read(at(10_400), at(10_390));
+        assert!(!lease.holds(at(10_749)) && lease.holds(at(10_750)), "the old lease must expire first");
     }
 
     #[test]
     fn a_read_that_began_before_a_long_pause_gives_no_lease_after_it() {
         let mut lease = settled();
         lease.read(at(19_000), at(10_000));
-        assert!(!lease.holds(at(19_000)) && lease.end() == at(14_000));
+        assert!(!lease.holds(at(19_000)) && lease.end() == at(11_750));
     }
 
     #[test]
     fn others_wait_for_the_end_of_a_lease_and_then_for_one_more_read() {
-        let mut lease = settled();
-        lease.learn(at(10_000), list(2, &[(HERE, true), (OTHER, false)]));
-        lease.read(at(14_900), at(14_799));
-        assert!(lease.may_act(OTHER), "the read began before the other node's lease had surely expired");
-        lease.read(at(15_000), at(14_800));
-        assert!(!lease.may_act(OTHER));
-        lease.assume_lease(at(15_000), OTHER);
-        assert!(!lease.may_act(OTHER), "finding the node's workers should not restart the wait");
-        lease.learn(at(15_100), list(3, &[(HERE, true), (OTHER, true)]));
-        lease.learn(at(15_200), list(4, &[(HERE, true)]));
-        assert!(lease.may_act(OTHER), "the node was reachable again, so it may hold a new lease");
+        assert!(TAKEOVER.div_f64(1.09) > LEASE.div_f64(0.91));
+        for (has_long_leases, expiry) in [(false, 12_100), (true, 14_800)] {
+            let mut lease = settled();
+            for has_long_leases in [true, has_long_leases] {
+                lease.learn(at(9_500), Arc::new(List { revision: 2, has_long_leases, ..List::clone(&lease.list) }));
+            }
+            lease.learn(at(10_000), list(3, &[(HERE, true), (OTHER, false)]));
+            (10_000..expiry).step_by(100).for_each(|begun| lease.read(at(begun), at(begun)));
+            lease.read(at(expiry + 100), at(expiry - 1));
+            assert!(lease.may_act(OTHER), "the read began before the other node's lease had surely expired");
+            lease.read(at(expiry + 200), at(expiry));
+            assert!(!lease.may_act(OTHER));
+            lease.assume_lease(at(15_000), OTHER);
+            assert!(!lease.may_act(OTHER), "finding the node's workers should not restart the wait");
+            lease.learn(at(15_100), list(4, &[(HERE, true), (OTHER, true)]));
+            lease.learn(at(15_200), list(5, &[(HERE, true)]));
+            assert!(lease.may_act(OTHER), "the node was reachable again, so it may hold a new lease");
+        }
     }
 
     #[test]
     fn a_node_that_is_back_by_the_last_read_keeps_its_names() {
         let mut lease = settled();
         lease.learn(at(10_000), list(2, &[(HERE, true), (OTHER, false)]));
-        lease.read(at(12_001), at(12_000));
-        lease.learn(at(14_800), list(3, &[(HERE, true), (OTHER, true)]));
-        lease.read(at(14_900), at(14_800));
+        [10_000, 11_000].into_iter().for_each(|begun| lease.read(at(begun + 1), at(begun)));
+        lease.learn(at(12_100), list(3, &[(HERE, true), (OTHER, true)]));
+        lease.read(at(12_200), at(12_100));
         assert!(lease.may_act(OTHER) && lease.expiring() == 0);
     }
 

@@ -5,7 +5,6 @@
 //! A *slot* is a hash range of names. Three nodes are *assigned* to it: one registrar and two nodes that keep copies of
 //! the registrar's records. The *registrar* decides which worker has each name in the slot.
 
-use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
 use raft_fleet::place;
@@ -81,6 +80,8 @@ impl Participant {
 pub(crate) struct List {
     pub(crate) revision: u64,
     pub(crate) members: Vec<Participant>,
+    /// Whether a node may run the previous release, whose leases are longer.
+    pub(crate) has_long_leases: bool,
 }
 
 impl List {
@@ -96,14 +97,11 @@ impl List {
     }
 }
 
-/// The set of nodes on which this node bases its decisions. Normally, this is the committed list. If this node cannot
-/// reach the cluster group, it overrides the list's `is_reachable` flags with its own observations.
+/// The set of nodes on which this node bases its decisions.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// A hash of the members and of `is_own`. Other changes of the list, such as a new revision, do not affect it.
+    /// A hash of the members. Other changes of the list, such as a new revision, do not affect it.
     pub(crate) stamp: u64,
-    /// Whether the `is_reachable` flags come from this node's own observations instead of the committed list.
-    pub(crate) is_own: bool,
     members: Vec<Participant>,
     /// A cache of the nodes that are assigned to each slot. When full, it takes less than a megabyte. It is filled only
     /// on demand, because a node keeps many old views, each with its own cache.
@@ -118,13 +116,10 @@ type Assignment = [u16; NODES_PER_SLOT];
 const NO_MEMBER: u16 = u16::MAX;
 
 impl View {
-    pub(crate) fn new(list: &List, silent: Option<&BTreeSet<ProcessId>>) -> View {
-        let (mut members, is_own) = (list.members.clone(), silent.is_some());
-        if let Some(silent) = silent {
-            members.iter_mut().for_each(|member| member.is_reachable = !silent.contains(&member.process));
-        }
-        let stamp = hash(members.iter().flat_map(Participant::bytes)) << 1 | u64::from(is_own);
-        View { stamp, is_own, members, assignments: empty(Slot::COUNT / SLOTS_PER_PIECE) }
+    pub(crate) fn new(list: &List) -> View {
+        // Nodes of all releases compare stamps, so the shift must stay.
+        let stamp = hash(list.members.iter().flat_map(Participant::bytes)) << 1;
+        View { stamp, members: list.members.clone(), assignments: empty(Slot::COUNT / SLOTS_PER_PIECE) }
     }
 
     /// Returns the slot's registrar, followed by the nodes with copies. If there are too few nodes, the last entries
@@ -201,6 +196,7 @@ fn empty<T>(count: usize) -> Box<[OnceLock<T>]> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::collections::BTreeSet;
 
     use super::*;
 
@@ -214,12 +210,12 @@ mod tests {
             changed: 0,
             generation: 0,
         };
-        List { revision: 7, members: (0..count).map(member).collect() }
+        List { revision: 7, members: (0..count).map(member).collect(), has_long_leases: false }
     }
 
     #[test]
     fn slots_and_their_nodes_never_change() {
-        let view = View::new(&list(7), None);
+        let view = View::new(&list(7));
         let table = [
             ("", (61_392, [1, 0, 2])),
             ("a-17", (3_247, [0, 2, 4])),
@@ -234,7 +230,7 @@ mod tests {
 
     #[test]
     fn names_spread_over_nodes() {
-        let view = View::new(&list(10), None);
+        let view = View::new(&list(10));
         let mut counts = BTreeMap::<_, u32>::new();
         for n in 0..10_000 {
             *counts.entry(view.registrar(Slot::of(&format!("device-{n}")))).or_default() += 1;
@@ -245,7 +241,7 @@ mod tests {
     #[test]
     fn only_lists_with_equal_members_have_the_same_stamp() {
         let first = list(3);
-        let stamp = |list: &List| View::new(list, None).stamp;
+        let stamp = |list: &List| View::new(list).stamp;
         let changes: [fn(&mut Participant); 7] = [
             |member| member.process.boot += 1,
             |member| member.name = "another".into(),
@@ -268,16 +264,13 @@ mod tests {
         let mut listed = list(4);
         listed.members[0].serves = false;
         listed.members[1].is_reachable = false;
-        let silent = BTreeSet::from([listed.members[2].process]);
-        let (view, own) = (View::new(&listed, None), View::new(&listed, Some(&silent)));
+        let view = View::new(&listed);
         for slot in 0..100 {
             let numbers = |view: &View| {
                 view.nodes_of(Slot(slot)).into_iter().flatten().map(|s| s.node_id).collect::<BTreeSet<_>>()
             };
             assert_eq!(numbers(&view), BTreeSet::from([2, 3]));
-            assert_eq!(numbers(&own), BTreeSet::from([1, 3]), "a node that is cut off uses its own observations");
         }
-        assert_ne!(view.stamp, own.stamp);
-        assert_eq!(View::new(&list(0), None).registrar(Slot(0)), None);
+        assert_eq!(View::new(&list(0)).registrar(Slot(0)), None);
     }
 }

@@ -17,7 +17,7 @@ use crate::stop_reason::StopReason;
 use crate::supervisor_task::NewWorker;
 use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
-use crate::worker::core::{BoxFuture, Core, StateSaver, spawn};
+use crate::worker::core::{BoxFuture, Core, StateOf, StateSaver, spawn};
 use crate::worker::{Failure, Origin, Worker};
 
 /// The lifecycle handler of one named worker. To save memory, the handler has no task of its own: there can be a
@@ -27,22 +27,21 @@ struct NamedWorker<W: Worker> {
     registry: Weak<RegistryNode<W>>,
     name: Name,
     token: u64,
-    /// Whether this is a new registration, as opposed to a worker that moves or is restarted after a crash.
-    is_first: bool,
     has_started: AtomicBool,
     slot: Option<Arc<StateSlot>>,
     /// The state that another node has handed over. The worker gets it when it first starts on this node.
     state: Mutex<Option<W::State>>,
+    /// The token of the run that this one replaces; `None` for a new registration.
+    previous: Option<u64>,
 }
 
 impl<W: MovableWorker> RegistryNode<W> {
-    /// Prepares a worker that must start now. `is_first` is true if the name is being newly registered, and false if
-    /// the worker moves or is restarted. Returns `None` if this node may not start workers, or if the arguments or the
-    /// state cannot be decoded.
+    /// Prepares a worker that must start now. Returns `None` if this node may not start workers, or if the arguments
+    /// or the state cannot be decoded.
     pub(super) fn prepare(
         self: &Arc<Self>,
         name: Name,
-        (token, is_first): (u64, bool),
+        (token, previous): (u64, Option<u64>),
         args: Bytes,
         state: Option<Bytes>,
         lease: Option<Arc<LeaseTimer>>,
@@ -57,13 +56,18 @@ impl<W: MovableWorker> RegistryNode<W> {
             self.did_not_start(&name, token, why);
         }
         let (args, state) = decoded.ok()?;
-        let store = self.settings.store.clone();
-        let slot = store.map(|store| Arc::new(StateSlot::new(store, &self.name, &name, token, is_first)));
+        let slot = self.slot(&name, token, previous.is_none()).map(Arc::new);
         let (registry, has_started, state) = (Arc::downgrade(self), AtomicBool::new(false), Mutex::new(state));
-        let named = NamedWorker { registry, name: name.clone(), token, is_first, has_started, slot, state };
+        let named = NamedWorker { registry, name: name.clone(), token, has_started, slot, state, previous };
         let (core, worker) = self.hosting.prepare::<W>(name, Arc::new(args), Arc::new(named));
         core.mailbox.set_lease(lease);
         Some(worker)
+    }
+}
+
+impl<W: Worker> RegistryNode<W> {
+    pub(super) fn slot(&self, name: &str, token: u64, is_first: bool) -> Option<StateSlot> {
+        self.settings.saving.clone().map(|saving| StateSlot::new(saving, &self.name, name, token, is_first))
     }
 }
 
@@ -93,6 +97,11 @@ impl<W: MovableWorker> LifecycleHandler<W> for NamedWorker<W> {
         })
     }
 
+    fn take_left(&self) -> Option<StateOf<W>> {
+        let (run, left) = self.registry.upgrade()?.left_states.lock().remove(&self.name)?;
+        (Some(run) == self.previous).then_some(left)
+    }
+
     fn started(&self, core: &Arc<Core<W>>) {
         let is_known = self.has_started.swap(true, Ordering::Relaxed);
         if let Some(registry) = self.registry.upgrade().filter(|_| !is_known) {
@@ -111,20 +120,24 @@ impl<W: MovableWorker> LifecycleHandler<W> for NamedWorker<W> {
         }
     }
 
-    /// Reports the end of the worker, and deletes its saved state if no node will start it again.
+    /// Reports the end of the worker. If no node will start it again, first deletes its saved state.
     fn gone(&self, core: &Core<W>, ending: &StopReason) {
         let Some(registry) = self.registry.upgrade() else { return };
-        let is_over = if self.has_started.load(Ordering::Relaxed) {
-            registry.has_gone(&self.name, self.token, core, ending.clone())
-        } else {
+        if !self.has_started.load(Ordering::Relaxed) {
             let why = if let StopReason::StartFailed(why) = ending { why.clone() } else { ending.to_string() };
-            registry.did_not_start(&self.name, self.token, &why);
-            self.is_first
-        };
-        if let Some(slot) = self.slot.clone().filter(|_| is_over)
-            && Handle::try_current().is_ok()
-        {
-            spawn(async move { slot.delete().await });
+            return registry.did_not_start(&self.name, self.token, &why);
         }
+        if let Some(state) = core.swap_left_state(None) {
+            let instance = self.slot.as_ref().map_or(self.token, |slot| slot.latest());
+            registry.left_states.lock().insert(self.name.clone(), (self.token, (instance, state)));
+        }
+        let Some((ended, is_over)) = registry.has_gone(&self.name, self.token, core, ending.clone()) else { return };
+        let Some(slot) = self.slot.clone().filter(|_| is_over && Handle::try_current().is_ok()) else {
+            return registry.notify(ended);
+        };
+        spawn(async move {
+            slot.delete(|| !registry.inputs.is_closed()).await;
+            registry.notify(ended);
+        });
     }
 }

@@ -1,6 +1,6 @@
 //! Opens a registry (a set of named workers) on this node, so that the node takes part in it.
 
-use std::any::type_name;
+use std::any::{TypeId, type_name};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +18,19 @@ use super::Registry;
 use super::messages::CompareTypes;
 use super::nodes::Nodes;
 use super::registry_node::{MovableWorker, RegistryNode, RegistrySettings};
+use super::saved_state::SavedFormat;
 use super::service::Service;
+use super::state_slot::Saving;
 use crate::context::Context;
-use crate::delivery::registry_types;
+use crate::delivery::{message_types, registry_types};
 use crate::names::definition::fingerprint;
 use crate::names::directory::Mode;
-use crate::names::lease::TAKEOVER;
+use crate::names::lease::takeover;
 use crate::names::run::ProcessId;
 use crate::on_drop::OnDrop;
 use crate::state_store::StateStore;
 use crate::worker::core::{BoxFuture, spawn};
+use crate::worker::{Omitted, Origin};
 use crate::workers::Workers;
 
 /// The maximum number of waiting calls from other nodes.
@@ -65,7 +68,9 @@ pub enum RegistryError {
     Attribute(#[from] AttributeError),
     /// Another node has defined the registry differently, so two workers could run under the same name.
     #[error(
-        "the registry {name:?} is {here:?} here, but {there:?} on node {node}: use the same definition or another name"
+        "the registry {name:?} is {here:?} here, but {there:?} on node {node}: use the same definition or another \
+         name. To join nodes whose registry is available, as it was by default in earlier releases, call \
+         `.available()`. To change the mode, stop all nodes"
     )]
     Contradiction {
         /// The name of the registry.
@@ -77,6 +82,29 @@ pub enum RegistryError {
         there: String,
         /// The name of the other node.
         node: String,
+    },
+    /// The worker has a state, which a method's default would drop.
+    #[error(
+        "cannot open the registry {name:?}: the worker {kind:?} has a `State`, which would be lost {occasion}. \
+         Implement `Worker::{method}`, or write `type State = ();`"
+    )]
+    MissingMethod {
+        /// The name of the registry.
+        name: String,
+        /// The kind of the worker.
+        kind: &'static str,
+        /// The name of the method.
+        method: &'static str,
+        /// When the state would be lost.
+        occasion: &'static str,
+    },
+    /// One of the worker's types could lose data when it is encoded.
+    #[error("cannot open the registry {name:?}: {why}")]
+    UnsafeType {
+        /// The name of the registry.
+        name: String,
+        /// The type, and the correction.
+        why: String,
     },
     /// The worker's `Args` or `State` differ on another node, so the nodes would misread each other's data.
     #[error("cannot open the registry {name:?}: {difference}. Undo the change, or use a new name for the registry")]
@@ -100,16 +128,15 @@ impl Workers {
     /// # let store = Arc::new(MemoryStateStore::default());
     /// let devices: Registry<Device> = workers
     ///     .registry(&fleet, "devices")
-    ///     .consistent()                                          // no name runs twice
     ///     .nodes(Nodes::named("edge-*").except("edge-7"))        // other nodes only use the names
     ///     .state_store(store)                                    // for `me.save(&state)`
     ///     .await?;
     /// # Ok(()) }
     /// ```
     pub fn registry<W: MovableWorker>(&self, fleet: &Fleet, name: &str) -> RegistryBuilder<W> {
-        let (mode, nodes, store) = (Mode::Available, Nodes::default(), None);
+        let (mode, nodes, store) = (Mode::Consistent, Nodes::default(), None);
         let (context, fleet, name) = (self.0.clone(), fleet.clone(), name.to_owned());
-        RegistryBuilder { context, fleet, name, mode, majority_wins: false, nodes, store, kind: PhantomData }
+        RegistryBuilder { context, fleet, name, mode, nodes, store, kind: PhantomData }
     }
 }
 
@@ -120,46 +147,41 @@ pub struct RegistryBuilder<W> {
     fleet: Fleet,
     name: String,
     mode: Mode,
-    majority_wins: bool,
     nodes: Nodes,
     store: Option<Arc<dyn StateStore>>,
     kind: PhantomData<fn() -> W>,
 }
 
 impl<W: MovableWorker> RegistryBuilder<W> {
-    /// Ensures that two workers never run under the same name, even during a network partition. If a node cannot reach
-    /// the cluster, it ends its workers with [`StopReason::LeaseLost`](crate::StopReason::LeaseLost) within 4 seconds.
-    /// Other nodes restart these workers only after the 4 seconds have passed. Calls on the disconnected node return
-    /// `CutOff`. If the cluster loses the majority of its Raft voters, every node counts as disconnected, and all
-    /// workers of this registry end.
+    /// Selects the default mode: two workers never run under the same name, even during a network partition. If a node
+    /// cannot reach the cluster, it ends its workers with [`StopReason::LeaseLost`](crate::StopReason::LeaseLost)
+    /// within 1.75 s. Other nodes restart these workers only after that time. Calls on the disconnected node return
+    /// `CutOff`.
     ///
-    /// By default, a registry is *available* instead: each side of a partition runs workers for all names that it
-    /// knows. When the network heals, two workers may have the same name. One of them then ends with
-    /// [`StopReason::Conflict`](crate::StopReason::Conflict). See also [`Self::majority_wins`].
+    /// If the cluster loses the majority of its Raft voters, every node counts as disconnected, and all workers of this
+    /// registry end. A worker that then restarts on its node gets its state from
+    /// [`Worker::begin_handoff`](crate::Worker::begin_handoff).
     ///
     /// A worker that blocks its thread cannot be stopped, and a paused machine cannot stop its workers in time. Such a
-    /// worker gets no further message after the 4 seconds, but may finish its current work. To be safe in these cases,
-    /// use [`WorkerContext::token`](crate::WorkerContext::token) as a fencing token.
+    /// worker gets no further message, but may finish its current work. To be safe in these cases, use
+    /// [`WorkerContext::token`](crate::WorkerContext::token) as a fencing token.
     pub fn consistent(mut self) -> Self {
         self.mode = Mode::Consistent;
         self
     }
 
-    /// Lets the workers on the majority's side of a network partition keep their names, states and fencing tokens when
-    /// the network heals. By default, a node that is cut off starts its own instances of these workers, which then
-    /// replace them.
+    /// Keeps workers running while their node is cut off, and restarts those of a crashed node 2 s sooner. The price is
+    /// that a name may have two workers for a while.
     ///
-    /// With this option, only the side with the majority of the Raft voters takes over the names of unreachable nodes.
     /// A node that is cut off keeps its workers and its share of the names. Its calls about the other side's names time
-    /// out. After the heal, each of its workers that the majority has restarted ends, and passes its state to
-    /// [`Worker::resolve_conflict`](crate::Worker::resolve_conflict). If no side has a majority, the workers of a
-    /// crashed node are restarted only when there is a majority again.
+    /// out. The side with the majority of the Raft voters restarts that node's workers. After the heal, the majority's
+    /// workers continue. Each duplicate ends, and passes its state to
+    /// [`Worker::resolve_conflict`](crate::Worker::resolve_conflict), which a worker with a state must implement. Only
+    /// a worker that was moving when the partition began may lose to its successor in the minority.
     ///
-    /// You can add the option node by node. It takes effect if the nodes that are cut off have it. A worker that was
-    /// moving to such a node when the partition began may lose to its successor there. A
-    /// [consistent](Self::consistent) registry has no conflicts, and ignores the option.
-    pub fn majority_wins(mut self) -> Self {
-        self.majority_wins = true;
+    /// If no side has a majority, the workers of a crashed node are restarted only when there is a majority again.
+    pub fn available(mut self) -> Self {
+        self.mode = Mode::Available;
         self
     }
 
@@ -179,7 +201,13 @@ impl<W: MovableWorker> RegistryBuilder<W> {
     }
 
     async fn open(self) -> Result<Registry<W>, RegistryError> {
-        let Self { context, fleet, name, mode, majority_wins, nodes, store, .. } = self;
+        let Self { context, fleet, name, mode, nodes, store, .. } = self;
+        if let Some((method, occasion)) = omitted_method::<W>(mode) {
+            return Err(RegistryError::MissingMethod { name, kind: W::KIND, method, occasion });
+        }
+        if let Err(why) = registry_types::<W>().check_sizes().and_then(|()| message_types::<W>().check_sizes()) {
+            return Err(RegistryError::UnsafeType { name, why });
+        }
         if context.is_shut_down() {
             return Err(RegistryError::ShutDown(name));
         }
@@ -189,10 +217,10 @@ impl<W: MovableWorker> RegistryBuilder<W> {
         let here = ProcessId { node_id: fleet.node_id(), boot: own_boot(&fleet).await };
         let (sender, inputs) = mpsc::unbounded_channel();
         let (definition, may_serve) = (define::<W>(mode), nodes.contains(fleet.name().as_str()));
-        let settings = RegistrySettings { mode, definition, types: registry_types::<W>(), may_serve, store };
+        let saving = store.map(|store| Arc::new(Saving { store, format: SavedFormat::of::<W::State>() }));
+        let settings = RegistrySettings { mode, definition, types: registry_types::<W>(), may_serve, saving };
         let named = (&*name, mailbox.name().clone());
         let registry = Arc::new(RegistryNode::<W>::new(&fleet, &context, named, here, sender, settings));
-        registry.directory.lock().nodes.majority_wins = majority_wins && mode == Mode::Available;
         let Some(position) = context.add_shutdown_target(registry.clone()) else {
             return Err(RegistryError::ShutDown(name));
         };
@@ -238,12 +266,29 @@ impl<W: MovableWorker> RegistryBuilder<W> {
                 // Before running workers, wait until all earlier leases (time-limited permissions to run workers) have
                 // expired. Checking the list of nodes would not be enough: a recently removed node is no longer listed,
                 // but may still hold a lease.
-                sleep(TAKEOVER).await;
+                sleep(takeover(registry.may_have_long_leases())).await;
                 let _ = registry.join(true).await;
             });
         }
         Ok(Registry(registry))
     }
+}
+
+/// Returns a method whose default would drop the worker's state, and when that would happen.
+fn omitted_method<W: MovableWorker>(mode: Mode) -> Option<(&'static str, &'static str)> {
+    fn is_omitted<Arguments, F: Future + 'static>(_: impl FnOnce(Arguments) -> F) -> bool {
+        TypeId::of::<F>() == TypeId::of::<Omitted<F::Output>>()
+    }
+    let begins = is_omitted(|worker: &'static mut W| worker.begin_handoff());
+    let ends = is_omitted(|(worker, state): (&'static mut W, _)| worker.end_handoff(state, Origin::Moved));
+    let resolves = is_omitted(|(worker, state): (&'static mut W, _)| worker.resolve_conflict(state));
+    let methods = [
+        (begins, "begin_handoff", "whenever the worker moves"),
+        (ends, "end_handoff", "whenever the worker moves or restarts"),
+        (resolves && mode == Mode::Available, "resolve_conflict", "after a partition"),
+    ];
+    let found = methods.into_iter().find(|(is_omitted, ..)| *is_omitted && size_of::<W::State>() > 0);
+    found.map(|(_, method, occasion)| (method, occasion))
 }
 
 fn define<W: MovableWorker>(mode: Mode) -> String {

@@ -3,9 +3,8 @@
 //!
 //! The *directory* is this node's table of names. It is a state machine, and the service task passes events to it. A
 //! name's *registrar* is the node that decides which worker has the name. A *run* is one start of a named worker on a
-//! node, and is identified by a fencing *token*. A node *announces* its role in the registry: it sets a node attribute
-//! that all nodes of the cluster can read. An *attached* worker is one of the user's own tasks. It requests a name for
-//! its inbox, and has no supervisor.
+//! node, and is identified by a fencing *token*. An *attached* worker is one of the user's own tasks. It requests a
+//! name for its inbox, and has no supervisor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -16,13 +15,14 @@ use raft_fleet::batched_comm::formats::Format;
 use raft_fleet::batched_comm::{
     Address, CallError, Endpoint, MailboxName, NodeName, PeerState, PeersWatch, Request, Wire, encode,
 };
-use raft_fleet::info::{ListedNode, NodeList, NodeState};
+use raft_fleet::info::{NodeList, NodeState};
 use raft_fleet::rafted_value::Clock;
-use raft_fleet::{AttributeError, Fleet, WeakFleet};
+use raft_fleet::{Fleet, WeakFleet};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::messages::{DirectoryAnswer, DirectoryCall, MessageByName, MessageOutcome};
+use super::state_slot::Saving;
 use super::termination::{end, end_inbox, forward_inbox};
 use crate::ask::{Route, deliver_here};
 use crate::config::{DEFAULT_GRACE, DEFAULT_INBOX, START_TIMEOUT};
@@ -30,18 +30,17 @@ use crate::context::{Context, ShutdownTarget};
 use crate::handover::Paused;
 use crate::hosting::Hosting;
 use crate::names::by_run::ByRun;
-use crate::names::call::{Answer, Call, EndReason, Event, WATCH_TIME};
+use crate::names::call::{Answer, Call, EndReason, Event, Ticket, WATCH_TIME};
 use crate::names::directory::{Directory, Mode};
-use crate::names::lease::LeaseDeadline;
+use crate::names::lease::{LeaseDeadline, STOP_MARGIN};
 use crate::names::run::{Bytes, Name, ProcessId, Run, Time};
-use crate::names::slots::{List, Participant, Slot, View};
+use crate::names::slots::{Participant, Slot, View};
 use crate::overview::RegistryOverview;
-use crate::state_store::StateStore;
 use crate::stop_reason::StopReason;
 use crate::supervisor::When;
 use crate::sync::{AtomicBool, Mutex};
 use crate::wire::read;
-use crate::worker::core::{BoxFuture, Core, Ref, spawn};
+use crate::worker::core::{BoxFuture, Core, Ref, StateOf, spawn};
 use crate::worker::{Handoff, Worker};
 
 /// The pause before a retry. It gives other nodes time to learn of the latest changes.
@@ -50,13 +49,6 @@ pub(super) const PAUSE: Duration = Duration::from_millis(20);
 const WATCH_PAUSE: Duration = Duration::from_millis(200);
 /// The timeout for one attempt to look up a worker.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
-/// The announcement of a node that runs workers of the registry.
-const SERVES: &str = "serves";
-/// The announcement of a node that only uses the registry, or is about to leave.
-const USES: &str = "uses";
-/// How long to wait for the cluster to record that this node has left the registry. After this timeout, the registry
-/// ends on this node anyway.
-const RETRACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time reserved for an aborted task to actually stop.
 const DROP_TIME: Duration = Duration::from_millis(50);
 
@@ -82,6 +74,8 @@ pub(crate) enum Input<W: Worker> {
     /// Another node has answered a call from this node's directory. `clock` is the greatest token that the other node
     /// has seen.
     Answered { id: u64, clock: u64, answer: Answer },
+    /// The saved state of an unregistered name is deleted, so the caller can get its answer.
+    Forgotten(Ticket, Answer),
     /// This node has left the registry.
     End,
 }
@@ -96,7 +90,7 @@ pub(crate) struct RegistrySettings {
     pub(crate) types: &'static Format,
     /// Whether this node may run workers, that is, whether [`Nodes`](super::Nodes) selects it.
     pub(crate) may_serve: bool,
-    pub(crate) store: Option<Arc<dyn StateStore>>,
+    pub(crate) saving: Option<Arc<Saving>>,
 }
 
 pub(crate) struct RegistryNode<W: Worker> {
@@ -113,10 +107,10 @@ pub(crate) struct RegistryNode<W: Worker> {
     pub(super) settings: RegistrySettings,
     /// Whether this node runs workers. This is the role that the node announces, with one exception: a node that is
     /// about to leave always announces that it only uses the registry.
-    serves: AtomicBool,
-    leaves: AtomicBool,
+    pub(super) serves: AtomicBool,
+    pub(super) leaves: AtomicBool,
     /// Whether this node has withdrawn its announcement.
-    is_retracted: AtomicBool,
+    pub(super) is_retracted: AtomicBool,
     /// Whether this node's lease has expired and was not renewed yet. Leases exist only in a consistent registry, where
     /// a node needs a lease to run workers.
     pub(super) is_cut_off: AtomicBool,
@@ -131,6 +125,8 @@ pub(crate) struct RegistryNode<W: Worker> {
     pub(super) nodes: Mutex<BTreeMap<ProcessId, (NodeName, u64)>>,
     pub(super) hosting: Hosting,
     workers: Mutex<ByRun<HostedRun<W>>>,
+    /// The states of the workers that have ended with this node's lease, each with the token of its run.
+    pub(super) left_states: Mutex<BTreeMap<Name, (u64, StateOf<W>)>>,
 }
 
 /// The state of a worker on this node.
@@ -187,112 +183,13 @@ impl<W: Worker> RegistryNode<W> {
             nodes: Mutex::default(),
             hosting,
             workers: Mutex::default(),
+            left_states: Mutex::default(),
         }
-    }
-
-    /// The key of the attribute with which a node announces that it takes part.
-    fn attribute(&self) -> String {
-        format!("workers.{}", self.mailbox)
-    }
-
-    /// The key of the attribute that this process sets when it closes the registry, and so discards its directory. If
-    /// the process opens the registry again, it starts with an empty directory. The attribute shows the other nodes
-    /// that they must then resend their data.
-    fn ended_attribute(&self) -> String {
-        format!("{}.ended", self.attribute())
-    }
-
-    /// Announces this node's current role: it either runs workers, or only uses the registry.
-    async fn announce(&self) -> Result<(), AttributeError> {
-        let Some(fleet) = self.fleet.upgrade() else { return Ok(()) };
-        self.is_retracted.store(false, Ordering::SeqCst);
-        let serves = || self.serves.load(Ordering::SeqCst) && !self.leaves.load(Ordering::SeqCst);
-        loop {
-            let now = serves();
-            let value = format!("{} {}", if now { SERVES } else { USES }, self.settings.definition);
-            fleet.set_attributes([(&*self.attribute(), Some(&*value))]).await?;
-            // Repeat if the role has changed meanwhile. Another call of this method may have announced the new role,
-            // and this call may then have overwritten it with the old role.
-            if now == serves() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Announces that this node uses the registry. If `serves` is true and the node is selected, it also runs workers.
-    pub(super) async fn join(&self, serves: bool) -> Result<(), AttributeError> {
-        self.serves.store(serves && self.settings.may_serve, Ordering::SeqCst);
-        self.announce().await
-    }
-
-    /// Ends the registry on this node. Afterwards, the node can open a registry with the same name again.
-    pub(super) async fn close(&self) {
-        // Withdraw the announcement before freeing the registry's name. In the opposite order, a new registry could
-        // take the name first, and the withdrawal could remove that registry's announcement.
-        let _ = timeout(RETRACT_TIMEOUT, self.retract()).await;
-        let _ = self.inputs.send(Input::End);
-        self.inputs.closed().await;
-    }
-
-    /// Withdraws the announcement that this node takes part. If the withdrawal times out, the fleet keeps retrying it
-    /// until the cluster has recorded it.
-    async fn retract(&self) {
-        let Some(fleet) = self.fleet.upgrade().filter(|_| !self.is_retracted.swap(true, Ordering::SeqCst)) else {
-            return;
-        };
-        let revision = self.listed.borrow().revision.to_string();
-        let changes = [(self.attribute(), None), (self.ended_attribute(), Some(&*revision))];
-        let _ = fleet.set_attributes(changes.iter().map(|(key, value)| (&**key, *value))).await;
-    }
-
-    /// Returns what `node` has announced about this registry: whether it runs workers, and its definition of the
-    /// registry.
-    pub(super) fn announced<'a>(&self, node: &'a ListedNode) -> Option<(bool, &'a str)> {
-        let (role, definition) = node.info.attributes.get(&self.attribute())?.split_once(' ')?;
-        Some((role == SERVES, definition))
-    }
-
-    /// Looks for an active node that has defined the registry differently. Returns that node's name and its definition
-    /// of the registry.
-    pub(super) fn contradiction(&self, nodes: &NodeList) -> Option<(String, String)> {
-        let mut active = nodes.nodes.iter().filter(|node| node.info.state == NodeState::Active);
-        active.find_map(|node| {
-            let (_, definition) = self.announced(node)?;
-            (definition != self.settings.definition).then(|| (node.info.name.clone(), definition.to_owned()))
-        })
     }
 
     /// The time since the service started, measured by a clock that keeps running while the machine is suspended.
     pub(super) fn now(&self, began: Duration) -> Duration {
         self.clock.monotonic().saturating_sub(began)
-    }
-
-    /// Returns the nodes that take part, and notes how to reach them.
-    pub(super) fn list(&self, nodes: &NodeList) -> List {
-        let (mut known, ended) = (BTreeMap::new(), self.ended_attribute());
-        let member = |node: &ListedNode| {
-            let (serves, _) = self.announced(node).filter(|(_, definition)| *definition == self.settings.definition)?;
-            let process = ProcessId { node_id: node.info.node_id, boot: node.info.boot };
-            known.insert(process, (node.info.name.parse().ok()?, node.instance));
-            Some(Participant {
-                process,
-                name: (&*node.info.name).into(),
-                zone: (&*node.info.zone).into(),
-                serves: serves && matches!(node.info.state, NodeState::Active | NodeState::Unreachable),
-                is_reachable: node.unreachable_since.is_none() && node.info.state != NodeState::Dead,
-                // The field `changed` must ignore changes that do not matter to the registry. Normally, `node.revision`
-                // meets this requirement. But while a node is draining (moving its work to other nodes), each progress
-                // report raises the node's revision. So for a draining node, use the time at which the drain began.
-                changed: match node.info.state {
-                    NodeState::Draining => node.info.since.as_millis(),
-                    _ => node.revision,
-                },
-                generation: node.info.attributes.get(&ended).and_then(|number| number.parse().ok()).unwrap_or(0),
-            })
-        };
-        let members = nodes.nodes.iter().filter_map(member).collect();
-        *self.nodes.lock() = known;
-        List { revision: nodes.revision, members }
     }
 
     /// Returns the address of the registry on another node. Returns `None` if that node is not connected, because a
@@ -439,12 +336,20 @@ impl<W: Worker> RegistryNode<W> {
     /// Waits until an attached worker has ended, and records its end.
     pub(super) async fn follow(self: Arc<Self>, name: Name, token: u64, core: Arc<Core<W>>) {
         let ending = core.ended().await;
-        self.has_gone(&name, token, &core, ending);
+        if let Some((ended, _)) = self.has_gone(&name, token, &core, ending) {
+            self.notify(ended);
+        }
     }
 
-    /// Records that a worker has ended, and that its supervisor will not restart it. Returns `true` if the registry
-    /// will not restart it on any node either.
-    pub(super) fn has_gone(&self, name: &Name, token: u64, core: &Core<W>, ending: StopReason) -> bool {
+    /// Records that a worker has ended, and that its supervisor will not restart it. Returns the event for the
+    /// directory, and whether the registry will not restart the worker on any node either.
+    pub(super) fn has_gone(
+        &self,
+        name: &Name,
+        token: u64,
+        core: &Core<W>,
+        ending: StopReason,
+    ) -> Option<(Event, bool)> {
         let hosted = self.workers.lock().remove(name, token);
         let ending = match &hosted {
             // If the worker was ordered to end, use the reason given in that order, even if the worker has meanwhile
@@ -471,10 +376,9 @@ impl<W: Worker> RegistryNode<W> {
         if again && is_shut_down && registrar == Some(self.here) {
             // Do not report the end, because this node is the registrar and would restart the worker here. After this
             // node has left, the next registrar will start the worker.
-            return false;
+            return None;
         }
-        self.notify(Event::Ended { name: name.clone(), token, again });
-        is_over
+        Some((Event::Ended { name: name.clone(), token, again }, is_over))
     }
 
     pub(super) fn did_not_start(&self, name: &Name, token: u64, why: &str) {
@@ -493,8 +397,11 @@ impl<W: Worker> RegistryNode<W> {
     /// Ends all workers on this node. `within` is the time limit.
     pub(super) fn stop(&self, ending: &StopReason, within: Duration) {
         let mut workers = std::mem::take(&mut *self.workers.lock());
+        // After a pause of the process, the limit has passed already. The workers get no further message, so they may
+        // as well leave their states.
+        let grace = if within.is_zero() { STOP_MARGIN } else { within.saturating_sub(DROP_TIME) };
         // This also ends workers that are just starting.
-        self.hosting.stop(ending.clone(), within.saturating_sub(DROP_TIME));
+        self.hosting.stop(ending.clone(), grace);
         for hosted in workers.values_mut() {
             let (HostedRun::Running(core) | HostedRun::Paused(core, _)) = hosted else { continue };
             // Request the end now. Otherwise a paused worker would resume when its `Paused` is dropped at the end of

@@ -9,6 +9,7 @@
 //!                                  watchdog: ends all workers before the lease expires, even if a step takes longer
 //! ```
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +21,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
+use super::NAME_TIMEOUT;
 use super::messages::{DirectoryAnswer, DirectoryCall};
 use super::reception::{QueuedCall, receive};
 use super::registry_node::{Input, MovableWorker, RegistryNode};
@@ -27,6 +29,7 @@ use super::remote_handle::ByName;
 use super::silence::SilenceTracker;
 use super::trace::trace;
 use crate::config::DEFAULT_GRACE;
+use crate::guard::catch_panic;
 use crate::lease_timer::LeaseTimer;
 use crate::names::call::{Answer, Call, Effect, EndReason, Event, Ticket};
 use crate::names::directory::Mode;
@@ -41,6 +44,11 @@ use crate::worker::core::{Core, spawn};
 const TICK: Duration = Duration::from_millis(100);
 /// How often a node checks, with a linearizable read, that its copy of the cluster's list of nodes is up to date.
 const READ_EVERY: Duration = Duration::from_secs(1);
+/// Replaces [`READ_EVERY`] in a consistent registry. The lease must outlast this time and an election.
+const RENEW_EVERY: Duration = Duration::from_millis(150);
+const WATCHDOG_EVERY: Duration = Duration::from_millis(50);
+/// The states of a lost lease are dropped after this time with a new lease. Their workers have restarted elsewhere.
+const LEFT_STATES_KEPT_FOR: Duration = Duration::from_secs(60);
 /// The timeout for two kinds of calls to another node's directory: `Call::Ask`, which fetches that node's data about
 /// names, and `Call::Copy`, which replicates names.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +75,10 @@ pub(super) struct Service<W: Worker> {
     /// The pending `Attach` requests. With such a request, an existing task asks to register its inbox under a name.
     /// The key is the number of that inbox.
     attaching: HashMap<u64, (Name, Ticket)>,
+    /// The names of pending `Unregister` calls, if the registry has a state store.
+    unregistering: HashMap<Ticket, Name>,
+    /// For each such name, the number of these calls, and the registrations that wait until its state is deleted.
+    held_back: HashMap<Name, (usize, Vec<Event>)>,
     last_ticket: Ticket,
     events: VecDeque<Event>,
     /// Workers that will be started in the next batch.
@@ -79,12 +91,25 @@ pub(super) struct Service<W: Worker> {
 
 impl<W: MovableWorker> Service<W> {
     pub(super) fn new(registry: Arc<RegistryNode<W>>) -> Self {
-        let (askers, attaching, events, silence, silent) = Default::default();
+        let (askers, attaching, unregistering, held_back, events, silence, silent) = Default::default();
         let (began, to_start) = (registry.clock.monotonic(), Vec::new());
         let clock = registry.clock.clone();
         let now = move || clock.monotonic().saturating_sub(began);
         let lease = (registry.settings.mode == Mode::Consistent).then(|| LeaseTimer::new(Arc::new(now)));
-        Self { registry, began, askers, attaching, last_ticket: 0, events, to_start, silence, silent, lease }
+        Self {
+            registry,
+            began,
+            askers,
+            attaching,
+            unregistering,
+            held_back,
+            last_ticket: 0,
+            events,
+            to_start,
+            silence,
+            silent,
+            lease,
+        }
     }
 
     /// Runs the service until the registry ends on this node. Then ends all local workers, because other nodes are
@@ -160,6 +185,21 @@ impl<W: MovableWorker> Service<W> {
         while !is_done {
             let event = self.events.pop_front();
             is_done = event.is_none();
+            match &event {
+                Some(Event::Called { ticket, call: Call::Unregister { name }, .. })
+                    if registry.settings.saving.is_some() =>
+                {
+                    self.unregistering.insert(*ticket, name.clone());
+                    self.held_back.entry(name.clone()).or_default().0 += 1;
+                }
+                Some(Event::Called { call: Call::Register { name, .. }, .. }) => {
+                    if let Some((_, waiting)) = self.held_back.get_mut(name) {
+                        waiting.extend(event);
+                        continue;
+                    }
+                }
+                _ => {}
+            }
             let (effects, clock) = {
                 let mut directory = registry.directory.lock();
                 let effects = match event {
@@ -224,6 +264,10 @@ impl<W: MovableWorker> Service<W> {
                 Event::Answered { id, answer: Some(answer) }
             }
             Input::End => return,
+            Input::Forgotten(ticket, answer) => {
+                let clock = self.registry.directory.lock().nodes.clock();
+                return self.send_answer(ticket, answer, clock);
+            }
             Input::Token(name, answer) => {
                 let _ = answer.send(self.registry.directory.lock().next_token(Slot::of(&name)));
                 return;
@@ -267,8 +311,8 @@ impl<W: MovableWorker> Service<W> {
                 });
             }
             Effect::Reply { ticket, answer } => self.reply(ticket, answer, clock),
-            Effect::Start { name, token, args, state, is_first } => {
-                self.to_start.extend(registry.prepare(name, (token, is_first), args, state, self.lease.clone()));
+            Effect::Start { name, token, args, state, previous } => {
+                self.to_start.extend(registry.prepare(name, (token, previous), args, state, self.lease.clone()));
             }
             Effect::End { name, token, why } => {
                 let successor = matches!(why, EndReason::Moved | EndReason::Conflict)
@@ -285,6 +329,28 @@ impl<W: MovableWorker> Service<W> {
     }
 
     fn reply(&mut self, ticket: Ticket, answer: Answer, clock: u64) {
+        // A worker's node deletes its state. But that node may have crashed, or the name may have had no worker.
+        if let Some(name) = self.unregistering.get(&ticket).filter(|_| matches!(answer, Answer::Unregistered(_)))
+            && let Some(token) = self.registry.directory.lock().token_if_free(name)
+            && let Some(slot) = self.registry.slot(name, token, false)
+        {
+            let (inputs, until) = (self.registry.inputs.clone(), Instant::now() + NAME_TIMEOUT);
+            return drop(spawn(async move {
+                let is_wanted = || Instant::now() < until && !inputs.is_closed();
+                slot.delete(is_wanted).await;
+                let _ = inputs.send(Input::Forgotten(ticket, if is_wanted() { answer } else { Answer::Lost(None) }));
+            }));
+        }
+        self.send_answer(ticket, answer, clock);
+    }
+
+    fn send_answer(&mut self, ticket: Ticket, answer: Answer, clock: u64) {
+        if let Some(Entry::Occupied(mut held)) = self.unregistering.remove(&ticket).map(|it| self.held_back.entry(it)) {
+            held.get_mut().0 -= 1;
+            if held.get().0 == 0 {
+                self.events.extend(held.remove().1);
+            }
+        }
         match self.askers.remove(&ticket) {
             Some(TicketHolder::Own(id)) => self.events.push_back(Event::Answered { id, answer: Some(answer) }),
             Some(TicketHolder::Here(asker)) => drop(asker.send(answer)),
@@ -330,8 +396,9 @@ impl<W: MovableWorker> Service<W> {
 
 /// Periodically does a linearizable read of the cluster's list of nodes, and reports the result to the directory.
 async fn read_periodically<W: Worker>(registry: Arc<RegistryNode<W>>, began: Duration) {
+    let every = if registry.settings.mode == Mode::Consistent { RENEW_EVERY } else { READ_EVERY };
     while !registry.inputs.is_closed() {
-        let (next, begun) = (Instant::now() + READ_EVERY, registry.now(began));
+        let (next, begun) = (Instant::now() + every, registry.now(began));
         let knows_all = match registry.fleet.upgrade() {
             Some(fleet) => fleet.catch_up(READ_EVERY).await,
             None => return,
@@ -347,13 +414,20 @@ async fn read_periodically<W: Worker>(registry: Arc<RegistryNode<W>>, began: Dur
 
 /// Ends all workers of a consistent registry before this node's lease expires, if the directory has not done so.
 async fn watchdog<W: Worker>(registry: Arc<RegistryNode<W>>, began: Duration) {
+    let mut cut_off_at = Duration::ZERO;
     while !registry.inputs.is_closed() {
         let now = registry.now(began);
+        if registry.is_cut_off.load(Ordering::Relaxed) {
+            cut_off_at = now;
+        } else if now > cut_off_at + LEFT_STATES_KEPT_FOR {
+            let left_states = std::mem::take(&mut *registry.left_states.lock());
+            catch_panic(|| drop(left_states));
+        }
         let end = registry.lease_deadline.lock().check_expiry(now);
         if let Some(end) = end {
             registry.is_cut_off.store(true, Ordering::Relaxed);
             registry.stop(&StopReason::LeaseLost, end.saturating_sub(now));
         }
-        sleep(TICK).await;
+        sleep(WATCHDOG_EVERY).await;
     }
 }

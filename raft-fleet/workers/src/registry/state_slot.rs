@@ -8,81 +8,79 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_fleet::batched_comm::{Wire, encode};
+use raft_fleet::batched_comm::Wire;
 use raft_fleet::rafted_value::Backoff;
 use tokio::time::{Instant, sleep};
 
+use super::saved_state::SavedFormat;
 use crate::config::START_TIMEOUT;
-use crate::state_store::{MAX_SAVED_BYTES, Saved, StateStore, StateStoreError};
+use crate::state_store::{StateStore, StateStoreError};
 use crate::sync::AtomicU64;
-use crate::wire::read;
-use crate::worker::core::{BoxFuture, StateSaver};
+use crate::worker::core::{BoxFuture, StateOf, StateSaver};
 use crate::worker::{Failure, Worker};
 
 /// The backoff between retries when the store does not answer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
+/// The state store of a registry.
+pub(crate) struct Saving {
+    pub(super) store: Arc<dyn StateStore>,
+    pub(super) format: SavedFormat,
+}
+
 /// A handle to the saved state of one worker. Empty bytes in the store mean that there is no state.
 pub(super) struct StateSlot {
-    store: Arc<dyn StateStore>,
+    saving: Arc<Saving>,
     key: String,
-    /// The token of the worker's first start after its registration. `None` if the worker has since moved, or was
-    /// restarted after a crash of its node. A state that was saved with a token below `first` belongs to an earlier
-    /// worker that had the same name.
+    /// The token of the instance for whose start a caller of `register` waits.
     first: Option<u64>,
-    /// The token of the last instance that started on this node. When a worker is newly registered, the store may still
-    /// hold the state of an earlier worker with the same name. This field is 0 until the new worker has cleared that
-    /// state, so that `delete` does nothing before then.
+    /// The token of the last instance on this node that has asked for its state, and of the last that has got it.
     latest: AtomicU64,
+    loaded: AtomicU64,
 }
 
 impl StateSlot {
-    pub(super) fn new(store: Arc<dyn StateStore>, registry: &str, name: &str, token: u64, is_first: bool) -> Self {
+    pub(super) fn new(saving: Arc<Saving>, registry: &str, name: &str, token: u64, is_first: bool) -> Self {
         // The key is unambiguous, because a registry's name contains no `#`.
         let key = format!("{registry}#{name}");
-        let latest = AtomicU64::new(if is_first { 0 } else { token });
-        Self { store, key, first: is_first.then_some(token), latest }
+        Self { saving, key, first: is_first.then_some(token), latest: AtomicU64::new(token), loaded: AtomicU64::new(0) }
     }
 
-    /// Deletes the state of a worker that has ended for good. If this fails, the state remains until the name is used
-    /// again.
-    pub(super) async fn delete(&self) {
-        let latest = self.latest.load(Ordering::Relaxed);
-        // If no instance has started here, keep the state. The state then belongs to another worker with this name,
-        // which may still need it. For example, that worker may have saved the state before all nodes went down.
-        if latest > 0 {
-            let _ = self.store.forget(&self.key, latest).await;
-        }
+    pub(super) fn latest(&self) -> u64 {
+        self.latest.load(Ordering::Relaxed)
     }
 
-    async fn open(&self, token: u64) -> Result<Option<Saved>, StateStoreError> {
-        let saved = self.store.open(&self.key, token).await?;
-        if self.first != Some(token) {
-            return Ok(saved.filter(|saved| !saved.state.is_empty()));
+    /// Deletes the state of a worker that has ended for good. Retries while `is_wanted` holds, because the name's next
+    /// worker would resume the state.
+    pub(super) async fn delete(&self, is_wanted: impl Fn() -> bool) {
+        let (mut backoff, mut has_warned) = (BACKOFF, false);
+        loop {
+            match self.saving.store.forget(&self.key, self.latest()).await {
+                Ok(()) | Err(StateStoreError::Fenced) => return,
+                Err(_) if !is_wanted() => return,
+                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                    tracing::warn!(key = self.key.as_str(), "cannot delete a worker's saved state; retrying: {error}");
+                }
+                Err(_) => sleep(backoff.step()).await,
+            }
         }
-        if saved.is_some_and(|saved| saved.token < token) {
-            self.store.save(&self.key, token, Vec::new()).await?;
-        }
-        self.latest.fetch_max(token, Ordering::Relaxed);
-        Ok(None)
     }
 }
 
 impl<W: Worker<State: Wire>> StateSaver<W> for StateSlot {
-    fn last(self: Arc<Self>, token: u64) -> BoxFuture<Result<Option<W::State>, Failure>> {
-        if self.first != Some(token) {
-            self.latest.fetch_max(token, Ordering::Relaxed);
-        }
+    fn last(self: Arc<Self>, token: u64) -> BoxFuture<Result<Option<StateOf<W>>, Failure>> {
+        self.latest.fetch_max(token, Ordering::Relaxed);
         Box::pin(async move {
             let (began, mut backoff) = (Instant::now(), BACKOFF);
             loop {
-                match self.open(token).await {
+                match self.saving.store.open(&self.key, token).await {
                     Ok(saved) => {
-                        let state = saved.map(|saved| read::<W::State>(&saved.state)).transpose();
-                        if let Err(why) = &state {
+                        let Some(saved) = saved.filter(|saved| !saved.state.is_empty()) else { return Ok(None) };
+                        let state = self.saving.format.read::<W::State>(&saved.state).map_err(|why| {
                             tracing::warn!(key = self.key.as_str(), "cannot read a worker's saved state: {why}");
-                        }
-                        return state.map_err(|why| format!("its saved state cannot be read: {why}").into());
+                            format!("its saved state cannot be read: {why}")
+                        })?;
+                        return Ok(Some((saved.token, state)));
                     }
                     Err(error @ StateStoreError::Fenced) => return Err(error.into()),
                     // On the first start, the caller of `register` is waiting. Stop retrying before that caller times
@@ -98,15 +96,16 @@ impl<W: Worker<State: Wire>> StateSaver<W> for StateSlot {
         })
     }
 
+    fn allow_saving(&self, token: u64) {
+        self.loaded.fetch_max(token, Ordering::Relaxed);
+    }
+
     fn save(self: Arc<Self>, token: u64, state: &W::State) -> BoxFuture<Result<(), StateStoreError>> {
-        let refused = |why: String| -> BoxFuture<_> { Box::pin(ready(Err(StateStoreError::NotDone(why)))) };
-        let state = match encode(state) {
-            Ok(state) if state.len() <= MAX_SAVED_BYTES => state.to_vec(),
-            Ok(state) => {
-                return refused(format!("the state has {} bytes, and the limit is {MAX_SAVED_BYTES}", state.len()));
-            }
-            Err(error) => return refused(error.to_string()),
-        };
-        Box::pin(async move { self.store.save(&self.key, token, state).await })
+        let too_early = || "this would overwrite a state that the worker has not got yet: save in `run`".to_owned();
+        let is_loaded = self.loaded.load(Ordering::Relaxed) >= token;
+        match is_loaded.then_some(state).ok_or_else(too_early).and_then(|state| self.saving.format.write(state)) {
+            Ok(state) => Box::pin(async move { self.saving.store.save(&self.key, token, state).await }),
+            Err(why) => Box::pin(ready(Err(StateStoreError::NotDone(why)))),
+        }
     }
 }

@@ -8,7 +8,7 @@ use crate::names::call::{Effect, EndReason};
 pub(super) fn trace(registry: &str, effect: &Effect) {
     let routine = |worker: &str, token: u64, what: &str| debug!(registry, worker, token, "{what}");
     match effect {
-        Effect::Start { name, token, is_first: true, .. } => routine(name, *token, "starting a new worker"),
+        Effect::Start { name, token, previous: None, .. } => routine(name, *token, "starting a new worker"),
         Effect::Start { name, token, state: Some(_), .. } => routine(name, *token, "moving a worker to this node"),
         Effect::Start { name, token, .. } => routine(name, *token, "restarting a lost worker"),
         Effect::Freeze { name, token } => routine(name, *token, "pausing a worker for a move"),

@@ -114,8 +114,6 @@ pub(super) struct World {
     /// Whether a batch can hold several events. This is true for every fourth seed. After each event, the batch then
     /// continues in about half of the cases.
     groups_events: bool,
-    /// The number of nodes that use the option `majority_wins`.
-    majority_wins: usize,
     trace: bool,
 }
 
@@ -141,7 +139,7 @@ impl World {
             queue: BTreeMap::new(),
             nodes: Vec::new(),
             cut: BTreeSet::new(),
-            list: Arc::new(List { revision: 1, members: Vec::new() }),
+            list: Arc::new(List { revision: 1, ..List::default() }),
             missed: BTreeMap::new(),
             operations: BTreeMap::new(),
             timed_out: BTreeMap::new(),
@@ -153,20 +151,12 @@ impl World {
             episode: 0,
             max_bytes: (seed % 2 == 1).then_some(250),
             groups_events: seed % 4 == 3,
-            majority_wins: 0,
             trace: std::env::var("FLEET_WORKERS_TRACE").is_ok(),
         };
         (0..NODES).for_each(|at| world.start_node(at));
         world.plan(Duration::ZERO, Planned::CheckNodes);
         world.plan(Duration::ZERO, Planned::Operate);
         world
-    }
-
-    /// Sets the option `majority_wins` on all nodes but `except`.
-    pub(super) fn with_majority_wins(mut self, except: usize) -> Self {
-        self.majority_wins = NODES - except;
-        self.nodes[..self.majority_wins].iter_mut().for_each(|node| node.directory.nodes.majority_wins = true);
-        self
     }
 
     pub(super) fn run(mut self) -> Result<(), String> {
@@ -322,7 +312,6 @@ impl World {
         if let Some(max_bytes) = self.max_bytes {
             node.directory.limit(max_bytes, 2);
         }
-        node.directory.nodes.majority_wins = at < self.majority_wins;
         node.last_contact = (0..NODES).map(|other| (other, self.now)).collect();
         if at < self.nodes.len() {
             self.nodes[at] = node;
@@ -362,7 +351,8 @@ impl World {
                 self.step(process, Event::Read { begun });
             }
         }
-        if now.as_millis() / 1_000 != (now + TICK).as_millis() / 1_000 {
+        let every = if self.mode == Mode::Consistent { 200 } else { 1_000 };
+        if now.as_millis() / every != (now + TICK).as_millis() / every {
             let (begun, delay) = (local(now, self.nodes[at].speed), self.random.ms(1..30));
             self.plan(delay, Planned::Read { node: process, begun });
         }
@@ -407,7 +397,7 @@ impl World {
         let revision = self.list.revision + 1 + self.random.below(5) as u64;
         let old = &self.list.members;
         members.iter_mut().filter(|member| !old.contains(member)).for_each(|member| member.changed = revision);
-        self.list = Arc::new(List { revision, members });
+        self.list = Arc::new(List { revision, members, has_long_leases: false });
         let reachable: Vec<_> =
             self.list.members.iter().filter(|m| m.is_reachable).map(|m| m.process.node_id).collect();
         self.trace(|| format!("revision {}: {reachable:?} answer", self.list.revision));

@@ -71,6 +71,8 @@ struct RareState<W: Worker> {
     leaves: bool,
     watchers: Vec<oneshot::Sender<StopReason>>,
     gone: Option<StopReason>,
+    /// The state that the last instance has handed over, because its node has lost its lease.
+    left_state: Option<W::State>,
 }
 
 /// A group's list of members.
@@ -105,8 +107,14 @@ impl<W: Worker> Core<W> {
     }
 
     fn with_rare_state<T>(&self, work: impl FnOnce(&mut RareState<W>) -> T) -> T {
-        let none = RareState { commands: None, joined: Vec::new(), leaves: false, watchers: Vec::new(), gone: None };
+        let (joined, watchers) = Default::default();
+        let none = RareState { commands: None, joined, leaves: false, watchers, gone: None, left_state: None };
         work(self.rare_state.lock().get_or_insert_with(|| Box::new(none)))
+    }
+
+    /// Replaces the state that an instance has left behind, and returns the former one.
+    pub(crate) fn swap_left_state(&self, state: Option<W::State>) -> Option<W::State> {
+        self.with_rare_state(|rare_state| std::mem::replace(&mut rare_state.left_state, state))
     }
 
     /// Called before a new instance starts.
@@ -403,11 +411,16 @@ impl<W: Worker> fmt::Debug for Ref<W> {
     }
 }
 
+/// The token of an instance, and a state of that instance.
+pub(crate) type StateOf<W> = (u64, <W as Worker>::State);
+
 /// Saves and loads the state of a named worker.
 pub(crate) trait StateSaver<W: Worker>: Send + Sync {
     /// Returns the most recently saved state of the worker. `token` is the new instance's fencing token. Retries until
     /// the store answers.
-    fn last(self: Arc<Self>, token: u64) -> BoxFuture<Result<Option<W::State>, Failure>>;
+    fn last(self: Arc<Self>, token: u64) -> BoxFuture<Result<Option<StateOf<W>>, Failure>>;
+    /// Lets the instance with this token save. Before, it would overwrite a state that it has not seen.
+    fn allow_saving(&self, token: u64);
     fn save(self: Arc<Self>, token: u64, state: &W::State) -> BoxFuture<Result<(), StateStoreError>>;
 }
 
@@ -456,9 +469,9 @@ impl<W: Worker> WorkerContext<W> {
     /// ```
     ///
     /// If this statement changes no row, a newer instance has already written to the row, and this instance should end.
-    /// A token fits into a signed `BIGINT`. During a network partition, each side may run a worker with this name, and
-    /// both may get the same token. To prevent that, use `RegistryBuilder::consistent` when you open the registry that
-    /// holds the name. The token of a worker without a name is 0.
+    /// A token fits into a signed `BIGINT`. In a registry that was opened with `RegistryBuilder::available`, each side
+    /// of a partition may run a worker with this name, and both may get the same token. The token of a worker without a
+    /// name is 0.
     pub fn token(&self) -> u64 {
         self.token
     }
@@ -466,10 +479,11 @@ impl<W: Worker> WorkerContext<W> {
     /// Saves the state of this worker in the [store](crate::saving::StateStore) of its registry, where it survives a crash of
     /// the node. The next instance receives the last saved state in [`Worker::end_handoff`], with
     /// [`Origin::Crashed`](crate::Origin::Crashed).
+    /// So does a worker that you register again after all nodes have stopped.
     ///
-    /// Do not call this in `start`. The instance receives the last saved state only after `start` returns, so the call
-    /// would overwrite that state before the instance has seen it. Await each call before you make the next one.
-    /// [`StateStoreError::Fenced`] means that a newer instance has started, and that this instance should end.
+    /// The call fails in `start`, because the instance receives the last saved state only afterwards. Await each call
+    /// before you make the next one. [`StateStoreError::Fenced`] means that a newer instance has started, and that this
+    /// instance should end.
     pub fn save(&self, state: &W::State) -> impl Future<Output = Result<(), StateStoreError>> + Send + use<W> {
         let saving = self.state_saver.clone().map(|state_saver| state_saver.save(self.token, state));
         let why = "this worker has no state store: set one on its registry with `workers.registry(..).state_store(..)`";

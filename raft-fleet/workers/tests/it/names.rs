@@ -2,6 +2,7 @@
 
 mod restarts;
 mod consistent;
+mod defaults;
 mod list_and_watch;
 mod majority;
 mod message_order;
@@ -117,6 +118,8 @@ impl Worker for Device {
         self.total = state;
     }
 
+    async fn resolve_conflict(&mut self, _: u64) {}
+
     async fn die(&mut self, why: StopReason) {
         self.log.add(format!("{} ends on {}: {why:?}", self.me.name().unwrap_or_default(), self.node));
     }
@@ -146,8 +149,8 @@ impl World {
         for fleet in self.fleets.start_all(nodes).await {
             let workers =
                 Workers::builder().resource(Node(fleet.name().to_string())).resource(self.log.clone()).start();
-            let devices = within("devices", workers.registry(&fleet, "devices")).await.unwrap();
-            let sessions = within("sessions", workers.registry(&fleet, "sessions")).await.unwrap();
+            let devices = within("devices", workers.registry(&fleet, "devices").available()).await.unwrap();
+            let sessions = within("sessions", workers.registry(&fleet, "sessions").available()).await.unwrap();
             started.push(OnNode { fleet, workers, devices, sessions });
         }
         started

@@ -260,6 +260,13 @@ async fn a_backup_file_is_exported_with_the_same_head_and_length() {
     kv.import_keyspace::<released::Note>("notes", &stored("backup")[0][..]).await.unwrap();
     kv.export_keyspace("notes", &mut file).await.unwrap();
     let sample = stored("backup").remove(0);
-    assert_eq!((&file[..BACKUP_HEAD_BYTES], file.len()), (&sample[..BACKUP_HEAD_BYTES], sample.len()));
+    // The types now include defaults, in lines that older programs skip. That changes two lengths and a checksum.
+    let (head, sample_head) = (19 + 8 + usize::from(u16::from_le_bytes([file[19], file[20]])), BACKUP_HEAD_BYTES);
+    let lines = |head: &[u8]| {
+        let lines = head[48..].split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"\tdefault\t"));
+        (head[..19].to_vec(), head[27..44].to_vec(), Vec::from_iter(lines.map(<[u8]>::to_vec)))
+    };
+    assert_eq!(lines(&file[..head]), lines(&sample[..sample_head]));
+    assert_eq!(file.len() - head, sample.len() - sample_head);
     stop(kv).await;
 }

@@ -36,6 +36,7 @@ impl Shared {
         let requests = QueryRequests::new(&state.sessions);
         let clock = || LogTime::from_millis(self.query_time().as_millis().saturating_sub(age));
         let context = self.context(&state).with_host(&requests).with_clock(&clock);
+        let context = self.at_query_time(context);
         let (long, is_quick) = match state.value.start_query(&context, query).map_err(|reason| self.failure(reason))? {
             Started::Answered(answer) => return self.check_answer(answer, &requests).map(Answer::Ready),
             Started::Long(long) => (long, false),
@@ -77,6 +78,13 @@ impl Shared {
         self.next_stamp(Some(self.clock.confirmed_wall()))
     }
 
+    /// Gives a user's value the query's time as its log time. Otherwise, a lease in an idle group would never expire.
+    /// A container does that for its content.
+    fn at_query_time<'a>(&self, context: Context<'a>) -> Context<'a> {
+        let is_plain = !self.factory.is_built_in() && !self.factory.has_table();
+        if is_plain { context.with_log_time(context.query_time()) } else { context }
+    }
+
     /// Refuses an answer if the query has called [`Context::cannot_run`], or if the answer is too large for a network
     /// message. The size limit applies to local callers too, so that the result is the same on every node.
     fn check_answer(&self, answer: Bytes, requests: &QueryRequests<'_>) -> Result<Bytes, QueryError> {
@@ -106,6 +114,8 @@ impl Shared {
         let (log_time, index) = (state.log_time, self.query_index(&state));
         let (clock, check) = (|| self.query_time(), ChangeCheck::default());
         let context = Context::new(log_time, index, self.factory.environment()).with_host(&check).with_clock(&clock);
+        let context = self.at_query_time(context);
+        let log_time = context.log_time();
         let (long, is_quick) = match state.value.start_query(&context, query).map_err(QueryError::Failed)? {
             Started::Answered(answer) => return Ok(Answer::Ready(answer)),
             Started::Long(long) => (long, false),

@@ -22,7 +22,7 @@ use crate::storage::snapshot::Content;
 use crate::storage::wal::LogEntry;
 use crate::value::decider::LeaderResult;
 use crate::value::erased_value::CommandFault;
-use crate::value::hook::Call;
+use crate::value::hook::{Call, Told};
 use crate::value::{Context, Host as _, kept_outcome};
 
 /// A batch ends once it has this many commands. The lock on the state is released between two batches.
@@ -243,7 +243,7 @@ impl Shared {
         if let (Some(record), Ok((reply, _))) = (crate::value::recording::RECORDER.get(), &result) {
             record(&self.group, self.factory.type_name(), &context, &command.payload, reply);
         }
-        let asked = group_requests.take();
+        let mut asked = group_requests.take();
         if let Some(reason) = asked.unsupported_reason {
             return Err(self.unsupported(at.index, "run a command", &reason));
         }
@@ -252,12 +252,16 @@ impl Shared {
         }
         if let Some(result) = &command.result {
             state.sessions.note_result(result.chain.map_or(1, |(_, number)| number));
-            let is_first = !self.guards.has_results.swap(true, Ordering::AcqRel);
-            if self.guards.has_run_code.swap(false, Ordering::AcqRel) || is_first {
+            self.guards.has_results.store(true, Ordering::Release);
+            self.guards.note_size(result.size());
+            if self.guards.code_entries.load(Ordering::Acquire) > 0 {
                 self.guards.switched.notify_one();
             }
+            if let Some((hooks, (_, number))) = hooks.zip(result.chain) {
+                Told { messages: asked.hook_messages, bytes: asked.hook_message_bytes } = hooks.take_told(number);
+            }
         } else if self.factory.runs_on_leader() && (asked.runs_code || !self.factory.has_table()) {
-            self.guards.has_run_code.store(true, Ordering::Release);
+            self.guards.note_code(at.index + 1);
         }
         asked.reset.into_iter().for_each(|reset| self.note_reset(reset));
         let (kept, ran) = match result {

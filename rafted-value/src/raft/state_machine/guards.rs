@@ -13,9 +13,10 @@ use crate::raft_types::position;
 use crate::status::LogPosition;
 use crate::storage::snapshot::Content;
 use crate::storage::store::digests::Digest;
-use crate::sync::{AtomicBool, Mutex};
+use crate::sync::{AtomicBool, AtomicU64, Mutex};
 use crate::value::digest::NotCompared;
 use crate::value::erased_value::{AnyValue, discard};
+use crate::value::size::LARGE_BYTES;
 
 /// The kind of the error with which a replay ends if it contradicts the recorded digest.
 pub(crate) const CONTRADICTION: io::ErrorKind = io::ErrorKind::InvalidInput;
@@ -38,11 +39,17 @@ pub(crate) struct Guards {
     stops: Mutex<Stops>,
     /// Whether the group has ever applied the result of a command that ran on the leader.
     pub(crate) has_results: AtomicBool,
-    /// Whether a command has run the user's code here since the last result. A leader without `RUNS_ON_LEADER` logs
-    /// such commands, even after results.
-    pub(super) has_run_code: AtomicBool,
-    /// Notified at the first result, and at each result that clears `has_run_code`.
+    /// The number of entries up to the last one that may have run the user's code here, although that code should run
+    /// only on the leader. It is reset to 0 when these entries are purged. An old leader logs such entries.
+    pub(crate) code_entries: AtomicU64,
+    /// Notified when `code_entries` is no longer 0.
+    pub(crate) has_run_code: Notify,
+    /// Notified when a result follows such entries.
     pub(crate) switched: Notify,
+    /// Whether the value was large when it was last measured.
+    pub(crate) is_large: AtomicBool,
+    /// Notified when the value may have become large, or small again.
+    pub(crate) resized: Notify,
     /// Whether this replica has logged a command without its result, although it should run only on the leader.
     pub(crate) awaits_results: AtomicBool,
     /// The messages for this replica's health, by their codes.
@@ -51,6 +58,22 @@ pub(crate) struct Guards {
     pub(crate) not_compared: Mutex<Option<NotCompared>>,
     /// Notified when a new digest must be written to the disk.
     pub(crate) recorded: Notify,
+}
+
+impl Guards {
+    /// Notes that the first `entries` may have commands without results.
+    pub(super) fn note_code(&self, entries: u64) {
+        if self.code_entries.swap(entries, Ordering::AcqRel) == 0 {
+            self.has_run_code.notify_one();
+        }
+    }
+
+    /// Notes the size of a result or a snapshot.
+    pub(super) fn note_size(&self, bytes: usize) {
+        if bytes >= LARGE_BYTES || self.is_large.load(Ordering::Acquire) {
+            self.resized.notify_one();
+        }
+    }
 }
 
 #[derive(Default)]
@@ -120,7 +143,8 @@ impl Shared {
             "replaying the log up to entry {index} gives another value than this replica had before its restart, so \
              a command has changed its result, or is not deterministic. The data is untouched. Start the former \
              program. Before you upgrade again, raise the version and keep the old results if `written_version` is \
-             older, or first release `RUNS_ON_LEADER` alone. If you stop the node and delete the file `digests` \
+             older, or first release a program that runs the former commands with `RUNS_ON_LEADER` true, the \
+             default. If you stop the node and delete the file `digests` \
              instead, the new code rewrites acknowledged data"
         );
         tracing::error!(group = %self.group, reason, "replica stopped");
@@ -131,7 +155,7 @@ impl Shared {
     /// Reports that a new field was reset, or that this was impossible (`Err`).
     pub(super) fn note_reset(&self, reset: Result<&str, String>) {
         let group = &self.group;
-        let advice = "Check `written_version` before a command stores new data, or set `RUNS_ON_LEADER`";
+        let advice = "Check `written_version` before a command stores new data, or set `RUNS_ON_LEADER` to `true`";
         let (code, message) = match &reset {
             Ok(field) => {
                 ("field_reset", format!("`{field}` was reset, because a command of an older version had set it"))

@@ -69,10 +69,9 @@ impl Store {
             let (is_changed, record) = self.threads().run(check).await.map_err(|error| self.types_error(error))??;
             if is_changed && self.has_files() {
                 let text = record.text();
-                if let Err(error) = self.replace_file(FILE, format!("{}\n{text}", checksum(&text)).into()).await {
-                    tracing::warn!(%error, "the types were not recorded: restart this program before you change them");
-                    return Ok(());
-                }
+                let written = self.replace_file(FILE, format!("{}\n{text}", checksum(&text)).into()).await;
+                // Without the record, a later program could misread the data that this one writes.
+                written.map_err(|error| self.types_error(io::Error::other(error)))?;
             }
             *cached = Some(record);
             Ok(())
@@ -114,6 +113,7 @@ impl Store {
 
     fn check_subject(&self, (name, factory, replicas): &Subject, record: &mut Record) -> Result<(), String> {
         let Some(types) = factory.types() else { return Ok(()) };
+        types.record.check_sizes()?;
         if factory.lacks_older_pieces() {
             return Err(format!(
                 "the value has its own `write_pieces`, so `versions!` cannot convert its snapshots. Implement \
@@ -133,7 +133,7 @@ impl Store {
             self.survey(*replica, (factory, types), is_first, &mut survey);
         }
         record.retain(|subject, version, _| subject != name || Some(version) <= survey.newest);
-        types.judge(name, &own.conflicts_with(record)).map_err(|lines| {
+        types.judge(&own.conflicts_with(record)).map_err(|lines| {
             format!("a stored type has changed without a new version. The data is untouched.{lines}")
         })?;
         if !survey.is_doubtful {

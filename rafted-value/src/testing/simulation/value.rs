@@ -43,6 +43,7 @@ pub(crate) fn chained(hash: u64, item: u64) -> u64 {
 }
 
 impl Value for Chain {
+    const RUNS_ON_LEADER: bool = false;
     type Command = Order;
     type Reply = u64;
     type Query = ChainQuery;

@@ -16,6 +16,7 @@ use crate::value::{Context, LogTime};
 struct TimeAdvancer;
 
 impl Value for TimeAdvancer {
+    const RUNS_ON_LEADER: bool = false;
     type Command = u64;
     type Reply = u64;
     type Query = ();

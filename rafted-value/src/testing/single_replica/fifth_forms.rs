@@ -29,6 +29,7 @@ macro_rules! program {
             }
 
             impl crate::Value for Words {
+                const RUNS_ON_LEADER: bool = false;
                 crate::versions!();
                 type Command = String;
                 type Reply = Added;
@@ -62,6 +63,11 @@ fn stored(kind: &str) -> Vec<Vec<u8>> {
     let samples = Vec::from_iter(lines.map(|hex| hex.as_bytes().chunks(2).map(byte).collect()));
     assert!(!samples.is_empty(), "{kind}");
     samples
+}
+
+/// Returns the lines of a record of types that the release of forms 5 knows. It skips all others.
+fn without_defaults(text: &[u8]) -> Vec<String> {
+    str::from_utf8(text).unwrap().lines().filter(|line| !line.starts_with("\tdefault\t")).map(str::to_owned).collect()
 }
 
 fn factory<V: Value>() -> ValueFactory {
@@ -119,7 +125,12 @@ async fn an_export_is_imported_by_each_program_whose_types_fit() {
     assert_eq!(import().await, Ok(later::Words { words: vec![WORD.into()], letters: 18, removed: 0 }));
     let refusal = import::<unmarked::Words>().await.unwrap_err().to_string();
     assert!(refusal.contains("version 2 of `words`"), "{refusal}");
-    assert_eq!(stored("export"), [export().await]);
+    // Only the first block differs, because its types now include the default of `letters`.
+    let (sample, file) = (stored("export").remove(0), export().await);
+    let head_end = |file: &[u8]| 32 + usize::from(file[24]);
+    assert_eq!((&file[..24], &file[head_end(&file)..][..62]), (&sample[..24], &sample[head_end(&sample)..][..62]));
+    let types = |file: &[u8]| without_defaults(&file[54..head_end(file)]);
+    assert_eq!(types(&file), types(&sample));
 }
 
 #[test]
@@ -147,5 +158,7 @@ async fn the_files_types_and_verified_are_read_and_written_as_they_were() {
     let fits = |factory: ValueFactory| factory.types().unwrap().stored("words").conflicts_with(&record).is_empty();
     assert!(fits(factory::<released::Words>()) && fits(factory::<later::Words>()), "{text}");
     assert!(!fits(factory::<unmarked::Words>()), "{text}");
-    assert_eq!(files().await, samples);
+    let [types, verified] = files().await;
+    let after_checksum = |file: &[u8]| without_defaults(file).split_off(1);
+    assert_eq!((after_checksum(&types), &verified), (after_checksum(&samples[0]), &samples[1]));
 }

@@ -23,6 +23,7 @@ static WRITING: (Mutex<Writing>, Condvar) = (Mutex::new(Writing::NotBegun), Cond
 struct BlockingWrite(u64);
 
 impl Value for BlockingWrite {
+    const RUNS_ON_LEADER: bool = false;
     type Command = u64;
     type Reply = u64;
     type Query = ();

@@ -73,6 +73,7 @@ async fn fill_up(kind: ErrorKind) {
 struct Count(u64);
 
 impl Value for Count {
+    const RUNS_ON_LEADER: bool = false;
     type Command = Vec<u8>;
     type Reply = ();
     type Query = ();

@@ -19,6 +19,7 @@ struct Blocking {
 }
 
 impl Value for Blocking {
+    const RUNS_ON_LEADER: bool = false;
     type Command = bool;
     type Reply = ();
     type Query = ();

@@ -73,6 +73,7 @@ async fn an_idle_group_is_snapshotted_instead_of_being_copied_for_ever() {
 struct Large(Vec<u8>);
 
 impl Value for Large {
+    const RUNS_ON_LEADER: bool = false;
     type Command = (u64, Vec<u8>);
     type Reply = ();
     type Query = ();

@@ -50,15 +50,17 @@ async fn a_node_starts_on_a_full_disk_under_a_new_boot_number_each_time() {
 }
 
 #[tokio::test]
-async fn a_full_disk_delays_the_record_of_the_types_but_not_the_start() {
+async fn a_full_disk_stops_a_start_only_if_new_types_must_be_recorded() {
     let disk = FaultyDisk::default();
-    let store = open(&disk);
-    for capacity in [Some(disk.used_bytes()), None] {
-        disk.set_capacity(capacity);
-        store.check_types(vec![("g".into(), crate::ValueFactory::of::<Bag>(None), Vec::new())]).await.unwrap();
-        assert_eq!(disk.open_to_read(&Path::new(DIR).join("types")).is_ok(), capacity.is_none());
+    for (is_full, starts) in [(true, false), (false, true), (true, true)] {
+        disk.set_capacity(None);
+        let store = open(&disk);
+        disk.set_capacity(is_full.then(|| disk.used_bytes()));
+        let checked = store.check_types(vec![("g".into(), crate::ValueFactory::of::<Bag>(None), Vec::new())]).await;
+        assert_eq!(checked.is_ok(), starts, "{checked:?}");
+        assert_eq!(disk.open_to_read(&Path::new(DIR).join("types")).is_ok(), starts);
+        store.close().await;
     }
-    store.close().await;
 }
 
 #[tokio::test]

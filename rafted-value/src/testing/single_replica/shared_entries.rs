@@ -17,6 +17,7 @@ use crate::value::{Context, LogTime, UpgradeError};
 struct Indexes(Vec<u64>);
 
 impl Value for Indexes {
+    const RUNS_ON_LEADER: bool = false;
     const VERSION: u32 = 2;
     type Command = bool;
     type Reply = u64;

@@ -45,6 +45,7 @@ struct Slow {
 }
 
 impl Value for Slow {
+    const RUNS_ON_LEADER: bool = false;
     type Command = ();
     type Reply = ();
     type Query = ();

@@ -41,6 +41,7 @@ struct Rows {
 }
 
 impl Value for Rows {
+    const RUNS_ON_LEADER: bool = false;
     const HAS_TABLE: bool = true;
     type Command = Writes;
     type Reply = ();

@@ -91,6 +91,7 @@ impl Counters {
 }
 
 impl Value for Counters {
+    const RUNS_ON_LEADER: bool = false;
     const HAS_TABLE: bool = true;
     type Command = Order;
     type Reply = u32;

@@ -34,6 +34,7 @@ rafted_value::messages! {
 }
 
 impl Value for Table {
+    const RUNS_ON_LEADER: bool = false;
     type Command = Put;
     type Reply = bool;
     type Query = u64;

@@ -86,6 +86,8 @@ impl Worker for Echo {
         Handoff::Resume(now_us())
     }
 
+    async fn resolve_conflict(&mut self, _: u64) {}
+
     async fn end_handoff(&mut self, since: u64, _: Origin) {
         lock(&PAUSES).push(Duration::from_micros(now_us().saturating_sub(since)));
     }
@@ -110,6 +112,15 @@ pub async fn serve(options: &PeerOptions) -> Result<()> {
     while let Some(line) = input.recv().await {
         node.handle_command(&line).await.with_context(|| format!("the command {line:?} failed"))?;
     }
+    Ok(())
+}
+
+/// Waits until all nodes have joined a registry. A registry spreads its workers over the nodes that have joined. If a
+/// node joined after the workers were registered, it would get its share of them only after a delay.
+async fn all_serve(fleet: &Fleet, registry: &str) -> Result<()> {
+    let key = format!("workers.names-{registry}");
+    let serves = |node: &ListedNode| node.info.attributes.get(&key).is_some_and(|said| said.starts_with("serves"));
+    fleet.watch_nodes().wait_for(|list| list.nodes.iter().all(serves)).await?;
     Ok(())
 }
 
@@ -138,7 +149,11 @@ impl Node {
         let words: Vec<_> = line.split_whitespace().collect();
         let number = |text: &str| text.parse::<u64>().with_context(|| format!("{text:?} is not a number"));
         let done = match words[..] {
-            ["ready"] => json!({}),
+            ["ready"] => {
+                all_serve(&self.fleet, "names").await?;
+                all_serve(&self.fleet, "sessions").await?;
+                json!({})
+            }
             ["register", from, to] => {
                 let names = self.names.clone();
                 let register = move |number| {
@@ -160,18 +175,11 @@ impl Node {
                 };
                 each(number(from)?..number(to)?, connect).await?
             }
-            // Switches to a consistent registry. Such a registry uses leases to ensure that at most one worker runs
-            // under each name.
-            ["consistent"] => {
-                let names = self.workers.registry::<Echo>(&self.fleet, "leased").consistent().await;
+            // Switches to an available registry, which needs no leases.
+            ["available"] => {
+                let names = self.workers.registry::<Echo>(&self.fleet, "available").available().await;
                 self.names = names.map_err(|error| anyhow!(error))?;
-                // Wait until all nodes have joined the new registry. A registry spreads its workers over the nodes that
-                // have joined. If a node joined after the workers were registered, it would get its share of them only
-                // after a delay.
-                let serves = |node: &ListedNode| {
-                    node.info.attributes.get("workers.names-leased").is_some_and(|said| said.starts_with("serves"))
-                };
-                self.fleet.watch_nodes().wait_for(|list| list.nodes.iter().all(serves)).await?;
+                all_serve(&self.fleet, "available").await?;
                 json!({})
             }
             ["count"] => json!({ "running": lock(&RUNNING).len() }),

@@ -1,5 +1,6 @@
 //! A program without agents gets releases that raise a fee, while faults hit its nodes. It keeps its ledger in a
 //! group, in a keyspace, and in a group with a `HashMap`. No booked fee may change, and no guard may raise an alarm.
+//! Results also pass through a hold with a rollback, parking, and an export with its import.
 //! Some seeds then plant a difference between the replicas, which must be reported and repaired.
 
 use std::cell::{Cell, RefCell};
@@ -10,7 +11,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft_fleet::{FleetBuilder, FleetConfig, GroupError};
-use raft_kv::{Client, KeyedTypes, KeyedValue, Kv, Outcome, Policy, written_version};
+
+use raft_kv::{Client, KeyedTypes, KeyedValue, Kv, Outcome, Policy, Shard, written_version};
 use rafted_value::{Context, Problem, StoreConfig, Value, messages};
 use testkit::Random;
 use testkit::faults::{Fault, Faults, Nodes};
@@ -34,7 +36,7 @@ type Serving = Arc<Mutex<Option<Kv>>>;
 
 /// `$fee` gets the version of the command. `$raised` is a field that counts the commands of version 2.
 macro_rules! release {
-    ($name:ident, $on_leader:literal, $fee:expr $(, $raised:ident)?) => {
+    ($name:ident, $on_leader:literal, $parks:literal, $fee:expr $(, $raised:ident)?) => {
         mod $name {
             use super::*;
 
@@ -69,6 +71,7 @@ macro_rules! release {
             impl KeyedValue for Ledger {
                 raft_kv::versions!();
                 const NAME: &'static str = "ledger";
+                const PARKS: bool = $parks;
                 const RUNS_ON_LEADER: bool = $on_leader;
                 type Command = u64;
                 type Reply = u64;
@@ -93,15 +96,17 @@ macro_rules! release {
     };
 }
 
-release!(first, false, |_| 2);
-release!(switched, true, |_| 2);
-release!(free, true, |_| 3);
-release!(guarded, false, |version| if version == Some(1) { 2 } else { 3 }, raised);
-release!(careless, false, |_| 100, raised);
+release!(first, false, false, |_| 2);
+release!(parking, false, true, |_| 2);
+release!(switched, true, true, |_| 2);
+release!(free, true, true, |_| 3);
+release!(guarded, false, false, |version| if version == Some(1) { 2 } else { 3 }, raised);
+release!(careless, false, false, |_| 100, raised);
 
 messages! { #[derive(Default)] struct Unordered { sales: HashMap<u64, ()> } }
 
 impl Value for Unordered {
+    const RUNS_ON_LEADER: bool = false;
     type Command = u64;
     type Reply = ();
     type Query = ();
@@ -122,6 +127,8 @@ struct Cluster<'a> {
     /// The entry of a node is `None` while it has no power, and is empty while it starts.
     nodes: RefCell<[Option<Serving>; 3]>,
     began: Instant,
+    /// Whether the nodes have so little memory that they park all keys.
+    parks: bool,
     /// The acknowledged fees of the group (`""`) and of each key.
     booked: RefCell<BTreeMap<&'static str, Fees>>,
     last_sale: Cell<u64>,
@@ -138,7 +145,8 @@ pub fn run(seed: u64, mut random: Random) {
             world: &world,
             machines: &machines,
             faults: Faults::new(&world, &machines),
-            releases: RefCell::new([first::register; 3]),
+            releases: RefCell::new([if seed.is_multiple_of(2) { parking::register } else { first::register }; 3]),
+            parks: seed.is_multiple_of(2),
             nodes: RefCell::default(),
             began: Instant::now(),
             booked: RefCell::default(),
@@ -160,21 +168,65 @@ impl Cluster<'_> {
         .await;
         let client = self.world.connect("seller").await;
         if seed.is_multiple_of(2) {
+            self.hold(true).await;
             self.upgrade::<first::Ledger>(&client, switched::register, &mut random).await;
+            if seed % 4 == 2 {
+                self.sell_everywhere::<first::Ledger>(&client).await;
+                self.upgrade::<first::Ledger>(&client, parking::register, &mut random).await;
+                self.upgrade::<first::Ledger>(&client, switched::register, &mut random).await;
+            }
             let has_switched = async || {
                 self.sell_everywhere::<first::Ledger>(&client).await;
                 sleep(Duration::from_secs(1)).await;
                 self.problems().await.is_empty()
             };
             PATIENT.until("all groups run their commands on the leader", has_switched).await;
+            self.hold(false).await;
             self.upgrade::<first::Ledger>(&client, free::register, &mut random).await;
             self.check::<free::Ledger>(&client).await;
+            self.restore(&client).await;
         } else {
             self.upgrade::<guarded::Ledger>(&client, guarded::register, &mut random).await;
             self.check::<guarded::Ledger>(&client).await;
         }
         if seed % 4 == 1 {
             self.plant(&client, random.below(3)).await;
+        }
+    }
+
+    async fn hold(&self, is_held: bool) {
+        let hold = move |kv: Kv| async move { kv.fleet().hold_upgrade(is_held, "", PATIENT.timeout).await.is_ok() };
+        PATIENT.until("the hold changes", async || self.on(0, hold).await).await;
+    }
+
+    /// Copies the group and the parked keys through exports. The copies must have all fees, and take further sales.
+    async fn restore(&self, client: &raft_fleet::Client) {
+        let is_parked = async |kv: Kv| {
+            let parks = |shard: &Shard<free::Ledger>| (shard.iter().count() as u64) < shard.stats().keys;
+            kv.fleet().local_replicas().iter().any(|replica| replica.read(parks) == Some(true))
+        };
+        PATIENT.until("a key is parked", async || self.on(0, is_parked).await).await;
+        self.on(0, async |kv| {
+            let (mut group, mut keys) = (Vec::new(), Vec::new());
+            kv.fleet().group::<free::Ledger>("g").export(&mut group).await.unwrap();
+            kv.export_keyspace("ledgers", &mut keys).await.unwrap();
+            kv.fleet().import_group::<free::Ledger>("copy", 3, &group[..]).await.unwrap();
+            kv.import_keyspace::<free::Ledger>("copies", &keys[..]).await.unwrap();
+        })
+        .await;
+        let group = client.group::<free::Ledger>("copy");
+        let keys = Client::new(client.clone()).keyspace::<free::Ledger>("copies");
+        let booked = self.booked.borrow().clone();
+        for (key, mut fees) in booked {
+            fees.insert(u64::MAX, 3);
+            let copied = if key.is_empty() {
+                group.command(u64::MAX).timeout(PATIENT.timeout).await.unwrap();
+                group.query(()).timeout(PATIENT.timeout).await.unwrap()
+            } else {
+                keys.command(key, u64::MAX).timeout(PATIENT.timeout).await.unwrap();
+                keys.query(key, ()).timeout(PATIENT.timeout).await.unwrap()
+            };
+            assert_eq!(copied, fees, "the copy of {key:?}");
         }
     }
 
@@ -243,10 +295,12 @@ impl Cluster<'_> {
         assert!(problems.is_empty(), "a false alarm: {problems:?}");
         let booked = self.booked.borrow().clone();
         for node in 0..3 {
-            let read = async |kv: Kv| {
+            let parks = self.parks;
+            let read = async move |kv: Kv| {
                 let replicas = kv.fleet().local_replicas();
                 let fees = replicas.iter().find_map(|it| it.read(|ledger: &L| Value::query(ledger, ())));
-                (fees, Vec::from_iter(kv.fleet().health().await.not_compared.into_keys()))
+                let groups = kv.fleet().health().await.not_compared.into_keys();
+                (fees, Vec::from_iter(groups.filter(|group| !(parks && group.starts_with("kv.")))))
             };
             assert_eq!(self.on(node, read).await, (Some(booked[""].clone()), vec!["u".to_owned()]));
         }
@@ -329,6 +383,7 @@ impl Nodes for Cluster<'_> {
         std::fs::create_dir_all(self.world.directory(node)).unwrap();
         let disk = self.faults.disk(node);
         let store = StoreConfig::default().with_faulty_disk(disk.clone(), SEGMENT_BYTES);
+        let store = if self.parks { store.with_memory_bytes(1 << 20) } else { store };
         let builder = self.world.builder(node).store_config(store).group_type::<Unordered>("unordered");
         let (builder, types) = self.releases.borrow()[node](builder);
         self.machines.handle(node).spawn(async move {

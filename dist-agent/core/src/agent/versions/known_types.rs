@@ -66,6 +66,11 @@ impl KnownTypes {
         }
     }
 
+    /// See [`Description::check_sizes`].
+    pub(crate) fn check_sizes(&self) -> Result<(), String> {
+        self.full.check_sizes()
+    }
+
     /// Whether `others` contains every released description of `self`.
     pub(crate) fn are_in(&self, others: &Self) -> bool {
         self.released.is_in(&others.released)
@@ -100,7 +105,7 @@ impl KnownTypes {
     pub(crate) fn conflict_with(&self, before: &Self) -> Option<String> {
         let mut conflicts = self.full.conflicts_with(&before.full);
         conflicts.retain(|conflict| !conflict.difference.is_harmless());
-        // Even a rename in a released description does harm, because it changes the id of the stored format.
+        // Any difference in a released description does harm, because it changes the id of the stored format.
         let mut released = self.released.conflicts_with(&before.released);
         released.retain(|Conflict { subject, difference, .. }| {
             let is_vague = matches!(difference.change, Change::Other(..));

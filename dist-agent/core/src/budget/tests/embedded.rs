@@ -129,7 +129,7 @@ impl AgentHook<Budget> for Audit {
 #[tokio::test]
 async fn hooks_and_plain_commands_see_the_options_of_a_limit() {
     let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel();
-    let agents = Agents::builder("n1").agent_with::<Budget>(Audit(sender)).start().await.unwrap();
+    let agents = Agents::builder("n1").in_memory().agent_with::<Budget>(Audit(sender)).start().await.unwrap();
     let budget = agents.budget("default", "b").unwrap();
     let left = budget.set([("a", Limit::total(5).for_plan())]).await.unwrap();
     let (command, reply, state) = tokio::time::timeout(super::MINUTE, seen.recv()).await.unwrap().unwrap();

@@ -69,7 +69,7 @@ async fn cluster() -> Vec<Node> {
     let addresses = [7_001, 7_002, 7_003].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let start = |(at, address): (usize, SocketAddr)| {
         let (name, net) = (format!("n{}", at + 1), net.clone());
-        let builder = Agents::builder(&name).listen(address).identity(authority.issue(&name).unwrap());
+        let builder = Agents::builder(&name).in_memory().listen(address).identity(authority.issue(&name).unwrap());
         let builder = addresses.into_iter().fold(builder, |builder, member| builder.initial_member(member));
         let builder = builder
             .keyspace_types(KeyedTypes::new().with::<Blob>())

@@ -83,7 +83,7 @@ fn both_versions_encode_a_timer_without_sinks_in_the_same_way() {
 #[tokio::test]
 async fn a_program_can_call_version_2_with_the_types_of_version_1() {
     let config = crate::AgentsConfig::default().with_tick_interval(Duration::from_millis(10)).unwrap();
-    let agents = crate::Agents::builder("n1").agent::<SinkTimer>().config(config).start().await.unwrap();
+    let agents = crate::Agents::builder("n1").in_memory().agent::<SinkTimer>().config(config).start().await.unwrap();
     let with_sink = after(json!({"ticks": 1_000_000, "note": 1, "sink": "s"})).unwrap();
     agents.agent::<SinkTimer>("default", "t").unwrap().command(with_sink).await.unwrap();
     let timer = agents.agent::<Timer>("default", "t").unwrap();

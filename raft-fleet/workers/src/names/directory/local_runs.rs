@@ -97,11 +97,17 @@ impl LocalRuns {
         self.runs.get(name, run.token).is_some_and(|local| !matches!(local.phase, Phase::Over { again: true }))
     }
 
-    pub(super) fn start(&mut self, out: &mut Outbox, name: Name, record: Record, state: Option<Bytes>) {
+    pub(super) fn start(
+        &mut self,
+        out: &mut Outbox,
+        name: Name,
+        record: Record,
+        state: Option<Bytes>,
+        previous: Option<u64>,
+    ) {
         let Record { origin, run, args } = record;
         self.runs.insert(name.clone(), run.token, LocalRun { origin, args: args.clone(), phase: Phase::Starting });
-        let (token, args, is_first) = (run.token, args.unwrap_or_default(), origin == run);
-        out.effects.push(Effect::Start { name, token, args, state, is_first });
+        out.effects.push(Effect::Start { name, token: run.token, args: args.unwrap_or_default(), state, previous });
     }
 
     /// Asks the registrar to register a name for an existing task.

@@ -28,10 +28,6 @@ const COUNTER_BITS: u32 = 24;
 pub(crate) struct Nodes {
     pub(super) here: ProcessId,
     pub(super) mode: Mode,
-    /// Whether this node keeps to the committed list even while it is cut off. It then takes over no slots, and its
-    /// tokens stay below those of the majority, whose list is newer. The greater run still wins a conflict, so nodes
-    /// with and without this setting choose the same winner.
-    pub(crate) majority_wins: bool,
     pub(super) now: Time,
     /// Whether this node may assign names and run workers. In [`Mode::Consistent`], where no name ever has two workers,
     /// this requires a lease.
@@ -46,7 +42,7 @@ pub(crate) struct Nodes {
     checked_epoch: u64,
     /// The next value of `checked_epoch`, and the time by which `clock` had reached it.
     unchecked_epoch: (u64, Time),
-    /// Whether the list or `silent` has changed since the last view was made.
+    /// Whether the list has changed since the last view was made.
     has_changed: bool,
     /// The recent views, oldest first. The last entry is the current view.
     views: Vec<Arc<View>>,
@@ -63,7 +59,6 @@ impl Nodes {
         Self {
             here,
             mode,
-            majority_wins: false,
             now,
             is_active: mode == Mode::Available,
             lease: Lease::new(here, now),
@@ -116,20 +111,20 @@ impl Nodes {
         self.settled.is_some_and(|settled| settled + 1 == self.views.len())
     }
 
-    /// With `majority_wins`: whether this node's entry in the list has changed since the latest settled view. Other
+    /// In [`Mode::Available`]: whether this node's entry in the list has changed since the latest settled view. Other
     /// nodes may have owned its slots meanwhile.
     pub(super) fn is_returning(&self) -> bool {
         let entry = |view: &Arc<View>| view.changed(self.here);
-        self.majority_wins
+        self.mode == Mode::Available
             && !self.is_settled()
             && self.settled.and_then(|settled| entry(&self.views[settled])) != self.view().and_then(entry)
     }
 
-    /// With `majority_wins`: whether this node may have the majority's high tokens, but not yet its records. This node
-    /// must then delay requests and restarts, because a new run would take the name from the majority's worker.
+    /// In [`Mode::Available`]: whether this node may have the majority's high tokens, but not yet its records. This
+    /// node must then delay requests and restarts, because a new run would take the name from the majority's worker.
     pub(super) fn is_behind(&self) -> bool {
         let has_old_list = (self.clock >> COUNTER_BITS) > self.revision().max(self.checked_epoch);
-        (self.majority_wins && has_old_list) || self.is_returning()
+        (self.mode == Mode::Available && has_old_list) || self.is_returning()
     }
 
     /// Whether `process` is reachable. If the list may be outdated, this node's own observations count, too.
@@ -223,7 +218,6 @@ impl Nodes {
             self.trusted.retain(|process| !silent.contains(process));
         }
         self.silent = silent;
-        self.has_changed = true;
     }
 
     /// Stops serving requests because the lease is about to expire. Returns the deadline by which all workers must have
@@ -244,17 +238,14 @@ impl Nodes {
 
     /// Creates a new view if the nodes have changed, and otherwise returns `None`.
     ///
-    /// The first element of the returned pair is the previous view. It is `None` if there was no view, or if this node
-    /// has just lost or regained contact with the Raft group that stores the list. The second element lists the
-    /// processes that have lost their data since the previous view. A process loses its data when it replaces its
-    /// `Directory`, the state machine that manages its names.
+    /// The first element of the returned pair is the previous view. It is `None` if there was no view. The second
+    /// element lists the processes that have lost their data since the previous view. A process loses its data when it
+    /// replaces its `Directory`, the state machine that manages its names.
     pub(super) fn change_view(&mut self) -> Option<(Option<Arc<View>>, Vec<ProcessId>)> {
-        let is_own = self.mode == Mode::Available && !self.majority_wins && self.lease.is_cut_off(self.now);
-        if !self.has_changed && self.view().is_none_or(|view| view.is_own == is_own) {
+        if !std::mem::take(&mut self.has_changed) {
             return None;
         }
-        self.has_changed = false;
-        let view = View::new(&self.lease.list, is_own.then_some(&self.silent));
+        let view = View::new(&self.lease.list);
         let former = self.view().cloned();
         if self.revision() == 0 || former.as_ref().is_some_and(|former| former.stamp == view.stamp) {
             return None;
@@ -263,7 +254,6 @@ impl Nodes {
         // If a node is unreachable or has lost its data, its next report must be a full one. Such a node may have
         // missed decisions that affect its workers.
         self.trusted.retain(|process| view.is_reachable(*process) && !restarted.contains(process));
-        let former = former.filter(|former| former.is_own == view.is_own);
         self.views.push(Arc::new(view));
         if former.is_none() {
             self.forget_views();

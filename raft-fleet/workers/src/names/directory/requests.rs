@@ -17,7 +17,7 @@ use std::slice;
 use super::replication::OnCopied;
 use super::tasks::OnEnd;
 use super::{
-    Answer, Bytes, Call, Directory, EndReason, NO_HOST, Name, Record, Request, Run, Slot, SlotState, Task, Ticket,
+    Answer, Bytes, Call, Directory, EndReason, Mode, NO_HOST, Name, Record, Request, Run, Slot, SlotState, Task, Ticket,
 };
 
 /// The maximum number of requests that wait for slots to open.
@@ -164,19 +164,32 @@ impl Directory {
         self.nodes.next_token(self.states.version(slot))
     }
 
-    fn start(&mut self, name: Name, origin: Option<Run>, args: Bytes, state: Option<Bytes>, ticket: Option<Ticket>) {
+    /// Issues a token if the name has no worker, and none is starting. The name's next run gets a greater one.
+    pub(crate) fn token_if_free(&mut self, name: &Name) -> Option<u64> {
+        (self.states.record(name).is_none() && !self.tasks.is_busy(name)).then(|| self.next_token(Slot::of(name)))
+    }
+
+    fn start(
+        &mut self,
+        name: Name,
+        former: Option<&Record>,
+        args: Bytes,
+        state: Option<Bytes>,
+        ticket: Option<Ticket>,
+    ) {
         let run = Run { token: self.next_token(Slot::of(&name)), host: self.nodes.here };
         self.tasks.begin(&name, Task::Starting { token: run.token, ticket, is_move: state.is_some() });
-        self.runs.start(&mut self.out, name, Record { origin: origin.unwrap_or(run), run, args: Some(args) }, state);
+        let record = Record { origin: former.map_or(run, |former| former.origin), run, args: Some(args) };
+        self.runs.start(&mut self.out, name, record, state, former.map(|former| former.run.token));
     }
 
     /// Starts a new run of a worker on this node. If the worker is moving here, `state` is the state of its previous
     /// run. An attached worker cannot be restarted, so its name is freed instead.
     pub(super) fn restart(&mut self, name: Name, record: Record, state: Option<Bytes>) {
-        match record.args {
+        match record.args.clone() {
             // The worker may be running on another node. `retry_starts` checks again when this node has caught up.
             Some(_) if state.is_none() && self.nodes.is_behind() => self.tasks.fail(&name, self.nodes.now),
-            Some(args) => self.start(name, Some(record.origin), args, state, None),
+            Some(args) => self.start(name, Some(&record), args, state, None),
             None => self.remove(&name, None),
         }
     }
@@ -216,7 +229,7 @@ impl Directory {
         if token != run.token {
             return false;
         }
-        if self.nodes.majority_wins
+        if self.nodes.mode == Mode::Available
             && result.is_ok()
             && let Some(winner) = self.states.record(name).map(|known| known.run).filter(|known| *known > run)
         {

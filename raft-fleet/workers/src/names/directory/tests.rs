@@ -97,7 +97,7 @@ impl Cluster {
             Participant { process, name, zone, serves, is_reachable, changed, generation }
         };
         let members = (0..self.directories.len()).map(member).collect();
-        self.list = List { revision, members };
+        self.list = List { revision, members, has_long_leases: false };
         for node in reachable {
             self.events.push_back((*node, Event::List(Arc::new(self.list.clone()))));
         }
@@ -385,7 +385,7 @@ fn an_outdated_record_that_arrives_late_does_not_block_the_name() {
     let [registrar, copy, late] = assigned;
     let mut left = nodes.list.clone();
     assigned.iter().for_each(|node| left.members[*node].serves = false);
-    let next = View::new(&left, None).registrar(Slot::of("a"));
+    let next = View::new(&left).registrar(Slot::of("a"));
     let host = (0..6).find(|node| !assigned.contains(node) && next != Some(id_of(*node))).unwrap();
     nodes.events.push_back((host, Event::Attach { ticket: 1, name: "a".into(), replace: false }));
     nodes.work();

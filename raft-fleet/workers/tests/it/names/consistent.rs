@@ -150,15 +150,16 @@ async fn nodes_with_different_modes_do_not_share_a_registry() {
     let world = World::new();
     let fleets = world.fleets.start_all(0..3).await;
     let workers = world.workers(&fleets[0]);
-    let _meters: Registry<Meter> = within("meters", workers.registry(&fleets[0], "meters")).await.unwrap();
+    let _meters: Registry<Meter> = within("meters", workers.registry(&fleets[0], "meters").available()).await.unwrap();
     let others = world.workers(&fleets[1]);
-    let begins = others.registry::<Meter>(&fleets[1], "meters").consistent();
+    let begins = others.registry::<Meter>(&fleets[1], "meters");
     assert!(tokio::time::timeout(Duration::from_secs(1), begins).await.is_err(), "the call waits for nodes to agree");
     sleep(Duration::from_secs(1)).await;
-    let refused = within("refused", others.registry::<Meter>(&fleets[1], "meters").consistent()).await.unwrap_err();
+    let refused = within("refused", others.registry::<Meter>(&fleets[1], "meters")).await.unwrap_err();
     assert!(matches!(&refused, RegistryError::Contradiction { node, .. } if node == "n0"), "{refused}");
+    assert!(refused.to_string().contains("call `.available()`"), "{refused}");
     // The refused attempt has left nothing behind.
-    let meters: Registry<Meter> = within("meters", others.registry(&fleets[1], "meters")).await.unwrap();
+    let meters: Registry<Meter> = within("meters", others.registry(&fleets[1], "meters").available()).await.unwrap();
     within("registered", meters.register("a", &1)).await.unwrap();
     for fleet in &fleets {
         within("shutdown", fleet.shutdown()).await;

@@ -1,4 +1,4 @@
-//! Tests of partitions in a registry with the option `majority_wins`, and of the events that the registry logs.
+//! Tests of partitions in an available registry, and of the events that the registry logs.
 
 use fleet_workers::MemoryStateStore;
 use fleet_workers::requests::RegistryBuilder;
@@ -74,7 +74,7 @@ async fn the_workers_of_the_majority_survive_repeated_cuts_and_the_changes_are_t
     // With only one subscriber, `tracing` disables an event for all threads if another test's thread reaches it first.
     let _second = Dispatch::new(NoSubscriber::default());
     let _default = set_default(events.clone());
-    let mut nodes = world.meters(0..3, |registry| registry.majority_wins().state_store(store.clone())).await;
+    let mut nodes = world.meters(0..3, |registry| registry.available().state_store(store.clone())).await;
     register_all(&nodes[0]).await;
     let mut readings = agreed(&world, &nodes).await;
     for cut_off in [2, 2, 0] {
@@ -109,7 +109,7 @@ async fn the_workers_of_the_majority_survive_repeated_cuts_and_the_changes_are_t
 #[tokio::test(start_paused = true)]
 async fn without_a_majority_each_node_keeps_its_own_workers() {
     let world = World::new();
-    let nodes = world.meters(0..3, RegistryBuilder::majority_wins).await;
+    let nodes = world.meters(0..3, RegistryBuilder::available).await;
     register_all(&nodes[0]).await;
     (0..3).for_each(|node| world.fleets.isolate(node));
     sleep(CUT).await;

@@ -1,5 +1,7 @@
 //! `Meter` is a named worker for tests. It logs when it runs and ends, and saves its state on request.
 
+use std::cell::Cell;
+
 use fleet_workers::requests::RegistryBuilder;
 
 use super::*;
@@ -23,6 +25,11 @@ messages! {
 /// With this argument, `start` never returns.
 pub const HANGS: u64 = 99;
 
+thread_local! {
+    /// Makes the next start on this thread fail.
+    pub static FAILS_TO_START: Cell<bool> = const { Cell::new(false) };
+}
+
 pub struct Meter {
     me: WorkerContext<Meter>,
     node: String,
@@ -41,6 +48,9 @@ impl Worker for Meter {
     async fn start(first: &u64, me: &WorkerContext<Self>) -> Result<Self, Failure> {
         if *first == HANGS {
             std::future::pending::<()>().await;
+        }
+        if FAILS_TO_START.take() {
+            return Err("its database is down".into());
         }
         let (node, log) = (me.resource::<Node>()?.0.clone(), me.resource::<Log>()?.clone());
         Ok(Self { me: me.clone(), node, log, total: *first, from: String::new() })

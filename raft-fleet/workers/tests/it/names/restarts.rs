@@ -102,7 +102,8 @@ async fn a_registry_can_be_reopened_after_the_workers_were_shut_down() {
         let fleet = if round == 1 { &nodes[1].fleet } else { &nodes[2].fleet };
         within("the workers' shutdown", workers.shutdown().into_future()).await;
         let workers = Workers::builder().resource(Node(fleet.name().to_string())).resource(world.log.clone()).start();
-        let devices: Registry<Device> = within("devices", workers.registry(fleet, "devices")).await.unwrap();
+        let devices: Registry<Device> =
+            within("devices", workers.registry(fleet, "devices").available()).await.unwrap();
         for number in 0..12 {
             let device = within("found", devices.whereis(&format!("a-{number}"))).await.unwrap().unwrap();
             assert_eq!(add(&device, 1).await.total, 100 + number + round);

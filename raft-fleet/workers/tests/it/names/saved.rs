@@ -64,7 +64,7 @@ async fn saving_fails_without_a_state_store() {
 #[tokio::test(start_paused = true)]
 async fn after_a_split_the_remaining_worker_gets_the_state_of_the_other() {
     let world = World::new();
-    let mut nodes = world.meters(0..3, |registry| registry).await;
+    let mut nodes = world.meters(0..3, |registry| registry.available()).await;
     let meter = within("registered", nodes[0].meters.register("a", &100)).await.unwrap();
     let host = ask(&meter, ToMeter::Add(0)).await.node;
     let (alone, index) = (take(&mut nodes, &host), host[1..].parse::<usize>().unwrap());

@@ -110,6 +110,8 @@ impl Worker for Device {
         Handoff::Resume(self.total)
     }
 
+    async fn resolve_conflict(&mut self, _: u64) {}
+
     async fn end_handoff(&mut self, total: u64, _: Origin) {
         self.total = total;
     }

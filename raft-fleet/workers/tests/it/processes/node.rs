@@ -63,8 +63,8 @@ async fn serve(order: &str) -> Result<(), Failure> {
     let workers = Workers::builder().fleet(&fleet).kind::<Server>().resource(here).start().await?;
     tokio::spawn(report_undelivered(workers.undelivered()));
     let devices = workers.registry(&fleet, "devices");
-    let devices = if consistent.parse()? { devices.consistent().await? } else { devices.await? };
-    let sessions = workers.registry(&fleet, "sessions").await?;
+    let devices = if consistent.parse()? { devices.await? } else { devices.available().await? };
+    let sessions = workers.registry(&fleet, "sessions").available().await?;
     let mut node = Node { here, fleet, workers, devices, sessions, callers: JoinSet::new(), must_stop: Arc::default() };
     answer("");
     let mut commands = commands();

@@ -106,6 +106,7 @@ pub mod planner {
 }
 
 impl KeyedValue for Folder {
+    const RUNS_ON_LEADER: bool = false;
     const NAME: &'static str = "folder";
     const VERSION: u32 = 2;
     type Command = Edit;

@@ -46,11 +46,11 @@ fn a_nightly_job_runs_once_on_each_day_of_a_year() {
 
 #[tokio::test]
 async fn a_wrong_job_keeps_the_node_from_starting() {
-    let with_agent = || Agents::builder("n1").agent::<Jobs>();
+    let with_agent = || Agents::builder("n1").in_memory().agent::<Jobs>();
     for (mut builder, crons, expected) in [
         (with_agent(), &["0 0 30 2 *"][..], "never matches"),
         (with_agent(), &[OLD, NEW], "two jobs"),
-        (Agents::builder("n1"), &[OLD], "not registered"),
+        (Agents::builder("n1").in_memory(), &[OLD], "not registered"),
     ] {
         for &cron in crons {
             builder = builder.job::<Jobs>("job", AGENT, (cron, "UTC"), |jobs| jobs.run("job".into(), None));

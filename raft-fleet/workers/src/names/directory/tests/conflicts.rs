@@ -56,19 +56,13 @@ fn a_worker_is_restarted_if_it_wins_after_it_was_ordered_to_end() {
     }
 }
 
-fn where_the_majority_wins() -> Cluster {
-    let mut nodes = Cluster::new(3);
-    nodes.directories.iter_mut().for_each(|directory| directory.nodes.majority_wins = true);
-    nodes
-}
-
 fn registration() -> Call {
     Call::Register { name: "a".into(), args: Bytes::from([1]) }
 }
 
 #[test]
 fn a_returning_node_assigns_no_name_before_it_has_the_records_of_the_majority() {
-    let mut nodes = where_the_majority_wins();
+    let mut nodes = Cluster::new(3);
     let [returning, host, other] = nodes.nodes_of("a");
     nodes.list(&[host, other]);
     nodes.register("a", b"");
@@ -89,7 +83,7 @@ fn a_returning_node_assigns_no_name_before_it_has_the_records_of_the_majority() 
 #[test]
 fn a_later_registration_in_the_minority_loses_even_if_its_start_outlasts_the_partition() {
     for is_slow in [false, true] {
-        let mut nodes = where_the_majority_wins();
+        let mut nodes = Cluster::new(3);
         let [cut_off, host, other] = nodes.nodes_of("a");
         nodes.list(&[host, other]);
         nodes.register("a", b"");
@@ -105,7 +99,7 @@ fn a_later_registration_in_the_minority_loses_even_if_its_start_outlasts_the_par
 
 #[test]
 fn an_overflow_of_the_token_counter_delays_requests_only_until_the_list_is_read() {
-    let mut nodes = where_the_majority_wins();
+    let mut nodes = Cluster::new(3);
     nodes.directories.iter_mut().for_each(|directory| directory.nodes.advance_clock(1 << 40));
     assert!(matches!(nodes.register("a", b""), Answer::Elsewhere { .. }));
     nodes.pass(Duration::from_secs(1));
