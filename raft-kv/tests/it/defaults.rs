@@ -110,6 +110,7 @@ async fn mistakes_that_would_lose_data_are_refused() {
     for (order, text) in [(Order::AddRows, "`rows_mut`"), (Order::AdvanceTime, "`RUNS_ON_LEADER`")] {
         let error = leases.command("a", order).await.unwrap_err();
         assert!(matches!(&error, KvError::Failed(why) if why.contains(text)), "{error}");
+        assert!(error.to_string().matches("it panicked").count() <= 1, "{error}");
     }
     kv.shutdown().await;
     let refusal = Kv::open(world.builder(0), KeyedTypes::new().with::<Lease>().with::<Namesake>()).await.unwrap_err();

@@ -55,6 +55,8 @@ pub(super) async fn purge_code(raft: Raft, shared: Arc<Shared>, stored: LogEnd, 
     loop {
         guards.has_run_code.notified().await;
         stored.applied(&raft).await;
+        // No result shows how much these commands have grown the value.
+        guards.resized.notify_one();
         let Some(last) = guards.code_entries.swap(0, Ordering::AcqRel).checked_sub(1) else { continue };
         while raft.metrics().borrow_watched().snapshot.is_none_or(|snapshot| snapshot.index < last) {
             let (done, built) = oneshot::channel();

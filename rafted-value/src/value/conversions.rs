@@ -256,8 +256,13 @@ pub(crate) fn settle<V: Value>(value: &mut V, version: u32) -> Result<Option<&'s
 
 /// Runs the user's code. If it panics, the panic's message is returned as the error.
 pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    catch_message(work).map_err(|message| format!("it panicked: {message}"))
+}
+
+/// Like [`catch_panic`], but the error is only the message.
+pub(super) fn catch_message<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let message = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
-        format!("it panicked: {}", message.unwrap_or("no message"))
+        message.unwrap_or("no message").to_owned()
     })
 }

@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 
-use crate::value::conversions::catch_panic;
+use crate::value::conversions::{catch_message, catch_panic};
 use crate::value::hook::Told;
 use crate::value::{Context, HookMessage, Host, LogTime, MalformedRecords};
 
@@ -13,7 +13,7 @@ impl Context<'_> {
     /// Runs a command on the leader, and catches its panic. The outer error is the reason of [`Context::cannot_run`].
     #[doc(hidden)]
     pub fn on_leader<T>(&self, command: impl FnOnce(&Context<'_>) -> Ran<T>) -> Result<Ran<T>, String> {
-        LeaderHost::default().run(self, command)
+        LeaderHost::default().run(self, |context| catch_message(|| command(context))?)
     }
 }
 

@@ -165,3 +165,56 @@ async fn a_size_behind_an_alias_is_refused_at_the_start() {
     let refusal = builder.start(&Store::memory("n1"), &endpoint).await.unwrap_err().to_string();
     assert!(refusal.contains("`Counter` has a `usize`") && refusal.contains("instead of an alias"), "{refusal}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn health_reports_a_value_that_grows_beside_an_old_member() {
+    let nodes = Nodes::new().await;
+    let old = [nodes.start::<ReplayedBank>(0, false).await, nodes.start::<ReplayedBank>(1, false).await];
+    let new = nodes.start::<Bank>(2, false).await;
+    old[0].command(Order::Note(1 << 20)).await.unwrap();
+    WAIT.until("a report", async || new.health().await.problems.iter().any(|it| it.code == "value_large")).await;
+    new.shutdown().await;
+    stop_all(&old).await;
+}
+
+/// Declares one release of a value, in a module of its own.
+macro_rules! account {
+    ($release:ident, $($field:tt)*) => {
+        mod $release {
+            rafted_value::messages! { #[derive(Default)] pub struct Account { cents: u64, $($field)* } }
+
+            impl rafted_value::Value for Account {
+                rafted_value::versions!();
+                type Command = u64;
+                type Reply = ();
+                type Query = ();
+                type Answer = ();
+
+                fn command(&mut self, cents: u64) {
+                    self.cents += cents;
+                }
+
+                fn query(&self, (): ()) {}
+            }
+        }
+    };
+}
+account!(no_limit,);
+account!(low_limit, #[since(2, default = 5)] limit: u64);
+account!(high_limit, #[since(2, default = 7)] limit: u64);
+
+#[tokio::test(start_paused = true)]
+async fn another_default_is_refused_before_any_command_of_its_version() {
+    let nodes = Nodes::new().await;
+    let (endpoint, store) = &nodes.0[0];
+    let address = endpoint.local_address();
+    let first = Replica::<no_limit::Account>::builder("g").member("n1", address).start(store, endpoint).await.unwrap();
+    first.command(100).await.unwrap();
+    first.shutdown().await;
+    let low = || Replica::<low_limit::Account>::builder("g").member("n1", address).start(store, endpoint);
+    low().await.unwrap().shutdown().await;
+    let high = Replica::<high_limit::Account>::builder("g").member("n1", address).start(store, endpoint);
+    let refusal = high.await.unwrap_err().to_string();
+    assert!(refusal.contains("`Account::limit` has another default"), "{refusal}");
+    low().await.unwrap().shutdown().await;
+}
