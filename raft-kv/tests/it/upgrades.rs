@@ -61,6 +61,8 @@ impl OlderForm<Mute> for OlderMute {
 
 impl KeyedValue for Mute {
     const NAME: &'static str = "mute";
+    // A result would need the older format, too.
+    const RUNS_ON_LEADER: bool = false;
     const VERSION: u32 = 2;
     type Command = u64;
     type Reply = u64;

@@ -15,6 +15,7 @@ mod device;
 mod history;
 mod event;
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -119,26 +120,24 @@ fn a_rolling_restart_loses_no_message_and_no_state() {
 
 #[test]
 #[ignore = "long"]
-fn both_sides_of_a_split_have_all_names_and_one_worker_of_each_is_left_when_it_heals() {
+fn available_names_run_on_both_sides_of_a_split_and_one_worker_of_each_is_left_when_it_heals() {
     let names = 0..number("DEVICES", 100);
     let mut cluster = Cluster::start(5, Setting { has_relays: true, ..Setting::default() });
     let (all, sides) = (cluster.running(), [vec![0, 1, 2], vec![3, 4]]);
     cluster.distribute(&all, "register", names.clone());
     cluster.wait_settled("devices", &all, names.clone());
     cluster.command_all(&all, &calls(names.end));
+    let running = |cluster: &mut Cluster| {
+        let answers = cluster.command_all(&sides[1], "running");
+        BTreeSet::from_iter(answers.iter().flat_map(|answer| answer.split_whitespace().map(str::to_owned)))
+    };
+    let before = running(&mut cluster);
     cluster.set_cut_off(&sides[1], true);
-    // Each name is stored on three of the five nodes. For about 10 % of the names, all three nodes are on the larger
-    // side, so the smaller side does not know those names. Allow up to 25 %.
-    for (side, unknown) in sides.iter().zip([0, names.len() / 4]) {
-        let (took, totals) = cluster.wait_mostly_settled("devices", side, names.clone(), unknown);
-        println!("nodes {side:?} run {} of {} workers after another {took:?}", totals.len(), names.len());
-    }
-    // Register some names on one side, some on the other one, and some on both.
-    let (third, new) = (names.end / 3, names.end..names.end * 2);
-    cluster.begin(0, &format!("register {} {}", new.start, new.end - third));
-    cluster.begin(3, &format!("register {} {}", new.start + third, new.end));
-    cluster.answer(0);
-    cluster.answer(3);
+    let (took, _) = cluster.wait_settled("devices", &sides[0], names.clone());
+    println!("nodes {:?} run all workers after {took:?}", sides[0]);
+    let new = names.end..names.end * 2;
+    cluster.distribute(&sides[0], "register", new.clone());
+    assert!(!before.is_empty() && running(&mut cluster) == before, "the smaller side must keep just its own workers");
     cluster.set_cut_off(&sides[1], false);
     let (took, _) = cluster.wait_settled("devices", &all, names.start..new.end);
     println!("one worker per name is left after {took:?}");

@@ -260,13 +260,10 @@ async fn a_backup_file_is_exported_with_the_same_head_and_length() {
     kv.import_keyspace::<released::Note>("notes", &stored("backup")[0][..]).await.unwrap();
     kv.export_keyspace("notes", &mut file).await.unwrap();
     let sample = stored("backup").remove(0);
-    // The types now include defaults, in lines that older programs skip. That changes two lengths and a checksum.
-    let (head, sample_head) = (19 + 8 + usize::from(u16::from_le_bytes([file[19], file[20]])), BACKUP_HEAD_BYTES);
-    let lines = |head: &[u8]| {
-        let lines = head[48..].split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"\tdefault\t"));
-        (head[..19].to_vec(), head[27..44].to_vec(), Vec::from_iter(lines.map(<[u8]>::to_vec)))
-    };
-    assert_eq!(lines(&file[..head]), lines(&sample[..sample_head]));
-    assert_eq!(file.len() - head, sample.len() - sample_head);
+    // Each page now also has defaults, in lines that older programs skip. That changes two lengths and a checksum.
+    let lines = file.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"\tdefault\t"));
+    let file = Vec::from_iter(lines.flatten().copied());
+    let parts = |file: &[u8]| ([&file[..19], &file[27..44], &file[48..BACKUP_HEAD_BYTES]].concat(), file.len());
+    assert_eq!(parts(&file), parts(&sample));
     stop(kv).await;
 }

@@ -25,6 +25,7 @@ const MAX_SNAPSHOT_FILES: usize = 3;
 struct Register(Vec<u8>);
 
 impl Value for Register {
+    const RUNS_ON_LEADER: bool = false;
     type Command = Vec<u8>;
     type Reply = ();
     type Query = ();

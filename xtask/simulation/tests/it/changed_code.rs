@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft_fleet::{FleetBuilder, FleetConfig, GroupError};
-
 use raft_kv::{Client, KeyedTypes, KeyedValue, Kv, Outcome, Policy, Shard, written_version};
 use rafted_value::{Context, Problem, StoreConfig, Value, messages};
 use testkit::Random;
@@ -159,13 +158,11 @@ pub fn run(seed: u64, mut random: Random) {
 impl Cluster<'_> {
     async fn test(&self, seed: u64, mut random: Random) {
         (0..3).for_each(|node| self.start(node));
-        self.on(0, async |kv| {
-            kv.open_keyspace::<first::Ledger>("ledgers", shards(1)).await.unwrap();
-            let added =
-                [kv.fleet().add_group::<first::Ledger>("g", 3).await, kv.fleet().add_group::<Unordered>("u", 3).await];
-            assert_eq!(added, [Ok::<_, GroupError>(()), Ok(())]);
-        })
-        .await;
+        if self.parks {
+            self.on(0, create::<parking::Ledger>).await;
+        } else {
+            self.on(0, create::<first::Ledger>).await;
+        }
         let client = self.world.connect("seller").await;
         if seed.is_multiple_of(2) {
             self.hold(true).await;
@@ -359,8 +356,15 @@ trait Ledger:
 }
 
 impl Ledger for first::Ledger {}
+impl Ledger for parking::Ledger {}
 impl Ledger for free::Ledger {}
 impl Ledger for guarded::Ledger {}
+
+async fn create<L: Ledger>(kv: Kv) {
+    kv.open_keyspace::<L>("ledgers", shards(1)).await.unwrap();
+    let added = [kv.fleet().add_group::<L>("g", 3).await, kv.fleet().add_group::<Unordered>("u", 3).await];
+    assert_eq!(added, [Ok::<_, GroupError>(()), Ok(())]);
+}
 
 fn shards(count: u32) -> Policy {
     Policy::new().with_shards(count..=count).unwrap()

@@ -169,21 +169,9 @@ impl Cluster {
     /// Waits until each name has exactly one running worker on `nodes`, and all of `nodes` find that worker. Returns
     /// how long that took, and how many messages each worker has counted.
     pub fn wait_settled(&mut self, kind: &str, nodes: &[usize], names: Range<u32>) -> (Duration, BTreeMap<u32, u64>) {
-        self.wait_mostly_settled(kind, nodes, names, 0)
-    }
-
-    /// Like [`Self::wait_settled`], but allows up to `unknown` names to have no worker on `nodes`. A lookup of such a
-    /// name must find nothing on each of these nodes.
-    pub fn wait_mostly_settled(
-        &mut self,
-        kind: &str,
-        nodes: &[usize],
-        names: Range<u32>,
-        unknown: usize,
-    ) -> (Duration, BTreeMap<u32, u64>) {
         let began = Instant::now();
         loop {
-            match self.check(kind, nodes, names.clone(), unknown) {
+            match self.check(kind, nodes, names.clone()) {
                 Ok(totals) => return (began.elapsed(), totals),
                 Err((why, name)) => {
                     let excerpt = || name.map_or(String::new(), |name| self.history().excerpt_for_name(name));
@@ -199,7 +187,6 @@ impl Cluster {
         kind: &str,
         nodes: &[usize],
         names: Range<u32>,
-        unknown: usize,
     ) -> Result<BTreeMap<u32, u64>, (String, Option<u32>)> {
         let mut instances = Instances::new();
         for (node, running) in nodes.iter().zip(self.command_all(nodes, "running")) {
@@ -212,7 +199,7 @@ impl Cluster {
             return Err((format!("{name} runs twice: {instances:?}"), Some(*name)));
         }
         let missing: Vec<u32> = names.clone().filter(|name| !instances.contains_key(name)).collect();
-        if missing.len() > unknown {
+        if !missing.is_empty() {
             return Err((format!("{} names have no worker: {}, ..", missing.len(), missing[0]), Some(missing[0])));
         }
         let step = (names.len() as u32).div_ceil(MAX_SAMPLED).max(1);
