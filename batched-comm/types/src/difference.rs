@@ -121,13 +121,16 @@ impl Description {
         if !self.is_same(now) {
             return self.compare(now, false);
         }
-        let changed = |(field, hash): (&String, &String)| {
+        self.other_defaults(now).collect()
+    }
+
+    pub(crate) fn other_defaults(&self, now: &Self) -> impl Iterator<Item = Difference> {
+        now.defaults.iter().filter_map(|(field, hash)| {
             self.defaults.get(field).filter(|then| *then != hash)?;
             let (index, rest) = field.split_once("::")?;
             let member = format!("{}::{rest}", now.types.get(index.parse::<usize>().ok()?)?.name);
             Some(Difference { member, change: Change::OtherDefault })
-        };
-        now.defaults.iter().filter_map(changed).collect()
+        })
     }
 
     /// Whether the only harmful differences are variants at the end of enums, which leave the layout unchanged. Then

@@ -70,6 +70,11 @@ impl Record {
         self.0.values().try_for_each(Description::check_sizes)
     }
 
+    /// Returns the versions in which `recorded` has another default for a field.
+    pub fn versions_with_other_defaults(&self, recorded: &Self) -> impl Iterator<Item = u32> {
+        self.0.iter().filter_map(|(key, now)| recorded.0.get(key)?.other_defaults(now).next().map(|_| key.1))
+    }
+
     /// Compares a program's types (`self`) with recorded ones. Each difference appears once, even if several subjects,
     /// versions or parts have it.
     pub fn conflicts_with(&self, recorded: &Self) -> Vec<Conflict> {

@@ -215,6 +215,6 @@ async fn another_default_is_refused_before_any_command_of_its_version() {
     low().await.unwrap().shutdown().await;
     let high = Replica::<high_limit::Account>::builder("g").member("n1", address).start(store, endpoint);
     let refusal = high.await.unwrap_err().to_string();
-    assert!(refusal.contains("`Account::limit` has another default"), "{refusal}");
+    assert!(refusal.contains("`Account::limit` was `u64 = 5`, and is `u64 = 7`"), "{refusal}");
     low().await.unwrap().shutdown().await;
 }

@@ -8,7 +8,7 @@ use std::io;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use versioned_types::{Change, Conflict, FIRST_VERSION, Record};
+use versioned_types::{FIRST_VERSION, Record};
 
 use super::Store;
 use crate::error::{StartError, StoreError};
@@ -133,12 +133,9 @@ impl Store {
             self.survey(*replica, (factory, types), is_first, &mut survey);
         }
         // A query shows the default of a new field even before any data has the field's version.
-        let is_default = |conflict: &Conflict| conflict.difference.change == Change::OtherDefault;
-        let mut conflicts = own.conflicts_with(record);
-        conflicts.retain(|conflict| is_default(conflict) && survey.newest.is_some());
-        record.retain(|subject, version, _| subject != name || Some(version) <= survey.newest);
-        conflicts.extend(own.conflicts_with(record).into_iter().filter(|conflict| !is_default(conflict)));
-        types.judge(&conflicts).map_err(|lines| {
+        let in_use = survey.newest.map(|newest| own.versions_with_other_defaults(record).fold(newest, u32::max));
+        record.retain(|subject, version, _| subject != name || Some(version) <= in_use);
+        types.judge(&own.conflicts_with(record)).map_err(|lines| {
             format!("a stored type has changed without a new version. The data is untouched.{lines}")
         })?;
         if !survey.is_doubtful {
