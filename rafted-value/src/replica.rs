@@ -478,6 +478,7 @@ impl UntypedReplica {
             }
             let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
             tasks.shutdown().await;
+            self.inner.shared.leave_forms();
         }
         .boxed()
     }

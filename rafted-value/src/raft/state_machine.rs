@@ -101,6 +101,9 @@ pub(crate) struct Shared {
     /// While a downgrade is possible, snapshots are written in the older program's format. This flag is set if such a
     /// write has failed, because that format cannot represent the value's current content.
     outgrew_older_form: AtomicBool,
+    /// Whether this replica may still change its group's entry in the node's `Forms`. A background job can outlive the
+    /// replica, and the entry may then belong to its successor.
+    is_in_forms: Mutex<bool>,
     /// The last applied index + 1; 0 before the first entry is applied.
     applied: watch::Sender<u64>,
     /// Notified when this program cannot answer a query. The leadership should then move, because another member may
@@ -161,6 +164,7 @@ impl Shared {
             build_requests: BuildRequests::default(),
             version_in_use: Mutex::new(None),
             needs_log: AtomicBool::new(false),
+            is_in_forms: Mutex::new(true),
             outgrew_older_form: AtomicBool::new(false),
             applied: watch::Sender::new(0),
             needs_other_leader: Notify::new(),
@@ -411,7 +415,7 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.factory.forms().forget(&self.group);
+        self.leave_forms();
     }
 }
 

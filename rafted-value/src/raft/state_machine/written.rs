@@ -26,6 +26,13 @@ impl Shared {
         self.written_version().1 || !self.factory.forms().has_way_back()
     }
 
+    /// Stops listing the group as one that keeps its log.
+    pub(crate) fn leave_forms(&self) {
+        if std::mem::take(&mut *self.is_in_forms.lock()) {
+            self.factory.forms().forget(self.group());
+        }
+    }
+
     /// Records that the value could not be written in the older program's format. From now on, the replica keeps its
     /// log instead of taking snapshots. If the log grows too long, the replica takes snapshots in the newest format,
     /// and can then no longer be downgraded. The older format is tried again only after a snapshot from the leader has
@@ -44,11 +51,12 @@ impl Machine {
         }
         let (version, is_downgrade_safe) = self.shared.written_version();
         if is_downgrade_safe {
-            forms.forget(group);
+            self.shared.is_in_forms.lock().then(|| forms.forget(group));
             return Some(version);
         }
         let (bytes, room) = self.snapshots.log_size().await;
         let entries = self.shared.backlog.lock().entries();
-        (!forms.keeps_log(group, LogSize { bytes, room, entries })).then_some(version)
+        let is_in_forms = self.shared.is_in_forms.lock();
+        (*is_in_forms && !forms.keeps_log(group, LogSize { bytes, room, entries })).then_some(version)
     }
 }
