@@ -4,7 +4,7 @@
 use rafted_value::VersionByForms;
 
 /// An agent as its shard stores it (`AgentCell`).
-pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6, 7, 7]);
+pub(crate) const CELL: VersionByForms = VersionByForms([3, 3, 4, 5, 6, 7, 8]);
 /// Handlers normally run only on the leader. `rules.rs` has the other differences between the versions of [`CELL`].
 pub(crate) const LEADER_DECIDES_SINCE: u32 = CELL.at(3);
 

@@ -1,8 +1,7 @@
 //! Reads an agent and its commands in the versions of earlier forms.
 
-use std::convert::identity;
-
 use raft_kv::{OlderForm, OlderForms, Rows};
+use rafted_value::Gate;
 
 use super::command::AgentCommand;
 use super::saved_cell::SavedCell;
@@ -42,7 +41,7 @@ pub(crate) fn select<F: OlderForms<AgentCell>>(version: u32, forms: F) -> F::Fou
         _ if version == CELL.at(1) => forms.form::<SavedCell>(),
         _ if version == CELL.at(3) => forms.form::<CellWithoutRows>(),
         _ if version == CELL.at(4) => forms.form::<FourthCell>(),
-        _ if version == CELL.at(5) => forms.form::<AgentCell>(),
+        _ if version == CELL.at(5) || version == CELL.at(6) => forms.form::<AgentCell>(),
         _ => forms.unknown(),
     }
 }
@@ -67,7 +66,29 @@ macro_rules! older_form {
 older_form!(SavedCell, SavedCell::into_cell);
 older_form!(CellWithoutRows, CellWithoutRows::into_cell);
 older_form!(FourthCell, |cell: Self| cell.0);
-older_form!(AgentCell, identity);
+
+/// Forms 5 and 6 have today's layout, but their enums have fewer variants.
+impl OlderForm<AgentCell> for AgentCell {
+    type Command = AgentCommand;
+    const IS_WRITTEN: bool = true;
+
+    fn upgrade(self) -> AgentCell {
+        self
+    }
+
+    fn downgrade(cell: &AgentCell) -> Option<Self> {
+        const _: Gate = Gate::new(7);
+        Some(cell.clone())
+    }
+
+    fn upgrade_command(command: AgentCommand) -> AgentCommand {
+        command
+    }
+
+    fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
+        Some(command.clone())
+    }
+}
 
 impl CellWithoutRows {
     fn into_cell(self) -> AgentCell {
