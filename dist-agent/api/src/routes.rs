@@ -78,17 +78,18 @@ routes! {
     /// Reads a page of one collection of an agent, in the order of its keys. Unless the module shows its state, the
     /// status is 403.
     ROWS = GET "/v1/agents/{quota}/{module}/{key}/collections/{name}", READ, agents::rows(RowPageQuery, ()) -> RowPage;
-    /// Ends an agent: deletes its state, rows, timers, messages, pending effects and dead letters. Its history stays.
-    /// Effects that a node has already picked up may still be delivered. A missing agent gives 404.
-    END_AGENT = DELETE "/v1/agents/{quota}/{module}/{key}", WRITE, agents::end((), ()) -> (),
-        headers: &[IdempotencyKey, Keep], statuses: &[204];
+    /// Ends an agent: deletes its state, rows, timers and messages. Its history stays. The request waits for pending
+    /// effects. If they take too long, or the agent has dead letters, the status is 409. A missing agent gives 404.
+    END_AGENT = DELETE "/v1/agents/{quota}/{module}/{key}", WRITE, agents::end(ForceQuery, ()) -> (),
+        headers: &[IdempotencyKey, Keep], errors: &[409], statuses: &[204];
     /// Lists the agents of all quotas. A page may be empty although more pages follow.
     ALL_AGENTS = GET "/v1/agents", READ, agents::list_all(AllAgentsQuery, ()) -> AgentList;
     /// Lists the agents of a quota. With `dead_letters=true` or `effects_waiting=true`, only those with dead letters or
     /// pending effects.
     AGENTS = GET "/v1/agents/{quota}", READ, agents::list(AgentListQuery, ()) -> AgentList;
     /// Ends a quota's agents of one `module`, or with `all=true` those of all modules.
-    END_AGENTS = DELETE "/v1/agents/{quota}", WRITE, agents::delete(AgentDeleteQuery, ()) -> (), statuses: &[204];
+    END_AGENTS = DELETE "/v1/agents/{quota}", WRITE, agents::delete(AgentDeleteQuery, ()) -> (),
+        errors: &[409], statuses: &[204];
 
     /// Finds agents by an index. The rows are sorted by value, and then by key. Each page reflects all commands that
     /// were acknowledged before its request. A page may be empty although more pages follow.
@@ -113,7 +114,7 @@ routes! {
     /// Lists an agent's permanently failed effects, the oldest first.
     LETTERS = GET "/v1/agents/{quota}/{module}/{key}/dead_letters", READ,
         agents::effects::list_letters((), ()) -> DeadLetters;
-    /// Turns an agent's dead letters into pending effects again, under new ids.
+    /// Turns an agent's dead letters into pending effects again.
     SEND_LETTERS = POST "/v1/agents/{quota}/{module}/{key}/dead_letters", WRITE,
         agents::effects::send((), ()) -> Sent, headers: &[IdempotencyKey, Keep];
     /// Drops an agent's dead letters.
@@ -154,7 +155,7 @@ routes! {
     /// Erases an agent with its rows, history, messages and remembered replies. The request waits for pending effects,
     /// and is rejected while dead letters remain; `force=true` drops both. A missing agent is not an error.
     ERASE = POST "/v1/agents/{quota}/{module}/{key}/erase", WRITE,
-        agents::erasure::erase(EraseQuery, ()) -> (), statuses: &[204];
+        agents::erasure::erase(ForceQuery, ()) -> (), statuses: &[204];
     /// Deletes an agent's history, kept messages and remembered replies. The agent stays. A retry forgets again.
     FORGET = POST "/v1/agents/{quota}/{module}/{key}/forget", WRITE,
         agents::erasure::forget((), ()) -> (), statuses: &[204];
@@ -174,7 +175,8 @@ routes! {
     /// Creates a quota, or changes its limits.
     PUT_QUOTA = PUT "/v1/quotas/{quota}", ADMIN, quotas::put((), Limits) -> (), statuses: &[204];
     /// Deletes a quota. Commands get 404 immediately. Its agents end within a minute, or later if they are millions.
-    DELETE_QUOTA = DELETE "/v1/quotas/{quota}", ADMIN, quotas::delete((), ()) -> (), statuses: &[204];
+    DELETE_QUOTA = DELETE "/v1/quotas/{quota}", ADMIN, quotas::delete(QuotaDeleteQuery, ()) -> (),
+        errors: &[409], statuses: &[204];
 
     /// Lists the keys of a keyspace, sorted bytewise, or watches them.
     KEYS = GET "/v1/kv/{keyspace}", READ, kv::list(KeyListQuery, ()) -> KeyList,

@@ -29,6 +29,7 @@ use self::link::TaskRunner;
 use self::messages::{End, Event, MAX_HTTP_REQUESTS, Request, ToRunner};
 use crate::manifest::Manifest;
 use crate::pool::Pool;
+use crate::stored::AGENT_ENDED;
 use crate::task_api::{HttpRequest, TaskApi, TaskClient};
 use crate::task_call::TaskCall;
 
@@ -99,9 +100,18 @@ async fn run(
             Err(Failure::Other(reason))
         }
     };
-    Ok(match call.answer(result.as_deref().map_err(Failure::clone)).map_err(NotDelivered::Never)? {
-        Some((version, command)) => SinkAnswer::encoded(delivery.sender.module(), version, command),
-        None => SinkAnswer::done(),
+    if matches!(&result, Err(Failure::Refused(refusal)) if refusal == AGENT_ENDED) {
+        return Ok(SinkAnswer::done());
+    }
+    Ok(match call.answer(result.as_deref().map_err(Failure::clone)) {
+        Ok(Some((version, command))) => {
+            // If the agent has ended, only a failure needs an operator.
+            let answer = SinkAnswer::encoded(delivery.sender.module(), version, command);
+            if result.is_ok() { answer.if_exists() } else { answer }
+        }
+        Ok(None) => SinkAnswer::done(),
+        // The task may have done a part of its work, so it keeps its id.
+        Err(reason) => SinkAnswer::failed(reason),
     })
 }
 

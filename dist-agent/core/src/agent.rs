@@ -57,11 +57,10 @@ pub trait Agent: Wire {
     /// a node refuses queries that come from a node with a different query version. Commands still run. This version is
     /// separate from [`Agent::VERSION`], so that a change that affects only commands never interrupts queries.
     const QUERY_VERSION: u32 = 1;
-    /// Whether this agent must never lose an effect that its target [refuses](Outcome::refuse). Set this if effects
-    /// carry money. A refused effect always becomes a dead letter of its sender, and an agent has room for 256 letters.
-    /// By default, the oldest refused effects make room for new letters. If this is `true`, they stay until you send or
-    /// drop them. Further effects then wait, and finally the agent's commands are refused.
-    const KEEPS_REFUSED_EFFECTS: bool = false;
+    /// Whether this agent keeps each effect that its target [refuses](Outcome::refuse), as a dead letter, until you send
+    /// or drop it. An agent has room for 256 letters. Further effects then wait, and finally the agent's commands are
+    /// refused. If refusals are routine, set this to `false`: the oldest ones then make room for new letters.
+    const KEEPS_REFUSED_EFFECTS: bool = true;
     /// The maximum size of all collections and timers of one agent, in bytes. A command that would exceed it fails.
     /// The default is 10 GB.
     const MAX_COLLECTION_BYTES: u64 = collections::DEFAULT_MAX_BYTES;

@@ -239,7 +239,7 @@ impl Agents {
         }
         let source = Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() };
         let nodes = Arc::new(Nodes::new(source));
-        let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME));
+        let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME), keyspace.clone());
         let node = kv.fleet().name().as_str();
         let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
@@ -312,9 +312,9 @@ impl Agents {
     /// [`raft_fleet::Client::builder`].
     pub fn from_client(client: raft_kv::Client) -> Self {
         let nodes = Arc::new(Nodes::new(Source::Client(client.fleet().clone())));
-        let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME));
-        let mut tasks = manage_quotas(client.fleet().name().as_str(), &quotas);
         let keyspace = client.keyspace(AGENTS_KEYSPACE);
+        let quotas = Quotas::new(client.fleet().group(state::GROUP_NAME), keyspace.clone());
+        let mut tasks = manage_quotas(client.fleet().name().as_str(), &quotas);
         let counts = Arc::<RequestCounts>::default();
         let reporting = (client.fleet().clone(), counts.clone());
         supervise(&mut tasks, client.fleet().name().as_str(), "request counts", &reporting, |(client, counts)| {
@@ -544,14 +544,6 @@ impl Agents {
         let deadline = rafted_value::deadline_in(timeout);
         let incarnation = self.inner.quotas.incarnation(quota, timeout).await?;
         Ok((incarnation, deadline.saturating_duration_since(Instant::now())))
-    }
-
-    /// Deletes all agents of a quota, or of one module in it, and drops their effects that have not been delivered yet.
-    /// Returns the number of removed agents. Agents that are created while this method runs may survive.
-    pub async fn remove_all(&self, quota: &str, module: Option<&str>, timeout: Duration) -> Result<u64, AgentError> {
-        let prefix = AgentId::prefix(quota, module)?;
-        let (_, left) = self.inner.quotas.unless_blocked(self.incarnation(quota, timeout).await)?;
-        Ok(self.inner.keyspace.remove_prefix(&prefix).timeout(left).await?)
     }
 
     /// The keyspaces of this node; `None` in a process that is not a node.

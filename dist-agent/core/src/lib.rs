@@ -20,6 +20,7 @@ pub mod generated;
 // The layer of requests and tasks.
 pub mod agents;
 pub mod quotas;
+mod draining;
 pub mod blob;
 // The other three layers.
 pub mod state_machine;

@@ -6,13 +6,20 @@
 //! replica (`decision.rs`).
 
 use raft_kv::written_version;
-use rafted_value::Context;
+use rafted_value::{Context, Gate};
 
 use crate::forms::CELL;
 
 #[inline]
 fn has_forms(context: &Context<'_>, forms: u32) -> bool {
     written_version(context) >= CELL.at(forms)
+}
+
+/// Whether a leader binds callbacks to their agent, and derives the ids of a timer's deliveries. The log has the
+/// results, so this is no replay rule.
+pub(crate) fn identifies_effects(context: &Context<'_>) -> bool {
+    const GATE: Gate = Gate::new(7);
+    has_forms(context, GATE.forms())
 }
 
 raft_kv::replay_rules! {

@@ -82,6 +82,7 @@ use crate::released::command::AgentCommand;
 use crate::released::older_cells;
 use crate::runner_gate::RunnerGate;
 use crate::stored::command::{Call, Command};
+use crate::stored::effects::outbox::Outbox;
 use crate::stored::history::{Cause, Reason};
 use crate::stored::listeners::feed::{Feed, Position};
 use crate::stored::listeners::stored_feed::StoredFeed;
@@ -489,7 +490,7 @@ fn run_during_rewind(
     command: Command,
     recorder: &mut Recorder,
 ) -> Outcome<AgentCell, AgentReply> {
-    if matches!(command, Command::Rewind { .. } | Command::Erase { .. } | Command::Drop { .. }) {
+    if matches!(command, Command::Rewind { .. } | Command::Erase { .. } | Command::Drop { .. } | Command::End { .. }) {
         return run(context, Some(cell), key, command, recorder);
     }
     if command.reason().is_some() {
@@ -517,7 +518,10 @@ fn run(
             Some(cell) => due_timeout::run_decided(context, cell, key, decided),
             None => refuse(Refusal::TooLate),
         },
-        Command::Drop { incarnation } => match current {
+        Command::End { incarnation } if current.is_some_and(|cell| has_unsent_effects(cell, incarnation)) => {
+            refuse(Refusal::TooManyEffects)
+        }
+        Command::Drop { incarnation } | Command::End { incarnation } => match current {
             Some(cell) if cell.activation.incarnation <= incarnation => {
                 // The quota may be deleted, and its name may go to another tenant.
                 local(context).inspect(|local| local.failures.retain(|failure| failure.agent != key));
@@ -542,6 +546,11 @@ fn run(
         Command::ReplaceEffects(pairs) => converting::replace_effects(current, &pairs),
         Command::RequireNewestFormat => Outcome::keep(AgentReply::HasNewestFormat),
     }
+}
+
+fn has_unsent_effects(cell: &AgentCell, incarnation: u64) -> bool {
+    let is_needed = |outbox: &Outbox| !outbox.waiting.is_empty() || outbox.kept_letters().next().is_some();
+    cell.activation.incarnation == incarnation && cell.outbox.as_deref().is_some_and(is_needed)
 }
 
 fn run_call(
@@ -585,7 +594,7 @@ fn run_user_command(
     context: &Context<'_>,
     current: Option<&AgentCell>,
     key: &str,
-    Call { caller, command, then, may_grow, if_exists, .. }: &Call,
+    call @ Call { caller, command, then, may_grow, .. }: &Call,
 ) -> Outcome<AgentCell, AgentReply> {
     if let Some(refusal) = find_refusal(context, current, command) {
         return refuse(refusal);
@@ -596,7 +605,7 @@ fn run_user_command(
     };
     let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
     let moment = command.moment(context);
-    if *if_exists && known.and_then(AgentCell::stored).is_none() {
+    if !call.reaches(known) {
         return run_handled(context, known, key, command, Err(HandlerError::NotFound), 0);
     }
     // A runner must never delay the log, and its result could differ between replicas.

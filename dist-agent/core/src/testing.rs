@@ -81,7 +81,6 @@ use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
-use crate::stored::effects::EffectKind;
 
 /// A test environment that runs agents in memory.
 ///
@@ -314,10 +313,7 @@ impl Effect {
 
     /// The sink and the payload; `None` if this effect is a command.
     pub fn as_delivery(&self) -> Option<(&str, &[u8])> {
-        match self.0.as_ref().ok()? {
-            EffectKind::Deliver { sink, payload } => Some((sink, payload)),
-            _ => None,
-        }
+        self.0.as_ref().ok()?.delivery()
     }
 }
 

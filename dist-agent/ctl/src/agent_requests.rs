@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use dist_agent_api::bodies::ForceQuery;
 use dist_agent_api::bodies::{ListenQuery, WatchQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
@@ -42,9 +43,10 @@ pub(super) fn listen(client: &Client, agent: &ListenArgs, output: Output) -> Res
 pub(super) fn end(
     client: &Client,
     (quota, module, key): (&str, &str, &str),
+    force: bool,
     once: &OnceArgs,
 ) -> Result<Answer, CtlError> {
-    client.run_once(Request::of(&routes::END_AGENT.at(&[quota, module, key])), once)?;
+    client.run_once(Request::of(&routes::END_AGENT.at(&[quota, module, key]).query(&ForceQuery { force })), once)?;
     Ok(Answer::message(format!("{quota}/{module}/{key} has ended")))
 }
 

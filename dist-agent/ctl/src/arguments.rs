@@ -157,7 +157,7 @@ pub(crate) enum CtlCommand {
     DeadLetters(DeadLetterArgs),
     /// Lists the effects that wait to be carried out, or gives one up
     Effects(EffectArgs),
-    /// Ends an agent: deletes its state, rows, timers, messages, pending effects and dead letters
+    /// Ends an agent: deletes its state, rows, timers and messages, once its pending effects are carried out
     End {
         /// The quota (tenant) that the agent belongs to
         quota: String,
@@ -165,6 +165,9 @@ pub(crate) enum CtlCommand {
         module: String,
         /// The agent's key
         key: String,
+        /// Drop pending effects and dead letters, which prevent the deletion otherwise
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         once: OnceArgs,
     },
@@ -270,6 +273,9 @@ pub(crate) enum CtlCommand {
         /// Delete these agents instead. This is only allowed for a module that no node has any more
         #[arg(long, requires = "module")]
         end: bool,
+        /// With --end, drop pending effects and dead letters, which prevent the deletion otherwise
+        #[arg(long, requires = "end")]
+        force: bool,
     },
     /// Lists, creates, changes and deletes quotas. A quota is a tenant with a limit on its number of agents
     #[command(subcommand)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dist_agent_api::bodies::{EraseQuery, Purge, Purged};
+use dist_agent_api::bodies::{ForceQuery, Purge, Purged};
 use dist_agent_api::routes;
 use dist_agent_client::{Request, Waits};
 use serde_json::json;
@@ -18,20 +18,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A purge starts only after the agents of deleted quotas are removed, which may take minutes.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Nodes refuse a longer timeout.
-const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(3_600);
-
 pub(super) fn erase(client: &Client, agent: &AgentName, force: bool) -> Result<Answer, CtlError> {
     let AgentName { quota, module, key } = agent;
-    let call = routes::ERASE.at(&[quota, module, key]).query(&EraseQuery { force });
-    // The node waits for pending effects, so the first attempt gets all the time. Further rounds would end with a
-    // timeout, which would hide the reason.
+    let call = routes::ERASE.at(&[quota, module, key]).query(&ForceQuery { force });
     client.reach_in_time()?;
     // This read only serves the warning, so its errors are left to the next request.
     let is_missing = client.ask(&routes::AGENT.at(&[quota, module, key])).is_ok_and(|agent| !agent.body.active);
-    let request = Request::of(&call).waits(Waits::Never).within(client.timeout);
-    let request = request.patience(client.timeout.min(MAX_NODE_TIMEOUT));
-    client.http.send(&request, || false).map_err(|problem| failed(problem, None))?;
+    client.ask_patiently(&call)?;
     let warning = if is_missing { " (it had ended or never existed: check the key)" } else { "" };
     Ok(Answer::message(format!(
         "{quota}/{module}/{key} is erased{warning}; to remove its data from the nodes' files now, run `ctl purge`"

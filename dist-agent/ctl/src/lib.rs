@@ -271,7 +271,9 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Types { language, modules } => types::run(client, *language, modules),
         CtlCommand::DeadLetters(letters) => effects::dead_letters(client, letters),
         CtlCommand::Effects(args) => effects::waiting(client, args),
-        CtlCommand::End { quota, module, key, once } => agent_requests::end(client, (quota, module, key), once),
+        CtlCommand::End { quota, module, key, force, once } => {
+            agent_requests::end(client, (quota, module, key), *force, once)
+        }
         CtlCommand::History(HistoryCommand::Keep { module, keep, yes }) => history::keep(client, module, keep, *yes),
         CtlCommand::History(HistoryCommand::List) => history::list(client),
         CtlCommand::History(HistoryCommand::Usage { quota }) => history_usage::run(client, quota.clone()),
@@ -301,7 +303,9 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         CtlCommand::Groups => lists::groups(client),
         CtlCommand::Workers => lists::workers(client),
         CtlCommand::Shards { keyspace } => lists::shards(client, keyspace.as_deref()),
-        CtlCommand::Agents { quota, module: Some(module), end: true } => orphans::end(client, quota.as_deref(), module),
+        CtlCommand::Agents { quota, module: Some(module), end: true, force } => {
+            orphans::end(client, quota.as_deref(), module, *force)
+        }
         CtlCommand::Agents { quota, module, .. } => lists::agents(client, quota.as_deref(), module.as_deref()),
         CtlCommand::Drain { node, cancel: true, .. } => {
             client.ask(&routes::CANCEL_DRAIN.at(&[node]))?;

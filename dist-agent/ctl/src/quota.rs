@@ -1,12 +1,12 @@
 //! `ctl quota`: lists, reads, creates, changes and deletes quotas. A quota is a tenant with limits on the number and
 //! the size of its agents.
 
-use dist_agent_api::bodies::{Limits, ListedQuota, QuotaListQuery, QuotaRow};
-use dist_agent_api::routes;
+use dist_agent_api::bodies::{Limits, ListedQuota, QuotaDeleteQuery, QuotaListQuery, QuotaRow};
+use dist_agent_api::{Code, routes};
 use dist_agent_core::node_support::rate;
 use serde_json::{Value, json};
 
-use super::{Answer, Client, CtlError};
+use super::{Answer, Client, CtlError, confirmation};
 use crate::arguments::{Limit, QuotaCommand};
 use crate::table::render;
 
@@ -22,10 +22,33 @@ pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, Ctl
             let size = max_bytes.flatten().map(|bytes| format!(", with {bytes} bytes in all")).unwrap_or_default();
             Ok(Answer::message(format!("{quota} allows {limit} agents{size}")))
         }
-        QuotaCommand::Delete { quota } => {
-            client.ask(&routes::DELETE_QUOTA.at(&[quota]))?;
-            Ok(Answer::message(format!("{quota} is deleted; its agents are removed within a minute")))
+        QuotaCommand::Delete { quota, yes, force } => delete(client, quota, *yes || *force, *force),
+    }
+}
+
+fn delete(client: &Client, quota: &str, is_confirmed: bool, force: bool) -> Result<Answer, CtlError> {
+    let send = |with_agents| {
+        client.ask_patiently(&routes::DELETE_QUOTA.at(&[quota]).query(&QuotaDeleteQuery { with_agents, force }))
+    };
+    match send(is_confirmed) {
+        Err(CtlError::Refused { code: Some(Code::WrongState), .. }) if !is_confirmed => {
+            confirm(quota, client.ask(&routes::QUOTA.at(&[quota]))?.body.count.max(1))?;
+            send(true)?
         }
+        result => result?,
+    }
+    Ok(Answer::message(format!("{quota} is deleted; its agents are removed within a minute")))
+}
+
+fn confirm(quota: &str, count: u64) -> Result<(), CtlError> {
+    let warning = format!(
+        "this would destroy all agents of {quota} (about {count}) with their data. To lift the limit instead, run \
+         `ctl quota put {quota} unlimited`"
+    );
+    match confirmation::is_possible() {
+        true if confirmation::ask(&format!("WARNING: {warning}.\nDelete the agents?")) => Ok(()),
+        true => Err(CtlError::Input("nothing was deleted, because the answer was not yes".to_owned())),
+        false => Err(CtlError::Input(format!("nothing was deleted, because {warning}. To delete them, add --yes"))),
     }
 }
 

@@ -16,6 +16,9 @@ use serde_json::Value;
 use super::{Answer, Client, CtlError};
 use crate::arguments::MaxAgeArgs;
 
+/// Nodes refuse a longer timeout.
+const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
 /// The answer of a node.
 pub(super) type Answered = dist_agent_client::Response;
 
@@ -52,6 +55,15 @@ impl Client {
     pub(super) fn ask_with_retries<Q: Body, B: Body, A: Body>(&self, call: &Call<Q, B, A>) -> Result<A, CtlError> {
         let request = self.retrying(Request::of(call).idempotent(), Instant::now());
         Ok(call.answer(&self.http.send(&request, || false).map_err(|problem| failed(problem, None))?.body)?)
+    }
+
+    /// Sends a deletion that waits for pending effects. Its first attempt gets all the time, because further rounds
+    /// would end with a timeout, which would hide the reason.
+    pub(super) fn ask_patiently<Q, B>(&self, call: &Call<Q, B, ()>) -> Result<(), CtlError> {
+        self.reach_in_time()?;
+        let request = Request::of(call).waits(Waits::Never).within(self.timeout);
+        let request = request.patience(self.timeout.min(MAX_NODE_TIMEOUT));
+        self.http.send(&request, || false).map(drop).map_err(|problem| failed(problem, None))
     }
 
     /// Fetches all pages of a list, and merges them.

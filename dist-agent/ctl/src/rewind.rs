@@ -128,12 +128,7 @@ impl Run<'_> {
 
     fn plan_one(&self, key: &str) -> Result<RewindPlan, CtlError> {
         let RewindArgs { quota, module, command, cause, .. } = self.args;
-        let query = RewindQuery {
-            to: self.to.clone(),
-            command: command.clone(),
-            cause: cause.clone(),
-            refire_timers: Some(self.args.refire_timers),
-        };
+        let query = RewindQuery { to: self.to.clone(), command: command.clone(), cause: cause.clone() };
         self.client.ask_with_retries(&routes::REWIND_PLAN.at(&[quota, module, key]).query(&query))
     }
 
@@ -221,12 +216,7 @@ impl Run<'_> {
 
     /// Rewinds an agent, and waits until the rewind has ended.
     fn rewind_one(&self, (key, newest): &Planned) -> Result<RewindResult, CtlError> {
-        let rewind = Rewind {
-            to: self.to.clone(),
-            newest: *newest,
-            despite_effects: self.args.despite_effects,
-            refire_timers: Some(self.args.refire_timers),
-        };
+        let rewind = Rewind { to: self.to.clone(), newest: *newest, despite_effects: self.args.despite_effects };
         let call = routes::REWIND.at(&[&self.args.quota, &self.args.module, key]).json(&rewind);
         loop {
             match self.client.ask_with_retries(&call)? {
@@ -275,15 +265,15 @@ fn plan_text(plan: &RewindPlan, effects: Option<String>) -> String {
     lines.extend(plan.undone.iter().map(|change| format!("undoes {}", changes::heading(change))));
     let more = plan.changes.saturating_sub(plan.undone.len() as u64);
     lines.extend((more > 0).then(|| format!("undoes {more} more, which `ctl history show` lists")));
-    let warning = if plan.undone.iter().any(|change| change.cause == "timer") { "WARNING: " } else { "" };
+    let warning = if plan.refire_timers == Some(false) { "WARNING: " } else { "" };
     lines.extend(plan.timer_note.iter().map(|note| format!("{warning}{note}")));
     lines.extend(effects.map(|effects| format!("WARNING: {effects}")));
     changes::block(&format!("rewind {}", plan.key), &lines)
 }
 
 /// Returns a line that is safe to paste into a shell, whatever the key is.
-fn undo_command(RewindArgs { quota, module, key, refire_timers, .. }: &RewindArgs, time: &str) -> String {
-    let flags = format!("--to {time}{}", if *refire_timers { " --refire-timers" } else { "" });
+fn undo_command(RewindArgs { quota, module, key, .. }: &RewindArgs, time: &str) -> String {
+    let flags = format!("--to {time}");
     let is_plain = |key: &str| key.chars().all(|character| character.is_alphanumeric() || "_-.@/:".contains(character));
     let Some(key) = key else { return format!("ctl rewind {quota} {module} {flags} --cause rewind") };
     let word = match key {

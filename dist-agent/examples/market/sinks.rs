@@ -37,7 +37,7 @@ async fn report(agents: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDel
 }
 
 /// Accepts only the card `valid`. A real sink passes `order` to its provider as the idempotency key. An order is charged
-/// once, so then neither a retry nor a restore charges it again. A charge that recurs would send `cx.timer_key()`.
+/// once, so then neither a retry nor a restore charges it again.
 async fn pay(_: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
     Ok(match parse::<Payment>(&delivery)? {
         Payment::Charge { card, .. } => SinkAnswer::call::<Order>(|order| order.charged(card == "valid")),

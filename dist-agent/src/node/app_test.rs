@@ -223,13 +223,15 @@ impl Test {
     fn act_as_task(&mut self, id: &AgentId, payload: &str, event: TaskEvent) -> Result<Value, ApiError> {
         let (call, codec) = (TaskCall::parse(payload.as_bytes()).map_err(invalid)?, self.codec(id.module())?);
         let caller = Caller::Sink(call.task.clone());
+        let has_ended = self.agents.state(id).is_none_or(|state| !call.belongs_to(state.bytes));
         let answer = match event {
+            TaskEvent::Command(_) | TaskEvent::Query(_) if has_ended => {
+                return Err(ApiError::refused(stored::AGENT_ENDED));
+            }
+            _ if has_ended => return Ok(Value::Null),
             TaskEvent::Command(json) => {
                 let command = (codec.version(), call.request(&json).map_err(invalid)?);
                 return Ok(codec.reply(&self.agents.command(id, command, caller)?).map_err(failed)??.get().into());
-            }
-            TaskEvent::Query(_) if self.agents.state(id).is_none() => {
-                return Err(ApiError::refused(stored::AGENT_ENDED));
             }
             TaskEvent::Query(json) => {
                 let answer = self.agents.query(id, call.request(&json).map_err(invalid)?, &caller)?;
@@ -240,15 +242,9 @@ impl Test {
             TaskEvent::Refuse(refusal) => call.answer(Err(Failure::Refused(refusal))),
             TaskEvent::Fail(text) => call.answer(Err(Failure::Other(text))),
         };
-        if answer.is_err() && self.agents.state(id).is_none_or(|state| !call.belongs_to(state.bytes)) {
-            return Ok(Value::Null);
-        }
         let dead = |reason: String| failed(format!("the task becomes a dead letter ({reason}): add `or_else`"));
         if let Some(command) = answer.map_err(dead)? {
-            let reply = self.agents.command(id, command, caller)?;
-            if stored::reply(&reply) != Some(Err(stored::AGENT_ENDED)) {
-                codec.reply(&reply).map_err(failed)??;
-            }
+            codec.reply(&self.agents.command(id, command, caller)?).map_err(failed)??;
         }
         Ok(Value::Null)
     }

@@ -99,7 +99,10 @@ impl Call {
         let module = delivery.sender.module().to_owned();
         let answer = self.post(&agents, delivery).await?;
         if answer.status.is_success() && !self.options.ignores_answers {
-            return self.command_in(&answer, &module);
+            return match self.command_in(&answer, &module) {
+                Err(NotDelivered::Never(reason)) => Ok(SinkAnswer::failed(reason)),
+                result => result,
+            };
         }
         Ok(SinkAnswer::done())
     }

@@ -186,7 +186,7 @@ fn many_tenants_are_listed_saved_and_restored() {
         client.put_quota(&name(number), &(number + 1).to_string());
         client.post(&format!("/v1/agents/{}/counter/a/command", name(number)), r#"{"add": 1}"#).expect(200);
     }
-    client.delete(&format!("/v1/quotas/{}", name(TENANTS))).expect(204);
+    client.delete(&format!("/v1/quotas/{}?with_agents=true", name(TENANTS))).expect(204);
     let first = client.get("/v1/agents?limit=1").expect(200).json();
     let second = client.get(&format!("/v1/agents?limit=1&cursor={}", first["next"].as_str().unwrap())).json();
     let agents: Vec<_> = (0..TENANTS).map(|at| json!({"quota": name(at), "module": "counter", "key": "a"})).collect();
@@ -281,7 +281,7 @@ fn a_backup_that_cannot_be_made_or_read_changes_nothing() {
     client.put_quota("q", "1");
     assert_eq!(ctl(client, &["backup", path]).0, 0);
     let whole = std::fs::read(&file).unwrap();
-    client.delete("/v1/quotas/q").expect(204);
+    client.delete("/v1/quotas/q?with_agents=true").expect(204);
     std::fs::write(&file, &whole[..whole.len() - 1]).unwrap();
     let (code, _, error) = ctl(client, &["restore", path]);
     assert!(code == 1 && error.contains("cut off"), "{error}");

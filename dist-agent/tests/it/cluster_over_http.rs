@@ -161,7 +161,7 @@ fn a_limit_holds_over_all_nodes_and_a_deletion_is_seen_by_all() {
         let listed = cluster.client(at).get("/v1/agents/ten").json();
         assert_eq!(listed["agents"].as_array().unwrap().len(), 10);
     }
-    cluster.client(2).delete("/v1/quotas/ten").expect(204);
+    cluster.client(2).delete("/v1/quotas/ten?with_agents=true").expect(204);
     for at in 0..3 {
         for number in 0..3 {
             let path = format!("/v1/agents/ten/counter/{number}/command");

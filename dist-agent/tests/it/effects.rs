@@ -1,5 +1,7 @@
 //! Tests that each effect of a command happens exactly once, even if nodes fail. Also tests watches and rate limits.
 
+mod callbacks;
+mod ids;
 mod over_http;
 mod refusals;
 

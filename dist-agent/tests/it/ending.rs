@@ -57,7 +57,7 @@ impl Agent for Room {
     }
 }
 
-/// A sink that refuses all mails until it is opened.
+/// A sink that refuses all mails until it is opened. It always rejects the mail `bad`.
 #[derive(Clone, Default)]
 struct Mailbox {
     is_open: Arc<AtomicBool>,
@@ -66,6 +66,9 @@ struct Mailbox {
 
 impl Sink for Mailbox {
     async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
+        if delivery.payload == b"bad" {
+            return Err(NotDelivered::Never("bad".into()));
+        }
         if !self.is_open.load(Ordering::Relaxed) {
             return Err(NotDelivered::Later("closed".into()));
         }
@@ -96,7 +99,7 @@ async fn listed(agents: &Agents) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_ends_alone_and_with_its_timeout_and_effects() {
+async fn a_forced_end_takes_only_the_timeout_and_the_effects_of_its_agent() {
     let mailbox = Mailbox::default();
     let nodes = Site::new(1, 1).start_all(|_| registry(&mailbox)).await;
     let agents = &nodes[0].agents;
@@ -106,7 +109,7 @@ async fn an_agent_ends_alone_and_with_its_timeout_and_effects() {
         room.command(RoomCommand::Invite).await.unwrap();
     }
     closed.command(RoomCommand::Close).await.unwrap();
-    assert_eq!((lobby.end().await, closed.end().await), (Ok(()), Ok(())));
+    assert_eq!((lobby.end().force().await, closed.end().force().await), (Ok(()), Ok(())));
     assert!(is_missing(lobby.end().await) && is_missing(closed.end().await) && is_missing(lobby.query(()).await));
     assert_eq!(listed(agents).await, ["lobby2"]);
     mailbox.is_open.store(true, Ordering::Relaxed);
@@ -124,7 +127,60 @@ async fn an_agent_ends_alone_and_with_its_timeout_and_effects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleting_a_quota_drops_the_pending_effects_of_its_agents() {
+async fn a_deletion_waits_for_pending_effects_and_is_refused_while_there_are_dead_letters() {
+    let mailbox = Mailbox::default();
+    let nodes = Site::new(1, 2).start_all(|_| registry(&mailbox)).await;
+    let agents = &nodes[0].agents;
+    agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
+    let delete = async |way, key: &str| match way {
+        "end" => room(agents, key).end().run_once(key).timeout(4 * TIMEOUT).await,
+        "all" => agents.remove_all(QUOTA, Some("room"), 4 * TIMEOUT).await.map(drop),
+        _ => agents.quotas().delete(QUOTA, 4 * TIMEOUT).await,
+    };
+    for way in ["end", "all", "quota"] {
+        let assert_refused = async |key, reason| {
+            let error = delete(way, key).await.unwrap_err();
+            assert!(error.code().status() == 409 && error.to_string().contains(reason), "{way}: {error}");
+        };
+        room(agents, "bad").command(RoomCommand::Close).await.unwrap();
+        sleep(TIMEOUT).await;
+        assert_refused("bad", "q/room/bad has 1 dead letters").await;
+        room(agents, "bad").end().force().await.unwrap();
+
+        mailbox.is_open.store(false, Ordering::Relaxed);
+        room(agents, way).command(RoomCommand::Invite).await.unwrap();
+        assert_refused(way, "pending effects").await;
+        mailbox.is_open.store(true, Ordering::Relaxed);
+        delete(way, way).await.unwrap();
+        assert_eq!(std::mem::take(&mut *mailbox.mails.lock()), [way.to_owned(), format!("timeout of {way}")]);
+    }
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_end_that_races_with_a_command_drops_no_effect() {
+    let mailbox = Mailbox::default();
+    mailbox.is_open.store(true, Ordering::Relaxed);
+    let nodes = Site::new(3, 1).start_all(|_| registry(&mailbox)).await;
+    let agents = &nodes[0].agents;
+    agents.quotas().put(QUOTA, None, TIMEOUT).await.unwrap();
+    lead(&nodes, 1).await;
+    for delay in 0..30 {
+        let room = room(agents, &delay.to_string());
+        room.command(RoomCommand::Fill(1)).await.unwrap();
+        let invite = async {
+            sleep(Duration::from_millis(delay)).await;
+            room.command(RoomCommand::Invite).await
+        };
+        assert_eq!(tokio::join!(room.end().into_future(), invite), (Ok(()), Ok(())));
+    }
+    let invitations = async || mailbox.mails.lock().iter().filter(|mail| !mail.starts_with("timeout")).count();
+    eventually("each invitation arrives", 30, invitations).await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_forced_deletion_of_a_quota_drops_the_pending_effects_of_its_agents() {
     let mailbox = Mailbox::default();
     let nodes = Site::new(1, 1).start_all(|_| registry(&mailbox)).await;
     let agents = &nodes[0].agents;
@@ -132,7 +188,7 @@ async fn deleting_a_quota_drops_the_pending_effects_of_its_agents() {
         agents.quotas().put(quota, None, TIMEOUT).await.unwrap();
         agents.agent::<Room>(quota, quota).unwrap().command(RoomCommand::Invite).await.unwrap();
     }
-    agents.quotas().delete("deleted", TIMEOUT).await.unwrap();
+    agents.quotas().force_delete("deleted", TIMEOUT).await.unwrap();
     sleep(TIMEOUT).await;
     mailbox.is_open.store(true, Ordering::Relaxed);
     sleep(4 * TIMEOUT).await;

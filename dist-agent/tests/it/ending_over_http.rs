@@ -65,6 +65,11 @@ fn an_agent_is_ended_and_a_backup_keeps_the_times_of_keys() {
     expect_ctl(client, "end q counter b", 0, "q/counter/b has ended");
     expect_ctl(client, "end q counter b", 1, "agent_not_found");
     assert_eq!(client.get("/v1/agents/q").json()["agents"], serde_json::json!([{"module": "counter", "key": "a2"}]));
+    client.delete("/v1/quotas/q").expect_error(409, "wrong_state");
+    expect_ctl(client, "quota delete q", 2, "quota put q unlimited");
+    expect_ctl(client, "quota delete q --yes", 0, "q is deleted");
+    client.put_quota("empty", "null");
+    expect_ctl(client, "quota delete empty", 0, "empty is deleted");
 
     until(TIMEOUT, "the first key expires", || (read_lock(client, "short") == 404).then_some(()));
     client.delete("/v1/kv/locks/longer").expect(204);

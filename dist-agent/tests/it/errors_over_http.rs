@@ -61,7 +61,7 @@ fn plain_pages(client: &Client) {
 
 fn quotas(client: &Client) {
     client.get("/v1/quotas/q").expect_error(404, "quota_not_found");
-    client.delete("/v1/quotas/q").expect_error(404, "quota_not_found");
+    client.delete("/v1/quotas/q?with_agents=true").expect_error(404, "quota_not_found");
     client.put_quota("q", "null");
     // PowerShell saves files as UTF-16 or UTF-8 with a byte order mark, so the node must accept such bodies.
     let utf_16: Vec<u8> = "\u{feff}{\"limit\": 7}".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -95,7 +95,7 @@ fn quotas(client: &Client) {
         let answer = client.send("POST", slow, &own_rate, Some(b"{\"add\": 1}"));
         (answer.status == 200).then_some(())
     });
-    client.delete("/v1/quotas/slow").expect(204);
+    client.delete("/v1/quotas/slow?with_agents=true").expect(204);
 }
 
 fn agents(client: &Client) {
@@ -436,7 +436,7 @@ fn deletions(client: &Client) {
     assert_eq!(client.get("/v1/agents/q").json()["agents"], json!([]));
     client.delete("/v1/keyspaces/demo").expect(204);
     client.get("/v1/kv/demo/k").expect_error(404, "keyspace_not_found");
-    client.delete("/v1/quotas/three").expect(204);
+    client.delete("/v1/quotas/three?with_agents=true").expect(204);
     let path = "/v1/agents/three/counter/0/command";
     client.post(path, "{\"add\": 1}").expect_error(404, "quota_not_found");
     client.get("/v1/agents/three").expect_error(404, "quota_not_found");
@@ -480,5 +480,5 @@ fn both_ways_of_a_command(client: &Client) {
     let counted = r#"path="/v1/agents/{quota}/{module}/{key}/command",status="409"} 2"#;
     assert!(metrics.contains(counted), "both ways count their requests under the same route");
     client.delete("/v1/agents/ways?all=true").expect(204);
-    client.delete("/v1/quotas/ways").expect(204);
+    client.delete("/v1/quotas/ways?with_agents=true").expect(204);
 }

@@ -36,7 +36,7 @@ fn the_default_quota_exists_and_is_not_recreated_after_its_deletion() {
     let quota = json!({"quota": "default", "limit": null, "rate_limit": null, "count": 0});
     assert_eq!(without_bytes(client.get("/v1/quotas/default").expect(200).json()), quota);
     client.post("/v1/agents/default/counter/c1/command", "{\"add\": 1}").expect(200);
-    client.delete("/v1/quotas/default").expect(204);
+    client.delete("/v1/quotas/default?with_agents=true").expect(204);
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.nodes[0].wait_until_ready();

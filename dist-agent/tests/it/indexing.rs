@@ -68,7 +68,7 @@ fn erased_values_leave_all_files_and_a_recreated_tenant_finds_nothing() {
 
     client.post("/v1/agents/q/parcel/erased/erase", "").expect(204);
     assert_eq!(rows(&client, "by_owner", &json!({})), parcels.entries("indexed", "by_owner"));
-    client.delete("/v1/quotas/gone").expect(204);
+    client.delete("/v1/quotas/gone?with_agents=true").expect(204);
     of_tenant(1).expect_error(404, "quota_not_found");
     until(START, "the tenant is recreated", || client.put("/v1/quotas/gone", r#"{"limit": null}"#).status == 204);
     for at in 0..3 {

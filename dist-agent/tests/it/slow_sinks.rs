@@ -233,7 +233,7 @@ async fn an_answer_does_not_revive_an_ended_agent_and_one_that_fails_makes_a_dea
     let node = &nodes[0];
     ask(node, "ended", &["late"], None).await;
     eventually("the sink is called", 1, async || model.calls().len()).await;
-    clerk(node, "ended").end().await.unwrap();
+    clerk(node, "ended").end().force().await.unwrap();
     ask(node, "ann", &["poison", "fine"], None).await;
     eventually("the second answer arrives", 1, async || notes(node, "ann").await.len()).await;
     let letters = node.agents.dead_letters(clerk(node, "ann").id(), TIMEOUT).await.unwrap();

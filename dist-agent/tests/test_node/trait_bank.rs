@@ -21,7 +21,6 @@ messages! {
 impl Agent for Account {
     versions!();
     const MODULE: &'static str = "account";
-    const KEEPS_REFUSED_EFFECTS: bool = true;
     type Command = AccountCommand;
     type Reply = bool;
     type Query = ();

@@ -48,6 +48,14 @@ requests! {
         module?: String,
         /// Ends the agents of all modules. Either `module` or `all` is required, so that no agent ends by mistake.
         #[serde(default)] all: bool,
+        /// Drops pending effects and dead letters. By default, they prevent the deletion.
+        #[serde(default)] force: bool,
+    }
+    QuotaDeleteQuery {
+        /// Confirms that the quota's agents are deleted, too. By default, they prevent the deletion.
+        #[serde(default)] with_agents: bool,
+        /// Like `with_agents`, but also drops pending effects and dead letters, which prevent the deletion otherwise.
+        #[serde(default)] force: bool,
     }
     QuotaListQuery {
         cursor?: String, limit?: u32,

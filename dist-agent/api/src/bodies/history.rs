@@ -26,20 +26,15 @@ requests! {
         command?: String,
         /// Plans a rewind only if a change since the time has this cause.
         cause?: String,
-        /// Plans a rewind that brings back the timers that have fired since the time.
-        refire_timers?: bool,
     }
     /// Copy `to` and `newest` from the plan.
     Rewind {
         to: String, newest: u64,
         /// Rewinds even an agent that has sent or received effects since the time. This can create or destroy money.
         #[serde(default)] despite_effects: bool,
-        /// Brings back the timers that have fired since the time, so that they fire again, with their effects. By
-        /// default, they stay fired. The built-in modules `lease` and `budget` always get their timers back.
-        refire_timers?: bool,
     }
-    EraseQuery {
-        /// Drops pending effects and dead letters. By default, they prevent the erasure.
+    ForceQuery {
+        /// Drops pending effects and dead letters. By default, they prevent the deletion.
         #[serde(default)] force: bool,
     }
     Purge {
@@ -108,9 +103,9 @@ answers! {
         /// The number of changes that the rewind undoes. `undone` has the newest ten.
         changes: u64,
         undone: Vec<ChangeRow>, effects_sent: u64, effects_received: u64, exists: bool, will_exist: bool,
-        /// Whether the timers that have fired since the time come back.
+        /// Whether the timers that have fired since the time come back. They stay fired if the agent has sent effects.
         refire_timers?: bool,
-        /// Explains what happens to these timers, and how to choose otherwise. It is left out if no timer has fired.
+        /// Explains what happens to these timers, and names those that stay fired. It is left out if no timer has fired.
         timer_note?: String,
         /// The current state.
         #[serde(deserialize_with = "even_null")] before?: serde_json::Value,

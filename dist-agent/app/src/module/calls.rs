@@ -49,7 +49,7 @@ impl<'a> Calls<'a> {
         let writing = versions.writing(before.map(|state| state.version), version, floor_of(&manifest.name))?;
         let mut call = Invocation::parse(command).map_err(HandlerError::Malformed)?;
         if !call.take_instance(before) {
-            return dynamic::refuse(self.inputs, JSON_FORM, writing, agent_ended());
+            return Err(HandlerError::NotFound);
         }
         if call.has(stored::REASON) {
             call.insert_reason(Failure::from_fields(None, None));

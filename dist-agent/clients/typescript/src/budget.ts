@@ -122,8 +122,8 @@ export class Budget {
   }
 
   /** Deletes the budget with its limits and holds, and returns whether the budget existed. */
-  end(options: CallOptions & OwnKey = {}): Promise<boolean> {
-    return this.#client.run(end(this.#path, options), options);
+  end(options: CallOptions & OwnKey & { readonly force?: boolean | undefined } = {}): Promise<boolean> {
+    return this.#client.run(end(this.#path, options.force === true, options), options);
   }
 }
 

@@ -565,9 +565,14 @@ export class Agent<Command, Reply, Query, Answer, Message = unknown> {
     return this.#client.run(requests.dropDeadLetters(this.#path, options), options);
   }
 
-  /** Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent. */
-  end(options: CallOptions & OwnKey = {}): Promise<boolean> {
-    return this.#client.run(requests.end(this.#path, options), options);
+  /**
+   * Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
+   *
+   * The call waits for the agent's pending effects. It rejects with `Refused` if they take too long, or if the agent has
+   * dead letters. With `force`, both are dropped.
+   */
+  end(options: CallOptions & OwnKey & { readonly force?: boolean | undefined } = {}): Promise<boolean> {
+    return this.#client.run(requests.end(this.#path, options.force === true, options), options);
   }
 
   /**

@@ -219,7 +219,8 @@ export function commands(quota: string, body: string, isExact: boolean): Request
 }
 
 /** Builds the request that ends an agent. Its result is whether the agent existed. */
-export function end(path: string, own: OwnKey): Request<boolean> {
+export function end(agent: string, force: boolean, own: OwnKey): Request<boolean> {
+  const path = force ? `${agent}?force=true` : agent;
   return { method: "DELETE", path, read: existed, changes: true, endsAgent: true, ...checkedKey(own) };
 }
 

@@ -80,8 +80,8 @@ pub enum NotDelivered {
     /// A temporary failure. The delivery will be retried.
     #[error("not now: {0}")]
     Later(String),
-    /// A permanent failure. The delivery is not retried. It is kept with the agent as a *dead letter*, which you can
-    /// inspect and send again.
+    /// The sink has rejected the delivery, and has not acted. The delivery is kept with the agent as a *dead letter*,
+    /// which you can inspect and send again. If the sink may have acted, return [`SinkAnswer::failed`] instead.
     #[error("never: {0}")]
     Never(String),
 }
@@ -119,9 +119,14 @@ impl SinkAnswer {
         Self(None)
     }
 
-    /// Limits the answer to an agent that exists, so that it cannot bring back an ended or erased one. If the agent is
-    /// missing, the delivery is done, and leaves no dead letter. A new agent with the same key does get the answer.
-    ///
+    /// The sink may have acted, but has no usable answer. The delivery becomes a dead letter with this reason. Unlike
+    /// after [`NotDelivered::Never`], it keeps its id when you send it again.
+    pub fn failed(reason: impl Into<String>) -> Self {
+        Self(Some(Err(reason.into())))
+    }
+
+    /// Drops the answer if its agent has ended. Otherwise, an agent with methods then keeps the delivery as a dead
+    /// letter, and a handler on the trait gets no state. A new agent with the same key does get the answer.
     #[must_use]
     pub fn if_exists(mut self) -> Self {
         if let Some(Ok(command)) = &mut self.0 {

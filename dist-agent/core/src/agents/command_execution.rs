@@ -88,6 +88,7 @@ pub(crate) struct CommandExecution<'a> {
 struct SentEffect {
     sequence: String,
     then: Option<VersionedCommand>,
+    instance: Option<u64>,
     /// The target agent uses this id to detect duplicates.
     id: EffectId,
     origin: Origin,
@@ -184,7 +185,14 @@ impl<'a> CommandExecution<'a> {
         (self.version, self.fingerprint) = (version, fingerprint(&self.command));
         (self.caller, self.if_exists) = (Caller::Agent(sender.clone()), kind.requires_target());
         let (sequence, then) = (kind.sequence(sender.as_stored()), kind.follow_ups().then.clone());
-        self.effect = Some(Box::new(SentEffect { sequence, then, id, origin, end: EffectEnd::Ran }));
+        self.effect = Some(Box::new(SentEffect {
+            sequence,
+            then,
+            instance: kind.sent_instance(),
+            id,
+            origin,
+            end: EffectEnd::Ran,
+        }));
         let result = self.run().await;
         match (result, self.effect.map_or(EffectEnd::Ran, |effect| effect.end)) {
             (Err(error), EffectEnd::Ran) => Err(error),
@@ -432,7 +440,9 @@ impl<'a> CommandExecution<'a> {
         };
         let (then, if_exists) = (self.effect.as_ref().and_then(|sent| sent.then.clone()), self.if_exists);
         let (caller, answers, may_grow) = (self.caller.clone(), self.answers, self.full.is_none());
-        let command = Command::Call(Call { answers, then, if_exists, may_grow, ..Call::new(caller, command) }).into();
+        let instance = self.effect.as_ref().and_then(|sent| sent.instance);
+        let call = Call { answers, then, instance, if_exists, may_grow, ..Call::new(caller, command) };
+        let command = Command::Call(call).into();
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(permit) = permit {
             request = request.admitted(permit);

@@ -1,9 +1,9 @@
-//! Ends (deletes) one agent at a caller's request, without running the agent's code.
+//! Ends (deletes) agents at a caller's request, without running their code.
 //!
 //! A *quota* is a tenant. Its *incarnation* is a number that increases when the quota is deleted and created again. The
 //! agents of a deleted quota stay in their shards for up to a minute, but count as absent.
 //!
-//! The command `Drop` ends an agent. Its reply does not show whether the agent existed or was only left over from a
+//! The commands `End` and `Drop` end an agent. Their reply does not show whether the agent existed or was only left over from a
 //! deleted quota. So this module first sends a query to check whether the agent exists.
 
 use std::time::Duration;
@@ -14,10 +14,11 @@ use tokio::time::Instant;
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
 use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
+use crate::draining::Drain;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
 use crate::stored::command::Command;
-use crate::stored::message::{AgentAnswer, AgentQuery};
+use crate::stored::message::{AgentAnswer, AgentQuery, AgentReply, Refusal};
 
 /// The input for the request's *fingerprint*: the hash by which a shard distinguishes a retry from a different request
 /// with the same idempotency key. These bytes must never change, because a request may run before an upgrade and be
@@ -28,15 +29,43 @@ const FINGERPRINT_INPUT: &[u8] = b"end the agent\n";
 const NEVER: Precondition = Precondition::VersionIs(0);
 
 impl Agents {
-    /// Deletes an agent, together with its pending timer, its waiting effects (outgoing messages) and its dead letters
-    /// (effects that have failed permanently). An agent may have removed its own state, and still have waiting effects.
-    /// This method treats such an agent as existing, so it can drop those effects, too.
+    /// Deletes an agent with its timers. This method waits until the agent's pending effects are carried out, and fails
+    /// if the agent has dead letters. With `force`, it drops both. An agent that has removed its own state counts as
+    /// existing while it has effects.
     #[doc(hidden)]
-    pub async fn end(&self, id: &AgentId, key: Option<IdempotencyKey>, timeout: Duration) -> Result<(), AgentError> {
+    pub async fn end(
+        &self,
+        id: &AgentId,
+        key: Option<IdempotencyKey>,
+        force: bool,
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
         let began = Instant::now();
-        let ended = self.end_until(id, key, rafted_value::deadline_after(began, timeout)).await;
+        let ended = self.end_until(id, key, force, rafted_value::deadline_after(began, timeout)).await;
         self.inner.counts.count(id.module(), RequestKind::Command, began.elapsed(), &ended);
         ended
+    }
+
+    /// Deletes all agents of a quota, or of one module in it, and returns their number. This method first waits until
+    /// their pending effects are carried out, and fails if one of them has dead letters. Stop their callers beforehand:
+    /// agents that are created meanwhile may survive, and effects that are made meanwhile may be dropped.
+    pub async fn remove_all(&self, quota: &str, module: Option<&str>, timeout: Duration) -> Result<u64, AgentError> {
+        let (prefix, deadline) = (AgentId::prefix(quota, module)?, rafted_value::deadline_in(timeout));
+        let (incarnation, _) = self.inner.quotas.unless_blocked(self.incarnation(quota, timeout).await)?;
+        Drain::new(&self.inner.keyspace, incarnation, deadline).agents(&prefix).await?;
+        self.force_remove_all(quota, module, left(deadline)).await
+    }
+
+    /// Like [`Agents::remove_all`], but drops pending effects and dead letters.
+    pub async fn force_remove_all(
+        &self,
+        quota: &str,
+        module: Option<&str>,
+        timeout: Duration,
+    ) -> Result<u64, AgentError> {
+        let prefix = AgentId::prefix(quota, module)?;
+        let (_, left) = self.inner.quotas.unless_blocked(self.incarnation(quota, timeout).await)?;
+        Ok(self.inner.keyspace.remove_prefix(&prefix).timeout(left).await?)
     }
 
     /// Whether an agent is stored, although no node has its module.
@@ -58,30 +87,54 @@ impl Agents {
         }
     }
 
-    async fn end_until(&self, id: &AgentId, key: Option<IdempotencyKey>, deadline: Instant) -> Result<(), AgentError> {
+    async fn end_until(
+        &self,
+        id: &AgentId,
+        key: Option<IdempotencyKey>,
+        force: bool,
+        deadline: Instant,
+    ) -> Result<(), AgentError> {
         let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened);
         let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
-        let precondition = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
-            true => Precondition::Present,
-            // The agent may be missing because an earlier attempt of this request has ended it. Send a command that
-            // changes nothing, so that the shard looks up the idempotency key and repeats that attempt's reply.
-            false if key.is_some() => NEVER,
-            false => return Err(not_found(id)),
-        };
-        let request = self.inner.keyspace.command(id.as_stored(), Command::Drop { incarnation }.into());
-        let mut request = request.require(precondition).timeout(left(deadline));
-        if let Some(key) = &key {
-            request = key.name(request, fingerprint(FINGERPRINT_INPUT));
-        }
-        match request.versioned().await {
-            Ok(ran) if ran.version.is_none() => {
-                self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
-                Ok(())
+        let (keyspace, drain) = (&self.inner.keyspace, Drain::new(&self.inner.keyspace, incarnation, deadline));
+        let command = if force { Command::Drop { incarnation } } else { Command::End { incarnation } };
+        loop {
+            let obstacle = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
+                false => Some(not_found(id)),
+                true if force => None,
+                true => match (drain.agent(id.as_stored()).await, &key) {
+                    (Ok(()), _) => None,
+                    (Err(error), Some(key)) if key.is_remembered(keyspace, id.as_stored(), left(deadline)).await => {
+                        Some(error)
+                    }
+                    // The key stays unused, so that the caller can repeat the request with `force`.
+                    (Err(error), _) => return Err(error),
+                },
+            };
+            let precondition = match (&obstacle, &key) {
+                (None, _) => Precondition::Present,
+                // An earlier attempt of this request may have ended the agent, or its predecessor. Send a command that
+                // changes nothing, so that the shard looks up the idempotency key and repeats that attempt's reply.
+                (Some(_), Some(_)) => NEVER,
+                (Some(error), None) => return Err(error.clone()),
+            };
+            let request = keyspace.command(id.as_stored(), command.clone().into());
+            let mut request = request.require(precondition).timeout(left(deadline));
+            if let Some(key) = &key {
+                request = key.name(request, fingerprint(FINGERPRINT_INPUT));
             }
-            // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
-            // deleted and created again during this request.
-            Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(not_found(id)),
-            Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
+            return match request.versioned().await {
+                // The agent has got new effects since the check.
+                Ok(ran) if ran.reply == AgentReply::Refused(Refusal::TooManyEffects) => continue,
+                Ok(ran) if ran.version.is_none() => {
+                    self.inner.recent.remove(fingerprint(id.as_stored().as_bytes()));
+                    Ok(())
+                }
+                // The command deleted nothing. `Ok` means that it found an agent of a newer incarnation: the quota was
+                // deleted and created again during this request.
+                Ok(_) | Err(KvError::PreconditionFailed { .. }) => Err(obstacle.unwrap_or_else(|| not_found(id))),
+                Err(error) => Err(refused(error, key.as_ref(), (&self.inner, id), left(deadline)).await),
+            };
         }
     }
 

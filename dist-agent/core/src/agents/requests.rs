@@ -66,15 +66,16 @@ impl<A: Agent> AgentHandle<A> {
         TakesQueries::take(self, query, Some)
     }
 
-    /// Ends the agent without running its code: deletes its state, its timeout, its waiting effects (outgoing messages)
-    /// and its dead letters (effects that have failed permanently). Effects that a node has already picked up for
-    /// delivery may still arrive. A later command creates the agent again. Await the returned request to send it. You
-    /// can set a [`timeout`](AgentEndRequest::timeout) on it first.
+    /// Ends the agent without running its code: deletes its state and its timers. A later command creates the agent
+    /// again. Await the returned request to send it. You can set a [`timeout`](AgentEndRequest::timeout) on it first.
+    ///
+    /// The request waits until the agent's pending effects are carried out, and fails if the agent has dead letters.
+    /// With [`force`](AgentEndRequest::force), it drops both.
     ///
     /// Returns [`AgentError::AgentNotFound`] if the agent has no state, waiting effects, dead letters or recent
     /// messages.
     pub fn end(&self) -> AgentEndRequest<A> {
-        AgentEndRequest { handle: self.clone(), key: Ok(None), timeout: DEFAULT_TIMEOUT }
+        AgentEndRequest { handle: self.clone(), key: Ok(None), force: false, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Erases the agent with its history, as [`Agents::erase`] does. Await the returned request to send it.
@@ -260,10 +261,17 @@ awaited!(AgentQueryRequest<A: Agent, R: Any> => Result<R, AgentError>);
 pub struct AgentEndRequest<A: Agent> {
     handle: AgentHandle<A>,
     key: Result<Option<IdempotencyKey>, IdempotencyKeyError>,
+    force: bool,
     timeout: Duration,
 }
 
 impl<A: Agent> AgentEndRequest<A> {
+    /// Drops the agent's pending effects and dead letters, which would otherwise prevent the deletion.
+    pub fn force(mut self) -> Self {
+        self.force = true;
+        self
+    }
+
     /// Sets the timeout for the request, including all retries. The default is [`DEFAULT_TIMEOUT`].
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -279,7 +287,7 @@ impl<A: Agent> AgentEndRequest<A> {
 
     async fn run(self) -> Result<(), AgentError> {
         let key = self.key.map_err(|error| malformed(&self.handle.id, error.to_string()))?;
-        self.handle.agents.end(&self.handle.id, key, self.timeout).await
+        self.handle.agents.end(&self.handle.id, key, self.force, self.timeout).await
     }
 }
 

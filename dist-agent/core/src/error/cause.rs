@@ -30,6 +30,8 @@ pub enum Cause {
     ReplyGone,
     /// A search would miss agents that are not indexed yet.
     IndexBuilding,
+    /// A deletion would drop pending effects or dead letters.
+    UnsentEffects,
 }
 
 impl Cause {
@@ -69,6 +71,7 @@ impl Cause {
             Self::Refused(Restoring) => "until a restore has ended: retry later, or see `ctl status`",
             Self::Refused(_) => "",
             Self::EffectsBeforeErasure => "wait for them, or force the erasure",
+            Self::UnsentEffects => "or add `force` to drop the effects",
             Self::NotAllowed => "may not send this command (see Agent::allows)",
             Self::InternalCommand => "may not send this command: call it from an agent, a timer or a task",
             Self::InternalQuery => "may not send this query: call it from the program's own code",
@@ -139,6 +142,7 @@ impl AgentError {
         }
         match (self, self.cause()) {
             (_, Some(Cause::Exists)) => Code::AlreadyExists,
+            (_, Some(Cause::UnsentEffects)) => Code::WrongState,
             (_, Some(Cause::IndexBuilding)) => Code::IndexBuilding,
             (_, Some(Cause::NotAllowed | Cause::InternalCommand | Cause::InternalQuery)) => Code::Forbidden,
             (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,

@@ -19,7 +19,7 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use quota::Rate;
 use raft_fleet::Group;
-use raft_kv::Tenure;
+use raft_kv::{Keyspace, Tenure};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -33,6 +33,7 @@ use crate::quotas::state::{
     AllLimits, MAX_LISTED, PendingWork, QUOTAS_PER_PAGE, QuotaEntry, QuotaGroup, QuotaGroupAnswer, QuotaGroupCommand,
     QuotaGroupQuery, QuotaGroupReply, RateLimit, ReportMark, ShardReport, SizedEntry,
 };
+use crate::stored::message::AgentCell;
 
 /// How often the client checks for slots that are not needed any more.
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -58,6 +59,8 @@ pub struct Quotas {
 
 struct QuotasInner {
     group: Group<QuotaGroup>,
+    /// The agents, whose effects a deletion waits for.
+    keyspace: Keyspace<AgentCell>,
     cache: QuotaCache,
     block: ClientBlock,
     grants: Grants,
@@ -156,9 +159,9 @@ pub(crate) enum Reported {
 }
 
 impl Quotas {
-    pub(crate) fn new(group: Group<QuotaGroup>) -> Self {
+    pub(crate) fn new(group: Group<QuotaGroup>, keyspace: Keyspace<AgentCell>) -> Self {
         let (cache, grants, tasks) = (QuotaCache::default(), Grants::default(), Mutex::default());
-        let inner = QuotasInner { group, cache, block: ClientBlock::default(), grants, tasks };
+        let inner = QuotasInner { group, keyspace, cache, block: ClientBlock::default(), grants, tasks };
         Self { inner: Arc::new(inner) }
     }
 
@@ -171,24 +174,6 @@ impl Quotas {
         self.forget(quota);
         match reply {
             QuotaGroupReply::Done => Ok(()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Deletes a quota with its agents. The call then waits one second for the quota to expire in the nodes' caches.
-    /// Once the call has returned, every node refuses commands to the quota's agents. The agents are removed within a
-    /// minute, or within minutes if there are millions.
-    pub async fn delete(&self, quota: &str, timeout: Duration) -> Result<(), AgentError> {
-        check_name("quota", quota)?;
-        let reply = self.command(QuotaGroupCommand::Delete { quota: quota.to_owned() }, timeout).await?;
-        self.inner.cache.forget(quota);
-        match reply {
-            QuotaGroupReply::Done => {
-                // Wait until the quota has expired in the caches of the other nodes.
-                tokio::time::sleep(CACHE_LEASE).await;
-                Ok(())
-            }
-            QuotaGroupReply::NotFound => Err(AgentError::QuotaNotFound { quota: quota.to_owned() }),
             other => Err(unexpected(&other)),
         }
     }

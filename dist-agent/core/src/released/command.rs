@@ -10,7 +10,7 @@ use crate::stored::effects::outbox::{EffectId, OutboxEpoch};
 use crate::stored::effects::{EffectKind, VersionedCommand};
 use crate::stored::history::{Reason, RewindRequest};
 use crate::stored::message::{ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, UserCommand};
-use crate::stored::sender::Sender;
+use crate::stored::sender::{BoundSender, Sender};
 
 // Decisions, with the parts that the log has beside them.
 type CallParts = (Decision, Option<Box<RowChanges>>, Option<Box<Reason>>, Box<Terms>);
@@ -61,6 +61,9 @@ rafted_value::messages! {
         /// A client's call that creates no agent. The box has its sender, and whether it may add data.
         ForExisting { sender: Box<(Option<Sender>, bool)>, command: UserCommand },
         Forget { incarnation: u64, sender: Option<Box<Sender>> },
+        End { incarnation: u64 },
+        /// A settlement with its `kept_ids`.
+        SettleKeepingIds(Box<(Settlement, Vec<u64>)>),
     }
 }
 
@@ -77,7 +80,8 @@ impl AgentCommand {
     /// Whether this command finishes work that a shard has accepted before.
     pub(crate) fn finishes_work(&self) -> bool {
         use AgentCommand::*;
-        matches!(self, Settle { .. } | SettleOwned(_) | OrElse(_) | OrElseWith(_) | Claim(_) | Drop { .. })
+        matches!(self, Settle { .. } | SettleOwned(_) | SettleKeepingIds(_) | OrElse(_) | OrElseWith(_) | Claim(_))
+            || matches!(self, Drop { .. } | End { .. })
     }
 
     /// Returns the user's command, if this is a call.
@@ -123,6 +127,7 @@ impl From<AgentCommand> for Command {
             TimeoutWithRows(decided, rows) => timeout(*decided, Some(rows), None),
             TimeoutWithTerms(parts) => timeout(parts.0, parts.1, Some(parts.2)),
             Drop { incarnation } => Self::Drop { incarnation },
+            End { incarnation } => Self::End { incarnation },
             Erase { incarnation, force } => Self::Erase { incarnation, force },
             Forget { incarnation, sender } => Self::Forget { incarnation, sender },
             Rewind(request) => Self::Rewind { request, refires: false },
@@ -134,6 +139,7 @@ impl From<AgentCommand> for Command {
             Converted(parts) => Self::Converted(join(parts.0, parts.1, parts.2)),
             Settle { epoch, done, dead } => Self::Settle(Settlement::new(epoch, done, dead)),
             SettleOwned(settlement) => Self::Settle(*settlement),
+            SettleKeepingIds(parts) => Self::Settle(Settlement { kept_ids: parts.1, ..parts.0 }),
             Claim(request) => Self::Claim(request),
             OrElse(effect) => Self::OrElse { effect, completed: None },
             OrElseWith(parts) => Self::OrElse { effect: parts.0, completed: Some(parts.1) },
@@ -161,6 +167,7 @@ impl From<Command> for AgentCommand {
                 (decision, None, None) => Self::DecidedTimeout(Box::new(DecidedTimeout { decision, due })),
             },
             Command::Drop { incarnation } => Self::Drop { incarnation },
+            Command::End { incarnation } => Self::End { incarnation },
             Command::Erase { incarnation, force } => Self::Erase { incarnation, force },
             Command::Forget { incarnation, sender } => Self::Forget { incarnation, sender },
             Command::Rewind { request, refires: false } => Self::Rewind(request),
@@ -170,14 +177,18 @@ impl From<Command> for AgentCommand {
             Command::Release { sends_effects } => Self::Release { sends_effects },
             Command::Convert(batch) => Self::Convert(batch),
             Command::Converted(decision) => Self::Converted(Box::new(split(decision))),
-            Command::Settle(Settlement { epoch, done, dead, owner_suffixes }) if owner_suffixes.is_empty() => {
+            Command::Settle(mut settlement) if !settlement.kept_ids.is_empty() => {
+                let kept_ids = std::mem::take(&mut settlement.kept_ids);
+                Self::SettleKeepingIds(Box::new((settlement, kept_ids)))
+            }
+            Command::Settle(Settlement { epoch, done, dead, owner_suffixes, .. }) if owner_suffixes.is_empty() => {
                 Self::Settle { epoch, done, dead }
             }
             Command::Settle(settlement) => Self::SettleOwned(Box::new(settlement)),
             Command::Claim(request) => Self::Claim(request),
             Command::OrElse { effect, completed: None } => Self::OrElse(effect),
             Command::OrElse { effect, completed: Some(completed) } => Self::OrElseWith(Box::new((effect, completed))),
-            Command::Repair { incarnation, repair, id: None } if repair != Repair::GiveUp => {
+            Command::Repair { incarnation, repair: repair @ (Repair::Send | Repair::Drop), id: None } => {
                 Self::DeadLetters { incarnation, send: repair == Repair::Send }
             }
             // No effect has the empty id, so giving up without an id changes nothing.
@@ -195,6 +206,11 @@ fn sent_call(sender: Option<Sender>, command: UserCommand) -> Call {
     let if_exists = matches!(sender, Some(Sender::IfExists { .. } | Sender::SinkIfExists { .. }));
     let (caller, answers, then) = match sender {
         None => (Caller::Program, None, None),
+        Some(Sender::Bound(sender)) => {
+            let BoundSender { agent, then, if_exists, instance } = *sender;
+            let call = Call::new(Sender::Agent(agent).into(), command);
+            return Call { then, if_exists, instance: Some(instance), ..call };
+        }
         Some(Sender::Asking { agent, then }) => (Sender::Agent(agent).into(), None, Some(then)),
         Some(Sender::IfExists { agent, then }) => (Sender::Agent(agent).into(), None, then),
         Some(Sender::Sink { name, answers } | Sender::SinkIfExists { name, answers }) => {
@@ -210,8 +226,9 @@ fn decided_call(mut decision: Decision, recorded: Option<Reason>, command: UserC
     Command::Call(Call { answers, decision: Some(decision), recorded, ..Call::new(Caller::Unknown, command) })
 }
 
-fn encode_call(Call { command, caller, answers, then, if_exists, may_grow, decision, recorded }: Call) -> AgentCommand {
+fn encode_call(call: Call) -> AgentCommand {
     use AgentCommand::*;
+    let Call { command, caller, answers, then, instance, if_exists, may_grow, decision, recorded } = call;
     if let Some(decision) = decision {
         return match (split(Decision { answers: answers.map(Box::new), ..decision }), recorded) {
             ((decision, rows, Some(terms)), reason) => {
@@ -225,13 +242,16 @@ fn encode_call(Call { command, caller, answers, then, if_exists, may_grow, decis
         };
     }
     let is_known = caller != Caller::Unknown;
-    let sender = match caller {
-        Caller::Agent(id) if if_exists => Some(Sender::IfExists { agent: id.stored(), then }),
-        Caller::Sink(name) if if_exists => Some(Sender::SinkIfExists { name, answers }),
-        caller if if_exists => {
+    let sender = match (caller, instance) {
+        (Caller::Agent(id), Some(instance)) => {
+            Some(Sender::Bound(Box::new(BoundSender { agent: id.stored(), then, if_exists, instance })))
+        }
+        (Caller::Agent(id), _) if if_exists => Some(Sender::IfExists { agent: id.stored(), then }),
+        (Caller::Sink(name), _) if if_exists => Some(Sender::SinkIfExists { name, answers }),
+        (caller, _) if if_exists => {
             return ForExisting { sender: Box::new((Sender::new(caller, answers, then), may_grow)), command };
         }
-        caller => Sender::new(caller, answers, then),
+        (caller, _) => Sender::new(caller, answers, then),
     };
     match sender {
         sender if !may_grow => WithoutGrowth { sender: Box::new(sender), command },

@@ -14,8 +14,13 @@ fn the_variants_for_effects_have_these_bytes() {
     let epoch = OutboxEpoch { log_time: 1, index: 2 };
     let effect = EffectId { epoch, serial: 3 };
     let command = || VersionedCommand { version: 4, bytes: vec![0xaa, 0xbb] };
-    let settlement =
-        Settlement { epoch, done: vec![5], dead: vec![(6, "failed".into())], owner_suffixes: vec![(7, vec![0xcc])] };
+    let settlement = Settlement {
+        epoch,
+        done: vec![5],
+        dead: vec![(6, "failed".into())],
+        owner_suffixes: vec![(7, vec![0xcc])],
+        kept_ids: Vec::new(),
+    };
     let samples = [
         ("OrElseWith", encode_to_vec(&AgentCommand::OrElseWith(Box::new((effect, command()))))),
         ("SettleOwned", encode_to_vec(&AgentCommand::SettleOwned(Box::new(settlement)))),

@@ -2,7 +2,7 @@
 //! stored forms, which this file writes and recognizes.
 
 use crate::stored::effects::EffectKind;
-use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, GIVEN_UP, SAVED_WHILE_WAITING};
+use crate::stored::effects::dead_letter::{CALLER_ENDED, DeadLetter, FORGOTTEN, GIVEN_UP, SAVED_WHILE_WAITING};
 
 /// The reason of a routine refusal begins with this tag. Users cannot forge it, because the reason of a command to an
 /// agent always begins with a text from this crate.
@@ -42,7 +42,7 @@ impl DeadLetter {
         {
             self.kind.follow_ups_mut().into_iter().for_each(|follow_ups| follow_ups.or_else = None);
         }
-        self.kind
+        if self.reason == CALLER_ENDED { self.kind.unbound() } else { self.kind }
     }
 
     pub(crate) fn is_routine(&self) -> bool {

@@ -6,9 +6,13 @@ use rafted_value::Gate;
 use super::command::AgentCommand;
 use super::saved_cell::SavedCell;
 use crate::forms::CELL;
+use crate::stored::command::Command;
+use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::Outbox;
 use crate::stored::listeners::feed::Feed;
-use crate::stored::message::{Activation, AgentCell, Claim, Extras};
+use crate::stored::message::{self, Activation, AgentCell, Claim, Extras};
+use crate::stored::named_timers::instance_in;
+use crate::stored::sender::Sender;
 use crate::stored::timers::Schedule;
 
 rafted_value::messages! {
@@ -78,7 +82,7 @@ impl OlderForm<AgentCell> for AgentCell {
 
     fn downgrade(cell: &AgentCell) -> Option<Self> {
         const _: Gate = Gate::new(7);
-        Some(cell.clone())
+        (!needs_forms_7(cell)).then(|| cell.clone())
     }
 
     fn upgrade_command(command: AgentCommand) -> AgentCommand {
@@ -86,8 +90,33 @@ impl OlderForm<AgentCell> for AgentCell {
     }
 
     fn downgrade_command(command: &AgentCommand) -> Option<AgentCommand> {
-        Some(command.clone())
+        use AgentCommand::*;
+        let is_too_new = match command {
+            // The sender has seen an empty outbox just before.
+            End { incarnation } => return Some(Drop { incarnation: *incarnation }),
+            // Under forms 6, a letter is sent again under a new id.
+            SettleKeepingIds(parts) => return Some(Command::Settle(parts.0.clone()).into()),
+            Repair { incarnation, repair: message::Repair::GiveUpAndKeepId, id } => {
+                return Some(Repair { incarnation: *incarnation, repair: message::Repair::GiveUp, id: id.clone() });
+            }
+            From { sender, .. } => matches!(**sender, Sender::Bound(_)),
+            Restore(saved) | RestoreHeld(saved) => {
+                AgentCell::from_saved(&saved.cell).is_ok_and(|it| needs_forms_7(&it))
+            }
+            ReplaceEffects(pairs) => pairs.iter().any(|(effect, _)| is_of_forms_7(effect)),
+            // A leader decides a command in the forms of its sender.
+            _ => false,
+        };
+        (!is_too_new).then(|| command.clone())
     }
+}
+
+fn needs_forms_7(cell: &AgentCell) -> bool {
+    cell.outbox.iter().flat_map(|outbox| outbox.kinds()).any(is_of_forms_7) || instance_in(&cell.rows).is_some()
+}
+
+fn is_of_forms_7(effect: &EffectKind) -> bool {
+    matches!(effect, EffectKind::Bound(_) | EffectKind::TimerRunAs { .. })
 }
 
 impl CellWithoutRows {

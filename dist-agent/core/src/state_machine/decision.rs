@@ -315,7 +315,7 @@ fn decide_handler(
     let delay = Duration::from_millis(context.log_time().as_millis().saturating_sub(due.as_millis()));
     let handled = run_handler(deciding, (&id, module), (on, Some(cell)), Purpose::Timeout { delay }, || {
         let applied = deciding.applied.unwrap_or(cell).outbox.as_deref();
-        firing::timeout(module, inputs, state, (cell.outbox.as_deref(), applied), &undelivered)
+        firing::timeout(module, inputs, (state, due), (cell.outbox.as_deref(), applied), &undelivered)
     })?;
     if full_disks::delays_timeout(deciding, (key, cell), &handled) {
         return Err(Undecided::Later);

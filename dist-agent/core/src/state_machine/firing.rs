@@ -15,6 +15,7 @@ use super::sink_room;
 use crate::agent::floors::floor_of;
 use crate::agent::module::{Inputs, Module};
 use crate::caller::Caller;
+use crate::rules::identifies_effects;
 use crate::state_machine::local_state::failed_timeouts::key_of_timer;
 use crate::stored::effects::outbox::{MAX_EFFECT_BYTES, MAX_EFFECTS, Outbox, check_size};
 use crate::stored::effects::{EffectKind, timer_runs};
@@ -49,17 +50,22 @@ struct Preceding<'a> {
     new: &'a [EffectKind],
 }
 
-/// Runs an agent's due timers, or else its timeout handler. `undelivered` has the timers whose deliveries still wait.
+/// Runs an agent's due timers, or else its timeout handler, which was due at `due`. `undelivered`
+/// has the timers whose deliveries still wait.
 pub(super) fn timeout(
     module: &dyn Module,
     inputs: Inputs<'_>,
-    state: StoredState<'_>,
+    (state, due): (StoredState<'_>, LogTime),
     (outbox, applied): (Option<&Outbox>, Option<&Outbox>),
     undelivered: &BTreeSet<&str>,
 ) -> Result<HandlerOutcome, HandlerError> {
     let code = module.code_for(state.version);
     let Some(before) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) else {
-        return code.timeout(inputs, state).and_then(|one| one.check_sinks(inputs.context, applied).map(|()| one));
+        let mut one = code.timeout(inputs, state)?;
+        if identifies_effects(inputs.context) {
+            timer_runs::derive_ids(&mut one.effects, "", due);
+        }
+        return one.check_sinks(inputs.context, applied).map(|()| one);
     };
     let clock = || local(inputs.context).map(LocalState::monotonic_time).unwrap_or_default();
     let (now, began) = (inputs.moment.log_time(), clock());
@@ -162,6 +168,9 @@ fn fire(
         timer_runs::drop_needless_withdrawals(effects, undelivered);
         if due.is_declared {
             timer_runs::mark(effects, name);
+        }
+        if identifies_effects(inputs.context) && !due.is_late {
+            timer_runs::derive_ids(effects, name, due.regular_time(due_at));
         }
     }
     // If an index method fails, only this timer must be postponed.

@@ -21,6 +21,7 @@ use crate::rules::Rules;
 use crate::state_machine::{jobs, settling};
 use crate::stored::effects::outbox::Outbox;
 use crate::stored::message::{Activation, AgentCell, AgentReply, NO_RESERVATION, Refusal, Restore, Restored, refuse};
+use crate::stored::named_timers::keep_list_numbers;
 use crate::stored::timers::Schedule;
 
 /// A held agent is released after this time, even if its restore never ends.
@@ -91,7 +92,7 @@ pub(super) fn restore(
     };
     cell.rows = rows;
     if let Some(active) = active.filter(|_| keeps_counters(context)) {
-        cell.rows.keep_counters(context, &active.rows);
+        keep_list_numbers(context, &mut cell.rows, &active.rows);
     }
     cell.activation = active.map_or(Activation { incarnation, reservation: NO_RESERVATION }, |cell| cell.activation);
     if Rules::of(context).keeps_delivery_ids {

@@ -163,7 +163,7 @@ pub(crate) fn run_handled(
         return Outcome::keep(AgentReply::Failed(reason));
     }
     let forgets = handled.forgets();
-    let sends = handled.effects.iter().any(|kind| *kind != EffectKind::Forget);
+    let sends = handled.effects.iter().any(|kind| !kind.is_erasure());
     let needs_slot = matches!(handled.next, StateChange::Set(_)) || sends;
     let Ok(outgoing) = take_outgoing(context, known, &mut handled, command.origin) else {
         return refuse(Refusal::TooManyEffects);
@@ -211,7 +211,7 @@ pub(crate) fn check_growth(
         let before = cell.and_then(AgentCell::stored).map(|state| module.counted_bytes(state.bytes));
         let is_larger = matches!(&handled.next, StateChange::Set(next) if Some(module.counted_bytes(next)) > before);
         let has_more_rows = handled.rows.as_ref().zip(cell).is_some_and(|(rows, cell)| rows.enlarge(&cell.rows));
-        let sends = handled.effects.iter().any(|kind| !kind.is_withdrawal() && *kind != EffectKind::Forget);
+        let sends = handled.effects.iter().any(|kind| !kind.is_withdrawal() && !kind.is_erasure());
         is_larger || has_more_rows || sends || handled.told.is_some()
     };
     if !may_grow && outcome.as_ref().is_ok_and(grows) { Err(HandlerError::WouldGrow) } else { outcome }
@@ -226,11 +226,13 @@ pub(crate) fn take_outgoing(
     origin: Option<Origin>,
 ) -> Result<Outgoing, OutboxFull> {
     let (mut effects, before) = (std::mem::take(&mut handled.effects), cell.and_then(|cell| cell.outbox.as_deref()));
-    effects.retain(|kind| *kind != EffectKind::Forget);
+    let is_erased = effects.contains(&EffectKind::Erased);
+    effects.retain(|kind| !kind.is_erasure());
     let withdrawn = take_withdrawals(&mut effects, before);
     let (most, hops) =
         origin.map_or((MAX_EFFECTS, 1), |origin| (MAX_EFFECTS_FOR_FOLLOW_UPS, origin.hops.saturating_add(1)));
     let mut outbox = Outbox::with_up_to(most, before, context, effects, hops)?;
+    outbox.iter_mut().filter(|_| is_erased).for_each(|outbox| outbox.mark_erased());
     let mut claims = cell.map_or(&[][..], AgentCell::claims).to_vec();
     if !withdrawn.is_empty() {
         outbox = outbox.and_then(|outbox| outbox.settled(context, &withdrawn, Vec::new()).0);

@@ -18,19 +18,24 @@ use crate::stored::message::{
 pub(crate) fn settle(
     context: &Context<'_>,
     current: Option<&AgentCell>,
-    Settlement { epoch, mut done, mut dead, owner_suffixes }: Settlement,
+    Settlement { epoch, mut done, mut dead, owner_suffixes, kept_ids }: Settlement,
 ) -> Outcome<AgentCell, AgentReply> {
-    // Drop the failed effects whose owner has ended. The check is part of the command, because an erasure could
-    // otherwise come between the two, and the letter would keep the erased data.
-    for (serial, suffix) in &owner_suffixes {
-        if current.and_then(AgentCell::stored).is_none_or(|state| !state.bytes.ends_with(suffix)) {
-            dead.retain(|(failed, _)| failed != serial);
-            done.push(*serial);
-        }
+    // Drop the failed deliveries whose sink has got them, if their agent is erased. The check is part of the command,
+    // because an erasure could otherwise come between the two, and the letter would keep the erased data. Settlements
+    // without `kept_ids` cannot tell an erasure from an end.
+    let is_erased = |serial: &&u64| {
+        let outbox = current.and_then(|cell| cell.outbox.as_ref());
+        outbox.is_some_and(|outbox| outbox.is_erased(**serial))
+    };
+    let has_ended = |suffix| current.and_then(AgentCell::stored).is_none_or(|state| !state.bytes.ends_with(suffix));
+    let ended = owner_suffixes.iter().filter(|(serial, suffix)| !kept_ids.contains(serial) && has_ended(suffix));
+    for serial in kept_ids.iter().filter(is_erased).chain(ended.map(|(serial, _)| serial)) {
+        dead.retain(|(failed, _)| failed != serial);
+        done.push(*serial);
     }
     // After `Settled`, the sender counts each failed effect as a new letter, which is wrong for a dropped one.
     let reply = |all, buried: Option<Buried>| match buried {
-        None if owner_suffixes.is_empty() => AgentReply::Settled { all },
+        None if owner_suffixes.is_empty() && kept_ids.is_empty() => AgentReply::Settled { all },
         buried => AgentReply::Buried { all, buried: Box::new(buried.unwrap_or_default()) },
     };
     let outbox = current.and_then(|cell| Some((cell, cell.outbox.as_deref()?)));
@@ -38,7 +43,7 @@ pub(crate) fn settle(
         return Outcome::keep(reply(true, None));
     };
     let buries = !dead.is_empty() && before.is_lossless(context);
-    let (outbox, buried) = before.settled(context, &done, dead);
+    let (outbox, buried) = before.keeping_ids(&kept_ids).settled(context, &done, dead);
     let all = outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty());
     store(context, with_outbox(cell, outbox), reply(all, buries.then_some(buried)))
 }
@@ -116,8 +121,8 @@ pub(crate) fn repair(
         let cell = current.filter(|cell| cell.activation.incarnation == incarnation)?;
         let before = cell.outbox.as_deref()?;
         let letters = match (repair, id) {
-            (Repair::GiveUp, id) => {
-                let (outbox, buried) = before.given_up(context, key, id?)?;
+            (Repair::GiveUp | Repair::GiveUpAndKeepId, id) => {
+                let (outbox, buried) = before.given_up(context, (key, id?), repair != Repair::GiveUp)?;
                 return Some((with_outbox(cell, outbox), AgentReply::Buried { all: false, buried: Box::new(buried) }));
             }
             _ if before.dead.is_empty() => return None,

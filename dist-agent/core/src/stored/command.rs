@@ -4,7 +4,8 @@ use super::conversion::OldBatch;
 use super::effects::outbox::EffectId;
 use super::effects::{EffectKind, VersionedCommand};
 use super::history::{Cause, Encoded, MAX_MESSAGE_BYTES, Reason, RewindRequest};
-use super::message::{ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, UserCommand};
+use super::message::{AgentCell, ClaimRequest, DecidedTimeout, Decision, Repair, Restore, Settlement, UserCommand};
+use super::named_timers::instance_in;
 use super::sender::Sender;
 use crate::caller::Caller;
 
@@ -17,6 +18,10 @@ pub enum Command {
     Timeout(DecidedTimeout),
     /// Deletes the agent if it belongs to the given `incarnation` of its quota, or to an older one.
     Drop {
+        incarnation: u64,
+    },
+    /// Like `Drop`, but refused while the agent has pending effects or dead letters.
+    End {
         incarnation: u64,
     },
     /// Erases the agent. Without `force`, it must have no pending effects and no dead letters.
@@ -81,6 +86,9 @@ pub struct Call {
     pub(crate) answers: Option<EffectId>,
     /// The command in which the calling agent gets the reply.
     pub(crate) then: Option<VersionedCommand>,
+    /// With `then`, the instance of the calling agent. Otherwise the command is a follow-up, and runs only on this
+    /// instance.
+    pub(crate) instance: Option<u64>,
     /// Whether the caller has limited the command to an agent that exists.
     pub(crate) if_exists: bool,
     /// If this is `false`, an outcome that adds data is refused.
@@ -98,10 +106,20 @@ impl Call {
             caller,
             answers: None,
             then: None,
+            instance: None,
             if_exists: false,
             may_grow: true,
             decision: None,
             recorded: None,
+        }
+    }
+
+    /// Whether the agent meets the conditions `if_exists` and `instance`.
+    pub(crate) fn reaches(&self, cell: Option<&AgentCell>) -> bool {
+        let cell = cell.filter(|cell| cell.state.is_some());
+        match self.instance.filter(|_| self.then.is_none()) {
+            None => cell.is_some() || !self.if_exists,
+            instance => cell.and_then(|cell| instance_in(&cell.rows)) == instance,
         }
     }
 
@@ -127,7 +145,7 @@ impl Command {
         match self {
             Settle(_) | Claim(_) | OrElse { .. } | Repair { .. } | ReplaceEffects(_) | RequireNewestFormat => true,
             Forget { .. } => true,
-            Call(_) | Timeout(_) | Drop { .. } | Erase { .. } | Rewind { .. } => false,
+            Call(_) | Timeout(_) | Drop { .. } | End { .. } | Erase { .. } | Rewind { .. } => false,
             Restore { .. } | Release { .. } | Convert(_) | Converted(_) => false,
         }
     }
@@ -139,7 +157,7 @@ impl Command {
         match self {
             Call(call) => Some(call.reason()),
             Timeout(_) => Some(Cause::Timer.into()),
-            Drop { .. } => Some(Cause::End.into()),
+            Drop { .. } | End { .. } => Some(Cause::End.into()),
             Restore { .. } => Some(Cause::Restore.into()),
             Converted(_) => Some(Cause::Conversion.into()),
             Forget { sender, .. } => Some(Reason { sender: Some(sender.clone()), ..Cause::Forget.into() }),

@@ -117,17 +117,23 @@ rafted_value::messages! {
         pub(crate) dead: Vec<(u64, String)>,
         /// Each of these effects becomes a dead letter only if the agent has a state that ends with the given bytes.
         pub(crate) owner_suffixes: Vec<(u64, Vec<u8>)>,
+        /// The failed deliveries that keep their ids, because their sinks may have acted. They are dropped only if
+        /// their agent is erased. The layout of this struct is released, so the log has this list beside it.
+        #[rkyv(with = rkyv::with::Skip)]
+        pub(crate) kept_ids: Vec<u64>,
     }
 
     /// An operator's change to an outbox.
     #[derive(Copy, Eq)]
     pub enum Repair {
-        /// Turns a waiting effect into a dead letter.
+        /// Turns a waiting effect into a dead letter, which is sent again under a new id.
         GiveUp,
         /// Turns a dead letter into a waiting effect.
         Send,
         /// Deletes a dead letter.
         Drop,
+        /// Like `GiveUp`, but a delivery keeps its id.
+        GiveUpAndKeepId,
     }
 
     /// The result of restoring an agent.
@@ -388,7 +394,7 @@ impl AgentReply {
 impl Settlement {
     /// Settles effects that have no owner.
     pub(crate) fn new(epoch: OutboxEpoch, done: Vec<u64>, dead: Vec<(u64, String)>) -> Self {
-        Self { epoch, done, dead, owner_suffixes: Vec::new() }
+        Self { epoch, done, dead, owner_suffixes: Vec::new(), kept_ids: Vec::new() }
     }
 }
 

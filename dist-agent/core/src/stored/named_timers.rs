@@ -2,15 +2,18 @@
 //! rows. The agent's one timeout (`timers.rs`) is set to the earliest of them.
 //!
 //! ```text
-//!   'd' | due time | name   -->  nothing, or: 1 if it is declared, else 0 | its `Calendar`, if any
+//!   'd' | due time | name   -->  nothing, or: 1 if it is declared, 2 if it is late, else 0 | its `Calendar`, if any
 //!   'n' | name              -->  the `StoredTimer`
 //! ```
+//!
+//! The collection's counter is the agent's *instance*: a random number that the agent gets with its first callback, and
+//! loses with its state.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use raft_kv::{Collection, fingerprint};
-use rafted_value::{LogTime, decode, encode};
+use raft_kv::{Collection, Rows, fingerprint};
+use rafted_value::{Context, LogTime, decode, encode};
 
 use crate::stored::calendar::Calendar;
 use crate::stored::effects::VersionedCommand;
@@ -34,9 +37,13 @@ rafted_value::messages! {
         /// The period in ms; 0 if the timer fires only once, or has a calendar.
         pub(crate) period: u64,
         pub(crate) command: VersionedCommand,
-        /// The layout of this struct is released, so the index by time stores this field and the next.
+        /// The layout of this struct is released, so the index by time stores this field and the next two.
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) is_declared: bool,
+        /// Whether the time of the next run had passed when the timer was set. The timer may then have fired for that
+        /// time before, so the time does not identify the run.
+        #[rkyv(with = rkyv::with::Skip)]
+        pub(crate) is_late: bool,
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) calendar: Option<Box<Calendar>>,
     }
@@ -68,6 +75,14 @@ impl NamedTimers {
 
     pub(crate) fn following_crontab(self, follows: bool) -> Self {
         Self(self.0, self.1, if follows { DayRule::OfCrontab } else { DayRule::OfLibrary })
+    }
+
+    /// Returns the agent's instance. An agent without one gets `random`.
+    pub(crate) fn instance(&mut self, random: u64) -> u64 {
+        if self.0.counter() == 0 {
+            self.0.set_counter(random.max(1));
+        }
+        self.0.counter()
     }
 
     /// Returns the names with their due times, the earliest first, beginning after `last`.
@@ -105,23 +120,29 @@ impl NamedTimers {
         stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))
     }
 
-    /// Sets a timer, but keeps the times of an equal one, and leaves out the times that have passed. A *relative* timer
-    /// counts from `now`, so it equals any timer with its period.
-    pub(crate) fn declare(
+    /// Sets a timer. If it repeats or is declared, it keeps the times of an equal one. A *relative* timer counts from
+    /// `now`, so it equals any timer with its period. A declared timer also leaves out the times that have passed.
+    pub(crate) fn update(
         &mut self,
         name: &str,
         new: StoredTimer,
         is_relative: bool,
         now: LogTime,
     ) -> Result<(), HandlerError> {
+        if !new.is_declared && new.period == 0 {
+            return self.set(name, &new);
+        }
         let has_same_times = |old: &StoredTimer| match new.period {
             0 => old.first == new.first,
             _ => old.next_after(now) == new.next_after(now),
         };
         let old = self.get(name).filter(|old| old.calendar.is_none());
         if let Some(old) = old.filter(|old| old.period == new.period && (is_relative || has_same_times(old))) {
-            let kept = StoredTimer { due: old.due, first: old.first, ..new };
+            let kept = StoredTimer { due: old.due, first: old.first, is_late: old.is_late, ..new };
             return if kept == old { Ok(()) } else { self.set(name, &kept) };
+        }
+        if !new.is_declared {
+            return self.set(name, &new);
         }
         // A single timer for this very moment may have just fired. A repeating one would still be there.
         let begins_now = new.first == now && (is_relative || new.period > 0);
@@ -155,7 +176,7 @@ impl NamedTimers {
             None => calendar.next_after(now).map(|due| (due, due)).map_err(failed)?,
         };
         let calendar = Some(Box::new(calendar.clone()));
-        let new = StoredTimer { due, first, period: 0, command, is_declared, calendar };
+        let new = StoredTimer { due, first, period: 0, command, is_declared, is_late: false, calendar };
         if old.as_ref() == Some(&new) { Ok(()) } else { self.set(name, &new) }
     }
 
@@ -213,7 +234,7 @@ impl NamedTimers {
             self.set(name, &StoredTimer { first: ALREADY_RUN, ..timer.clone() }).ok()?;
         } else if let Some(due) = timer.next_after(now) {
             timer.due = due;
-            self.set(name, &timer).ok()?;
+            self.set(name, &StoredTimer { is_late: false, ..timer.clone() }).ok()?;
         }
         Some(timer)
     }
@@ -237,13 +258,18 @@ impl StoredTimer {
     fn mark(&self) -> Vec<u8> {
         match &self.calendar {
             Some(calendar) => [vec![u8::from(self.is_declared)], calendar.to_bytes()].concat(),
-            None => Vec::from_iter(self.is_declared.then_some(1)),
+            None => Vec::from_iter(self.is_declared.then_some(1).or(self.is_late.then_some(2))),
         }
     }
 
     fn with_mark(self, mark: &[u8]) -> Self {
-        let Some((declared, calendar)) = mark.split_first() else { return self };
-        Self { is_declared: *declared == 1, calendar: Calendar::from_bytes(calendar).map(Box::new), ..self }
+        let Some((kind, calendar)) = mark.split_first() else { return self };
+        Self {
+            is_declared: *kind == 1,
+            is_late: *kind == 2,
+            calendar: Calendar::from_bytes(calendar).map(Box::new),
+            ..self
+        }
     }
 
     /// Returns the earliest of the timer's regular times that is later than `now`.
@@ -259,10 +285,14 @@ impl StoredTimer {
         Duration::from_millis(delay.checked_rem(self.period).unwrap_or(delay))
     }
 
-    /// Identifies the run at `due` by its regular time, which neither a failure nor a restore changes. Users pass the
-    /// result to other systems, so the calculation must never change.
+    /// Returns the regular time of the run at `due`, which neither a failure nor a restore changes.
+    pub(crate) fn regular_time(&self, due: LogTime) -> LogTime {
+        LogTime::from_millis(due.as_millis().saturating_sub(self.delay_of(due).as_millis() as u64))
+    }
+
+    /// Identifies the run at `due`. Users pass the result to other systems, so the calculation must never change.
     pub(crate) fn run_id(&self, agent: &str, name: &str, due: LogTime) -> [u64; 2] {
-        let regular = due.as_millis().saturating_sub(self.delay_of(due).as_millis() as u64);
+        let regular = self.regular_time(due).as_millis();
         let text = format!("{regular} {} {agent} {name}", agent.len());
         [fingerprint(text.as_bytes()), fingerprint(format!("the run of {text}").as_bytes())]
     }
@@ -272,6 +302,20 @@ impl StoredTimer {
         let late = self.due.as_millis().saturating_sub(self.first.as_millis()).checked_rem(self.period);
         self.first == before.first && late != Some(0)
     }
+}
+
+/// Returns the instance of the agent with these rows, if it has one.
+pub(crate) fn instance_in(rows: &Rows) -> Option<u64> {
+    let context = Context::new(LogTime::default(), 0, None);
+    Some(rows.open(&context, "", TIMERS).counter()).filter(|instance| *instance != 0)
+}
+
+/// Lets the lists in the `earlier` rows of an agent continue with the numbers in its `later` rows. The instance stays
+/// the earlier one, because the callbacks of that time are bound to it.
+pub(crate) fn keep_list_numbers(context: &Context<'_>, earlier: &mut Rows, later: &Rows) {
+    let mut later = later.clone();
+    later.store(context, TIMERS, Collection::default()).expect("a new collection replaces any other");
+    earlier.keep_counters(context, &later);
 }
 
 /// Returns the name and the timer in a row, unless the row belongs to the index by time.
@@ -289,16 +333,13 @@ fn by_time(due: LogTime, name: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::Rows;
-    use rafted_value::Context;
-
     use super::*;
 
     #[test]
     fn a_replica_skips_a_cron_timer_without_knowing_its_zone() {
         let (due, command) = (LogTime::from_millis(60_000), VersionedCommand { version: 1, bytes: vec![] });
         let calendar = Calendar::from_bytes(b"Mars/Olympus 0 3 * * *\xfe").map(Box::new);
-        let timer = StoredTimer { due, first: due, period: 0, command, is_declared: true, calendar };
+        let timer = StoredTimer { due, first: due, period: 0, command, is_declared: true, is_late: false, calendar };
         let mut timers = NamedTimers::default();
         timers.set("a", &timer).unwrap();
         assert!(timers.skip("a", due, &NamedTimers::default()));
@@ -344,7 +385,15 @@ mod tests {
                     timers.cancel(name);
                 } else {
                     let (due, command) = (LogTime::from_millis(millis), VersionedCommand { version: 1, bytes: vec![] });
-                    let timer = StoredTimer { due, first: due, period: 0, command, is_declared: false, calendar: None };
+                    let timer = StoredTimer {
+                        due,
+                        first: due,
+                        period: 0,
+                        command,
+                        is_declared: false,
+                        is_late: false,
+                        calendar: None,
+                    };
                     assert!(timers.set(name, &timer).is_ok());
                 }
                 assert_eq!((timers.earliest_before(open), timers.earliest()), (scan(&open()), scan(&timers)));

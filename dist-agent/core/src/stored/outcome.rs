@@ -104,10 +104,12 @@ impl HandlerOutcome {
     }
 
     /// If the caller has asked for the reply, adds the effect that sends it. The reply is thus committed with the outcome.
-    pub(crate) fn answering(mut self, caller: &Caller, then: Option<VersionedCommand>) -> Self {
+    /// `then` comes with the caller's instance.
+    pub(crate) fn answering(mut self, caller: &Caller, then: Option<(VersionedCommand, Option<u64>)>) -> Self {
         let is_refusal = matches!(self.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
-        if let (Caller::Agent(caller), Some(then), false) = (caller, then, is_refusal) {
-            self.effects.push(EffectKind::follow_up(caller.as_stored(), then, Some(self.reply.clone())));
+        if let (Caller::Agent(caller), Some((then, instance)), false) = (caller, then, is_refusal) {
+            self.effects
+                .push(EffectKind::follow_up(caller.as_stored(), then, Some(self.reply.clone())).bound_to(instance));
         }
         self
     }

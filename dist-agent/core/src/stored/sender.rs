@@ -24,6 +24,16 @@ rafted_value::messages! {
         IfExists { agent: String, then: Option<VersionedCommand> },
         /// A sink whose answer runs only if its agent exists.
         SinkIfExists { name: String, answers: Option<EffectId> },
+        /// An agent whose command is a bound follow-up, or has one.
+        Bound(Box<BoundSender>),
+    }
+
+    /// The fields of a `Call` with an `instance`.
+    pub struct BoundSender {
+        pub(crate) agent: String,
+        pub(crate) then: Option<VersionedCommand>,
+        pub(crate) if_exists: bool,
+        pub(crate) instance: u64,
     }
 }
 
@@ -48,6 +58,7 @@ impl From<Sender> for Caller {
             Sender::Agent(agent) | Sender::Asking { agent, .. } | Sender::IfExists { agent, .. } => {
                 AgentId::from_stored(&agent).map_or(Self::Unknown, Self::Agent)
             }
+            Sender::Bound(sender) => Sender::Agent(sender.agent).into(),
             Sender::User(subject) => Self::User { subject },
             Sender::Sink { name, .. } | Sender::SinkIfExists { name, .. } => Self::Sink(name),
             Sender::Client { name, role } => {

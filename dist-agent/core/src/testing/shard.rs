@@ -283,8 +283,10 @@ impl TestShard {
         let sender = self.modules.get(sender).and_then(|registry| registry.module(sender));
         let is_kept = sender.is_some_and(Module::keeps_refused_effects);
         let if_exists = effect.is_some_and(|(_, effect)| effect.kind.requires_target());
-        let reply =
-            self.run(id.as_stored(), Command::Call(Call { then, if_exists, ..Call::new(caller.clone(), command) }))?;
+        let instance = effect.and_then(|(_, effect)| effect.kind.sent_instance());
+        let is_callback = instance.is_some() && then.is_none();
+        let call = Call { then, instance, if_exists, ..Call::new(caller.clone(), command) };
+        let reply = self.run(id.as_stored(), Command::Call(call))?;
         if let (Caller::Agent(agent), Some((effect, _)), Some(or_else), true) =
             (&caller, effect, or_else, reply.is_rejection())
         {
@@ -297,6 +299,9 @@ impl TestShard {
         }
         match reply {
             AgentReply::Refused(Refusal::NotFound) if if_exists => Ok(Vec::new()),
+            AgentReply::Refused(Refusal::NotFound) if is_callback => Err(AgentError::AgentFailed {
+                reason: "it is a callback of an agent that has ended: end the agent in its last callback".to_owned(),
+            }),
             AgentReply::Declined(_) if is_kept => Err(AgentError::AgentFailed {
                 reason: "its target refused it, and the call has no `or_else`".to_owned(),
             }),
@@ -338,7 +343,7 @@ impl TestShard {
             let lane = outbox.unmarked().waiting.into_iter().filter(|effect| effect.kind.has_target(sink));
             for effect in lane.take_while(|effect| !effect.kind.is_backlog()) {
                 done.push(effect.serial);
-                self.sent.push((key.to_owned(), Effect(Ok(effect.kind))));
+                self.sent.push((key.to_owned(), Effect(Ok(effect.kind.as_made()))));
             }
             if done.is_empty() {
                 return;
@@ -385,7 +390,7 @@ impl TestShard {
         let module = |agent: &AgentId| self.module(agent);
         let (sender, target) = (AgentId::from_stored(sender)?, AgentId::from_stored(&effect.kind.target()).ok());
         let Some((to, target)) = target.as_ref().and_then(module).zip(target) else {
-            self.sent.push((sender.stored(), Effect(Ok(effect.kind.clone()))));
+            self.sent.push((sender.stored(), Effect(Ok(effect.kind.as_made()))));
             return Ok(());
         };
         let command = to.command_of(&effect.kind, module(&sender));

@@ -66,13 +66,11 @@ pub(crate) struct RewindArgs {
     #[arg(long, value_parser = CAUSES)]
     pub(crate) cause: Option<String>,
     /// Also rewind agents that have sent or received effects since the time. No effect is recalled or sent again, so
-    /// this can create or destroy money
+    /// this can create or destroy money. If an agent has sent effects, its fired timers stay fired, and the plan lists them
     #[arg(long)]
     pub(crate) despite_effects: bool,
-    /// Also bring back the timers that have fired since the time. They fire again, and send their effects again. A
-    /// `lease` or a `budget` always gets its timer back
-    #[arg(long)]
-    pub(crate) refire_timers: bool,
+    #[arg(long, hide = true, num_args = 0, default_missing_value = "", value_parser = no_refire_timers)]
+    refire_timers: Option<String>,
     /// Carry out the plan without asking. Scripts and the console of `dev` need this flag; without it, they get the
     /// exit code 2
     #[arg(long)]
@@ -80,6 +78,10 @@ pub(crate) struct RewindArgs {
     /// Print the plan, and change nothing
     #[arg(long, conflicts_with = "yes")]
     pub(crate) dry_run: bool,
+}
+
+fn no_refire_timers(_: &str) -> Result<String, &'static str> {
+    Err("delete this flag: fired timers now come back, unless their agent has sent effects")
 }
 
 /// Checks a time. It stays text, so that in a rewind, a node's clock decides what `10m ago` means.

@@ -32,10 +32,16 @@ pub(crate) enum QuotaCommand {
         #[arg(long, value_name = "SIZE", value_parser = max_bytes)]
         max_bytes: Option<Limit>,
     },
-    /// Deletes a quota and all its agents
+    /// Deletes a quota and all its agents. To lift a limit instead, use `quota put NAME unlimited`
     Delete {
         /// The name of the quota to delete
         quota: String,
+        /// Delete the quota's agents without asking. Scripts need this flag, unless the quota is empty
+        #[arg(long)]
+        yes: bool,
+        /// Like --yes, but also drop pending effects and dead letters, which prevent the deletion otherwise
+        #[arg(long)]
+        force: bool,
     },
 }
 

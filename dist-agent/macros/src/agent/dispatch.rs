@@ -2,7 +2,6 @@
 
 use proc_macro2::TokenStream;
 use quote::{quote, quote_spanned};
-use syn::ImplItem;
 use syn::spanned::Spanned as _;
 
 use super::Agent;
@@ -17,13 +16,6 @@ impl Agent {
         let (name, module, overrides) = (self.name(), &self.options.name, &self.overrides);
         let [command, reply, query, answer] =
             ["Command", "Reply", "Query", "Answer"].map(|suffix| self.generated(suffix));
-        let is_overridden =
-            |item: &ImplItem| matches!(item, ImplItem::Const(item) if item.ident == "KEEPS_REFUSED_EFFECTS");
-        let keeps = (!overrides.iter().any(is_overridden)).then(|| {
-            quote!(
-                const KEEPS_REFUSED_EFFECTS: bool = true;
-            )
-        });
         let (tells, agent_trait) = (self.options.tells.iter(), &self.agent_trait);
         let (versions, handlers, properties) = (self.versions(), self.handlers(), self.properties());
         let (indexes, reasons) = (self.index_items(), self.reasons());
@@ -40,7 +32,7 @@ impl Agent {
                     type Reply = #reply;
                     type Query = #query;
                     type Answer = #answer;
-                    #keeps #versions #handlers #properties #reasons #indexes #description #(#overrides)*
+                    #versions #handlers #properties #reasons #indexes #description #(#overrides)*
                 }
 
                 #(impl ::dist_agent::Tells for #name { type Message = #tells; })*

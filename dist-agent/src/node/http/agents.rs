@@ -19,7 +19,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{
-    AgentDeleteQuery, AgentList, AgentListQuery, AgentRow, AllAgentsQuery, QueryAnswer, Reply,
+    AgentDeleteQuery, AgentList, AgentListQuery, AgentRow, AllAgentsQuery, ForceQuery, QueryAnswer, Reply,
 };
 use dist_agent_core::agents::delivery::dead_letters::DeadLetterSummary;
 use dist_agent_core::agents::{Cost, QueryOptions};
@@ -133,13 +133,14 @@ pub(super) async fn run_query(
 pub(super) async fn end(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
+    ApiQuery(ForceQuery { force }): ApiQuery<ForceQuery>,
     options: Options,
 ) -> Result<StatusCode, ApiError> {
     let serving = shared.serving()?;
     let id = id?;
     let timeout = options.timeout();
     check_deletable(&shared, &serving, &id, timeout).await?;
-    match serving.agents.end(&id, options.idempotency, timeout).await {
+    match serving.agents.end(&id, options.idempotency, force, timeout).await {
         Err(AgentError::AgentNotFound { .. }) => {
             Err(ApiError::new(Code::AgentNotFound, format!("nothing was ended, because there was no agent {id}")))
         }
@@ -204,7 +205,11 @@ pub(super) async fn delete(
     if deleted.all == deleted.module.is_some() {
         return Err(ApiError::invalid("specify which agents to delete: ?module=M for one module, or ?all=true"));
     }
-    serving.agents.remove_all(&quota, deleted.module.as_deref(), options.timeout()).await?;
+    let (agents, module) = (&serving.agents, deleted.module.as_deref());
+    match deleted.force {
+        true => agents.force_remove_all(&quota, module, options.timeout()).await?,
+        false => agents.remove_all(&quota, module, options.timeout()).await?,
+    };
     Ok(StatusCode::NO_CONTENT)
 }
 

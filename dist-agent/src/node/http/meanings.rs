@@ -49,7 +49,7 @@ const NODE: &[Metric] = &[
     ("dist_agent_kept_dead_letters", Gauge, "",
         "dead letters that wait for an operator, in the shards that this node leads"),
     ("dist_agent_routine_refusals_total", Counter, "",
-        "refused effects of modules that do not set KEEPS_REFUSED_EFFECTS"),
+        "refused effects of modules with KEEPS_REFUSED_EFFECTS = false"),
     ("dist_agent_unindexed_agents", Gauge, "",
         "agents that are missing from an index, in the shards that this node leads"),
     ("dist_agent_backfilled_agents_total", Counter, "`module`", "agents that this node has indexed in the background"),

@@ -3,7 +3,8 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use dist_agent_api::bodies::{Limits, ListedQuota, QuotaList, QuotaListQuery, QuotaRow};
+use dist_agent_api::Code;
+use dist_agent_api::bodies::{Limits, ListedQuota, QuotaDeleteQuery, QuotaList, QuotaListQuery, QuotaRow};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::{limits_of, read_all, read_limits};
@@ -44,9 +45,23 @@ pub(super) fn row(quota: &Quota) -> QuotaRow {
 pub(super) async fn delete(
     State(shared): State<Shared>,
     ApiPath(quota): ApiPath<String>,
+    ApiQuery(QuotaDeleteQuery { with_agents, force }): ApiQuery<QuotaDeleteQuery>,
     options: Options,
 ) -> Result<StatusCode, ApiError> {
-    shared.serving()?.agents.quotas().delete(&quota, options.timeout()).await?;
+    let agents = &shared.serving()?.agents;
+    if force {
+        agents.quotas().force_delete(&quota, options.timeout()).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    // The quota's own count may be seconds old.
+    if !with_agents && let Some(agent) = agents.list(&quota, None, None, 1, options.timeout()).await?.agents.first() {
+        let message = format!(
+            "nothing was deleted, because the quota has agents, such as {agent}: to delete them all, add \
+             ?with_agents=true. To lift the quota's limit instead, PUT {{\"limit\": null}}"
+        );
+        return Err(ApiError::new(Code::WrongState, message));
+    }
+    agents.quotas().delete(&quota, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

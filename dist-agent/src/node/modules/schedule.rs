@@ -39,8 +39,8 @@ mod timers {
     impl Schedule {
         /// Sets or replaces a timer, and returns when it is due, in ms since 1970. It fires after `after_ms` or at
         /// `at_ms`, and then every `every_ms`. Each time, `note` goes to the listeners, and to the HTTP sink `sink`.
-        /// With `declared`, an unchanged timer keeps its times, past times do not fire, and periods are skipped while
-        /// the last note waits for the sink.
+        /// An unchanged repeating timer keeps its times. With `declared`, any unchanged timer does, past times do not
+        /// fire, and periods are skipped while the last note waits for the sink.
         /// Instead of these times, you can give `cron`, such as `0 3 * * *`, and `time_zone`, such as `Europe/Berlin`.
         #[allow(clippy::too_many_arguments, reason = "they are the fields of the JSON")]
         pub fn set(
@@ -84,15 +84,14 @@ mod timers {
                 _ => return Err("the timer has no time: set after_ms, at_ms, every_ms or cron".to_owned()),
             };
             let call = match (every_ms.map(Duration::from_millis), at_ms) {
-                (Some(period), None) if declared && timer.due().is_some() => timer.every(period),
+                (Some(period), None) if timer.period() == Some(period) || (declared && timer.due().is_some()) => {
+                    timer.every(period)
+                }
                 (Some(period), _) => timer.every_from(first, period),
                 (None, None) => timer.after(first - cx.now()),
                 (None, Some(time)) => timer.at(time),
             };
             call.fire(name.clone(), sink, note);
-            if !declared {
-                return Ok(first);
-            }
             self.end_if_empty(cx);
             Ok(cx.timer(name).due().unwrap_or(first))
         }

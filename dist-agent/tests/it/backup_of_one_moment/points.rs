@@ -149,7 +149,7 @@ fn a_point_has_the_changes_that_draw_no_version() {
     };
     let reply = add(client);
     assert_eq!(repository.ctl(&old, "backups add")["kind"], "changes");
-    client.delete("/v1/quotas/gone").expect(204);
+    client.delete("/v1/quotas/gone?with_agents=true").expect(204);
     client.put_quota("gone", "null");
     for _ in 0..2 {
         assert_eq!(repository.ctl(&old, "backups add")["kind"], "changes");

@@ -25,6 +25,7 @@ messages! {
 
 impl Agent for Purse {
     const MODULE: &'static str = "purse";
+    const KEEPS_REFUSED_EFFECTS: bool = false;
     type Command = PurseCommand;
     type Reply = String;
     type Query = ();

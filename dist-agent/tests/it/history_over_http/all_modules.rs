@@ -110,7 +110,7 @@ impl Agent<'_> {
     fn repair(&mut self, repair: Repair) -> Option<String> {
         match repair {
             Rewind => {
-                let body = json!({"to": self.created_at, "newest": self.newest_change(), "refire_timers": self.module != "lease"});
+                let body = json!({"to": self.created_at, "newest": self.newest_change()});
                 let result = self.client.post(&self.path("rewind"), body.to_string()).expect(200).json();
                 assert_eq!(result["outcome"], "done", "{}", self.name);
                 self.applied = if self.erased == 0 { vec![1] } else { Vec::new() };

@@ -127,21 +127,27 @@ fn a_rewound_lease_ends_again() {
 }
 
 #[test]
-fn other_fired_timers_come_back_only_on_request_and_the_plan_says_so() {
-    let (_cluster, client) = start(1, &["--tick-interval", "100ms"]);
-    for (key, refires, flag, note) in
-        [("a", false, "", "add --refire-timers"), ("b", true, " --refire-timers", "sends its effects again")]
+fn fired_timers_come_back_unless_their_agent_has_sent_effects_and_the_plan_says_so() {
+    let (_cluster, client) = start(1, &["--tick-interval", "100ms", "--sink", "app=http://127.0.0.1:1/"]);
+    for (key, sink, refires, note) in
+        [("a", json!("app"), false, "\"expire\". A"), ("b", json!(null), true, "fires again")]
     {
         let agent = format!("schedule/{key}");
-        let time = set_and_fire(&client, &agent, r#"{"set": {"name": "expire", "after_ms": 50}}"#);
-        let plan = client.get(&format!("/v1/agents/q/{agent}/rewind?to={time}&refire_timers={refires}")).json();
+        let time = set_and_fire(
+            &client,
+            &agent,
+            &json!({"set": {"name": "expire", "after_ms": 50, "sink": sink}}).to_string(),
+        );
+        let plan = client.get(&format!("/v1/agents/q/{agent}/rewind?to={time}")).json();
         assert!(plan["refire_timers"] == refires && plan["timer_note"].as_str().unwrap().contains(note), "{plan}");
-        let text = expect_ctl(&client, &format!("rewind q schedule {key} --to {time} --yes{flag}"), 0, &[note]);
-        assert_eq!(text.contains("Z --refire-timers"), refires, "the command that undoes the rewind: {text}");
+        let flag = if refires { "" } else { " --despite-effects" };
+        expect_ctl(&client, &format!("rewind q schedule {key} --to {time} --yes{flag}"), 0, &[note]);
         until(START, "no timer is pending", || client.query(&agent, r#""pending""#).json()["answer"] == json!([]));
         let fired = client.query(&agent, r#"{"fired": {}}"#).json();
         assert_eq!(fired["answer"].as_array().unwrap().len(), usize::from(refires));
     }
+    assert_eq!(client.get("/v1/agents/q/schedule/a/effects").json()["waiting"].as_array().unwrap().len(), 1);
+    expect_ctl(&client, "rewind q schedule --to 2027-01-01T00:00:00Z --refire-timers", 2, &["delete this flag"]);
 }
 
 #[test]

@@ -121,6 +121,19 @@ fn timers_fire_in_order_and_each_is_committed_alone() {
 }
 
 #[test]
+fn a_repeating_timer_that_is_set_again_stays_due_unless_its_period_has_changed() {
+    let agents = TestAgents::new().with::<Alarm>();
+    let alarm = agents.get::<Alarm>("q", "a");
+    let mut runs = Vec::new();
+    for second in 1..=20 {
+        alarm.repeat("bill".into(), if second <= 12 { 5 } else { 7 }).unwrap();
+        agents.pass(Duration::from_secs(1));
+        runs.extend(agents.take_effects().iter().map(|_| second));
+    }
+    assert_eq!(runs, [5, 10, 19]);
+}
+
+#[test]
 fn a_thousand_timers_fire_in_one_tick() {
     let agents = TestAgents::new().with::<Alarm>();
     let (alarm, names) =

@@ -115,7 +115,7 @@ pub fn delete(run: &mut Run<'_>, servers: &mut Servers) -> Result<()> {
     let (api, before, start) = (&servers.api, servers.disk_mib(), Instant::now());
     api.create_quota(BALLAST)?;
     for quota in [quota(1), BALLAST] {
-        api.send(Request::delete(format!("/v1/quotas/{quota}")))?;
+        api.send(Request::delete(format!("/v1/quotas/{quota}?force=true")))?;
     }
     if array(&api.get("/v1/keyspaces")?, "keyspaces")?.iter().any(|keyspace| keyspace["name"] == KEYSPACE) {
         api.send(Request::delete(format!("/v1/keyspaces/{KEYSPACE}")))?;

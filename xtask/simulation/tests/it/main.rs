@@ -178,6 +178,17 @@ fn backlogs_cron_timers_and_reasons_meet_the_other_features() {
 
 #[test]
 #[ignore = "long"]
+fn callbacks_and_the_ids_of_timers_meet_the_other_features() {
+    assert_reached(vec!["a callback of an ended agent", "a restored timer that delivers"], &[], |plan| {
+        use Feature::*;
+        let has_features = [Timers, Effects, Rewind, End, Erase, Restore, Moves].into_iter().all(|it| plan.has(it));
+        let is_small = plan.scale.max_row_bytes == 300 && plan.max_pause_ms == 200 && !plan.has(Upgrade);
+        has_features && is_small && plan.memory_bytes.contains(&Some(1 << 20)) && plan.faults.contains(&Fault::FullDisk)
+    });
+}
+
+#[test]
+#[ignore = "long"]
 fn forgetting_meets_the_other_features() {
     let has_all = |plan: &Plan| {
         use Feature::*;

@@ -455,10 +455,15 @@ class AsyncAgent(_AsyncCalls):
         """Deletes the agent's dead letters, and returns their number. `key` and `keep` work as in `command`."""
         return await self._client._run(requests.drop_dead_letters(self._path, key, keep), timeout)
 
-    async def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+    async def end(
+        self, *, force: bool = False, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> bool:
         """Deletes the agent with its state, and returns whether the agent existed. A later command creates a new agent.
-        `key` and `keep` work as in `command`."""
-        return await self._client._run(requests.end(self._path, key, keep), timeout)
+
+        The call waits for the agent's pending effects. It raises `Refused` if they take too long, or if the agent has
+        dead letters. With `force`, both are dropped. `key` and `keep` work as in `command`.
+        """
+        return await self._client._run(requests.end(self._path, force, key, keep), timeout)
 
     async def erase(self, *, force: bool = False, timeout: float | None = None) -> None:
         """Removes the agent with its rows, history, messages and remembered replies. This cannot be undone.

@@ -132,9 +132,11 @@ class AsyncBudget:
             if after is None:
                 return
 
-    async def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+    async def end(
+        self, *, force: bool = False, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> bool:
         """Deletes the budget with its limits and holds, and returns whether the budget existed."""
-        return await self._client._run(end(self._path, key, keep), timeout)
+        return await self._client._run(end(self._path, force, key, keep), timeout)
 
 
 class AsyncHold(BaseHold[AsyncSender]):

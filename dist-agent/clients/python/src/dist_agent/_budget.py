@@ -127,9 +127,11 @@ class Budget:
             if after is None:
                 return
 
-    def end(self, *, key: str | None = None, keep: float | None = None, timeout: float | None = None) -> bool:
+    def end(
+        self, *, force: bool = False, key: str | None = None, keep: float | None = None, timeout: float | None = None
+    ) -> bool:
         """Deletes the budget with its limits and holds, and returns whether the budget existed."""
-        return self._client._run(end(self._path, key, keep), timeout)
+        return self._client._run(end(self._path, force, key, keep), timeout)
 
 
 class Hold(BaseHold[Sender]):

@@ -227,9 +227,10 @@ def commands(path: str, body: bytes) -> Request[Any]:
     return Request("POST", path, _member("results"), body, _JSON)
 
 
-def end(path: str, key: str | None, keep: float | None) -> Request[bool]:
+def end(path: str, force: bool, key: str | None, keep: float | None) -> Request[bool]:
     """Builds the request that ends an agent. Its result is whether the agent existed."""
-    return _with_key(Request("DELETE", path, _existed, changes=True, ends_agent=True), key, keep)
+    target = f"{path}?force=true" if force else path
+    return _with_key(Request("DELETE", target, _existed, changes=True, ends_agent=True), key, keep)
 
 
 def erase(path: str, force: bool) -> Request[None]:

@@ -17,6 +17,7 @@ class Job(Agent, name="job", listeners=True, show_state=True):
     def start(self, how: str) -> None: self.cx.run(work, how).then(self.add).or_else(self.failed)
     def start_bare(self, how: str) -> None: self.cx.run(work, how)
     def erase(self) -> None: self.cx.erase()
+    def close(self) -> None: self.cx.end()
     def start_stuck(self) -> None: self.cx.run(stuck).or_else(self.failed)
     @internal
     def add(self, text: str) -> None:
@@ -174,3 +175,16 @@ def test_the_failed_task_of_an_erased_agent_leaves_no_dead_letter(cluster: Clust
     (cluster.folder / "held-refuse.released").touch()
     assert results(cluster, "gone") == ["new"]
     assert not agent.dead_letters()
+
+
+@pytest.mark.parametrize("method", ["start", "start_bare"])
+def test_the_failed_task_of_an_ended_agent_is_a_dead_letter_that_keeps_its_id(cluster: Cluster, method: str) -> None:
+    agent, how = cluster.agent("job", method), f"held-{method}-refuse"
+    agent.command({method: {"how": how}})
+    agent.command("close")
+    (cluster.folder / f"{how}.released").touch()
+    [letter] = wait_for(agent.dead_letters, "the dead letter")
+    assert ("no credit" if method == "start_bare" else "its answer failed") in letter.reason
+    agent.send_dead_letters()
+    wait_for(lambda: len(attempts(cluster, method)) == 2, "the second run")
+    assert len(set(attempts(cluster, method))) == 1

@@ -42,6 +42,8 @@ pub(crate) struct Actions {
     /// The oldest version of the module that can read the commands of the new timers.
     pub(crate) version: u32,
     pub(crate) declares_timers: bool,
+    /// From forms 7 on, a random number, which becomes the agent's instance if it needs one.
+    pub(crate) random: Option<u64>,
     pub(crate) ends: bool,
     pub(crate) erases: bool,
     /// Whether the handler has returned [`Context::commit`].
@@ -69,8 +71,9 @@ impl Actions {
             }
         };
         let period = period.map_or(0, |period| period.as_millis().try_into().unwrap_or(u64::MAX).max(1));
-        let timer = StoredTimer { due, first: due, period, command, is_declared, calendar: None };
-        if is_declared { self.timers.declare(name, timer, is_relative, now) } else { self.timers.set(name, &timer) }
+        let is_late = self.random.is_some() && !is_declared && due <= now;
+        let timer = StoredTimer { due, first: due, period, command, is_declared, is_late, calendar: None };
+        self.timers.update(name, timer, is_relative, now)
     }
 
     pub(crate) fn cancel_timer(&mut self, name: String) -> bool {
@@ -86,6 +89,12 @@ impl Actions {
     /// Moves the effects and the messages into an outcome.
     pub(crate) fn commit<S, R>(&mut self, state: S, reply: R) -> Outcome<S, R> {
         self.is_committed = true;
+        for Effect(kind) in &mut self.effects {
+            if let Some((kind, random)) = kind.as_mut().ok().filter(|kind| kind.has_follow_ups()).zip(self.random) {
+                *kind = std::mem::replace(kind, EffectKind::Forget).bound_to(Some(self.timers.instance(random)));
+            }
+        }
+        self.effects.extend((self.erases && self.random.is_some()).then_some(Effect(Ok(EffectKind::Erased))));
         let outcome = match (self.erases, self.ends) {
             (true, _) => Outcome::erase(reply),
             (false, true) => Outcome::remove(reply),
@@ -117,16 +126,14 @@ impl<'a, A: Agent> Context<'a, A> {
         self.moment.log_time()
     }
 
-    /// If a timer has called this method, returns a key for this run. Pass it on as the idempotency key of a payment.
-    ///
-    /// A restore fires the timers of its backup again, and their deliveries get new ids. But this key stays the same,
-    /// because it depends only on the agent's address, the timer's name, and the time for which the timer was set.
+    /// If a timer has called this method, returns a key for this run. It depends only on the agent's address, the
+    /// timer's name, and the time for which the timer was set. So if a restore repeats the run, the key is the same.
     pub fn timer_key(&self) -> Option<String> {
         self.moment.timer_key()
     }
 
     /// Selects a timer by its name: `cx.timer("trial").after(time).end_trial()`. Setting a timer replaces an earlier one
-    /// of the same name, unless it is [declared](Timer::declared).
+    /// of the same name. But a repeating timer whose times are unchanged stays due when it was.
     pub fn timer(&mut self, name: impl Into<String>) -> Timer<'a, A> {
         Timer { name: name.into(), now: self.now(), is_declared: false, actions: self.actions, agent: PhantomData }
     }
@@ -179,13 +186,13 @@ impl<'a, A: Agent> Context<'a, A> {
     }
 
     /// Ends the agent when the method returns. Its state, collections and timers are deleted. Its calls and deliveries
-    /// still happen.
+    /// still happen, but their callbacks become dead letters.
     pub fn end(&mut self) {
         self.actions.borrow_mut().ends = true;
     }
 
     /// Like [`Context::end`], but also deletes the agent's history, messages and remembered replies. Its effects are
-    /// still carried out. If the agent has dead letters, the command is refused.
+    /// still carried out, without their `then`. If the agent has dead letters, the command is refused.
     pub fn erase(&mut self) {
         self.actions.borrow_mut().erases = true;
     }
@@ -217,8 +224,8 @@ pub struct Timer<'a, A> {
 }
 
 impl<'a, A: Methods> Timer<'a, A> {
-    /// Makes it safe to set this timer again and again: `cx.timer("report").declared().every(day).report()`. Use this
-    /// for repeating timers.
+    /// Makes this a timer whose runs may be skipped: `cx.timer("poll").declared().every(minute).poll()`. Use this if only
+    /// the latest run matters, or if you set the timer at each start.
     ///
     /// - If the timer exists with the same times, it stays due when it was, and only gets the new call.
     ///   [`every`](Self::every) compares only the period. [`after`](Self::after) keeps any timer that fires once.
@@ -236,6 +243,12 @@ impl<'a, A: Methods> Timer<'a, A> {
         self.actions.borrow().timers.get(&self.name).map(|timer| timer.due)
     }
 
+    /// Returns the period, if the timer is set with [`every`](Self::every) or [`every_from`](Self::every_from).
+    pub fn period(&self) -> Option<Duration> {
+        let period = self.actions.borrow().timers.get(&self.name)?.period;
+        (period > 0).then(|| Duration::from_millis(period))
+    }
+
     /// Fires once, after a delay.
     #[must_use = "call the method that the timer should run"]
     pub fn after(self, delay: Duration) -> A::Handle<ToTimer<'a, A>> {
@@ -248,7 +261,8 @@ impl<'a, A: Methods> Timer<'a, A> {
         A::handle(ToTimer { times: Times::At(log_time(time.into())), timer: self })
     }
 
-    /// Fires after each period, until it is cancelled. If it has missed several periods, it fires once.
+    /// Fires after each period, until it is cancelled. If it has missed several periods, it fires once. If it is set
+    /// with this period already, it stays due when it was, and only gets the new call. To restart it, cancel it first.
     #[must_use = "call the method that the timer should run"]
     pub fn every(self, period: Duration) -> A::Handle<ToTimer<'a, A>> {
         A::handle(ToTimer { times: Times::Every(period), timer: self })

@@ -17,7 +17,7 @@ use crate::agent::versions::conversions::{
 use crate::agent::{Agent, Outcome};
 use crate::caller::Caller;
 use crate::id::AgentId;
-use crate::rules::Rules;
+use crate::rules::{Rules, identifies_effects};
 use crate::stored::named_timers::{NamedTimers, TIMERS};
 use crate::stored::outcome::{HandlerOutcome, StateChange};
 use crate::stored::state::{HandlerError, StoredState, failed, too_early, unable};
@@ -86,12 +86,17 @@ impl<'a> Inputs<'a> {
         NamedTimers::new(self.open(TIMERS)).following_crontab(Rules::of(self.context).follows_crontab)
     }
 
+    pub(super) fn actions(&self) -> Actions {
+        let random = identifies_effects(self.context).then(|| self.context.table_seed());
+        Actions { timers: self.timers(), random, ..Actions::default() }
+    }
+
     pub(super) fn with_context<A, T>(
         &self,
         caller: &Caller,
         handler: impl FnOnce(&mut Context<'_, A>) -> T,
     ) -> (T, Actions) {
-        let actions = RefCell::new(Actions { timers: self.timers(), ..Actions::default() });
+        let actions = RefCell::new(self.actions());
         let result =
             handler(&mut Context { id: self.id, caller, moment: self.moment, actions: &actions, agent: PhantomData });
         (result, actions.into_inner())
@@ -171,7 +176,7 @@ pub(super) fn command<A: Agent>(
 pub(crate) fn create_default<A: Agent + Default>(inputs: Inputs<'_>) -> Ran {
     writing::<A>(A::VERSION).run(|| {
         let (mut state, mut rows) = (A::default(), inputs.rows.cloned().unwrap_or_default());
-        store_rows(inputs, &mut state, Actions { timers: inputs.timers(), ..Actions::default() }, &mut rows)?;
+        store_rows(inputs, &mut state, inputs.actions(), &mut rows)?;
         Ok((encode_outcome(Outcome::set(state, ()), A::VERSION, |()| Ok(Vec::new()))?, rows))
     })
 }

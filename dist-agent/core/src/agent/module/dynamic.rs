@@ -35,8 +35,7 @@ pub struct DynamicCall<'a> {
 
 impl<'a> DynamicCall<'a> {
     pub fn new(inputs: Inputs<'a>) -> Self {
-        let actions = Actions { timers: inputs.timers(), ..Actions::default() };
-        Self { inputs, actions, collections: BTreeMap::new(), read_timers: 0 }
+        Self { inputs, actions: inputs.actions(), collections: BTreeMap::new(), read_timers: 0 }
     }
 
     /// Returns a collection with the changes of this call.

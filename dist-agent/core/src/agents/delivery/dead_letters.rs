@@ -89,9 +89,9 @@ impl Agents {
         Ok(DeadLetterPage { agents, next })
     }
 
-    /// Queues an agent's dead letters for delivery again, oldest first. Each one becomes a new effect, so a sink gets
-    /// it under a new [`Delivery::id`](crate::Delivery::id). But a delivery that was waiting in a restored backup keeps
-    /// its id. If two callers send the letters at the same time, each letter is still sent once.
+    /// Queues an agent's dead letters for delivery again, oldest first. A delivery keeps its
+    /// [`Delivery::id`](crate::Delivery::id) if its sink may have acted on it. After a rejection, it usually gets a new
+    /// one. If two callers send the letters at the same time, each letter is still sent once.
     pub async fn send_dead_letters(&self, id: &AgentId, timeout: Duration) -> Result<LettersSent, AgentError> {
         let (sent, left) = self.remove_dead_letters(id, true, None, timeout).await?;
         Ok(LettersSent { sent, left })

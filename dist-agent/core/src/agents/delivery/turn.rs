@@ -38,7 +38,7 @@ use crate::config::AgentsConfig;
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::stored::command::Command;
-use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN, NO_ROOM};
+use crate::stored::effects::dead_letter::{CALLER_ENDED, DeadLetter, FORGOTTEN, NO_ROOM};
 use crate::stored::effects::outbox::{Buried, EffectId, OutboxEpoch, PendingEffect, check_hops};
 use crate::stored::effects::{EFFECT_LIFETIME, EffectKind};
 use crate::stored::message::{
@@ -65,6 +65,9 @@ const CLAIM_MARGIN: Duration = SETTLE_TIMEOUT.saturating_mul(3);
 const MAX_REASON_CHARS: usize = 1_000;
 /// The reason for [`EffectEnd::FailedBefore`].
 const FAILED_BEFORE: &str = "it was refused or has failed; the reply was too large to keep";
+
+/// A sink's answer to a delivery that it has accepted: a command, or the reason why there is none.
+type Answer = Result<EncodedCommand, String>;
 
 /// The result of a turn.
 pub(super) struct TurnReport {
@@ -96,6 +99,8 @@ struct Unsettled {
     dead: Option<(u64, String)>,
     /// If this is set, `dead` is dropped unless the agent has a state that ends with these bytes.
     owner_suffix: Option<Vec<u8>>,
+    /// Whether the sink has accepted the delivery in `dead`, and so may have acted.
+    keeps_id: bool,
     permit: Option<SinkPermit>,
 }
 
@@ -182,7 +187,8 @@ impl<'a> Sender<'a> {
     /// Carries out the effects of one lane, in order.
     async fn run_turn(&self, lane: LaneId, mut effects: Vec<PendingEffect>) -> Unsettled {
         let report = TurnReport { lane, end: TurnEnd::Finished };
-        let mut turn = Unsettled { report, done: Vec::new(), dead: None, owner_suffix: None, permit: None };
+        let mut turn =
+            Unsettled { report, done: Vec::new(), dead: None, owner_suffix: None, keeps_id: false, permit: None };
         let backlog = effects.iter().position(|effect| effect.kind.is_backlog());
         effects.truncate(backlog.unwrap_or(usize::MAX));
         let Some(first) = effects.first().map(|effect| self.effect_id(effect.serial)) else { return turn };
@@ -231,10 +237,10 @@ impl<'a> Sender<'a> {
                     turn.done.push(serial);
                     continue;
                 }
-                Ok(Some(answer)) => match self.settle_before(&mut turn, serial).await {
-                    Ok(()) => self.answer(&mut turn, serial, answer, began).await,
-                    Err(error) => Err(error),
-                },
+                Ok(Some(answer)) => {
+                    turn.keeps_id = true;
+                    self.answer(&mut turn, serial, answer, began).await
+                }
                 Err(error) => Err(error),
             };
             let (agent, target) = (self.id.as_stored(), &*turn.report.lane.target);
@@ -323,7 +329,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Carries out an effect. Returns the sink's answer, if there is one.
-    async fn carry_out(&self, effect: PendingEffect) -> Result<Option<EncodedCommand>, NotDelivered> {
+    async fn carry_out(&self, effect: PendingEffect) -> Result<Option<Answer>, NotDelivered> {
         let PendingEffect { serial, hops, kind } = effect;
         check_hops(hops).map_err(NotDelivered::Never)?;
         let (inner, effect) = (&self.agents.inner, self.effect_id(serial));
@@ -356,6 +362,9 @@ impl<'a> Sender<'a> {
         if skips_missing && matches!(failure, Failure::NotFound) {
             return Ok(None);
         }
+        if kind.is_follow_up() && kind.instance().is_some() && matches!(failure, Failure::NotFound) {
+            return Err(NotDelivered::Never(CALLER_ENDED.to_owned()));
+        }
         let Some(or_else) = &follow_ups.or_else else { return Err(NotDelivered::Never(rejection)) };
         let completed =
             inner.registry.module(self.id.module()).and_then(|own| own.with_reason(or_else, module, failure));
@@ -375,7 +384,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Calls a sink, and returns its answer.
-    async fn call_sink(&self, name: &str, delivery: Delivery) -> Result<Option<EncodedCommand>, NotDelivered> {
+    async fn call_sink(&self, name: &str, delivery: Delivery) -> Result<Option<Answer>, NotDelivered> {
         let Some((sink, patience)) = self.agents.inner.registry.sink_of(name).zip(self.patience(name)) else {
             return Err(NotDelivered::Later(format!("no sink {name:?} is registered on this node")));
         };
@@ -388,10 +397,12 @@ impl<'a> Sender<'a> {
         &self,
         turn: &mut Unsettled,
         serial: u64,
-        answer: EncodedCommand,
+        answer: Answer,
         began: Instant,
     ) -> Result<(), NotDelivered> {
-        let (inner, EncodedCommand { module, version, bytes, if_exists }) = (&self.agents.inner, answer);
+        let EncodedCommand { module, version, bytes, if_exists } = answer.map_err(NotDelivered::Never)?;
+        self.settle_before(turn, serial).await?;
+        let inner = &self.agents.inner;
         if module != self.id.module() {
             return Err(NotDelivered::Never(format!(
                 "the sink's answer is a command of the module {module:?}, but must be one of {:?}",
@@ -400,6 +411,8 @@ impl<'a> Sender<'a> {
         }
         let target = (&self.id, inner.registered(&self.id).map_err(not_delivered)?);
         let lane = &turn.report.lane;
+        // Only a handler on the trait sees that its agent is missing.
+        let needs_agent = if_exists || target.1.has_rows();
         if if_exists {
             // The agent may be erased after the answer has failed. Every state ends with an empty suffix.
             turn.owner_suffix = Some(Vec::new());
@@ -410,7 +423,7 @@ impl<'a> Sender<'a> {
         let last_deadline = began + patience.unwrap_or_default();
         let error = loop {
             let sending = CommandExecution::new(inner, target, bytes.clone(), None, COMMAND_TIMEOUT);
-            let mut sending = sending.into_answer(&lane.target, version, self.effect_id(serial), if_exists);
+            let mut sending = sending.into_answer(&lane.target, version, self.effect_id(serial), needs_agent);
             let Err(error) = sending.run().await else { return Ok(()) };
             if if_exists && error.code() == Code::AgentNotFound {
                 turn.done.push(serial);
@@ -470,7 +483,9 @@ impl<'a> Sender<'a> {
         let letters = dead.len() as u64;
         let owner_suffixes: Vec<(u64, Vec<u8>)> =
             turns.iter().filter_map(|turn| Some((turn.dead.as_ref()?.0, turn.owner_suffix.clone()?))).collect();
-        let settle = Command::Settle(Settlement { epoch: self.epoch, done, dead, owner_suffixes }).into();
+        let kept_ids = turns.iter().filter(|turn| turn.keeps_id).filter_map(|turn| Some(turn.dead.as_ref()?.0));
+        let settlement = Settlement { epoch: self.epoch, done, dead, owner_suffixes, kept_ids: kept_ids.collect() };
+        let settle = Command::Settle(settlement).into();
         let settled = self.agents.inner.keyspace.command(self.id.as_stored(), settle).timeout(SETTLE_TIMEOUT).await;
         let buried = match settled {
             Ok(AgentReply::Buried { buried, .. }) => *buried,
@@ -510,13 +525,10 @@ impl<'a> Sender<'a> {
 }
 
 /// Runs one call of a sink, and returns its answer.
-async fn call_within(
-    patience: Duration,
-    call: impl FnOnce() -> SinkCall,
-) -> Result<Option<EncodedCommand>, NotDelivered> {
+async fn call_within(patience: Duration, call: impl FnOnce() -> SinkCall) -> Result<Option<Answer>, NotDelivered> {
     let call = AssertUnwindSafe(async move { call().await }).catch_unwind();
     match tokio::time::timeout(patience, call).await {
-        Ok(Ok(answer)) => answer?.0.transpose().map_err(NotDelivered::Never),
+        Ok(Ok(answer)) => Ok(answer?.0),
         Ok(Err(panic)) => Err(NotDelivered::Later(format!("the sink panicked: {}", panic_message(&*panic)))),
         Err(_) => Err(NotDelivered::Later(format!("the sink took longer than {patience:?}; see --sink-patience"))),
     }

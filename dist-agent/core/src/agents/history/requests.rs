@@ -93,8 +93,14 @@ impl Agents {
         self.plan(id, RewindRequest { incarnation, to, newest: u64::MAX }, SHOWN_IN_PLAN, deadline).await
     }
 
-    /// Undoes the changes after `to`, unless the agent has changed since the change `newest`. A timer that has fired
-    /// stays fired, unless the module [always refires](Agents::always_refires).
+    /// Whether a rewind brings back the timers that have fired since its time. If the agent has sent effects, they
+    /// might send those again, so they stay fired. But some built-in agents are invalid without their timer.
+    #[doc(hidden)]
+    pub fn refires(&self, module: &str, plan: &Plan) -> bool {
+        plan.effects_sent == 0 || self.inner.registry.module(module).is_some_and(|module| module.always_refires())
+    }
+
+    /// Undoes the changes after `to`, unless the agent has changed since the change `newest`.
     #[doc(hidden)]
     pub async fn rewind(
         &self,
@@ -102,36 +108,6 @@ impl Agents {
         to: LogTime,
         newest: u64,
         despite_effects: bool,
-        timeout: Duration,
-    ) -> Result<Rewound, AgentError> {
-        self.run_rewind(id, (to, newest), (despite_effects, self.always_refires(id.module())), timeout).await
-    }
-
-    /// Like [`Agents::rewind`], but all timers return to how they were at `to`. Those that have fired since then fire
-    /// again, and send their effects again.
-    #[doc(hidden)]
-    pub async fn rewind_and_refire(
-        &self,
-        id: &AgentId,
-        to: LogTime,
-        newest: u64,
-        despite_effects: bool,
-        timeout: Duration,
-    ) -> Result<Rewound, AgentError> {
-        self.run_rewind(id, (to, newest), (despite_effects, true), timeout).await
-    }
-
-    /// Whether each rewind of this module's agents brings back the timers that have fired.
-    #[doc(hidden)]
-    pub fn always_refires(&self, module: &str) -> bool {
-        self.inner.registry.module(module).is_some_and(|module| module.always_refires())
-    }
-
-    async fn run_rewind(
-        &self,
-        id: &AgentId,
-        (to, newest): (LogTime, u64),
-        (despite_effects, refires): (bool, bool),
         timeout: Duration,
     ) -> Result<Rewound, AgentError> {
         let (incarnation, deadline) = self.prepare_history(id, timeout).await?;
@@ -148,6 +124,7 @@ impl Agents {
             return Err(full.refusal());
         }
         self.expect_data_of(id.module(), to).await?;
+        let refires = self.refires(id.module(), &plan);
         loop {
             let permit = self.inner.keyspace.admit_bulk(id.as_stored(), 0, left(deadline)).await?;
             let command = self.inner.keyspace.command(id.as_stored(), Command::Rewind { request, refires }.into());

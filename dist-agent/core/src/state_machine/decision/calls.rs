@@ -53,7 +53,7 @@ pub(super) fn decide<'a>(
     key: &'a str,
     mut call: Call,
 ) -> Result<Decided<AgentCell>, Undecided> {
-    let (context, then) = (&deciding.context, call.then.take());
+    let (context, then) = (&deciding.context, call.then.take().map(|then| (then, call.instance.take())));
     let admitted = admit(deciding, key, call)?;
     let Admitted { id, call, current, known, is_settled, has_hook, .. } = &admitted;
     let decision = if deciding.is_overdue {
@@ -92,12 +92,12 @@ fn admit<'a>(deciding: &'a Deciding<'a, AgentCell>, key: &'a str, call: Call) ->
 
 impl Admitted<'_> {
     /// Runs the handler on the state with the name `on`. The calling agent gets the reply in `then`.
-    fn run(&self, on: StateName, then: Option<VersionedCommand>) -> Result<Handled, Undecided> {
+    fn run(&self, on: StateName, then: Option<(VersionedCommand, Option<u64>)>) -> Result<Handled, Undecided> {
         let Self { deciding, ref id, module, ref call, known, .. } = *self;
         let (context, command, state) = (&deciding.context, &call.command, known.and_then(AgentCell::stored));
         let inputs = Inputs { id, moment: command.moment(context), context, rows: known.map(|cell| &cell.rows) };
         let code = || {
-            if call.if_exists && state.is_none() {
+            if !call.reaches(known) {
                 return Err(HandlerError::NotFound);
             }
             let mut outcome = match self.declared {

@@ -74,7 +74,12 @@ pub(crate) fn finish(context: &Context<'_>, next: &mut Next<AgentCell>, recorder
     let cell = match cell.task() {
         Some(Task::Erase) => {
             let mut outbox = cell.outbox.take().filter(|outbox| !outbox.waiting.is_empty());
-            outbox.iter_mut().for_each(|outbox| outbox.dead.clear());
+            if let Some(outbox) = &mut outbox {
+                outbox.dead.clear();
+                // A `then` would become a dead letter of another agent, and keep the erased data there.
+                let bound = outbox.waiting.iter_mut().filter(|effect| effect.kind.instance().is_some());
+                bound.filter_map(|effect| effect.kind.follow_ups_mut()).for_each(|follow_ups| follow_ups.then = None);
+            }
             AgentCell { outbox, extras: Extras::new(None, cell.claims().to_vec()), ..cell.clone() }
         }
         Some(Task::Forget) => {

@@ -20,7 +20,7 @@ use crate::state_machine::settling;
 use crate::stored::history::{Before, Cause, RewindRequest, Rewinding, Rewound, Stage, Task};
 use crate::stored::listeners::feed::{Feed, Position};
 use crate::stored::message::{AgentCell, AgentReply, Extras, Refusal, refuse};
-use crate::stored::named_timers::{NamedTimers, TIMERS};
+use crate::stored::named_timers::{NamedTimers, TIMERS, keep_list_numbers};
 use crate::stored::timers::{OnTick, Schedule, tick_begins};
 
 /// The work of one step, in bytes. Each row and each entry also has a fixed cost.
@@ -151,7 +151,7 @@ impl Step<'_> {
     /// A reader may still know the numbers that a list has used in the undone changes.
     fn keep_counters(&self, draft: &mut Rows, later: &Rows) {
         if keeps_counters(self.context) {
-            draft.keep_counters(self.context, later);
+            keep_list_numbers(self.context, draft, later);
         }
     }
 

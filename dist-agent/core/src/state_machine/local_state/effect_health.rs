@@ -121,7 +121,10 @@ impl EffectHealth {
             tracing::warn!(agent, "a target has refused an effect, which is now a dead letter; health counts the rest");
         }
         if before.dropped == 0 && dropped > 0 {
-            tracing::warn!(agent, "old refused effects are dropped; to keep them, set Agent::KEEPS_REFUSED_EFFECTS");
+            tracing::warn!(
+                agent,
+                "old refused effects are dropped; to keep them, remove KEEPS_REFUSED_EFFECTS = false"
+            );
         }
         let (refused, dropped) = (before.refused + refused, before.dropped + dropped);
         *known = Some(Refusals { since: before.since, last: now, refused, dropped, agent: agent.to_owned() });

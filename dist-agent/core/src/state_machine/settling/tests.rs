@@ -234,7 +234,7 @@ fn an_owned_effect_becomes_a_dead_letter_only_while_its_owner_exists() {
         let state = key.cell.as_ref().unwrap().stored().map(|state| state.bytes.to_vec());
         let suffix = if is_owner { state.unwrap_or_default() } else { b"#7".to_vec() };
         let (dead, owner_suffixes) = (vec![(serial, "no tea".to_owned())], vec![(serial, suffix)]);
-        let settlement = Settlement { epoch, done: Vec::new(), dead, owner_suffixes };
+        let settlement = Settlement { owner_suffixes, ..Settlement::new(epoch, Vec::new(), dead) };
         let reply = key.apply(AgentCommand::SettleOwned(Box::new(settlement)));
         assert!(matches!(&reply, AgentReply::Buried { all: true, buried } if buried.letters == letters), "{reply:?}");
         assert_eq!(key.cell.map(|cell| cell.outbox.is_some()), exists.then_some(is_owner));

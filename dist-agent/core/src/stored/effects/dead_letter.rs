@@ -1,8 +1,8 @@
 //! Dead letters: the effects of an agent that have failed permanently.
 //!
 //! A letter stays until an operator sends it again or drops it. The only exception is a *routine refusal*: the target
-//! has refused the effect, and the sender's module has not set `Agent::KEEPS_REFUSED_EFFECTS`. Such a letter makes room
-//! for newer ones, so that an agent that is refused often never stops.
+//! has refused the effect, and the sender's module has set `Agent::KEEPS_REFUSED_EFFECTS` to `false`. Such a letter
+//! makes room for newer ones, so that an agent that is refused often never stops.
 
 use std::time::Duration;
 
@@ -17,13 +17,16 @@ const MAX_DEAD_BYTES: usize = 1 << 20;
 /// How long an agent that has ended keeps its routine refusals.
 pub(crate) const LETTERS_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// The reason of an effect that an operator has given up. This reason and the next two are stored forms.
+/// The reason of an effect that an operator has given up. This reason and the next three are stored forms.
 pub(crate) const GIVEN_UP: &str = "may have run: an operator gave it up while it was waiting";
 /// The reason of an effect that its target can no longer recognize as a duplicate.
 pub(crate) const FORGOTTEN: &str =
     "may have run: its target no longer remembers whether it did; check the target before you send it again";
 /// The failure reason that is recorded when an effect from a backup becomes a dead letter.
 pub(crate) const SAVED_WHILE_WAITING: &str = "it waited when the agent was saved, and may have been carried out since";
+/// The reason of a follow-up whose instance has ended.
+pub(crate) const CALLER_ENDED: &str = "the agent that made the call has ended since; if you send this letter, it \
+                                       reaches any agent with that key, or creates one";
 
 /// Explains why an effect cannot become a dead letter now.
 pub const NO_ROOM: &str =

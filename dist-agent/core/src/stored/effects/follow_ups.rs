@@ -8,6 +8,9 @@
 //! From then on, a follow-up is an ordinary effect. So it runs once, survives crashes and restores, and becomes a dead
 //! letter if it fails. But it has its own room in the outbox, and begins a new chain of effects. It also has its
 //! own *lane* to its target. Otherwise it could wait behind a call that is waiting for the follow-up's room.
+//!
+//! From forms 7 on, follow-ups are *bound* to the instance of the calling agent (`NamedTimers::instance`). So they
+//! neither create an agent that has ended, nor reach a later one with the same key. They become dead letters instead.
 
 use super::EffectKind;
 
@@ -23,6 +26,9 @@ rafted_value::messages! {
         pub(super) command: VersionedCommand,
         link: Link,
     }
+
+    #[derive(Eq)]
+    pub struct Bound { linked: Linked, instance: u64 }
 
     #[derive(Eq)]
     enum Link {
@@ -58,6 +64,32 @@ impl Linked {
 impl EffectKind {
     pub(crate) fn follow_up(target: &str, command: VersionedCommand, reply: Option<Vec<u8>>) -> Self {
         Self::Linked(Box::new(Linked { target: target.to_owned(), command, link: Link::Is { reply } }))
+    }
+
+    /// Binds a follow-up, or the follow-ups of a call, to an instance of their agent.
+    pub(crate) fn bound_to(self, instance: Option<u64>) -> Self {
+        match (self, instance) {
+            (Self::Linked(linked), Some(instance)) => Self::Bound(Box::new(Bound { linked: *linked, instance })),
+            (other, _) => other,
+        }
+    }
+
+    pub(crate) fn unbound(self) -> Self {
+        if let Self::Bound(bound) = self { Self::Linked(Box::new(bound.linked)) } else { self }
+    }
+
+    /// Returns the instance to which this follow-up, or the follow-ups of this call, are bound.
+    pub(crate) fn instance(&self) -> Option<u64> {
+        if let Self::Bound(bound) = self { Some(bound.instance) } else { None }
+    }
+
+    /// Returns the instance that the target must know: its own for a follow-up, and the caller's for a `then`.
+    pub(crate) fn sent_instance(&self) -> Option<u64> {
+        self.instance().filter(|_| self.is_follow_up() || self.follow_ups().then.is_some())
+    }
+
+    pub(crate) fn has_follow_ups(&self) -> bool {
+        *self.follow_ups() != FollowUps::default()
     }
 
     pub(crate) fn is_follow_up(&self) -> bool {
@@ -96,15 +128,14 @@ impl EffectKind {
                 link: Link::Has(FollowUps::default()),
             }));
         }
-        let Self::Linked(linked) = self else { return None };
-        if let Link::Has(follow_ups) | Link::IfExists(follow_ups) = &mut linked.link { Some(follow_ups) } else { None }
+        let link = &mut self.linked_mut()?.link;
+        if let Link::Has(follow_ups) | Link::IfExists(follow_ups) = link { Some(follow_ups) } else { None }
     }
 
     /// Limits the effect to an agent that exists. Returns `None` if this effect cannot be limited.
     pub(crate) fn require_target(&mut self) -> Option<()> {
         let follow_ups = std::mem::take(self.follow_ups_mut()?);
-        let Self::Linked(linked) = self else { return None };
-        linked.link = Link::IfExists(follow_ups);
+        self.linked_mut()?.link = Link::IfExists(follow_ups);
         Some(())
     }
 
@@ -115,7 +146,7 @@ impl EffectKind {
 
     /// Whether the effect is a command that neither has follow-ups nor is one.
     pub(crate) fn is_plain_command(&self) -> bool {
-        matches!(self, Self::Command { .. }) || (self.requires_target() && *self.follow_ups() == FollowUps::default())
+        matches!(self, Self::Command { .. }) || (self.requires_target() && !self.has_follow_ups())
     }
 
     /// If this is the follow-up `then`, returns the reply that its command still needs.
@@ -127,11 +158,11 @@ impl EffectKind {
     /// `sender` is the module whose outbox has the effect.
     pub(crate) fn parts_of(&mut self, module: &str, sender: &str) -> (Vec<CommandMut<'_>>, Option<&mut Vec<u8>>) {
         match self {
-            Self::Command { module: target, version, command, .. } if target.as_str() == module => {
-                (vec![(version, command)], None)
+            Self::Command { module: target, version, command, .. } => {
+                (Vec::from_iter((target.as_str() == module).then_some((version, command))), None)
             }
-            Self::Linked(linked) => {
-                let Linked { target, command, link } = &mut **linked;
+            other => {
+                let Some(Linked { target, command, link }) = other.linked_mut() else { return (Vec::new(), None) };
                 let mut commands = Vec::from_iter((target.split('/').nth(1) == Some(module)).then_some(command));
                 let mut own_reply = None;
                 match link {
@@ -143,11 +174,26 @@ impl EffectKind {
                 }
                 (commands.into_iter().map(|VersionedCommand { version, bytes }| (version, bytes)).collect(), own_reply)
             }
-            _ => (Vec::new(), None),
+        }
+    }
+
+    pub(super) fn linked(&self) -> Option<&Linked> {
+        match self {
+            Self::Linked(linked) => Some(linked),
+            Self::Bound(bound) => Some(&bound.linked),
+            _ => None,
+        }
+    }
+
+    fn linked_mut(&mut self) -> Option<&mut Linked> {
+        match self {
+            Self::Linked(linked) => Some(linked),
+            Self::Bound(bound) => Some(&mut bound.linked),
+            _ => None,
         }
     }
 
     fn link(&self) -> Option<&Link> {
-        if let Self::Linked(linked) = self { Some(&linked.link) } else { None }
+        self.linked().map(|linked| &linked.link)
     }
 }

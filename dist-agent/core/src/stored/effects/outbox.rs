@@ -13,6 +13,7 @@
 
 pub mod backlog;
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use raft_kv::{Position, fingerprint};
@@ -41,6 +42,8 @@ const MAX_BYTES_FOR_FOLLOW_UPS: usize = 2 * MAX_EFFECT_BYTES;
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
+/// The `hops` of a delivery whose agent has erased itself. All other effects have at least 1.
+const ERASED_HOPS: u8 = 0;
 /// The maximum number of dead letters before forms 3.
 const FORMER_MAX_DEAD: usize = 16;
 /// The serial number of an effect also stores when the effect was made: in the n-th hour of an epoch, the numbers are
@@ -224,9 +227,10 @@ impl Outbox {
         let (command, mut next) = (self.waiting[at].kind.follow_ups().or_else.clone()?, Box::new(self.clone()));
         let follow_ups = self.waiting.iter().filter(|waiting| waiting.kind.is_follow_up());
         let room = MAX_EFFECT_BYTES.saturating_sub(follow_ups.map(|waiting| waiting.kind.bytes()).sum());
+        let instance = self.waiting[at].kind.instance();
         let completed = completed.filter(|new| new.version >= command.version && new.bytes.len() <= room);
         let command = completed.unwrap_or(command);
-        next.append(context, vec![EffectKind::follow_up(sender, command, None)], 1);
+        next.append(context, vec![EffectKind::follow_up(sender, command, None).bound_to(instance)], 1);
         next.waiting.remove(at);
         Some(next)
     }
@@ -296,17 +300,37 @@ impl Outbox {
         (left.unless_empty(), buried)
     }
 
+    /// Marks the waiting deliveries as those of an erased agent. The mark outlasts the creation of the next agent.
+    pub(crate) fn mark_erased(&mut self) {
+        let deliveries = self.waiting.iter_mut().filter(|effect| effect.kind.delivery().is_some());
+        deliveries.for_each(|effect| effect.hops = ERASED_HOPS);
+    }
+
+    pub(crate) fn is_erased(&self, serial: u64) -> bool {
+        self.waiting.iter().any(|effect| (effect.serial, effect.hops) == (serial, ERASED_HOPS))
+    }
+
+    /// Makes these waiting deliveries keep their ids when they are sent again as dead letters.
+    pub(crate) fn keeping_ids(&self, serials: &[u64]) -> Cow<'_, Self> {
+        let mut next = Cow::Borrowed(self);
+        for (at, effect) in self.waiting.iter().enumerate().filter(|(_, effect)| serials.contains(&effect.serial)) {
+            next.to_mut().waiting[at].kind.keep_id(EffectId { epoch: self.epoch, serial: effect.serial });
+        }
+        next
+    }
+
     /// Turns the waiting effect with the [name](EffectId::name) `id` into a dead letter. Returns `None` if there is no
     /// such effect.
     pub(crate) fn given_up(
         &self,
         context: &Context<'_>,
-        sender: &str,
-        id: &str,
+        (sender, id): (&str, &str),
+        keeps_id: bool,
     ) -> Option<(Option<Box<Self>>, Buried)> {
         let effect = EffectId { epoch: self.epoch, serial: id.split_once(':')?.1.parse().ok()? };
         let is_found = self.has_effects_to_send() && self.waits(effect) && effect.name(sender) == id;
-        is_found.then(|| self.settled(context, &[], vec![(effect.serial, GIVEN_UP.to_owned())]))
+        let outbox = is_found.then(|| self.keeping_ids(keeps_id.then_some(effect.serial).as_slice()))?;
+        Some(outbox.settled(context, &[], vec![(effect.serial, GIVEN_UP.to_owned())]))
     }
 
     /// Returns the number of letters that can be sent again now. Under the lossless rules, all letters can. Otherwise,

@@ -2,12 +2,17 @@
 //! thus skip its periods until the delivery is done, and a cancellation can *withdraw* the delivery.
 //!
 //! The marks stay inside the shard. Queries and backups get ordinary deliveries, which older programs can read, too.
+//!
+//! The deliveries of all timers also get ids that a restore repeats ([`derive_ids`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
+use raft_kv::fingerprint;
+use rafted_value::LogTime;
+
 use super::EffectKind;
-use super::outbox::Outbox;
+use super::outbox::{EffectId, Outbox, OutboxEpoch};
 
 impl EffectKind {
     pub(crate) fn is_withdrawal(&self) -> bool {
@@ -15,12 +20,18 @@ impl EffectKind {
     }
 
     pub(crate) fn timer(&self) -> Option<&str> {
-        if let Self::TimerRun { timer, .. } = self { Some(timer) } else { None }
+        match self {
+            Self::TimerRun { timer, .. } => Some(timer),
+            Self::TimerRunAs { run, .. } => Some(&run.0),
+            _ => None,
+        }
     }
 
     pub(crate) fn unmark(&mut self) {
-        if let Self::TimerRun { sink, payload, .. } = self {
+        let id = self.kept_id();
+        if let Self::TimerRun { sink, payload, .. } | Self::TimerRunAs { sink, payload, .. } = self {
             *self = Self::Deliver { sink: take(sink), payload: take(payload) };
+            id.into_iter().for_each(|id| self.keep_id(id));
         }
     }
 }
@@ -49,6 +60,20 @@ pub(crate) fn mark(effects: &mut [EffectKind], timer: &str) {
     }
 }
 
+/// Gives the deliveries of one run the ids that they also get if a restore repeats that run. Like the run's
+/// `timer_key`, an id depends on the timer's name and its regular time. A restore may follow an upgrade, so the
+/// calculation must never change.
+pub(crate) fn derive_ids(effects: &mut [EffectKind], timer: &str, time: LogTime) {
+    let mut counts = BTreeMap::new();
+    for kind in effects {
+        let Some(sink) = kind.sink() else { continue };
+        // The name of a sink has no space. The shift avoids the index of a held outbox.
+        let index = fingerprint(format!("{sink} {timer}").as_bytes()) >> 1;
+        let serial = *counts.entry(index).and_modify(|count| *count += 1).or_insert(1);
+        kind.keep_id(EffectId { epoch: OutboxEpoch { log_time: time.as_millis(), index }, serial });
+    }
+}
+
 /// Keeps only the withdrawals of timers that are `undelivered`. Call this before an outcome is logged: each
 /// cancellation makes a withdrawal, even while the cluster writes formats that have none.
 pub(crate) fn drop_needless_withdrawals<'a>(effects: &mut Vec<EffectKind>, undelivered: impl Iterator<Item = &'a str>) {
@@ -71,7 +96,7 @@ pub(crate) fn take_withdrawals(effects: &mut Vec<EffectKind>, outbox: Option<&Ou
     for kind in take(effects).into_iter().rev() {
         match kind {
             EffectKind::Withdraw { timer } => _ = cancelled.insert(timer),
-            EffectKind::TimerRun { timer, .. } if cancelled.contains(&timer) => {}
+            kind if kind.timer().is_some_and(|timer| cancelled.contains(timer)) => {}
             kind => effects.push(kind),
         }
     }

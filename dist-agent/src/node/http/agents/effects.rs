@@ -115,7 +115,7 @@ pub(in crate::node::http) async fn give_up(
     ApiPath(path): ApiPath<EffectPath>,
     options: Options,
 ) -> Result<Answer<GivenUp>, ApiError> {
-    repair(&shared, path, (Repair::GiveUp, "given_up"), options).await?;
+    repair(&shared, path, (Repair::GiveUpAndKeepId, "given_up"), options).await?;
     Answer::json(&GivenUp { given_up: 1 })
 }
 
@@ -160,7 +160,7 @@ async fn repair(
         AgentReply::Buried { buried, .. } => agents.count_letters(&agent, &buried),
         AgentReply::DeadLetters { removed: removed @ 1.., .. } => return Ok(removed),
         _ => {
-            let kind = if repair == Repair::GiveUp { "effect that is being sent" } else { "dead letter" };
+            let kind = if repair == Repair::GiveUpAndKeepId { "effect that is being sent" } else { "dead letter" };
             let message = format!("the agent {agent} has no {kind} with the id {id:?}: `ctl effects` lists the ids");
             return Err(ApiError::new(Code::NotFound, message));
         }

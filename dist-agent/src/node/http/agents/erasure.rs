@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{EraseQuery, FailedPurge, Purge, Purged};
+use dist_agent_api::bodies::{FailedPurge, ForceQuery, Purge, Purged};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::time::time_text;
 use raft_fleet::PurgeReport;
@@ -17,7 +17,7 @@ use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Option
 pub(in crate::node::http) async fn erase(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
-    ApiQuery(EraseQuery { force }): ApiQuery<EraseQuery>,
+    ApiQuery(ForceQuery { force }): ApiQuery<ForceQuery>,
     options: Options,
 ) -> Result<StatusCode, ApiError> {
     let (serving, id) = (shared.serving()?, id?);

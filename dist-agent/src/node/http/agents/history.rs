@@ -1,6 +1,7 @@
 //! The routes that switch histories on, read them, and rewind agents. Each request rewinds one agent, so a node keeps
 //! no plan, and the client can continue on any node.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use axum::body::Body;
@@ -32,6 +33,10 @@ const DEFAULT_CHANGES: u32 = 100;
 
 /// A finished rewind is looked up among this many of the agent's newest changes.
 const CHANGES_AFTER_REWIND: u32 = 4;
+
+/// A plan names at most this many timers that stay fired, and searches at most this many pages of changes for them.
+const MAX_NAMED_TIMERS: usize = 20;
+const MAX_TIMER_PAGES: usize = 20;
 
 pub(in crate::node::http) async fn settings(
     State(shared): State<Shared>,
@@ -120,8 +125,9 @@ pub(in crate::node::http) async fn plan(
     if !is_selected(&shared, &id, &plan, (to, &asked), &options).await? {
         plan = Plan { then: plan.now.clone(), now: plan.now, ..Plan::default() };
     }
-    let (is_always, is_asked) = (serving.agents.always_refires(id.module()), asked.refire_timers == Some(true));
-    let (refire_timers, timer_note) = (Some(is_always || is_asked), timer_note(&plan, is_always, is_asked));
+    let refires = serving.agents.refires(id.module(), &plan);
+    let timer_note = if refires { refiring_note(&plan) } else { fired_note(&shared, &id, to, &options).await? };
+    let refire_timers = Some(refires);
     let convert = move || {
         let plan = ChangeWriter::new(&shared.codecs, id.module()).plan(&plan);
         Answer::json(&RewindPlan { to: time_text(to), key: id.key().to_owned(), refire_timers, timer_note, ..plan })
@@ -129,25 +135,38 @@ pub(in crate::node::http) async fn plan(
     run_blocking(convert).await
 }
 
-/// Explains what a rewind does with the timers whose changes it undoes.
-fn timer_note(plan: &Plan, is_always: bool, is_asked: bool) -> Option<String> {
+fn refiring_note(plan: &Plan) -> Option<String> {
     let subject = match plan.undoes_timer() {
         Some(false) => return None,
         Some(true) => "a timer that has fired",
         None => "if a timer has fired among these changes, it",
     };
-    let result = match (is_always, is_asked) {
-        (true, _) => "comes back if it was set at that time, because this module's state is invalid without it",
-        (_, true) => {
-            "comes back if it was set at that time. It then fires again, and sends its effects again. To leave it \
-             fired, omit --refire-timers (HTTP: refire_timers)"
+    Some(format!("{subject} comes back if it was set at that time, and fires again"))
+}
+
+/// Names the timers that have fired since `to`, for a rewind that leaves them fired.
+async fn fired_note(shared: &Shared, id: &AgentId, to: LogTime, options: &Options) -> Result<Option<String>, ApiError> {
+    let (mut names, mut before, mut pages) = (BTreeSet::new(), Some(u64::MAX), 0);
+    while before.is_some() && names.len() <= MAX_NAMED_TIMERS && pages < MAX_TIMER_PAGES {
+        let page = shared.serving()?.agents.history(id, before, MAX_PAGE, options.timeout()).await?;
+        (before, pages) = (page.next.filter(|_| page.changes.iter().all(|change| change.time > to)), pages + 1);
+        for change in page.changes.into_iter().filter(|change| change.time > to && change.cause == Cause::Timer) {
+            let fired = change.timers.into_iter().filter(|timer| timer.before.is_some_and(|due| due <= change.time));
+            names.extend(fired.map(|timer| timer.name));
         }
-        _ => {
-            "is not set again, so its work stays undone: for example, a hold would never expire. A repeating timer \
-             continues. To let it fire again, with its effects, add --refire-timers (HTTP: refire_timers)"
-        }
-    };
-    Some(format!("{subject} {result}"))
+    }
+    let name = |name: &String| if name.is_empty() { "the timeout".to_owned() } else { format!("{name:?}") };
+    let mut shown = Vec::from_iter(names.iter().take(MAX_NAMED_TIMERS).map(name));
+    if before.is_some() || names.len() > MAX_NAMED_TIMERS {
+        shown.push("any further ones in `ctl history show`".to_owned());
+    }
+    Ok((!shown.is_empty()).then(|| {
+        format!(
+            "these timers stay fired, because the agent has sent effects: {}. A repeating timer continues, but you \
+             must set the others again, or a reservation never expires",
+            shown.join(", ")
+        )
+    }))
 }
 
 /// Refuses a misspelled filter, which would otherwise suggest that no agent is damaged.
@@ -218,16 +237,12 @@ pub(in crate::node::http) async fn rewind(
 ) -> Result<Answer<RewindResult>, ApiError> {
     let (serving, id) = (shared.serving()?, id?);
     codec(&shared, id.module())?;
-    let Rewind { to: given, newest, despite_effects, refire_timers } = from_json(&options.json(body).await?)?;
+    let Rewind { to: given, newest, despite_effects } = from_json(&options.json(body).await?)?;
     let to = time(&given)?;
     if given.to_ascii_lowercase().contains("ago") {
         return Err(ApiError::invalid(format!("the time {given:?} has moved since the plan: send the plan's `to`")));
     }
-    let rewound = match refire_timers {
-        Some(true) => serving.agents.rewind_and_refire(&id, to, newest, despite_effects, options.timeout()).await?,
-        _ => serving.agents.rewind(&id, to, newest, despite_effects, options.timeout()).await?,
-    };
-    let outcome = match rewound {
+    let outcome = match serving.agents.rewind(&id, to, newest, despite_effects, options.timeout()).await? {
         Rewound::Done => RewindOutcome::Done,
         Rewound::Running => RewindOutcome::Running,
         Rewound::Unchanged => RewindOutcome::Unchanged,

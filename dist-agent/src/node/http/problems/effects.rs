@@ -55,7 +55,7 @@ fn dead_letters(node: &str, KeptLetters { agents, letters, example }: &KeptLette
 fn refused_effects(node: &str, Refusals { since, refused, dropped, agent, .. }: &Refusals) -> Problem {
     let message = format!(
         "{refused} effects were refused by their targets, and became dead letters (the latest sender is {agent}). \
-         {dropped} such letters were dropped. If they must be kept, set Agent::KEEPS_REFUSED_EFFECTS"
+         {dropped} such letters were dropped. If they must be kept, remove KEEPS_REFUSED_EFFECTS = false"
     );
     let problem = Problem::new(Severity::Warning, "effects_refused", node, message);
     problem.since(SystemTime::from(*since)).command(listing("dead-letters", agent))

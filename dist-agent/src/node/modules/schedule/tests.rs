@@ -27,7 +27,9 @@ fn a_timer_that_is_declared_at_each_start_runs_as_if_it_was_declared_once() {
         (json!({"declared": true, "every_ms": 10_000, "at_ms": start - 3_000}), &[7, 17, 27], 37),
         (json!({"declared": true, "at_ms": start + 3_000}), &[3], 3),
         (json!({"declared": true, "after_ms": 20_000}), &[20], 40),
-        (json!({"every_ms": 10_000}), &[], 45),
+        (json!({"every_ms": 10_000}), &[10, 20, 30], 40),
+        (json!({"every_ms": 10_000, "after_ms": 0}), &[1, 10, 20, 30], 40),
+        (json!({"every_ms": 10_000, "at_ms": start - 3_000}), &[1, 7, 17, 27], 37),
     ] {
         let (agents, mut due) = (TestAgents::new().with::<Schedule>(), 0);
         let runs = Vec::from_iter((1..=36).flat_map(|second| {

@@ -245,7 +245,7 @@ impl Driver<'_> {
         if action != Action::Fail {
             agent.messages.expect(id);
         }
-        if matches!(action, Action::End | Action::Erase | Action::Forget) {
+        if matches!(action, Action::End | Action::Erase | Action::Forget | Action::Leave { .. }) {
             agent.messages.end_era();
         }
         let command = Command { id, secret: agent.secrets.end, action };
@@ -253,8 +253,8 @@ impl Driver<'_> {
         self.note(at, format!("{command:?} with {key}: {outcome:?}"));
         match (&command.action, &outcome) {
             (Action::Fail, Outcome::Refused) => return,
-            (Action::End, Outcome::Replied(_)) => self.agents[at].model.end(),
-            (Action::Erase, Outcome::Replied(_) | Outcome::Forgotten) => {}
+            (Action::End | Action::Leave { erases: false, .. }, Outcome::Replied(_)) => self.agents[at].model.end(),
+            (Action::Erase | Action::Leave { erases: true, .. }, Outcome::Replied(_) | Outcome::Forgotten) => {}
             (Action::Forget, Outcome::Forgotten) => {
                 let reply = self.agents[at].model.state().cloned().unwrap_or_default().act(&command);
                 self.await_results(at, &command, reply);
@@ -269,7 +269,7 @@ impl Driver<'_> {
         let (id, [own, other]) = (command.id, self.agents.get_disjoint_mut([at, 1 - at]).unwrap());
         own.model.unread.push_back((command.clone(), reply));
         match command.action {
-            Action::Remind { .. } => own.model.awaited.extend([id + ARRIVAL]),
+            Action::Remind { .. } | Action::DeliverLater { .. } => own.model.awaited.extend([id + ARRIVAL]),
             Action::Call { if_exists: true, .. } if other.model.state().is_none() => {
                 own.model.awaited.extend([id + NOT_FOUND])
             }
@@ -385,18 +385,14 @@ impl Driver<'_> {
         if kept == 0 && changes[0].cause == Cause::Forget {
             return self.fail_to_rewind(at, to, newest).await;
         }
-        let refires = self.requests.random.percent(50);
+        let refires = changes[kept..].iter().all(|change| change.effects.is_empty());
         self.note(at, format!("is rewound to {kept} of {} changes; refires: {refires}", changes.len()));
         let Agent { id, model, messages, .. } = &mut self.agents[at];
         messages.end_era();
         let request = |agents: Agents| {
             let id = id.clone();
             async move {
-                let outcome = match refires {
-                    true => agents.rewind_and_refire(&id, to, newest, true, TIMEOUT).await?,
-                    false => agents.rewind(&id, to, newest, true, TIMEOUT).await?,
-                };
-                match outcome {
+                match agents.rewind(&id, to, newest, true, TIMEOUT).await? {
                     Rewound::Running => Err(AgentError::not_happened("the rewind is still running".into())),
                     outcome => Ok(outcome),
                 }
@@ -456,7 +452,7 @@ impl Driver<'_> {
     async fn end(&mut self, at: usize, is_by_request: bool) {
         self.settle().await;
         if !is_by_request {
-            return self.act(at, Action::End).await;
+            return self.leave(at, false).await;
         }
         self.note(at, "is deleted".into());
         self.next_id += IDS_PER_COMMAND;
@@ -466,6 +462,7 @@ impl Driver<'_> {
         let exists = agent.model.state().is_some();
         let request = |agents| {
             let request = handle(&agents, &agent.id).end().run_once(key.clone());
+            let request = if self.may_have_dead_letters { request.force() } else { request };
             async move {
                 match request.await {
                     Err(AgentError::AgentNotFound { .. }) if !exists => Ok(()),
@@ -479,6 +476,39 @@ impl Driver<'_> {
         }
     }
 
+    /// Lets an agent end or erase itself, if possible during a call. Its callback must not bring it back.
+    async fn leave(&mut self, at: usize, erases: bool) {
+        let may_call = self.requests.cluster.plan.has(Feature::Effects) && !self.may_have_dead_letters;
+        if !may_call || !self.has_newest_forms().await {
+            return self.act(at, if erases { Action::Erase } else { Action::End }).await;
+        }
+        self.act(at, Action::Leave { to: self.agents[1 - at].id.key().into(), erases }).await;
+        let (ids, is_refused) = (self.ids(), is_refused(self.next_id));
+        self.agents[1 - at].model.awaited.extend((!is_refused).then_some(self.next_id + ARRIVAL));
+        let expected = [(0, usize::from(is_refused)), (0, usize::from(!is_refused && !erases))];
+        let check = async || {
+            let found = [self.requests.outbox(&ids[at]).await, self.requests.outbox(&ids[1 - at]).await];
+            if found == expected { Ok(()) } else { Err(format!("{found:?} instead of {expected:?}")) }
+        };
+        PATIENT.until("the callback is a dead letter, or is dropped", check).await;
+        assert!(self.requests.read(&ids[at]).await.is_none(), "a callback has brought {} back", ids[at]);
+        for id in ids {
+            let request = |agents: Agents| {
+                let id = id.clone();
+                async move { agents.drop_dead_letters(&id, TIMEOUT).await }
+            };
+            self.requests.operate("the drop of a callback", request).await;
+        }
+        self.requests.cluster.reach("a callback of an ended agent");
+    }
+
+    /// Whether all commands have the newest forms. During an upgrade, each sender decides that by itself.
+    async fn has_newest_forms(&mut self) -> bool {
+        let request = async |agents: Agents| Ok(agents.fleet().map(|fleet| fleet.written_forms()));
+        !self.requests.cluster.plan.has(Feature::Upgrade)
+            && self.requests.operate("a read of the forms", request).await == Some(rafted_value::Forms::NEWEST)
+    }
+
     async fn erase(&mut self, at: usize, is_by_request: bool) {
         self.settle().await;
         if is_by_request {
@@ -490,7 +520,7 @@ impl Driver<'_> {
             };
             self.requests.operate("an erasure", request).await;
         } else {
-            self.act(at, Action::Erase).await;
+            self.leave(at, true).await;
         }
         let agent = &mut self.agents[at];
         agent.model = Model::default();
@@ -502,6 +532,10 @@ impl Driver<'_> {
     async fn save(&mut self) {
         if self.requests.cluster.plan.has(Feature::Effects) && self.requests.random.percent(70) {
             self.act(0, Action::Deliver).await;
+            // A restore repeats this timer, and the sink checks that its delivery keeps its id.
+            if self.requests.cluster.plan.has(Feature::Timers) && self.has_newest_forms().await {
+                self.act(1, Action::DeliverLater { after_ms: 1_500 }).await;
+            }
         }
         self.read(0).await;
         self.read(1).await;
@@ -527,6 +561,9 @@ impl Driver<'_> {
             }
             model.restore(&saved, found.as_ref()).unwrap_or_else(|difference| panic!("{id} is wrong: {difference}"));
             erased_secrets.retain(|secret| *secret > secrets.end);
+            if model.awaited.iter().any(|event| self.deliveries.0.lock().contains_key(event)) {
+                self.requests.cluster.reach("a restored timer that delivers");
+            }
         }
         restoring.finish().await;
         self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);

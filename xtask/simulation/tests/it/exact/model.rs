@@ -90,12 +90,14 @@ impl State {
             Action::Clear => self.items.clear(),
             Action::Put { key, bytes } => drop(self.entries.insert(*key, text_hash(*id, bytes))),
             Action::Delete { key } => drop(self.entries.remove(key)),
-            Action::Remind { .. } => drop(self.reminders.insert(id + ARRIVAL)),
+            Action::Remind { .. } | Action::DeliverLater { .. } => drop(self.reminders.insert(id + ARRIVAL)),
             Action::Toggle { name } => drop(self.toggled.remove(name) || self.toggled.insert(name.clone())),
             Action::Declare => drop(self.toggled.insert(BEAT.to_owned())),
             Action::Forget => (self.note, self.items, self.entries) = Default::default(),
             Action::Call { .. } | Action::Deliver => {}
-            Action::Fail | Action::End | Action::Erase => unreachable!("no journal has {action:?}"),
+            Action::Fail | Action::End | Action::Erase | Action::Leave { .. } => {
+                unreachable!("no journal has {action:?}")
+            }
         }
         Reply { stamp: self.stamp, secret: text(*secret, *id, 0) }
     }

@@ -126,6 +126,15 @@ mod agent {
         Erase,
         /// Removes all secrets from the state and the rows, and forgets.
         Forget,
+        /// Calls the other agent, and ends or erases itself before the answer.
+        Leave {
+            to: String,
+            erases: bool,
+        },
+        /// Like `Remind`, but the timer also makes a delivery.
+        DeliverLater {
+            after_ms: u64,
+        },
     }
 
     pub struct Reply {
@@ -185,6 +194,16 @@ mod agent {
                 }
                 Action::End => cx.end(),
                 Action::Erase => cx.erase(),
+                Action::Leave { to, erases } => {
+                    cx.to::<Self>(&to)
+                        .receive(id + ARRIVAL)
+                        .then(|me| me.arrive(id + ANSWER))
+                        .or_else(|me| me.failed(id));
+                    if erases { cx.erase() } else { cx.end() }
+                }
+                Action::DeliverLater { after_ms } => {
+                    cx.timer((id + ARRIVAL).to_string()).after(Duration::from_millis(after_ms)).deliver(id + ARRIVAL);
+                }
                 Action::Forget => {
                     self.note.clear();
                     self.items.clear();
@@ -216,6 +235,11 @@ mod agent {
         pub fn receive(&mut self, call: u64) -> Result<(), u64> {
             self.arrive(call);
             if is_refused(call) { Err(call) } else { Ok(()) }
+        }
+
+        pub fn deliver(&mut self, cx: &mut Context<Self>, event: u64) {
+            self.arrive(event);
+            cx.deliver(SINK, event.to_le_bytes());
         }
 
         /// One label changes often, one has the secret, and one depends on a row.

@@ -223,7 +223,7 @@ pub fn restore_chat(operator: &mut Operator<'_>) -> Result<()> {
     let service = operator.visits.service;
     let user = reserve(operator, 1, |user| user.listener.is_none())?.remove(0);
     let (file, chat) = (back_up(operator)?, &user.chats[0]);
-    operator.ctl(&["end", QUOTA, "conversation", &chat.key])?;
+    operator.ctl(&["end", QUOTA, "conversation", &chat.key, "--force"])?;
     service.wait_for_agent(&chat.agent(), false)?;
     operator.ctl(&["restore", &file, "--only", &format!("{QUOTA}/{}", chat.agent())])?;
     audit::user(service, &user)

@@ -56,11 +56,8 @@ class Context(Generic[A_co]):
 
     @property
     def timer_key(self) -> str | None:
-        """If a timer has called this method, a key for this run. Pass it on as the idempotency key of a payment.
-
-        A restore fires the timers of its backup again, and their tasks get new ids. But this key stays the same,
-        because it depends only on the agent's address, the timer's name, and the time for which the timer was set.
-        """
+        """If a timer has called this method, a key for this run. It depends only on the agent's address, the timer's
+        name, and the time for which the timer was set. So if a restore repeats the run, the key is the same."""
         key: str | None = self._transaction.head.get("timer_key")
         return key
 
@@ -171,7 +168,8 @@ class Timer(Generic[A_co]):
         self._context, self._name, self._is_declared = context, name, is_declared
 
     def declared(self) -> Timer[A_co]:
-        """Makes it safe to set this timer repeatedly: with the same times, it stays due when it was."""
+        """Makes this a timer whose runs may be skipped: past times, and periods while its last delivery waits. If you
+        set it again with the same times, it stays due when it was."""
         return Timer(self._context, self._name, is_declared=True)
 
     def after(self, delay: timedelta | None = None, /, **units: Unpack[_Units]) -> A_co:
@@ -183,7 +181,8 @@ class Timer(Generic[A_co]):
         return self._set({"at": _milliseconds(in_utc(time) - EPOCH)})
 
     def every(self, period: timedelta | None = None, /, **units: Unpack[_Units]) -> A_co:
-        """Fires after each period, until it is cancelled. If it has missed several periods, it fires once."""
+        """Fires after each period, until it is cancelled. If it has missed several periods, it fires once. If it is set
+        with this period already, it stays due when it was. To restart it, cancel it first."""
         return self._set({"every": _period(period, units)})
 
     def every_from(self, first: datetime, period: timedelta | None = None, /, **units: Unpack[_Units]) -> A_co:

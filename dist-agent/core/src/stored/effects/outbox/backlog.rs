@@ -104,9 +104,8 @@ impl EffectKind {
 
     pub(crate) fn sink(&self) -> Option<&str> {
         match self {
-            Self::Deliver { sink, .. } | Self::DeliverAs { sink, .. } | Self::TimerRun { sink, .. } => Some(sink),
             Self::Backlog(backlog) => Some(&backlog.sink),
-            _ => None,
+            _ => self.delivery().map(|(sink, _)| sink),
         }
     }
 

@@ -1,0 +1,121 @@
+//! Tests that a delivery keeps its id whenever its sink may have acted, and that different deliveries share none.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dist_agent::{AgentId, Delivery, NotDelivered, SinkAnswer};
+use dist_agent_core::stored::command::Command;
+use dist_agent_core::stored::message::Repair;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use self::plan::Plan;
+use crate::in_process::{Node, Site, eventually, registry};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[dist_agent::agent("plan")]
+mod plan {
+    use std::time::Duration;
+
+    use dist_agent::{Context, LogTime};
+
+    #[derive(Default)]
+    pub struct Plan;
+
+    impl Plan {
+        pub fn charge(&mut self, cx: &mut Context<Self>, text: String) {
+            cx.deliver("billing", text);
+        }
+
+        pub fn subscribe(&mut self, cx: &mut Context<Self>) {
+            cx.timer("ordinary").after(Duration::from_secs(5)).bill();
+            cx.timer("declared").declared().after(Duration::from_secs(5)).bill();
+        }
+
+        pub fn bill_late(&mut self, cx: &mut Context<Self>) {
+            cx.timer("late").at(LogTime::from_millis(1)).bill();
+        }
+
+        pub fn bill(&mut self, cx: &mut Context<Self>) {
+            cx.deliver("billing", "fee");
+            cx.deliver("billing", "fee");
+        }
+    }
+}
+
+/// The id of each call of the sink.
+type Calls = Arc<Mutex<Vec<String>>>;
+
+async fn start() -> (Node, Calls) {
+    let (mut modules, calls) = (registry::<Plan>(), Calls::default());
+    let noted = calls.clone();
+    let sink = move |_, delivery: Delivery| {
+        noted.lock().push(delivery.id);
+        std::future::ready(match &delivery.payload[..] {
+            b"rejected" => Err(NotDelivered::Never("no".into())),
+            b"down" => Err(NotDelivered::Later("no answer".into())),
+            b"broken" => Ok(SinkAnswer::failed("the answer is broken")),
+            _ => Ok(SinkAnswer::done()),
+        })
+    };
+    modules.sink_fn("billing", Duration::from_secs(1), sink).unwrap();
+    let node = Site::new(1, 1).start(0, modules).await.unwrap();
+    eventually("the newest formats", rafted_value::Forms::NEWEST, async || node.kv.fleet().written_forms()).await;
+    (node, calls)
+}
+
+fn take_ids(calls: &Calls) -> std::collections::BTreeSet<String> {
+    std::mem::take(&mut *calls.lock()).into_iter().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_letter_keeps_its_id_unless_its_sink_has_rejected_it() {
+    let (node, calls) = start().await;
+    let agents = &node.agents;
+    for (text, expected_ids) in [("rejected", 2), ("broken", 1), ("down", 1)] {
+        let id = AgentId::of("default", "plan", text).unwrap();
+        agents.get::<Plan>("default", text).unwrap().charge(text.into()).await.unwrap();
+        sleep(TIMEOUT).await;
+        if text == "down" {
+            let (repair, effect) = (Repair::GiveUpAndKeepId, calls.lock().first().cloned());
+            let command = |incarnation| Command::Repair { incarnation, repair, id: effect.clone() };
+            agents.change_outbox(&id, command, (None, ""), Instant::now() + TIMEOUT).await.unwrap();
+            sleep(TIMEOUT).await;
+        }
+        let before = calls.lock().len();
+        assert_eq!(agents.send_dead_letters(&id, TIMEOUT).await.unwrap().sent, 1);
+        eventually("the sink is called again", true, async || calls.lock().len() > before).await;
+        assert_eq!(take_ids(&calls).len(), expected_ids, "{text}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_timer_repeats_the_ids_of_its_deliveries() {
+    let (node, calls) = start().await;
+    let (agents, key) = (&node.agents, "default/plan/ann");
+    agents.get::<Plan>("default", "ann").unwrap().subscribe().await.unwrap();
+    let checkpoint = node.kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap().id;
+    let (_, cell) = agents.save_one((checkpoint, true), key, TIMEOUT).await.unwrap().unwrap().remove(0);
+    let (stamp, rows, _) = agents.save_rows(checkpoint, (key, Vec::new()), TIMEOUT).await.unwrap().unwrap();
+    sleep(TIMEOUT).await;
+    let first = take_ids(&calls);
+    assert_eq!(first.len(), 4);
+    agents.restore_rows((key, stamp), rows, true, TIMEOUT).await.unwrap();
+    agents.restore(key, cell, true, TIMEOUT).await.unwrap();
+    sleep(TIMEOUT).await;
+    assert_eq!(take_ids(&calls), first);
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timer_that_is_set_twice_for_one_past_time_has_new_ids() {
+    let (node, calls) = start().await;
+    for _ in 0..2 {
+        node.agents.get::<Plan>("default", "ann").unwrap().bill_late().await.unwrap();
+        sleep(TIMEOUT).await;
+    }
+    assert_eq!(take_ids(&calls).len(), 4);
+    node.stop().await;
+}
