@@ -9,7 +9,7 @@ pub(crate) const FIRST_RELEASE_VERSION: u32 = KEYSPACES.at(1);
 
 /// The shard's own format, as opposed to that of the user's values. Raise it also if only the behaviour of a command
 /// changes. From version 5 on, a client can set how long a key remembers its named requests.
-pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7, 8, 9, 9]);
+pub(crate) const SHARD: VersionByForms = VersionByForms([4, 5, 6, 7, 8, 9, 10]);
 pub(crate) const FIRST_FORMAT: u32 = SHARD.at(1);
 /// The oldest format that is written.
 pub(crate) const OLDEST_FORMAT: u32 = SHARD.at(Forms::OLDEST);

@@ -47,6 +47,9 @@ pub struct Recorder {
     pub erases: bool,
     /// An output: the terms of the next value. It is read only if a value is stored.
     pub terms: TermChange,
+    /// An output: if the reply is a refusal, its kind. The request's receipt keeps the kind when it loses the reply
+    /// (`Extension::refusal_of_kind`).
+    pub refusal: Option<std::num::NonZeroU8>,
 }
 
 /// Reads the entries of one key. Each entry has the version of its change as its id.

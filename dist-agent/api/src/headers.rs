@@ -26,11 +26,11 @@ macro_rules! headers {
 headers! {
     /// The timeout for the whole request, including retries inside the cluster. The default is 5000.
     Timeout = "x-timeout-ms",
-    /// A text such as `order-4711`, or `CLIENT:SERIAL`. The request runs only once, even if you send it several times.
+    /// A text such as `order-4711`, or `_CLIENT:SERIAL`. The request runs only once, even if you send it several times.
     IdempotencyKey = "idempotency-key",
     /// How long the idempotency key is remembered. The default is a day.
     Keep = "idempotency-keep-ms",
-    /// Makes the agent remember a refusal under the idempotency key, like any other reply.
+    /// With `forget`, the idempotency key is remembered only if the command succeeds. The default is `keep`.
     Refusals = "idempotency-refusals",
     /// The agent's token bucket on this node, as `MS_PER_TOKEN,MAX_TOKENS`. A command costs 3 tokens, and a query 1.
     RateLimit = "x-rate-limit",

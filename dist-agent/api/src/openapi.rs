@@ -150,7 +150,7 @@ fn header(header: Header) -> Value {
         Header::ExpiresIn => millis(1_000, 315_360_000_000),
         Header::IdempotencyKey => json!({"type": "string", "pattern": "^[ -~]{1,257}$"}),
         Header::RateLimit => json!({"type": "string", "pattern": RATE_PATTERN}),
-        Header::Refusals => json!({"type": "string", "enum": ["keep"]}),
+        Header::Refusals => json!({"type": "string", "enum": ["keep", "forget"]}),
         Header::ExactIntegers => json!({"type": "boolean"}),
         Header::IfMatch | Header::IfNoneMatch | Header::LastEventId => json!({"type": "string"}),
     };

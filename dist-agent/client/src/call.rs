@@ -19,7 +19,7 @@
 use std::{fmt, time::Duration};
 
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{Detail, ErrorBody};
+use dist_agent_api::bodies::{Detail, ErrorBody, REMEMBERED_NOTE};
 use ureq::http::header;
 
 use super::{proof::Proof, response::Response};
@@ -114,10 +114,12 @@ pub struct Problem {
     pub status: Option<u16>,
     /// How long to wait before a retry, if the node specified a time.
     pub retry_after: Option<Duration>,
-    /// Whether the request failed only because its idempotency key was too old. A key has the form `CLIENT:SERIAL`,
+    /// Whether the request failed only because its idempotency key was too old. Such a key has the form `_CLIENT:SERIAL`,
     /// where `SERIAL` is a sequence number. The key becomes too old when it is *overtaken*: many other requests with
     /// the same `CLIENT` have used higher numbers. A retry with a new key can succeed.
     pub is_overtaken: bool,
+    /// Whether the idempotency key has remembered this refusal or failure. To try again, use a new key.
+    pub is_remembered: bool,
     /// The last problem with each node that was asked.
     pub by_node: Vec<Problem>,
 }
@@ -366,6 +368,7 @@ fn classify(node: &str, outcome: Outcome, proof: Proof) -> Classified {
         (409, Some(Code::AlreadyDone)) => (Kind::ReplyLost, Retry::Settled),
         (409, Some(Code::SerialTooOld)) => (Kind::Unknown, Retry::Settled),
         (412, _) => (Kind::Refused, Retry::Settled),
+        _ if problem.is_remembered => (Kind::Refused, Retry::Settled),
         // A server other than a node answered, for instance with a login page. It may have forwarded the request to a
         // node.
         (200..300, _) => (Kind::Unknown, Retry::Settled),
@@ -406,13 +409,16 @@ fn read_error(node: &str, answer: &Response) -> Problem {
     // The node's message quotes only the start of a long refusal.
     let message = body.refusal.map_or(body.message, |json| json.to_string());
     let (retry_after, detail) = (body.retry_after_ms.map(Duration::from_millis), body.detail);
-    Problem { status: Some(status), retry_after, detail, ..Problem::new(Kind::Refused, node, &body.error, message) }
+    let (status, is_remembered) = (Some(status), body.remembered == Some(true));
+    Problem { status, retry_after, detail, is_remembered, ..Problem::new(Kind::Refused, node, &body.error, message) }
 }
 
 impl Problem {
-    /// With the code `refused`, the error that the agent's method has returned, as JSON text.
+    /// With the code `refused`, the error that the agent's method has returned, as JSON text. A retry gets `None` if
+    /// that error was above 4 KiB, or if the agent has forgotten its past.
     pub fn refusal(&self) -> Option<&str> {
-        (self.code == dist_agent_api::Code::Refused.name()).then_some(&self.message)
+        let is_json = || serde_json::from_str::<serde::de::IgnoredAny>(&self.message).is_ok();
+        (self.code == Code::Refused.name() && is_json()).then_some(&self.message)
     }
 
     /// Makes a problem without an HTTP status.
@@ -427,6 +433,7 @@ impl Problem {
             status: None,
             retry_after: None,
             is_overtaken: false,
+            is_remembered: false,
             by_node,
         }
     }
@@ -454,6 +461,8 @@ impl fmt::Display for Problem {
                 let each: Vec<String> = by_node.iter().map(|one| format!("{}: {}", one.node, one.message)).collect();
                 f.write_str(&each.join("; "))
             }
+            // The message of any other error has this note already.
+            _ if self.is_remembered && self.refusal().is_some() => write!(f, "{code}: {message}{REMEMBERED_NOTE}"),
             _ if self.is_of_a_node() => write!(f, "{code}: {message}"),
             _ => write!(f, "{node}: {message}"),
         }

@@ -201,8 +201,8 @@ impl<'a> Request<'a> {
     }
 
     /// Sets an idempotency key, so that the request runs only once. A later call with the same key does not run it
-    /// again, as long as the nodes remember the key (one day). A key is a text such as `order-4711`, or has the form
-    /// `CLIENT:SERIAL`, where `CLIENT` names the sender and `SERIAL` is the sequence number of its request.
+    /// again, as long as the nodes remember the key (one day). A key is a text such as `order-4711`. It also remembers
+    /// a refusal or a failure, so use a new key to try again.
     pub fn run_once(self, key: impl Into<String>) -> Request<'a> {
         Request { key: Some(Key { key: key.into(), is_reusable: true }), ..self }
     }
@@ -211,6 +211,11 @@ impl<'a> Request<'a> {
     /// after the call's deadline.
     pub fn run_once_short_lived(self, key: impl Into<String>) -> Request<'a> {
         Request { key: Some(Key { key: key.into(), is_reusable: false }), ..self }
+    }
+
+    /// Lets a refused or failed command run when its key is sent again, as a data fix needs. A delayed attempt may, too.
+    pub fn forget_refusals(self) -> Request<'a> {
+        self.with(Header::Refusals.name(), "forget")
     }
 
     /// Marks the request as safe to retry, because running it twice has the same effect as running it once.
@@ -250,10 +255,6 @@ impl<'a> Request<'a> {
             head = head.header(Header::IdempotencyKey.name(), key);
             if !is_reusable {
                 head = head.header(Header::Keep.name(), (deadline + KEPT_AFTER_CALL).as_millis().to_string());
-                // If the agent refuses this command, the caller assumes that the command has not run. But an earlier
-                // attempt may still be on its way. So ask the agent to remember the refusal, and to refuse that
-                // attempt, too.
-                head = head.header(Header::Refusals.name(), "keep");
             }
         }
         self.headers.iter().fold(head, |head, (name, value)| head.header(*name, value))

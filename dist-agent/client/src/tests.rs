@@ -179,7 +179,7 @@ fn every_case_of_the_clients_holds() {
             assert_eq!(header("idempotency-key").is_some(), is_write);
             let kept = (is_write && !has_own_key).then(|| (timeout + 300_000).to_string());
             assert_eq!(header("idempotency-keep-ms"), kept.as_deref());
-            assert_eq!(header("idempotency-refusals"), kept.as_ref().map(|_| "keep"));
+            assert_eq!(header("idempotency-refusals"), None);
             let body = case["body"].as_str().map(str::as_bytes);
             assert!(body.is_none_or(|body| body == one.body), "{}", case["name"]);
             let node_timeout: u64 = header("x-timeout-ms").unwrap().parse().unwrap();

@@ -377,18 +377,13 @@ impl<S, R> Outcome<S, R> {
         Self::new(StateChange::Keep, reply)
     }
 
-    /// Keeps the state, and lets a retry run the handler again. Normally, an agent remembers a command's idempotency
-    /// key, and answers a retry by repeating the first reply. After a refusal, the agent does not remember the key. Use
-    /// `refuse` if the command may succeed later, for instance after a rate limit has refilled.
+    /// Keeps the state, and marks the command as refused. Over HTTP, the reply has `"refused": true` beside it.
     ///
     /// A refusal cannot have effects, send messages to listeners, or set the timer.
     ///
-    /// In three cases, `refuse` acts like [`Outcome::keep`], so the key is remembered and the refusal is final:
-    /// - The command comes from another agent. It then becomes a dead letter of that agent, with this reply; see
-    ///   [`Agent::KEEPS_REFUSED_EFFECTS`].
-    /// - The caller has asked for it, with the HTTP header `Idempotency-Refusals: keep` or with
-    ///   [`IdempotencyKey::keep_refusals`](crate::IdempotencyKey::keep_refusals).
-    /// - The cluster can still be rolled back to an early release of dist-agent that has no `refuse`.
+    /// A retry with the same idempotency key gets the same refusal, unless the key
+    /// [forgets refusals](crate::IdempotencyKey::forget_refusals). A refused command from another agent becomes a dead
+    /// letter of that agent, with this reply; see [`Agent::KEEPS_REFUSED_EFFECTS`].
     pub fn refuse(reply: R) -> Self {
         Self::new(StateChange::Refuse, reply)
     }

@@ -102,6 +102,8 @@ pub use self::backup::{
     CELL_VERSION, CELL_VERSIONS, MAX_RESTORED_BYTES, check_readable, other_cell_version, targets_of, too_large,
     waiting_in,
 };
+#[doc(hidden)]
+pub use self::command_execution::CommandDetails;
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentEraseRequest, AgentHandle, AgentQueryRequest};
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};

@@ -112,12 +112,11 @@ pub enum AgentError {
         /// The key.
         key: IdempotencyKey,
     },
-    /// The idempotency key is too old. A key can consist of a client name and a serial number, and an agent remembers
-    /// only the highest serial numbers of each client. This key's number is lower than all of those. The request was
-    /// not run this time, but it may have run earlier.
+    /// The numbered idempotency key is too old. An agent remembers only the highest serial numbers of each client, and
+    /// this key's number is lower than all of those. The request was not run this time, but it may have run earlier.
     #[error(
         "the serial of the idempotency key {key} is too old: the request was not run now, but may have run before. If \
-         your numbers do not increase, write / instead of : in new keys"
+         your numbers do not increase, use keys that do not begin with _"
     )]
     SerialTooOld {
         /// The key.
@@ -129,6 +128,15 @@ pub enum AgentError {
         "the request with idempotency key {key} ran, but its reply is too large or no longer kept: query the agent"
     )]
     AlreadyDone {
+        /// The key.
+        key: IdempotencyKey,
+    },
+    /// The agent has refused an earlier attempt, so the command has not run. The refusal itself was too large to keep,
+    /// or the agent has forgotten its past.
+    #[error(
+        "the agent has refused the request with idempotency key {key}, but the refusal is too large or no longer kept"
+    )]
+    AlreadyRefused {
         /// The key.
         key: IdempotencyKey,
     },
@@ -179,9 +187,11 @@ impl AgentError {
 }
 
 /// An idempotency key, which identifies a request. A request with such a key runs only once, even if it is sent several
-/// times. A key has one of three forms: `CLIENT:SERIAL`, such as `web-1:17`; `CLIENT` alone, which means `CLIENT:0`; or
-/// any other text. `CLIENT` is 1 to 64 ASCII letters, digits, `_` or `-`. So `order-4711` is the same key as
-/// `order-4711:0`.
+/// times. If the agent refuses it or fails, each retry gets that answer, so use a new key to try again.
+///
+/// A key is any text, such as `payment:4711`. `NAME:0` is the same key as `NAME`. A key `CLIENT:SERIAL` that begins
+/// with `_`, such as `_web-1:17`, is *numbered*: an agent remembers only the client's 64 highest serials, which needs
+/// less space. `CLIENT` is 1 to 64 ASCII letters, digits, `_` or `-`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
     /// The name under which the receiver remembers the request. This is the client name if the key has the form
@@ -189,7 +199,7 @@ pub struct IdempotencyKey {
     name: String,
     serial: u64,
     keep: Duration,
-    /// Whether a refusal (`Outcome::refuse`) is remembered under this key, like any other reply.
+    /// Whether a refusal or a failure is remembered under this key, like any other reply.
     pub(crate) keeps_refusals: bool,
 }
 
@@ -210,13 +220,13 @@ pub const MAX_CLIENT_BYTES: usize = 64;
 const MAX_QUOTED_CHARS: usize = 100;
 
 impl IdempotencyKey {
-    /// Creates a key from a client name and a serial number. Fails if the client name is not valid.
+    /// Creates the key `CLIENT:SERIAL`, which is numbered if `client` begins with `_`. Fails if that name is not valid.
     pub fn new(client: &str, serial: u64) -> Result<Self, IdempotencyKeyError> {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
         if client.is_empty() || client.len() > MAX_CLIENT_BYTES || !client.bytes().all(allowed) {
             return Err(IdempotencyKeyError::of(&format!("{client}:{serial}")));
         }
-        Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR, keeps_refusals: false })
+        Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR, keeps_refusals: true })
     }
 
     /// Sets how long an agent remembers the request: 1 minute to 90 days, measured on the cluster's clock (log time).
@@ -229,11 +239,16 @@ impl IdempotencyKey {
         Ok(Self { keep, ..self })
     }
 
-    /// Makes the agent remember a refusal ([`Outcome::refuse`](crate::Outcome::refuse)) under this key, like any other
-    /// reply. Without this, a delayed attempt may still succeed after its retry was refused.
+    /// Makes the agent remember the key only if the command succeeds. After a refusal or a failure, a retry then runs
+    /// the handler again, which suits a data fix. But a delayed attempt may also succeed after you have seen a refusal.
     #[must_use]
-    pub fn keep_refusals(self) -> Self {
-        Self { keeps_refusals: true, ..self }
+    pub fn forget_refusals(self) -> Self {
+        Self { keeps_refusals: false, ..self }
+    }
+
+    /// Whether the keys `CLIENT:SERIAL` of this client are numbered.
+    pub(crate) fn is_numbered(client: &str) -> bool {
+        client.starts_with('_')
     }
 
     /// The client name. For a key without a serial number, this is the whole text.
@@ -274,7 +289,7 @@ impl std::str::FromStr for IdempotencyKey {
         let numbered = numbered.and_then(|(client, serial)| Self::new(client, serial.parse().ok()?).ok());
         // Stored keys, and the clients of forms 6, spell `order-4711` as `order-4711:0`.
         let numbered = numbered.or_else(|| Self::new(given, 0).ok());
-        let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR, keeps_refusals: false };
+        let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR, keeps_refusals: true };
         numbered.or_else(|| is_request_name(given).then(text)).ok_or_else(|| IdempotencyKeyError::of(given))
     }
 }

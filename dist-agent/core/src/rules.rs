@@ -57,4 +57,6 @@ raft_kv::replay_rules! {
     follows_crontab: 6,
     /// A handler can make its agent forget its past.
     can_forget: 6,
+    /// A caller's refusal is marked in its reply and its receipt. A key that forgets refusals also forgets failures.
+    marks_refusals: 7,
 }

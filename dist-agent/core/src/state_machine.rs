@@ -77,9 +77,11 @@ use self::results::{
 use crate::agent::module::Inputs;
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
+use crate::error::IdempotencyKey;
 use crate::forms::{CELL, LEADER_DECIDES_SINCE};
 use crate::released::command::AgentCommand;
 use crate::released::older_cells;
+use crate::rules::Rules;
 use crate::runner_gate::RunnerGate;
 use crate::stored::command::{Call, Command};
 use crate::stored::effects::outbox::Outbox;
@@ -97,6 +99,8 @@ impl KeyedValue for AgentCell {
         is_built_in: true,
         finishes_work: |command| command.finishes_work(),
         is_failure: Self::is_failure,
+        refusal_of_kind: AgentReply::of_refusal_kind,
+        is_numbered: IdempotencyKey::is_numbered,
         holds_timeouts: |context| local(context).is_some_and(LocalState::is_drill),
         query_time: Self::query_time,
         query_at: Self::query_at,
@@ -367,10 +371,14 @@ impl AgentCell {
         let mut command = Command::from(command);
         let source = StateSource::of(&mut command);
         let reason = recorder.earliest.and_then(|_| command.reason());
+        let is_final = !matches!(&command, Command::Call(call) if call.command.origin.is_none());
         let mut outcome = match current.filter(|cell| cell.rewinding().is_some()) {
             None => run(context, current, key, command, recorder),
             Some(cell) => run_during_rewind(context, cell, key, command, recorder),
         };
+        recorder.refusal = outcome.reply.refusal_kind().filter(|_| Rules::of(context).marks_refusals);
+        // A key that forgets refusals forgets failures, too. So its command can run once the code is corrected.
+        outcome.ran &= is_final || recorder.refusal.is_none();
         let reply = match &outcome.reply {
             AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => Some(&reply[..]),
             _ => None,

@@ -2,6 +2,7 @@
 //! and a plan's keys.
 
 use std::collections::HashSet;
+use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Bound;
 
 use dist_agent_api::Code;
@@ -21,6 +22,7 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
     // JSON has line breaks only between its tokens.
     let command = command.map(|json| String::from_utf8_lossy(&json).replace(['\r', '\n'], " "));
     let mut planned = HashSet::new();
+    let fix = format!("fix-{:016x}", RandomState::new().hash_one(0));
     exit_when_pipe_closes();
     client.reach_in_time()?;
     if !args.by.is_empty() || !args.of.is_empty() {
@@ -42,7 +44,7 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
         }
         let lines = page.agents.iter().filter_map(|row| match &command {
             // An agent may have several entries, or move within the index during the search.
-            Some(command) => planned.insert(row.key.clone()).then(|| plan_line(args, &row.key, command)),
+            Some(command) => planned.insert(row.key.clone()).then(|| plan_line(args, &row.key, command, &fix)),
             None => Some(line(row, output, args.index != "-")),
         });
         print_text(&String::from_iter(lines))?;
@@ -120,10 +122,12 @@ fn condition(given: &str) -> Result<(&str, &str, RawJson), CtlError> {
 }
 
 /// A line for `ctl load`. It must neither reach another tenant, nor bring back an agent that is erased before the load.
-fn plan_line(args: &FindArgs, key: &str, command: &str) -> String {
+/// With its own idempotency key, `fix`, the line can be loaded again after a failure.
+fn plan_line(args: &FindArgs, key: &str, command: &str, fix: &str) -> String {
     let [quota, module, key] = [args.quota.as_str(), &args.module, key].map(|name| json!(name));
     format!(
-        "{{\"quota\": {quota}, \"module\": {module}, \"key\": {key}, \"command\": {command}, \"if_exists\": true}}\n"
+        "{{\"quota\": {quota}, \"module\": {module}, \"key\": {key}, \"command\": {command}, \"if_exists\": true, \
+         \"idempotency_key\": \"{fix}\"}}\n"
     )
 }
 

@@ -9,6 +9,9 @@
 //! A line is *unsure* from the time it is sent until its outcome is saved. If the user runs an interrupted load again,
 //! the load sends the unsure lines again, with the same idempotency keys. A line may specify its own idempotency key.
 //! Otherwise, the key consists of the line's number and a random name that identifies the load.
+//!
+//! If the user runs a finished load again, it repeats only the failed lines that have their own keys, as those of a data
+//! fix do. Such a key forgets refusals, and lets its line run once, even if the user has also loaded it from another file.
 
 mod bar;
 mod chunk;
@@ -27,6 +30,7 @@ use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::text_file::FileError;
 use dist_agent_dev::signals;
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use self::bar::Bar;
 use self::chunk::Chunk;
@@ -69,7 +73,8 @@ pub(super) fn run(client: &Client, args: &LoadArgs) -> Result<Answer, CtlError> 
     let (file, original) = open(path)?;
     let contents = lines::check(path, &file, &args.quota)?;
     let progress_file = args.progress.clone().unwrap_or_else(|| with_suffix(path, ".progress"));
-    let progress = Progress::read_or_begin(&progress_file, args, &contents)?;
+    let mut progress = Progress::read_or_begin(&progress_file, args, &contents)?;
+    progress.repeat_failures(&contents);
     let earlier = progress.finished();
     signals::install().map_err(|error| CtlError::Load(format!("signals cannot be handled: {error}")))?;
     let bar = Bar::new(earlier, contents.commands);
@@ -219,6 +224,10 @@ impl Load<'_> {
             let (error, message) = (result.error.unwrap_or_default(), result.message.unwrap_or_default());
             let (status, code) = (result.status.unwrap_or(200), Code::from_name(&error));
             match (status, code) {
+                (200, _) if result.refused == Some(true) => {
+                    let reply = result.reply.as_deref().map_or("null", RawValue::get);
+                    self.reject(chunk, row, &format!("refused: the agent has refused: {reply}"));
+                }
                 (200, _) | (_, Some(Code::AlreadyDone)) => {
                     chunk.finish(row);
                     self.progress.ran += 1;
@@ -236,7 +245,7 @@ impl Load<'_> {
                     obstacle.get_or_insert_with(|| format!("line {}: {error}: {message}", chunk.line(row)));
                 }
                 _ if is_new || matches!(code, Some(Code::AgentFailed | Code::Refused)) => {
-                    self.fail(chunk, row, &format!("{error}: {message}"));
+                    self.reject(chunk, row, &format!("{error}: {message}"));
                 }
                 // The node has rejected a retry of this line. An earlier attempt may have run the line anyway, because
                 // a node may reject a line before it looks up the idempotency key.
@@ -256,6 +265,14 @@ impl Load<'_> {
         lines::report(&self.args.file, chunk.line(row), reason);
         chunk.finish(row);
         self.progress.failed += 1;
+    }
+
+    /// Reports a failed line that has certainly not run.
+    fn reject(&mut self, chunk: &mut Chunk, row: usize, reason: &str) {
+        if chunk.has_own_key(row) {
+            self.progress.repeatable.insert(chunk.line(row));
+        }
+        self.fail(chunk, row, reason);
     }
 
     fn save(&mut self, chunk: &Chunk) -> Result<(), FileError> {
@@ -286,7 +303,14 @@ impl Load<'_> {
         }
         let failure = (failed > 0).then(|| {
             let lines = counted(failed, "line has failed: correct it", "lines have failed: correct them");
-            CtlError::Load(format!("{lines} in a new file, and load that file"))
+            let repeat = "correct the cause, and run the same command again";
+            CtlError::Load(match self.progress.repeatable.len() {
+                0 => format!("{lines} in a new file, and load that file"),
+                count if count == failed => format!("{} failed: {repeat}", counted(failed, "line has", "lines have")),
+                count => {
+                    format!("{lines} in a new file. For the {count} with an own idempotency key, you can also {repeat}")
+                }
+            })
         });
         let mut json = json!({"ran": ran, "failed": failed, "finished_earlier": earlier});
         if skipped > 0 {

@@ -2,7 +2,7 @@
 //!
 //! Each request has an idempotency key, which consists of a client name and a serial number (*serial*). All `ctl`
 //! processes on one machine share a client name. A serial combines the current time with the process id, so it is
-//! unique on the machine.
+//! unique on the machine. The name begins with `_`, which makes the keys numbered.
 //!
 //! The name is shared because an agent remembers each client name for a day, but only the highest serials of a name.
 //! With one name per process, each run of `ctl` would add a record to the agent.
@@ -73,7 +73,7 @@ fn own_key() -> IdempotencyKey {
 
 /// Creates a key with a random client name that no other process uses.
 fn new_key() -> IdempotencyKey {
-    let name = format!("ctl-{:016x}", RandomState::new().hash_one(0));
+    let name = format!("_ctl-{:016x}", RandomState::new().hash_one(0));
     // The name has only valid characters, so this cannot fail.
     IdempotencyKey::new(&name, 1).unwrap_or_else(|error| unreachable!("{error}"))
 }
@@ -84,7 +84,7 @@ fn machine() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let numbers = std::fs::read_link(Path::new("/proc/self/ns/pid")).ok()?;
     let numbers: String = numbers.to_str()?.chars().filter(char::is_ascii_digit).collect();
-    Some(format!("ctl-{}-{numbers}", boot.trim()))
+    Some(format!("_ctl-{}-{numbers}", boot.trim()))
 }
 
 fn serial(since: Duration, process: u32) -> u64 {

@@ -291,7 +291,7 @@ impl<'a> Counting<'a> {
 
     fn next_id(&mut self) -> String {
         self.serial += 1;
-        format!("{}:{}", self.name, self.serial)
+        format!("_{}:{}", self.name, self.serial)
     }
 
     fn count(&mut self, at: usize) {

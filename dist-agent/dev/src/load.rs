@@ -73,7 +73,7 @@ impl<'a> LoadGenerator<'a> {
         LoadGenerator {
             client,
             record: Mutex::default(),
-            name: format!("dev-{:016x}", random::number()),
+            name: format!("_dev-{:016x}", random::number()),
             serial: AtomicU64::new(0),
             fills: AtomicU64::new(0),
             replicas: node_count.min(DEMO_REPLICAS),

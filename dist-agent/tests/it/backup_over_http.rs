@@ -124,7 +124,7 @@ fn no_request_runs_again_after_a_restore_even_if_its_agent_or_key_was_removed() 
     let (client, file) = (cluster.client(0), cluster.directory().join("backup"));
     put_keyspace(client, "demo", r#"{"max_shards": 1}"#);
     let send_all = |client: &Client| {
-        for (target, name) in (0..6).flat_map(|target| ["order/1", "web:0", "web:7"].map(|name| (target, name))) {
+        for (target, name) in (0..6).flat_map(|target| ["order/1", "_web:0", "_web:7"].map(|name| (target, name))) {
             let headers = [("Idempotency-Key", name), ("Idempotency-Keep-Ms", "7776000000")];
             client
                 .send("POST", &format!("/v1/agents/default/counter/{target}/command"), &headers, Some(br#"{"add": 1}"#))
@@ -138,7 +138,7 @@ fn no_request_runs_again_after_a_restore_even_if_its_agent_or_key_was_removed() 
     (0..6).for_each(|target| drop(client.delete(&format!("/v1/kv/demo/{target}")).expect(204)));
     let path = file.to_str().unwrap();
     for backup in [&["backup", path][..], &["backup", path, "--no-pause"]] {
-        // For each agent and key, `web:0` and `web:7` share one record.
+        // For each agent and key, `_web:0` and `_web:7` share one record.
         assert_eq!(ctl(client, backup).1["idempotency_keys"], 6 * 2 + 6 * 2 + 1);
         let other = Cluster::start(1, true, &[]);
         let client = other.client(0);

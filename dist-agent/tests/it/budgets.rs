@@ -37,11 +37,11 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     assert_eq!(replies.iter().filter(|reply| reply.get("taken").is_some()).count(), 5);
     assert_eq!(replies.iter().filter(|reply| **reply == refusal).count(), 7);
 
-    // By default, a refused command runs again if it is retried with the same idempotency key. With the header
-    // `Idempotency-Refusals: keep`, the retry gets the stored refusal instead.
+    // By default, the retry of a refused command gets the stored refusal. With the header
+    // `Idempotency-Refusals: forget`, the command runs again instead.
     let take = || json!({"take": {"credits": 1}});
     let (key, kept) =
-        ([("Idempotency-Key", "order-1")], [("Idempotency-Key", "c:1"), ("Idempotency-Refusals", "keep")]);
+        ([("Idempotency-Key", "order-1"), ("Idempotency-Refusals", "forget")], [("Idempotency-Key", "c:1")]);
     assert_eq!([reply(0, &key, take()), reply(0, &kept, take())], [refusal.clone(), refusal.clone()]);
     assert_eq!(reply(1, &[], json!({"add": {"credits": 2}})), json!({"changed": {"left": {"credits": 2}}}));
     assert_eq!(reply(2, &kept, take()), refusal);
@@ -155,10 +155,11 @@ async fn budgets_of_users_who_have_left_free_their_slots_in_the_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_final_only_if_the_key_keeps_refusals() {
+async fn a_refusal_is_final_unless_the_key_forgets_refusals() {
     let nodes = cluster::<Budget>(1, 1).await;
     let budget = nodes[0].agents.budget("default", "acme").unwrap();
-    let (plain, keeping) = (IdempotencyKey::new("c", 1).unwrap(), IdempotencyKey::new("c", 2).unwrap().keep_refusals());
+    let (forgetting, keeping) =
+        (IdempotencyKey::new("c", 1).unwrap().forget_refusals(), IdempotencyKey::new("c", 2).unwrap());
     let is_refused = async |key: &IdempotencyKey| match budget.take([("credits", 5)]).run_once(key.clone()).await {
         Ok(_) => false,
         Err(BudgetError::LimitReached { .. }) => true,
@@ -166,9 +167,9 @@ async fn a_refusal_is_final_only_if_the_key_keeps_refusals() {
     };
     budget.set([("credits", Limit::total(5))]).await.unwrap();
     budget.take([("credits", 1)]).await.unwrap();
-    assert!(is_refused(&plain).await && is_refused(&keeping).await);
+    assert!(is_refused(&forgetting).await && is_refused(&keeping).await);
     budget.set([("credits", Limit::total(100))]).await.unwrap();
-    assert_eq!((is_refused(&plain).await, is_refused(&keeping).await), (false, true));
+    assert_eq!((is_refused(&forgetting).await, is_refused(&keeping).await), (false, true));
     stop_all(nodes).await;
 }
 
@@ -183,10 +184,10 @@ async fn an_agent_remembers_more_than_10_000_clients() {
         budget.take([("orders", 1)]).run_once(key).into_future()
     };
     for batch in 0..20 {
-        let taken = join_all((0..500).map(|number| take(format!("c{batch}-{number}:1")))).await;
+        let taken = join_all((0..500).map(|number| take(format!("_c{batch}-{number}:1")))).await;
         assert!(taken.iter().all(Result::is_ok));
     }
-    for key in ["new:1", "order-1", "c0-0:1"] {
+    for key in ["_new:1", "order-1", "_c0-0:1"] {
         assert_eq!(take(key.into()).await.unwrap(), take(key.into()).await.unwrap());
     }
     assert_eq!(budget.usage().await.unwrap()["orders"].used, 10_002);
@@ -239,11 +240,11 @@ fn a_refusal_with_an_effect_or_a_timer_is_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_that_causes_a_notice_can_be_retried_with_its_key() {
+async fn a_refusal_that_causes_a_notice_can_be_retried_with_a_key_that_forgets_refusals() {
     let nodes = cluster::<Budget>(1, 1).await;
     let budget = nodes[0].agents.budget("default", "acme").unwrap();
     budget.set([("credits", Limit::total(0).notifying_on_refusal("mail", [100]))]).await.unwrap();
-    let take = || budget.take([("credits", 5)]).run_once("job/1");
+    let take = || budget.take([("credits", 5)]).run_once(IdempotencyKey::new("job", 1).unwrap().forget_refusals());
     assert!(matches!(take().await, Err(BudgetError::LimitReached { .. })));
     budget.add([("credits", 12)]).await.unwrap();
     for _ in 0..2 {

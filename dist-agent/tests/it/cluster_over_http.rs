@@ -72,7 +72,7 @@ fn only_other_nodes_name_the_leader(cluster: &Cluster) {
 
 /// Sends one increment, and retries on the next node until it succeeds. All attempts use the same idempotency key.
 fn increment(clients: &[Client], number: u64, serial: u64) {
-    let key = format!("client-{number}:{serial}");
+    let key = format!("_client-{number}:{serial}");
     let deadline = Instant::now() + Duration::from_secs(60);
     for attempt in 0.. {
         let client = &clients[((number + serial + attempt) % clients.len() as u64) as usize];

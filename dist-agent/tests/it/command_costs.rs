@@ -224,7 +224,7 @@ fn commands_with_keys_read_no_files_while_memory_is_plentiful() {
     client.put_quota("q", "null");
     for (round, sender) in (0..ROUNDS).flat_map(|round| (0..SENDERS).map(move |sender| (round, sender))) {
         let commands = Vec::from_iter((0..AGENTS).map(|agent| {
-            let key = format!("sender{sender}:{}", 1 + round * AGENTS + agent);
+            let key = format!("_sender{sender}:{}", 1 + round * AGENTS + agent);
             json!({"module": "counter", "key": agent.to_string(), "command": {"add": 1}, "idempotency_key": key})
         }));
         client.post("/v1/agents/q", json!({"ordered": false, "commands": commands}).to_string()).expect(200);

@@ -194,17 +194,17 @@ fn idempotency(client: &Client) {
     let path = "/v1/agents/q/counter/once/command";
     let add = |key: &str, body: &str| client.send("POST", path, &[("Idempotency-Key", key)], Some(body.as_bytes()));
     for _ in 0..3 {
-        assert_eq!(add("c:5", "{\"add\": 3}").expect(200).json(), json!({"reply": 3}));
+        assert_eq!(add("_c:5", "{\"add\": 3}").expect(200).json(), json!({"reply": 3}));
     }
-    assert_eq!(add("c:4", "{\"add\": 3}").json(), json!({"reply": 6}));
-    assert_eq!(add("d:5", "{\"add\": 3}").json(), json!({"reply": 9}));
-    assert_eq!(add("c:5", "{ \"add\" : 3 }").json(), json!({"reply": 3}), "spaces make no difference");
-    add("c:5", "{\"add\": 4}").expect_error(409, "idempotency_conflict");
+    assert_eq!(add("_c:4", "{\"add\": 3}").json(), json!({"reply": 6}));
+    assert_eq!(add("_d:5", "{\"add\": 3}").json(), json!({"reply": 9}));
+    assert_eq!(add("_c:5", "{ \"add\" : 3 }").json(), json!({"reply": 3}), "spaces make no difference");
+    add("_c:5", "{\"add\": 4}").expect_error(409, "idempotency_conflict");
     for serial in 100..164 {
-        add(&format!("c:{serial}"), "{\"add\": 1}").expect(200);
+        add(&format!("_c:{serial}"), "{\"add\": 1}").expect(200);
     }
-    add("c:6", "{\"add\": 3}").expect_error(409, "serial_too_old");
-    add("c:5", "{\"add\": 3}").expect_error(409, "serial_too_old");
+    add("_c:6", "{\"add\": 3}").expect_error(409, "serial_too_old");
+    add("_c:5", "{\"add\": 3}").expect_error(409, "serial_too_old");
     assert_eq!(client.query("counter/once", "\"get\"").json(), json!({"answer": 9 + 64}));
     for key in ["order-4711", "\"order-4711\""] {
         assert_eq!(add(key, "{\"add\": 1}").expect(200).json(), json!({"reply": 9 + 65}));
@@ -216,19 +216,19 @@ fn idempotency(client: &Client) {
         let path = "/v1/agents/q/register/once/command";
         client.send("POST", path, &[("Idempotency-Key", key)], Some(body.as_bytes())).expect(200).json()
     };
-    assert_eq!(set("c:1", "{\"set\": 1}"), json!({"reply": null}));
-    assert_eq!(set("c:2", "\"clear\""), json!({"reply": null}));
-    assert_eq!(set("c:1", "{\"set\": 1}"), json!({"reply": null}));
+    assert_eq!(set("_c:1", "{\"set\": 1}"), json!({"reply": null}));
+    assert_eq!(set("_c:2", "\"clear\""), json!({"reply": null}));
+    assert_eq!(set("_c:1", "{\"set\": 1}"), json!({"reply": null}));
     client.query("register/once", "\"get\"").expect_error(404, "agent_not_found");
 
     // If a reply is too large to be stored for retries, a retry fails with `already_done`.
     let large = format!("{{\"set\": \"{}\"}}", "x".repeat(5_000));
-    set("c:10", &large);
-    assert!(set("c:11", "{\"set\": 2}").to_string().len() > 5_000);
+    set("_c:10", &large);
+    assert!(set("_c:11", "{\"set\": 2}").to_string().len() > 5_000);
     let again = client.send(
         "POST",
         "/v1/agents/q/register/once/command",
-        &[("Idempotency-Key", "c:11")],
+        &[("Idempotency-Key", "_c:11")],
         Some(b"{\"set\": 2}"),
     );
     again.expect_error(409, "already_done");

@@ -163,7 +163,7 @@ fn a_full_node_shows_the_size_of_its_idempotency_keys_and_when_they_expire() {
     once("PUT", "lock", "taken").expect(204);
     // Each deletion leaves a record of about 350 bytes, but no key.
     for number in 0..320 {
-        once("DELETE", &format!("{number:01000}"), "web:1").expect(204);
+        once("DELETE", &format!("{number:01000}"), "_web:1").expect(204);
     }
     client.put("/v1/kv/k/large", vec![0; 1_000_000]).expect(204);
     let message = until(timeout, "the node refuses new keys", || {
@@ -188,7 +188,7 @@ fn idempotency_keys_move_to_the_disk_before_they_fill_a_node() {
     client.send("PUT", "/v1/keyspaces/k", &[patient], Some(b"{}")).expect(201);
     // Each deletion leaves a record of about 350 bytes, but no key.
     let delete = |number: u32| {
-        let headers = [patient, ("Idempotency-Key", "web:1")];
+        let headers = [patient, ("Idempotency-Key", "_web:1")];
         client.send("DELETE", &format!("/v1/kv/k/{number}"), &headers, None).expect(204);
     };
     std::thread::scope(|scope| {

@@ -46,6 +46,7 @@ mod first_steps;
 mod forgotten_versions;
 mod history_over_http;
 mod http_sinks;
+mod idempotency;
 mod indexing;
 mod joining;
 mod keys;

@@ -107,7 +107,7 @@ fn a_part_brings_its_missing_quota_and_only_its_own_idempotency_keys() {
     let (source, target) = (source.client(0), target.client(0));
     let add_twice = |client: &Client| {
         COUNTERS.map(|agent| {
-            for key in ["client:1", "order 7"] {
+            for key in ["_client:1", "order 7"] {
                 command(client, agent, &json!({"add": 1}), &[("Idempotency-Key", key)]);
             }
             answer(client, agent, "\"get\"")
@@ -119,7 +119,7 @@ fn a_part_brings_its_missing_quota_and_only_its_own_idempotency_keys() {
     add_twice(source);
     let ended = ["default/counter/ended", "q/counter/ended"];
     let add_once = |client: &Client, agent: &str| {
-        command(client, agent, &json!({"add": 1}), &[("Idempotency-Key", "client:1")]);
+        command(client, agent, &json!({"add": 1}), &[("Idempotency-Key", "_client:1")]);
         answer(client, agent, "\"get\"")
     };
     for agent in ended {

@@ -109,7 +109,7 @@ fn write_markers(client: &Client) -> [String; 3] {
     set(marker("history"), &[]);
     set(marker("receipt"), &[]);
     set(marker("numbered"), &[("Idempotency-Key", "order-1")]);
-    set("x".repeat(1_000), &[("Idempotency-Key", "web:1")]);
+    set("x".repeat(1_000), &[("Idempotency-Key", "_web:1")]);
     set("x".repeat(1_000) + &marker("patch") + &"y".repeat(100), &[]);
     set(marker("state"), &[]);
     client

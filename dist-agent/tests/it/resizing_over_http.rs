@@ -88,7 +88,7 @@ impl Writer<'_> {
     /// unknown, retries on the next node with the same idempotency key.
     fn send(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
         self.serial += 1;
-        let key = format!("resize-{}:{}", self.number, self.serial);
+        let key = format!("_resize-{}:{}", self.number, self.serial);
         let headers = [headers, &[("Idempotency-Key", key.as_str()), ("X-Timeout-Ms", "20000")]].concat();
         let started = Instant::now();
         for attempt in 0.. {

@@ -105,7 +105,8 @@ impl<K: KeyedValue> Shard<K> {
 
         // The request's record. It comes before an erasure, which must see it.
         if let Some(request) = request.filter(|_| ran) {
-            self.requests(now).record(hash, key, request, KeptReply::of::<K, R>(context, &reply, version));
+            let kept = KeptReply::of::<K, R>(context, &reply, version, recorder.refusal);
+            self.requests(now).record(hash, key, request, kept);
         }
 
         // The move, the rows and the history. A recorded change keeps the rows that it drops.

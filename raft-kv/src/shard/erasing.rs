@@ -5,8 +5,9 @@
 //! A key may have millions of such rows. So an *erasure* is a row with a position, and each command of the shard
 //! advances it. Commands for the key wait until the erasure has ended.
 //!
-//! A client's window is reduced to its highest serial. But a key that keeps a value may have requests under way, with
-//! lower serials. So its windows lose only their replies, and its history keeps the entries from the erasure on.
+//! A client's window loses only its replies, so a retry still learns whether its request has run or was refused. Before
+//! forms 7, it was reduced to its highest serial, unless the key kept a value. If the key keeps a value, its history
+//! keeps the entries from the erasure on.
 
 use rafted_value::{Context, LogTime};
 
@@ -25,9 +26,13 @@ pub(super) const ERASED_PER_COMMAND: usize = 128;
 
 /// Begins the row of an erasure whose key keeps a value. No position begins with this byte.
 const KEEPS_ENTRIES: u8 = u8::MAX;
+/// Comes before everything else in the row of an erasure that has begun with forms 7.
+const KEEPS_RECEIPTS: u8 = u8::MAX - 1;
 
 /// The value of an erasure's row.
 struct Progress<'a> {
+    /// Whether the erasure has begun under the rule `erasures_keep_receipts`.
+    keeps_receipts: bool,
     /// If the key keeps a value, the version of the first entry that stays.
     first_kept: Option<u64>,
     /// The next row to erase.
@@ -36,17 +41,25 @@ struct Progress<'a> {
 
 impl<'a> Progress<'a> {
     fn read(value: &'a [u8]) -> Self {
-        match value.strip_prefix(&[KEEPS_ENTRIES]).and_then(<[u8]>::split_first_chunk) {
-            Some((version, position)) => Self { first_kept: Some(u64::from_be_bytes(*version)), position },
-            None => Self { first_kept: None, position: value },
-        }
+        let rest = value.strip_prefix(&[KEEPS_RECEIPTS]);
+        let (keeps_receipts, value) = (rest.is_some(), rest.unwrap_or(value));
+        let (first_kept, position) = match value.strip_prefix(&[KEEPS_ENTRIES]).and_then(<[u8]>::split_first_chunk) {
+            Some((version, position)) => (Some(u64::from_be_bytes(*version)), position),
+            None => (None, value),
+        };
+        Self { keeps_receipts, first_kept, position }
     }
 
     fn to_bytes(&self) -> Vec<u8> {
+        let head: &[u8] = if self.keeps_receipts { &[KEEPS_RECEIPTS] } else { &[] };
         match self.first_kept {
-            Some(version) => [&[KEEPS_ENTRIES][..], &version.to_be_bytes(), self.position].concat(),
-            None => self.position.to_vec(),
+            Some(version) => [head, &[KEEPS_ENTRIES], &version.to_be_bytes(), self.position].concat(),
+            None => [head, self.position].concat(),
         }
+    }
+
+    fn keeps_windows(&self) -> bool {
+        self.keeps_receipts || self.first_kept.is_some()
     }
 }
 
@@ -55,15 +68,16 @@ impl<K: KeyedValue> Shard<K> {
     pub(super) fn begin_erasure(&mut self, context: &Context<'_>, hash: KeyHash, key: &str, first_kept: Option<u64>) {
         let (now, rules) = (context.log_time(), EntryRules::of(context));
         let first_kept = first_kept.filter(|_| rules.erasures_spare_values);
+        let progress = Progress { keeps_receipts: rules.erasures_keep_receipts, first_kept, position: &[] };
         self.parker().wake_clients(hash, key);
         let mut requests = self.requests(now);
         requests.replace_pages(hash, key);
-        match first_kept {
-            Some(_) => requests.move_windows_to_rows(hash, key),
-            None => requests.replace_windows(hash, key, rules.erases_fully),
+        match progress.keeps_windows() {
+            true => requests.move_windows_to_rows(hash, key),
+            false => requests.replace_windows(hash, key, rules.erases_fully),
         }
         let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
-        self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&Progress { first_kept, position: &[] }.to_bytes()));
+        self.rows.write(&mut tracker, &erasure_of::<K>(key), Some(&progress.to_bytes()));
         if rules.erases_fully {
             self.rows.drop_staged(&mut tracker, hash);
         }
@@ -97,7 +111,8 @@ impl<K: KeyedValue> Shard<K> {
         while limit > 0
             && let Some((erasure, value)) = self.rows.next_erasure(self.moves.ownership())
         {
-            let Progress { first_kept, position } = Progress::read(&value);
+            let progress = Progress::read(&value);
+            let Progress { keeps_receipts, first_kept, position } = progress;
             let is_kept = |row: &[u8]| is_history(row) && first_kept.is_some_and(|first| version_of(row) >= first);
             let of_requests = |space| receipts_prefix(space, hash_of(&erasure), key_id_of(&erasure));
             let prefixes =
@@ -116,16 +131,16 @@ impl<K: KeyedValue> Shard<K> {
                 if is_history(&row) { history.push((row, value.len())) } else { records.push(row) }
             }
             for row in &records {
-                match first_kept {
-                    Some(_) => self.requests(now).drop_only_replies(row),
-                    None => self.requests(now).drop_reply(row),
+                match progress.keeps_windows() {
+                    true => self.requests(now).drop_only_replies(row, keeps_receipts),
+                    false => self.requests(now).drop_reply(row),
                 }
             }
             let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
             history
                 .iter()
                 .for_each(|(row, length)| self.histories.expire::<K>(&mut self.rows, &mut tracker, row, *length));
-            let next = next.map(|position| Progress { first_kept, position: &position }.to_bytes());
+            let next = next.map(|position| Progress { keeps_receipts, first_kept, position: &position }.to_bytes());
             self.rows.write(&mut tracker, &erasure, next.as_deref());
             limit = limit.saturating_sub(1);
         }

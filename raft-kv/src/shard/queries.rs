@@ -42,7 +42,7 @@ impl<K: KeyedValue> Shard<K> {
             ShardQuery::Room { key, once } => {
                 moves.serves(KeyHash::of(&key))?;
                 let (in_cell, rules) =
-                    (keys.requests_in_cell(&key), self.receipts.rules(context, Retention::Requested(KEPT_FOR)));
+                    (keys.requests_in_cell(&key), self.receipts.rules::<K>(context, Retention::Requested(KEPT_FOR)));
                 let wait = KeyRequests::of(&key, Some(&in_cell), &self.receipts, keys.table).time_until_room(
                     once.into(),
                     rules,

@@ -73,6 +73,10 @@ replay_rules! {
     drops_finished_serials: 6,
     /// An erasure of a key that keeps a value leaves its later entries, and the receipts in its windows (`erasing.rs`).
     erasures_spare_values: 6,
+    /// Every erasure leaves the receipts in a key's windows, and the records of failed preconditions (`erasing.rs`).
+    erasures_keep_receipts: 7,
+    /// A request whose client is not numbered gets a receipt of its own (`checking.rs`).
+    has_unnumbered_clients: 7,
 }
 
 /// Whether the current command may call `Rows::keep_counters`.

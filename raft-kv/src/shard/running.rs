@@ -39,7 +39,7 @@ impl<K: KeyedValue> Shard<K> {
         self.moves.serves(call.hash)?;
         let named = match once.map(RequestId::from) {
             None => None,
-            Some(RequestId::Named(named, retention)) => Some((named, self.receipts.rules(context, retention))),
+            Some(RequestId::Named(named, retention)) => Some((named, self.receipts.rules::<K>(context, retention))),
             Some(RequestId::InSequence(at, sender)) => return self.run_in_sequence(context, call, at, &sender),
             Some(RequestId::Malformed) => return Ok(ShardReply::Refused(Refused::IdempotencyConflict)),
         };

@@ -69,7 +69,7 @@ fn bit(serial: u64) -> u64 {
 impl NumberedKey<'_> {
     /// Returns the HTTP headers for a single command.
     pub fn headers(&self) -> String {
-        format!("idempotency-key: {self}\r\nidempotency-keep-ms: {KEEP_MS}\r\nidempotency-refusals: keep\r\n")
+        format!("idempotency-key: {self}\r\nidempotency-keep-ms: {KEEP_MS}\r\n")
     }
 }
 
@@ -90,7 +90,7 @@ impl Drop for NumberedKey<'_> {
 /// Returns an element of a batch. `command` is JSON.
 pub fn batch_item(module: &str, agent: &str, command: &str, key: Option<&NumberedKey<'_>>) -> String {
     let fields = key.map_or_else(String::new, |key| {
-        format!(r#","idempotency_key":"{key}","idempotency_keep_ms":{KEEP_MS},"idempotency_refusals":"keep""#)
+        format!(r#","idempotency_key":"{key}","idempotency_keep_ms":{KEEP_MS}"#)
     });
     format!(r#"{{"module":"{module}","key":"{agent}","command":{command}{fields}}}"#)
 }

@@ -77,7 +77,13 @@ requests! {
 }
 
 answers! {
-    Reply { reply: RawJson }
+    Reply {
+        reply: RawJson,
+        /// Is `true` if a budget, or an agent on the trait, has refused the command with this reply.
+        refused?: bool,
+        /// Is `true` if the idempotency key has remembered this refusal from an earlier attempt.
+        remembered?: bool,
+    }
     QueryAnswer { answer: RawJson }
     /// One result for each command, in the given order.
     Results { results: Vec<CommandResult> }
@@ -86,6 +92,10 @@ answers! {
         reply?: RawJson, error?: String, message?: String, retry_after_ms?: u64, status?: u16, detail?: super::Detail,
         /// With the code `refused`, the error that the agent's method has returned.
         #[serde(deserialize_with = "even_null")] refusal?: RawJson,
+        /// Is `true` if a budget, or an agent on the trait, has refused the command with this reply.
+        refused?: bool,
+        /// Is `true` if the idempotency key has remembered this refusal or failure from an earlier attempt.
+        remembered?: bool,
     }
     Answers { agents: Vec<KeyAnswer>, next?: String }
     /// Either `answer`, or `error` and `message`.

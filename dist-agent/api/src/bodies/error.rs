@@ -10,10 +10,15 @@ answers! {
         message: String,
         retry_after_ms?: u64,
         detail?: Detail,
+        /// Is `true` if the idempotency key has remembered this refusal or failure from an earlier attempt.
+        remembered?: bool,
         /// With the code `refused`, the error that the agent's method has returned.
         #[serde(deserialize_with = "super::even_null")] refusal?: super::RawJson,
     }
 }
+
+/// Ends the message of an error that has `remembered`.
+pub const REMEMBERED_NOTE: &str = " (remembered from an earlier attempt: to try again, use a new idempotency key)";
 
 impl ErrorBody {
     /// Parses the error of a node. Returns `None` for the answer of any other server.

@@ -116,7 +116,7 @@ class Servers:
                     self.send(204, b"", answer["etag"])
                 else:
                     body = answer["bytes"].encode() if "bytes" in answer else json.dumps(answer).encode()
-                    self.send(200, body, answer.get("etag"))
+                    self.send(answer.get("with_status", 200), body, answer.get("etag"))
 
             def refuse(self, status: int, code: str | None, retry_after_ms: int | None = None) -> None:
                 error = {"error": code, "message": "as the case says", "retry_after_ms": retry_after_ms}

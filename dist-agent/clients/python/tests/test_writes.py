@@ -13,7 +13,7 @@ from dist_agent import NotFound, NotHappened, Refused, UnknownOutcome
 pytestmark = BOTH
 
 
-async def test_only_commands_with_a_generated_key_ask_to_keep_refusals(kind: Any) -> None:
+async def test_no_request_forgets_refusals_by_default(kind: Any) -> None:
     answers = ["break", {"reply": 1}, {"reply": 2}, {"answer": 2}, {"etag": '"8"'}]
     async with connected(kind, answers) as (client, asked):
         agent = client.agent("acme", "counter", "c1")
@@ -21,7 +21,15 @@ async def test_only_commands_with_a_generated_key_ask_to_keep_refusals(kind: Any
         await done(agent.command({"add": 1}, key="order-4711"))
         await done(agent.query("get"))
         await done(client.keyspace("orders").put("o-17", "paid"))
-        assert [one.headers.get("idempotency-refusals") for one in asked] == ["keep", "keep", None, None, None]
+        assert [one.headers.get("idempotency-refusals") for one in asked] == [None] * 5
+
+
+async def test_a_remembered_refusal_without_its_text_settles_a_lost_answer(kind: Any) -> None:
+    gone = {"with_status": 409, "bytes": '{"error": "refused", "message": "its text is gone", "remembered": true}'}
+    async with connected(kind, ["break", gone]) as (client, _):
+        with pytest.raises(Refused) as raised:
+            await done(client.agent("acme", "account", "ann").command("withdraw"))
+    assert (raised.value.refusal, raised.value.is_refusal_lost, raised.value.is_remembered) == (None, True, True)
 
 
 @pytest.mark.parametrize(("keep", "last_retry"), [(60, 30), (600, 540), (7_776_000, 7_775_940)])

@@ -19,6 +19,11 @@ export interface BatchCommand<Command = unknown> {
   readonly idempotencyKey?: string | undefined;
   /** How long the nodes remember `idempotencyKey`, in milliseconds. */
   readonly keep?: number | undefined;
+  /**
+   * Lets the command run when `idempotencyKey` is sent again after a refusal or a failure, as a data fix needs. A
+   * delayed attempt may then run, too.
+   */
+  readonly forgetRefusals?: boolean | undefined;
 }
 
 /** The result of one command: its reply, or the error with which `Agent.command` would have rejected. */
@@ -130,7 +135,12 @@ export class Batch<Reply> {
 function checked<Reply>(quota: string, given: BatchCommand, position: number): Checked<Reply> {
   const path = requests.agentPath(quota, given.module, given.key);
   const request = requests.command<Reply>(path, given.command, { key: given.idempotencyKey, keep: given.keep });
-  return { position, request };
+  if (given.forgetRefusals !== true) return { position, request };
+  if (given.idempotencyKey === undefined) {
+    throw new TypeError("`forgetRefusals` applies only to your own idempotency key: pass `idempotencyKey`, too");
+  }
+  const headers = { ...request.headers, "Idempotency-Refusals": "forget" };
+  return { position, request: { ...request, headers, forgetsRefusals: true } };
 }
 
 /** Whether the request has the header `X-Exact-Integers`. */
@@ -174,7 +184,7 @@ export function itemOf({ request, serial, kept }: Sending<unknown>): string {
   const key = {
     idempotency_key: serial?.key ?? request.key,
     idempotency_keep_ms: Math.ceil(kept),
-    idempotency_refusals: serial === undefined ? undefined : "keep",
+    idempotency_refusals: request.forgetsRefusals === true ? "forget" : undefined,
   };
   return `{${fieldsOf(request)},${JSON.stringify(key).slice(1)}`;
 }

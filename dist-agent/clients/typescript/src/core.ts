@@ -142,6 +142,8 @@ export interface Problem {
   readonly retryAfter?: number | undefined;
   /** With the code `refused`, the error that the agent's method has returned. */
   readonly refusal?: unknown;
+  /** Whether the idempotency key has remembered this refusal or failure. */
+  readonly isRemembered?: true;
 }
 
 /** The next step of a call: another attempt, the successful response, or the final error. */
@@ -176,7 +178,7 @@ function classify(got: Answer | Lost): [Problem, Next] {
   // Trust a 503 only if it has a node's own error code. A proxy may return 503 although the request ran.
   if (status === 503 && NOT_RUN_CODES.has(code)) return [problem("not happened"), "elsewhere"];
   if (got.withNewToken !== undefined) return [problem("not happened"), got.withNewToken];
-  if (code === "agent_failed") return [problem("refused"), "settled"];
+  if (code === "agent_failed" || error.isRemembered === true) return [problem("refused"), "settled"];
   if (status >= 500) return [problem("unknown"), "elsewhere"];
   if (status === 429) return [problem("not happened"), code === "overloaded" ? "elsewhere" : "here"];
   if (code === "refused") return [problem("refused"), "settled"];
@@ -198,10 +200,13 @@ function mayFollowSuccess({ kind, status, hasTokenExpired }: Problem): boolean {
 export function readError({ status, body }: Answer): Omit<Problem, "kind" | "status"> {
   const text = new TextDecoder().decode(body);
   try {
-    const { error: code, message, detail, retry_after_ms: retryAfter } = JSON.parse(text) as Record<string, unknown>;
+    const fields = JSON.parse(text) as Record<string, unknown>;
+    const { error: code, message, detail, retry_after_ms: retryAfter } = fields;
     if (typeof code === "string" && typeof message === "string") {
       // Unlike `JSON.parse`, `parse` keeps all digits of large integers.
-      if (code === "refused") return { code, message, refusal: (parse(text) as Problem).refusal };
+      const refusal = code === "refused" ? { refusal: (parse(text) as Problem).refusal } : undefined;
+      if (fields["remembered"] === true) return { code, message, ...refusal, isRemembered: true };
+      if (refusal !== undefined) return { code, message, ...refusal };
       if (detail === "token_expired" || isExpiredAtProxy(status, code, message)) {
         return { code, message, hasTokenExpired: true };
       }

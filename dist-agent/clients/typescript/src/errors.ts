@@ -30,18 +30,24 @@ export class DistAgentError extends Error {
  * The code `forbidden` means that this client may not send the request: either its role is too low, it has no access to
  * the quota, or the agent does not allow the command from this client.
  *
- * The code `refused` means that the agent's method has returned an error. The same request may succeed once the agent's
- * state has changed. If you passed your own `key`, that also applies to a delayed earlier attempt of the call.
+ * The code `refused` means that the agent's method has returned an error. The same command may succeed once the agent's
+ * state has changed. If you passed your own `key`, it remembers the refusal, so use a new one.
  */
 export class Refused extends DistAgentError {
   override readonly name: "Refused" | "NotFound" | "PreconditionFailed" = "Refused";
-  /** With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `undefined`. */
+  /**
+   * With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `undefined`. A retry also
+   * gets `undefined` if that error was above 4 KiB, or if the agent has forgotten its past.
+   */
   readonly refusal: unknown;
+  /** Whether the idempotency key has remembered this error from an earlier attempt. */
+  readonly isRemembered: boolean;
 
   /** @internal */
   constructor(problem: Omit<Problem, "kind">) {
     super(problem);
     this.refusal = problem.refusal;
+    this.isRemembered = problem.isRemembered === true;
   }
 }
 

@@ -31,6 +31,8 @@ export interface Request<T> {
   readonly mayBeOld?: boolean;
   /** Whether the request is a command for an agent, and so can be part of a batch. */
   readonly isCommand?: boolean;
+  /** Whether the nodes must remember the caller's idempotency key only if the command succeeds. */
+  readonly forgetsRefusals?: boolean;
 }
 
 /** Allows a read to return an old answer. */
@@ -41,7 +43,10 @@ export interface MaxAge {
 
 /** The caller's own idempotency key for a write. Without a key, the client generates one. */
 export interface OwnKey {
-  /** A key such as `"order-4711"`. The write runs only once, even if another process sends it with the same key. */
+  /**
+   * A key such as `"order-4711"`. The write runs only once, even if another process sends it with the same key. The key
+   * also remembers a refusal or a failure, so use a new one to try again.
+   */
   readonly key?: string | undefined;
   /** How long the nodes remember `key`, in milliseconds: 1 minute to 90 days. Defaults to 24 hours. */
   readonly keep?: number | undefined;
@@ -196,13 +201,8 @@ function createdOrChanged(answer: NodeAnswer): void {
 /** Builds the request that sends a command to an agent. */
 export function command<T>(path: string, body: unknown, own: OwnKey = {}): Request<T> {
   const read = member("reply") as Request<T>["read"];
-  const content = json(body);
-  // If the client generates the idempotency key, ask the agent to remember a refusal like any other reply. Without
-  // this, a delayed attempt could run after the client has reported that a later attempt was refused. If the caller
-  // supplies the key, omit the header, because the caller must be able to use the key again after a refusal.
-  const headers = { ...content.headers, ...(own.key === undefined ? { "Idempotency-Refusals": "keep" } : {}) };
   const kind = { method: "POST", changes: true, isCommand: true } as const;
-  return { ...kind, path: `${path}/command`, read, ...checkedKey(own), ...content, headers };
+  return { ...kind, path: `${path}/command`, read, ...checkedKey(own), ...json(body) };
 }
 
 /** Returns the names of the agent that gets a command. */

@@ -3,13 +3,17 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { UnknownOutcome, type BatchResult } from "../src/index.js";
+import { Refused, UnknownOutcome, type BatchResult } from "../src/index.js";
 import { connect, type Answer, type Asked } from "./servers.js";
 
 const COMMANDS = ["a", "b", "b", "c"].map((key, add) => ({ module: "counter", key, command: { add } }));
 
 function failed(status: number, error: string, retryAfter?: number): object {
   return { status, error, message: "as the test says", retry_after_ms: retryAfter };
+}
+
+function remembered(status: number, error: string): object {
+  return { ...failed(status, error), remembered: true };
 }
 
 function results(...all: object[]): Answer {
@@ -50,4 +54,16 @@ test("an answer that is not from a node leaves the outcome unknown", async (cont
   assert.equal(await result.error.retry(), 7);
   assert.deepEqual([asked[1]?.headers["idempotency-key"]], keys(asked[0]));
   assert.deepEqual(await client.commands("acme", []), []);
+});
+
+test("a command can forget refusals, and a remembered error settles a lost answer", async (context) => {
+  const answer = results({ reply: 1 }, remembered(409, "refused"), remembered(404, "agent_not_found"));
+  const [client, asked] = await connect(context, ["break", answer]);
+  const fix = { module: "counter", key: "a", command: { add: 7 }, idempotencyKey: "fix-7", forgetRefusals: true };
+  const all = await client.commands("acme", [fix, ...COMMANDS.slice(2)]);
+  assert.deepEqual(shown(all), [1, "Refused", "NotFound"]);
+  const error = all[1]?.error;
+  assert.ok(error instanceof Refused && error.isRemembered && error.refusal === undefined);
+  const { commands } = JSON.parse(asked[0]?.body ?? "") as { commands: { idempotency_refusals?: string }[] };
+  assert.deepEqual(commands.map((item) => item.idempotency_refusals), ["forget", undefined, undefined]);
 });

@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { UnknownOutcome } from "../src/index.js";
 import { connect, failure, UNKNOWN, type Answer } from "./servers.js";
 
-test("only commands with a generated key ask to keep refusals", async (context) => {
+test("no request forgets refusals by default", async (context) => {
   const answers = ["break", { reply: 1 }, { reply: 2 }, { bytes: '{"answer":2}' }, { etag: '"8"' }] as const;
   const [client, asked] = await connect(context, answers);
   const agent = client.agent("acme", "counter", "c1");
@@ -15,7 +15,7 @@ test("only commands with a generated key ask to keep refusals", async (context) 
   await agent.query("get");
   await client.keyspace("orders").put("o-17", "paid");
   const sent = asked.map(({ headers }) => headers["idempotency-refusals"]);
-  assert.deepEqual(sent, ["keep", "keep", undefined, undefined, undefined]);
+  assert.deepEqual(sent, [undefined, undefined, undefined, undefined, undefined]);
 });
 
 for (const [keep, lastRetry] of [[60_000, 30_000], [600_000, 540_000], [7_776_000_000, 7_775_940_000]] as const) {

@@ -20,7 +20,7 @@ use crate::stored::state::{HandlerError, StoredState, failed};
 /// leader change, the hook may also be called twice for the same command or timeout. For an action that must happen,
 /// use an [`Effect`](crate::Effect).
 pub trait AgentHook<A: Agent>: Send + Sync + 'static {
-    /// Called after the agent has run `command` and returned `reply`.
+    /// Called after the agent has run `command` and returned `reply`. A refused command counts only if it is an effect.
     fn after_command(
         &self,
         id: &AgentId,

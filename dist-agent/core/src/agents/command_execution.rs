@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use dist_agent_api::{Code, RefusalReason};
-use raft_kv::request::CommandRequest;
+use raft_kv::request::{CommandRequest, VersionedReply};
 use raft_kv::{HashRange, KvError, PROGRAM, Permit, fingerprint};
 use rafted_value::Backoff;
 use rafted_value::error::UnknownOutcome;
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use tracing::{Instrument as _, debug_span};
 
 use self::former_hashes::FormerHashes;
+pub use self::turn::CommandDetails;
 use self::turn::Pacing;
 use super::replies::replied;
 use super::{Inner, as_not_happened};
@@ -72,6 +73,10 @@ pub(crate) struct CommandExecution<'a> {
     answers: Option<EffectId>,
     if_exists: bool,
     pacing: Pacing,
+    /// Whether the handler has refused the command.
+    is_refusal: bool,
+    /// Whether the reply is that of an earlier attempt.
+    is_repeated: bool,
     began: Instant,
     timeout: Duration,
     deadline: Instant,
@@ -159,6 +164,8 @@ impl<'a> CommandExecution<'a> {
             answers: None,
             if_exists: false,
             pacing: Pacing::Ordinary,
+            is_refusal: false,
+            is_repeated: false,
             began,
             timeout,
             deadline,
@@ -395,7 +402,7 @@ impl<'a> CommandExecution<'a> {
     }
 
     async fn send(
-        &self,
+        &mut self,
         incarnation: u64,
         (slot, own): (Option<Box<Slot>>, Option<SlotGrant>),
         permit: Option<Box<Permit>>,
@@ -403,6 +410,10 @@ impl<'a> CommandExecution<'a> {
         let grant = slot.as_deref().map(Slot::grant).copied().or(own);
         let ran = match self.request(incarnation, grant, permit).versioned().await {
             Ok(ran) => ran,
+            // The lost attempt may have used its slot, so the slot is not put back.
+            Err(KvError::Unknown(UnknownOutcome::ReplyGone)) if !self.is_from_effect() => {
+                return Box::pin(self.ask_after_lost_reply(incarnation)).await;
+            }
             Err(error) => {
                 if !error.is_unknown() {
                     put_back(slot);
@@ -420,7 +431,19 @@ impl<'a> CommandExecution<'a> {
             Some(slot) if !activated => slot.put_back(),
             _ => {}
         }
-        self.interpret_reply(ran.reply)
+        self.interpret_reply(ran)
+    }
+
+    /// The shard has applied an attempt, but cannot send its reply, which may have been a refusal. The record of the
+    /// idempotency key has the outcome, so send the command again.
+    async fn ask_after_lost_reply(&mut self, incarnation: u64) -> Result<Attempt, AgentError> {
+        let lost = || AgentError::unknown("its reply is too large to send, or is no longer kept".to_owned());
+        let key = self.key.clone().ok_or_else(lost)?;
+        match self.request(incarnation, None, None).versioned().await {
+            Ok(ran) => self.interpret_reply(ran),
+            Err(KvError::AlreadyDone { .. }) => Err(AgentError::AlreadyDone { key }),
+            Err(_) => Err(lost()),
+        }
     }
 
     fn request(
@@ -468,7 +491,12 @@ impl<'a> CommandExecution<'a> {
         request
     }
 
-    fn interpret_reply(&self, reply: AgentReply) -> Result<Attempt, AgentError> {
+    fn interpret_reply(&mut self, ran: VersionedReply<AgentReply>) -> Result<Attempt, AgentError> {
+        let VersionedReply { reply, repeated, .. } = ran;
+        (self.is_refusal, self.is_repeated) = (matches!(reply, AgentReply::Declined(_)), repeated);
+        if let (AgentReply::Refused(Refusal::DeclinedBefore), Some(key)) = (&reply, &self.key) {
+            return Err(AgentError::AlreadyRefused { key: key.clone() });
+        }
         if let (AgentReply::Refused(Refusal::WouldGrow), Some(full)) = (&reply, &self.full) {
             return Err((**full).clone());
         }
@@ -478,7 +506,7 @@ impl<'a> CommandExecution<'a> {
             return Err(held);
         }
         match reply {
-            AgentReply::Declined(reply) => Ok(Attempt::EffectEnded(EffectEnd::Refused(reply))),
+            AgentReply::Declined(reply) if self.effect.is_some() => Ok(Attempt::EffectEnded(EffectEnd::Refused(reply))),
             AgentReply::Refused(Refusal::NeedsSlot) => {
                 self.agents.recent.remove(self.hash);
                 Ok(Attempt::NeedsSlot { log_time: 0 })
@@ -488,8 +516,8 @@ impl<'a> CommandExecution<'a> {
             AgentReply::Refused(Refusal::TooLate) if self.answers.is_some() => Ok(Attempt::Replied(Vec::new())),
             AgentReply::Refused(Refusal::UnknownModule) => Err(self.agents.unknown_module(self.id)),
             reply => {
-                if let AgentReply::Ran { activated, .. } = reply {
-                    if activated {
+                if let AgentReply::Ran { .. } | AgentReply::Declined(_) = reply {
+                    if let AgentReply::Ran { activated: true, .. } = reply {
                         metrics::counter!("dist_agent_activations_total").increment(1);
                     }
                     self.agents.recent.insert(self.hash);

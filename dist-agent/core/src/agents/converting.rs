@@ -229,7 +229,9 @@ impl Step<'_> {
 
     /// Whether a reply may belong to the module. The name of an ended agent is gone, so only the format can tell.
     fn may_own(&self, saved: &SavedReply<'_>, agents: &[String]) -> bool {
-        let Ok(AgentReply::Ran { reply, .. }) = decode::<AgentReply>(&saved.bytes) else { return false };
+        let Ok(AgentReply::Ran { reply, .. } | AgentReply::Declined(reply)) = decode(&saved.bytes) else {
+            return false;
+        };
         match agents.iter().find(|agent| saved.is_of(agent)) {
             Some(agent) => AgentCell::history_group(agent) == Some(self.module.name()),
             None => self.module.reply_for_agent(reply).is_ok(),

@@ -16,10 +16,11 @@ use crate::stored::message::{AgentAnswer, AgentReply, Refusal};
 /// unless room is reserved in the tenant's quota. The calling code then reserves room, and sends the command again.
 pub(crate) fn replied(id: &AgentId, module: &dyn Module, reply: AgentReply) -> Result<Vec<u8>, AgentError> {
     let unknown = AgentError::unknown;
+    let outcome = if matches!(reply, AgentReply::Declined(_)) { "was refused" } else { "ran" };
     Err(match reply {
         AgentReply::Ran { reply, .. } | AgentReply::Declined(reply) => match module.read_reply(reply) {
             Ok(reply) => return Ok(reply),
-            Err(error) => unknown(format!("the command ran, but its reply cannot be read: {error}")),
+            Err(error) => unknown(format!("the command {outcome}, but its reply cannot be read: {error}")),
         },
         AgentReply::Failed(reason) => AgentError::AgentFailed { reason },
         AgentReply::Refused(Refusal::Malformed(reason)) => malformed(id, reason),

@@ -312,8 +312,8 @@ impl<T> BudgetRequest<T> {
     }
 
     /// Sets an idempotency key, so that a command runs only once even if it is sent again. If a limit refuses the
-    /// command, you can retry with the same key, because the refusal is not remembered (but see
-    /// [`IdempotencyKey::keep_refusals`]).
+    /// command, the key remembers that. So try again with a new key, or with one that
+    /// [forgets refusals](IdempotencyKey::forget_refusals).
     pub fn run_once(mut self, key: impl TryInto<IdempotencyKey, Error: Into<IdempotencyKeyError>>) -> Self {
         self.key = Some(key.try_into().map_err(Into::into));
         self

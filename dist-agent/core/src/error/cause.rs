@@ -153,6 +153,7 @@ impl AgentError {
             (Self::AgentNotFound { .. }, _) => Code::AgentNotFound,
             (Self::AgentFailed { .. }, _) => Code::AgentFailed,
             (Self::TooLarge { .. }, _) => Code::TooLarge,
+            (Self::AlreadyRefused { .. }, _) => Code::Refused,
             (Self::IdempotencyConflict { .. }, _) => Code::IdempotencyConflict,
             (Self::SerialTooOld { .. }, _) => Code::SerialTooOld,
             (Self::RateLimited { .. }, _) => Code::RateLimited,

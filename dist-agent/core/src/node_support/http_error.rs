@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use dist_agent_api::bodies::{Detail, ErrorBody};
+use dist_agent_api::bodies::{Detail, ErrorBody, REMEMBERED_NOTE};
 use dist_agent_api::{Code, RefusalReason};
 use raft_fleet::disaster_recovery::RecoverError;
 use raft_fleet::{NodeError, UpgradeRefused};
@@ -39,13 +39,15 @@ pub struct ApiError {
     pub detail: Option<Detail>,
     /// The JSON of the error that an agent's method has returned.
     pub refusal: Option<String>,
+    /// Whether an idempotency key has remembered this error from an earlier attempt.
+    pub is_remembered: bool,
 }
 
 impl ApiError {
     /// Makes an error with the default retry delay.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         let retry_after = (code.status() == StatusCode::TOO_MANY_REQUESTS).then_some(RETRY_AFTER);
-        Self { code, message: message.into(), retry_after, detail: None, refusal: None }
+        Self { code, message: message.into(), retry_after, detail: None, refusal: None, is_remembered: false }
     }
 
     /// Makes the error for a refusal, with the code and the retry delay of `reason`.
@@ -66,6 +68,13 @@ impl ApiError {
             refusal: Some(refusal.to_owned()),
             ..Self::new(Code::Refused, format!("the agent has refused: {quoted}"))
         }
+    }
+
+    /// Marks the refusal or failure that an idempotency key has remembered.
+    #[must_use]
+    pub fn remembered(self) -> Self {
+        let message = self.message + REMEMBERED_NOTE;
+        Self { message, is_remembered: true, ..self }
     }
 
     /// Converts the error of a command that has `json_bytes` as JSON, and `encoded_bytes` in the node. If the command
@@ -96,7 +105,8 @@ impl ApiError {
     pub fn body(&self) -> ErrorBody {
         let (error, message) = (self.code.name().to_owned(), self.message.clone());
         let refusal = self.refusal.as_deref().and_then(|json| serde_json::from_str(json).ok());
-        ErrorBody { refusal, error, message, retry_after_ms: self.retry_millis(), detail: self.detail }
+        let remembered = self.is_remembered.then_some(true);
+        ErrorBody { refusal, error, message, retry_after_ms: self.retry_millis(), detail: self.detail, remembered }
     }
 
     fn retry_millis(&self) -> Option<u64> {

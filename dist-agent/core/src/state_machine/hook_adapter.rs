@@ -39,10 +39,14 @@ impl HookAdapter {
 
 impl KeyedHook<AgentCell> for HookAdapter {
     async fn command_ran(&self, key: &KeyEvent<'_, AgentCell>, command: &AgentCommand, reply: &AgentReply) {
-        if let (Some(command), AgentReply::Ran { reply, .. } | AgentReply::Declined(reply)) = (command.called(), reply)
-        {
-            self.dispatch(key, RanBytes::Command { version: command.version, command: &command.command, reply }).await;
-        }
+        let Some(command) = command.called() else { return };
+        let reply = match reply {
+            AgentReply::Ran { reply, .. } => reply,
+            // A caller's refused command has not run, even if its idempotency key is remembered.
+            AgentReply::Declined(reply) if command.origin.is_some_and(|origin| origin.hops > 0) => reply,
+            _ => return,
+        };
+        self.dispatch(key, RanBytes::Command { version: command.version, command: &command.command, reply }).await;
     }
 
     async fn timeout_ran(&self, key: &KeyEvent<'_, AgentCell>) {

@@ -141,18 +141,19 @@ pub(crate) fn run_handled(
         }
     };
     let is_refusal = matches!(handled.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
-    let declined = (is_effect && is_refusal).then(|| handled.reply.clone());
-    // If the handler refuses a command, the command's idempotency key is normally not remembered, so a retry runs the
-    // handler again. In two cases the key must be remembered, so the refusal is treated as `Keep`.
+    let declined = (is_refusal && (is_effect || Rules::of(context).marks_refusals)).then(|| handled.reply.clone());
+    // If a refusal is not remembered, a retry runs the handler again. In two cases it must be remembered, so the refusal
+    // is treated as `Keep`.
     //
-    // The first case is a command with an `origin`, such as a command from another agent. Its sender takes a refusal as
-    // final, so a delayed copy must not run later.
+    // The first case is a command with an `origin`: an effect, or a command whose key keeps refusals. Its sender takes a
+    // refusal as final, so a delayed copy must not run later.
     //
     // The second case is a log entry in an older format. Another replica may apply that entry with an earlier release
     // of dist-agent, which remembers the key of every command. This replica must do the same.
     if handled.next == StateChange::Refuse {
         if command.origin.is_none() && Rules::of(context).reruns_refusals {
-            return Outcome::refuse(AgentReply::Ran { reply: handled.reply, activated: false });
+            let unmarked = AgentReply::Ran { reply: handled.reply, activated: false };
+            return Outcome::refuse(declined.map_or(unmarked, AgentReply::Declined));
         }
         handled.next = StateChange::Keep;
     }
@@ -179,7 +180,9 @@ pub(crate) fn run_handled(
     } else if forgets && outcome.ran {
         erasing::mark_forgetting(&mut outcome.next, known, command.incarnation);
     }
-    if let Some(reply) = declined.filter(|_| outcome.ran) {
+    // A caller must learn that its command has used a slot.
+    let is_marked = matches!(outcome.reply, AgentReply::Ran { activated, .. } if is_effect || !activated);
+    if let Some(reply) = declined.filter(|_| is_marked) {
         outcome.reply = AgentReply::Declined(reply);
     }
     outcome

@@ -82,7 +82,9 @@ pub(crate) fn answer(
         return store(context, settled, AgentReply::Refused(Refusal::TooLate));
     }
     match run(Some(&settled)) {
-        Outcome { next: Next::Keep, reply: reply @ AgentReply::Ran { .. }, .. } => store(context, settled, reply),
+        Outcome { next: Next::Keep, reply: reply @ (AgentReply::Ran { .. } | AgentReply::Declined(_)), .. } => {
+            store(context, settled, reply)
+        }
         outcome => outcome,
     }
 }

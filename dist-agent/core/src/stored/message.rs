@@ -219,7 +219,7 @@ rafted_value::messages! {
         Released,
         /// The reply to `Command::RequireNewestFormat`.
         HasNewestFormat,
-        /// The command is an effect, and the handler has refused it with this reply.
+        /// The handler has refused the command with this reply. Before forms 7, only an effect got this variant.
         Declined(Vec<u8>),
         /// Replaces `Settled` if effects have failed under the lossless rules. Also the reply to [`Repair::GiveUp`].
         Buried { all: bool, buried: Box<Buried> },
@@ -251,6 +251,8 @@ rafted_value::messages! {
         Exists,
         /// The agent is being rewound.
         Rewinding,
+        /// The handler has refused an earlier attempt, whose reply is gone (`kept_refusals.rs`).
+        DeclinedBefore,
     }
 
     /// A query to an agent.
@@ -414,9 +416,9 @@ impl UserCommand {
 }
 
 impl Origin {
-    /// Marks a command whose refusal is final. Normally, if a handler refuses a command, a retry with the same
-    /// idempotency key runs the handler again. With this mark, the agent remembers the refusal, and a retry gets the
-    /// same reply. The mark changes nothing else. An effect needs no mark, because its refusal is always final.
+    /// Marks a command whose refusal or failure is final: the agent remembers it, and a retry gets the same reply.
+    /// Without this mark, a retry with the same idempotency key runs the handler again. An effect needs no mark,
+    /// because its refusal is always final.
     pub(crate) const FINAL: Self = Self { hops: 0, use_by: u64::MAX };
 }
 

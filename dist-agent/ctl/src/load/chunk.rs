@@ -18,7 +18,7 @@ use super::progress::Progress;
 const MAX_LINES: usize = 50_000;
 const MAX_BYTES: usize = 32 << 20;
 
-/// The maximum number of lines for one agent in a request. It equals the number of idempotency keys (`CLIENT:SERIAL`)
+/// The maximum number of lines for one agent in a request. It equals the number of idempotency keys (`_CLIENT:SERIAL`)
 /// that an agent remembers per client. So if the request is repeated, the agent recognizes each of these lines as a
 /// retry.
 const MAX_LINES_PER_AGENT: usize = 64;
@@ -46,6 +46,7 @@ struct Row {
     /// The command as an item of a request.
     item: String,
     if_exists: bool,
+    has_own_key: bool,
     /// The time until which the row can safely be repeated, in seconds since 1970. Used only while the row is *unsure*,
     /// which means that it may or may not have run.
     safe_until: u64,
@@ -64,22 +65,30 @@ impl Chunk {
         while chunk.rows.len() < marks.len() || (chunk.rows.len() < MAX_LINES && bytes < MAX_BYTES) {
             let Some((line, text)) = lines.next_line()? else { break };
             let parsed = lines::parse(&text, quota).map_err(|reason| lines.error(reason))?;
+            let has_own_key = parsed.idempotency_key.is_some();
             let item = CommandItem {
                 module: parsed.agent.module().to_owned(),
                 key: parsed.agent.key().to_owned(),
                 command: parsed.command.to_owned(),
                 idempotency_key: parsed.idempotency_key.or_else(|| Some(format!("{}:{line}", progress.name))),
                 idempotency_keep_ms: keep.as_millis().try_into().ok(),
-                // Once the agent has refused a line, it must refuse each retry too. Otherwise, a retry could succeed
-                // after the agent has run later lines, which would break the order of the file.
-                idempotency_refusals: Some("keep".to_owned()),
+                // A line's own key must still be usable once the cause of a refusal is corrected. Any other line is then
+                // loaded with a new key, so a delayed attempt with this key must not run.
+                idempotency_refusals: Some(if has_own_key { "forget" } else { "keep" }.to_owned()),
                 if_exists: parsed.if_exists.then_some(true),
             };
             let item = serde_json::to_string(&item).map_err(|error| lines.error(error))?;
             let row = chunk.rows.len();
             bytes += item.len();
-            chunk.rows.push(Row { line, item, if_exists: parsed.if_exists, safe_until: progress.safe_until });
-            chunk.marks.push(marks.get(row).copied().unwrap_or(UNFINISHED));
+            chunk.rows.push(Row {
+                line,
+                item,
+                if_exists: parsed.if_exists,
+                has_own_key,
+                safe_until: progress.safe_until,
+            });
+            let is_wanted = progress.repeated.as_ref().is_none_or(|repeated| repeated.contains(line));
+            chunk.marks.push(marks.get(row).copied().unwrap_or(if is_wanted { UNFINISHED } else { FINISHED }));
             if chunk.marks[row] == FINISHED {
                 continue;
             }
@@ -117,6 +126,10 @@ impl Chunk {
     /// Whether the row's agent may be missing.
     pub(super) fn is_conditional(&self, row: usize) -> bool {
         self.rows[row].if_exists
+    }
+
+    pub(super) fn has_own_key(&self, row: usize) -> bool {
+        self.rows[row].has_own_key
     }
 
     pub(super) fn line(&self, row: usize) -> u64 {

@@ -1,6 +1,7 @@
 //! The progress file of `ctl load`. It records which lines of the loaded file have an outcome, so that an interrupted
 //! load can continue.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Write as _};
@@ -35,9 +36,47 @@ pub(super) struct Progress {
     pub(super) unsure: Vec<u64>,
     /// Until this time, in seconds since 1970, the cluster remembers the idempotency keys of all lines in `unsure`.
     pub(super) safe_until: u64,
+    /// The failed lines that have certainly not run, and have their own idempotency keys.
+    #[serde(default)]
+    pub(super) repeatable: LineSet,
+    /// If this is a later pass over the file, the only lines that it sends.
+    #[serde(default)]
+    pub(super) repeated: Option<LineSet>,
+}
+
+/// Numbers of lines, as the first and the last number of each run. So the set stays small if a whole file fails.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct LineSet(BTreeMap<u64, u64>);
+
+impl LineSet {
+    pub(super) fn len(&self) -> u64 {
+        self.0.iter().map(|(first, last)| last - first + 1).sum()
+    }
+
+    pub(super) fn contains(&self, line: u64) -> bool {
+        self.0.range(..=line).next_back().is_some_and(|(_, last)| line <= *last)
+    }
+
+    /// Adds a line that the set does not contain.
+    pub(super) fn insert(&mut self, line: u64) {
+        let before = self.0.range(..line).next_back().filter(|(_, last)| **last + 1 == line);
+        let first = before.map_or(line, |(first, _)| *first);
+        let last = self.0.remove(&(line + 1)).unwrap_or(line);
+        self.0.insert(first, last);
+    }
 }
 
 impl Progress {
+    /// If the load has finished with repeatable lines, begins a pass that sends only those.
+    pub(super) fn repeat_failures(&mut self, contents: &Contents) {
+        let count = self.repeatable.len();
+        if count > 0 && self.finished() == contents.commands {
+            (self.failed, self.finished_through) = (self.failed.saturating_sub(count), 0);
+            self.finished_after.clear();
+            self.repeated = Some(std::mem::take(&mut self.repeatable));
+        }
+    }
+
     /// The number of lines that have an outcome.
     pub(super) fn finished(&self) -> u64 {
         self.ran + self.failed + self.skipped
@@ -46,7 +85,7 @@ impl Progress {
     /// Reads the progress of an earlier run. If there was none, begins a new load.
     pub(super) fn read_or_begin(path: &Path, args: &LoadArgs, contents: &Contents) -> Result<Self, FileError> {
         let (quota, digest) = (args.quota.clone(), contents.digest.clone());
-        let name = format!("load-{:016x}", RandomState::new().hash_one(0));
+        let name = format!("_load-{:016x}", RandomState::new().hash_one(0));
         let begin = || Self { name, quota: quota.clone(), digest: digest.clone(), ..Self::default() };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(begin()),
@@ -93,5 +132,18 @@ impl Progress {
         write().map_err(|error| {
             FileError::new(path, format!("the progress cannot be saved: {error}; --progress names another file"))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighboring_lines_share_a_run() {
+        let mut set = LineSet::default();
+        [5, 3, 9, 4, 2, 6].into_iter().for_each(|line| set.insert(line));
+        assert_eq!((set.len(), serde_json::to_string(&set).unwrap().as_str()), (6, r#"{"2":6,"9":9}"#));
+        assert_eq!(Vec::from_iter((0..12).filter(|line| set.contains(*line))), [2, 3, 4, 5, 6, 9]);
     }
 }

@@ -28,7 +28,7 @@ def _given(arguments: dict[str, object]) -> dict[str, object]:
 
 
 def _refusal(error: _d.Refused) -> _t.Any:
-    if error.code != "refused":
+    if error.code != "refused" or error.is_refusal_lost:
         raise error
     return error.refusal
 "#;

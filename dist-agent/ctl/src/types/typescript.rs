@@ -98,7 +98,7 @@ fn functions(name: &str, method: &Method, names: &mut Names) -> String {
     }
     if let Some(refusal) = &method.refusal {
         let name = names.add(&format!("{}_refusal", method.name));
-        let body = "if (error instanceof _d.Refused && error.code === \"refused\") return error.refusal as any;\n    \
+        let body = "if (error instanceof _d.Refused && error.refusal !== undefined) return error.refusal as any;\n    \
                     throw error;";
         text += &function(REFUSAL_DOC, &format!("{name}(error: unknown): {}", written(refusal, "  ")), body);
     }

@@ -55,7 +55,7 @@ pub fn repeat(lines: &[Line], client: &Client, tally: &Tally, name: &str, stop: 
                 return;
             }
             serial += 1;
-            tally.send_until_known(client, &line.text, &line.request(&format!("{name}:{serial}")));
+            tally.send_until_known(client, &line.text, &line.request(&format!("_{name}:{serial}")));
             thread::sleep(PAUSE);
         }
         rounds.fetch_add(1, Ordering::Relaxed);

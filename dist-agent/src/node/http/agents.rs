@@ -22,7 +22,7 @@ use dist_agent_api::bodies::{
     AgentDeleteQuery, AgentList, AgentListQuery, AgentRow, AllAgentsQuery, ForceQuery, QueryAnswer, Reply,
 };
 use dist_agent_core::agents::delivery::dead_letters::DeadLetterSummary;
-use dist_agent_core::agents::{Cost, QueryOptions};
+use dist_agent_core::agents::{CommandDetails, Cost, QueryOptions};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
@@ -34,7 +34,7 @@ use super::leader_hint::LeaderHint;
 use super::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, MaxAge, Options, Page, cursor};
 use super::state::Serving;
 use crate::node::http::answer::Answer;
-use crate::node::json::codec::Codec;
+use crate::node::json::codec::{Codec, CodecError};
 
 pub(super) use self::batch::commands;
 pub(super) use self::inspecting::{inspect, rows};
@@ -77,15 +77,40 @@ pub(super) async fn run_command(
     serving.agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
     let hint = LeaderHint::of_agent(&serving.kv, id, &options);
     let (timeout, bytes) = (options.timeout(), command.len());
-    let reply = serving.agents.command_from(caller, id, command, options.idempotency, timeout).await;
-    let reply = reply.map_err(|error| ApiError::of_command(error, json_bytes, bytes))?;
-    let reply = codec.reply(&reply).map_err(|error| match codec.description() {
+    let sent = serving.agents.command_in_detail((caller, id), (command, options.idempotency), (false, false), timeout);
+    let reply = reply_of(&*codec, sent.await?, (json_bytes, bytes), |error| match codec.description() {
         Some(_) => reply_without_json(error),
         // Users' agents on the trait keep their released code.
         None => ApiError::new(Code::Internal, error.to_string()),
-    })??;
-    let bytes = r#"{"reply":}"#.len() + reply.get().len();
-    Ok(Answer::sized_json(&Reply { reply }, bytes)?.with_hint(hint))
+    })?;
+    let bytes = r#"{"reply":}"#.len() + reply.reply.get().len();
+    Ok(Answer::sized_json(&reply, bytes)?.with_hint(hint))
+}
+
+/// Converts the result of a command, which had these sizes as JSON and in the node. `without_json` makes the error for
+/// a command that has run, but whose reply JSON cannot express.
+fn reply_of(
+    codec: &dyn Codec,
+    CommandDetails { reply, is_refusal, is_repeated, .. }: CommandDetails,
+    (json_bytes, bytes): (usize, usize),
+    without_json: impl FnOnce(CodecError) -> ApiError,
+) -> Result<Reply, ApiError> {
+    let returned = match reply.map(|reply| codec.reply(&reply)) {
+        Ok(Ok(returned)) => returned,
+        Ok(Err(error)) if is_refusal => Err(refused_without_reply(&format!("is not valid JSON: {error}"))),
+        Ok(Err(error)) => return Err(without_json(error)),
+        Err(error) if error.is_unknown() => return Err(error.into()),
+        Err(error) => Err(ApiError::of_command(error, json_bytes, bytes)),
+    };
+    let (refused, remembered) = (is_refusal.then_some(true), (is_refusal && is_repeated).then_some(true));
+    match returned {
+        Ok(reply) => Ok(Reply { reply, refused, remembered }),
+        Err(error) => Err(if is_repeated { error.remembered() } else { error }),
+    }
+}
+
+fn refused_without_reply(reason: &str) -> ApiError {
+    ApiError::new(Code::Refused, format!("the agent has refused the command, but its reply {reason}"))
 }
 
 pub(super) async fn query(

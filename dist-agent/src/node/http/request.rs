@@ -256,7 +256,10 @@ pub(super) fn idempotency(
     if let Some(given) = keep {
         key = read_keep(key, given)?;
     }
-    Ok(Some(if refusals.map(read_refusals).transpose()?.is_some() { key.keep_refusals() } else { key }))
+    match refusals {
+        Some(given) => read_refusals(key, given).map(Some),
+        None => Ok(Some(key)),
+    }
 }
 
 /// Parses an idempotency key. Some clients put it in quotes, as the IETF draft of the header specifies.
@@ -290,9 +293,12 @@ fn read_keep(key: IdempotencyKey, given: &str) -> Result<IdempotencyKey, ApiErro
     })
 }
 
-fn read_refusals(given: &str) -> Result<(), ApiError> {
-    let error = || ApiError::invalid(format!("Idempotency-Refusals {given:?} is not `keep`: send that, or no header"));
-    given.eq_ignore_ascii_case("keep").then_some(()).ok_or_else(error)
+fn read_refusals(key: IdempotencyKey, given: &str) -> Result<IdempotencyKey, ApiError> {
+    match given {
+        _ if given.eq_ignore_ascii_case("keep") => Ok(key),
+        _ if given.eq_ignore_ascii_case("forget") => Ok(key.forget_refusals()),
+        _ => Err(ApiError::invalid(format!("Idempotency-Refusals is {given:?}: send `keep`, `forget`, or no header"))),
+    }
 }
 
 fn read_rate(given: &str) -> Result<Rate, ApiError> {

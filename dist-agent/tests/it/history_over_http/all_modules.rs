@@ -60,7 +60,7 @@ impl Agent<'_> {
             "timer" => json!({"after": {"ticks": 1, "note": number}}),
             _ => json!({"publish": number}),
         };
-        let key = if self.is_numbered { format!("web:{number}") } else { format!("order-{number}") };
+        let key = if self.is_numbered { format!("_web:{number}") } else { format!("order-{number}") };
         self.client.send(
             "POST",
             &self.path("command"),

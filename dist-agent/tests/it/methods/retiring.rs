@@ -295,7 +295,7 @@ async fn a_module_keeps_its_attributes_until_its_own_replies_have_expired() {
     let nodes = site.start_all(program).await;
     let agents = &nodes[0].agents;
     let till = agents.agent::<with_since::Till>("default", "t").unwrap();
-    for (key, keep) in [("once", 72 * HOUR), ("app:1", HOUR)] {
+    for (key, keep) in [("once", 72 * HOUR), ("_app:1", HOUR)] {
         till.command(()).run_once(key.parse::<IdempotencyKey>().unwrap().keep_for(keep).unwrap()).await.unwrap();
     }
     assert!(convert(agents, "hall", false).await.unwrap().retired);

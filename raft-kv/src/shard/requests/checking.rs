@@ -1,4 +1,7 @@
 //! Finds out whether a named request has run. Changes nothing.
+//!
+//! A value type may declare that a client is not *numbered* (`Extension::is_numbered`). Its requests have receipts from
+//! forms 7 on, and were in a window before. Senders with both forms may repeat one request, so each checks both places.
 
 use std::time::Duration;
 
@@ -50,8 +53,8 @@ impl<'a> KeyRequests<'a> {
         rules: Rules,
         now: LogTime,
     ) -> Result<Admitted, ShardReply<K::Reply>> {
-        match self.check(&named, rules, now) {
-            (Verdict::Run, slot) => Ok(Admitted { named, rules, slot }),
+        match self.check_all(named, rules, now) {
+            (Verdict::Run, request) => Ok(request),
             (Verdict::Ran(kept), _) => Err(kept.repeat::<K>()),
             (Verdict::Refused(refused), _) => Err(ShardReply::Refused(refused)),
         }
@@ -60,7 +63,8 @@ impl<'a> KeyRequests<'a> {
     /// Returns the time until the key has room for a request's record, or `None` if it remembers the request.
     pub(crate) fn time_until_room(&self, id: RequestId, rules: Rules, now: LogTime) -> Option<Duration> {
         let RequestId::Named(named, _) = id else { return Some(Duration::ZERO) };
-        match self.check(&named, rules, now).0 {
+        let (verdict, Admitted { named, .. }) = self.check_all(named, rules, now);
+        match verdict {
             Verdict::Run => Some(Duration::ZERO),
             Verdict::Refused(Refused::TooManyClients) => {
                 Some(self.in_cell?.time_until_room(self.key, &named, rules, now))
@@ -94,6 +98,22 @@ impl<'a> KeyRequests<'a> {
     /// Returns the row of a receipt or mark.
     pub(crate) fn slot(&self, space: Space, name: &str) -> Slot {
         self.rows.find(self.table, row_of(space, self.key, hash_name(name)))
+    }
+
+    /// Returns the verdict, and the place at which a new request must be recorded.
+    fn check_all(&self, named: Named, rules: Rules, now: LogTime) -> (Verdict, Admitted) {
+        let check = |named: Named| {
+            let (verdict, slot) = self.check(&named, rules, now);
+            (verdict, Admitted { named, rules, slot })
+        };
+        if named.serial == 0 || (rules.is_numbered)(&named.client) || !rules.gives_window_rows(&named) {
+            return check(named);
+        }
+        match check(named.as_text()) {
+            (Verdict::Run, alone) if rules.has_unnumbered_clients => (check(named).0, alone),
+            (Verdict::Run, _) => check(named),
+            known => known,
+        }
     }
 
     fn check(&self, named: &Named, rules: Rules, now: LogTime) -> (Verdict, Option<Slot>) {

@@ -62,6 +62,11 @@ pub struct Position {
 }
 
 impl Named {
+    /// Returns the same request with the free-form name `CLIENT:SERIAL`.
+    pub(super) fn as_text(&self) -> Self {
+        Self { client: format!("{TEXT}{}:{}", self.client, self.serial), serial: 0, fingerprint: self.fingerprint }
+    }
+
     /// Returns the serial up to which the client will retry no request, if its own serial says so.
     pub(super) fn finished_up_to(&self) -> Option<u64> {
         let (number, open) = (self.serial / SERIALS_PER_NUMBER, self.serial % SERIALS_PER_NUMBER);

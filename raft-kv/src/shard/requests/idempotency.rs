@@ -37,6 +37,7 @@
 //! reuse of the name goes unnoticed. Detecting it would require one central place that sees the client's requests to
 //! all keys.
 
+use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -158,6 +159,14 @@ pub(crate) enum KeptReply {
     PreconditionFailed {
         /// The version of the key at that time.
         version: Option<u64>,
+    },
+    /// The value has refused the request. Only receipts have this variant, because older programs read cells.
+    Refusal {
+        /// The `Recorder::refusal`.
+        kind: u8,
+        /// The encoded reply. It is empty if it is gone.
+        #[rkyv(with = AsBytes)]
+        bytes: Arc<[u8]>,
     },
 }
 
@@ -378,7 +387,11 @@ impl KeyClients {
                 at
             }
         };
-        let reply = if reply.bytes() > MAX_KEPT_REPLY_BYTES as u64 { KeptReply::Gone } else { reply };
+        let reply = match reply {
+            reply if reply.bytes() > MAX_KEPT_REPLY_BYTES as u64 => KeptReply::Gone,
+            KeptReply::Refusal { bytes, .. } => KeptReply::Reply { bytes, version: None },
+            reply => reply,
+        };
         let time = retention.timestamp(now).max(now);
         let record = RequestRecord { serial: named.serial, at: time, fingerprint: named.fingerprint, reply };
         let client = &mut self.clients[at];
@@ -456,8 +469,22 @@ impl ClientWindow {
 }
 
 impl KeptReply {
-    pub(crate) fn of<K: KeyedValue, R: Wire>(context: &Context<'_>, reply: &R, version: Option<u64>) -> Self {
-        replies::write::<K, R>(context, reply).map_or(Self::Gone, |bytes| Self::Reply { bytes, version })
+    pub(crate) fn of<K: KeyedValue, R: Wire>(
+        context: &Context<'_>,
+        reply: &R,
+        version: Option<u64>,
+        refusal: Option<NonZeroU8>,
+    ) -> Self {
+        match (replies::write::<K, R>(context, reply), refusal) {
+            (bytes, Some(kind)) => Self::Refusal { kind: kind.get(), bytes: bytes.unwrap_or_default() },
+            (Some(bytes), None) => Self::Reply { bytes, version },
+            (None, None) => Self::Gone,
+        }
+    }
+
+    /// Drops the reply. A refusal stays a refusal.
+    pub(super) fn without_reply(self) -> Self {
+        if let Self::Refusal { kind, .. } = self { Self::Refusal { kind, bytes: Arc::default() } } else { Self::Gone }
     }
 
     /// Returns the reply to a retry.
@@ -470,13 +497,21 @@ impl KeptReply {
                 // The reply was stored by a program with a different reply format.
                 None => ShardReply::Refused(Refused::AlreadyDone),
             },
+            Self::Refusal { kind, bytes } => {
+                let whole = if bytes.is_empty() { None } else { replies::read::<K>(&bytes) };
+                match whole.or_else(|| (K::EXTENSION.refusal_of_kind)(kind)) {
+                    Some(reply) => ShardReply::Ran(VersionedReply { reply, version: None, repeated: true }),
+                    // Only a newer program knows this kind, so the outcome is unknown here.
+                    None => ShardReply::Refused(Refused::SerialTooOld),
+                }
+            }
         }
     }
 
     /// Returns the size of the reply.
     fn bytes(&self) -> u64 {
         match self {
-            Self::Reply { bytes, .. } => bytes.len() as u64,
+            Self::Reply { bytes, .. } | Self::Refusal { bytes, .. } => bytes.len() as u64,
             Self::Gone | Self::PreconditionFailed { .. } => 0,
         }
     }

@@ -16,6 +16,7 @@ use super::receipts::{NAME_BYTES, NameHash, Receipt};
 use super::retention::{KEPT_FOR, MAX_KEPT_FOR, Retention, has_expired};
 use super::window_layout::{Part, Window, has_blocks, timestamp};
 use crate::hash::{HashRange, KeyHash};
+use crate::keyed_value::KeyedValue;
 use crate::rows::layout::{EXPIRIES, Space, hash_of, key_id};
 use crate::shard::rules::EntryRules;
 
@@ -116,7 +117,7 @@ impl ReceiptRows {
     }
 
     /// Returns the rules for a request that asks for this retention.
-    pub(crate) fn rules(&self, context: &Context<'_>, retention: Retention) -> Rules {
+    pub(crate) fn rules<K: KeyedValue>(&self, context: &Context<'_>, retention: Retention) -> Rules {
         let entry = EntryRules::of(context);
         let has_rows = self.is_in_use || entry.has_receipt_rows;
         let retention = retention.at_most(if has_rows { MAX_KEPT_FOR } else { KEPT_FOR });
@@ -125,6 +126,8 @@ impl ReceiptRows {
             always_checks_erasure: entry.erases_fully,
             has_window_rows: entry.has_window_rows,
             drops_finished: entry.drops_finished_serials,
+            is_numbered: K::EXTENSION.is_numbered,
+            has_unnumbered_clients: entry.has_unnumbered_clients,
             ..Rules::new(retention, entry.has_receipts)
         }
     }

@@ -11,6 +11,9 @@
 //! whether the request's precondition failed, and whether the receipt has a version. The *length* is the size of the
 //! reply.
 //!
+//! The receipt of a *refusal* has no version. That field holds the kind of the refusal, which outlives the reply.
+//! Programs before forms 7 ignore it there, so they can restore a backup with such receipts.
+//!
 //! From forms 4 on, each new receipt is a row of the table (`receipt_rows.rs`). The rest applies to older receipts.
 //!
 //! A key's receipts are in *pages*. A page is an array of up to [`MAX_PAGE_RECEIPTS`] receipts, oldest first. Each page
@@ -144,6 +147,11 @@ impl<'a> Receipt<'a> {
     /// Encodes a receipt. It expires a day after `time`.
     pub(crate) fn encode(name: NameHash, fingerprint: u64, time: LogTime, kept: &KeptReply) -> Vec<u8> {
         let (kind, version, reply) = match kept {
+            KeptReply::Refusal { kind: refusal, bytes } => {
+                let is_kept = (1..=MAX_KEPT_REPLY_BYTES).contains(&bytes.len());
+                let (kind, reply) = if is_kept { (bytes.len() as u16, &bytes[..]) } else { (IS_GONE, &[][..]) };
+                return Self::join(name, [fingerprint, u64::from(*refusal)], time, kind, reply);
+            }
             // The cast is lossless, because `MAX_KEPT_REPLY_BYTES` is below `LENGTH_MASK`.
             KeptReply::Reply { bytes, version } if bytes.len() <= MAX_KEPT_REPLY_BYTES => {
                 (bytes.len() as u16, *version, &bytes[..])
@@ -230,6 +238,9 @@ impl<'a> Receipt<'a> {
     pub(crate) fn kept(self) -> KeptReply {
         let version = (self.kind() & HAS_VERSION != 0).then(|| self.word(1));
         match self.kind() {
+            kind if kind & (HAS_VERSION | HAS_FAILED) == 0 && self.word(1) != 0 => {
+                KeptReply::Refusal { kind: self.word(1) as u8, bytes: self.reply.into() }
+            }
             kind if kind & IS_GONE != 0 => KeptReply::Gone,
             kind if kind & HAS_FAILED != 0 => KeptReply::PreconditionFailed { version },
             _ => KeptReply::Reply { bytes: self.reply.into(), version },
@@ -260,10 +271,20 @@ impl<'a> Receipt<'a> {
     /// Encodes the receipt or mark without its reply.
     pub(super) fn without_reply(self) -> Vec<u8> {
         if !self.is_mark() {
-            return Self::encode(self.name(), self.fingerprint(), self.time(), &KeptReply::Gone);
+            return Self::encode(self.name(), self.fingerprint(), self.time(), &self.kept().without_reply());
         }
         let (epoch, content) = self.mark();
         Self::encode_mark(self.name(), epoch, self.time(), &content[..content.len().min(MARK_HEAD_BYTES)])
+    }
+
+    /// Like [`Receipt::without_reply`], but a failed precondition stays, because it has no reply.
+    pub(super) fn with_outcome_only(self) -> Vec<u8> {
+        match self.kept() {
+            kept @ KeptReply::PreconditionFailed { .. } => {
+                Self::encode(self.name(), self.fingerprint(), self.time(), &kept)
+            }
+            _ => self.without_reply(),
+        }
     }
 
     fn large_reply_bytes(self) -> u64 {

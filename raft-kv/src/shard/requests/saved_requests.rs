@@ -202,7 +202,12 @@ impl<'a> SavedReply<'a> {
             let window = if window_of(entry).is_some() { value } else { part.as_ref().map(|part| &part.newest[..]) };
             let single = slot.live(start).filter(|_| window.is_none());
             for receipt in Receipt::all(window.unwrap_or_default()).chain(single) {
-                if let KeptReply::Reply { bytes, .. } = receipt.kept() {
+                let bytes = match receipt.kept() {
+                    KeptReply::Reply { bytes, .. } => Some(bytes),
+                    KeptReply::Refusal { bytes, .. } => Some(bytes).filter(|bytes| !bytes.is_empty()),
+                    KeptReply::Gone | KeptReply::PreconditionFailed { .. } => None,
+                };
+                if let Some(bytes) = bytes {
                     let time = part.as_ref().map_or(receipt.time(), |part| part.used);
                     all.push(Self { entry, bytes, until: time.saturating_add(KEPT_FOR) });
                 }

@@ -1,5 +1,6 @@
 //! Compares the named requests of shards with a model, through an upgrade, moves, expiry, snapshots and backups.
 
+mod refusals;
 mod windows;
 
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use rafted_value::{LogTime, Table};
 
 use super::id::Named;
-use super::idempotency::{KeptReply, Verdict, WINDOW};
+use super::idempotency::{Verdict, WINDOW};
 use super::receipt_rows::Slot;
 use super::receipts::{MAX_MARK_BYTES, Receipt};
 use super::retention::{KEPT_FOR, has_expired};
@@ -201,6 +201,6 @@ impl Block {
 }
 
 fn without_expired_reply(receipt: Receipt<'_>, now: LogTime) -> Vec<u8> {
-    let reply = if has_expired(receipt.time(), now) { KeptReply::Gone } else { receipt.kept() };
+    let reply = if has_expired(receipt.time(), now) { receipt.kept().without_reply() } else { receipt.kept() };
     Receipt::encode(receipt.name(), receipt.fingerprint(), receipt.time(), &reply)
 }

@@ -270,15 +270,21 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
     }
 
     /// Like [`Self::drop_reply`], but a window keeps its receipts. Its blocks change together with its head.
-    pub(crate) fn drop_only_replies(&mut self, row: &[u8]) {
+    /// With `keeps_outcomes`, failed preconditions stay, too.
+    pub(crate) fn drop_only_replies(&mut self, row: &[u8], keeps_outcomes: bool) {
         let (slot, now) = (self.rows.find(self.table, row.to_vec()), self.tracker.now);
+        let strip = |receipt: Receipt<'_>| match keeps_outcomes {
+            true => receipt.with_outcome_only(),
+            false => receipt.without_reply(),
+        };
         let Some(head) = slot.head(now) else {
             if !slot.live(now).is_some_and(|row| Part::Block.matches(row)) {
-                self.drop_reply(row);
+                let next = slot.live(now).map(strip);
+                self.write(slot, next.as_deref().map(value_of));
             }
             return;
         };
-        let stripped = |receipts: &[u8]| Vec::from_iter(Receipt::all(receipts).flat_map(Receipt::without_reply));
+        let stripped = |receipts: &[u8]| Vec::from_iter(Receipt::all(receipts).flat_map(strip));
         let mut window = Window::of(Part::Head, head, now);
         for block in &window.blocks {
             let slot = self.rows.find(self.table, block.row(row));

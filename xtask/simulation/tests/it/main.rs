@@ -207,6 +207,21 @@ fn forgetting_meets_the_other_features() {
 
 #[test]
 #[ignore = "long"]
+fn refusals_outlive_erasures_also_after_an_upgrade() {
+    for (path, is_upgraded) in [("an erased refusal", false), ("an erased refusal after an upgrade", true)] {
+        let may_reach = |plan: &Plan| {
+            use Feature::*;
+            let is_small = plan.scale.max_row_bytes == 300 && plan.max_pause_ms == 20 && !plan.has(App);
+            is_small && plan.has(Upgrade) == is_upgraded && [Repeats, Erase, Moves].into_iter().all(|it| plan.has(it))
+        };
+        let seeds =
+            (plan::FIRST_FORGET_SEED as usize..).filter(|seed| may_reach(&Plan::new(&mut Random(*seed as u64))));
+        assert_reached(vec![path], &Vec::from_iter(seeds.take(500)), |_| true);
+    }
+}
+
+#[test]
+#[ignore = "long"]
 fn the_data_of_an_app_meets_the_other_features() {
     let paths = vec![
         "an app in a held upgrade",

@@ -209,7 +209,7 @@ impl Recorder<'_> {
         }
         if call != Call::Read && self.number.is_multiple_of(2) {
             self.serial += 1;
-            request = request.run_once_short_lived(format!("history-{:x}-{}:{}", self.run, self.number, self.serial));
+            request = request.run_once_short_lived(format!("_history-{:x}-{}:{}", self.run, self.number, self.serial));
         }
         let sent = self.client.send(&request, || self.stop.load(Ordering::SeqCst));
         let etag = sent.as_ref().ok().and_then(Response::etag);

@@ -373,7 +373,7 @@ class AsyncAgent(_AsyncCalls):
         If a node or a connection fails, the client retries, and the command still runs only once. To detect duplicates
         across processes, too, pass your own idempotency key as `key`, such as `"order-4711"`. The command then runs
         only once even if another process sends it with the same key within `keep` seconds. `keep` ranges from 1 minute
-        to 90 days, and defaults to 24 hours.
+        to 90 days, and defaults to 24 hours. The key also remembers a refusal or a failure: use a new one to try again.
         """
         return await self._client._run(requests.command(self._path, command, key, keep), timeout)
 

@@ -10,7 +10,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -43,6 +43,9 @@ class Command(NamedTuple):
     """Your own idempotency key, like `key` in `Agent.command`."""
     keep: float | None = None
     """How long the nodes remember `idempotency_key`, in seconds."""
+    forget_refusals: bool = False
+    """Lets the command run when `idempotency_key` is sent again after a refusal or a failure, as a data fix needs. A
+    delayed attempt may then run, too."""
 
 
 class _Checked(NamedTuple):
@@ -144,7 +147,10 @@ def request_of(quota: str, command: Command | tuple[str, str, Any]) -> requests.
     """Returns the request that would send a command alone."""
     given = Command(*command)
     path = requests.agent_path(quota, given.module, given.key)
-    return requests.command(path, given.command, given.idempotency_key, given.keep)
+    request = requests.command(path, given.command, given.idempotency_key, given.keep)
+    if given.forget_refusals and given.idempotency_key is None:
+        raise ValueError("`forget_refusals` applies only to your own idempotency key: pass `idempotency_key`, too")
+    return replace(request, forgets_refusals=True) if given.forget_refusals else request
 
 
 def _cannot_retry(_sending: Sending[Any], _timeout: float | None) -> Any:
@@ -175,7 +181,7 @@ def item_of(sending: Sending[Any]) -> bytes:
     request, serial = sending.request, sending.serial
     key = json.dumps(request.key if serial is None else serial.key).encode()
     keep_ms = request.keep_ms or math.ceil(sending.kept * 1000)
-    options = b"" if serial is None else b',"idempotency_refusals":"keep"'
+    options = b',"idempotency_refusals":"forget"' if request.forgets_refusals else b""
     if request.if_exists:
         options += b',"if_exists":true'
     return b'{%b,"idempotency_key":%b,"idempotency_keep_ms":%d%b}' % (_fields(request), key, keep_ms, options)

@@ -260,6 +260,8 @@ class Cluster(Generic[H]):
             headers["Idempotency-Key"] = request.key
             if request.keep_ms is not None:
                 headers["Idempotency-Keep-Ms"] = str(request.keep_ms)
+            if request.forgets_refusals:
+                headers["Idempotency-Refusals"] = "forget"
         return headers
 
     def _not_from_node(self, sending: Sending[Any], call: Call, status: int, reason: str) -> Problem:

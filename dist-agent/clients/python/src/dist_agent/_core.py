@@ -144,6 +144,10 @@ class Problem:
     permanent."""
     refusal: object = None
     """With the code `refused`, the error that the agent's method has returned."""
+    is_refusal_lost: bool = False
+    """Whether the code is `refused`, but the response lacks the method's error."""
+    is_remembered: bool = False
+    """Whether the idempotency key has remembered this refusal or failure."""
 
 
 Step = Send | Answer | Problem
@@ -177,17 +181,16 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
         # Trust a 503 only if it has a node's own error code. A proxy may return 503 although the request ran.
         case 503, "no_leader" | "not_ready" | "other_version" | "not_run" | "index_building":
             return problem(Kind.NOT_HAPPENED), Next.ELSEWHERE
-        case 500, "agent_failed":
-            return problem(Kind.REFUSED), Next.SETTLED
+        case (500, "agent_failed") | (409, "refused"):
+            return _with_refusal(problem(Kind.REFUSED), got), Next.SETTLED
         case status, _ if status >= 500:
             return problem(Kind.UNKNOWN), Next.ELSEWHERE
         case 429, "overloaded":
             return problem(Kind.NOT_HAPPENED), Next.ELSEWHERE
         case 429, _:
             return problem(Kind.NOT_HAPPENED), Next.HERE
-        case 409, "refused":
-            refusal = json.loads(got.body).get("refusal")
-            return Problem(Kind.REFUSED, code, message, got.status, refusal=refusal), Next.SETTLED
+        case (404, "agent_not_found") | (409, "already_exists") if json.loads(got.body).get("remembered"):
+            return _with_refusal(problem(Kind.REFUSED), got), Next.SETTLED
         case 409, "already_done":
             return problem(Kind.REPLY_LOST), Next.SETTLED
         case 409, "serial_too_old":
@@ -196,6 +199,13 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
             return problem(Kind.REFUSED), Next.SETTLED
         case _:
             return problem(Kind.REFUSED), Next.NOWHERE
+
+
+def _with_refusal(problem: Problem, answer: Answer) -> Problem:
+    """Adds the details of a node's response to a command that the agent has refused, or at which it has failed."""
+    error = json.loads(answer.body)
+    is_lost = problem.code == "refused" and "refusal" not in error
+    return replace(problem, refusal=error.get("refusal"), is_refusal_lost=is_lost, is_remembered="remembered" in error)
 
 
 def _read_error(answer: Answer) -> tuple[str, str, float | None]:

@@ -48,16 +48,24 @@ class Refused(DistAgentError):
     The code `forbidden` means that this client may not send the request: either its role is too low, it has no access
     to the quota, or the agent does not allow the command from this client.
 
-    The code `refused` means that the agent's method has returned an error. The same request may succeed once the
-    agent's state has changed. If you passed your own `key`, that also applies to a delayed earlier attempt of the call.
+    The code `refused` means that the agent's method has returned an error. The same command may succeed once the
+    agent's state has changed. If you passed your own `key`, it remembers the refusal, so use a new one.
     """
 
     refusal: Any
     """With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `None`."""
+    is_refusal_lost: bool = False
+    """Whether `refusal` is `None` because a retry has come too late for it. The nodes keep no refusal above 4 KiB, and
+    none from before an agent has forgotten its past."""
+    is_remembered: bool = False
+    """Whether the idempotency key has remembered this error from an earlier attempt."""
 
     def __init__(self, problem: Problem | _Report) -> None:
         super().__init__(problem)
-        self.refusal = problem.refusal if isinstance(problem, Problem) else None
+        self.refusal = None
+        if isinstance(problem, Problem):
+            self.refusal, self.is_refusal_lost = problem.refusal, problem.is_refusal_lost
+            self.is_remembered = problem.is_remembered
 
 
 class NotFound(Refused):

@@ -78,6 +78,8 @@ class Request(Generic[T]):
     """Whether the request is a command for an agent, and so can be part of a batch."""
     if_exists: bool = False
     """Whether the command must not create its agent. Only a batch can say so."""
+    forgets_refusals: bool = False
+    """Whether the nodes must remember the caller's idempotency key only if the command succeeds."""
     as_error: Callable[[DistAgentError], DistAgentError] = lambda error: error
     """Converts the error of a failed call."""
 
@@ -212,12 +214,8 @@ def put_keyspace(keyspace: str, policy: Mapping[str, float] | None) -> Request[N
 
 def command(path: str, command: Any, key: str | None, keep: float | None = None) -> Request[Any]:
     """Builds the request that sends a command to an agent."""
-    # If the client generates the idempotency key, ask the agent to remember a refusal like any other reply. Without
-    # this, a delayed attempt could run after the client has reported that a later attempt was refused. If the caller
-    # supplies the key, omit the header, because the caller must be able to use the key again after a refusal.
-    headers = _JSON | ({"Idempotency-Refusals": "keep"} if key is None else {})
     request = Request(
-        "POST", f"{path}/command", _member("reply"), to_json(command), headers, changes=True, is_command=True
+        "POST", f"{path}/command", _member("reply"), to_json(command), _JSON, changes=True, is_command=True
     )
     return _with_key(request, key, keep)
 

@@ -108,7 +108,7 @@ def test_a_redacted_text_leaves_the_history_the_messages_the_replies_and_the_fil
     agent.command(comment, key="first")
     before = json.loads(history(cluster, key))["time"]
     for serial in range(1, 20):
-        agent.command({"comment": {"text": secret}}, key=f"web:{serial}")
+        agent.command({"comment": {"text": secret}}, key=f"_web:{serial}")
     with pytest.raises(DistAgentError, match="empty"):
         agent.command({"redact": {"text": ""}})
     assert secret in history(cluster, key)
@@ -132,14 +132,14 @@ def test_a_command_that_was_overtaken_still_runs_and_a_long_history_is_never_rea
     agent, comment = cluster.agent("ticket", "busy"), {"comment": {"text": "numbered-X123"}}
     cluster.client.commands("default", [("ticket", "busy", comment)] * 600)
     for serial in (*range(1, 30), *range(31, 60)):
-        agent.command(comment, key=f"web:{serial}")
+        agent.command(comment, key=f"_web:{serial}")
     cluster.ctl("forget", "default", "ticket", "busy")
     [change] = cluster.nodes[0].request("GET", "/v1/agents/default/ticket/busy/history").json()["changes"]
     assert (change["cause"], change["caller"] is None) == ("forget", False)
     for serial in (1, 29, 31, 59):
         with pytest.raises(DistAgentError, match="already_done"):
-            agent.command(comment, key=f"web:{serial}")
-    assert agent.command({"comment": {"text": "late"}}, key="web:30") == "late"
+            agent.command(comment, key=f"_web:{serial}")
+    assert agent.command({"comment": {"text": "late"}}, key="_web:30") == "late"
 
 
 def test_a_timer_forgets_the_messages_of_earlier_timers_in_its_tick(cluster: Cluster) -> None:

@@ -114,7 +114,7 @@ def send(cluster: Cluster, key: str, *, is_command: bool, is_impatient: bool = F
     """Calls an agent on random nodes. Half of the commands have an idempotency key, and may be retried."""
     name, start = uuid.uuid4().hex if is_command else None, time.monotonic()
     route, field, body = ("command", "reply", {"roll": {"name": name}}) if name else ("query", "answer", "view")
-    once = {"Idempotency-Key": name, "Idempotency-Refusals": "keep"} if name and random.random() < 0.5 else {}
+    once = {"Idempotency-Key": name} if name and random.random() < 0.5 else {}
     may_have_run = False
     for attempt in range(ATTEMPTS if once else 1):
         # An impatient caller either has a short deadline, or closes its connection.

@@ -18,7 +18,7 @@ from pydantic import Base64Bytes, BaseModel, ConfigDict, Field
 from servers import Servers
 from typed_desk import Address, Line, Status, Ticket, Visit
 
-from dist_agent import AsyncClient, Client, Found, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
+from dist_agent import AsyncClient, Client, Command, Found, NotFound, NotHappened, Refused, ReplyLost, UnknownOutcome
 from dist_agent._classes import call_of
 from dist_agent._core import Kind, Problem
 from dist_agent.app import Agent, Refusal, TestAgents, Was
@@ -100,13 +100,32 @@ def test_a_fix_runs_once_for_each_agent_and_continues_after_an_error(place: Plac
     with pytest.raises(Refused if place.is_real else RuntimeError, match="cannot be fixed"):
         client.call_all("default", Ticket.fix, key="fix", arguments={"by": 2})
     client.agent("default", Ticket, "05b").call(Ticket.remove)
+    desk.add(client, "05b", "corrected", MONDAY)
 
     results = asyncio.run(
         place.async_client.call_all("default", Ticket.fix, key="fix", arguments={"by": 2}, index=Ticket.queue)
     )
     assert isinstance(results.pop("03"), Refusal)
-    assert results == {f"{number:02}": 2 for number in range(10) if number != 3}
-    assert client.count("default", Ticket, where=[("fixes", "==", 2)]) == 9
+    assert results == {f"{number:02}": 2 for number in range(10) if number != 3} | {"05b": 2}
+    assert client.count("default", Ticket, where=[("fixes", "==", 2)]) == 10
+
+
+def test_an_own_key_remembers_a_refusal_unless_it_forgets_refusals(place: Place) -> None:
+    client = place.client
+    fill(client, 1)
+    ticket = client.agent("default", Ticket, "00")
+    fix = Command("ticket", "00", {"fix": {"by": 1}}, "forgetting", forget_refusals=True)
+    ticket.call(Ticket.close)
+    with pytest.raises(MethodRefusal) as first:
+        ticket.with_options(key="keeping").call(Ticket.fix, 1)
+    assert isinstance(client.commands("default", [fix])[0], Refused)
+
+    ticket.call(Ticket.remove)
+    fill(client, 1)
+    with pytest.raises(MethodRefusal) as retried:
+        ticket.with_options(key="keeping").call(Ticket.fix, 1)
+    assert (first.value.is_remembered, retried.value.is_remembered, retried.value.value) == (False, True, "closed")
+    assert client.commands("default", [fix, fix]) == [1, 1]
 
 
 def test_a_fix_does_not_revive_an_agent_that_ends_after_the_search(

@@ -32,22 +32,36 @@ pub(super) enum Pacing {
     HadNoTurn,
 }
 
+/// The result of [`Agents::command_in_detail`].
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct CommandDetails {
+    pub reply: Result<Vec<u8>, AgentError>,
+    /// Whether the handler has refused the command with this reply. It is always `false` before forms 7.
+    pub is_refusal: bool,
+    /// Whether the idempotency key has remembered this result from an earlier attempt.
+    pub is_repeated: bool,
+    /// Whether the command is bulk work, and was not sent because its turn has not come in time.
+    pub had_no_turn: bool,
+}
+
 impl Agents {
-    /// Like [`Agents::command_from`], for one command of a batch. A bulk command yields to all others, and returns
-    /// `None` if its turn has not come in time. With `if_exists`, the command creates no agent.
+    /// Like [`Agents::command_from`]. A bulk command yields to all others. With `if_exists`, the command creates no
+    /// agent.
     #[doc(hidden)]
-    pub async fn command_in_batch(
+    pub async fn command_in_detail(
         &self,
         (caller, id): (Caller, &AgentId),
         (command, key): (Vec<u8>, Option<IdempotencyKey>),
         (is_bulk, if_exists): (bool, bool),
         timeout: Duration,
-    ) -> Result<Option<Vec<u8>>, AgentError> {
+    ) -> Result<CommandDetails, AgentError> {
         let agent = (id, self.inner.registered(id)?);
         let mut execution = CommandExecution::new(&self.inner, agent, command, key, timeout).sent_by(caller);
         (execution.pacing, execution.if_exists) = (if is_bulk { Pacing::Bulk } else { Pacing::Ordinary }, if_exists);
         let reply = execution.run().await;
-        if execution.pacing == Pacing::HadNoTurn { Ok(None) } else { reply.map(Some) }
+        let CommandExecution { is_refusal, is_repeated, pacing, .. } = execution;
+        Ok(CommandDetails { reply, is_refusal, is_repeated, had_no_turn: pacing == Pacing::HadNoTurn })
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) fn check_room(
     let room = if may_grow { DiskRoom::Enough } else { room_of(deciding, key) };
     let adds_record = deciding.remembered_for.is_some_and(|time| time > KEPT_FOR || room == DiskRoom::Exhausted);
     match &handled {
-        Ok(outcome) if room == DiskRoom::Enough || outcome.next == StateChange::Refuse => {}
+        Ok(outcome) if room == DiskRoom::Enough || outcome.next == StateChange::Refuse && !adds_record => {}
         Ok(outcome) if cell.is_some_and(|cell| removes_data(outcome, cell)) => return handled,
         Ok(outcome) if adds_record || deciding.has_history && changes(outcome, cell) => {
             return Err(HandlerError::WouldGrow);

@@ -407,7 +407,7 @@ fn an_erasure_leaves_no_text_and_still_recognizes_old_requests() {
     write(&mut world, KEY, "other", Some(("=0", 0)));
     for number in 0..300 {
         write(&mut world, key, "secret", Some((&format!("={number}"), 0)));
-        write(&mut world, key, "secret", Some(("client", number + 1)));
+        write(&mut world, key, "secret", Some(("_client", number + 1)));
     }
     world.send(key, AgentCommand::Drop { incarnation: 1 });
     assert!(contains(&world, "secret"));
@@ -421,8 +421,10 @@ fn an_erasure_leaves_no_text_and_still_recognizes_old_requests() {
     assert!(!contains(&world, "secret"));
     assert_eq!(write(&mut world, key, "x", Some(("=7", 0))), ShardReply::Refused(Refused::AlreadyDone));
     for serial in [301, 302] {
-        assert_eq!(write(&mut world, key, "x", Some(("client", 300))), ShardReply::Refused(Refused::SerialTooOld));
-        assert!(matches!(write(&mut world, key, "x", Some(("client", serial))), ShardReply::Ran(ran) if !ran.repeated));
+        assert_eq!(write(&mut world, key, "x", Some(("_client", 300))), ShardReply::Refused(Refused::AlreadyDone));
+        assert!(
+            matches!(write(&mut world, key, "x", Some(("_client", serial))), ShardReply::Ran(ran) if !ran.repeated)
+        );
     }
     assert!(matches!(write(&mut world, KEY, "x", Some(("=0", 0))), ShardReply::Ran(ran) if ran.repeated));
     assert_eq!(world.history(KEY, u64::MAX, 9).shown.len(), 1);

@@ -17,7 +17,9 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{CommandItem, CommandResult, Commands, ErrorBody, MAX_BATCH_COMMANDS, RawJson, Results};
+use dist_agent_api::bodies::{
+    CommandItem, CommandResult, Commands, ErrorBody, MAX_BATCH_COMMANDS, RawJson, Reply, Results,
+};
 use dist_agent_core::agents::{Agents, Cost};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::IdempotencyKey;
@@ -159,10 +161,7 @@ impl Batch<'_> {
             };
             no_quota = reply.as_ref().err().filter(|error| error.code == Code::QuotaNotFound).cloned();
             is_held_back = reply.as_ref().is_err_and(asks_for_retry);
-            results.push((
-                index,
-                reply.map_or_else(failure, |reply| CommandResult { reply: Some(reply), ..CommandResult::default() }),
-            ));
+            results.push((index, reply.map_or_else(failure, success)));
         }
         results
     }
@@ -186,7 +185,7 @@ impl Batch<'_> {
         command: &RawValue,
         key: Option<IdempotencyKey>,
         if_exists: bool,
-    ) -> Result<RawJson, ApiError> {
+    ) -> Result<Reply, ApiError> {
         let Self { shared, agents, caller, options, .. } = self;
         options.user.iter().try_for_each(|user| user.count_in_batch())?;
         let codec = codec(shared, id.module())?;
@@ -197,15 +196,15 @@ impl Batch<'_> {
         agents.check_admission(id, options.rate_limit, Cost::Command, options.timeout()).await?;
         let bytes = command.len();
         let how = (self.is_ordered, if_exists);
-        let reply = agents.command_in_batch((caller.clone(), id), (command, key), how, options.timeout()).await;
-        let Some(reply) = reply.map_err(|error| ApiError::of_command(error, json.len(), bytes))? else {
+        let details = agents.command_in_detail((caller.clone(), id), (command, key), how, options.timeout()).await?;
+        if details.had_no_turn {
             self.is_too_late.store(true, Ordering::Relaxed);
             return Err(not_run(NO_TURN));
-        };
-        let reply = codec.reply(&reply).map_err(super::reply_without_json)?;
+        }
+        let reply = super::reply_of(&*codec, details, (json.len(), bytes), super::reply_without_json);
         let bytes = reply
             .as_ref()
-            .map_or_else(|error| error.refusal.as_ref().map_or(0, String::len), |reply| reply.get().len());
+            .map_or_else(|error| error.refusal.as_ref().map_or(0, String::len), |reply| reply.reply.get().len());
         let is_beyond_limit = bytes > MAX_SMALL_REPLY_BYTES
             && self.large_replies_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_LARGE_REPLIES_BYTES;
         let reply = reply.map_err(|error| ApiError {
@@ -215,11 +214,14 @@ impl Batch<'_> {
         // An independent command keeps its reply, because its caller has not chosen the other commands of the request.
         // The answer is still bounded, because no further command begins.
         if is_beyond_limit && self.is_ordered {
-            let message = format!(
-                "the command has run, but its reply of {bytes} bytes is lost, because an answer has room for only \
-                 {MAX_LARGE_REPLIES_BYTES} bytes of large replies: send fewer such commands in one request"
+            let reason = format!(
+                "of {bytes} bytes is lost, because an answer has room for only {MAX_LARGE_REPLIES_BYTES} bytes of \
+                 large replies: send fewer such commands in one request"
             );
-            return Err(ApiError::new(Code::AlreadyDone, message));
+            return Err(match reply.refused {
+                Some(_) => super::refused_without_reply(&reason),
+                None => ApiError::new(Code::AlreadyDone, format!("the command has run, but its reply {reason}")),
+            });
         }
         Ok(reply)
     }
@@ -247,12 +249,17 @@ fn asks_for_retry(error: &ApiError) -> bool {
     matches!(error.code.status(), 429 | 500..) && error.code != Code::AgentFailed
 }
 
+fn success(Reply { reply, refused, remembered }: Reply) -> CommandResult {
+    CommandResult { reply: Some(reply), refused, remembered, ..CommandResult::default() }
+}
+
 /// The result of a failed command: the body of the error, and the status that a single command would have got.
 fn failure(mut error: ApiError) -> CommandResult {
     if let Some((end, _)) = error.message.char_indices().nth(MAX_MESSAGE_CHARS) {
         error.message.replace_range(end.., "…");
     }
-    let (status, ErrorBody { error, message, retry_after_ms, refusal, detail }) =
+    let (status, ErrorBody { error, message, retry_after_ms, refusal, detail, remembered }) =
         (Some(error.code.status()), error.counted_body());
-    CommandResult { reply: None, error: Some(error), message: Some(message), retry_after_ms, status, detail, refusal }
+    let (error, message) = (Some(error), Some(message));
+    CommandResult { error, message, retry_after_ms, status, detail, refusal, remembered, ..CommandResult::default() }
 }

@@ -194,7 +194,7 @@ const examples = (type) => ["command", "query"].map((kind, index) =>
 const trials = new Map();
 
 /** The page's idempotency keys are `sender:serial`. */
-const sender = `page-${crypto.getRandomValues(new Uint32Array(1))[0]}`;
+const sender = `_page-${crypto.getRandomValues(new Uint32Array(1))[0]}`;
 let serial = 0;
 
 /** The form that sends a command or query to an agent. */

@@ -31,6 +31,8 @@ const WINDOW: u64 = 64;
 /// A client as the libraries name it. It may still retry this many earlier numbers.
 const GENERATED: &str = "_auto7_web";
 const OPEN: u64 = 3;
+/// A client whose keys are numbered only before forms 7.
+const UNNUMBERED: &str = "web";
 /// A query may read 10,000 items of a list.
 const MAX_ITEMS: u64 = 9_000;
 
@@ -58,7 +60,7 @@ const STEPS: [(Step, Option<Feature>, usize); 14] = [
     (Step::Rows, Some(Feature::Rows), 20),
     (Step::Timer, Some(Feature::Timers), 5),
     (Step::Effect, Some(Feature::Effects), 8),
-    (Step::Fail, None, 1),
+    (Step::Fail, None, 3),
     (Step::Repeat, Some(Feature::Repeats), 6),
     (Step::CheckHistory, Some(Feature::Rewind), 1),
     (Step::Rewind, Some(Feature::Rewind), 3),
@@ -82,7 +84,7 @@ struct Agent<'a> {
     serial: u64,
 }
 
-/// A command that has run.
+/// A command that has run, or was refused.
 struct Sent {
     command: Command,
     key: IdempotencyKey,
@@ -90,7 +92,11 @@ struct Sent {
 }
 
 fn numbered_key(number: u64) -> IdempotencyKey {
-    let (client, serial) = if number.is_multiple_of(3) { ("web", number) } else { (GENERATED, 100 * number + OPEN) };
+    let (client, serial) = match number % 6 {
+        0 => ("_web", number),
+        3 => (UNNUMBERED, number),
+        _ => (GENERATED, 100 * number + OPEN),
+    };
     IdempotencyKey::new(client, serial).unwrap()
 }
 
@@ -252,9 +258,11 @@ impl Driver<'_> {
         let outcome = self.requests.send(&agent.id, &command, &key).await;
         self.note(at, format!("{command:?} with {key}: {outcome:?}"));
         match (&command.action, &outcome) {
-            (Action::Fail, Outcome::Refused) => return,
+            (Action::Fail, Outcome::Refused) => {}
             (Action::End | Action::Leave { erases: false, .. }, Outcome::Replied(_)) => self.agents[at].model.end(),
             (Action::Erase | Action::Leave { erases: true, .. }, Outcome::Replied(_) | Outcome::Forgotten) => {}
+            (Action::Erase | Action::Leave { erases: true, .. }, Outcome::TooOld)
+                if self.requests.cluster.plan.has(Feature::Upgrade) => {}
             (Action::Forget, Outcome::Forgotten) => {
                 let reply = self.agents[at].model.state().cloned().unwrap_or_default().act(&command);
                 self.await_results(at, &command, reply);
@@ -300,15 +308,24 @@ impl Driver<'_> {
         let Some(Sent { command, key, outcome }) = agent.sent.iter().rev().take(age + 1).next_back() else { return };
         let repeated = self.requests.send(&agent.id, command, key).await;
         self.note(at, format!("repeats {key}: {repeated:?}"));
+        // Forms 6 number all clients, and their erasures lose refusals and windows.
+        let (cluster, is_erased) = (self.requests.cluster, command.secret < agent.secrets.end);
+        let (may_be_old, was_refused) = (cluster.plan.has(Feature::Upgrade), *outcome == Outcome::Refused);
         let has_left_window = match key.client() {
+            UNNUMBERED if !may_be_old => false,
             GENERATED => key.serial() / 100 + OPEN < agent.serial,
             _ => key.serial() > 0 && key.serial() + WINDOW <= agent.serial,
         };
         let is_right = match repeated {
-            Outcome::Forgotten => has_left_window || command.secret < agent.secrets.end,
+            Outcome::TooOld => has_left_window || (is_erased && may_be_old),
+            Outcome::Forgotten => is_erased && (!was_refused || may_be_old),
+            Outcome::RefusedBefore => is_erased && was_refused,
             _ => repeated == *outcome && !agent.erased_secrets.contains(&command.secret),
         };
         assert!(is_right, "{command:?} with the key {key} has run twice, or its reply is wrong: {repeated:?}");
+        if repeated == Outcome::RefusedBefore {
+            cluster.reach(if may_be_old { "an erased refusal after an upgrade" } else { "an erased refusal" });
+        }
         self.read(at).await;
     }
 

@@ -65,7 +65,7 @@ async fn send(cluster: &Cluster<'_>, write: Write, random: &mut Random) {
     let request = move |agents: Agents| async move {
         let command = if write.is_put { BlobCommand::Put(Vec::new()) } else { BlobCommand::Delete };
         let request = agents.kv().unwrap().keyspace::<Blob>(KEYSPACE).command(&text(write.secret, 0, 0), command);
-        Ok(request.run_once(IdempotencyKey::numbered("web", write.serial)).timeout(TIMEOUT).await?)
+        Ok(request.run_once(IdempotencyKey::numbered("_web", write.serial)).timeout(TIMEOUT).await?)
     };
     let attempt = async || cluster.on_node(random, request).await.map_err(explained);
     assert_eq!(PATIENT.until("a write of a plain key", attempt).await, write.existed, "{write:?}");

@@ -28,6 +28,10 @@ pub enum Outcome {
     Refused,
     /// The command has run before, but its reply is no longer kept.
     Forgotten,
+    /// The command was refused before, but the refusal is no longer kept.
+    RefusedBefore,
+    /// The agent no longer remembers the key's serial.
+    TooOld,
 }
 
 pub fn handle(agents: &Agents, id: &AgentId) -> SubjectHandle<AgentHandle<Subject>> {
@@ -85,7 +89,9 @@ impl Requests<'_> {
             };
             match self.cluster.anywhere(&mut self.random, request).await {
                 Ok(reply) => Ok(reply.map_or(Outcome::Refused, Outcome::Replied)),
-                Err(AgentError::AlreadyDone { .. } | AgentError::SerialTooOld { .. }) => Ok(Outcome::Forgotten),
+                Err(AgentError::AlreadyDone { .. }) => Ok(Outcome::Forgotten),
+                Err(AgentError::AlreadyRefused { .. }) => Ok(Outcome::RefusedBefore),
+                Err(AgentError::SerialTooOld { .. }) => Ok(Outcome::TooOld),
                 Err(error) => Err(explained(error)),
             }
         };

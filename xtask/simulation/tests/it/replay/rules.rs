@@ -1,10 +1,14 @@
-//! Checks that each replay rule has a recorded log that fails without it. The log's group has the name of the rule.
+//! Checks that each replay rule has a recorded log that fails without it. That is a log whose group has the name of the rule,
+//! or else a log from a run of the last release.
 
 use dist_agent::blob::Blob;
 use raft_kv::{KeyedValue, Keyspaces, Shard, TestSwitch};
 use rafted_value::Value;
 
 use super::{LOGS, Log, Replica, Results, modules, read_logs, released, replay};
+
+/// Runs of the last release, the shortest first.
+const RUNS: [&str; 2] = ["7006660.logs", "7005668.logs"];
 
 fn logs_of_rules() -> Vec<Log> {
     let names = std::fs::read_dir(released()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -28,17 +32,23 @@ fn each_replay_rule_has_a_log_that_fails_without_it() {
     results_of(find(&logs, "keeps_messages"));
     let rules = TestSwitch::rules();
     assert!(rules.contains(&"keeps_messages") && rules.contains(&"has_receipts"), "{rules:?}");
-    let is_uncovered = |rule: &&'static str| {
-        let log = find(&logs, rule);
+    let needs = |log: &Log, rule: &'static str| {
         let recorded = results_of(log);
         assert_eq!(recorded.changed_replies, [0; 0], "{rule}");
         TestSwitch::force_rule(rule, true);
         let forced = results_of(log);
         TestSwitch::force_rule(rule, false);
-        forced == recorded
+        forced != recorded
+    };
+    let is_uncovered = |rule: &&'static str| match logs.iter().find(|log| log.group == *rule) {
+        Some(log) => !needs(log, rule),
+        None => {
+            let runs = RUNS.iter().flat_map(|name| read_logs(&released().join(name)));
+            !runs.filter(|log| log.type_name == "kv.shard.agent").any(|log| needs(&log, rule))
+        }
     };
     let uncovered = Vec::from_iter(rules.into_iter().filter(is_uncovered));
-    assert!(uncovered.is_empty(), "the logs of these rules do not need them: {uncovered:?}");
+    assert!(uncovered.is_empty(), "no log needs these rules, so record one as the README describes: {uncovered:?}");
 }
 
 /// These rules are in no table, because each is the only difference between two versions of its value.

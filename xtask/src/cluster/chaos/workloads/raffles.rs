@@ -96,7 +96,7 @@ fn buy(run: &Run<'_>) -> Result<Sales> {
             } else {
                 serial += 1;
                 let request = Request::post(format!("{path}/command"), br#""buy""#);
-                let request = request.run_once(format!("raffle-{number}:{serial}"));
+                let request = request.run_once(format!("_raffle-{number}:{serial}"));
                 sale.tickets.extend(ask(client, tally, &request, ticket));
             }
         }

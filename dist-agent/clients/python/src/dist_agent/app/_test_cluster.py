@@ -20,10 +20,12 @@ from ._test_shard import Shard
 
 _UNUSED_NODE = "http://test.invalid"
 _MAX_KEPT_REPLY_BYTES = 4 << 10
+_REMEMBERED_ERRORS = ("refused", "agent_failed", "agent_not_found", "already_exists")
 
 
 class _Receipt(NamedTuple):
     command: str
+    status: int
     reply: str
     expires_ms: int
 
@@ -49,7 +51,9 @@ class Node:
             case method, [_, quota, *_] if self._quota is not None and (quota != self._quota or method == "PUT"):
                 status, text = _error(403, "forbidden", f"this task may use only the agents of {self._quota!r}")
             case "POST", ["agents", quota, module, key, "command"]:
-                status, text = self._command(f"{quota}/{module}/{key}", body, request.key, request.keep_ms)
+                status, text = self._command(
+                    f"{quota}/{module}/{key}", body, request.key, request.keep_ms, not request.forgets_refusals
+                )
             case "POST", ["agents", quota, module, key, "query"]:
                 status, text = self._ask({"query": [f"{quota}/{module}/{key}", self._caller, body]}, '{"answer":%s}')
             case "POST", ["agents", quota]:
@@ -71,10 +75,13 @@ class Node:
             status, text = _error(404, "agent_not_found", f"the agent {agent} does not exist")
         else:
             key, keep_ms = item["idempotency_key"], item["idempotency_keep_ms"]
-            status, text = self._command(agent, json.dumps(item["command"], separators=(",", ":")), key, keep_ms)
+            body = json.dumps(item["command"], separators=(",", ":"))
+            status, text = self._command(agent, body, key, keep_ms, item.get("idempotency_refusals") != "forget")
         return f'{{"status":{status},{text[1:]}'
 
-    def _command(self, agent: str, body: str, key: str | None, keep_ms: int | None) -> tuple[int, str]:
+    def _command(
+        self, agent: str, body: str, key: str | None, keep_ms: int | None, keeps_refusals: bool
+    ) -> tuple[int, str]:
         request = {"command": [agent, self._caller, body]}
         if key is None:
             return self._ask(request, '{"reply":%s}')
@@ -82,12 +89,16 @@ class Node:
         if (receipt := self._receipts.get((agent, key))) is not None and now < receipt.expires_ms:
             if receipt.command != command:
                 return _error(409, "idempotency_conflict", f"{key!r} was the key of another command: use a new one")
-            if len(receipt.reply.encode()) > _MAX_KEPT_REPLY_BYTES:
+            is_lost = len(receipt.reply.encode()) > _MAX_KEPT_REPLY_BYTES
+            if receipt.status != 200:
+                error = json.loads(receipt.reply) | {"remembered": True}
+                return receipt.status, json.dumps({k: v for k, v in error.items() if k != "refusal" or not is_lost})
+            if is_lost:
                 return _error(409, "already_done", "the command has run, but its reply was too large to be kept")
             return 200, receipt.reply
         status, text = self._ask(request, '{"reply":%s}')
-        if status == 200:
-            self._receipts[agent, key] = _Receipt(command, text, now + (keep_ms or DAY * 1000))
+        if status == 200 or (keeps_refusals and json.loads(text)["error"] in _REMEMBERED_ERRORS):
+            self._receipts[agent, key] = _Receipt(command, status, text, now + (keep_ms or DAY * 1000))
         return status, text
 
     def _ask(self, request: object, form: str = "%s") -> tuple[int, str]:

@@ -44,6 +44,7 @@ class MethodRefusal(Refusal, Refused):
     def __init__(self, error: Refused) -> None:
         Refused.__init__(self, Problem(Kind.REFUSED, error.code, error.message, error.status))
         self.value = self.refusal = error.refusal
+        self.is_refusal_lost, self.is_remembered = error.is_refusal_lost, error.is_remembered
 
 
 def definition(cls: type) -> Definition:
@@ -274,7 +275,8 @@ class Fix:
             raise TypeError(f'`key` is {key!r}: pass a text that names this fix, such as "fix-7"')
         self.cls: type = call.definition.cls
         self._quota, self._call = quota, call
-        self._request = replace(call.request_for(self._path("any"), key, keep, None), if_exists=True)
+        request = call.request_for(self._path("any"), key, keep, None)
+        self._request = replace(request, if_exists=True, forgets_refusals=True)
         self._waiting: list[str] = []
         self._sent: list[str] = []
         self._results: dict[str, Any] = {}
@@ -328,6 +330,6 @@ class Fix:
         left = len(self._failures) + len(self._waiting)
         error.add_note(
             f"This is the error of the agent {key!r}. {len(self._results)} agents have a result, and {left} have none: "
-            "to continue, repeat the call with the same `key`."
+            "to continue, correct the cause, and repeat the call with the same `key`."
         )
         raise error
