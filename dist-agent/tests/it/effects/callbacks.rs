@@ -153,3 +153,19 @@ async fn the_answer_of_a_sink_does_not_bring_back_an_agent_with_methods() {
     }
     node.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_callback_from_before_an_upgrade_keeps_its_rule() {
+    let node = Site::new(1, 1).upgraded().start(0, registry::<Buyer>()).await.unwrap();
+    let agents = &node.agents;
+    agents.quotas().put("far", Some(0), TIMEOUT).await.unwrap();
+    let buy = async |key| agents.get::<Buyer>("default", key).unwrap().buy(false, "end".into()).await.unwrap();
+    buy("old").await;
+    node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    sleep(TIMEOUT).await;
+    buy("new").await;
+    agents.quotas().put("far", None, TIMEOUT).await.unwrap();
+    eventually("the old refund runs", Some(vec!["refund".to_owned()]), async || notes(agents, "old").await).await;
+    eventually("the new refund is a letter", 1, async || letters(agents, "default/buyer/new").await.len()).await;
+    node.stop().await;
+}

@@ -48,6 +48,12 @@ mod plan {
 type Calls = Arc<Mutex<Vec<String>>>;
 
 async fn start() -> (Node, Calls) {
+    let (node, calls) = start_at(Site::new(1, 1)).await;
+    eventually("the newest formats", rafted_value::Forms::NEWEST, async || node.kv.fleet().written_forms()).await;
+    (node, calls)
+}
+
+async fn start_at(site: Site) -> (Node, Calls) {
     let (mut modules, calls) = (registry::<Plan>(), Calls::default());
     let noted = calls.clone();
     let sink = move |_, delivery: Delivery| {
@@ -60,9 +66,7 @@ async fn start() -> (Node, Calls) {
         })
     };
     modules.sink_fn("billing", Duration::from_secs(1), sink).unwrap();
-    let node = Site::new(1, 1).start(0, modules).await.unwrap();
-    eventually("the newest formats", rafted_value::Forms::NEWEST, async || node.kv.fleet().written_forms()).await;
-    (node, calls)
+    (site.start(0, modules).await.unwrap(), calls)
 }
 
 fn take_ids(calls: &Calls) -> std::collections::BTreeSet<String> {
@@ -117,5 +121,27 @@ async fn a_timer_that_is_set_twice_for_one_past_time_has_new_ids() {
         sleep(TIMEOUT).await;
     }
     assert_eq!(take_ids(&calls).len(), 4);
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_letter_and_timers_from_before_an_upgrade_are_carried_out_after_it() {
+    let (node, calls) = start_at(Site::new(1, 1).upgraded()).await;
+    let (agents, id) = (&node.agents, AgentId::of("default", "plan", "ann").unwrap());
+    let ann = agents.get::<Plan>("default", "ann").unwrap();
+    ann.charge("broken".into()).await.unwrap();
+    eventually("a dead letter", 1, async || agents.dead_letters(&id, TIMEOUT).await.unwrap().len()).await;
+    assert_eq!(agents.agent::<Plan>("default", "ann").unwrap().end().await.unwrap_err().code().status(), 409);
+    ann.subscribe().await.unwrap();
+    node.kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    sleep(TIMEOUT).await;
+    assert_eq!(take_ids(&calls).len(), 5);
+    // The letter gets an id when it is first sent again, and keeps that one.
+    for _ in 0..2 {
+        assert_eq!(agents.send_dead_letters(&id, TIMEOUT).await.unwrap().sent, 1);
+        sleep(TIMEOUT).await;
+    }
+    assert_eq!(calls.lock().len(), 2);
+    assert_eq!(take_ids(&calls).len(), 1);
     node.stop().await;
 }
