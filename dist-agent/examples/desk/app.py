@@ -70,7 +70,7 @@ class Event(BaseModel):
     text: str = ""
 
 
-class Org(Agent, name="org", strict=True, show_state=True):
+class Org(Agent, name="org", show_state=True):
     """The organisation. Each tenant has one, with the key `org`."""
 
     last_number: int = 0
@@ -91,14 +91,14 @@ class Org(Agent, name="org", strict=True, show_state=True):
         return self.last_number
 
 
-class Customer(Agent, name="customer", strict=True, show_state=True):
+class Customer(Agent, name="customer", show_state=True):
     name: str = ""
 
     def set_name(self, name: Name) -> None:
         self.name = name
 
 
-class Ticket(Agent, name="ticket", strict=True, show_state=True, tells=Event):
+class Ticket(Agent, name="ticket", show_state=True, tells=Event):
     """A ticket, whose key is its number. The comments are rows, so a long thread slows down no command or search."""
 
     subject: str

@@ -11,7 +11,7 @@ import os
 from typing import Any
 from dist_agent.app import Agent, List, index, query, serve
 
-class Plain(Agent, name="plain"):
+class Plain(Agent, name="plain", strict=False):
     value: Any = None
 
     def set(self, number: int) -> None: self.value = (number,)

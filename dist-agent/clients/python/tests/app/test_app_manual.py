@@ -119,7 +119,7 @@ with dist_agent.app.TestAgents(Trial, Report) as agents:
     assert (agents.take_deliveries("mail"), report.days) == ([b"a tip"] * 4, 40)
 """,
     "versions.md": """
-class Former(Agent, name="ticket", strict=True):
+class Former(Agent, name="ticket"):
     title: str = ""
     zip: int = 1234
     fax: str = ""
@@ -222,7 +222,7 @@ def test_the_tutorial_works(tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_code_of_a_page_works(page: Path, tmp_path: Path) -> None:
     blocks = python_blocks(page)
-    assert all("strict=True" in line for line in re.findall(r"class \w+\(Agent.*", page.read_text()))
+    assert not any("strict=" in code for _, code in blocks)
     environment = ENVIRONMENT | {"DIST_AGENT_PROGRAM": node_program()}
 
     if files := {file: code for file, code in blocks if file}:

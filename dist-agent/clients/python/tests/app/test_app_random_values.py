@@ -1,4 +1,4 @@
-"""A value comes back equal and with the same types, or the SDK reports the loss. It reports nothing else.
+"""A value comes back equal and with the same types, or its call fails. A lenient class accepts most losses.
 
 The test takes the node's part, and passes the JSON of one call to the next. VALUES_SEED selects other examples.
 """
@@ -8,7 +8,6 @@ import dataclasses
 import json
 import os
 import re
-import warnings
 from collections.abc import Callable
 from typing import Annotated, Any, Generic, TypeVar, cast
 
@@ -149,12 +148,13 @@ PLACES = [field, row, argument, result, message, task, failure]
 
 
 def may_fail(value: object, message: str, is_strict: bool) -> bool:
-    """Without `strict`, only the losses that the manual lists may fail a call."""
+    """With `strict=False`, only the losses that the manual lists may fail a call."""
     if re.search(r"\b(nan|inf)\b", repr(value)) or (is_strict and "changes in JSON" in message):
         return True
     return bool(re.search(r"utf-8 .*sequence|(Model|Data|Failure|AgentId|a key of type \w+) would be read as", message))
 
 
+@pytest.mark.filterwarnings("ignore:.*type argument")
 @pytest.mark.parametrize("mode", MODES)
 def test_a_value_comes_back_or_its_loss_is_reported(mode: str) -> None:
     @seed(f"{SEED} {mode}")
@@ -170,19 +170,31 @@ def test_a_value_comes_back_or_its_loss_is_reported(mode: str) -> None:
                 continue
             # A refusal has no declared type, so only plain JSON must come back.
             must_come_back = kind.is_exact and (place is not failure or kind.hint in (Any, str, int))
-            _losses._shown.clear()
-            with warnings.catch_warnings(record=True) as shown:
-                warnings.simplefilter("always")
-                try:
-                    back = place(writer, reader, value)
-                except Failed as error:
-                    assert not must_come_back, f"{place.__name__}: {error}"  # noqa: PT017
-                    assert may_fail(value, str(error), is_strict), f"{place.__name__}: {error}"  # noqa: PT017
-                    continue
-            reports = [str(one.message) for one in shown if one.category is RuntimeWarning]
-            seen = f"{place.__name__}: {value!r} came back as {back!r}, with the warnings {reports}"
-            is_same = exactly(back) == exactly(value)
-            assert is_same != bool(reports), seen
-            assert is_same or not (must_come_back or is_strict), seen
+            try:
+                back = place(writer, reader, value)
+            except Failed as error:
+                assert not must_come_back, f"{place.__name__}: {error}"  # noqa: PT017
+                assert may_fail(value, str(error), is_strict), f"{place.__name__}: {error}"  # noqa: PT017
+                continue
+            seen = f"{place.__name__}: {value!r} came back as {back!r}"
+            assert exactly(back) == exactly(value) or not (must_come_back or is_strict), seen
+
+    check()
+
+
+@pytest.mark.filterwarnings("ignore:.*type argument")
+def test_a_strict_class_keeps_what_a_lenient_one_has_stored() -> None:
+    @seed(SEED)
+    @settings(max_examples=EXAMPLES, database=None, deadline=None, suppress_health_check=list(HealthCheck))
+    @given(KINDS, st.data())
+    def check(kind: Kind, data: st.DataObject) -> None:
+        value = data.draw(kind.values)
+        lenient, strict = (Program(kind.hint, {"other": int}, is_strict) for is_strict in (False, True))
+        for place in (field, row):
+            try:
+                expected = place(lenient, lenient, value)
+            except Failed:
+                continue
+            assert exactly(place(lenient, strict, value)) == exactly(expected)
 
     check()

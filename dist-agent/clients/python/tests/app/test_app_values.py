@@ -1,4 +1,4 @@
-"""Values come back with their types and zones, or the SDK reports the loss."""
+"""Values come back with their types and zones, or their call fails."""
 
 import dataclasses
 import json
@@ -6,22 +6,27 @@ import math
 import re
 import warnings
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
+from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
+import old_values
 import pytest
 from apps import node_program, run_app, wait_for
 from pydantic import (
     AfterValidator,
     Base64Bytes,
     BaseModel,
+    BeforeValidator,
     Field,
+    FutureDate,
     GetPydanticSchema,
     PlainSerializer,
     SecretStr,
@@ -35,6 +40,7 @@ from dist_agent.app import (
     AgentId,
     Changed,
     Failure,
+    List,
     Map,
     Refusal,
     Removed,
@@ -45,7 +51,9 @@ from dist_agent.app import (
     ZonedDatetime,
     _losses,
     internal,
+    query,
 )
+from dist_agent.app._calls import App
 from dist_agent.app._core_schemas import IS_OLD_PYDANTIC
 from dist_agent.app._outputs import Output
 from dist_agent.app._stored import Arguments, Fields, Rows, Writing
@@ -57,11 +65,6 @@ LESSON = datetime(2027, 3, 23, 9, tzinfo=BERLIN)
 PNG, PNG_JSON = b"\x89PNG\r\n\x1a\n\0\0a", b'"iVBORw0KGgoAAGE="'
 
 
-@pytest.fixture(autouse=True)
-def forget_warnings() -> None:
-    _losses._shown.clear()
-
-
 def stored(annotation: object, value: object, *, strict: bool = True) -> Any:
     state = Fields("State", {"x": (annotation, ...)})
     with _losses.strictness(strict):
@@ -70,6 +73,27 @@ def stored(annotation: object, value: object, *, strict: bool = True) -> Any:
 
 class Box(BaseModel, Generic[T]):
     item: T
+
+
+@dataclasses.dataclass
+class Note:
+    text: str = ""
+
+    def __post_init__(self) -> None:
+        self.length = len(self.text)
+
+    @cached_property
+    def words(self) -> list[str]:
+        return self.text.split()
+
+    def sign(self) -> "Note":
+        self.author = "ann"
+        return self
+
+
+def test_the_attributes_that_a_dataclass_computes_are_no_loss() -> None:
+    note = Note("a b")
+    assert note.words == stored(Note, note).words
 
 
 class Visits(BaseModel):
@@ -95,18 +119,176 @@ class Visits(BaseModel):
         (datetime | None, LESSON, "`ZonedDatetime`"),
         (time, LESSON.timetz(), "a field of its own"),
         (re.Pattern, re.compile("a", re.IGNORECASE), "another value"),
-        (Visits, Visits().visit(), "private attribute"),
+        (Visits, Visits().visit(), "`x._count` in the state of State changes in JSON (a private attribute"),
+        (list[Note], [Note(), Note().sign()], "`x[*].author` in the state of State changes in JSON (an undeclared"),
     ],
 )
-def test_a_loss_warns_once_or_fails_a_strict_call(annotation: object, value: object, report: str) -> None:
+def test_a_loss_fails_unless_the_class_is_lenient(annotation: object, value: object, report: str) -> None:
     with warnings.catch_warnings(record=True) as shown:
-        warnings.simplefilter("error")
-        for _ in range(2):
-            stored(annotation, value, strict=False)
-    [warning] = shown
-    assert report in str(warning.message)
+        warnings.simplefilter("always")
+        stored(annotation, value, strict=False)
+    assert not shown
     with pytest.raises(ValueError, match=re.escape(report)):
         stored(annotation, value)
+
+
+PRICE = Decimal("1.10")
+PLACES: dict[str, Callable[[Any], object]] = {
+    "`last[*]` in the state of Shop": lambda shop: shop.last.update(price=PRICE),
+    "a row of log": lambda shop: shop.log.push(PRICE),
+    "`value` in a call of take": lambda shop: shop.cx.timer("t").after(days=1).take(PRICE),
+    "`value[*]` in a call of take": lambda shop: shop.cx.call(type(shop).take, "b", [PRICE]),
+    "take changes in JSON (tuple": lambda shop: shop.cx.run(quote, 1).or_else(shop.take, (1, 2)),
+    "in a call of quote": lambda shop: shop.cx.run(quote, PRICE),
+    "the message of Shop": lambda shop: shop.cx.tell(PRICE),
+    "the result of `go`": lambda _: PRICE,
+    "NaN or infinity": lambda shop: shop.cx.deliver("bank", {"cents": math.nan}),
+}
+
+
+async def quote(_task: Task, _about: Any) -> Any: ...
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_class_without_options_loses_no_value(place: str) -> None:
+    class Shop(Agent, name="shop", tells=Any):
+        last: dict[str, Any] = Field(default={})
+        log: List[Any]
+
+        def go(self) -> Any:
+            result = PLACES[place](self)
+            return result if result is PRICE else None
+
+        @internal
+        def take(self, value: Any) -> None: ...
+
+    class Lenient(Shop, name="lenient", strict=False): ...
+
+    ending = call(Shop, "go", task=quote)
+    assert (ending["end"], ending["actions"], ending["state"]) == ("failed", [], None)
+    assert place in ending["message"]
+    assert call(Lenient, "go", task=quote)["end"] == "done"
+
+
+@pytest.mark.parametrize(
+    ("result", "parameter", "is_refused"),
+    [
+        (Decimal, Any, True),
+        (Decimal, float, True),
+        (Box[Decimal], dict, True),
+        (list[UUID], list[str], True),
+        (Decimal, Decimal | str | None, False),
+        (Decimal, object, False),
+        (Box[int], dict, False),
+    ],
+)
+def test_a_callback_must_keep_the_types_of_its_reply(result: Any, parameter: Any, is_refused: bool) -> None:
+    class Shop(Agent, name="shop"):
+        def ask(self) -> None:
+            self.cx.call(Shop.price, "other").then(self.got)
+
+        def price(self) -> result: ...
+
+        @internal
+        def got(self, _reply: parameter) -> None: ...
+
+    assert ("`got` would get as plain JSON" in call(Shop, "ask").get("message", "")) == is_refused
+
+
+def test_a_query_shows_its_untyped_values_as_json_only_to_clients() -> None:
+    class Shop(Agent, name="shop"):
+        @query
+        def show(self, number: str) -> dict[str, Any]:
+            return {"price": PRICE, "number": float(number)}
+
+        @query
+        def code(self) -> Decimal | str:
+            return "007"
+
+    assert call(Shop, "show", {"number": "1"}, kind="query")["value"] == {"price": "1.10", "number": 1.0}
+    assert "comes back as str" in call(Shop, "show", {"number": "1"}, kind="query", caller={"sink": "ask"})["message"]
+    assert "NaN" in call(Shop, "show", {"number": "nan"}, kind="query")["message"]
+    assert "str comes back as Decimal" in call(Shop, "code", kind="query")["message"]
+
+
+class Corner(Enum):
+    TOP = (0, 1)
+
+
+@dataclasses.dataclass
+class Salted:
+    salt: dataclasses.InitVar[str]
+
+
+class Tree(BaseModel):
+    children: list["Tree"]
+    cells: dict[tuple[int, int], str]
+
+
+def declare(hints: dict[str, object], members: dict[str, Any], **options: Any) -> None:
+    App([type("Shop", (Agent,), {"__annotations__": hints, **members}, name="shop", **options)])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "report"),
+    [
+        (Iterable[int], "declare a `list`"),
+        (Corner, "use strings or integers as constants"),
+        (type[int], "declare an enum"),
+        (FutureDate, "once its time has passed"),
+        (Salted, "`InitVar`"),
+        (dict[Literal[1, 2], str], "use strings as keys"),
+        (Tree, "cells` in"),
+    ],
+)
+def test_a_type_that_never_comes_back_is_refused_with_its_class(annotation: Any, report: str) -> None:
+    def take(_self: object, _value: annotation) -> None: ...
+
+    rows: Any = List
+    places: list[Any] = [({"x": annotation | None}, {"x": None}), ({"x": rows[annotation]}, {})]
+    # A client's argument is not stored.
+    declare({}, {"take": take})
+    for hints, members in [*places, ({}, {"take": internal(take)})]:
+        with pytest.raises(TypeError, match=f"(?=.*can never come back equal).*{re.escape(report)}.*`strict=False`"):
+            declare(hints, members)
+    declare(*places[0], strict=False)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default"),
+    [(Decimal, 0.5), (Plan, "free"), (deque[int], deque(maxlen=3)), (datetime, Field(default_factory=lambda: LESSON))],
+)
+def test_a_default_that_never_comes_back_is_refused_with_its_class(annotation: object, default: object) -> None:
+    with pytest.raises(TypeError, match="the default of `x` in the state of Shop changes in JSON"):
+        declare({"x": annotation}, {"x": default})
+
+
+def test_a_type_that_a_validator_restores_is_accepted() -> None:
+    corner = Annotated[Corner, BeforeValidator(lambda given: tuple(given) if isinstance(given, list) else given)]
+    recent = Annotated[deque[int], AfterValidator(lambda items: deque(items, maxlen=3))]
+    declare({"x": corner, "y": recent, "z": dict[Plan, int]}, {"x": Corner.TOP, "y": deque(maxlen=3), "z": {}})
+
+
+STORED = json.loads((Path(__file__).parent / "released/values-6.json").read_text())
+
+
+@pytest.mark.filterwarnings("ignore:.*type argument")
+@pytest.mark.parametrize("name", old_values.CASES)
+def test_a_value_of_the_last_release_is_read_and_written_as_before(name: str) -> None:
+    assert old_values.use(old_values.CASES[name], STORED[name]) == STORED[name]["used"]
+
+
+def test_an_old_loss_hides_no_new_one() -> None:
+    class Shop(Agent, name="shop"):
+        prices: list[old_values.Rounded] = Field(default=[])
+        locked: old_values.Locked | None = None
+
+        def add(self, price: Decimal) -> None:
+            self.prices.append(price)
+
+    state = {"prices": ["1.239"], "locked": {}}
+    assert call(Shop, "add", {"price": "2.50"}, state)["state"]["prices"] == ["1.24", "2.50"]
+    assert "`prices[*]` in the state" in call(Shop, "add", {"price": "2.499"}, state)["message"]
 
 
 @pytest.mark.parametrize(
@@ -124,6 +306,16 @@ def test_a_loss_warns_once_or_fails_a_strict_call(annotation: object, value: obj
 )
 def test_a_change_that_the_type_asks_for_is_no_loss(annotation: object, value: object, expected: object) -> None:
     assert stored(annotation, value) == expected
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [(int, True), (int, "1"), (int, 10**5_000), (str, "\ud800")],
+    ids=["bool", "str", "long", "surrogate"],
+)
+def test_a_state_of_simple_fields_is_checked_too(annotation: object, value: object) -> None:
+    with pytest.raises(ValueError, match=r"changes in JSON|cannot be stored"):
+        stored(annotation, value)
 
 
 def test_a_zoned_time_follows_summer_time() -> None:
@@ -159,7 +351,7 @@ def test_a_time_gains_its_zone_through_a_conversion() -> None:
 
 
 def test_a_key_reports_the_loss_of_its_zone_or_its_time() -> None:
-    class Diary(Agent, name="diary", strict=True):
+    class Diary(Agent, name="diary"):
         days: Map[date, int]
         times: Map[tuple[str, datetime], int]
 
@@ -246,7 +438,7 @@ def test_a_class_with_its_own_json_is_read_beside_a_mark(mark: object) -> None:
 
 
 def test_a_refund_runs_after_a_rename() -> None:
-    class Account(Agent, name="account", strict=True):
+    class Account(Agent, name="account"):
         cents: Annotated[int, Was("balance")] = 100
         why: Failure | None = None
 
@@ -266,15 +458,11 @@ def test_a_refund_runs_after_a_rename() -> None:
         assert (ann.cents, ann.why) == (100, Failure("refused", "closed"))
 
 
-def test_a_test_of_a_strict_class_fails_where_a_node_would() -> None:
-    async def quote(_task: Task) -> Any: ...
-
-    class Strict(Agent, strict=True): ...
-
-    class Shop(Strict, name="shop"):
+def test_a_test_fails_where_a_node_would() -> None:
+    class Shop(Agent, name="shop"):
         @internal
         def ask(self, _about: Any) -> None:
-            self.cx.run(quote)
+            self.cx.run(quote, None)
 
     with TestAgents(Shop, program=node_program()) as agents:
         shop = agents.get(Shop, "acme", "a")
@@ -304,7 +492,7 @@ class Limit(BaseModel, ser_json_inf_nan="constants"):
 
 async def quote(task: Task) -> Any: return Decimal("1.50")
 
-class Loose(Agent, name="loose", tells=Limit):
+class Loose(Agent, name="loose", strict=False, tells=Limit):
     last: Any = None
     limit: Limit | None = None
     limits: List[Limit]
@@ -335,7 +523,6 @@ def test_a_task_is_as_strict_as_its_agent_and_infinity_fails_only_its_call() -> 
         strict.command("ask")
         report = "the result of `quote` changes in JSON (Decimal comes back as str)"
         assert wait_for(lambda: loose.query("seen")) == "1.50"
-        node.wait_for_log(f"RuntimeWarning: {report}")
         assert report in wait_for(lambda: strict.query("seen"))
 
         runners = set(node.runner_pids())
@@ -396,7 +583,7 @@ class Event(BaseModel):
 def test_a_change_in_place_that_keeps_the_json_is_reported(
     annotation: Any, data: object, change: Any, report: str, is_row: bool
 ) -> None:
-    class Shop(Agent, name="shop", strict=True):
+    class Shop(Agent, name="shop"):
         field: annotation | None = None
         rows: Map[str, annotation]
 
@@ -416,7 +603,7 @@ def test_a_row_that_is_only_read_is_neither_reported_nor_written() -> None:
     class Order(BaseModel):
         id: UUID = Field(default_factory=uuid4)
 
-    class Shop(Agent, name="shop", strict=True):
+    class Shop(Agent, name="shop"):
         orders: Map[str, Order]
 
         def look(self) -> None:
@@ -436,11 +623,14 @@ def test_a_normalized_field_does_not_hide_the_loss_of_another() -> None:
         Fields("State", members).dump,
         Arguments("offer", members).dump,
         lambda values: Rows("offers", Offer).dump(Offer.model_construct(**values)),
+        lambda values: Fields("State", {"offers": (list[Offer], ...)}).dump(
+            {"offers": [Offer.model_construct(**values)]}
+        ),
     ]
     with _losses.strictness(True):
         for write in writers:
             write({"name": "A", "price": Decimal("1.25")})
-            with pytest.raises(ValueError, match=r"`price` in .* changes in JSON"):
+            with pytest.raises(ValueError, match=r"price` in .* changes in JSON"):
                 write({"name": "A", "price": Decimal("1.239")})
 
 

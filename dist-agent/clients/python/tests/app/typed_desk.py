@@ -21,7 +21,7 @@ class Address(BaseModel):
     floor: int = 0
 
 
-class Ticket(Agent, name="ticket", strict=True, show_state=True):
+class Ticket(Agent, name="ticket", show_state=True):
     subject: str
     price: Decimal
     due: datetime
@@ -63,7 +63,7 @@ class Ticket(Agent, name="ticket", strict=True, show_state=True):
         return self.status, self.due
 
 
-class Visit(Agent, name="visit", strict=True, show_state=True):
+class Visit(Agent, name="visit", show_state=True):
     count: int = 0
 
     def add(self) -> int:

@@ -3,7 +3,7 @@
 ```python
 from dist_agent.app import Agent, serve
 
-class Tally(Agent, name="tally", strict=True):
+class Tally(Agent, name="tally"):
     count: int = 0
 
     def add(self, amount: int) -> int:

@@ -11,7 +11,7 @@ from ._definition import attributes_of
 
 
 class Agent:
-    """The base class of agents: `class Chat(Agent, name="chat", strict=True)`.
+    """The base class of agents: `class Chat(Agent, name="chat")`.
 
     Annotated attributes are the stored fields, with any types that pydantic supports. Each public method is a command,
     unless it has `@query`, `@constructor` or `@index`. Begin the names of helpers with `_`.
@@ -40,8 +40,8 @@ class Agent:
 
         Args:
             name: The module in the agents' addresses. A class without a name is only a base for other classes.
-            strict: Whether a call fails if a value would come back from its JSON with another type, or without its time
-                zone. This also covers the tasks that the agent starts. By default, each process warns once.
+            strict: By default, a call fails if a value would not come back equal, with its types and its time zone.
+                With `False`, values come back as their JSON types. This also covers the tasks that the agent starts.
             tells: The type of the messages for `cx.tell`.
             listeners: Whether HTTP clients may listen. By default, they may if `tells` is set.
             show_state: Whether operators can see states and rows. By default, they cannot.

@@ -55,7 +55,10 @@ class App:
                 self._add_task(part)
         if not self.definitions and not self._retired:
             raise DefinitionError("the program has no agents: pass their classes, as in `serve(Chat)`")
-        self.strict_modules = {name for name, definition in self.definitions.items() if definition.is_strict}
+        self.lenient_modules = {name for name, definition in self.definitions.items() if not definition.is_strict}
+        for task in self._task_methods.values() if not self.lenient_modules else ():
+            with describing(task.name):
+                task.arguments.check_types()
 
     def manifest(self) -> dict[str, Any]:
         """Describes the program to the node."""
@@ -67,13 +70,17 @@ class App:
             "retired": sorted(self._retired),
         }
 
+    def manifest_line(self, **abilities: bool) -> bytes:
+        """Returns a runner's first line. A default in a schema may be infinite, and then becomes `null`."""
+        return to_json(self.manifest() | abilities, inf_nan_mode="null") + b"\n"
+
     def answer(self, line: bytes, exchange: Exchange, on_exception: OnException | None = None) -> bytes:
         """Runs the call in a line, and returns the line that ends it."""
         began = process_time_ns()
         head_json, state, arguments = line.split(b"\t", 2)
         head = from_json(head_json)
         transaction = Transaction(head, exchange)
-        strictness = IS_STRICT.set(head.get("module") in self.strict_modules)
+        strictness = IS_STRICT.set(head.get("module") not in self.lenient_modules)
         try:
             try:
                 with Writing(head) as writing:
@@ -146,7 +153,8 @@ class App:
             named = method.arguments.load(arguments, is_internal)
         except ValueError as error:
             raise _Invalid(f"the arguments of `{method.name}` are invalid: {explain(error)}") from None
-        result = method.result.dump(getattr(agent, method.name)(**named), is_internal)
+        is_only_shown = kind == "query" and not is_internal
+        result = method.result.dump(getattr(agent, method.name)(**named), is_internal, is_only_shown)
         if kind == "query":
             return b"", b"", result
 

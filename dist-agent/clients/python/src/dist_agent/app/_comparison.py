@@ -8,11 +8,11 @@ import dataclasses
 import marshal
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import chain, repeat
 from operator import attrgetter, methodcaller
 from types import ModuleType, NoneType
@@ -32,6 +32,8 @@ MAX_PAIRED_DEPTH = 4
 MAX_CACHED_CLASSES = 1_024
 MARSHAL_VERSION = 2
 """Later versions also record which objects are shared."""
+DECLARE_TYPE = "convert the value, or declare its exact type, without `Any` or a union whose JSON is ambiguous"
+"""The remedy for a value that comes back with another type."""
 
 _SCALARS = frozenset({NoneType, bool, bytes, date, Decimal, float, int, str, timedelta, UUID})
 _FIXED_ZONES = frozenset({NoneType, timezone, TzInfo})
@@ -43,13 +45,26 @@ Column = list[Any]
 
 
 class Difference(NamedTuple):
-    """One way in which a value has changed. It contains no values or keys, because these may be private."""
+    """One way in which a value has changed. Its texts contain no values or keys, because these may be private."""
 
     path: str
     problem: str
     remedy: str
     may_be_intended: bool = False
     """Whether the type may have asked for this change, for example with a validator or an excluded field."""
+    before: Sequence[object] = ()
+    after: Sequence[object] = ()
+
+    @property
+    def field(self) -> str:
+        """The path from the innermost field on."""
+        return self.path.rpartition(".")[2]
+
+    def lost(self) -> set[tuple[str, str]]:
+        """Identifies each value that has not come back, together with the problem."""
+        kept = set(map(repr, self.after))
+        missing = (one for one in self.before if repr(one) not in kept and one not in self.after)
+        return {(self.problem, repr(one)) for one in missing}
 
 
 def not_finite(path: str) -> Difference:
@@ -122,9 +137,9 @@ class _Comparison:
                 self.found.append(not_finite(path))
                 continue
             problem = f"{cls.__name__} comes back as {' or '.join(sorted(each.__name__ for each in gained))}"
-            remedy = "convert the value, or declare its exact type, without `Any` or a union whose JSON is ambiguous"
             is_base = any(issubclass(cls, each) and _fields_of(each) is not None for each in gained)
-            self.found.append(Difference(path, problem, remedy, is_base or cls is NoneType or gained == [NoneType]))
+            may_be_intended = is_base or cls is NoneType or gained == [NoneType]
+            self.found.append(Difference(path, problem, DECLARE_TYPE, may_be_intended, column, after.get(cls, ())))
 
     def _of_class(self, cls: Any, ones: Column, others: Column, path: str) -> None:
         if cls in _SCALARS:
@@ -154,14 +169,14 @@ class _Comparison:
     def _leaves(self, ones: Column, others: Column, path: str) -> None:
         if not _are_equal(ones, others):
             remedy = "use a type that writes the whole value and reads it back, with idempotent validators"
-            self.found.append(Difference(path, "another value comes back", remedy, may_be_intended=True))
+            self.found.append(Difference(path, "another value comes back", remedy, True, ones, others))
 
     def _times(self, cls: type, ones: Column, others: Column, path: str) -> None:
-        if not have_fixed_zones(ones) and _named_zones(ones) - _named_zones(others):
+        if not have_fixed_zones(ones) and _zone_counts(ones) - _zone_counts(others):
             keep = "declare a `ZonedDatetime` with a `ZoneInfo`, or call `astimezone(UTC)`"
             remedy = "put the zone into a field of its own" if issubclass(cls, time) else keep
             problem = f"{cls.__name__} comes back without its time zone, and then ignores summer time"
-            self.found.append(Difference(path, problem, remedy, may_be_intended=len(ones) != len(others)))
+            self.found.append(Difference(path, problem, remedy, len(ones) != len(others), _zoned(ones), _zoned(others)))
         self._leaves(ones, others, path)
 
     def _sequences(self, cls: type, ones: Column, others: Column, path: str) -> None:
@@ -199,17 +214,27 @@ class _Comparison:
         for name in fields:
             if (cls, name) in self._removed:
                 continue
-            before, after = _attributes(ones, name), _attributes(others, name)
-            if name != "__pydantic_private__":
-                self.columns(before, after, f"{path}.{name}")
-            elif not _are_equal(before, after):
-                remedy = "make it a field, or a `cached_property`"
-                self.found.append(Difference(path, "a private attribute is dropped", remedy, may_be_intended=True))
+            if name == "__pydantic_private__":
+                self._unstored("a private", _attributes(ones, name), _attributes(others, name), path)
+            elif name == "__dict__":
+                before = _undeclared(cls, ones)
+                self._unstored("an undeclared", before, _undeclared(cls, others) if before else [], path)
+            else:
+                self.columns(_attributes(ones, name), _attributes(others, name), f"{path}.{name}")
+
+    def _unstored(self, kind: str, ones: Column, others: Column, path: str) -> None:
+        """Compares dicts of attributes that JSON omits. The class may compute them again."""
+        for name in () if _are_equal(ones, others) else dict.fromkeys(_flat(filter(None, ones))):
+            before, after = ([each[name] for each in side if each and name in each] for side in (ones, others))
+            if not _are_equal(before, after):
+                problem, remedy = f"{kind} attribute is dropped", "make it a field, or a `cached_property`"
+                self.found.append(Difference(f"{path}.{name}", problem, remedy, True, before, after))
 
     def _setting(self, name: str, remedy: str, ones: Column, others: Column, path: str) -> None:
-        kept = _attributes(others, name)
-        if any(each is not None and each not in kept for each in _attributes(ones, name)):
-            self.found.append(Difference(path, f"{type(ones[0]).__name__} comes back without its `{name}`", remedy))
+        given, kept = [each for each in _attributes(ones, name) if each is not None], _attributes(others, name)
+        if any(each not in kept for each in given):
+            problem = f"{type(ones[0]).__name__} comes back without its `{name}`"
+            self.found.append(Difference(path, problem, remedy, False, given, kept))
 
 
 def have_fixed_zones(times: Column) -> bool:
@@ -239,7 +264,9 @@ def _is_plainly_same(one: Any, other: Any, depth: int = 0) -> bool:
         return all(map(_is_plainly_same, one, other, repeat(depth + 1)))
     if depth == MAX_PAIRED_DEPTH or (fields := _fields_of(one.__class__)) is None:
         return False
-    for name in fields:  # noqa: SIM110 (a generator would be slower)
+    for name in fields:
+        if name == "__dict__":
+            return len(one.__dict__) < len(fields)
         if not _is_plainly_same(getattr(one, name, None), getattr(other, name, None), depth + 1):
             return False
     return True
@@ -277,9 +304,23 @@ def _attributes(column: Column, name: str) -> Column:
         return [getattr(each, name, None) for each in column]
 
 
-def _named_zones(times: Column) -> Counter[str]:
-    """Counts the zones whose offset depends on the date."""
-    return Counter(str(zone) for zone in map(_zone, times) if zone is not None and not _is_fixed(zone))
+def _undeclared(cls: Any, instances: Column) -> list[dict[str, object]]:
+    """Returns the further attributes of each instance of a dataclass, or an empty list if none has any."""
+    attributes, fields = _attributes(instances, "__dict__"), _fields_of(cls) or ()
+    if max(map(len, attributes)) < len(fields):
+        return []
+    names = set(_flat(attributes)).difference(fields)
+    names = {name for name in names if name[:2] != "__" and not isinstance(getattr(cls, name, None), cached_property)}
+    return [{name: each[name] for name in each if name in names} for each in attributes]
+
+
+def _zoned(times: Column) -> Column:
+    """Returns the times whose offset depends on the date."""
+    return [each for each in times if each.tzinfo is not None and not _is_fixed(each.tzinfo)]
+
+
+def _zone_counts(times: Column) -> Counter[str]:
+    return Counter(str(each.tzinfo) for each in _zoned(times))
 
 
 def _is_fixed(zone: tzinfo) -> bool:
@@ -298,8 +339,11 @@ def _origin(cls: Any) -> type:
 
 @lru_cache(MAX_CACHED_CLASSES)
 def _fields_of(cls: Any) -> list[str] | None:
-    """Returns the attributes that have the data of a model or dataclass."""
+    """Returns the attributes that have the data of a model or dataclass. `__dict__` stands for undeclared ones."""
     if issubclass(cls, BaseModel):
         extra = ["model_extra"] if cls.model_config.get("extra") == "allow" else []
         return [*cls.model_fields, *extra, *(["__pydantic_private__"] if cls.__private_attributes__ else [])]
-    return [one.name for one in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else None
+    if not hasattr(cls, "__dataclass_fields__"):
+        return None
+    has_only_dict = not any(vars(base).get("__slots__") for base in cls.__mro__) and cls.__dictoffset__
+    return [*(one.name for one in dataclasses.fields(cls)), *(["__dict__"] if has_only_dict else [])]

@@ -111,18 +111,18 @@ class Context(Generic[A_co]):
         version, arguments = target.write(args, kwargs)
         command = b"{%b:%b}" % (to_json(target.stored_name), arguments)
         members = {**_address(quota, definition.name, key), "command": command, "version": to_json(version)}
-        return Sent(self, "send", members, target.has_result)
+        return Sent(self, "send", members, target)
 
     def send(self, module: str, key: str, command: object, *, quota: str | None = None) -> Sent[Any]:
         """Calls a built-in or Rust agent, with the JSON that HTTP takes: `send("budget", "acme", {"take": {...}})`."""
         address = _address(self.id.quota if quota is None else quota, module, key)
-        return Sent(self, "send", {**address, "command": any_json(command)}, has_reply=True)
+        return Sent(self, "send", {**address, "command": any_json(command)}, None)
 
     def run(self, task: Callable[Concatenate[Task, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Sent[R]:
         """Runs a task at least once, after this method is committed: `self.cx.run(ask, text).then(self.answered)`."""
         target = self._tasks(task)
         members = {"task": to_json(target.stored_name), "arguments": target.encode(args, kwargs)}
-        return Sent(self, "run", members, target.has_result)
+        return Sent(self, "run", members, target)
 
     def deliver(self, sink: str, payload: object) -> None:
         """Delivers a payload to a sink at least once. Anything but `str` and `bytes` is sent as JSON."""
@@ -231,8 +231,8 @@ class _Recorder:
 class Sent(Generic[R]):
     """A call or task that starts after the commit. To get its outcome, name methods of this agent."""
 
-    def __init__(self, context: Context[object], action: str, members: dict[str, bytes], has_reply: bool) -> None:
-        self._context, self._action, self._members, self._has_reply = context, action, members, has_reply
+    def __init__(self, context: Context[object], action: str, members: dict[str, bytes], target: Method | None) -> None:
+        self._context, self._action, self._members, self._target = context, action, members, target
         context._transaction.defer(self._write)
 
     @overload
@@ -248,9 +248,11 @@ class Sent(Generic[R]):
         reply must be `@internal`.
         """
         own = self._own(method)
-        wants_reply = self._has_reply and bool(own.parameters)
+        wants_reply = (self._target is None or self._target.has_result) and bool(own.parameters)
         if wants_reply and not own.is_internal:
             raise TypeError(f"`{own.name}` gets a reply, which a client could fake: mark the method `@internal`")
+        if wants_reply and self._target is not None and self._context._definition.is_strict:
+            own.check_reply_of(self._target)
         return self._add("then", _own_call(own, args, kwargs, gets_outcome=wants_reply))
 
     @overload

@@ -1,6 +1,6 @@
-"""Reads pydantic's schemas to find the types that have their own JSON."""
+"""Reads pydantic's schemas to find the types that have their own JSON, and those that cannot read their JSON."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -13,6 +13,8 @@ UPGRADE = "install pydantic 2.14 or later"
 
 _CLASSES = ("model", "dataclass")
 _VALIDATORS = ("function-before", "function-after", "function-wrap", "function-plain")
+_COMPOUND = (*_CLASSES, "call", "frozenset", "named-tuple", "tuple")
+_PARTS = ("schema", "json_schema", "lax_schema", "items_schema", "keys_schema", "values_schema", "fields", "choices")
 _NO_SCHEMAS = ("default", "expected", "members", "metadata", "serialization")
 
 
@@ -43,6 +45,74 @@ def skipped_fields(adapter: TypeAdapter[Any]) -> set[str]:
             pairs = fields.items() if isinstance(fields, dict) else ((one["name"], one) for one in fields)
             names.update(name for name, field in pairs if field.get("validation_alias", name) != name)
     return names
+
+
+def hopeless_parts(adapter: TypeAdapter[Any]) -> Iterator[tuple[str, str, str]]:
+    """Yields the field, the problem and a remedy for each part of a type whose values never come back equal.
+
+    A validator or serializer may cure a problem, so the parts within these are skipped.
+    """
+    definitions = _definitions(adapter)
+    named = {one["ref"]: one for one in definitions}
+
+    def visit(part: Any, path: tuple[str, ...]) -> Iterator[tuple[str, str, str]]:
+        if type(part) in (list, tuple):
+            for item in part:
+                yield from visit(item, path)
+        elif isinstance(part, dict) and not isinstance(part.get("type"), str):
+            for name, field in part.items():
+                yield from visit(field, (*path, name))
+        elif isinstance(part, dict) and not _has_own_code(part):
+            path = (*path, part["name"]) if "name" in part else path
+            if part["type"] == "definition-ref":
+                yield from visit(named.pop(part["schema_ref"], None), path)
+            elif found := _problem_of(part, definitions):
+                yield ".".join(path), *found
+            else:
+                yield from visit([item for key, item in part.items() if key in _PARTS], path)
+
+    return visit(adapter.core_schema, ())
+
+
+def _has_own_code(schema: Any) -> bool:
+    is_builtin = schema["type"] in ("enum", "generator")
+    return schema["type"] in _VALIDATORS or schema.get("custom_init") or ("serialization" in schema and not is_builtin)
+
+
+def _problem_of(schema: Any, definitions: list[Any]) -> tuple[str, str] | None:
+    kind = schema["type"]
+    if kind == "generator":
+        return "an iterable comes back as an iterator", "declare a `list`"
+    if kind == "is-subclass":
+        return "JSON has no classes", "declare an enum"
+    if schema.get("now_op") == "future":
+        return "it is unreadable once its time has passed", f"declare a `{kind}`, and check the time in the method"
+    if schema.get("init_only") and schema["schema"]["type"] != "default":
+        return "an `InitVar` is not stored", "make it a field"
+    if _loses_all(schema, _constants(schema), definitions):
+        return "its constants are no JSON values", "use strings or integers as constants"
+    if kind == "dict" and "keys_schema" in schema:
+        key = next(one for one in _layers(schema["keys_schema"], definitions) if one["type"] != "definition-ref")
+        is_compound = key["type"] in _COMPOUND and not (_has_own_code(key) or key.get("root_model"))
+        samples = [{constant: 0} for constant in _constants(key)]
+        if is_compound or _loses_all(core_schema.dict_schema(schema["keys_schema"]), samples, definitions):
+            return "the keys of a dict become strings", "use strings as keys, a list of pairs, or a `Map`"
+    return None
+
+
+def _constants(schema: Any) -> list[object]:
+    return list(schema.get("members") or schema.get("expected") or ())
+
+
+def _loses_all(schema: Any, values: Sequence[object], definitions: list[Any]) -> bool:
+    if not values:
+        return False
+    write, read = _json_functions(schema, definitions)
+    for value in values:
+        with suppress(Exception):
+            if read(write(value)) == value:
+                return False
+    return True
 
 
 def checker_of(adapter: TypeAdapter[Any]) -> Callable[..., Any]:

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import Field as DataclassField
 from enum import Enum
 from functools import cached_property
@@ -16,6 +16,7 @@ from . import _fields
 from ._collections import CollectionType, List, Map
 from ._hints import Scope, scopes_of
 from ._keys import bare
+from ._losses import Loss, strictness
 from ._methods import Index, Method, docs_of, has_internal, kind_of
 from ._outputs import Output
 from ._stored import Fields
@@ -30,7 +31,7 @@ class Definition:
         self.cls = cls
         self.options: dict[str, Any] = cls._agent_options
         self.name: str = cls._agent_name
-        self.is_strict: bool = self.options.get("strict", False)
+        self.is_strict: bool = self.options.get("strict", True)
         self.fields: dict[str, tuple[Any, Any]] = {}
         self.collections: dict[str, CollectionType] = {}
         self.methods: dict[str, Method] = {}
@@ -61,6 +62,8 @@ class Definition:
                     },
                 )
             self._check_creation()
+            if self.is_strict:
+                self._check_values()
             self.message = self._message()
             self.versions = Versions(
                 self.name,
@@ -192,6 +195,30 @@ class Definition:
             defaults = self.state.defaults()
             if missing := [name for name in self.fields if name not in defaults]:
                 raise DefinitionError(f"`{missing[0]}` has no default: add one, or set the field in a `@constructor`")
+
+    def _check_values(self) -> None:
+        """Refuses the stored types and the defaults that can never come back equal."""
+        self.state.check_types()
+        for collection in self.collections.values():
+            collection.rows.check_types()
+        for method in self.methods.values():
+            if method.is_internal:
+                method.arguments.check_types()
+        for member in self.state.record.members:
+            if not member.is_required:
+                alone = Fields(self.cls.__name__, {member.name: self.fields[member.name]})
+                if loss := _loss_of_defaults(alone):
+                    raise DefinitionError(f"the default of {loss}, or give the class `strict=False`")
+
+
+def _loss_of_defaults(state: Fields) -> Loss | None:
+    # A constructor may replace a default that cannot be stored at all, such as `None` for an `int`.
+    with strictness(True), suppress(Exception):
+        try:
+            state.check(state.defaults())
+        except Loss as loss:
+            return loss
+    return None
 
 
 class _StableSchemas(GenerateJsonSchema):

@@ -1,4 +1,4 @@
-"""Decides what happens if a value would come back changed: a warning, or a failure of the call."""
+"""Fails a call if a value would come back changed."""
 
 import dataclasses
 import math
@@ -19,12 +19,16 @@ from ._unfit import UNFIT
 MAX_WARNINGS = 1_000
 """A process shows at most this many different warnings."""
 
-IS_STRICT: ContextVar[bool] = ContextVar("is_strict", default=False)
-"""Whether the running call or task belongs to a class with `strict=True`."""
+IS_STRICT: ContextVar[bool] = ContextVar("is_strict", default=True)
+"""This is false while a call or task of a class with `strict=False` is running."""
 
 _SEQUENCES = (list, tuple, deque)
 
 _shown: set[str] = set()
+
+
+class Loss(ValueError):
+    """A value can be written and read, but would come back changed."""
 
 
 @contextmanager
@@ -37,15 +41,11 @@ def strictness(is_strict: bool) -> Iterator[None]:
 
 
 def report(title: str, losses: Iterable[Difference]) -> None:
-    """Raises a `ValueError` in a strict class. Otherwise warns once of each loss."""
-    losses = list(losses)
+    """Raises the first loss, unless the class has `strict=False`."""
     # A changed type also shows as a changed value.
-    for loss in [one for one in losses if not one.may_be_intended] or losses[:1]:
+    if IS_STRICT.get() and (loss := min(losses, key=lambda one: one.may_be_intended, default=None)):
         place = f"`{loss.path.removeprefix('.')}` in {title}" if loss.path else title
-        text = f"{place} changes in JSON ({loss.problem}): {loss.remedy}"
-        if IS_STRICT.get():
-            raise ValueError(text)
-        warn_once(f"{text}. To make such calls fail, give the agent's class `strict=True`")
+        raise Loss(f"{place} changes in JSON ({loss.problem}): {loss.remedy}")
 
 
 @contextmanager
@@ -78,12 +78,12 @@ def warn_once(text: str) -> None:
     try:
         warnings.warn_explicit(text, RuntimeWarning, "dist_agent.app", 0)
     except RuntimeWarning as warning:
-        # With `-W error`, only the first call of each process would fail, in a program that may accept the loss.
+        # With `-W error`, only the first call of each process would fail, although its data is valid.
         warnings.showwarning(warning, RuntimeWarning, "dist_agent.app", 0)
 
 
 def refuse_severe(value: Any, loaded: Any, path: str) -> None:
-    """Refuses the losses of stored data that fail even without `strict`. A further case would break programs."""
+    """Refuses the losses of stored data that fail even with `strict=False`. A further case would break programs."""
     parts: Iterable[tuple[object, object, object]] = ()
     if isinstance(value, float) and not math.isfinite(value) and loaded is None:
         raise ValueError(f"{path[1:] or 'value'}: JSON has no {value}")

@@ -110,6 +110,19 @@ class Method:
         self.has_result = written.get("return") is not NoneType
         self.takes_reason = bool(parameters) and without_none(hints[parameters[0].name]) is Failure
         self.is_internal = has_internal(function) or self.takes_reason
+        self._takes_any_object = bool(parameters) and hints[parameters[0].name] is object
+        self._fitting_targets: set[Method] = set()
+
+    def check_reply_of(self, target: "Method") -> None:
+        """Refuses a first parameter that would get a typed reply as plain JSON, such as a `Decimal` as a `str`."""
+        if target in self._fitting_targets or self._takes_any_object:
+            return
+        if lost := target.result.lost_in(self.arguments.record.members[0].shape):
+            raise TypeError(
+                f"the result of `{target.name}` contains a {lost}, which `{self.name}` would get as plain JSON: "
+                f"give `{self.parameters[0]}` the type of that result, or `object` if you ignore it"
+            )
+        self._fitting_targets.add(target)
 
     def write(
         self, args: Sequence[object], kwargs: Mapping[str, object], without: str | None = None, as_client: bool = False

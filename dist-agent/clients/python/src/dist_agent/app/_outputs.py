@@ -10,17 +10,29 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
-from ._comparison import Comparer, Difference, not_finite
+from ._comparison import DECLARE_TYPE, Comparer, Difference, not_finite
 from ._core_schemas import UPGRADE, checker_of, skips_serializers
 from ._hints import MODULE_SCOPE, Scope
 from ._losses import IS_STRICT, report, tolerating
 from ._screening import Screen
 from ._shape_builder import ShapeBuilder
 from ._shapes import DECLARED, Reading, Shape
+from ._stored import new_losses
 from ._unfit import UNFIT
 from ._values import any_json, explain, standard_json
 
 _UNTYPED = (Any, dict, list, dict[str, Any], list[Any], list[dict], list[dict[str, Any]])  # type: ignore[type-arg]
+_WRITTEN_AS_TEXT = {
+    "AwareDatetime",
+    "bytes",
+    "date",
+    "datetime",
+    "Decimal",
+    "time",
+    "timedelta",
+    "UUID",
+    "ZonedDatetime",
+}
 
 
 class Output:
@@ -48,19 +60,22 @@ class Output:
         self._screen = Screen(self._shape)
         self._comparer = Comparer(self._shape)
 
-    def dump(self, value: object, internal: bool = False) -> bytes:
-        """Only an agent or a sink gets removed fields, because its program may be older, and still require them."""
+    def dump(self, value: object, internal: bool = False, is_only_shown: bool = False) -> bytes:
+        """Only an agent or a sink gets removed fields, because its program may be older, and still require them.
+
+        With `is_only_shown`, the value answers a query. Where it has no declared type, the client expects plain JSON.
+        """
         if type(value) is self._plain:
             return to_json(value)
         if not self._has_twin or (IS_STRICT.get() and not UNFIT.get(None)):
-            return self._dump_exactly(value, internal)
+            return self._dump_exactly(value, internal, is_only_shown)
         if not UNFIT.get(None):
             # The first attempt would use up an iterator.
             value = list(value) if isinstance(value, Iterator) else value
             with suppress(TypeError, ValueError):
-                return self._dump_exactly(value, internal)
+                return self._dump_exactly(value, internal, is_only_shown)
         with tolerating(self._what, "cannot be sent" if IS_STRICT.get() else ""):
-            return self._twin.dump(value, internal)
+            return self._twin.dump(value, internal, is_only_shown)
 
     def load(self, json: bytes | str) -> Any:
         try:
@@ -71,11 +86,24 @@ class Output:
         with tolerating(self._what):
             return self._twin.load(json)
 
+    def lost_in(self, receiver: Shape) -> str | None:
+        """Names a type of single values that a receiver would leave as text, or read as a `float`."""
+        kinds = {shape.kind for shape in receiver.reachable()}
+        # A model may omit some fields on purpose.
+        if "object" in kinds or kinds.isdisjoint(("any", "str", "float")):
+            return None
+        return min({shape.kind for shape in self._shape.reachable()} & (_WRITTEN_AS_TEXT - kinds), default=None)
+
+    @cached_property
+    def _has_union(self) -> bool:
+        unions = (shape.options() for shape in self._shape.reachable())
+        return any(sum(option.kind != "constant" for option in options) > 1 for options in unions)
+
     @cached_property
     def _twin(self) -> "Output":
         return Output(self._what, self._scope.fill_tolerantly(self._written))
 
-    def _dump_exactly(self, value: object, internal: bool) -> bytes:
+    def _dump_exactly(self, value: object, internal: bool, is_only_shown: bool) -> bytes:
         try:
             value = self._check(value)
         except ValidationError as error:
@@ -88,8 +116,10 @@ class Output:
             report(self._what, [Difference("", "the serializers within a `NamedTuple` are ignored", UPGRADE)])
         if internal or self._screen.may_change(value):
             standard_json(json, self._what)
-            if losses := self._losses(value, json, internal):
-                report(self._what, losses)
+            if IS_STRICT.get() and (losses := self._losses(value, json, internal)):
+                if is_only_shown and not self._has_union:
+                    losses = [one for one in losses if one.remedy != DECLARE_TYPE]
+                report(self._what, new_losses(losses))
         return json
 
     def _load_exactly(self, json: bytes | str) -> Any:

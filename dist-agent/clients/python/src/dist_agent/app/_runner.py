@@ -16,7 +16,7 @@ from ._agent import Agent
 from ._calls import PROTOCOL, App
 from ._task_runner import serve_tasks
 from ._transaction import Aborted
-from ._values import DefinitionError, any_json
+from ._values import DefinitionError
 
 EXIT_GRACE_SECONDS = 0.5
 """How long a runner may outlive its pipes, for example in a stuck method or in `atexit`."""
@@ -54,15 +54,15 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
         threading.Thread(target=_exit_after_node, args=(os.dup(calls),), daemon=True).start()
         try:
             app = App(parts, retired=retired)
-            manifest = any_json(app.manifest() | {"skips_indexes": True, "answers_pages": True})
+            manifest = app.manifest_line(skips_indexes=True, answers_pages=True)
         except DefinitionError as error:
             _write(results, to_json({"protocol": PROTOCOL, "error": str(error)}) + b"\n")
             sys.exit(1)
         # A full collection would otherwise pause a call to visit all imported modules.
         gc.freeze()
-        _write(results, manifest + b"\n")
+        _write(results, manifest)
         if role == "tasks":
-            serve_tasks(app.tasks, os.dup(calls), os.dup(results), app.strict_modules)
+            serve_tasks(app.tasks, os.dup(calls), os.dup(results), app.lenient_modules)
         else:
             _answer_calls(app, calls, results)
     sys.exit(0)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import marshal
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property
@@ -21,7 +22,7 @@ from pydantic_core import from_json, to_json
 from typing_extensions import TypedDict
 
 from ._comparison import MARSHAL_VERSION, Comparer, Difference
-from ._core_schemas import UPGRADE, skipped_fields
+from ._core_schemas import UPGRADE, hopeless_parts, skipped_fields
 from ._losses import IS_STRICT, refuse_severe, report, tolerating, warn_once
 from ._marks import Mark, version_of
 from ._shape_builder import ShapeBuilder, annotated
@@ -35,6 +36,9 @@ Members = Mapping[str, tuple[Any, Any]]
 
 MAX_REPORTED_ERRORS = 3
 
+_MAX_READABLE_DIGITS = 4_000
+"""pydantic writes integers of any length, but reads only about this many digits."""
+
 _PLAIN = b"\0"
 """Begins the snapshots that are not JSON."""
 
@@ -46,6 +50,11 @@ class Unreadable(Exception):
 class Writing:
     """The versions in which one call writes. Use it as a context manager around the call."""
 
+    old_losses: AbstractSet[tuple[str, str]] = frozenset()
+    """The problems of loaded values, each with a value that would be lost."""
+    varying: AbstractSet[tuple[str, str]] = frozenset()
+    """The problems of loaded values, each with the name of a field that differs at each read."""
+
     def __init__(self, head: Mapping[str, Any]) -> None:
         self.module: str | None = head.get("module")
         self.version: int = head.get("version", 1)
@@ -54,6 +63,8 @@ class Writing:
         self.needed = self.version
         # For each higher version, the first item that has needed it. A refusal during a hold names this item.
         self.newer_items: dict[int, str] = {}
+        # The states and rows that the call has loaded, until a loss makes `new_losses` examine them.
+        self.loaded: list[tuple[Codec, bytes, int]] = []
 
     def __enter__(self) -> Self:
         self._tokens = _WRITING.set(self), KEPT.set({}), UNFIT.set({})
@@ -66,6 +77,28 @@ class Writing:
 
 
 _WRITING: ContextVar[Writing | None] = ContextVar("writing", default=None)
+
+
+def new_losses(losses: list[Difference]) -> list[Difference]:
+    """Omits the losses of the values that the call has only loaded, because their agent could never change again.
+
+    Such a value is a default for old data, or was stored with another type. Or it differs at each read, like a lock.
+    """
+    if (writing := _WRITING.get()) is None:
+        return losses
+    old_losses, varying = set(writing.old_losses), set(writing.varying)
+    while writing.loaded:
+        codec, json, version = writing.loaded.pop()
+        with suppress(ValueError, Unreadable):
+            value, again = codec._decode(json, version), codec._decode(json, version)
+            paths = {one.path for one in codec._comparer.differences(value, again)}
+            for loss in codec._write(value, max(codec.newest, codec.versions[0]))[2]:
+                old_losses |= loss.lost()
+                if loss.path in paths:
+                    varying.add((loss.problem, loss.field))
+    writing.old_losses, writing.varying = old_losses, varying
+    new = (one for one in losses if (one.problem, one.field) not in writing.varying)
+    return [one for one in new if not (writing.old_losses and (lost := one.lost()) and lost <= writing.old_losses)]
 
 
 class Codec:
@@ -108,6 +141,18 @@ class Codec:
             twin.root.shape.owner = self.root.shape
         return twin
 
+    def check(self, value: object) -> None:
+        """Reports the losses of a value, without writing it."""
+        self._dump(value, max(self.newest, self.versions[0]))
+
+    def check_types(self) -> None:
+        """Refuses a type whose values can never come back equal. Under a type argument, old data may have others."""
+        for path, problem, remedy in hopeless_parts(self.recorded.adapter):
+            place = f"`{path}` in {self.title}" if path else self.title
+            raise TypeError(
+                f"{place} can never come back equal ({problem}): {remedy}, or give the class `strict=False`"
+            )
+
     def _load(self, json: bytes, version: int) -> Any:
         if not self.make_twin:
             return self._load_exactly(json, version)
@@ -137,12 +182,15 @@ class Codec:
                 f"{self.versions[-1]}: start a program that has that version"
             )
         try:
-            return self._decode(json, version)
+            value = self._decode(json, version)
         except ValidationError as error:
             raise Unreadable(
                 f"{self.title} does not fit this program ({_summary(error)}): start the program that has written it, "
                 "or accept the value in its type"
             ) from None
+        if writing := _WRITING.get():
+            writing.loaded.append((self, json, version))
+        return value
 
     def _decode(self, json: bytes, version: int) -> Any:
         if version >= self._reads_plain:
@@ -182,6 +230,13 @@ class Codec:
             return self._twin._dump(value, version)
 
     def _dump_exactly(self, value: object, version: int) -> tuple[int, bytes]:
+        version, json, losses = self._write(value, version)
+        if losses:
+            report(self.title, new_losses(losses))
+        return version, standard_json(json, self.title) if self._may_write_nan else json
+
+    def _write(self, value: object, version: int) -> tuple[int, bytes, list[Difference]]:
+        """Returns the version, the JSON, and the losses that fail a strict call."""
         try:
             json = self.root.shape.dump(value)
             if version < self._writes_plain or KEPT.get():
@@ -194,6 +249,8 @@ class Codec:
                 if loaded != value:
                     refuse_severe(value, loaded, "")
                     self._check_stable(loaded)
+                if not IS_STRICT.get():
+                    return version, json, []
                 certain = [one for one in losses if not one.may_be_intended]
                 certain += [
                     one._replace(remedy=f"{UPGRADE}, or give the model `validate_by_name=True`")
@@ -204,9 +261,7 @@ class Codec:
         except ValueError as error:
             reason = _summary(error) if isinstance(error, ValidationError) else error
             raise ValueError(f"{self.title} cannot be stored ({reason}): correct the value or its type") from None
-        if losses:
-            report(self.title, losses)
-        return version, standard_json(json, self.title) if self._may_write_nan else json
+        return version, json, losses
 
     def _not_normalized(self, losses: list[Difference], value: Any, loaded: Any) -> list[Difference]:
         """Omits the fields that a validator has changed. If a field's JSON stays, writing has lost the difference."""
@@ -216,12 +271,18 @@ class Codec:
         before, after = shape.encode(value, DECLARED), shape.encode(loaded, DECLARED)
         if before == after:
             return losses
-        records = [one for one in shape.options() if isinstance(one, Record)]
-        if len(records) != 1 or not (isinstance(before, dict) and isinstance(after, dict)):
-            return []
-        keys = {f".{member.name}": member.keys[-1] for member in records[0].members}
-        same = {field for field, key in keys.items() if key in before and before[key] == after.get(key, ...)}
-        return [one for one in losses if re.split(r"(?<=.)[.\[]", one.path)[0] in same]
+        changes = _changes_by_key(before, after)
+        # A name may occur in several classes.
+        is_changed: dict[str, bool] = {}
+        for member in self.members[1:]:
+            if member.keys[-1] in changes:
+                is_changed[member.name] = is_changed.get(member.name, False) or changes[member.keys[-1]]
+
+        def is_normalized(loss: Difference) -> bool:
+            innermost_first = reversed(re.findall(r"\.(\w+)", loss.path))
+            return next((is_changed[name] for name in innermost_first if name in is_changed), True)
+
+        return [one for one in losses if not is_normalized(one)]
 
     def _check_stable(self, loaded: object) -> None:
         """Refuses a value that would drift with each call, for example because a validator hashes it."""
@@ -267,20 +328,53 @@ class Fields(_Object):
 
     def __init__(self, name: str, members: Members) -> None:
         super().__init__(f"the state of {name}", name, members)
+        # JSON has all of an `int`, `str` or `bool`. So a state with only such fields need not be read back.
+        is_simple = all(
+            one.info.annotation in (int, str, bool) and not one.info.metadata for one in self.record.members
+        )
+        self._simple_types = {one.name: one.info.annotation for one in self.record.members} if is_simple else None
 
     def defaults(self) -> dict[str, Any]:
         """Returns new values for the fields that have a default."""
+        self._admit_defaults()
         return {member.name: member.default() for member in self.record.members if not member.is_required}
 
     def load(self, json: bytes, version: int) -> dict[str, Any]:
         values: dict[str, Any] = self._load(json, version)
+        self._admit_defaults()
         return values
+
+    def _admit_defaults(self) -> None:
+        """A generic base cannot know its type argument, so a default may be unfit, as in `last: T = None`."""
+        if self.make_twin:
+            UNFIT.get({}).update(self._unfit_defaults)
+
+    @cached_property
+    def _unfit_defaults(self) -> dict[tuple[str, bytes], None]:
+        unfit: dict[tuple[str, bytes], None] = {}
+        token = UNFIT.set(unfit)
+        for member in self._twin.record.members:
+            with suppress(Exception):
+                if not member.is_required:
+                    member.shape.decode(from_json(member.shape.dump(member.default())), Reading(DECLARED))
+        UNFIT.reset(token)
+        return unfit
 
     def dump(self, values: dict[str, Any]) -> bytes:
         """Encodes the state in the version `Writing.needed`, which may rise. Call this after all other writes."""
         writing = self._writing()
         writing.needed, json = self._dump(values, writing.needed)
         return json
+
+    def _write(self, value: Any, version: int) -> tuple[int, bytes, list[Difference]]:
+        if self._simple_types and self._writes_plain == 1 and not KEPT.get():
+            try:
+                is_exact = self._simple_types == {name: type(item) for name, item in value.items()}
+                if is_exact and len(json := self.root.shape.dump(value)) <= _MAX_READABLE_DIGITS:
+                    return version, json, []
+            except ValueError:
+                pass  # A text has half of a surrogate pair.
+        return super()._write(value, version)
 
 
 class Rows(Codec):
@@ -328,10 +422,6 @@ class Rows(Codec):
         if not self._comparer.differences([values[key] for key in loaded], list(loaded.values())):
             return []
         return [key for key, one in loaded.items() if self._comparer.differences(values[key], one)]
-
-    def check(self, value: object) -> None:
-        """Reports the losses of a value, without writing it."""
-        self._dump(value, max(self.newest, self.versions[0]))
 
 
 class Arguments(_Object):
@@ -454,6 +544,21 @@ def _with_default(annotation: object, default: object) -> Any:
     if default is ...:
         return annotation
     return annotated(annotation, default if isinstance(default, FieldInfo) else Field(default=default))
+
+
+def _changes_by_key(before: object, after: object) -> dict[str, bool]:
+    """For each key in JSON, at any depth, returns whether any of its values has changed."""
+    changes: dict[str, bool] = {}
+    pairs = [(before, after)]
+    for one, other in pairs:
+        if isinstance(one, dict):
+            for key, item in one.items():
+                pairs.append((item, other.get(key, ...) if isinstance(other, dict) else ...))
+                changes[key] = changes.get(key, False) or item != pairs[-1][1]
+        elif isinstance(one, list):
+            is_aligned = isinstance(other, list) and len(one) == len(other)
+            pairs.extend(zip(one, cast("list[object]", other) if is_aligned else [...] * len(one), strict=True))
+    return changes
 
 
 def _is_kept(before: object, after: object) -> bool:

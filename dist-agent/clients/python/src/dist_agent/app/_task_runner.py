@@ -33,14 +33,14 @@ _ENDED = "the task has ended: await each call of `task.cluster` before the task 
 
 
 def serve_tasks(
-    tasks: Iterable[Callable[..., Any]], calls: int, results: int, strict_modules: Container[str] = ()
+    tasks: Iterable[Callable[..., Any]], calls: int, results: int, lenient_modules: Container[str] = ()
 ) -> None:
     """Serves tasks until the node closes the pipe `calls`."""
     _allow_many_connections()
-    asyncio.run(_serve({task.stored_name: task for task in map(Method, tasks)}, calls, results, strict_modules))
+    asyncio.run(_serve({task.stored_name: task for task in map(Method, tasks)}, calls, results, lenient_modules))
 
 
-async def _serve(tasks: dict[str, Method], calls: int, results: int, strict_modules: Container[str]) -> None:
+async def _serve(tasks: dict[str, Method], calls: int, results: int, lenient_modules: Container[str]) -> None:
     loop, lines = asyncio.get_running_loop(), asyncio.StreamReader(MAX_LINE_BYTES)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), os.fdopen(calls, "rb", 0))
     _watch_loop(loop)
@@ -49,7 +49,7 @@ async def _serve(tasks: dict[str, Method], calls: int, results: int, strict_modu
     def start(number: int, head: dict[str, Any], arguments: bytes) -> None:
         attempt = _Attempt(number, results, head["max_requests"])
         # The task copies the current context.
-        with strictness(AgentId.parse(head["agent"]).module in strict_modules):
+        with strictness(AgentId.parse(head["agent"]).module not in lenient_modules):
             future = loop.create_task(attempt.run(tasks[head["task"]], head, arguments), name=head["task"])
         running[number] = attempt, future
         future.add_done_callback(lambda _: running.pop(number))

@@ -49,7 +49,7 @@ class Shard:
 
     def load(self, app: App) -> None:
         """Adds or replaces the modules of an app."""
-        manifest = any_json(app.manifest()) + b"\n"
+        manifest = app.manifest_line()
         calls, results = self._cleanup.enter_context(_pipes(self.request("pipes")))
         self._runners[calls] = (app, os.fdopen(calls, "rb", closefd=False), results)
         self._readable.register(calls, select.POLLIN)

@@ -51,7 +51,7 @@ class TakenTask(Generic[R]):
         self._method, self._payload = method, effect.payload.decode()
         self._id, self._has_ended = uuid4().hex, False
         self.agent = AgentId.parse(effect.sender)
-        self._is_strict = self.agent.module in app.strict_modules
+        self._is_strict = self.agent.module not in app.lenient_modules
         self.arguments = self._read_arguments()
 
     async def run(self) -> None:

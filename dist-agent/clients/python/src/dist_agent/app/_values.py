@@ -10,6 +10,8 @@ from typing import Any, Literal, Self
 from pydantic import ValidationError
 from pydantic_core import PydanticSerializationUnexpectedValue, core_schema, from_json, to_json
 
+from ._losses import IS_STRICT
+
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 
@@ -124,8 +126,8 @@ def _write_failure(value: object) -> object:
 
 
 def any_json(value: object) -> bytes:
-    """Writes a value without a declared type. JSON has no NaN and no infinity, so they become `null`."""
-    return standard_json(to_json(value, inf_nan_mode="null"), "a value")
+    """Writes a value without a declared type. With `strict=False`, NaN and infinity become `null`."""
+    return standard_json(to_json(value, inf_nan_mode="constants" if IS_STRICT.get() else "null"), "a value")
 
 
 def standard_json(json: bytes, title: str) -> bytes:
