@@ -6,6 +6,7 @@
 
 mod releases;
 mod record;
+mod defaults;
 mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -191,7 +191,7 @@ impl Test {
         let record = TypeRecord::check(pool.manifest(), directory).map_err(invalid)?;
         let (mut registry, mut codecs) = (Registry::clone(&self.program.0), self.program.1.clone());
         app::add_modules(&pool, &mut registry, &mut codecs).map_err(invalid)?;
-        record.store();
+        record.store().map_err(failed)?;
         self.agents.load(&registry);
         self.loaded = (Arc::new(registry), codecs);
         Ok(())

@@ -168,7 +168,7 @@ impl Server {
             let fleet = starting_node.kv().fleet().clone();
             let _comparing = JoinSet::from_iter([app_rollout::accept(fleet, &release, &others, parts.app)]);
             if let Some(record) = app_types {
-                record.store();
+                record.store().map_err(ServerError::Failed)?;
             }
             let serving = Serving { agents, kv: starting_node.kv().clone() };
             let handle = own_start.handle(serving.clone(), clients);

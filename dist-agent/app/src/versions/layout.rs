@@ -23,6 +23,12 @@ pub(super) struct Type {
     changed: Vec<String>,
 }
 
+impl Type {
+    pub(super) fn has(&self, member: &str) -> bool {
+        self.members.contains_key(member)
+    }
+}
+
 /// The rules of one comparison.
 #[derive(Clone, Copy)]
 pub(super) struct Rules {
@@ -44,6 +50,16 @@ pub(super) fn differences(then: &[Type], now: &[Type], rules: Rules) -> BTreeSet
     let mut comparison = Comparison { then, now, rules, seen: BTreeMap::new() };
     let found = comparison.compare(then.len().saturating_sub(1), now.len().saturating_sub(1));
     found.unwrap_or_else(|| BTreeSet::from(["its types are invalid: install the node's SDK".to_owned()]))
+}
+
+/// Returns the positions of each old object, and of a new one that reads its data.
+pub(super) fn same_objects(then: &[Type], now: &[Type]) -> Vec<(usize, usize)> {
+    let rules = Rules { allows_missing: true, allows_new_variants: true, compares_conversions: false, next: 0 };
+    let mut comparison = Comparison { then, now, rules, seen: BTreeMap::new() };
+    comparison.compare(then.len().saturating_sub(1), now.len().saturating_sub(1));
+    let is_object = |layout: &[Type], position: usize| layout.get(position).is_some_and(|ty| ty.kind == "object");
+    let fitting = comparison.seen.into_iter().filter(|(_, found)| found.as_ref().is_some_and(BTreeSet::is_empty));
+    fitting.map(|(pair, _)| pair).filter(|(old, new)| is_object(then, *old) && is_object(now, *new)).collect()
 }
 
 struct Comparison<'a> {

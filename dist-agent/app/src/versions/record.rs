@@ -12,6 +12,7 @@ use dist_agent_core::state_machine::registry::AppTypes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::defaults::{FieldDefault, changed_defaults};
 use super::layout::{Rules, Type, differences};
 use crate::manifest::Manifest;
 
@@ -25,13 +26,13 @@ const MAX_SAVED_BYTES: usize = 256 << 10;
 const MAX_REPORTED: usize = 16;
 
 /// The programs of each module, the latest one last.
-pub(super) type Programs = BTreeMap<String, Vec<Program>>;
+pub(super) type Programs<P = Program> = BTreeMap<String, Vec<P>>;
 
 /// The record of a data directory, together with an app that it accepts.
 #[derive(Debug, Clone)]
 pub struct TypeRecord {
     path: PathBuf,
-    modules: Programs,
+    modules: Programs<Recorded>,
     is_changed: bool,
     /// The modules that the app has.
     own: BTreeSet<String>,
@@ -42,6 +43,23 @@ pub struct TypeRecord {
 pub(super) struct Program {
     oldest: u32,
     layouts: Vec<Vec<Type>>,
+}
+
+/// A program with the defaults of its fields. They are no part of its identity, because earlier records lack them.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Recorded {
+    #[serde(flatten)]
+    pub(super) program: Program,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) defaults: Vec<FieldDefault>,
+}
+
+impl Recorded {
+    /// Returns the differences from the earlier programs, and takes over what their record shows about the defaults.
+    fn follow(&mut self, earlier: &[Self]) -> BTreeSet<String> {
+        let types = conflicts(&Vec::from_iter(earlier.iter().map(|then| then.program.clone())), &self.program);
+        if types.is_empty() { changed_defaults(earlier, self) } else { types }
+    }
 }
 
 impl TypeRecord {
@@ -56,20 +74,20 @@ impl TypeRecord {
         Self::with_app(manifest, Programs::new(), PathBuf::new())
     }
 
-    fn with_app(manifest: &Manifest, mut modules: Programs, path: PathBuf) -> Result<Self, String> {
+    fn with_app(manifest: &Manifest, mut modules: Programs<Recorded>, path: PathBuf) -> Result<Self, String> {
         let (mut lines, mut is_changed, mut own) = (Vec::new(), false, BTreeSet::new());
         for class in manifest.modules.iter().filter(|class| !class.versions.is_null()) {
             let name = &class.name;
-            let program = Program::deserialize(&class.versions).map_err(|error| {
+            let mut now = Recorded::deserialize(&class.versions).map_err(|error| {
                 format!("the types of module {name:?} are invalid ({error}): install the node's SDK")
             })?;
             own.insert(name.clone());
             let earlier = modules.entry(name.clone()).or_default();
-            is_changed |= earlier.last() != Some(&program);
-            let found = conflicts(earlier, &program).into_iter().take(MAX_REPORTED);
+            let found = now.follow(earlier).into_iter().take(MAX_REPORTED);
+            is_changed |= earlier.last() != Some(&now);
             lines.extend(found.map(|line| format!("- module {name:?}: {line}.\n")));
-            earlier.retain(|other| *other != program);
-            earlier.push(program);
+            earlier.retain(|other| other.program != now.program);
+            earlier.push(now);
             if earlier.len() > MAX_PROGRAMS {
                 earlier.remove(0);
             }
@@ -87,16 +105,16 @@ impl TypeRecord {
     }
 
     /// Records the app. Call this once the node has started with it.
-    pub fn store(&self) {
-        if self.is_changed
-            && let Err(error) = write(&self.path, &self.modules)
-        {
-            tracing::warn!(
-                path = %self.path.display(),
-                %error,
-                "failed to store the types of the app; a later change to these types may go undetected"
-            );
+    pub fn store(&self) -> Result<(), String> {
+        if !self.is_changed {
+            return Ok(());
         }
+        write(&self.path, &self.modules).map_err(|error| {
+            format!(
+                "the types of the app cannot be recorded in {} ({error}): make room there, or correct the permissions",
+                self.path.display()
+            )
+        })
     }
 }
 
@@ -114,12 +132,12 @@ impl AppTypes for TypeRecord {
     }
 
     fn conflicts_with(&self, saved: &str, modules: &[String]) -> Vec<String> {
-        let saved: Programs = match serde_json::from_str(saved) {
+        let saved: Programs<Recorded> = match serde_json::from_str(saved) {
             Ok(saved) => saved,
             Err(error) => return vec![format!("the saved types of the app cannot be read: {error}")],
         };
         let of_module = |name: &String| {
-            let found = conflicts(saved.get(name)?, self.modules.get(name)?.last()?);
+            let found = self.modules.get(name)?.last()?.clone().follow(saved.get(name)?);
             Some(Vec::from_iter(found.iter().take(MAX_REPORTED).map(|line| format!("module {name:?}: {line}"))))
         };
         modules.iter().filter(|name| self.own.contains(*name)).filter_map(of_module).flatten().collect()
@@ -127,11 +145,15 @@ impl AppTypes for TypeRecord {
 }
 
 impl Program {
-    fn layout(&self, version: u32) -> Option<&Vec<Type>> {
+    pub(super) fn layouts(&self) -> impl Iterator<Item = (u32, &Vec<Type>)> {
+        (self.oldest..self.next_version()).zip(&self.layouts)
+    }
+
+    pub(super) fn layout(&self, version: u32) -> Option<&Vec<Type>> {
         self.layouts.get(version.checked_sub(self.oldest)? as usize)
     }
 
-    fn next_version(&self) -> u32 {
+    pub(super) fn next_version(&self) -> u32 {
         self.oldest.saturating_add(self.layouts.len() as u32)
     }
 }
@@ -216,7 +238,12 @@ mod tests {
 
     #[test]
     fn the_encoding_never_changes() {
-        assert_eq!(serde_json::to_string(&parse(STORED)).unwrap(), STORED);
+        let default = r#"{"version":2,"owner":1,"member":"a","name":"Till.a","part":"","value":"5","is_new":true}"#;
+        for stored in [STORED.to_owned(), STORED.replace("]]}]}", &format!(r#"]],"defaults":[{default}]}}]}}"#))] {
+            let record: Programs<Recorded> = serde_json::from_str(&stored).unwrap();
+            assert_eq!(serde_json::to_string(&record).unwrap(), stored);
+            assert_eq!(serde_json::to_string(&parse(&stored)).unwrap(), STORED, "the ids of releases must stay");
+        }
     }
 
     #[test]

@@ -162,7 +162,7 @@ mod tests {
         if record.dropped(others).is_empty() {
             std::fs::write(directory.join(MODULES_FILE), "").unwrap();
             record.accept(others);
-            manifest.inspect(|manifest| TypeRecord::check(manifest, directory).unwrap().store());
+            manifest.inspect(|manifest| TypeRecord::check(manifest, directory).unwrap().store().unwrap());
         }
         record.dropped(others).concat()
     }
@@ -196,7 +196,7 @@ mod tests {
         for manifest in [None, Some(app(&["a1"])), None] {
             assert_eq!(start(upgraded.path(), manifest, &Others::default()), "");
         }
-        TypeRecord::check(&app(&["a1", "b1"]), older.path()).unwrap().store();
+        TypeRecord::check(&app(&["a1", "b1"]), older.path()).unwrap().store().unwrap();
         assert_eq!(start(older.path(), Some(app(&["a1"])), &Others::default()), "");
     }
 
@@ -204,7 +204,7 @@ mod tests {
     fn earlier_types_show_a_rollback_only_if_they_are_older_than_the_record() {
         let directory = tempfile::tempdir().unwrap();
         for classes in [&["a1"][..], &["a2", "b1"]] {
-            TypeRecord::check(&app(classes), directory.path()).unwrap().store();
+            TypeRecord::check(&app(classes), directory.path()).unwrap().store().unwrap();
         }
         let start = |classes: &[&str]| start(directory.path(), Some(app(classes)), &Others::default());
         assert_eq!(

@@ -67,7 +67,7 @@ impl App {
         config: AgentsConfig,
     ) -> AgentsConfig {
         let ((pool, modules), outside) = (&self.programs[self.release(node) as usize], self.outside.clone());
-        TypeRecord::check(pool.manifest(), directory).unwrap().store();
+        TypeRecord::check(pool.manifest(), directory).unwrap().store().unwrap();
         modules.iter().for_each(|module| module.register(registry).unwrap());
         registry.register::<Relay>().unwrap();
         let start = Arc::new(move |calls| task_runner::start(outside.clone(), calls));

@@ -77,7 +77,7 @@ class Definition:
         """Returns the module's entry in the manifest."""
         with describing(self.cls.__name__):
             schemas, definitions = self._schemas()
-            versions = self.versions.manifest()
+            versions = self.versions.manifest(self.cls)
         return {
             "name": self.name,
             "docs": docs_of(self.cls),

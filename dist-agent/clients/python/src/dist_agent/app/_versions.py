@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic_core import from_json
 
+from ._defaults import describe_defaults
 from ._marks import MAX_VERSION, Removed, former_names, marks_of, stored_name, version_of
 from ._shape_builder import ShapeBuilder, claim_names
 from ._shapes import DECLARED, Member, Record, Shape
@@ -44,14 +45,24 @@ class Versions:
         for codec in codecs:
             codec.module, codec.versions = module, range(self.oldest, self.newest + 1)
 
-    def manifest(self) -> dict[str, Any]:
+    def manifest(self, cls: type) -> dict[str, Any]:
         """Returns the members `version` and `versions` of the module's manifest."""
         removed = [name for name, (_, _, rows) in self._collections.items() if rows.root.until < DECLARED]
+        layouts = [self._layout(version) for version in range(self.oldest, self.newest + 1)]
+        # A call that omits an argument asks for the current default.
+        arguments = [codec.recorded.root.shape for _, _, codec in self._methods.values()]
         versions = {
             "oldest": self.oldest,
             "methods": {name: entry for name in self._methods if (entry := self._method(name))},
             "removed_collections": removed,
-            "layouts": [self._layout(version) for version in range(self.oldest, self.newest + 1)],
+            "layouts": [layout.types for layout in layouts],
+            "defaults": [
+                {"version": layout.version, "owner": position, **entry}
+                for layout in layouts
+                for record, position in layout.positions.items()
+                if isinstance(record, Record) and record not in arguments
+                for entry in describe_defaults(record, cls if record.is_root else record.cls, layout.version)
+            ],
         }
         return {"version": self.newest, "versions": versions}
 
@@ -87,7 +98,7 @@ class Versions:
         }
         return {key: value for key, value in entry.items() if value}
 
-    def _layout(self, version: int) -> list[dict[str, Any]]:
+    def _layout(self, version: int) -> _Layout:
         layout, owner = _Layout(version), self._state.record.name
         parts = {"state": layout.add(self._state.recorded.root.shape)}
         collections, roots = {}, {}
@@ -107,7 +118,7 @@ class Versions:
         }
         parts["methods"] = layout.push("methods", owner, methods)
         layout.push("module", owner, parts)
-        return layout.types
+        return layout
 
 
 class _Layout:
@@ -116,7 +127,7 @@ class _Layout:
     def __init__(self, version: int) -> None:
         self.version = version
         self.types: list[dict[str, Any]] = []
-        self._positions: dict[object, int] = {}
+        self.positions: dict[object, int] = {}
 
     def push(self, kind: str, name: str, members: dict[str, int], **more: list[str]) -> int:
         self.types.append({"kind": kind, "name": name, "members": members, **more})
@@ -127,9 +138,9 @@ class _Layout:
         if len(options) == 1:
             shape = options[0]
         identity = (shape.kind, shape.name) if type(shape) is Shape else shape
-        if identity in self._positions:
-            return self._positions[identity]
-        position = self._positions[identity] = self.push(shape.kind if len(options) == 1 else "union", shape.name, {})
+        if identity in self.positions:
+            return self.positions[identity]
+        position = self.positions[identity] = self.push(shape.kind if len(options) == 1 else "union", shape.name, {})
         entry = self.types[position]
         if isinstance(shape, Record):
             stages = [(one, one.stage_in(self.version)) for one in shape.members if one.exists_in(self.version)]
