@@ -5,7 +5,7 @@
 //! |---|---|---|---|
 //! | node | `start` | `task`, `id`, `agent`, `max_requests` | the arguments |
 //! | node | `cancel` | | |
-//! | runner | `command`, `query` | | a request to the task's agent: `{"method":{..}}` |
+//! | runner | `command`, `query` | a command's idempotency `key` | a call of the task's agent: `{"method":{..}}` |
 //! | runner | `stream` | | a message for the agent's listeners |
 //! | node | `done`, `refused` | | the reply to a request, or its refusal |
 //! | node | `failed` | `code`, `message` | |
@@ -20,6 +20,7 @@
 
 use std::collections::BTreeMap;
 
+use dist_agent_core::IdempotencyKey;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -54,7 +55,7 @@ pub(super) enum Event {
 /// A request of a task to its agent, as JSON.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    Command(String),
+    Command(String, Option<IdempotencyKey>),
     Query(String),
     Stream(String),
 }
@@ -78,6 +79,7 @@ pub(super) enum End {
 struct Head {
     number: u64,
     kind: String,
+    key: Option<String>,
     #[serde(default)]
     message: String,
     #[serde(default)]
@@ -122,12 +124,15 @@ impl Event {
     pub(super) fn parse(line: &[u8]) -> Result<(u64, Self), String> {
         let line = std::str::from_utf8(line).map_err(|error| error.to_string())?;
         let (head, body) = line.split_once('\t').unwrap_or((line, ""));
-        let Head { number, kind, message, traceback, is_final } =
+        let Head { number, kind, key, message, traceback, is_final } =
             serde_json::from_str::<Head>(head).map_err(|error| error.to_string())?;
         let json =
             || serde_json::from_str::<IgnoredAny>(body).map(|_| body.to_owned()).map_err(|error| error.to_string());
         let event = match kind.as_str() {
-            "command" => Self::Request(Request::Command(json()?)),
+            "command" => {
+                let key = key.map(IdempotencyKey::try_from).transpose().map_err(|error| error.to_string())?;
+                Self::Request(Request::Command(json()?, key))
+            }
             "query" => Self::Request(Request::Query(json()?)),
             "stream" => Self::Request(Request::Stream(json()?)),
             "http" => {

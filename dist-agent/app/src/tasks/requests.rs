@@ -34,14 +34,15 @@ async fn send(agents: &Agents, id: &AgentId, call: &TaskCall, request: &Request)
     loop {
         let (caller, timeout) = (Caller::Sink(call.task.clone()), deadline.saturating_duration_since(Instant::now()));
         let bytes = match request {
-            Request::Command(json) | Request::Query(json) => call.request(json),
+            Request::Command(json, _) | Request::Query(json) => call.request(json),
             Request::Stream(message) => call.stream(message),
         };
         let bytes = bytes.map_err(|reason| AgentError::malformed(id.module(), reason))?;
         let result = if matches!(request, Request::Query(_)) {
             agents.query_with(id, bytes, QueryOptions { caller, rate: None, max_age: Duration::ZERO, timeout }).await
         } else {
-            agents.command_from(caller, id, bytes, None, timeout).await
+            let key = if let Request::Command(_, key) = request { key.clone() } else { None };
+            agents.command_from(caller, id, bytes, key, timeout).await
         };
         let (result, retry_at) = (result, Instant::now() + backoff.step());
         if retry_at >= deadline || !result.as_ref().is_err_and(AgentError::is_retryable) {

@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Any, NoReturn
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NoReturn, TypeVar
 
 from .._async import AsyncClient
+from .._async_budget import AsyncBudget, AsyncHold, Reserving
+from .._budget_requests import Units
 from .._cluster import ProcessState, Sending
 from .._connections import AsyncConnections
 from .._core import Answer, Lost, Send
-from .._requests import Request
+from .._encoding import to_json
+from .._errors import DistAgentError, LimitReached, NotHappened, Refused
+from .._requests import Request, agent_path
+from ._task_keys import TaskKeys, leaves_key_unused
+
+T = TypeVar("T")
 
 Exchange = Callable[[Callable[[], dict[str, object]], bytes], Awaitable[Answer | Lost]]
 """Waits for a turn, and then sends the head that the function returns, with a body."""
@@ -22,29 +32,93 @@ MAX_REQUEST_BYTES = 4 << 20
 _UNUSED_NODE = "http://node.invalid"
 
 _SHARED: ProcessState[dict[object, AsyncConnections]] = ProcessState({})
-"""All tasks take their generated keys from here, because an agent remembers only a limited number of clients."""
+"""All tasks take the generated keys for their holds from here, because each further name costs an agent space."""
 
 
-class TaskClient(AsyncClient):
-    """The client of one attempt of a task."""
+class KeyedClient(AsyncClient):
+    """A client whose commands run once in all attempts of a task. Nodes and tests use different subclasses."""
 
-    def __init__(self, exchange: Exchange) -> None:
+    def __init__(self, keys: TaskKeys) -> None:
         super().__init__(_UNUSED_NODE)
-        self._latest = _SHARED
-        self._pipe = _Pipe(self, exchange)
+        self._keys = keys
+        # The holds that this attempt has reserved, by the path of their commands, and by name.
+        self._holds: dict[tuple[str, str], AsyncHold] = {}
+
+    def budget(self, quota: str, key: str) -> AsyncBudget:
+        return _Budget(self, agent_path(quota, "budget", key))
 
     def keyspace(self, keyspace: str) -> NoReturn:
         raise NotImplementedError(f"`task.cluster` reaches only agents: for {keyspace!r}, create an `AsyncClient`")
-
-    async def _connections(self) -> AsyncConnections:
-        if asyncio.get_running_loop() is not self._pipe._loop:
-            raise RuntimeError("`task.cluster` was used in another event loop: await it in the task itself")
-        return self._pipe
 
     def _stream(self, request: Request[None], *_args: object, **_kwargs: object) -> AsyncGenerator[Any]:
         raise NotImplementedError(
             "`task.cluster` has no `watch`, `until` or `listen`: query the agent, or let it call the task's agent"
         )
+
+    def _prepare(self, request: Request[T], timeout: float | None) -> Sending[T]:
+        # Each attempt needs an open hold, so only its `settle` runs once.
+        is_repeated = request.is_keyless or _hold_command(request)[0] in ("reserve", "extend", "release")
+        if request.changes and request.key is None and not is_repeated:
+            request = replace(request, key=self._keys.take(f"{request.method} {request.path}", request.body or b""))
+        return super()._prepare(request, timeout)
+
+    async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
+        result = await super()._run_again(sending, timeout)
+        command, name = _hold_command(sending.request)
+        if command in ("settle", "release") and (hold := self._holds.pop((sending.request.path, name), None)):
+            if command == "release":
+                self._keys.give_back(name)
+            else:
+                # If an earlier attempt has settled the hold, this `settle` has not run, and has left the hold open.
+                with suppress(DistAgentError):
+                    await hold.release(timeout=timeout)
+        return result
+
+    def _settle(self, sending: Sending[T], *args: Any, **kwargs: Any) -> T:
+        try:
+            return super()._settle(sending, *args, **kwargs)
+        except DistAgentError as error:
+            command, name = _hold_command(sending.request)
+            if command == "reserve" and isinstance(error, LimitReached | NotHappened | Refused):
+                self._keys.give_back(name)
+            elif sending.request.key is not None and leaves_key_unused(error):
+                self._keys.give_back(sending.request.key)
+            raise
+
+
+class _Budget(AsyncBudget):
+    """Gives a hold the same name in each attempt, so that its `settle` is the same command."""
+
+    _client: KeyedClient
+
+    def reserve(self, units: Units, *, hold: str | None = None, **options: Any) -> Reserving:
+        name = self._client._keys.take(f"hold {self._path}", to_json(dict(units))) if hold is None else hold
+        self._client._holds[f"{self._path}/command", name] = self.hold(name)
+        return super().reserve(units, hold=name, **options)
+
+
+def _hold_command(request: Request[Any]) -> tuple[str, str]:
+    """Returns the name of a budget's command and that of its hold. Both are empty for any other request."""
+    if request.is_command and request.path.split("/")[-3] == "budget":
+        command = json.loads(request.body or b"null")
+        for name, content in command.items() if isinstance(command, dict) else ():
+            if isinstance(content, dict) and isinstance(content.get("hold"), str):
+                return name, content["hold"]
+    return "", ""
+
+
+class TaskClient(KeyedClient):
+    """The client of one attempt of a task."""
+
+    def __init__(self, exchange: Exchange, keys: TaskKeys) -> None:
+        super().__init__(keys)
+        self._latest = _SHARED
+        self._pipe = _Pipe(self, exchange)
+
+    async def _connections(self) -> AsyncConnections:
+        if asyncio.get_running_loop() is not self._pipe._loop:
+            raise RuntimeError("`task.cluster` was used in another event loop: await it in the task itself")
+        return self._pipe
 
 
 class _Pipe(AsyncConnections):

@@ -8,12 +8,13 @@ import threading
 import traceback
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from pydantic_core import from_json, to_json
 
 from .._core import Answer, Kind, Lost, Problem
-from .._errors import DistAgentError
+from .._errors import DistAgentError, NotHappened, Refused, ReplyLost
 from ._losses import strictness
 from ._methods import Method
 from ._outputs import refusal_json
@@ -29,6 +30,8 @@ BLOCKED_WARNING_SECONDS = 2
 BLOCKED_EXIT_SECONDS = 60
 """A blocked loop ends the process after this time, so that the node can move the other tasks before they time out."""
 WANTED_OPEN_FILES = 65_536
+_UNKNOWN_OUTCOMES = ("unknown_outcome", "internal")
+_TEMPORARY = ("no_leader", "not_ready", "not_run", "other_version", "overloaded", "quota_limit_reached", "rate_limited")
 _ENDED = "the task has ended: await each call of `task.cluster` before the task returns"
 
 
@@ -85,7 +88,7 @@ class _Attempt:
         self._last_request = 0
 
     async def run(self, method: Method, head: dict[str, Any], arguments: bytes) -> None:
-        task = Task(head["id"], AgentId.parse(head["agent"]), self._request, lambda: TaskClient(self._exchange))
+        task = Task(head["id"], AgentId.parse(head["agent"]), self._request, partial(TaskClient, self._exchange))
         sending = asyncio.create_task(task._stream.send_all())
         try:
             with Writing({}):
@@ -137,19 +140,19 @@ class _Attempt:
                 response.set_result(result)
             self._http_turns.release()
 
-    async def _request(self, kind: str, body: bytes) -> bytes:
+    async def _request(self, kind: str, body: bytes, key: str | None) -> bytes:
         _checked("call", body)
         await self._turn.acquire()
         if self._is_closed:
             self._turn.release()
             raise RuntimeError("the task has ended: await each call of `task.agent` before the task returns")
         self._reply = asyncio.get_running_loop().create_future()
-        self._send({"kind": kind}, body)
+        self._send({"kind": kind} if key is None else {"kind": kind, "key": key}, body)
         head, reply = await self._reply
         if head["kind"] == "refused":
             raise Refusal(from_json(reply))
         if head["kind"] == "failed":
-            raise DistAgentError(Problem(Kind.UNKNOWN, head["code"], head["message"]))
+            raise _error_of(head["code"], head["message"])
         return reply
 
     def _send(self, head: dict[str, object], body: bytes) -> None:
@@ -181,6 +184,16 @@ async def _call(method: Method, task: Task, arguments: bytes) -> tuple[dict[str,
     except BaseException as error:
         texts = {"message": summary_of(error), "traceback": traceback_of(error)}
         return {"kind": "failed", "is_final": is_final, **texts}, b""
+
+
+def _error_of(code: str, message: str) -> DistAgentError:
+    if code == "already_done":
+        return ReplyLost(Problem(Kind.REPLY_LOST, code, message))
+    if code in _UNKNOWN_OUTCOMES:
+        return DistAgentError(Problem(Kind.UNKNOWN, code, message))
+    if code in _TEMPORARY:
+        return NotHappened(Problem(Kind.NOT_HAPPENED, code, message))
+    return Refused(Problem(Kind.REFUSED, code, message))
 
 
 def _checked(what: str, body: bytes) -> bytes:

@@ -12,14 +12,17 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 from pydantic_core import to_json
 
 from .._async import AsyncClient
+from .._errors import DistAgentError
 from ._definition import definition_of
+from ._task_keys import TaskKeys, leaves_key_unused
+from ._typed import sort_sets
 from ._values import AgentId, Refusal
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-Request = Callable[[str, bytes], Awaitable[bytes]]
-"""Sends a request of a kind to the task's agent, and returns the reply."""
+Request = Callable[[str, bytes, str | None], Awaitable[bytes]]
+"""Sends a request of a kind to the task's agent, with a command's idempotency key, and returns the reply."""
 
 STREAM_INTERVAL_SECONDS = 0.1
 MAX_MESSAGES_PER_SECOND = 2_000
@@ -35,6 +38,9 @@ class Task:
     A task runs at least once. After an exception it runs again, up to three times in all. To fail without a retry,
     raise `Refusal`. All tasks of a node share one event loop, so pass blocking calls to `asyncio.to_thread`.
 
+    The commands of `task.agent` and `task.cluster` run once. If an attempt within a day sends an equal command, it gets
+    the earlier reply or refusal. Equal commands within one attempt are counted, and each of them runs.
+
     If its agent ends, the task continues, but its result or failure is dropped. Its calls raise `Refusal`, and so does
     `stream` after the first refused message.
     """
@@ -46,8 +52,11 @@ class Task:
     agent: "TaskAgent"
     """The agent that has started the task."""
 
-    def __init__(self, task_id: str, agent: AgentId, request: Request, connect: Callable[[], AsyncClient]) -> None:
-        self.id, self.attempt, self.agent = task_id, secrets.token_hex(6), TaskAgent(agent, request)
+    def __init__(
+        self, task_id: str, agent: AgentId, request: Request, connect: Callable[[TaskKeys], AsyncClient]
+    ) -> None:
+        self._keys = TaskKeys(task_id)
+        self.id, self.attempt, self.agent = task_id, secrets.token_hex(6), TaskAgent(agent, request, self._keys)
         self._stream = Stream({"stream": self.id, "attempt": self.attempt}, request)
         self._connect = connect
 
@@ -55,10 +64,10 @@ class Task:
     def cluster(self) -> AsyncClient:
         """A client for the agents of the task's own tenant, `task.agent.id.quota`. It has the role `write`.
 
-        It has commands, queries and searches, but no streams. If the task runs again, so do its commands, unless each
-        has a key of its own: `with_options(key=f"{task.id}:remind")`.
+        It has commands, queries and searches, but no streams. A command that differs between attempts, for example in
+        a time, needs a key of its own: `with_options(key=f"{task.id}:remind")`.
         """
-        return self._connect()
+        return self._connect(self._keys)
 
     def stream(self, text: str) -> None:
         """Sends text to the agent's listeners, as `{"stream": ID, "attempt": ATTEMPT, "text": TEXT}`.
@@ -75,20 +84,28 @@ class Task:
 class TaskAgent:
     """The agent that has started a task."""
 
-    def __init__(self, agent: AgentId, request: Request) -> None:
-        self.id, self._request = agent, request
+    def __init__(self, agent: AgentId, request: Request, keys: TaskKeys) -> None:
+        self.id, self._request, self._keys = agent, request, keys
 
     async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Calls a query or command, which may be `@internal`: `await task.agent.call(Chat.page, 0)`.
 
-        Raises the method's `Refusal`, or a `DistAgentError`. If the task runs again, so do its commands.
+        Raises the method's `Refusal`, or a `DistAgentError`.
         """
         cls, name = getattr(method, "_agent_method", (None, ""))
         if cls is None or (definition := definition_of(cls)).name != self.id.module:
             raise TypeError(f"`call` got {method!r}: pass a method of the class with the name {self.id.module!r}")
         target = definition.methods[name]
-        body = b"{%b:%b}" % (to_json(target.stored_name), target.encode(args, kwargs))
-        result: R = target.load_result(await self._request("query" if target.kind == "query" else "command", body))
+        arguments = sort_sets(target.arguments.record, target.encode(args, kwargs))
+        body = b"{%b:%b}" % (to_json(target.stored_name), arguments)
+        key = None if target.kind == "query" else self._keys.take("", body)
+        try:
+            reply = await self._request("query" if key is None else "command", body, key)
+        except DistAgentError as error:
+            if key is not None and leaves_key_unused(error):
+                self._keys.give_back(key)
+            raise
+        result: R = target.load_result(reply)
         return result
 
 
@@ -139,7 +156,7 @@ class Stream:
             try:
                 for start in range(0, len(text), MAX_MESSAGE_CHARS):
                     await self._request(
-                        "stream", to_json(self._names | {"text": text[start : start + MAX_MESSAGE_CHARS]})
+                        "stream", to_json(self._names | {"text": text[start : start + MAX_MESSAGE_CHARS]}), None
                     )
             except Refusal as refusal:
                 # The agent has ended. Stop the task, because those of a new agent with this key wait for it.

@@ -15,7 +15,8 @@ from .._core import Answer, Kind, Problem, Send
 from .._errors import NotFound, NotHappened
 from .._requests import DAY, Request, Seen, query
 from .._sync import Client
-from ._task_cluster import TaskClient
+from ._task_cluster import KeyedClient
+from ._task_keys import TaskKeys
 from ._test_shard import Shard
 
 _UNUSED_NODE = "http://test.invalid"
@@ -192,8 +193,12 @@ class LocalAsyncClient(AsyncClient):
             yield seen
 
 
-class LocalTaskClient(LocalAsyncClient):
+class LocalTaskClient(KeyedClient):
     """Stands for `task.cluster` in a test."""
 
-    keyspace = TaskClient.keyspace
-    _stream = TaskClient._stream
+    def __init__(self, node: Node, keys: TaskKeys) -> None:
+        self._link = _AsyncLink(node)
+        super().__init__(keys)
+
+    async def _connections(self) -> AsyncConnections:
+        return cast(AsyncConnections, self._link)

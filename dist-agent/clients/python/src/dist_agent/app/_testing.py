@@ -9,7 +9,9 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 from uuid import uuid4
 
 from .._async import AsyncClient
+from .._core import Kind, Problem
 from .._encoding import to_json
+from .._errors import ReplyLost
 from .._find import searched
 from .._sync import Client
 from ._agent import Agent
@@ -20,7 +22,7 @@ from ._methods import Method
 from ._outputs import refusal_json
 from ._stored import Writing
 from ._tasks import Task
-from ._test_cluster import LocalAsyncClient, LocalClient, LocalTaskClient, Node
+from ._test_cluster import _MAX_KEPT_REPLY_BYTES, LocalAsyncClient, LocalClient, LocalTaskClient, Node
 from ._test_shard import Shard
 from ._values import EPOCH, MILLISECOND, AgentId, Caller, Refusal, any_json
 
@@ -50,6 +52,8 @@ class TakenTask(Generic[R]):
         self._shard, self._node, app = agents._shard, agents._node, agents._app
         self._method, self._payload = method, effect.payload.decode()
         self._id, self._has_ended = uuid4().hex, False
+        # The reply or the error of each command of `task.agent`, by its idempotency key.
+        self._outcomes: dict[str, bytes | Exception] = {}
         self.agent = AgentId.parse(effect.sender)
         self._is_strict = self.agent.module not in app.lenient_modules
         self.arguments = self._read_arguments()
@@ -58,14 +62,26 @@ class TakenTask(Generic[R]):
         """Runs the task's function once, and ends the task with its result or `Refusal`: `asyncio.run(taken.run())`.
 
         `task.agent` and `task.cluster` reach the agents of the test. Any other exception reaches the test, and the task
-        stays open, so that you can run it again.
+        stays open, so that you can run it again. As in a cluster, its commands then do not run twice.
         """
 
-        async def request(kind: str, body: bytes) -> bytes:
-            return str(self._send(kind, body.decode())).encode()
+        async def request(kind: str, body: bytes, key: str | None) -> bytes:
+            if key is None:
+                return str(self._send(kind, body.decode())).encode()
+            if key not in self._outcomes:
+                try:
+                    self._outcomes[key] = str(self._send(kind, body.decode())).encode()
+                except Exception as error:
+                    self._outcomes[key] = error
+                    raise
+            elif isinstance(reply := self._outcomes[key], bytes) and len(reply) > _MAX_KEPT_REPLY_BYTES:
+                raise ReplyLost(Problem(Kind.REPLY_LOST, "already_done", "the reply was too large to be kept"))
+            if isinstance(outcome := self._outcomes[key], Exception):
+                raise outcome
+            return outcome
 
         node = self._node.for_task(self._method.stored_name, self.agent.quota)
-        task = Task(self._id, self.agent, request, lambda: LocalTaskClient(node))
+        task = Task(self._id, self.agent, request, partial(LocalTaskClient, node))
         end: Callable[[], None]
         try:
             with strictness(self._is_strict), Writing({}):

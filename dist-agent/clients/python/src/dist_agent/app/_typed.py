@@ -89,8 +89,12 @@ def _has_sets(shape: Shape) -> bool:
     return any(one.kind == "set" for one in shape.reachable())
 
 
+def sort_sets(shape: Shape, json: bytes) -> bytes:
+    """Sorts the sets in stored JSON, because another process must send the same command for the same key."""
+    return to_json(_with_sorted_sets(shape, from_json(json))) if _has_sets(shape) else json
+
+
 def _with_sorted_sets(shape: Shape, data: Any) -> Any:
-    """Sorts the sets in stored data, because another process must send the same command for the same key."""
     options = shape.options()
     if isinstance(data, list):
         lists = [one for one in options if isinstance(one, Items) and one.kind != "dict"]
@@ -117,9 +121,7 @@ class TypedCall:
         self._method, self.is_query = method, method.kind == "query"
         with strictness(self.definition.is_strict):
             arguments = method.write(args, kwargs, as_client=True)[1]
-        if _has_sets(record := method.arguments.for_clients.record):
-            arguments = to_json(_with_sorted_sets(record, from_json(arguments)))
-        self.body = b"{%b:%b}" % (to_json(method.name), arguments)
+        self.body = b"{%b:%b}" % (to_json(method.name), sort_sets(method.arguments.for_clients.record, arguments))
 
     def check_module(self, module: str) -> None:
         """Fails unless the method belongs to this module."""
