@@ -8,7 +8,7 @@
 //! | runner | `command`, `query` | a command's idempotency `key` | a call of the task's agent: `{"method":{..}}` |
 //! | runner | `stream` | | a message for the agent's listeners |
 //! | node | `done`, `refused` | | the reply to a request, or its refusal |
-//! | node | `failed` | `code`, `message` | |
+//! | node | `failed` | `code`, `message`, `is_remembered` | |
 //! | runner | `http` | `request`, `method`, `path`, `headers` | the body of a request to the HTTP interface |
 //! | node | `http` | `request`, `status` | the body of the response |
 //! | runner | `done`, `refused` | | the task's result, or its refusal |
@@ -41,7 +41,7 @@ pub(super) enum ToRunner<'a> {
 pub(super) enum Reply {
     Done(String),
     Refused(String),
-    Failed { code: &'static str, message: String },
+    Failed { code: &'static str, message: String, is_remembered: bool },
 }
 
 /// A message from the runner.
@@ -108,8 +108,8 @@ impl ToRunner<'_> {
             }
             Self::Reply(Reply::Done(reply)) => (json!({"kind": "done"}), reply.as_str()),
             Self::Reply(Reply::Refused(refusal)) => (json!({"kind": "refused"}), refusal.as_str()),
-            Self::Reply(Reply::Failed { code, message }) => {
-                (json!({"kind": "failed", "code": code, "message": message}), "")
+            Self::Reply(Reply::Failed { code, message, is_remembered }) => {
+                (json!({"kind": "failed", "code": code, "message": message, "is_remembered": is_remembered}), "")
             }
             Self::Cancel => (json!({"kind": "cancel"}), ""),
         };

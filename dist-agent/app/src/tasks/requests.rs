@@ -16,8 +16,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 pub(super) async fn serve(agents: &Agents, id: &AgentId, call: &TaskCall, request: &Request) -> Reply {
-    let failed = |error: AgentError| Reply::Failed { code: error.code().name(), message: error.to_string() };
-    match send(agents, id, call, request).await {
+    let (result, is_remembered) = send(agents, id, call, request).await;
+    let failed =
+        |error: AgentError| Reply::Failed { code: error.code().name(), message: error.to_string(), is_remembered };
+    match result {
         Ok(bytes) => match stored::reply(&bytes) {
             Some(Ok(reply)) => Reply::Done(reply.to_owned()),
             Some(Err(refusal)) => Reply::Refused(refusal.to_owned()),
@@ -28,8 +30,13 @@ pub(super) async fn serve(agents: &Agents, id: &AgentId, call: &TaskCall, reques
     }
 }
 
-/// Repeats only a request that has certainly not happened.
-async fn send(agents: &Agents, id: &AgentId, call: &TaskCall, request: &Request) -> Result<Vec<u8>, AgentError> {
+/// Repeats only a request that has certainly not happened. Also returns whether its key has remembered the result.
+async fn send(
+    agents: &Agents,
+    id: &AgentId,
+    call: &TaskCall,
+    request: &Request,
+) -> (Result<Vec<u8>, AgentError>, bool) {
     let (deadline, mut backoff) = (Instant::now() + REQUEST_TIMEOUT, BACKOFF);
     loop {
         let (caller, timeout) = (Caller::Sink(call.task.clone()), deadline.saturating_duration_since(Instant::now()));
@@ -37,16 +44,21 @@ async fn send(agents: &Agents, id: &AgentId, call: &TaskCall, request: &Request)
             Request::Command(json, _) | Request::Query(json) => call.request(json),
             Request::Stream(message) => call.stream(message),
         };
-        let bytes = bytes.map_err(|reason| AgentError::malformed(id.module(), reason))?;
-        let result = if matches!(request, Request::Query(_)) {
-            agents.query_with(id, bytes, QueryOptions { caller, rate: None, max_age: Duration::ZERO, timeout }).await
+        let bytes = match bytes {
+            Ok(bytes) => bytes,
+            Err(reason) => return (Err(AgentError::malformed(id.module(), reason)), false),
+        };
+        let (result, is_remembered) = if matches!(request, Request::Query(_)) {
+            let options = QueryOptions { caller, rate: None, max_age: Duration::ZERO, timeout };
+            (agents.query_with(id, bytes, options).await, false)
         } else {
             let key = if let Request::Command(_, key) = request { key.clone() } else { None };
-            agents.command_from(caller, id, bytes, key, timeout).await
+            let details = agents.command_in_detail((caller, id), (bytes, key), (false, false), timeout).await;
+            details.map_or_else(|error| (Err(error), false), |details| (details.reply, details.is_repeated))
         };
-        let (result, retry_at) = (result, Instant::now() + backoff.step());
+        let retry_at = Instant::now() + backoff.step();
         if retry_at >= deadline || !result.as_ref().is_err_and(AgentError::is_retryable) {
-            return result;
+            return (result, is_remembered);
         }
         tokio::time::sleep_until(retry_at).await;
     }

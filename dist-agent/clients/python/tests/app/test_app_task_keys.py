@@ -27,6 +27,9 @@ class Purse(Agent, name="purse"):
         if self.cents + cents < 0: raise Refusal("poor")
         self.cents += cents
         return self.cents
+    def fragile(self, is_broken_until: str) -> None:
+        if not os.path.exists(is_broken_until): raise RuntimeError("a bug")
+        self.cents += 1
     def receipt(self) -> str:
         self.cents += 1
         return "x" * 5_000
@@ -70,6 +73,17 @@ async def work(task: Task, how: str) -> list[int]:
             await purse.call(Purse.receipt)
         except ReplyLost:
             found.append(-1)
+    elif how.startswith("corrected"):
+        with contextlib.suppress(Exception): await purse.call(Purse.fragile, task.id.encode().hex())
+    elif how.startswith("sent again"):
+        try:
+            await purse.call(Purse.fragile, how)
+        except Exception:
+            open(how, "w").close()
+            await purse.call(Purse.fragile, how)
+    elif how.startswith("failed batch"):
+        with contextlib.suppress(RuntimeError):
+            await cluster.commands(quota, [("purse", name, {"fragile": {"is_broken_until": task.id.encode().hex()}})])
     elif how.startswith("batch"):
         found = await cluster.commands(quota, [("purse", name, {"add": {"cents": 5}})] * 2)
     elif how.startswith("own key"):
@@ -107,10 +121,12 @@ serve(Purse, Safe, work)
 """
 
 BOTH = {"equal": [100, 200, 200], "order": [111], "refusal": [100, 70], "death": [100], "large": [-1, 1]}
+BOTH |= {"corrected": [1], "sent again": [1]}
 EXPECTED = {
     **BOTH,
     **{f"{how} in the cluster": expected for how, expected in BOTH.items()},
     "batch in the cluster": [5, 10, 10],
+    "failed batch in the cluster": [1],
     "own key in the cluster": [1],
     "missing": [1, 0],
     "budget settled": [100, 101, 0, 0],

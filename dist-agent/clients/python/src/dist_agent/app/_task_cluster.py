@@ -19,7 +19,7 @@ from .._core import Answer, Lost, Send
 from .._encoding import to_json
 from .._errors import DistAgentError, LimitReached, NotHappened, Refused
 from .._requests import Request, agent_path
-from ._task_keys import TaskKeys, leaves_key_unused
+from ._task_keys import TaskKeys, is_earlier_failure, leaves_key_unused
 
 T = TypeVar("T")
 
@@ -63,7 +63,14 @@ class KeyedClient(AsyncClient):
         return super()._prepare(request, timeout)
 
     async def _run_again(self, sending: Sending[T], timeout: float | None) -> T:
-        result = await super()._run_again(sending, timeout)
+        while True:
+            try:
+                result = await super()._run_again(sending, timeout)
+                break
+            except Refused as error:
+                if not (is_earlier_failure(error) and self._keys.has(sending.request.key)):
+                    raise
+                sending = self._prepare(replace(sending.request, key=None), timeout)
         command, name = _hold_command(sending.request)
         if command in ("settle", "release") and (hold := self._holds.pop((sending.request.path, name), None)):
             if command == "release":
@@ -73,6 +80,14 @@ class KeyedClient(AsyncClient):
                 with suppress(DistAgentError):
                     await hold.release(timeout=timeout)
         return result
+
+    async def _run_batch(self, quota: str, commands: list[Request[Any]], timeout: float | None) -> list[Any]:
+        results = await super()._run_batch(quota, commands, timeout)
+        while failed := [at for at, one in enumerate(commands) if one.key is None and is_earlier_failure(results[at])]:
+            again = await super()._run_batch(quota, [commands[at] for at in failed], timeout)
+            for at, result in zip(failed, again, strict=True):
+                results[at] = result
+        return results
 
     def _settle(self, sending: Sending[T], *args: Any, **kwargs: Any) -> T:
         try:

@@ -32,6 +32,10 @@ class TaskKeys:
         self._counts[name] += 1
         return f"{name}-{self._counts[name]}"
 
+    def has(self, key: str | None) -> bool:
+        """Whether a key comes from `take`."""
+        return key is not None and key.rpartition("-")[0] in self._counts
+
     def give_back(self, key: str) -> None:
         """Passes a key that has left no trace on to the next equal command. Ignores a key of the user.
 
@@ -39,8 +43,16 @@ class TaskKeys:
         once more, under the first key.
         """
         name, _, count = key.rpartition("-")
-        if name in self._counts and int(count) not in (unused := self._unused.setdefault(name, [])):
+        if self.has(key) and int(count) not in (unused := self._unused.setdefault(name, [])):
             heappush(unused, int(count))
+
+
+def is_earlier_failure(outcome: object) -> bool:
+    """Whether a method has raised an exception in an earlier attempt. It may have been corrected since then.
+
+    The command is then sent again under its next key. If the task has done so itself, that key has the reply.
+    """
+    return isinstance(outcome, Refused) and outcome.code == "agent_failed" and outcome.is_remembered
 
 
 def leaves_key_unused(error: DistAgentError) -> bool:

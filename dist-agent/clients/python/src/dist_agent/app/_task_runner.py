@@ -152,7 +152,7 @@ class _Attempt:
         if head["kind"] == "refused":
             raise Refusal(from_json(reply))
         if head["kind"] == "failed":
-            raise _error_of(head["code"], head["message"])
+            raise _error_of(head["code"], head["message"], head.get("is_remembered", False))
         return reply
 
     def _send(self, head: dict[str, object], body: bytes) -> None:
@@ -186,14 +186,14 @@ async def _call(method: Method, task: Task, arguments: bytes) -> tuple[dict[str,
         return {"kind": "failed", "is_final": is_final, **texts}, b""
 
 
-def _error_of(code: str, message: str) -> DistAgentError:
+def _error_of(code: str, message: str, is_remembered: bool) -> DistAgentError:
     if code == "already_done":
         return ReplyLost(Problem(Kind.REPLY_LOST, code, message))
     if code in _UNKNOWN_OUTCOMES:
         return DistAgentError(Problem(Kind.UNKNOWN, code, message))
     if code in _TEMPORARY:
         return NotHappened(Problem(Kind.NOT_HAPPENED, code, message))
-    return Refused(Problem(Kind.REFUSED, code, message))
+    return Refused(Problem(Kind.REFUSED, code, message, is_remembered=is_remembered))
 
 
 def _checked(what: str, body: bytes) -> bytes:

@@ -14,7 +14,7 @@ from pydantic_core import to_json
 from .._async import AsyncClient
 from .._errors import DistAgentError
 from ._definition import definition_of
-from ._task_keys import TaskKeys, leaves_key_unused
+from ._task_keys import TaskKeys, is_earlier_failure, leaves_key_unused
 from ._typed import sort_sets
 from ._values import AgentId, Refusal
 
@@ -39,7 +39,7 @@ class Task:
     raise `Refusal`. All tasks of a node share one event loop, so pass blocking calls to `asyncio.to_thread`.
 
     The commands of `task.agent` and `task.cluster` run once. If an attempt within a day sends an equal command, it gets
-    the earlier reply or refusal. Equal commands within one attempt are counted, and each of them runs.
+    the earlier reply or refusal. A command that has failed runs again. Equal commands within one attempt all run.
 
     If its agent ends, the task continues, but its result or failure is dropped. Its calls raise `Refusal`, and so does
     `stream` after the first refused message.
@@ -98,15 +98,20 @@ class TaskAgent:
         target = definition.methods[name]
         arguments = sort_sets(target.arguments.record, target.encode(args, kwargs))
         body = b"{%b:%b}" % (to_json(target.stored_name), arguments)
-        key = None if target.kind == "query" else self._keys.take("", body)
-        try:
-            reply = await self._request("query" if key is None else "command", body, key)
-        except DistAgentError as error:
-            if key is not None and leaves_key_unused(error):
-                self._keys.give_back(key)
-            raise
+        reply = await (self._request("query", body, None) if target.kind == "query" else self._command(body))
         result: R = target.load_result(reply)
         return result
+
+    async def _command(self, body: bytes) -> bytes:
+        while True:
+            key = self._keys.take("", body)
+            try:
+                return await self._request("command", body, key)
+            except DistAgentError as error:
+                if leaves_key_unused(error):
+                    self._keys.give_back(key)
+                if not is_earlier_failure(error):
+                    raise
 
 
 class Stream:

@@ -12,7 +12,7 @@ from .._async import AsyncClient
 from .._cluster import Sending
 from .._connections import AsyncConnections, Connections
 from .._core import Answer, Kind, Problem, Send
-from .._errors import NotFound, NotHappened
+from .._errors import DistAgentError, NotFound, NotHappened
 from .._requests import DAY, Request, Seen, query
 from .._sync import Client
 from ._task_cluster import KeyedClient
@@ -202,3 +202,12 @@ class LocalTaskClient(KeyedClient):
 
     async def _connections(self) -> AsyncConnections:
         return cast(AsyncConnections, self._link)
+
+    async def _run_again(self, sending: Sending[Any], timeout: float | None) -> Any:
+        try:
+            return await super()._run_again(sending, timeout)
+        except Exception as error:
+            # The exception of a method reaches the test unchanged, and its key is not remembered.
+            if not isinstance(error, DistAgentError):
+                self._keys.give_back(sending.request.key or "")
+            raise

@@ -52,8 +52,8 @@ class TakenTask(Generic[R]):
         self._shard, self._node, app = agents._shard, agents._node, agents._app
         self._method, self._payload = method, effect.payload.decode()
         self._id, self._has_ended = uuid4().hex, False
-        # The reply or the error of each command of `task.agent`, by its idempotency key.
-        self._outcomes: dict[str, bytes | Exception] = {}
+        # The reply or the refusal of each command of `task.agent`, by its idempotency key.
+        self._outcomes: dict[str, bytes | Refusal] = {}
         self.agent = AgentId.parse(effect.sender)
         self._is_strict = self.agent.module not in app.lenient_modules
         self.arguments = self._read_arguments()
@@ -71,12 +71,15 @@ class TakenTask(Generic[R]):
             if key not in self._outcomes:
                 try:
                     self._outcomes[key] = str(self._send(kind, body.decode())).encode()
-                except Exception as error:
-                    self._outcomes[key] = error
+                except Refusal as refusal:
+                    self._outcomes[key] = refusal
+                    raise
+                except Exception:
+                    task._keys.give_back(key)
                     raise
             elif isinstance(reply := self._outcomes[key], bytes) and len(reply) > _MAX_KEPT_REPLY_BYTES:
                 raise ReplyLost(Problem(Kind.REPLY_LOST, "already_done", "the reply was too large to be kept"))
-            if isinstance(outcome := self._outcomes[key], Exception):
+            if isinstance(outcome := self._outcomes[key], Refusal):
                 raise outcome
             return outcome
 
