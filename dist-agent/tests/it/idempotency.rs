@@ -206,9 +206,10 @@ fn only_keys_that_begin_with_an_underscore_are_numbered() {
 fn a_load_counts_refusals_and_a_data_fix_continues_once_their_cause_is_corrected() {
     let cluster = start();
     let client = cluster.client(0);
-    for (key, units) in [("a", 100), ("b", 5), ("c", 100)] {
-        client.command(&format!("budget/{key}"), &json!({"set": {"cents": {"units": units}}}).to_string()).expect(200);
+    for key in ["a", "b", "c"] {
+        client.command(&format!("budget/{key}"), r#"{"set": {"cents": {"units": 100}}}"#).expect(200);
     }
+    client.command("budget/b", r#"{"take": {"cents": 95}}"#).expect(200);
     let (address, take) = (client.address.to_string(), json!({"take": {"cents": 10}}));
     let load =
         |name: &str| run(&["ctl", "--http", &address, "load", "q", cluster.directory().join(name).to_str().unwrap()]);
@@ -226,7 +227,7 @@ fn a_load_counts_refusals_and_a_data_fix_continues_once_their_cause_is_corrected
         expect("fix", 1, &[": refused", "2 lines have run, and 1 has failed", "run the same command again"]);
     }
 
-    client.command("budget/b", r#"{"set": {"cents": {"units": 100}}}"#).expect(200);
+    client.command("budget/b", r#"{"add": {"cents": 95}}"#).expect(200);
     expect("plain", 1, &["nothing was sent"]);
     expect("fix", 0, &["3 lines have run, and 0 have failed"]);
     expect("fix", 0, &["nothing was sent"]);

@@ -7,7 +7,6 @@ use super::recorded::{NODES, PREVIOUS, Recorded, released, today};
 use crate::support::{Client, START, until};
 
 const COUNTER: &str = "counter/keys";
-const BUDGET: &str = "budget/keys";
 
 /// Returns the reply, or the code of the error.
 fn send(client: &Client, agent: &str, command: &Value, headers: &[(&str, &str)]) -> Value {
@@ -21,13 +20,13 @@ fn send(client: &Client, agent: &str, command: &Value, headers: &[(&str, &str)])
 
 /// The commands that were sent with keys, and their first results.
 #[derive(Default)]
-struct Sent(Vec<(&'static str, Value, String, Value)>);
+struct Sent(Vec<(String, Value, String, Value)>);
 
 impl Sent {
     fn add(&mut self, client: &Client, key: String) {
         let (command, count) = (json!({"add": 1}), self.0.iter().filter(|sent| sent.0 == COUNTER).count());
         assert_eq!(send(client, COUNTER, &command, &[("Idempotency-Key", &key)]), count + 1, "{key}");
-        self.0.push((COUNTER, command, key, (count + 1).into()));
+        self.0.push((COUNTER.to_owned(), command, key, (count + 1).into()));
     }
 
     /// Sends new commands with each kind of key. The budget refuses one, and then gets the units for it.
@@ -35,11 +34,14 @@ impl Sent {
         for key in [format!("order-{number}"), format!("payment:{number}"), format!("_web:{number}")] {
             self.add(client, key);
         }
-        let (take, key) = (json!({"take": {"cents": 100 * number}}), format!("take:{number}"));
-        let refusal = send(client, BUDGET, &take, &[&[("Idempotency-Key", &*key)], more_headers].concat());
+        let (budget, key) = (format!("budget/keys{number}"), format!("take:{number}"));
+        let take = json!({"take": {"cents": 60}});
+        send(client, &budget, &json!({"set": {"cents": {"units": 100}}}), &[]);
+        send(client, &budget, &take, &[]);
+        let refusal = send(client, &budget, &take, &[&[("Idempotency-Key", &*key)], more_headers].concat());
         assert!(refusal.get("refused").is_some(), "{refusal}");
-        self.0.push((BUDGET, take, key, refusal));
-        send(client, BUDGET, &json!({"add": {"cents": 100}}), &[]);
+        send(client, &budget, &json!({"add": {"cents": 40}}), &[]);
+        self.0.push((budget, take, key, refusal));
     }
 
     fn repeat_on_all(&self, cluster: &Recorded) {
@@ -61,7 +63,6 @@ fn a_retry_runs_once_across_old_and_new_nodes_and_across_finalizing() {
     cluster.ctl("upgrade hold");
     let clients = Vec::from_iter((0..NODES).map(|at| cluster.client(at).clone()));
     let keep = [("Idempotency-Refusals", "keep")];
-    send(&clients[0], BUDGET, &json!({"set": {"cents": {"units": 1}}}), &[]);
     sent.extend(&clients[0], 1, &keep);
     // The first of these keys leaves its window, so the old program no longer knows whether it has run.
     let add = |agent: &str, key: &str| send(&clients[0], agent, &json!({"add": 1}), &[("Idempotency-Key", key)]);
@@ -82,8 +83,7 @@ fn a_retry_runs_once_across_old_and_new_nodes_and_across_finalizing() {
     cluster.release();
     // Only the new forms mark a refusal.
     until(START, "the first node writes the new forms", || {
-        let path = format!("/v1/agents/free/{BUDGET}/command");
-        clients[0].post(&path, r#"{"take": {"cents": 1000000}}"#).json()["refused"] == true
+        clients[0].post("/v1/agents/free/budget/keys1/command", r#"{"take": {"cents": 100}}"#).json()["refused"] == true
     });
     sent.extend(&clients[0], 5, &[]);
     (1_001..=1_065).for_each(|number| sent.add(&clients[0], format!("payment:{number}")));
