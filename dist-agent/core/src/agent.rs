@@ -73,6 +73,9 @@ pub trait Agent: Wire {
     /// Whether the agent may have collections and named timers.
     #[doc(hidden)]
     const HAS_ROWS: bool = false;
+    /// Whether the agent's arithmetic panics at an overflow, as far as that is known.
+    #[doc(hidden)]
+    const CHECKS_OVERFLOW: bool = true;
     /// Whether queries see their caller.
     #[doc(hidden)]
     const QUERIES_HAVE_CALLER: bool = false;
@@ -240,12 +243,6 @@ pub trait Agent: Wire {
     /// Puts the result of another agent's `reply_for_agent` into a command. Returns `None` if it has the wrong type.
     #[doc(hidden)]
     fn insert_reply(_: &mut Self::Command, _: Box<dyn Any>) -> Option<()> {
-        None
-    }
-
-    /// The error type of the method that this command calls.
-    #[doc(hidden)]
-    fn refusal_type_of(_: &Self::Command) -> Option<failure::RefusalType> {
         None
     }
 

@@ -19,7 +19,7 @@ pub use self::view::{row_view_of, show_state, view_of};
 pub use crate::agent::collections::Field;
 pub use crate::agent::collections::key::Key;
 pub use crate::agent::collections::row::{Declared, Native, RowForms, Via};
-pub use crate::agent::failure::{ReasonFields, RefusalType};
+pub use crate::agent::failure::{AnyError, ReasonFields};
 pub use crate::agent::indexes::{Index, IndexValues, MAX_INDEXES};
 pub use crate::agent::methods::index_value::{IndexValue, add_values};
 pub use crate::agent::methods::{Answers, Continuation, Methods, TakesCommands, TakesQueries};

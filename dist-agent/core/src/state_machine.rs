@@ -612,7 +612,7 @@ fn run_user_command(
         return refuse(Refusal::UnknownModule);
     };
     let known = current.filter(|cell| cell.activation.incarnation == command.incarnation);
-    let moment = command.moment(context);
+    let moment = command.moment(context).in_replay();
     if !call.reaches(known) {
         return run_handled(context, known, key, command, Err(HandlerError::NotFound), 0);
     }

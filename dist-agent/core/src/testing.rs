@@ -274,10 +274,10 @@ impl<A: Agent> TestAgent<'_, A> {
 }
 
 impl<A: Agent> TakesCommands<A> for TestAgent<'_, A> {
-    type Output<R: 'static, T> = Result<R, AgentError>;
+    type Output<R: 'static, T, E, F> = Result<R, AgentError>;
 
     #[track_caller]
-    fn take<R: 'static, T>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Result<R, AgentError> {
+    fn take<R: 'static, T, E, F>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Result<R, AgentError> {
         read(self.command(command)?).ok_or_else(|| self.malformed("the reply is that of another method"))
     }
 }

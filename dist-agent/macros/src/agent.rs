@@ -4,6 +4,7 @@
 pub mod data;
 mod dispatch;
 mod handle;
+mod overflow;
 mod searching;
 mod literals;
 mod state;

@@ -8,11 +8,13 @@ mod schedule;
 mod timer;
 mod topic;
 
+use dist_agent_core::agent::methods::context::Context;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::agent::module::BuiltIn;
 use dist_agent_core::agent::{Agent, Outcome};
 use dist_agent_core::generated::schemars::{self, JsonSchema};
 use dist_agent_core::id::AgentId;
+use dist_agent_core::stored::state::HandlerError;
 use dist_agent_core::stored::timers::OnTick;
 
 pub(crate) use self::list::JsonList;
@@ -33,7 +35,7 @@ crate::messages! {
     /// Commands of a [`Counter`].
     #[derive(JsonSchema)]
     pub enum CounterCommand {
-        /// Adds to the number, saturating at the bounds of `i64`. The reply is the new value.
+        /// Adds to the number. The reply is the new value. The command is rejected if that does not fit into an `i64`.
         Add(#[schemars(example = 1)] i64),
     }
     /// The query of a [`Counter`] and of a [`Register`].
@@ -150,10 +152,20 @@ impl Agent for Counter {
     type Query = Get;
     type Answer = i64;
 
-    fn handle_command(_: &AgentId, state: Option<&Self>, command: CounterCommand) -> Outcome<Self, i64> {
-        let CounterCommand::Add(number) = command;
-        let value = state.map_or(0, |state| state.value).saturating_add(number);
-        Outcome::set(Self { value }, value)
+    fn handle_command_in(
+        cx: &mut Context<'_, Self>,
+        state: Option<Self>,
+        CounterCommand::Add(number): CounterCommand,
+    ) -> Result<Outcome<Self, i64>, HandlerError> {
+        let before = state.map_or(0, |state| state.value);
+        let value = before.checked_add(number).or(cx.is_replay().then(|| before.saturating_add(number)));
+        let (min, max) = (i64::MIN, i64::MAX);
+        value.map(|value| Outcome::set(Self { value }, value)).ok_or_else(|| {
+            HandlerError::Malformed(format!(
+                "the counter is {before}, and adding {number} would leave the range from {min} to {max}: count in \
+                 larger units, or use several counters"
+            ))
+        })
     }
 
     fn handle_query(&self, _: &AgentId, Get::Get: Get) -> i64 {

@@ -1,7 +1,7 @@
 //! The reason that an `or_else` gets. The sender's command stores it in two fields: an `Option` with the target's
 //! error, and a text for all other failures. So the error's type can change like that of any argument.
 
-use std::any::{Any, TypeId, type_name};
+use std::any::{Any, type_name};
 
 use dist_agent_api::Code;
 
@@ -51,19 +51,26 @@ impl<E> Failure<E> {
     }
 }
 
-/// The error type of a method.
-#[derive(Clone, Copy)]
-pub struct RefusalType {
-    pub(crate) id: TypeId,
-    pub(crate) name: &'static str,
-}
+/// Stands for the error type of a call that has none, or one that the compiler cannot know.
+#[derive(Debug)]
+pub struct AnyError;
 
-impl RefusalType {
-    /// Describes the type `E`.
-    pub fn of<E: Any>() -> Self {
-        Self { id: TypeId::of::<E>(), name: type_name::<E>() }
-    }
-}
+/// The type of a `#[reason]` argument that can get the error `E`. A method without such an argument has `()`.
+#[diagnostic::on_unimplemented(
+    message = "the called method fails with `{E}`, but this `or_else` takes a `{Self}`: write `Failure<{E}>` after `#[reason]`",
+    label = "the `#[reason]` of this method has another type"
+)]
+pub trait ReasonFor<E> {}
+
+#[diagnostic::do_not_recommend]
+impl<E> ReasonFor<E> for () {}
+
+// All errors of methods are `Clone`. The bound keeps this `impl` apart from the next one.
+#[diagnostic::do_not_recommend]
+impl<E: Clone> ReasonFor<E> for Failure<E> {}
+
+#[diagnostic::do_not_recommend]
+impl<E> ReasonFor<AnyError> for Failure<E> {}
 
 /// The reply or the refusal of an agent that is not written in Rust, as JSON.
 #[derive(Debug)]
@@ -74,7 +81,8 @@ pub type ParseReply = fn(Box<dyn Any>) -> Box<dyn Any>;
 
 /// The fields of a command that store its `#[reason]` argument.
 pub struct ReasonFields<'a> {
-    pub(crate) expected: RefusalType,
+    /// The name of the error's type.
+    expected: &'static str,
     refusal: &'a mut dyn RefusalField,
     text: &'a mut Option<String>,
     parse: ParseReply,
@@ -83,11 +91,11 @@ pub struct ReasonFields<'a> {
 impl<'a> ReasonFields<'a> {
     /// Erases the error's type.
     pub fn new<E: Any>(refusal: &'a mut Option<E>, text: &'a mut Option<String>, parse: ParseReply) -> Self {
-        Self { expected: RefusalType::of::<E>(), refusal, text, parse }
+        Self { expected: type_name::<E>(), refusal, text, parse }
     }
 
     pub(crate) fn set(self, failure: Failure<Box<dyn Any>>) {
-        let name = self.expected.name;
+        let name = self.expected;
         *self.text = match failure {
             Failure::Refused(error) => {
                 let error = (self.parse)(error);

@@ -68,11 +68,15 @@ pub trait Upgrade: Agent {
 /// A destination for commands.
 #[diagnostic::on_unimplemented(message = "only a query can be called here: call a method with `&self`")]
 pub trait TakesCommands<A: Agent> {
-    /// The result of a call. The method returns `R`, which is `T` or `Result<T, _>`.
-    type Output<R: 'static, T>;
+    /// The result of a call. The method returns `R`, which is `T` or `Result<T, E>`. Its `#[reason]` has the type `F`.
+    type Output<R: 'static, T, E, F>;
 
     /// Takes a command. `read` extracts the method's result from the reply.
-    fn take<R: 'static, T>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Self::Output<R, T>;
+    fn take<R: 'static, T, E, F>(
+        &self,
+        command: A::Command,
+        read: fn(A::Reply) -> Option<R>,
+    ) -> Self::Output<R, T, E, F>;
 }
 
 /// A destination for queries.
@@ -97,15 +101,38 @@ pub trait Answers {}
 pub struct Unsent;
 
 impl<A: Agent> TakesCommands<A> for Unsent {
-    type Output<R: 'static, T> = A::Command;
+    type Output<R: 'static, T, E, F> = A::Command;
 
-    fn take<R: 'static, T>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) -> A::Command {
+    fn take<R: 'static, T, E, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) -> A::Command {
         command
     }
 }
 
 /// A command that is still missing its `#[reply]` argument, of the type `T`.
 pub struct Continuation<A: Agent, T>(pub A::Command, pub PhantomData<T>);
+
+/// The destination that returns the command of an `or_else`.
+#[derive(Debug)]
+pub struct OrElse;
+
+impl<A: Agent> TakesCommands<A> for OrElse {
+    type Output<R: 'static, T, E, F> = Fallback<A, F>;
+
+    fn take<R: 'static, T, E, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) -> Fallback<A, F> {
+        Fallback(command, PhantomData)
+    }
+}
+
+/// A command that is still missing its `#[reason]` argument, of the type `F`.
+pub struct Fallback<A: Agent, F>(A::Command, PhantomData<F>);
+
+impl<A> Context<'_, A> {
+    /// Whether a built-in module must keep the rules of the release that has logged the command.
+    #[doc(hidden)]
+    pub fn is_replay(&self) -> bool {
+        self.moment.is_replay
+    }
+}
 
 impl SinkAnswer {
     /// Like [`SinkAnswer::command`], for an agent with methods: `SinkAnswer::call::<Chat>(|chat| chat.answered(text))`.

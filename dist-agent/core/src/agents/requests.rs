@@ -47,7 +47,7 @@ impl<A: Agent> AgentHandle<A> {
     /// arrives when the command is durable on a majority of the replicas. Await the returned request to send it. You
     /// can set a [`timeout`](AgentCommandRequest::timeout) on it first.
     pub fn command(&self, command: A::Command) -> AgentCommandRequest<A> {
-        TakesCommands::take::<_, ()>(self, command, Some)
+        TakesCommands::take::<_, (), (), ()>(self, command, Some)
     }
 
     /// Watches the agent: [`TypedWatch::next`] returns the answer to this query now, and again after each change.
@@ -85,9 +85,13 @@ impl<A: Agent> AgentHandle<A> {
 }
 
 impl<A: Agent> TakesCommands<A> for AgentHandle<A> {
-    type Output<R: 'static, T> = AgentCommandRequest<A, R>;
+    type Output<R: 'static, T, E, F> = AgentCommandRequest<A, R>;
 
-    fn take<R: 'static, T>(&self, command: A::Command, read: fn(A::Reply) -> Option<R>) -> Self::Output<R, T> {
+    fn take<R: 'static, T, E, F>(
+        &self,
+        command: A::Command,
+        read: fn(A::Reply) -> Option<R>,
+    ) -> Self::Output<R, T, E, F> {
         let (handle, caller) = (self.clone(), Caller::Program);
         AgentCommandRequest { handle, command, read, caller, key: Ok(None), rate: None, timeout: DEFAULT_TIMEOUT }
     }

@@ -75,6 +75,15 @@ pub enum RegisterError {
         /// The name of the module.
         module: &'static str,
     },
+    /// The agent's crate was compiled without overflow checks.
+    #[error(
+        "the module {module:?} was compiled without overflow checks, so `+=` or `-=` could store a wrong number: write \
+         `overflow-checks = true` under `[profile.release]` in the Cargo.toml of your workspace, and build again"
+    )]
+    Wraps {
+        /// The name of the module.
+        module: &'static str,
+    },
 }
 
 impl Registry {
@@ -85,6 +94,9 @@ impl Registry {
 
     /// Adds the module of `A`.
     pub fn register<A: Agent>(&mut self) -> Result<(), RegisterError> {
+        if !A::CHECKS_OVERFLOW {
+            return Err(RegisterError::Wraps { module: A::MODULE });
+        }
         self.add(module_of::<A>())
     }
 

@@ -126,23 +126,36 @@ pub struct Moment {
     pub(crate) tick_interval: Duration,
     /// Identifies the run, if a named timer has called the handler.
     pub(crate) timer_run: Option<[u64; 2]>,
+    /// Whether each replica runs the handler, because the log has the command, and not its result.
+    pub(crate) is_replay: bool,
 }
 
 impl Moment {
     /// The start of log time.
-    pub(crate) const ZERO: Self =
-        Self { log_time: LogTime::from_millis(0), tick_interval: Duration::from_secs(1), timer_run: None };
+    pub(crate) const ZERO: Self = Self {
+        log_time: LogTime::from_millis(0),
+        tick_interval: Duration::from_secs(1),
+        timer_run: None,
+        is_replay: false,
+    };
 
     /// Creates a `Moment` for tests. In a running node, the runtime passes one to the handler. Log time is in
     /// milliseconds since 1970.
     pub fn new(log_time: LogTime, tick_interval: Duration) -> Self {
-        Self { log_time, tick_interval, timer_run: None }
+        Self { log_time, tick_interval, ..Self::ZERO }
     }
 
     /// See [`Context::timer_key`](crate::Context::timer_key).
     #[doc(hidden)]
     pub fn timer_key(&self) -> Option<String> {
         self.timer_run.map(|[first, second]| format!("{first:016x}{second:016x}"))
+    }
+
+    /// Marks the moment of a command that each replica runs. Built-in modules then keep their earlier rules.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_replay(self) -> Self {
+        Self { is_replay: true, ..self }
     }
 
     /// The log time.

@@ -4,11 +4,11 @@ use proc_macro2::TokenStream;
 use quote::{quote, quote_spanned};
 use syn::spanned::Spanned as _;
 
-use super::Agent;
 use super::declaring::IS_JSON;
 use super::method::{Kind, Method};
 use super::scope::{probe, walk};
 use super::state::Collection;
+use super::{Agent, overflow};
 use crate::attributes::FIRST;
 
 impl Agent {
@@ -18,7 +18,7 @@ impl Agent {
             ["Command", "Reply", "Query", "Answer"].map(|suffix| self.generated(suffix));
         let (tells, agent_trait) = (self.options.tells.iter(), &self.agent_trait);
         let (versions, handlers, properties) = (self.versions(), self.handlers(), self.properties());
-        let (indexes, reasons) = (self.index_items(), self.reasons());
+        let (indexes, reasons, overflow) = (self.index_items(), self.reasons(), overflow::item());
         let (description, checks) = (IS_JSON.then(|| self.description()), self.alias_checks());
         quote! {
             #[allow(clippy::all, unused, unreachable_patterns)]
@@ -32,7 +32,7 @@ impl Agent {
                     type Reply = #reply;
                     type Query = #query;
                     type Answer = #answer;
-                    #versions #handlers #properties #reasons #indexes #description #(#overrides)*
+                    #versions #handlers #properties #reasons #overflow #indexes #description #(#overrides)*
                 }
 
                 #(impl ::dist_agent::Tells for #name { type Message = #tells; })*
@@ -227,13 +227,9 @@ impl Agent {
         }
     }
 
-    /// Generates the functions by which a method's error reaches the `#[reason]` argument of another agent.
+    /// Generates the function by which a method's error reaches the `#[reason]` argument of another agent.
     fn reasons(&self) -> TokenStream {
         let command = self.generated("Command");
-        let types = self.commands().filter(|method| !method.is_removed()).filter_map(|method| {
-            let (variant, error) = (method.variant(), method.error.as_ref()?);
-            Some(quote!(#command::#variant { .. } => Some(__generated::RefusalType::of::<#error>()),))
-        });
         let fields = self.commands().filter_map(|method| {
             let (variant, reason) = (method.variant(), method.reason()?);
             let parse = probe(&method.arguments.iter().find(|argument| argument.is_reason)?.ty, "PARSE_REPLY");
@@ -241,10 +237,6 @@ impl Agent {
             Some(quote!(#command::#variant { #reason, __failure, .. } => Some(#fields),))
         });
         quote! {
-            fn refusal_type_of(command: &#command) -> Option<__generated::RefusalType> {
-                match command { #(#types)* _ => None }
-            }
-
             fn reason_fields_of(command: &mut #command) -> Option<__generated::ReasonFields<'_>> {
                 match command { #(#fields)* _ => None }
             }

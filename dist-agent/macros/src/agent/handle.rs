@@ -43,9 +43,9 @@ impl Agent {
 
     fn call(&self, method: &Method) -> TokenStream {
         let (name, Method { ident, docs, result, .. }, variant) = (self.name(), method, method.variant());
-        let (takes, request, response, success) = match method.kind {
+        let (takes, request, response, parts) = match method.kind {
             Kind::Query => (quote!(TakesQueries), self.generated("Query"), self.generated("Answer"), None),
-            _ => (quote!(TakesCommands), self.generated("Command"), self.generated("Reply"), Some(result)),
+            _ => (quote!(TakesCommands), self.generated("Command"), self.generated("Reply"), Some(method.parts())),
         };
         let (takes, refused) = (quote!(::dist_agent::generated::#takes<#name>), method.refused());
         let (output, arms) = match &method.error {
@@ -61,9 +61,9 @@ impl Agent {
         quote! {
             #(#docs)*
             #[track_caller]
-            pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #success> where __D: #takes #answers {
+            pub fn #ident(&self, #(#parameters),*) -> <__D as #takes>::Output<#output, #parts> where __D: #takes #answers {
                 let __request = #request::#variant { #fields #removed };
-                <__D as #takes>::take::<#output, #success>(&self.0, __request, |response| {
+                <__D as #takes>::take::<#output, #parts>(&self.0, __request, |response| {
                     match response { #arms, _ => None }
                 })
             }
@@ -89,6 +89,15 @@ impl Agent {
 }
 
 impl Method {
+    /// Returns the types of a command's success, of its error, and of its `#[reason]` argument.
+    fn parts(&self) -> TokenStream {
+        let (result, path) = (&self.result, quote!(::dist_agent::generated));
+        let error = self.error.as_ref().map_or(quote!(#path::AnyError), |error| quote!(#error));
+        let reason = self.arguments.iter().find(|argument| argument.is_reason && !argument.is_removed);
+        let reason = reason.map_or(quote!(()), |Argument { ty, .. }| quote!(::dist_agent::Failure<#ty>));
+        quote!(#result, #error, #reason)
+    }
+
     /// Returns the fields of a call's variant that are not removed. They serve in an expression, and in a pattern.
     pub(super) fn fields(&self) -> TokenStream {
         let field = |Argument { ident, is_reply, .. }: &Argument| {

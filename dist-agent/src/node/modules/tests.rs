@@ -23,6 +23,7 @@ struct Harness {
     state: Option<Vec<u8>>,
     schedule: Schedule,
     now: u64,
+    is_replay: bool,
 }
 
 impl Harness {
@@ -32,11 +33,12 @@ impl Harness {
         let mut codecs = Codecs::default();
         codecs.insert::<A>();
         let id = AgentId::new("q", A::MODULE, "k").unwrap();
-        Harness { registry, codecs, id, state: None, schedule: Schedule::Idle, now: 5_300 }
+        Harness { registry, codecs, id, state: None, schedule: Schedule::Idle, now: 5_300, is_replay: false }
     }
 
     fn moment(&self) -> Moment {
-        Moment::new(LogTime::from_millis(self.now), Duration::from_secs(1))
+        let moment = Moment::new(LogTime::from_millis(self.now), Duration::from_secs(1));
+        if self.is_replay { moment.in_replay() } else { moment }
     }
 
     fn command(&mut self, command: Value) -> Value {
@@ -135,8 +137,23 @@ fn a_counter_adds() {
         ("command", json!({"add": 1}), json!(1)),
         ("command", json!({"add": -5}), json!(-4)),
         ("query", json!("get"), json!(-4)),
-        ("command", json!({"add": i64::MIN}), json!(i64::MIN)),
+        ("command", json!({"add": i64::MIN + 4}), json!(i64::MIN)),
     ]);
+}
+
+#[test]
+fn a_counter_rejects_an_overflow_except_in_an_old_log() {
+    for (bound, step) in [(i64::MAX, 1), (i64::MIN, -1)] {
+        let agents = dist_agent_core::testing::TestAgents::new().with::<Counter>();
+        let counter = agents.agent::<Counter>("q", "k");
+        assert_eq!(counter.command(CounterCommand::Add(bound - step)), Ok(bound - step));
+        let error = counter.command(CounterCommand::Add(2 * step)).unwrap_err();
+        assert!(error.code() == dist_agent_api::Code::InvalidRequest && error.to_string().contains("larger units"));
+        assert_eq!(counter.command(CounterCommand::Add(step)), Ok(bound));
+
+        let mut old_log = Harness { is_replay: true, ..Harness::new::<Counter>() };
+        assert_eq!([bound, step].map(|number| old_log.command(json!({"add": number}))), [bound; 2]);
+    }
 }
 
 #[test]

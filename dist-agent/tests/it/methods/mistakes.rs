@@ -40,6 +40,19 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ("METHOD", "pub fn all(&self) -> List<String> { todo!() }", "use a `Vec`"),
     ("METHOD", "pub fn path(&self) -> std::path::PathBuf { todo!() }", "mark it as `#[foreign]`"),
     ("METHOD", "pub fn ask(&mut self, cx: &mut Context<Self>) { cx.to::<Room>(\"b\").total(); }", "`.then(..)`"),
+    (
+        "METHOD",
+        "pub fn go(&mut self, cx: &mut Context<Self>) { cx.to::<Room>(\"b\").pay().or_else(|me| me.lost()); } \
+         pub fn pay(&mut self) -> Result<(), u8> { Ok(()) } \
+         pub fn lost(&mut self, #[reason] why: dist_agent::Failure<bool>) {}",
+        "fails with `u8`, but this `or_else` takes a `Failure<bool>`: write `Failure<u8>`",
+    ),
+    (
+        "METHOD",
+        "pub fn go(&mut self, cx: &mut Context<Self>) { cx.to::<Room>(\"b\").say(String::new()).then(|me| me.got()); } \
+         pub fn got(&mut self, #[reply] number: bool) {}",
+        "expected `Continuation<Room, u64>`, found `Continuation<Room, bool>`",
+    ),
     ("METHOD", "pub fn news(&mut self, cx: &mut Context<Self>) { cx.tell(1); }", "tells = TYPE"),
     ("METHOD", "#[index(unique)] fn by(&self) -> u8 { 1 }", "Unique values"),
     ("METHOD", "#[index(revision = 1)] fn by(&self) -> u8 { 1 }", "write `revision = 2`"),
@@ -70,12 +83,21 @@ fn first_error(source: &str) -> Option<String> {
     errors(source).lines().next().map(str::to_owned)
 }
 
+fn completed(source: &str) -> String {
+    source.replace("ITEM", "").replace("FIELD", "").replace("METHOD", "")
+}
+
 fn errors(source: &str) -> String {
+    errors_with("", source)
+}
+
+fn errors_with(flags: &str, source: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("room.rs");
-    std::fs::write(&file, source.replace("ITEM", "").replace("FIELD", "").replace("METHOD", "")).unwrap();
+    std::fs::write(&file, completed(source)).unwrap();
     let output = rustc(&["dist-agent"])
         .args(["--crate-type=lib", "--emit=metadata", "--error-format=short", "-Awarnings"])
+        .args(flags.split_whitespace())
         .arg("--out-dir")
         .args([directory.path(), &file])
         .output();
@@ -102,6 +124,53 @@ fn the_first_error_is_at_the_mistake_and_says_what_to_do() {
     });
     let unhelpful: String = unhelpful.collect();
     assert!(unhelpful.is_empty(), "{unhelpful}");
+}
+
+#[test]
+fn a_reason_of_any_type_fits_a_call_without_an_error_and_a_then_needs_no_or_else() {
+    let methods = "pub fn go(&mut self, cx: &mut Context<Self>) {
+            cx.to::<Room>(\"b\").say(String::new()).or_else(|me| me.lost());
+            cx.to::<Room>(\"b\").pay().then(|me| me.got());
+            cx.to::<Room>(\"b\").pay().or_else(|me| me.got(0));
+        }
+        pub fn pay(&mut self) -> Result<u8, u8> { Ok(1) }
+        pub fn got(&mut self, #[reply] number: u8) {}
+        pub fn lost(&mut self, #[reason] why: dist_agent::Failure<bool>) {}";
+    assert_eq!(errors(&AGENT.replace("METHOD", methods)), "");
+}
+
+#[test]
+fn the_macro_knows_whether_numbers_wrap() {
+    for (flags, checks) in [
+        ("", true),
+        ("-O", false),
+        ("-C opt-level=3 -C overflow-checks=on", true),
+        ("-C debug-assertions=on -Coverflow-checks=off", false),
+        ("-Coverflow-checks=off -O --codegen=overflow_checks", true),
+    ] {
+        let check = format!("const _: () = assert!(<Room as dist_agent::Agent>::CHECKS_OVERFLOW == {checks});");
+        assert_eq!(errors_with(flags, &(AGENT.to_owned() + &check)), "", "{flags}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_program_whose_numbers_wrap_does_not_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let [file, program] = ["room.rs", "room"].map(|name| directory.path().join(name));
+    let main = "fn main() -> std::process::ExitCode { dist_agent::Node::builder().agent::<Room>().main() }";
+    std::fs::write(&file, completed(AGENT) + main).unwrap();
+    let built =
+        rustc(&["dist-agent"]).args(["-Awarnings", "-Coverflow-checks=off", "-o"]).args([&program, &file]).status();
+    assert!(built.unwrap().success());
+    // If the node accepted its agents, it would fail for lack of these certificates.
+    let line = "node --name n1 --listen 127.0.0.1:0 --http 127.0.0.1:0 --memory --tls-dir missing";
+    let output = std::process::Command::new(program).args(line.split(' ')).current_dir(&directory).output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        !output.status.success() && error.contains("`overflow-checks = true` under `[profile.release]`"),
+        "{error}"
+    );
 }
 
 #[test]

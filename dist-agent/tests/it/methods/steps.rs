@@ -41,19 +41,6 @@ mod hall {
             });
         }
 
-        pub fn book_wrongly(&mut self, cx: &mut Context<Self>) {
-            cx.to::<Self>("open").reserve("free".into()).or_else(|me| me.mistyped());
-        }
-
-        pub fn mistyped(
-            &mut self,
-            #[since(2)]
-            #[reason]
-            why: Failure<String>,
-        ) {
-            self.note(format!("{why:?}"));
-        }
-
         pub fn greet(&mut self, cx: &mut Context<Self>, quota: String, key: String) {
             cx.to_in::<Self>(&quota, &key).note("hello".into()).if_exists();
         }
@@ -106,8 +93,6 @@ fn failed_calls_have_reasons_and_create_no_agent_in_a_test() {
     assert_eq!(open.notes().unwrap(), ["built", "hello"]);
     assert!(erased.state().is_none());
 
-    let error = me.book_wrongly().unwrap_err().to_string();
-    assert!(error.contains("String>`, which does not match") && error.contains("Taken>`"), "{error}");
     let as_user = agents.get_as::<Hall>(dist_agent::Caller::User { subject: "ann".into() }, "default", "me");
     assert!(as_user.failed().unwrap_err().is_forbidden());
 }

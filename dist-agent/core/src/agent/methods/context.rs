@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rafted_value::LogTime;
 
-use super::{Continuation, Methods, TakesCommands, TakesQueries, Unsent};
+use super::{Continuation, Fallback, Methods, OrElse, TakesCommands, TakesQueries};
 use crate::agent::effects::Effect;
-use crate::agent::failure::RefusalType;
+use crate::agent::failure::{AnyError, ReasonFor};
 use crate::agent::listeners::{self, Tells};
 use crate::agent::versions::conversions::write_oldest_command;
 use crate::agent::{Agent, Outcome};
@@ -313,9 +313,9 @@ pub enum Times {
 }
 
 impl<A: Agent> TakesCommands<A> for ToTimer<'_, A> {
-    type Output<R: 'static, T> = ();
+    type Output<R: 'static, T, E, F> = ();
 
-    fn take<R: 'static, T>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) {
+    fn take<R: 'static, T, E, F>(&self, command: A::Command, _: fn(A::Reply) -> Option<R>) {
         let (command, mut actions) = (encoded::<A>(&command), self.timer.actions.borrow_mut());
         let Timer { ref name, now, is_declared, .. } = self.timer;
         let stored = actions.set_timer((name.as_str(), is_declared), &self.times, command, now);
@@ -331,11 +331,10 @@ pub struct ToAgent<'a, A> {
 }
 
 impl<'a, A, B: Agent> TakesCommands<B> for ToAgent<'a, A> {
-    type Output<R: 'static, T> = Sent<'a, A, T>;
+    type Output<R: 'static, T, E, F> = Sent<'a, A, T, E>;
 
-    fn take<R: 'static, T>(&self, command: B::Command, _: fn(B::Reply) -> Option<R>) -> Sent<'a, A, T> {
-        let sent = Sent::new(self.actions, Effect(Ok(EffectKind::to(&self.target, encoded::<B>(&command)))));
-        Sent { refusal: B::refusal_type_of(&command), ..sent }
+    fn take<R: 'static, T, E, F>(&self, command: B::Command, _: fn(B::Reply) -> Option<R>) -> Sent<'a, A, T, E> {
+        Sent::new(self.actions, Effect(Ok(EffectKind::to(&self.target, encoded::<B>(&command)))))
     }
 }
 
@@ -345,20 +344,18 @@ impl<A, B: Agent> TakesQueries<B> for ToAgent<'_, A> {
     fn take<R: 'static>(&self, _: B::Query, _: fn(B::Answer) -> Option<R>) {}
 }
 
-/// A call from the agent `A` to another agent, whose method returns `T` or `Result<T, _>`.
-pub struct Sent<'a, A, T> {
+/// A call from the agent `A` to another agent, whose method returns `T` or `Result<T, E>`.
+pub struct Sent<'a, A, T, E = AnyError> {
     actions: &'a RefCell<Actions>,
     index: usize,
-    /// The error type of the called method, if it is known.
-    refusal: Option<RefusalType>,
-    types: PhantomData<fn() -> (A, T)>,
+    types: PhantomData<fn(A, T) -> E>,
 }
 
-impl<'a, A, T> Sent<'a, A, T> {
+impl<'a, A, T, E> Sent<'a, A, T, E> {
     pub(super) fn new(actions: &'a RefCell<Actions>, effect: Effect) -> Self {
         let effects = &mut actions.borrow_mut().effects;
         effects.push(effect);
-        Self { actions, index: effects.len() - 1, refusal: None, types: PhantomData }
+        Self { actions, index: effects.len() - 1, types: PhantomData }
     }
 
     /// Limits the call to an agent that exists, so that it cannot bring back an erased one; see [`Effect::if_exists`].
@@ -369,7 +366,7 @@ impl<'a, A, T> Sent<'a, A, T> {
     }
 }
 
-impl<A: Methods, T> Sent<'_, A, T> {
+impl<A: Methods, T, E> Sent<'_, A, T, E> {
     /// If the call succeeds, runs a method of this agent once: `.then(|me| me.paid(order))`. If that method has an
     /// argument with `#[reply]`, leave it out here. It gets the target's reply.
     pub fn then(self, call: impl FnOnce(A::Continuations) -> Continuation<A, T>) -> Self {
@@ -380,21 +377,12 @@ impl<A: Methods, T> Sent<'_, A, T> {
     /// If the target refuses the call, panics or does not exist, runs a method of this agent once:
     /// `.or_else(|me| me.refund(cents))`. Without `or_else`, such a call becomes a dead letter.
     ///
-    /// If that method has an argument with `#[reason]`, leave it out here. It gets a [`Failure`](crate::Failure). If
-    /// its error type is not that of the called method, the running command fails.
+    /// If that method has an argument with `#[reason]`, leave it out here. It gets a [`Failure`](crate::Failure),
+    /// which must have the error type of the called method.
     ///
     /// A call that never reaches its target, or whose outcome is unknown, always becomes a dead letter.
-    pub fn or_else(self, call: impl FnOnce(A::Handle<Unsent>) -> A::Command) -> Self {
-        let mut command = call(A::handle(Unsent));
-        let expected = A::reason_fields_of(&mut command).map(|fields| fields.expected);
-        if let Some((given, expected)) = self.refusal.zip(expected).filter(|(one, other)| one.id != other.id) {
-            abort(failed(format!(
-                "the `#[reason]` of an `or_else` is a `Failure<{}>`, which does not match the called method: write \
-                 `Failure<{}>`",
-                expected.name, given.name
-            )));
-        }
-        let command = encoded::<A>(&command);
+    pub fn or_else<F: ReasonFor<E>>(self, call: impl FnOnce(A::Handle<OrElse>) -> Fallback<A, F>) -> Self {
+        let command = encoded::<A>(&call(A::handle(OrElse)).0);
         self.link(|follow_ups| follow_ups.or_else = Some(command))
     }
 
