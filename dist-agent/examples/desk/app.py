@@ -80,7 +80,7 @@ class Org(Agent, name="org", show_state=True):
         """Starts the daily digest, and the plan for drafts. `last_number` leaves room for imported tickets."""
         self.last_number = last_number
         self.cx.timer("digest").cron("0 6 * * *", zone).digest()
-        plan = {"units": monthly_credits, "resets": "monthly", "plan": True}
+        plan = {"units": monthly_credits, "resets": "monthly"}
         self.cx.send("budget", "drafts", {"set": {"credits": plan}})
 
     def digest(self) -> None:

@@ -76,9 +76,15 @@ fn all_nodes_share_a_budget_and_a_refused_request_can_be_sent_again() {
     let holds = cluster.client(2).post(&format!("{BUDGET}/query"), "\"holds\"").expect(200).json();
     assert_eq!(holds["answer"], json!({"holds": {"holds": [], "next": null}}));
 
+    assert_eq!(reply(0, &[], json!({"take": {"credits": 8}})), refusal);
+    for limit in [json!({"units": 1}), json!({"units": 0, "plan": true})] {
+        let purchased = json!({"changed": {"left": {"credits": 1}}});
+        assert_eq!(reply(0, &[], json!({"set": {"credits": limit}})), purchased);
+    }
+
     for (command, expected) in [
         (json!({"take": {"credit": 1}}), "there is no limit"),
-        (json!({"take": {"credits": 8}}), "never has more than 7"),
+        (json!({"set": {"a": {"units": 1, "plan": false}}}), "delete `plan`"),
         (json!({"take": {"credits": 1.5}}), "expected a whole number of at least 0, without a decimal point"),
         (json!({"take": {"credits": 1, "limits": {}}}), "write {"),
         (json!({"take": {"units": {"credits": 1}, "limit": {}}}), "write {"),

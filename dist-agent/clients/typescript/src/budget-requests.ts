@@ -33,8 +33,6 @@ export interface Limit {
    * first refusal in a period also sends a notice for 100 %.
    */
   readonly notify?: { readonly sink: string; readonly at_percent: readonly number[]; readonly on_refusal?: boolean };
-  /** Whether the limit is a customer's plan. Setting a plan makes no debt, so purchased units stay usable. */
-  readonly plan?: boolean;
   /** The start of any one period of `resets`, such as a billing day, in milliseconds since 1970. */
   readonly anchor_ms?: number;
   /** The idle time after which the limit is removed, once it has no used, held or purchased units. */
@@ -56,7 +54,7 @@ export interface Usage {
   readonly left: number;
   /** When the limit resets, in milliseconds since 1970, or `null` if no reset is scheduled. */
   readonly resets_at_ms: number | null;
-  /** The used units that do not count, because a larger plan allowed them. Missing if there are none. */
+  /** The used units that do not count, because a larger limit allowed them. Missing if there are none. */
   readonly waived?: number;
 }
 

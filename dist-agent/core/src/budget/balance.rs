@@ -2,7 +2,8 @@
 //!
 //! If a limit is lowered, more units may be in use than the new definition has. These units are *excused*, because the
 //! earlier definition allowed them. Purchased units pay for an overdraft, but never for excused units. In a plan,
-//! excused units are also *waived*: they do not lower the number of units that are left.
+//! excused units are also *waived*: they do not lower the number of units that are left. Each limit is a plan, unless
+//! an earlier release has last set it.
 
 use quota::{Meter, Rule};
 

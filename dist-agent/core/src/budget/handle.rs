@@ -108,8 +108,9 @@ impl BudgetHandle {
         &self.agent
     }
 
-    /// Creates or changes limits. Changing a limit does not reset its counts: used units stay used, held units stay
-    /// held, and extra units from `add` remain. [`Limit::for_plan`] has other rules for used units.
+    /// Creates or changes limits. A change makes no debt, so extra units from `add` stay usable:
+    /// - If only the number of units changes, the use above the new number is *waived*: it does not count.
+    /// - If the kind of limit or its period changes, the limit begins with nothing used.
     pub fn set(&self, limits: impl IntoIterator<Item = (impl Into<String>, Limit)>) -> BudgetRequest<Left> {
         self.command(BudgetCommand::Set(by_name(limits)), left)
     }

@@ -22,6 +22,9 @@ pub const MAX_NAME_BYTES: usize = 128;
 /// The maximum number of units in a limit or command. JavaScript represents all integers up to this one exactly.
 pub const MAX_UNITS: u64 = (1 << 53) - 1;
 
+/// The maximum of a limit's used units, and of its added ones. The units that are left then fit into an `i64`.
+pub(super) const MAX_COUNT: u64 = 1 << 62;
+
 /// The maximum duration of a hold. It is also the maximum of `Limit::every_ms`, the time that a limit needs to
 /// refill.
 pub const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 60 * 60);
@@ -47,6 +50,8 @@ pub(super) enum Invalid {
     Name { kind: &'static str, bytes: usize },
     #[error("{units} units were given for {limit:?}, but at most {MAX_UNITS} are allowed")]
     Units { limit: String, units: u64 },
+    #[error("the limit {limit:?} would count {count} units, but at most {MAX_COUNT} are allowed: use larger units")]
+    Overflow { limit: String, count: u64 },
     #[error("{field} is {given}, but must be from 1 to {} (366 days)", millis(MAX_TIME))]
     Time { field: &'static str, given: u64 },
     #[error("the limit {limit:?} has both every_ms and resets: give only one of them")]

@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 use std::time::{Duration, SystemTime};
 
 use quota::{Period, Refill};
+use rafted_value::Gate;
 
 /// A map from the name of a limit to a number of its units, such as requests or tokens.
 pub type Units = BTreeMap<String, u64>;
@@ -40,10 +41,10 @@ crate::messages! {
         /// The sink (external system) to notify when the usage reaches a given percentage of the limit.
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
         pub notify: Option<Box<Notify>>,
-        /// Whether the limit is a customer's plan, whose changes make no debt.
+        /// Whether changes make no debt. A budget sets this in each limit that it stores; earlier releases did not.
         #[since(2)]
-        #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
-        pub plan: bool,
+        #[cfg_attr(feature = "node", serde(skip_serializing, deserialize_with = "only_true"), schemars(skip))]
+        pub(super) plan: bool,
         /// The start of any one calendar period, in ms since 1970. It shifts all periods.
         #[since(2)]
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "Option::is_none"))]
@@ -75,7 +76,7 @@ crate::messages! {
     #[non_exhaustive]
     #[cfg_attr(feature = "node", derive(schemars::JsonSchema))]
     pub enum BudgetCommand {
-        /// Creates or changes limits. Used, held and added units stay.
+        /// Creates or changes limits. A change makes no debt, so added units stay usable.
         Set(BTreeMap<String, Limit>),
         /// Uses units, if all named limits have enough.
         Take(Take),
@@ -158,7 +159,7 @@ crate::messages! {
         pub left: i64,
         /// The end of the open window, or of the calendar period.
         pub resets_at_ms: Option<u64>,
-        /// The used units that do not count, because the plan has changed.
+        /// The used units that do not count, because the limit was lowered.
         #[since(2)]
         #[cfg_attr(feature = "node", serde(skip_serializing_if = "is_default"))]
         pub waived: u64,
@@ -360,13 +361,11 @@ impl Limit {
         Self { notify: Some(Box::new(notify)), ..self }
     }
 
-    /// Marks the limit as a customer's plan. Setting such a limit makes no debt, so purchased units stay usable:
-    /// - If only the number of units changes, the use above the new number is *waived*: it does not count.
-    /// - If the kind of limit or its period changes, the new plan begins with nothing used.
-    ///
-    /// A request for more units than a plan has is refused, and is no error, because the customer can buy more.
+    /// Makes nodes of the previous release follow today's rules, too. Delete the call once all nodes are upgraded.
+    #[doc(hidden)]
     #[must_use]
     pub fn for_plan(self) -> Self {
+        const _: Gate = Gate::new(7);
         Self { plan: true, ..self }
     }
 
@@ -436,6 +435,16 @@ pub(super) fn by_name<T>(pairs: impl IntoIterator<Item = (impl Into<String>, T)>
 
 pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Accepts `"plan": true`, which clients must send while a node of the previous release may lead the budget.
+#[cfg(feature = "node")]
+fn only_true<'de, D: serde::Deserializer<'de>>(json: D) -> Result<bool, D::Error> {
+    const _: Gate = Gate::new(7);
+    match serde::Deserialize::deserialize(json)? {
+        true => Ok(true),
+        false => Err(serde::de::Error::custom("`plan` is false, but no change of a limit makes a debt: delete `plan`")),
+    }
 }
 
 #[cfg(feature = "node")]

@@ -13,17 +13,18 @@ pub(super) mod first_version;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+use quota::Meter;
 use rafted_value::LogTime;
 
 use super::account::Account;
 use super::holds::{Holds, Record, Share, Stage, StoredHold};
 use super::invalid::{
-    Invalid, MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_LISTED_NAMES, check_limit, check_name, check_time,
-    check_units,
+    Invalid, MAX_COUNT, MAX_HOLDS, MAX_LIMITS, MAX_LIMITS_PER_HOLD, MAX_LISTED_NAMES, check_limit, check_name,
+    check_time, check_units,
 };
 use super::messages::{
-    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limits, OpenHold, Reserve, Settle,
-    Take, Units, Usage,
+    AtEnd, BudgetAnswer, BudgetCommand, BudgetQuery, BudgetReply, HoldPage, Left, Limit, Limits, OpenHold, Reserve,
+    Settle, Take, Units, Usage,
 };
 use crate::agent::effects::Effect;
 use crate::agent::module::BuiltIn;
@@ -76,6 +77,7 @@ impl Agent for Budget {
         command: BudgetCommand,
     ) -> Outcome<Self, BudgetReply> {
         let mut books = Books::at(state.cloned().unwrap_or_default(), moment.log_time().as_millis());
+        books.is_replay = moment.is_replay;
         let is_sending = state.is_some_and(Self::has_unsent);
         match books.run(command) {
             Err(invalid) => Outcome::refuse(BudgetReply::Invalid(invalid.to_string())),
@@ -189,6 +191,8 @@ struct Books {
     old_limits: usize,
     /// Whether the command was refused, and has caused a notice.
     has_refusal_notice: bool,
+    /// Whether the command is from an old log, and keeps the rules of its release.
+    is_replay: bool,
 }
 
 impl Books {
@@ -228,7 +232,7 @@ impl Books {
                 held.remove(limit);
             }
         }
-        Self { old_limits: held.len(), budget, now, held, open_holds, has_refusal_notice: false }
+        Self { old_limits: held.len(), budget, now, held, open_holds, has_refusal_notice: false, is_replay: false }
     }
 
     fn run(&mut self, command: BudgetCommand) -> Result<BudgetReply, Invalid> {
@@ -241,6 +245,7 @@ impl Books {
             BudgetCommand::Release { hold } => self.release(&hold),
             BudgetCommand::Add(units) => {
                 let shares = self.shares(&units)?;
+                self.check_counts(&shares, Meter::added)?;
                 shares.iter().for_each(|&(limit, units)| self.budget.limits[limit].add(units, self.now));
                 Ok(BudgetReply::Changed { left: self.left_of(&shares) })
             }
@@ -252,7 +257,7 @@ impl Books {
         self.create(&limits)?;
         let mut left = Left::new();
         for (name, limit) in limits {
-            let position = self.position(&name)?;
+            let (position, limit) = (self.position(&name)?, self.as_stored(limit));
             self.budget.limits[position].set(limit, self.held[position], self.now);
             left.insert(name, self.left(position));
         }
@@ -295,6 +300,7 @@ impl Books {
 
     fn settle(&mut self, Settle { hold, units }: Settle) -> Result<BudgetReply, Invalid> {
         let used = self.shares(&units)?;
+        self.check_counts(&used, Meter::used)?;
         let Some(name) = hold else {
             used.iter().for_each(|&(limit, units)| self.budget.limits[limit].charge(units, self.now));
             return if used.is_empty() {
@@ -368,6 +374,24 @@ impl Books {
         Ok(BudgetReply::Changed { left: Left::new() })
     }
 
+    /// Makes a limit follow the rules of plans (`balance.rs`).
+    fn as_stored(&self, limit: Limit) -> Limit {
+        Limit { plan: limit.plan || !self.is_replay, ..limit }
+    }
+
+    /// Rejects units that would make a count too large.
+    fn check_counts(&self, shares: &[Share], count_of: fn(&Meter) -> u64) -> Result<(), Invalid> {
+        for &(position, units) in shares.iter().filter(|_| !self.is_replay) {
+            let Account { ref name, ref limit, mut balance, .. } = self.budget.limits[position];
+            balance.advance(limit, self.now);
+            let count = count_of(&balance.meter).saturating_add(units);
+            if count > MAX_COUNT {
+                return Err(Invalid::Overflow { limit: name.clone(), count });
+            }
+        }
+        Ok(())
+    }
+
     /// Creates each of `limits` that does not exist yet.
     fn create(&mut self, limits: &Limits) -> Result<(), Invalid> {
         for (name, limit) in limits {
@@ -378,7 +402,7 @@ impl Books {
             if self.budget.limits.len() >= MAX_LIMITS {
                 return Err(Invalid::TooManyLimits);
             }
-            self.budget.limits.push(Account::new(name.clone(), limit.clone(), self.now));
+            self.budget.limits.push(Account::new(name.clone(), self.as_stored(limit.clone()), self.now));
             self.held.push(0);
         }
         Ok(())
@@ -422,10 +446,8 @@ impl Books {
             }
             let Account { name, limit, balance, .. } = &self.budget.limits[position];
             let most = balance.total(limit);
-            // A request for more units than the limit can ever have is invalid. The exceptions are a plan, and a limit
-            // of 0 units, which serves as a prepaid balance. A purchase may raise these, so the request is only
-            // refused.
-            if asked > most && limit.units > 0 && !limit.plan {
+            // A purchase may raise a limit, so a request above it is only refused. Earlier releases rejected it.
+            if self.is_replay && asked > most && limit.units > 0 && !limit.plan {
                 return Err(Invalid::NeverEnough { limit: name.clone(), asked, most });
             }
             if position < self.old_limits {
@@ -491,8 +513,8 @@ impl Books {
             let (left, held) = (self.left(position), self.held[position]);
             let Account { ref name, ref limit, balance, .. } = self.budget.limits[position];
             let (used, added, resets_at_ms) = (balance.meter.used(), balance.meter.added(), balance.resets_at(limit));
-            let waived = balance.waived(limit);
-            (name.clone(), Usage { limit: limit.clone(), used, held, added, left, resets_at_ms, waived })
+            let (waived, limit) = (balance.waived(limit), Limit { plan: false, ..limit.clone() });
+            (name.clone(), Usage { limit, used, held, added, left, resets_at_ms, waived })
         };
         (0..count).map(usage).collect()
     }
@@ -522,7 +544,6 @@ mod tests {
 
     use super::super::holds::{KEPT_SETTLED, MAX_TIMED_OUT};
     use super::super::invalid::{MAX_NAME_BYTES, MAX_PERCENTAGES, MAX_SINK_NAME_BYTES};
-    use super::super::messages::Limit;
     use super::*;
     use crate::stored::outcome::MAX_STATE_BYTES;
 

@@ -14,8 +14,10 @@ use rafted_value::encode_to_vec;
 
 use super::holds::{KEPT_SETTLED, KEPT_TIMED_OUT};
 use super::*;
+use crate::agent::Agent as _;
 use crate::agent::versions::{decode_version, encode_version};
 use crate::error::AgentError;
+use crate::stored::timers::Moment;
 use crate::testing::{TestAgent, TestAgents};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -51,6 +53,15 @@ fn add(units: u64) -> BudgetCommand {
 /// Takes from a limit, and creates the limit if it does not exist.
 fn take_from(name: &str, limit: &Limit, units: u64) -> BudgetCommand {
     BudgetCommand::Take(Take { limits: [(name.to_owned(), limit.clone())].into(), ..Take::new([(name, units)]) })
+}
+
+/// Runs a command without the runtime.
+fn run_at(moment: Moment, state: &mut Option<Budget>, command: BudgetCommand) -> BudgetReply {
+    let id = crate::AgentId::new("q", "budget", "b").unwrap();
+    let outcome = Budget::handle_command_at(moment, &id, state.as_ref(), command);
+    let reply = outcome.reply().clone();
+    *state = outcome.after(state.take());
+    reply
 }
 
 fn usage(budget: &TestAgent<'_, Budget>) -> BTreeMap<String, Usage> {
@@ -128,8 +139,8 @@ fn limits_that_a_command_brings_along_count_only_for_the_first_use() {
     let budget = agents.agent::<Budget>("q", "b");
     let take =
         |units, most| Take { limits: [("a".to_owned(), Limit::total(most))].into(), ..Take::new([("a", units)]) };
-    assert!(budget.command(BudgetCommand::Take(take(4, 3))).is_err());
-    assert_eq!(budget.state(), None, "an invalid command creates nothing");
+    assert_eq!(budget.command(BudgetCommand::Take(take(4, 3))), refused("a", None));
+    assert_eq!(budget.state(), None, "a refused command creates nothing");
     budget.command(BudgetCommand::Take(take(2, 3))).unwrap();
     assert_eq!(budget.command(BudgetCommand::Take(take(2, 100))), refused("a", None));
     budget.command(BudgetCommand::Drop(vec!["a".to_owned()])).unwrap();
@@ -147,7 +158,6 @@ fn invalid_commands_are_errors_and_change_nothing() {
     let wide = Reserve { limits: wide.clone(), ..Reserve::new("w", wide.into_keys().map(|name| (name, 1)), MINUTE) };
     let rows = [
         (take(&[("a", 1), ("x", 1)]), r#"there is no limit "x", and the budget has only ["a", "b"]"#),
-        (take(&[("a", 5), ("b", 6)]), r#"6 units of "b" were requested, but it never has more than 5"#),
         (take(&[]), "names no limit"),
         (take(&[("", 1)]), "has 0 bytes"),
         (settle("h", MAX_UNITS + 1), "at most 9007199254740991 are allowed"),
@@ -170,6 +180,19 @@ fn invalid_commands_are_errors_and_change_nothing() {
         let found = budget.command(command);
         assert!(matches!(&found, Err(AgentError::Malformed { reason, .. }) if reason.contains(expected)), "{found:?}");
         assert_eq!(budget.state(), before, "{expected}");
+    }
+}
+
+#[test]
+fn counts_are_rejected_before_they_saturate() {
+    let charge = BudgetCommand::Settle(Settle::new(None, [("a", MAX_UNITS)]));
+    for (command, sign) in [(add(MAX_UNITS), 1), (charge, -1)] {
+        let agents = agents();
+        let budget = budget_with(&agents, &[("a", Limit::total(0))]);
+        let (accepted, error) =
+            (0..2_000).find_map(|done| Some((done, budget.command(command.clone()).err()?))).unwrap();
+        assert!(error.to_string().contains("use larger units"), "{error}");
+        assert_eq!((accepted, left(&budget)), (512, vec![sign * 512 * MAX_UNITS as i64]));
     }
 }
 
@@ -230,24 +253,28 @@ fn holds_are_listed_in_pages_and_few_of_them_stay_after_their_time() {
 /// If this test fails, the stored format has changed, and the module needs a new version.
 #[test]
 fn the_stored_format_stays_as_it_is() {
-    let agents = agents();
-    let limits = [("a", Limit::fixed_window(9, MINUTE)), ("a long name", Limit::resetting(7, Resets::Weekly))];
-    budget_with(&agents, &[("b", Limit::total(1).notifying("mail", [80]))]).command(take(&[("b", 1)])).unwrap();
-    let budget = budget_with(&agents, &limits);
-    budget.command(reserve("h", 2, MINUTE, AtEnd::Charge)).unwrap();
-    budget.command(settle("i", 3)).unwrap();
+    let (mut state, old_log) = (None, Moment::new(agents().now(), SECOND).in_replay());
+    let mut run = |command| {
+        run_at(old_log, &mut state, command);
+        state.clone().unwrap()
+    };
+    let set = |limits: &[(&str, Limit)]| BudgetCommand::Set(messages::by_name(limits.iter().cloned()));
+    run(set(&[("b", Limit::total(1).notifying("mail", [80]))]));
+    run(take(&[("b", 1)]));
+    run(set(&[("a", Limit::fixed_window(9, MINUTE)), ("a long name", Limit::resetting(7, Resets::Weekly))]));
+    run(reserve("h", 2, MINUTE, AtEnd::Charge));
+    let state = run(settle("i", 3));
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let first = encode_version(1, &budget.state().unwrap()).unwrap();
+    let first = encode_version(1, &state).unwrap();
     assert_eq!(hex(&first), include_str!("tests/stored.txt"), "the bytes that commit bed0190d has stored");
-    assert_eq!(decode_version::<Budget>(1, &first).ok(), budget.state());
+    assert_eq!(decode_version::<Budget>(1, &first).ok(), Some(state));
 
-    budget_with(&agents, &[("a", Limit::fixed_window(1, MINUTE))]);
-    assert!(encode_version(1, &budget.state().unwrap()).is_some(), "the replay of version 1 drops excused units");
-    let plan = Limit::resetting(1, Resets::Monthly).anchored_at(UNIX_EPOCH + 20_000 * DAY).for_plan();
-    let plan = plan.forget_after(DAY).notifying_on_refusal("mail", [80]);
-    budget_with(&agents, &[("c", plan.clone())]);
-    budget.command(take(&[("c", 2)])).unwrap();
-    let state = budget.state().unwrap();
+    let state = run(set(&[("a", Limit::fixed_window(1, MINUTE))]));
+    assert!(encode_version(1, &state).is_some(), "the replay of version 1 drops excused units");
+    let plan = Limit::resetting(1, Resets::Monthly).anchored_at(UNIX_EPOCH + 20_000 * DAY);
+    let plan = Limit { plan: true, ..plan.forget_after(DAY).notifying_on_refusal("mail", [80]) };
+    run(set(&[("c", plan.clone())]));
+    let state = run(take(&[("c", 2)]));
     assert_eq!(encode_version(1, &state), None);
     let second = encode_to_vec(&state).unwrap();
     assert_eq!(hex(&second), include_str!("tests/stored_2.txt"), "the bytes that commit 579527fe has stored");

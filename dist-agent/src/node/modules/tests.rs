@@ -256,7 +256,7 @@ fn agents_that_a_release_has_stored_answer_as_they_did() {
         json!({"oldest": {}}),
         json!({"items": [{"number": 1, "value": {"a": [1.5, null]}}], "next": null}),
     );
-    let limit = json!({"units": 9, "plan": true});
+    let limit = json!({"units": 9});
     let usage = json!({"limit": limit, "used": 2, "held": 0, "added": 0, "left": 7, "resets_at_ms": null});
     check::<dist_agent_core::budget::Budget>(json!("usage"), json!({"usage": {"tokens": usage}}));
     let fired = json!([[0, {"name": "past", "at_ms": 1_798_705_054_001_u64, "note": "fired"}]]);

@@ -47,8 +47,6 @@ class Limit(TypedDict):
     resets: NotRequired[Literal["hourly", "daily", "weekly", "monthly", "yearly"]]
     notify: NotRequired[Notify]
     """For example, `{"sink": "mail", "at_percent": [80, 100]}`. A rate can notify only if it has a fixed window."""
-    plan: NotRequired[bool]
-    """Whether the limit is a customer's plan. Setting a plan makes no debt, so purchased units stay usable."""
     anchor_ms: NotRequired[int]
     """The start of any one period of `resets`, such as a billing day, in milliseconds since 1970."""
     forget_after_ms: NotRequired[int]
@@ -69,7 +67,7 @@ class Usage(TypedDict):
     resets_at_ms: int | None
     """When the limit resets, in milliseconds since 1970, or `None` if no reset is scheduled."""
     waived: NotRequired[int]
-    """The used units that do not count, because a larger plan allowed them. Missing if there are none."""
+    """The used units that do not count, because a larger limit allowed them. Missing if there are none."""
 
 
 class OpenHold(TypedDict):

@@ -131,15 +131,15 @@ async fn hooks_and_plain_commands_see_the_options_of_a_limit() {
     let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let agents = Agents::builder("n1").in_memory().agent_with::<Budget>(Audit(sender)).start().await.unwrap();
     let budget = agents.budget("default", "b").unwrap();
-    let left = budget.set([("a", Limit::total(5).for_plan())]).await.unwrap();
+    let left = budget.set([("a", Limit::total(5).forget_after(super::DAY))]).await.unwrap();
     let (command, reply, state) = tokio::time::timeout(super::MINUTE, seen.recv()).await.unwrap().unwrap();
-    assert_eq!(command, BudgetCommand::Set([("a".to_owned(), Limit::total(5).for_plan())].into()));
+    assert_eq!(command, BudgetCommand::Set([("a".to_owned(), Limit::total(5).forget_after(super::DAY))].into()));
     assert_eq!(reply, BudgetReply::Changed { left });
     let usage = BudgetAnswer::Usage(budget.usage().await.unwrap());
     assert_eq!(state.unwrap().handle_query(budget.agent().id(), BudgetQuery::Usage), usage);
 
     let take = |units| budget.agent().command(BudgetCommand::Take(Take::new([("a", units)])));
     assert!(matches!(take(1).await, Ok(BudgetReply::Taken { .. })));
-    assert!(matches!(take(6).await, Ok(BudgetReply::Refused { .. })), "the limit is still a plan");
+    assert!(matches!(take(6).await, Ok(BudgetReply::Refused { .. })));
     agents.shutdown().await;
 }

@@ -9,9 +9,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::agent::Agent;
 use crate::id::AgentId;
-use crate::stored::timers::Moment;
 
 const HOUR: u64 = 3_600_000;
 
@@ -37,6 +35,8 @@ struct ModelLimit {
     spent: i64,
     /// The use that was allowed before the limit was lowered, and has not come back since.
     allowed: i64,
+    /// The held units that an earlier definition had granted. They are allowed when they are charged.
+    promised: i64,
     /// The start of the window, or the time of the last reset.
     began: u64,
 }
@@ -93,6 +93,18 @@ impl ModelLimit {
         self.allowed = self.allowed.min(self.used());
     }
 
+    /// Charges a hold that was open.
+    fn charge_hold(&mut self, units: u64, now: u64) {
+        let promised = self.promised.min(units as i64);
+        if promised > 0 {
+            self.promised -= promised;
+            self.allowed = self.allowed.max(self.limit.units as i64) + promised;
+            self.charge(promised as u64, now);
+            self.allowed = self.allowed.min(self.used());
+        }
+        self.charge(units - promised as u64, now);
+    }
+
     fn charge(&mut self, units: u64, now: u64) {
         if self.limit.window.is_some() && self.used_parts == 0 {
             self.began = now;
@@ -115,16 +127,19 @@ impl Model {
                     hold.charged = hold.units.clone();
                     hold.units
                         .iter()
-                        .for_each(|(name, units)| self.limits.get_mut(name).unwrap().charge(*units, self.now));
+                        .for_each(|(name, units)| self.limits.get_mut(name).unwrap().charge_hold(*units, self.now));
                 }
             }
         }
     }
 
+    fn held(&self, name: &str) -> i64 {
+        self.holds.values().filter(|hold| hold.is_open).filter_map(|hold| hold.units.get(name)).sum::<u64>() as i64
+    }
+
     fn left(&self, name: &str) -> i64 {
-        let held: u64 = self.holds.values().filter(|hold| hold.is_open).filter_map(|hold| hold.units.get(name)).sum();
         let limit = &self.limits[name];
-        limit.limit.units as i64 + limit.added - limit.used() - held as i64
+        limit.allowed.max(limit.limit.units as i64) + limit.added - limit.used() - self.held(name)
     }
 
     fn fits(&self, units: &Units) -> bool {
@@ -153,7 +168,10 @@ impl Model {
                 Limit { resets: Some(_), .. } => hold.time / HOUR == self.now / HOUR,
                 _ => !limit.is_rate(),
             };
-            limit.charge(units.saturating_sub(before), self.now);
+            match hold.is_open {
+                true => limit.charge_hold(units, self.now),
+                false => limit.charge(units.saturating_sub(before), self.now),
+            }
             let refund = if still_counts { limit.refund(before.saturating_sub(units)) } else { 0 };
             hold.charged.insert(name, units.max(before) - refund);
         }
@@ -177,6 +195,8 @@ impl Model {
     }
 
     fn run(&mut self, command: BudgetCommand, reply: &BudgetReply) {
+        let held = Vec::from_iter(self.limits.keys().map(|name| self.held(name)));
+        self.limits.values_mut().zip(held).for_each(|(limit, held)| limit.promised = limit.promised.min(held));
         let is_known = |units: &Units| units.keys().all(|name| self.limits.contains_key(name));
         match command {
             BudgetCommand::Take(Take { units, .. })
@@ -236,8 +256,13 @@ impl Model {
     }
 
     fn set(&mut self, name: String, limit: Limit) {
-        let new = ModelLimit { limit: limit.clone(), used_parts: 0, added: 0, spent: 0, allowed: 0, began: self.now };
+        let (began, held) = (self.now, self.held(&name));
+        let new =
+            ModelLimit { limit: limit.clone(), used_parts: 0, added: 0, spent: 0, allowed: 0, promised: 0, began };
         let known = self.limits.entry(name).or_insert(new);
+        if known.limit != limit {
+            known.promised = held.min(known.promised.max(known.limit.units as i64 - known.used()));
+        }
         (known.allowed, known.limit) = (known.used() - known.excess(), limit);
     }
 }

@@ -92,7 +92,7 @@ fn the_first_refusal_of_a_period_sends_a_notice_unless_holds_explain_it() {
 #[test]
 fn an_early_refusal_hides_no_later_notice() {
     let agents = agents();
-    let budget = budget_with(&agents, &[("a", Limit::total(100).for_plan().notifying_on_refusal("mail", [80, 100]))]);
+    let budget = budget_with(&agents, &[("a", Limit::total(100).notifying_on_refusal("mail", [80, 100]))]);
     let after_taking = |units| budget.command(take(&[("a", units)])).map(|_| sent(&agents)).unwrap();
     assert_eq!(after_taking(500), refusal_notice(0, 100, "null"));
     assert_eq!(after_taking(90), notice(80, 90, 100, "null"));
@@ -106,7 +106,6 @@ fn an_early_refusal_hides_no_later_notice() {
 /// While a sink is down, the agent's outbox fills up. A command with effects would then be refused.
 #[test]
 fn commands_have_no_effects_and_timeouts_send_all_notices() {
-    use crate::agent::Agent as _;
     let id = crate::id::AgentId::new("q", "budget", "\"\n").unwrap();
     let names = || (0..300).map(|number| format!("\\{number}"));
     let limits = names().map(|name| (name, Limit::total(1).notifying("mail", [100]))).collect();

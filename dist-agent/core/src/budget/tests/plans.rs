@@ -14,18 +14,41 @@ fn monthly(units: u64) -> Limit {
 }
 
 #[test]
-fn a_purchase_after_a_downgrade_is_kept_and_in_a_plan_it_is_usable() {
-    for (plan, now, next_month) in [(false, -2_500, 1_500), (true, 499, 1_499)] {
-        let agents = agents();
-        budget_with(&agents, &[("a", Limit { plan, ..monthly(10_000) })]).command(take(&[("a", 4_000)])).unwrap();
-        let budget = budget_with(&agents, &[("a", Limit { plan, ..monthly(1_000) })]);
-        budget.command(add(500)).unwrap();
-        budget.command(take(&[("a", 1)])).unwrap();
-        assert_eq!(left(&budget), [now]);
-        assert_eq!(budget.command(take(&[("a", 500)])), refused("a", Some(31 * DAY)));
-        agents.pass(31 * DAY);
-        assert_eq!(left(&budget), [next_month]);
+fn a_purchase_stays_usable_after_a_downgrade() {
+    let agents = agents();
+    budget_with(&agents, &[("a", monthly(10_000))]).command(take(&[("a", 4_000)])).unwrap();
+    let budget = budget_with(&agents, &[("a", monthly(1_000))]);
+    budget.command(add(500)).unwrap();
+    budget.command(take(&[("a", 1)])).unwrap();
+    assert_eq!((left(&budget), &usage(&budget)["a"].limit), (vec![499], &monthly(1_000)));
+    assert_eq!(budget.command(take(&[("a", 500)])), refused("a", Some(31 * DAY)));
+    agents.pass(31 * DAY);
+    assert_eq!(left(&budget), [1_499]);
+}
+
+#[test]
+fn an_old_log_keeps_its_rules_and_its_balance_stays_until_the_next_set() {
+    let set = |units| BudgetCommand::Set(messages::by_name([("a", monthly(units))]));
+    let (old, mut state) = (Moment::ZERO.in_replay(), None);
+    let mut run = |moment, command| run_at(moment, &mut state, command);
+    for command in [set(10_000), take(&[("a", 4_000)]), add(500)] {
+        run(old, command);
     }
+    let changed = |left| BudgetReply::Changed { left: messages::by_name([("a", left)]) };
+    assert_eq!(run(old, set(1_000)), changed(-2_500));
+    assert!(matches!(run(old, take(&[("a", 2_000)])), BudgetReply::Invalid(_)));
+    assert!(matches!(run(Moment::ZERO, take(&[("a", 2_000)])), BudgetReply::Refused { .. }));
+    assert_eq!(run(Moment::ZERO, add(0)), changed(-2_500));
+    assert_eq!(run(Moment::ZERO, set(1_000)), changed(500));
+}
+
+#[test]
+fn the_first_set_of_a_limit_that_a_request_has_created_forgives_no_overdraft() {
+    let agents = agents();
+    let budget = agents.agent::<Budget>("q", "b");
+    budget.command(take_from("a", &monthly(10), 1)).unwrap();
+    budget.command(settle("h", 29)).unwrap();
+    assert_eq!(left(&budget_with(&agents, &[("a", monthly(10))])), [-20]);
 }
 
 #[test]
@@ -33,10 +56,10 @@ fn a_hold_that_the_earlier_plan_has_granted_spends_no_purchased_units() {
     for (next, settled, expected) in [(Limit::total(0), 4_000, 500), (monthly(100), 50, 550), (monthly(0), 4_010, 490)]
     {
         let agents = agents();
-        let budget = budget_with(&agents, &[("a", monthly(10_000).for_plan())]);
+        let budget = budget_with(&agents, &[("a", monthly(10_000))]);
         budget.command(add(500)).unwrap();
         budget.command(reserve("h", 4_000, MINUTE, AtEnd::Return)).unwrap();
-        budget_with(&agents, &[("a", next.for_plan())]).command(settle("h", settled)).unwrap();
+        budget_with(&agents, &[("a", next)]).command(settle("h", settled)).unwrap();
         assert_eq!(left(&budget), [expected]);
     }
 }
@@ -44,7 +67,7 @@ fn a_hold_that_the_earlier_plan_has_granted_spends_no_purchased_units() {
 #[test]
 fn a_customer_goes_from_a_trial_through_several_plans_and_cancels() {
     let agents = agents();
-    let change = |limit: Limit| budget_with(&agents, &[("a", limit.for_plan())]);
+    let change = |limit: Limit| budget_with(&agents, &[("a", limit)]);
     let budget = change(Limit::total(1_000));
     budget.command(take(&[("a", 1_000)])).unwrap();
     assert_eq!(left(&change(monthly(1_000))), [1_000], "the use of the trial does not count");
@@ -61,7 +84,7 @@ fn a_customer_goes_from_a_trial_through_several_plans_and_cancels() {
 #[test]
 fn a_month_begins_on_the_billing_day() {
     let agents = agents();
-    let from_day = |days| monthly(10).for_plan().anchored_at(UNIX_EPOCH + NEW_YEAR + DAY * days);
+    let from_day = |days| monthly(10).anchored_at(UNIX_EPOCH + NEW_YEAR + DAY * days);
     let budget = budget_with(&agents, &[("a", from_day(30))]);
     // The periods end on 31 January, 28 February and 31 March.
     for days in [30, 28, 31] {
@@ -78,22 +101,21 @@ fn a_month_begins_on_the_billing_day() {
 
 fn random_limit(random: &mut StdRng, before: Limit) -> Limit {
     let units = [0, 10, 100, 1_000][random.random_range(0..4)];
-    let limit = match random.random_range(0..9) {
+    match random.random_range(0..9) {
         0 => Limit::total(units),
         1 => Limit::rate(units, DAY),
         2 => Limit::fixed_window(units, DAY),
         3 => Limit::resetting(units, Resets::Daily),
         4 => monthly(units).anchored_at(UNIX_EPOCH + NEW_YEAR + random.random_range(0..31_u32) * DAY),
         _ => Limit { units, ..before },
-    };
-    Limit { plan: random.random_bool(0.7), ..limit }
+    }
 }
 
 /// The test keeps its own count of the unspent purchases. A twin of the budget never buys anything, so it shows how
 /// much of each request the limit's own units cover. Only the rest may be taken from the purchases.
 #[test]
 fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
-    let (mut spent, mut bought_in_debt) = (0, 0);
+    let mut spent = 0;
     for seed in 0..30 {
         let (agents, mut random) = (agents(), StdRng::seed_from_u64(seed));
         let [budget, twin] = ["b", "twin"].map(|key| agents.agent::<Budget>("q", key));
@@ -107,7 +129,7 @@ fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
         for step in 0..80 {
             let own = left(&twin)[0];
             assert_eq!(left(&budget), [own + purchased], "seed {seed}, step {step}: {limit:?}");
-            assert!(own >= 0 || !limit.plan, "seed {seed}, step {step}: a plan has a debt");
+            assert!(own >= 0, "seed {seed}, step {step}: a plan has a debt");
             match random.random_range(0..10) {
                 0..3 => {
                     limit = random_limit(&mut random, limit);
@@ -116,7 +138,7 @@ fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
                 3..5 => {
                     let units = random.random_range(1..300);
                     budget.command(add(units as u64)).unwrap();
-                    (purchased, bought_in_debt) = (purchased + units, bought_in_debt + u32::from(own < 0));
+                    purchased += units;
                 }
                 5..9 if own + purchased > 0 => {
                     let units = random.random_range(1..=own + purchased);
@@ -132,10 +154,10 @@ fn no_purchased_unit_is_lost_when_plans_and_kinds_change_at_random() {
                 _ => agents.pass([100 * MINUTE, DAY, 20 * DAY][random.random_range(0..3)]),
             }
         }
-        set(&Limit::total(0).for_plan());
+        set(&Limit::total(0));
         assert_eq!(left(&budget), [purchased], "seed {seed}");
     }
-    assert!(spent > 10_000 && bought_in_debt > 10, "{spent} units spent, {bought_in_debt} purchases in debt");
+    assert!(spent > 10_000, "{spent} units spent");
 }
 
 crate::messages! { struct OldBiller; }

@@ -88,14 +88,14 @@ fn log_in(agents: &TestAgents, user: usize) {
 
 fn subscribe(agents: &TestAgents, user: usize) {
     let (key, now) = (format!("customer/{user}"), UNIX_EPOCH + Duration::from_millis(agents.now().as_millis()));
-    let plan = Limit::resetting(1_000, Resets::Monthly).anchored_at(now).for_plan();
+    let plan = Limit::resetting(1_000, Resets::Monthly).anchored_at(now);
     run(agents, &key, BudgetCommand::Set(messages::by_name([("a", plan.notifying_on_refusal("mail", [80, 100]))])));
     run(agents, &key, add(500));
     assert_eq!(run(agents, &key, take(&[("a", 5)])), Some(1_495));
 }
 
 fn cancel(agents: &TestAgents, user: usize) {
-    let (key, no_plan) = (format!("customer/{user}"), messages::by_name([("a", Limit::total(0).for_plan())]));
+    let (key, no_plan) = (format!("customer/{user}"), messages::by_name([("a", Limit::total(0))]));
     assert_eq!(run(agents, &key, BudgetCommand::Set(no_plan)), Some(500));
     run(agents, &key, BudgetCommand::Drop(vec!["a".to_owned()]));
 }
