@@ -1,5 +1,6 @@
 //! The *manifest* is a runner's first line, which describes the app's modules and tasks. Every start of a program must
-//! send the same bytes. A program that cannot serve may send `{"protocol":1,"error":TEXT}` instead.
+//! send the same bytes, apart from a last member `program`. A program that cannot serve may send
+//! `{"protocol":1,"error":TEXT}` instead.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +28,8 @@ pub struct Manifest {
     pub skips_indexes: bool,
     /// Whether a runner accepts several queries in one message.
     pub answers_pages: bool,
+    /// A hash of the app's code, by which nodes see the end of a rollout.
+    pub program: String,
 }
 
 /// An agent type.
@@ -155,6 +158,9 @@ pub struct IndexManifest {
     /// The author raises this number to replace the entries while they are searched.
     #[serde(default = "first")]
     pub refresh: u32,
+    /// A hash of the method's body. A change starts a refresh.
+    #[serde(default)]
+    pub code: String,
     /// Whether an agent can have several values.
     #[serde(default)]
     pub each: bool,
@@ -247,6 +253,14 @@ impl ModuleManifest {
     }
 }
 
+/// Returns a manifest's line up to `program`. A runner may start after the files of the next release have arrived, and
+/// must still be accepted.
+pub(crate) fn declarations(line: &[u8]) -> &[u8] {
+    const MEMBER: &[u8] = br#","program":""#;
+    let last_comma = line.iter().rposition(|byte| *byte == b',');
+    last_comma.filter(|at| line[*at..].starts_with(MEMBER)).map_or(line, |at| &line[..at])
+}
+
 /// Checks names that appear in addresses and flags.
 fn check_names(what: &'static str, names: Vec<&String>) -> Result<(), String> {
     names.iter().try_for_each(|name| check_name(what, name)).map_err(|error| error.to_string())?;
@@ -289,6 +303,13 @@ mod tests {
         let chat = manifest.module("chat").unwrap();
         assert_eq!((chat.version, chat.keeps_refused_effects, chat.show_state), (1, true, false));
         assert_eq!(chat.collections[0].stored_name, "lines");
+    }
+
+    #[test]
+    fn only_the_hash_of_the_program_may_differ_between_runners() {
+        assert_eq!(declarations(br#"{"protocol":1,"program":"1f"}"#), br#"{"protocol":1"#);
+        let nested = br#"{"state":{"a":1,"program":"x"},"protocol":1}"#;
+        assert_eq!(declarations(nested), nested);
     }
 
     #[test]

@@ -352,7 +352,7 @@ impl Module for AppModule {
 
     fn indexes(&self) -> Vec<Index> {
         let index = |index: &IndexManifest| {
-            Index::new(&index.name, &value_type(index), index.revision).refreshed(index.refresh)
+            Index::new(&index.name, &value_type(index), index.revision).refreshed(index.refresh).with_code(&index.code)
         };
         self.manifest().indexes.iter().map(index).collect()
     }

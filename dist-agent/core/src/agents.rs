@@ -210,6 +210,7 @@ impl Agents {
         fleet.directory().map_or(Ok(()), |directory| registry.check_types(directory)).map_err(FleetError::Setting)?;
         registry.check_jobs().map_err(FleetError::Setting)?;
         let fleet = retiring::prepare(fleet, &registry).map_err(FleetError::Setting)?;
+        let fleet = indexing::refreshing::prepare(fleet, &registry).map_err(FleetError::Setting)?;
         let fleet = nodes::publish(fleet, &registry, config);
         registry.local.config.get_or_init(|| config.clone());
         let types = match !registry.hooks.is_empty() {
@@ -252,6 +253,9 @@ impl Agents {
         });
         let filling = (kv.clone(), registry.clone(), nodes.clone());
         supervise(&mut tasks, node, "index backfill", &filling, indexing::backfill::run);
+        supervise(&mut tasks, node, "index refreshes", &filling, |(kv, registry, nodes)| async move {
+            indexing::refreshing::follow(kv.fleet(), &registry, &nodes).await
+        });
         let access = Access::Node { kv: kv.clone(), owner };
         let agents = Self::new(keyspace, quotas, nodes, registry, Arc::default(), access);
         let Inner { keyspace, quotas, report_health, .. } = &*agents.inner;

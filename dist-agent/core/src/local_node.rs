@@ -42,6 +42,7 @@ impl LocalNode {
         registry: Arc<Registry>,
         config: AgentsConfig,
     ) -> Result<Self, FleetError> {
+        crate::agents::indexing::refreshing::add_executable(&registry);
         let (fleet, types) = Agents::register(fleet, types, registry.clone(), &config)?;
         let fleet = fleet.start().await?;
         Ok(Self { kv: Kv::start(fleet, types), registry, config })

@@ -165,8 +165,7 @@ class Ticket(Agent, name="ticket", show_state=True, tells=Event):
         """Returns a page of comments with their numbers, the newest first."""
         return self.comments.newest(PAGE_COMMENTS, before)
 
-    # Raise `refresh` whenever you change the order. Searches continue while the entries are replaced.
-    @index(refresh=2)
+    @index
     def queue(self) -> tuple[str, int, datetime] | None:
         """The open tickets of each assignee, the most urgent first. Late ones precede all priorities."""
         if self.status is Status.CLOSED:

@@ -26,8 +26,10 @@ use crate::attributes::{refuse_removed_variants, serde_options};
 /// | `#[changed(2, from = OLD)]`, `#[removed(2)]` | another type, and a removal |
 /// | `#[index]` on a `fn` with only `&self` | `Agents::find` finds the agent by the result; `None` omits the agent |
 /// | `#[index(each)]` | the method returns a `Vec`, a set or an array, and each item finds the agent |
-/// | `#[index(refresh = 2)]` | like `revision`, but searches continue, and find each agent by its old or its new values |
-/// | `#[index(revision = 2)]` | rebuilds the index; raise the number whenever the results change for existing agents |
+/// | `#[index(refresh = 2)]` | forces a refresh of the entries, as a changed body does; searches continue |
+/// | `#[index(revision = 2)]` | rebuilds the index; searches wait until all values are new |
+///
+/// Write `overflow-checks = true` in `[profile.release]`. Without it, numbers would wrap, so the node does not start.
 ///
 /// The macro cannot read other files. So write the module with braces, and keep all commands and queries inside it. An
 /// `impl` elsewhere adds only ordinary functions, which the methods can call.

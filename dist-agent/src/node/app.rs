@@ -49,6 +49,7 @@ pub(super) fn add_modules(pool: &Arc<Pool>, registry: &mut Registry, codecs: &mu
         ));
     }
     registry.set_app_types(Arc::new(TypeRecord::of(pool.manifest())?));
+    registry.add_program(pool.manifest().program.as_bytes());
     let has_tasks = !pool.manifest().tasks.is_empty();
     for added in module::modules(pool, Arc::new(codecs.clone()))? {
         added.register(registry).map_err(|error| error.to_string())?;

@@ -1,7 +1,8 @@
-//! Three successive programs with the module `parcel`, for the tests of changing indexes. `PARCELS` selects one:
+//! Successive programs with the module `parcel`, for the tests of changing indexes. `PARCELS` selects one:
 //!
 //! - `plain` has no indexes.
 //! - `indexed` adds `by_owner` and `by_weight`.
+//! - `edited` changes only the body of `by_weight`.
 //! - `revised` changes the state's type, revises `by_weight`, and adds `by_priority`.
 
 use std::process::ExitCode;
@@ -72,6 +73,14 @@ parcel!(indexed { weight: u32 } {
     }
 });
 
+parcel!(edited { weight: u32 } {
+    #[index]
+    fn by_owner(&self) -> (String, u64) { (self.owner.to_lowercase(), self.weight.into()) }
+
+    #[index]
+    fn by_weight(&self) -> u64 { u64::from(self.weight) + 1_000 }
+});
+
 parcel!(revised { #[changed(2, from = u32)] weight: u64, #[since(2)] priority: u8 } {
     /// Stores values that the former type cannot hold.
     #[since(2)]
@@ -97,6 +106,7 @@ pub fn main() -> ExitCode {
     let node = Node::builder().built_in_modules();
     match env::var("PARCELS").as_deref() {
         Ok("plain") => node.agent::<plain::Parcel>().main(),
+        Ok("edited") => node.agent::<edited::Parcel>().main(),
         Ok("revised") => node.agent::<revised::Parcel>().main(),
         _ => node.agent::<indexed::Parcel>().main(),
     }

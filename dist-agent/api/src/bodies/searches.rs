@@ -93,7 +93,7 @@ answers! {
         indexed: u64,
         /// The number of agents whose entries are known to be missing.
         missing: u64,
-        /// The number of agents whose entries are searched, but will be computed again after a change of the indexes.
+        /// The number of agents whose entries are searched, but will be computed again after a change or a failure.
         outdated: u64,
         /// The number of shards that are still looking for agents. Until it is 0, `missing` may grow.
         unfinished_shards: u64,

@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::failing::FailingMethods;
 use crate::health::{Incidents, Problem};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, declarations};
 use crate::pipes::has_passed;
 use crate::process::Process;
 use crate::runner::{MethodRunner, Runner, Starting};
@@ -96,7 +96,7 @@ impl Roster {
     }
 
     pub(super) fn check_manifest(&self, line: &[u8]) -> Result<(), Problem> {
-        if line == self.manifest.as_slice() {
+        if declarations(line) == declarations(&self.manifest) {
             return Ok(());
         }
         Err(Manifest::parse(line).map_or_else(Problem::CannotStart, |_| Problem::OtherManifest))

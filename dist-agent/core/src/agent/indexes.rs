@@ -1,5 +1,7 @@
 //! The indexes that a module declares, and the values that its index methods return.
 
+use raft_kv::Terms;
+
 use crate::agent::collections::key::{Key, encode};
 
 /// The maximum number of indexes of one module.
@@ -19,8 +21,10 @@ pub struct Index {
     pub key_type: String,
     /// The author raises this number when the meaning of the values changes.
     pub revision: u32,
-    /// The author raises this number to replace the entries while they are searched.
+    /// The author raises this number to force a *refresh*, which replaces the entries while they are searched.
     pub refresh: u32,
+    /// A hash of the method's body, or 0 if the body is not known.
+    pub(crate) code: u64,
     /// A hash of the name, the type and the revision, with a highest bit of 0. **It is a stored form.**
     pub id: u64,
 }
@@ -29,7 +33,7 @@ impl Index {
     /// Declares an index whose type is known only at run time.
     pub fn new(name: &str, key_type: &str, revision: u32) -> Self {
         let id = raft_kv::fingerprint(format!("{name}\n{key_type}\n{revision}").as_bytes()) >> 1;
-        Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, refresh: 1, id }
+        Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, refresh: 1, code: 0, id }
     }
 
     /// Takes the place of the index in a search that uses none.
@@ -44,6 +48,12 @@ impl Index {
         Self { refresh, ..self }
     }
 
+    /// Records the method's body, so that a change of it starts a refresh.
+    #[must_use]
+    pub fn with_code(self, body: &str) -> Self {
+        Self { code: raft_kv::fingerprint(body.as_bytes()), ..self }
+    }
+
     /// Returns the ids in the edition of an agent whose entries are up to date. A refresh adds a second id, which has
     /// no entries. **It is a stored form.**
     pub(crate) fn ids(&self) -> impl Iterator<Item = u64> + use<> {
@@ -53,7 +63,7 @@ impl Index {
 
     /// Whether an agent with this edition has the entries of this program.
     pub(crate) fn is_fresh_in(&self, edition: &[u64]) -> bool {
-        self.ids().all(|id| edition.contains(&id))
+        self.ids().all(|id| edition.contains(&id)) && !self.has_failed_in(edition)
     }
 
     /// Declares an index with values of the type `K`.
@@ -64,6 +74,49 @@ impl Index {
     /// Replaces `id` in the edition of an agent for which the index cannot be computed.
     pub(crate) fn failure_id(&self) -> u64 {
         !self.id
+    }
+
+    /// Stands beside `id` in the edition of an agent for which the index cannot be computed, but may be searched. The
+    /// agent has its earlier entries, or none. **It is a stored form.**
+    pub(crate) fn skip_id(&self) -> u64 {
+        self.id ^ 1
+    }
+
+    pub(crate) fn has_failed_in(&self, edition: &[u64]) -> bool {
+        edition.contains(&self.failure_id()) || edition.contains(&self.skip_id())
+    }
+}
+
+/// Returns one hash of the code of a module's indexes.
+pub(crate) fn code_of(indexes: &[Index]) -> u32 {
+    let hash = |index: &Index| raft_kv::fingerprint(&[index.id.to_be_bytes(), index.code.to_be_bytes()].concat());
+    indexes.iter().fold(0, |all, index| all ^ hash(index) as u32)
+}
+
+/// The indexes of a module, as this node computes them now.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Current<'a> {
+    pub(crate) indexes: &'a [Index],
+    /// The id that the module's latest automatic refresh has added to all editions.
+    pub(crate) mark: Option<u64>,
+}
+
+impl Current<'_> {
+    /// Whether this node could have written each id of an edition.
+    pub(crate) fn knows(self, edition: &[u64]) -> bool {
+        let own = || self.indexes.iter().flat_map(|index| index.ids().chain([index.failure_id(), index.skip_id()]));
+        edition.iter().all(|id| own().chain(self.mark).any(|own| own == *id))
+    }
+
+    /// Whether an agent with this edition has the latest entries in one of the indexes.
+    pub(crate) fn is_fresh(self, index: &Index, edition: &[u64]) -> bool {
+        index.is_fresh_in(edition) && self.mark.is_none_or(|mark| edition.contains(&mark))
+    }
+
+    /// Adds the mark to terms that were just computed.
+    pub(crate) fn marked(self, terms: Terms) -> Terms {
+        let Some(mark) = self.mark else { return terms };
+        Terms::new([terms.edition, vec![mark]].concat(), terms.terms)
     }
 }
 

@@ -3,6 +3,7 @@
 
 pub(super) mod backfill;
 mod answers;
+pub(crate) mod refreshing;
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use raft_kv::{IndexedKey, Term, Terms};
 use rafted_value::deadline_in;
 
 use super::{Agents, invalid, left};
-use crate::agent::indexes::Index;
+use crate::agent::indexes::{Current, Index, code_of};
 use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::stored::message::AgentQuery;
@@ -28,7 +29,7 @@ pub struct IndexProgress {
     pub indexed: u64,
     /// The number of agents that are known to be missing from the index.
     pub missing: u64,
-    /// The number of indexed agents whose entries are from another refresh.
+    /// The number of indexed agents whose entries are from another refresh, or for which the method fails.
     pub outdated: u64,
     /// The number of shards that are still looking for missing agents.
     pub unfinished_shards: u64,
@@ -64,15 +65,17 @@ impl Agents {
             let (inner, deadline, mut all) = (&self.inner, deadline_in(timeout), Vec::new());
             for (module, indexes) in inner.registry.indexed_modules() {
                 let progress = inner.keyspace.index_progress(module).timeout(left(deadline)).await?;
+                let (current, generation) =
+                    (inner.registry.current_indexes(module), inner.registry.local.generations.get(module));
+                let awaits_refresh = generation.is_some_and(|known| !known.is_settled(code_of(indexes)));
                 for index in indexes {
                     let count = |is_indexed: bool| -> u64 {
                         let editions = progress.editions.iter();
                         editions.filter(|(ids, _)| ids.contains(&index.id) == is_indexed).map(|(_, count)| count).sum()
                     };
-                    let is_own =
-                        |id: &u64| indexes.iter().any(|one| one.ids().chain([one.failure_id()]).any(|it| it == *id));
                     // An unknown id may be the mark of another refresh.
-                    let is_outdated = |ids: &[u64]| !index.is_fresh_in(ids) || !ids.iter().all(is_own);
+                    let is_outdated =
+                        |ids: &[u64]| awaits_refresh || !current.is_fresh(index, ids) || !current.knows(ids);
                     let outdated =
                         progress.editions.iter().filter(|(ids, _)| ids.contains(&index.id) && is_outdated(ids));
                     all.push(IndexProgress {
@@ -111,8 +114,8 @@ impl Agents {
             }
             inner.quotas.incarnation(quota, left(deadline)).await?;
             let request = inner.keyspace.indexed_keys(&prefix, cursor, MAX_KEYS_PER_REQUEST, AgentQuery::Terms);
-            let (page, indexes) = (request.timeout(left(deadline)).await?, inner.registry.indexes(module));
-            let wrong = page.keys.iter().flat_map(|agent| differences(agent, indexes)).collect();
+            let (page, current) = (request.timeout(left(deadline)).await?, inner.registry.current_indexes(module));
+            let wrong = page.keys.iter().flat_map(|agent| differences(agent, current)).collect();
             Ok(IndexCheck { checked: page.keys.len() as u64, wrong, next: page.next })
         }
         .boxed()
@@ -120,14 +123,13 @@ impl Agents {
 }
 
 /// Skips an index that is not built yet, or that the program of the agent's leader does not have.
-fn differences(agent: &IndexedKey, indexes: &[Index]) -> Vec<IndexFailure> {
-    let (computed, mut wrong) = answers::read(agent, indexes);
-    for index in indexes {
+fn differences(agent: &IndexedKey, current: Current<'_>) -> Vec<IndexFailure> {
+    let (computed, mut wrong) = answers::read(agent, current.indexes);
+    for index in current.indexes.iter().filter(|index| current.is_fresh(index, &agent.terms.edition)) {
         if entries(&agent.terms, index).zip(entries(&computed, index)).is_some_and(|(stored, now)| stored != now) {
             let reason = format!(
                 "the stored values differ from those that the method returns now: make the method depend only on its \
-                 agent, and write `#[index(revision = {})]`, or `refresh = {}` if searches may continue meanwhile",
-                index.revision.saturating_add(1),
+                 agent, and write `#[index(refresh = {})]`",
                 index.refresh.saturating_add(1)
             );
             wrong.push(IndexFailure { agent: agent.key.clone(), index: index.name.clone(), reason });

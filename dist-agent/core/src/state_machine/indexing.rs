@@ -43,16 +43,18 @@ impl Computed {
                     terms.extend(values.into_iter().map(|value| Term { index: index.id, value }));
                 }
                 Err(reason) => {
-                    edition.push(index.failure_id());
-                    failures.push((index.name.clone(), String::from_iter(reason.chars().take(MAX_REASON_CHARS))));
+                    edition.extend([index.id, index.skip_id()]);
+                    failures.push(failure(index, &reason));
                 }
             }
         }
         Self { terms: Terms::new(edition, terms), failures }
     }
 
+    /// The result if no method could run, as without a runner. The agent may have values, so searches must wait.
     pub(crate) fn all_failed(indexes: &[Index], reason: &str) -> Self {
-        Self::new(indexes, indexes.iter().map(|_| Err(failed(reason))).collect())
+        let terms = Terms::new(indexes.iter().map(Index::failure_id).collect(), Vec::new());
+        Self { terms, failures: indexes.iter().map(|index| failure(index, reason)).collect() }
     }
 
     fn of_state(module: &dyn Module, indexes: &[Index], inputs: Inputs<'_>, state: Option<StoredState<'_>>) -> Self {
@@ -81,6 +83,10 @@ impl Computed {
             None => Ok(()),
         }
     }
+}
+
+fn failure(index: &Index, reason: &str) -> (String, String) {
+    (index.name.clone(), String::from_iter(reason.chars().take(MAX_REASON_CHARS)))
 }
 
 /// Adds the terms of the next state to an outcome, unless it has them already. `inputs` and `before` are what the
@@ -118,7 +124,7 @@ pub(super) fn add_terms(
         computed.failures.retain(|(index, _)| earlier.iter().all(|(other, _)| other != index));
         computed.check()?;
     }
-    outcome.terms = Some(Box::new(computed.terms));
+    outcome.terms = Some(Box::new(registry.current_indexes(inputs.id.module()).marked(computed.terms)));
     Ok(())
 }
 
@@ -127,19 +133,19 @@ pub(super) fn answer(context: &Context<'_>, key: &str, cell: &AgentCell) -> Agen
     Computed::of_cell(context, key, cell).map_or(AgentAnswer::UnknownModule, |computed| computed.into_answer(cell))
 }
 
-/// Computes an agent's encoded values in the index `id`, in order.
+/// Computes an agent's encoded values in an index, in order.
 pub(crate) fn values_of(
     context: &Context<'_>,
     key: &str,
     cell: &AgentCell,
-    id: u64,
+    index: &Index,
 ) -> Result<Vec<Vec<u8>>, HandlerError> {
     let computed = Computed::of_cell(context, key, cell).ok_or_else(|| failed("its module is not registered"))?;
-    if !computed.terms.edition.contains(&id) {
+    if !computed.terms.edition.contains(&index.id) || index.has_failed_in(&computed.terms.edition) {
         computed.check()?;
         return Err(failed("the registered module does not have this index"));
     }
-    Ok(computed.terms.terms.into_iter().filter(|term| term.index == id).map(|term| term.value).collect())
+    Ok(computed.terms.terms.into_iter().filter(|term| term.index == index.id).map(|term| term.value).collect())
 }
 
 /// The incarnation keeps the agents of a deleted quota out of the searches in a new quota with the same name.

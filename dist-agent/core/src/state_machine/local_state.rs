@@ -9,10 +9,12 @@ pub mod failures;
 pub(crate) mod timer_retries;
 pub(crate) mod running_handlers;
 pub(crate) mod module_events;
+pub(crate) mod generations;
 pub(crate) mod retirements;
 pub mod backfills;
 
 use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ use self::effect_health::EffectHealth;
 use self::evicted_messages::EvictedMessages;
 use self::failed_timeouts::FailedTimeouts;
 use self::failures::Failures;
+use self::generations::Generations;
 use self::module_events::ModuleEvents;
 use self::new_effects::NewEffects;
 use self::retirements::Retirements;
@@ -59,6 +62,9 @@ pub struct LocalState {
     pub old_cron_timers: ModuleEvents,
     pub(crate) retirements: Retirements,
     pub backfills: Backfills,
+    pub(crate) generations: Generations,
+    /// The fingerprint of the program.
+    pub(crate) program: AtomicU64,
     pub(super) scans: ScanGate,
     in_use: RwLock<Option<VersionInUse>>,
     common_jobs: RwLock<Option<HasCommonJobs>>,

@@ -8,14 +8,16 @@ pub(crate) mod jobs;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use rafted_value::Context;
 
 use super::local_state::LocalState;
+use super::local_state::generations::Generation;
 use crate::agent::Agent;
 use crate::agent::effects::{AnySink, Sink};
 use crate::agent::hook::{self, AgentHook, AnyHook};
-use crate::agent::indexes::Index;
+use crate::agent::indexes::{Current, Index};
 use crate::agent::module::{Module, module_of};
 use crate::agent::versions::conversions::ModuleType;
 use crate::agent::versions::known_types::KnownTypes;
@@ -241,6 +243,17 @@ impl Registry {
     #[doc(hidden)]
     pub fn indexes(&self, module: &str) -> &[Index] {
         self.indexes.get(module).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    pub(crate) fn current_indexes(&self, module: &str) -> Current<'_> {
+        let mark = self.local.generations.get(module).and_then(Generation::mark);
+        Current { indexes: self.indexes(module), mark }
+    }
+
+    /// Adds a part of the program to its fingerprint, by which nodes see whether they all run the same one.
+    #[doc(hidden)]
+    pub fn add_program(&self, part: &[u8]) {
+        self.local.program.fetch_xor(raft_kv::fingerprint(part), Relaxed);
     }
 
     /// Returns the way to read the states of a module as JSON.

@@ -220,7 +220,7 @@ impl TestShard {
         );
         let (search, mut entries) = (selection.positions(INCARNATION)?, Vec::new());
         for (key, agent) in self.agents.iter().filter(|(key, _)| key.starts_with(&search.key_prefix)) {
-            let values = values_of(&self.context(key), key, agent, index.id);
+            let values = values_of(&self.context(key), key, agent, index);
             for value in values.unwrap_or_else(|error| panic!("the index {name:?} fails for agent {key}: {error}")) {
                 let position = [INCARNATION.to_be_bytes().as_slice(), value.as_slice(), key.as_bytes()].concat();
                 let follows = |after: &Vec<u8>| if search.is_reverse { position < *after } else { position > *after };

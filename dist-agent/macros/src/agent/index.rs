@@ -1,6 +1,7 @@
 //! Parses a method with `#[index]`. Such a method is not a query, so it adds nothing to the agent's stored types.
 
-use proc_macro2::Ident;
+use proc_macro2::{Ident, TokenStream, TokenTree};
+use quote::ToTokens as _;
 use syn::ext::IdentExt as _;
 use syn::{Attribute, Error, ImplItemFn, LitInt, Meta, ReceiverKind, ReturnType, Type, Visibility};
 
@@ -16,6 +17,8 @@ pub struct Index {
     pub ident: Ident,
     pub revision: u32,
     pub refresh: u32,
+    /// The tokens of the method's body.
+    pub body: String,
     /// The type of one value, without the `Option` or list around it.
     pub value: Type,
     pub values: Values,
@@ -47,7 +50,8 @@ impl Index {
         };
         let (values, value) = split(scope.expanded(returned), is_each).map_err(refuse)?;
         let docs = function.attrs.iter().filter(|attribute| attribute.path().is_ident("doc")).cloned().collect();
-        Ok(Some(Self { ident, revision, refresh, value, values, docs }))
+        let body = spelled(function.block.to_token_stream());
+        Ok(Some(Self { ident, revision, refresh, body, value, values, docs }))
     }
 
     pub fn name(&self) -> String {
@@ -61,6 +65,15 @@ impl Index {
             other => vec![other],
         }
     }
+}
+
+/// Unlike `to_string`, this gives the same text for each layout of the code, and with each compiler.
+fn spelled(tokens: TokenStream) -> String {
+    let spell = |token| match token {
+        TokenTree::Group(group) => format!("({})", spelled(group.stream())),
+        other => other.to_string(),
+    };
+    Vec::from_iter(tokens.into_iter().map(spell)).join(" ")
 }
 
 /// Returns whether the attribute has `each`, and its revision and refresh.

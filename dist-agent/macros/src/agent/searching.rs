@@ -21,7 +21,10 @@ impl Agent {
         if self.indexes.is_empty() {
             return None;
         }
-        let declared = self.indexes.iter().map(Index::declared);
+        let declared = self.indexes.iter().map(|index| {
+            let (declared, body) = (index.declared(), &index.body);
+            quote!(#declared.with_code(#body))
+        });
         let arms = self.indexes.iter().enumerate().map(|(position, Index { ident, values, .. })| {
             let all = if *values == Values::One { quote!([Self::#ident(self)]) } else { quote!(Self::#ident(self)) };
             quote!(#position => __generated::add_values(__values, #all),)

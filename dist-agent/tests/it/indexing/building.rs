@@ -64,6 +64,32 @@ fn indexes_are_added_revised_and_rolled_back_under_load() {
     cluster.client(0).post("/v1/find/q/parcel/by_priority", "").expect_error(404, "not_found");
 }
 
+#[test]
+#[ignore = "long"]
+fn a_changed_method_refreshes_its_index_after_a_rollout_and_after_a_rollback() {
+    let mut cluster = start("indexed", 3);
+    let parcels = Parcels::create(&cluster, 8);
+    let until_refreshed = |cluster: &Cluster, program: &str| {
+        let expected = parcels.entries(program, "by_weight");
+        until(START, "the entries are new", || rows(cluster.client(0), "by_weight", &json!({})) == expected);
+        until(START, "the refresh has ended", || progress(cluster.client(0), "by_weight")["outdated"] == 0);
+        parcels.check(cluster, program);
+    };
+    // Two of the three nodes get the release, and one of them may write its values.
+    for program in ["edited", "indexed"] {
+        for at in 0..2 {
+            restart(&mut cluster, at, program);
+            if program == "edited" {
+                parcels.write(cluster.client(at));
+                assert_eq!(progress(cluster.client(at), "by_weight")["outdated"], 8, "the refresh must wait");
+            }
+        }
+    }
+    until_refreshed(&cluster, "indexed");
+    roll_out(&mut cluster, "edited", &|| ());
+    until_refreshed(&cluster, "edited");
+}
+
 /// Waits until the backfill has stored entries of idle parcels, and returns them.
 fn partial_entries(client: &Client) -> Vec<Value> {
     until(START, "the backfill begins", || {

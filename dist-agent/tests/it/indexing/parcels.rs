@@ -42,7 +42,7 @@ impl Parcels {
         let value = |key: &str, weight: u64| match (index, program) {
             ("by_owner", _) => json!([owner(key), weight]),
             ("by_priority", _) => json!([u8::from(weight > u64::from(u32::MAX)), weight]),
-            (_, "revised") => json!(weight + 1_000),
+            (_, "edited" | "revised") => json!(weight + 1_000),
             _ => json!(weight),
         };
         sorted.into_iter().map(|(key, weight)| json!({"key": key, "value": value(key, weight)})).collect()

@@ -222,6 +222,20 @@ fn refusals_outlive_erasures_also_after_an_upgrade() {
 
 #[test]
 #[ignore = "long"]
+fn refreshed_indexes_meet_the_other_features() {
+    let has_all = |plan: &Plan| {
+        use Feature::*;
+        let is_small = is_short_with_moving_index(plan) && plan.pairs == 1 && !plan.has(App) && !plan.has(Bystanders);
+        let has_features = [Refresh, Effects, Restore].into_iter().all(|it| plan.has(it));
+        is_small && has_features && plan.memory_bytes.contains(&Some(1 << 20)) && plan.faults.contains(&Fault::FullDisk)
+    };
+    let seeds = (plan::FIRST_REFRESH_SEED as usize..).filter(|seed| has_all(&Plan::new(&mut Random(*seed as u64))));
+    let paths = vec!["a refresh after a changed body", "a refresh after a check"];
+    assert_reached(paths, &Vec::from_iter(seeds.take(20)), has_all);
+}
+
+#[test]
+#[ignore = "long"]
 fn the_data_of_an_app_meets_the_other_features() {
     let paths = vec![
         "an app in a held upgrade",

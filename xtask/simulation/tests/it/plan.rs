@@ -44,6 +44,8 @@ pub enum Feature {
     FullOutbox,
     /// The cluster begins in the forms of the previous release, with an upgrade on hold.
     Upgrade,
+    /// A release changes the cards' index method, and is rolled back (`exact/cards/refreshes.rs`).
+    Refresh,
     /// The workload in `exact/diary.rs`.
     App,
     /// The workloads in `exact/deploys.rs` and `exact/errands.rs`.
@@ -58,6 +60,8 @@ const FIRST_DEPLOY_SEED: u64 = 2_000_000;
 pub const FIRST_FILTER_SEED: u64 = 6_000_000;
 /// The seeds from here on have [`Feature::Forget`].
 pub const FIRST_FORGET_SEED: u64 = 7_000_000;
+/// The seeds from here on have [`Feature::Refresh`] if they search.
+pub const FIRST_REFRESH_SEED: u64 = 8_000_000;
 
 const FEATURES: [Feature; 12] = {
     use Feature::*;
@@ -122,6 +126,7 @@ impl Plan {
     pub fn new(random: &mut Random) -> Self {
         let has_filters = random.0 >= FIRST_FILTER_SEED;
         let forgets = random.0 >= FIRST_FORGET_SEED;
+        let refreshes = random.0 >= FIRST_REFRESH_SEED;
         let may_have_app = !has_filters || random.0 % 2 == 1;
         let [has_app, has_deploys] = [FIRST_APP_SEED, FIRST_DEPLOY_SEED].map(|first| may_have_app && random.0 >= first);
         let nodes = [3, 3, 3, 4, 5][random.below(5)];
@@ -144,6 +149,7 @@ impl Plan {
                 plan.features.push(feature);
             }
         }
+        plan.features.extend((refreshes && plan.has(Feature::Searches)).then_some(Feature::Refresh));
         plan.features.extend(has_app.then_some(Feature::App));
         plan.features.extend(has_deploys.then_some(Feature::Deploys));
         plan.features.extend(has_filters.then_some(Feature::Filters));

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::agent::indexes::IndexValues;
+use crate::agents::finding::Selection;
 use crate::state_machine::registry::Registry;
 use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
 use crate::{Agent, AgentsConfig, Outcome};
@@ -70,7 +71,7 @@ async fn check(agents: &Agents) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_check_finds_wrong_entries_and_the_backfill_continues_after_a_panic() {
+async fn entries_follow_the_code_and_a_panic_for_a_few_agents_stops_no_search() {
     let (net, mut registry) = (TestNet::new(1), Registry::new());
     registry.register::<Number>().unwrap();
     let (registry, config) = (Arc::new(registry), AgentsConfig::default().with_shards(1).unwrap());
@@ -82,32 +83,46 @@ async fn the_check_finds_wrong_entries_and_the_backfill_continues_after_a_panic(
     fleet.ready().await.unwrap();
     let kv = Kv::start(fleet.clone(), types);
     let agents = Agents::start(kv.clone(), registry.clone(), config).await;
-    for value in 0..10_u8 {
+    for value in 0..20_u8 {
         agents.agent::<Number>("default", &value.to_string()).unwrap().command(value).await.unwrap();
     }
-    assert!(until_indexed(&agents, [10, 10]).await[1].is_on_all_nodes);
+    assert!(until_indexed(&agents, [20, 20]).await[1].is_on_all_nodes);
     assert!(check(&agents).await.is_empty());
-    OFFSET.store(1, Relaxed);
-    assert_eq!(check(&agents).await, ["shifted"; 10]);
-
-    // Stop the task, and delete the indexes.
     agents.shutdown().await;
+    let start = || tokio::spawn(backfill::run((kv.clone(), registry.clone(), agents.inner.nodes.clone())));
     let shard = kv.led_shards::<AgentCell>(AGENTS_KEYSPACE).remove(0);
-    while !shard.index_group("number", false).await.unwrap() {}
-    assert!(!agents.index_progress(TIMEOUT).await.unwrap()[0].is_ready());
-    let task = tokio::spawn(backfill::run((kv.clone(), registry.clone(), agents.inner.nodes.clone())));
-    assert_eq!(until_indexed(&agents, [10, 9]).await[1].missing, 1);
-    let failure = || registry.local.backfills.by_module().remove("number")?.failure;
-    let reported = async {
-        while failure().is_none() {
-            sleep(Duration::from_millis(100)).await;
-        }
+    // Runs the task of a node that has just started, for longer than it needs, and returns its report.
+    let run = async |offset| {
+        OFFSET.store(offset, Relaxed);
+        let task = start();
+        sleep(Duration::from_secs(20)).await;
+        task.abort();
+        registry.local.backfills.by_module().remove("number").unwrap_or_default()
     };
-    timeout(TIMEOUT, reported).await.unwrap();
-    assert_eq!(failure().unwrap().agent, "default/number/0");
+    let shifted = async || {
+        let selection = Selection::new("default", "number", Number::declared_indexes().remove(1));
+        let rows = agents.find_page(&selection, None).await.map_err(|error| error.code())?.rows;
+        Ok::<_, dist_agent_api::Code>(Vec::from_iter(rows.iter().map(|row| row.value[0])))
+    };
+    let mark = || registry.current_indexes("number").mark;
+    run(0).await;
+    assert_eq!(mark(), None, "equal entries start no refresh");
 
-    OFFSET.store(0, Relaxed);
-    assert!(until_indexed(&agents, [10, 10]).await[1].is_ready(), "a failed agent is tried again");
-    task.abort();
+    OFFSET.store(1, Relaxed);
+    assert_eq!(check(&agents).await, ["shifted"; 20]);
+    let report = run(1).await;
+    assert_eq!((report.failure.unwrap().agent.as_str(), report.failed, report.blocking), ("default/number/0", 1, 0));
+    assert_eq!(shifted().await, Ok(Vec::from_iter([0].into_iter().chain(0..19))), "one agent keeps its old value");
+    assert_eq!(run(0).await.failed, 0, "a failed agent is tried again");
+    assert_eq!(shifted().await, Ok(Vec::from_iter(0..20)));
+
+    // In a new index, failed agents have no old values.
+    for (offset, expected) in [(10, Ok(Vec::from_iter(0..10))), (11, Err(dist_agent_api::Code::IndexBuilding))] {
+        while !shard.index_group("number", false).await.unwrap() {}
+        assert!(!agents.index_progress(TIMEOUT).await.unwrap()[0].is_ready());
+        let report = run(offset).await;
+        assert_eq!((report.failed, report.blocking), (offset.into(), u64::from(offset) - 10));
+        assert_eq!(shifted().await, expected);
+    }
     fleet.shutdown().await;
 }

@@ -25,6 +25,8 @@ pub struct Backlog {
     pub obstacle: Option<String>,
     /// The number of agents for which an index cannot be computed.
     pub failed: u64,
+    /// The number of those agents that make the searches of their quotas fail.
+    pub blocking: u64,
     /// One of the failures.
     pub failure: Option<IndexFailure>,
 }
@@ -47,6 +49,7 @@ impl Backfills {
             sum.since = sum.since.into_iter().chain(backlog.since).min();
             sum.waiting += backlog.waiting;
             sum.failed += backlog.failed;
+            sum.blocking += backlog.blocking;
             sum.obstacle = sum.obstacle.take().or_else(|| backlog.obstacle.clone());
             sum.failure = sum.failure.take().or_else(|| backlog.failure.clone());
         }

@@ -67,11 +67,23 @@ pub(crate) fn newest(all: impl IntoIterator<Item = (String, Retirement)>) -> Ent
 }
 
 /// Reads a file. A missing one is empty.
-fn read_file(path: &Path) -> Result<String, String> {
+pub(super) fn read_file(path: &Path) -> Result<String, String> {
     match std::fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(|error| format!("{}: {error}", path.display())),
     }
+}
+
+/// Replaces a file durably.
+pub(super) fn write_file(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+    let unfinished = directory.join(format!("{name}.new"));
+    let mut file = File::create(&unfinished)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(&unfinished, directory.join(name))?;
+    #[cfg(unix)]
+    File::open(directory)?.sync_all()?;
+    Ok(())
 }
 
 #[derive(Default)]
@@ -106,13 +118,7 @@ impl Retirements {
             return Ok(());
         }
         if let Some(directory) = self.directory.get() {
-            let unfinished = directory.join(format!("{FILE}.new"));
-            let mut file = File::create(&unfinished)?;
-            file.write_all(text(&all).as_bytes())?;
-            file.sync_all()?;
-            std::fs::rename(&unfinished, directory.join(FILE))?;
-            #[cfg(unix)]
-            File::open(directory)?.sync_all()?;
+            write_file(directory, FILE, &text(&all))?;
         }
         let raised = all.iter().filter(|(_, entry)| entry.floor > Retirement::NONE.floor);
         let floors = BTreeMap::from_iter(raised.map(|(module, entry)| (module.clone(), entry.floor)));

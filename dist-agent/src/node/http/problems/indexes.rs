@@ -11,7 +11,7 @@ use super::BuildProblem as _;
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn of_module(node: &str, module: &str, backlog: Backlog, now: SystemTime) -> Vec<Problem> {
-    let Backlog { since, waiting, obstacle, failed, failure } = backlog;
+    let Backlog { since, waiting, obstacle, failed, blocking, failure } = backlog;
     let building = since.map(|since| since.elapsed()).filter(|age| *age >= REPORTED_AFTER).map(|age| {
         let paused = obstacle.map(|reason| format!(". The work has paused: {reason}")).unwrap_or_default();
         let message = format!(
@@ -22,9 +22,10 @@ pub(super) fn of_module(node: &str, module: &str, backlog: Backlog, now: SystemT
             .since(now.checked_sub(age).unwrap_or(UNIX_EPOCH))
     });
     let failing = failure.map(|IndexFailure { agent, index, reason }| {
+        let result = if blocking > 0 { "fail in their quotas" } else { "omit them, or find them by earlier values" };
         let message = format!(
-            "{node} cannot index {failed} agents of the module {module}, so searches fail in their quotas: correct the \
-             index method, or change or end the agents. For {agent}, the index `{index}` fails: {reason}"
+            "{node} cannot index {failed} agents of the module {module}, so searches {result}: correct the index \
+             method, or change or end the agents. For {agent}, the index `{index}` fails: {reason}"
         );
         Problem::new(Severity::Warning, "index_fails", node, message)
     });
@@ -39,7 +40,7 @@ mod tests {
     async fn a_failed_index_is_reported_immediately_and_a_build_after_a_while() {
         let failure = Some(IndexFailure { agent: "q/m/k".into(), index: "i".into(), reason: "planned".into() });
         let (since, obstacle) = (Some(tokio::time::Instant::now()), Some("no room".to_owned()));
-        let backlog = Backlog { since, waiting: 7, obstacle, failed: 1, failure };
+        let backlog = Backlog { since, waiting: 7, obstacle, failed: 1, blocking: 0, failure };
         let problems = || of_module("n1", "m", backlog.clone(), SystemTime::now());
         assert!(problems()[0].message.ends_with("For q/m/k, the index `i` fails: planned"));
         tokio::time::advance(REPORTED_AFTER).await;

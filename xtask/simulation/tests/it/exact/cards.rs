@@ -1,6 +1,8 @@
 //! The workload for searches during moves, for failed timers, and for an upgrade. A *card* is a small indexed agent
 //! with one fixed label and one that changes.
 
+mod refreshes;
+
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -84,7 +86,11 @@ impl Card {
     }
 
     pub fn register(registry: &mut Registry) {
-        if LACKS_INDEX.load(Relaxed) { registry.register::<former::Card>().unwrap() } else { Self::add_to(registry) }
+        if LACKS_INDEX.load(Relaxed) {
+            registry.register::<former::Card>().unwrap();
+        } else if !refreshes::register(registry) {
+            Self::add_to(registry);
+        }
     }
 
     fn add_to(registry: &mut Registry) {
@@ -181,6 +187,7 @@ impl<'a> Cards<'a> {
             [FIXED, CHANGING].map(|at| Section::of::<Card>(at, read, registry.module(Card::MODULE)));
         fixed.selection.select.view = registry.view(Card::MODULE).cloned();
         let ids = Vec::from_iter((0..CARDS).map(|at| id_of(&format!("c{at}-{}", random.below(1_000)))));
+        let mut of_refresh = Random(!random.0);
         let (cards, mut requests) = (Self { cluster, ids, fixed, changing }, Requests { cluster, random });
         if cluster.plan.has(Feature::Upgrade) {
             hold_upgrade(&mut requests, true).await;
@@ -191,6 +198,9 @@ impl<'a> Cards<'a> {
         if cluster.plan.has(Feature::Upgrade) {
             while_held.await;
             cards.release_upgrade(requests).await;
+        }
+        if cluster.plan.has(Feature::Refresh) {
+            cards.refresh_and_roll_back(cards.requests(&mut of_refresh)).await;
         }
         cards
     }
@@ -240,7 +250,8 @@ impl<'a> Cards<'a> {
     }
 
     async fn change(&self, mut requests: Requests<'_>) {
-        let (mut serial, mut may_jam) = (1, self.cluster.plan.has(Feature::FullOutbox));
+        let (mut serial, mut may_jam) =
+            (1 + u64::from(self.cluster.plan.has(Feature::Refresh)), self.cluster.plan.has(Feature::FullOutbox));
         while self.cluster.continues(&mut requests.random, MAX_PAUSE_MS).await {
             serial += 1;
             let random = &mut requests.random;

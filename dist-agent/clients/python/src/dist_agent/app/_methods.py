@@ -5,6 +5,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import NoneType
 from typing import Any, TypeVar, get_args, get_origin, overload
 
+from pydantic import BaseModel, RootModel
+
+from ._fingerprints import of_function
 from ._hints import MODULE_SCOPE, Scope, parameters_of, without_aliases
 from ._keys import KeyType, bare, without_none
 from ._marks import marks_of, stored_name
@@ -13,6 +16,8 @@ from ._stored import Arguments
 from ._values import DefinitionError, Failure
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_JSON_KINDS = [((str,), "a string"), ((int, float, bool), "a number"), ((list, set), "a list"), ((dict,), "an object")]
 
 
 def query(method: F) -> F:
@@ -46,8 +51,8 @@ def index(
     The result is a key of a `Map`, a `float`, a `Decimal`, or a tuple of these. `None` omits the agent. Clients see a
     `datetime` as milliseconds since 1970. With `each`, the method returns a list or set, and each item is an entry.
 
-    Raise `refresh` or `revision` whenever the results change for existing agents. After a refresh, searches continue,
-    and find each agent by its old or its new values. After a revision, they wait until all values are new.
+    If you change the method, its entries are refreshed. Meanwhile, searches find each agent by its old or its new
+    values. Raise `refresh` to force that. If you raise `revision`, searches wait until all values are new.
     """
 
     def mark(method: F) -> F:
@@ -188,7 +193,8 @@ class Index:
         members = [{"type": each.kind + "?" * each.is_optional, "schema": each.schema()} for each in self._key.members]
         docs = docs_of(self.function)
         numbers = {"revision": self._revision} | ({"refresh": self._refresh} if self._refresh != 1 else {})
-        return {"name": self.name, "docs": docs, **numbers, "each": self._each, "members": members}
+        code = of_function(self.function)
+        return {"name": self.name, "docs": docs, **numbers, "code": code, "each": self._each, "members": members}
 
 
 def docs_of(item: object) -> str:

@@ -14,6 +14,7 @@ from pydantic_core import to_json
 
 from ._agent import Agent
 from ._calls import PROTOCOL, App
+from ._fingerprints import of_program
 from ._task_runner import serve_tasks
 from ._transaction import Aborted
 from ._values import DefinitionError
@@ -54,7 +55,9 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
         threading.Thread(target=_exit_after_node, args=(os.dup(calls),), daemon=True).start()
         try:
             app = App(parts, retired=retired)
-            manifest = app.manifest_line(skips_indexes=True, answers_pages=True)
+            has_indexes = any(definition.indexes for definition in app.definitions.values())
+            program = of_program() if has_indexes else ""
+            manifest = app.manifest_line(skips_indexes=True, answers_pages=True, program=program)
         except DefinitionError as error:
             _write(results, to_json({"protocol": PROTOCOL, "error": str(error)}) + b"\n")
             sys.exit(1)

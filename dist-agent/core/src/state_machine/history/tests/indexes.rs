@@ -110,8 +110,9 @@ fn an_index_that_fails_for_an_existing_agent_does_not_stop_its_commands_and_time
     call(world, BookCommand::Write { page: 1 });
     call(world, BookCommand::Plan { page: 2 });
     world.pass(60_000);
-    let failure = <Book as crate::Agent>::declared_indexes()[0].failure_id();
-    assert_eq!(world.shards[0].indexes().terms(KEY).unwrap().edition, [failure]);
+    let (index, terms) =
+        (&<Book as crate::Agent>::declared_indexes()[0], world.shards[0].indexes().terms(KEY).unwrap());
+    assert_eq!(terms, raft_kv::Terms::new(vec![index.id, index.skip_id()], Vec::new()), "searches continue");
     LAST_PAGE.store(u8::MAX, Relaxed);
     assert_eq!(call(world, BookCommand::Write { page: 3 }), Some(vec![1, 2, 3, 200]));
 }
