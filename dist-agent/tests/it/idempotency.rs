@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use dist_agent::requests::IdempotencyKey;
-use dist_agent::{Agent, AgentError, AgentHandle, AgentId, Outcome};
+use dist_agent::{Agent, AgentError, AgentHandle, AgentHook, AgentId, Change, Outcome, Registry};
 use serde_json::{Value, json};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use crate::in_process::{cluster, stop_all};
+use crate::in_process::{Site, cluster, stop_all};
 use crate::support::{Client, Cluster, Response, ctl, run};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -139,6 +140,28 @@ async fn the_retry_of_a_command_that_erases_learns_that_it_has_run() {
         assert_eq!((retried, account.query(()).await), (Err(AgentError::AlreadyDone { key }), Ok(7)));
     }
     stop_all(nodes).await;
+}
+
+/// A hook that reports the reply to each command.
+struct Replies(UnboundedSender<String>);
+
+impl AgentHook<Account> for Replies {
+    async fn after_command(&self, _: &AgentId, _: &Change<Account>, _: Command, reply: String) {
+        self.0.send(reply).unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hook_is_not_called_for_a_remembered_refusal() {
+    let ((sender, mut replies), mut registry) = (unbounded_channel(), Registry::new());
+    registry.register_with(Replies(sender)).unwrap();
+    let site = Site::new(1, 1);
+    let node = site.start(0, registry).await.unwrap();
+    let account = node.agents.agent::<Account>("default", "ann").unwrap();
+    send(&account, &Command::Withdraw { cents: 1, refusal_bytes: 1 }, &key("refused")).await.unwrap();
+    send(&account, &Command::Deposit(7), &key("accepted")).await.unwrap();
+    assert_eq!(tokio::time::timeout(TIMEOUT, replies.recv()).await, Ok(Some("7".to_owned())));
+    node.stop().await;
 }
 
 fn start() -> Cluster {

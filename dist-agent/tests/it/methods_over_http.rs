@@ -156,8 +156,11 @@ fn the_rust_client_and_ctl_report_the_whole_refusal() {
     let client = cluster.client(0);
     let rust = dist_agent_client::Client::at([format!("http://{}", client.address)], ureq::Agent::config_builder());
     let request = Request::post("/v1/agents/q/shop/s/command", SELL_FIVE.as_bytes()).run_once_short_lived("a:1");
-    for _ in 0..2 {
+    for is_retry in [false, true] {
         let problem = rust.send(&request, || false).unwrap_err();
+        assert_eq!((problem.is_remembered, problem.to_string().contains("use a new")), (is_retry, is_retry));
+        let fix = Request::post("/v1/agents/q/shop/s/command", SELL_FIVE.as_bytes()).run_once("fix");
+        assert!(!rust.send(&fix.forget_refusals(), || false).unwrap_err().is_remembered);
         assert_eq!((problem.kind, problem.refusal()), (Kind::Refused, Some(r#"{"too_few":{"missing":2}}"#)));
         // The node remembers the refusal, although the stock changes.
         reply(client, "shop/s", &json!({"sell": {"item": "tea", "count": 1}}));

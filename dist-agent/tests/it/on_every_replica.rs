@@ -171,7 +171,7 @@ async fn a_reply_that_no_message_can_carry_is_lost_at_every_node_and_its_command
         }
         assert_eq!(verbose.query(()).timeout(TIMEOUT).await, Ok(2 * at as u64 + 1));
         let unnamed = verbose.command(Command::Add(8 << 20)).timeout(TIMEOUT).await.unwrap_err();
-        assert!(unnamed.is_unknown() && unnamed.to_string().starts_with("the request ran, and its reply"), "{unnamed}");
+        assert!(unnamed.is_unknown() && unnamed.to_string().contains("may be a refusal"), "{unnamed}");
     }
     stop_all(nodes).await;
 }

@@ -45,6 +45,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_
 /// report to arrive.
 const SETTLED_AFTER: Duration = Duration::from_millis(600);
 
+const LOST_REPLY: &str =
+    "its reply, which may be a refusal, is too large to send or is no longer kept: query the agent";
+
 pub(crate) struct CommandExecution<'a> {
     agents: &'a Inner,
     id: &'a AgentId,
@@ -83,7 +86,7 @@ pub(crate) struct CommandExecution<'a> {
     /// The input for `check_state`. The number is the oldest state version that all nodes can read. The string names a
     /// node that cannot read older versions, and is used in the error message. `None` if the agent's state needs no
     /// check, or has already been checked.
-    oldest_state: Option<(u32, String)>,
+    oldest_state: Option<Box<(u32, String)>>,
     /// When this command first hit the quota's limit.
     limit_reached: Option<Instant>,
     backoff: Backoff,
@@ -274,7 +277,7 @@ impl<'a> CommandExecution<'a> {
                 None => Box::pin(self.find_range()).await?,
             };
             if let Some(oldest) = self.oldest_state.take() {
-                Box::pin(self.check_state(incarnation, oldest)).await?;
+                Box::pin(self.check_state(incarnation, *oldest)).await?;
             }
             let mut permit = None;
             if given.is_some() || self.pacing == Pacing::Bulk || self.may_create() {
@@ -437,7 +440,7 @@ impl<'a> CommandExecution<'a> {
     /// The shard has applied an attempt, but cannot send its reply, which may have been a refusal. The record of the
     /// idempotency key has the outcome, so send the command again.
     async fn ask_after_lost_reply(&mut self, incarnation: u64) -> Result<Attempt, AgentError> {
-        let lost = || AgentError::unknown("its reply is too large to send, or is no longer kept".to_owned());
+        let lost = || AgentError::unknown(LOST_REPLY.to_owned());
         let key = self.key.clone().ok_or_else(lost)?;
         match self.request(incarnation, None, None).versioned().await {
             Ok(ran) => self.interpret_reply(ran),

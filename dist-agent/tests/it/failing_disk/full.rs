@@ -13,7 +13,7 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 messages! {
     pub struct Note { bytes: Vec<u8>, has_fired: bool }
-    pub enum Edit { Write(u32), WriteAndSend(u32), SetTimer(u32), Nothing }
+    pub enum Edit { Write(u32), WriteAndSend(u32), SetTimer(u32), Nothing, Refuse }
 }
 
 impl Agent for Note {
@@ -35,6 +35,7 @@ impl Agent for Note {
             }
             Edit::SetTimer(length) => write(length).on_tick(OnTick::Timeout { ticks: 50 }),
             Edit::Nothing => Outcome::keep(()),
+            Edit::Refuse => Outcome::refuse(()),
         }
     }
 
@@ -114,6 +115,7 @@ async fn recorded_changes_and_timers_wait_for_room_but_removals_run() {
     leave_free(&disks[0], 100).await;
     assert!(!has_room(agents, "a", Edit::Write(800)).await);
     assert!(has_room(agents, "a", Edit::Nothing).await && has_room(agents, "a", Edit::Write(400)).await);
+    assert!(has_room(agents, "a", Edit::Refuse).await);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(!has_fired("timer").await && has_fired("shrinking").await);
 
@@ -123,6 +125,7 @@ async fn recorded_changes_and_timers_wait_for_room_but_removals_run() {
 
     leave_free(&disks[0], 0).await;
     assert!(!has_room(agents, "a", Edit::Write(400)).await, "an idempotency key needs room");
+    assert!(!has_room(agents, "a", Edit::Refuse).await, "so does a remembered refusal");
     agents.agent::<Note>("default", "a").unwrap().command(Edit::Write(400)).await.unwrap();
     assert!(has_room(agents, "a", Edit::WriteAndSend(200)).await);
     stop_all(nodes).await;

@@ -46,7 +46,7 @@ impl CommandExecution<'_> {
         self.tick_millis = u64::try_from(tick_interval.as_millis()).unwrap_or(u64::MAX);
         let oldest_state = published.oldest_state(module);
         let oldest_state = oldest_state.filter(|(oldest, _)| published.retirement(module).oldest < *oldest);
-        self.oldest_state = oldest_state.filter(|_| !self.agents.recent.contains(self.hash)).cloned();
+        self.oldest_state = oldest_state.filter(|_| !self.agents.recent.contains(self.hash)).cloned().map(Box::new);
         let refused = |cause: Cause, why: String| {
             cause.not_happened(format!("the command uses version {version} of module {module:?}, {why}"))
         };
