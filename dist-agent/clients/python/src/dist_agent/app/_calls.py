@@ -70,9 +70,9 @@ class App:
             "retired": sorted(self._retired),
         }
 
-    def manifest_line(self, **abilities: bool) -> bytes:
+    def manifest_line(self, **more: bool | str) -> bytes:
         """Returns a runner's first line. A default in a schema may be infinite, and then becomes `null`."""
-        return to_json(self.manifest() | abilities, inf_nan_mode="null") + b"\n"
+        return to_json(self.manifest() | more, inf_nan_mode="null") + b"\n"
 
     def answer(self, line: bytes, exchange: Exchange, on_exception: OnException | None = None) -> bytes:
         """Runs the call in a line, and returns the line that ends it."""

@@ -116,12 +116,21 @@ class Method:
         self.takes_reason = bool(parameters) and without_none(hints[parameters[0].name]) is Failure
         self.is_internal = has_internal(function) or self.takes_reason
         self._takes_any_object = bool(parameters) and hints[parameters[0].name] is object
+        self._result_kind = _json_kind(hints.get("return"))
+        self._first_kind = _json_kind(hints[parameters[0].name]) if parameters else None
         self._fitting_targets: set[Method] = set()
 
     def check_reply_of(self, target: "Method") -> None:
-        """Refuses a first parameter that would get a typed reply as plain JSON, such as a `Decimal` as a `str`."""
+        """Refuses a first parameter that cannot read the reply, or would get it as plain JSON, like a `Decimal`."""
         if target in self._fitting_targets or self._takes_any_object:
             return
+        given, expected = target._result_kind, self._first_kind
+        # pydantic reads a number from a string.
+        if given and expected and given != expected and (given, expected) != ("a string", "a number"):
+            raise TypeError(
+                f"`{target.name}` returns {given}, but `{self.parameters[0]}` of `{self.name}` takes {expected}: "
+                "give that parameter the type of the result"
+            )
         if lost := target.result.lost_in(self.arguments.record.members[0].shape):
             raise TypeError(
                 f"the result of `{target.name}` contains a {lost}, which `{self.name}` would get as plain JSON: "
@@ -155,6 +164,16 @@ class Method:
 
     def load_result(self, json: bytes | str) -> Any:
         return self.result.load(json)
+
+
+def _json_kind(hint: Any) -> str | None:
+    """Describes the JSON of a simple type. Returns `None` for any other, such as a union or a validated type."""
+    cls = get_origin(hint) or hint
+    if isinstance(cls, type) and issubclass(cls, BaseModel):
+        decorators = cls.__pydantic_decorators__
+        is_custom = issubclass(cls, RootModel) or decorators.model_validators or decorators.model_serializers
+        return None if is_custom else "an object"
+    return next((kind for classes, kind in _JSON_KINDS if cls in classes), None)
 
 
 class Index:
