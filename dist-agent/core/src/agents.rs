@@ -106,6 +106,8 @@ pub use self::backup::{
 pub use self::command_execution::CommandDetails;
 pub use self::query_all::{AnswerPage, AnswerRow, QueryAll};
 pub use self::requests::{AgentCommandRequest, AgentEndRequest, AgentEraseRequest, AgentHandle, AgentQueryRequest};
+#[doc(hidden)]
+pub use self::saving::SavedAt;
 pub use self::watch::{AgentUpdate, AgentWatch, TypedWatch};
 pub use self::{query_all::PageRequest, querying::QueryOptions};
 

@@ -56,6 +56,9 @@ pub struct Checkpoint {
     pub newest_keyspace: u64,
 }
 
+/// A new checkpoint, the number of its keyspaces, and the result of a read at its moment.
+type Taken<T> = (Checkpoint, usize, T);
+
 /// The keyspaces of a checkpoint.
 #[derive(Clone)]
 pub(super) enum Selection {
@@ -91,7 +94,29 @@ impl Kv {
         self.take_checkpoint_of(Selection::Without(without), keep)
     }
 
+    /// Like [`Kv::take_checkpoint`], but runs `read` while all shards are paused, so that data outside the shards can
+    /// be read as of the same moment. `read` gets a timeout. If it returns `None`, the attempt has failed.
+    #[doc(hidden)]
+    pub fn take_checkpoint_with<T: Send + 'static>(
+        &self,
+        without: Vec<String>,
+        keep: Duration,
+        read: impl Fn(Duration) -> BoxFuture<Option<T>> + Clone + Send + 'static,
+    ) -> Request<Option<Taken<T>>> {
+        self.take_and_read(Selection::Without(without), keep, read)
+    }
+
     pub(super) fn take_checkpoint_of(&self, which: Selection, keep: Duration) -> Request<Option<Checkpoint>> {
+        let taking = self.take_and_read(which, keep, |_| Box::pin(async { Some(()) }));
+        Request::new(DEFAULT_TIMEOUT, async move |limit| Ok(taking.timeout(limit.left()).await?.map(|taken| taken.0)))
+    }
+
+    fn take_and_read<T: Send + 'static>(
+        &self,
+        which: Selection,
+        keep: Duration,
+        read: impl Fn(Duration) -> BoxFuture<Option<T>> + Clone + Send + 'static,
+    ) -> Request<Option<Taken<T>>> {
         let kv = self.clone();
         Request::new(DEFAULT_TIMEOUT, async move |limit| {
             for _ in 0..MAX_ATTEMPTS {
@@ -100,16 +125,16 @@ impl Kv {
                 // paused for `PAUSE_TIMEOUT`.
                 let stats = to_each(&before, |groups, group| groups.stats(group, limit.left())).await;
                 stats.into_iter().flatten().try_for_each(|stats| stats.map(drop))?;
-                let (began, node) = (Instant::now(), kv.clone());
+                let (began, node, read) = (Instant::now(), kv.clone(), read.clone());
                 let known: Vec<u64> = before.iter().map(|shards| shards.route.id).collect();
                 // Use a task, so that the shards resume even if the caller drops this future.
-                let taken = tokio::spawn(async move { node.pause_and_resume(&before, keep).await }).await;
+                let taken = tokio::spawn(async move { node.pause_and_resume(&before, keep, read).await }).await;
                 let rest = began.elapsed() * REST_FACTOR + MIN_REST;
-                if let Ok(Some(checkpoint)) = taken {
+                if let Ok(Some((checkpoint, found))) = taken {
                     // If a keyspace was created meanwhile, try again. The new keyspace is not in the checkpoint, but
                     // clients may have written to it before the pause.
                     if kv.serving_shards(&which, limit).await?.iter().all(|shards| known.contains(&shards.route.id)) {
-                        return Ok(Some(checkpoint));
+                        return Ok(Some((checkpoint, known.len(), found)));
                     }
                     kv.keep_checkpoint(checkpoint, Duration::ZERO).await?;
                 }
@@ -180,15 +205,23 @@ impl Kv {
 
     /// Pauses and resumes all shards. Returns a checkpoint only if all shards were paused at the same time, and their
     /// ranges covered every hash.
-    async fn pause_and_resume(&self, all: &[Shards], keep: Duration) -> Option<Checkpoint> {
+    async fn pause_and_resume<T>(
+        &self,
+        all: &[Shards],
+        keep: Duration,
+        read: impl FnOnce(Duration) -> BoxFuture<Option<T>>,
+    ) -> Option<(Checkpoint, T)> {
         let (id, limit) = (self.new_id(), TimeLimit::new(PAUSE_TIMEOUT));
         let paused = to_each(all, |groups, group| groups.pause(group, id, limit.left())).await;
-        let time = self.fleet.store().clock().wall();
         let is_whole = paused.into_iter().all(|ranges| HashRange::are_all(ranges.into_iter().flatten()));
+        let found = if is_whole { read(limit.left()).await } else { None };
+        let time = self.fleet.store().clock().wall();
         let resume = |keep| to_each(all, move |groups, group| groups.resume(group, id, keep, MAX_PAUSE));
-        if is_whole && resume(keep).await.into_iter().flatten().all(|resumed| matches!(resumed, Ok(true))) {
+        if let Some(found) = found
+            && resume(keep).await.into_iter().flatten().all(|resumed| matches!(resumed, Ok(true)))
+        {
             let newest_keyspace = all.iter().map(|shards| shards.route.id).max().unwrap_or(0);
-            return Some(Checkpoint { id, time, newest_keyspace });
+            return Some((Checkpoint { id, time, newest_keyspace }, found));
         }
         resume(Duration::ZERO).await;
         None

@@ -205,6 +205,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "quotas/state/hash_set.rs",
             "quotas/state/report_pages.rs",
             "quotas/state/term_changes.rs",
+            "quotas/state/past.rs",
             "agents/usage_reporter/shard_usage.rs",
             "agent.rs",
             "agents/request_counts.rs",

@@ -9,7 +9,8 @@
 //!
 //! A *backup of one moment* saves all data as of the same point in time. For such a backup, the first request takes a
 //! *checkpoint*: each shard keeps a copy of its keys. The cursor names this checkpoint, and later requests read the
-//! copies. Without a checkpoint, each block is read at a different time.
+//! copies, and the quotas as of the same moment. A deleted keyspace takes its copies with it, so the backup must then
+//! begin again. Without a checkpoint, each block is read at a different time.
 
 pub mod checkpoint;
 pub mod values;
@@ -21,16 +22,17 @@ use std::time::Duration;
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{BackupQuery, Detail};
-use dist_agent_core::agents::CELL_VERSION;
 use dist_agent_core::agents::saved_rows::missing_rows;
+use dist_agent_core::agents::{CELL_VERSION, SavedAt};
 use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::{limits_of, read_all};
+use dist_agent_core::quotas::state::QuotaMoment;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::request::ScanCursor;
 use raft_kv::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyedValue as _, KvError, final_name};
-use rafted_value::LogTime;
+use rafted_value::{BoxFuture, LogTime};
 use serde::{Deserialize, Serialize};
 
 use self::large_agent::LargeAgent;
@@ -48,8 +50,8 @@ const QUOTAS_PER_BLOCK: u32 = 200;
 const RESTORING: &str = "the cluster waits for a restore, so a backup would be incomplete: finish the restore first. \
                          See `ctl status`";
 
-const LOST: &str = "a shard has lost its copy for this backup, because a node has restarted, the backup has stalled, \
-                    or too many other backups have begun";
+const LOST: &str = "the cluster has lost its copy for this backup, because a node has restarted, the backup has \
+                    stalled, too many other backups have begun, or too many tenants have changed";
 
 /// The cursor of a backup.
 #[derive(Debug, Serialize, Deserialize)]
@@ -89,11 +91,19 @@ struct Moment {
     time: u64,
     newest_keyspace: u64,
     renewed: u64,
+    /// The fields of the [`QuotaMoment`]. A node of the previous release omits this field and the next one.
+    quotas: Option<(u64, u64)>,
+    /// The number of keyspaces that the backup has not begun to read.
+    unread: Option<usize>,
 }
 
 impl Moment {
     fn checkpoint(self) -> Checkpoint {
         Checkpoint { id: self.id, time: LogTime::from_millis(self.time), newest_keyspace: self.newest_keyspace }
+    }
+
+    fn saved_at(self) -> SavedAt {
+        (self.id, self.quotas.map(|(index, last_number)| QuotaMoment { index, last_number }))
     }
 }
 
@@ -141,14 +151,17 @@ pub async fn read(node: &Node, asked: BackupQuery) -> Result<(Block, Option<Stri
             let moment = begin(node, &without).await?;
             return Ok((Block::Moment { time: moment.time }, Some(Cursor::new(first, Some(moment), has_requests))));
         }
-        let moment = match moment {
+        let mut moment = match moment {
             Some(moment) if has_rows => Some(renewed(node, moment).await?),
             other => other,
         };
-        let checkpoint = moment.map(Moment::checkpoint);
-        let (block, next) = block(node, (next.unwrap_or(first), checkpoint), (&without, has_rows)).await?;
-        if let (Some(checkpoint), None) = (checkpoint, &next) {
-            delete(node, checkpoint).await;
+        let (block, next) = block(node, (next.unwrap_or(first), moment), (&without, has_rows)).await?;
+        match (&mut moment, &block) {
+            (Some(moment), Block::End) => delete(node, moment.checkpoint()).await,
+            (Some(moment), Block::Keyspace { .. } | Block::TypedKeyspace { .. }) => {
+                moment.unread = moment.unread.map(|count| count.saturating_sub(1));
+            }
+            _ => {}
         }
         let next = match &block {
             Block::Keyspace { name, .. } if asked.without_values => {
@@ -175,13 +188,19 @@ async fn begin(node: &Node, without: &[String]) -> Result<Moment, ApiError> {
 
 /// Takes a checkpoint that expires after `keep`.
 async fn begin_for(node: &Node, without: &[String], keep: Duration) -> Result<Moment, ApiError> {
-    let taken = node.kv.take_checkpoint(without.to_vec(), keep).timeout(node.timeout()).await?;
-    let Some(Checkpoint { id, time, newest_keyspace }) = taken else {
+    let quotas = node.agents.quotas().clone();
+    let read = move |timeout| -> BoxFuture<_> {
+        let quotas = quotas.clone();
+        Box::pin(async move { quotas.moment(timeout).await.ok() })
+    };
+    let taken = node.kv.take_checkpoint_with(without.to_vec(), keep, read).timeout(node.timeout()).await?;
+    let Some((Checkpoint { id, time, newest_keyspace }, keyspaces, quotas)) = taken else {
         let message = "the shards could not be paused at the same time, because they are overloaded or moving: back \
                        up later, or back up to a file with --no-pause, which reads each shard at a different moment";
         return Err(ApiError { detail: Some(Detail::NotPaused), ..ApiError::new(Code::WrongState, message) });
     };
-    Ok(Moment { id, time: time.as_millis(), newest_keyspace, renewed: time.as_millis() })
+    let (time, quotas) = (time.as_millis(), quotas.map(|at| (at.index, at.last_number)));
+    Ok(Moment { id, time, newest_keyspace, renewed: time, quotas, unread: Some(keyspaces) })
 }
 
 /// Renews the checkpoint if that is due.
@@ -220,22 +239,28 @@ async fn check_deleted(node: &Node, checkpoint: Option<Checkpoint>, name: &str) 
 /// Reads a block, and returns the position of the next one.
 async fn block(
     node: &Node,
-    (position, checkpoint): (NextBlock, Option<Checkpoint>),
+    (position, moment): (NextBlock, Option<Moment>),
     (without, has_rows): (&[String], bool),
 ) -> Result<(Block, Option<NextBlock>), ApiError> {
+    let (checkpoint, at) = (moment.map(Moment::checkpoint), moment.map(Moment::saved_at));
     let lost = || give_up(node, checkpoint, LOST);
     match position {
-        NextBlock::Quotas { after } => quotas(node, after).await,
+        NextBlock::Quotas { after } => match quotas(node, at.and_then(|(_, quotas)| quotas), after).await? {
+            Some((block, next)) => Ok((block, Some(next))),
+            None => Err(lost().await),
+        },
         NextBlock::Keyspace { after } => {
             let is_saved = |name: &String| {
                 !without.contains(name)
                     && final_name(name).is_none()
                     && checkpoint.is_none_or(|at| node.kv.is_in_checkpoint(name, at))
             };
-            let found = node.kv.keyspaces_after(after.as_deref(), usize::MAX).await?;
-            let Some(keyspace) = found.into_iter().find(|keyspace| is_saved(&keyspace.name)) else {
-                return Ok((Block::End, None));
-            };
+            let mut found = node.kv.keyspaces_after(after.as_deref(), usize::MAX).await?;
+            found.retain(|keyspace| is_saved(&keyspace.name));
+            if moment.and_then(|moment| moment.unread).is_some_and(|unread| found.len() < unread) {
+                return Err(give_up(node, checkpoint, "a keyspace was deleted during the backup").await);
+            }
+            let Some(keyspace) = found.into_iter().next() else { return Ok((Block::End, None)) };
             let name = keyspace.name;
             let policy = to_json(&keyspace.policy)?;
             let Some(next) = first_block(&name, &keyspace.type_name) else {
@@ -273,7 +298,7 @@ async fn block(
             Ok((Block::of_keys(name, keys), Some(next)))
         }
         NextBlock::Typed(position) => position.block(node, checkpoint).await,
-        NextBlock::LargeAgent(position) => match position.block(node, checkpoint).await? {
+        NextBlock::LargeAgent(position) => match position.block(node, at).await? {
             Some((block, next)) => Ok((block, Some(next))),
             None => Err(lost().await),
         },
@@ -283,8 +308,8 @@ async fn block(
         },
         NextBlock::Agents { from } => {
             let from = from.map(KeyPosition::into_cursor);
-            let saved = match checkpoint {
-                Some(checkpoint) => node.agents.save_at(checkpoint.id, from, node.timeout()).await?,
+            let saved = match at {
+                Some(at) => node.agents.save_at(at, from, node.timeout()).await?,
                 None => Some(node.agents.save(from, node.timeout()).await?),
             };
             let Some((mut agents, next)) = saved else { return Err(lost().await) };
@@ -333,16 +358,30 @@ fn first_block(keyspace: &str, type_name: &str) -> Option<NextBlock> {
     }
 }
 
-async fn quotas(node: &Node, after: Option<String>) -> Result<(Block, Option<NextBlock>), ApiError> {
+/// Reads the quotas of a moment, or the present ones. Returns `None` if the moment is lost.
+async fn quotas(
+    node: &Node,
+    at: Option<QuotaMoment>,
+    after: Option<String>,
+) -> Result<Option<(Block, NextBlock)>, ApiError> {
     let quotas = node.agents.quotas();
-    let names = quotas.list(after.as_deref(), QUOTAS_PER_BLOCK, node.timeout()).await?;
+    let (names, found) = match at {
+        Some(at) => match quotas.page_at(at, (after, QUOTAS_PER_BLOCK), node.timeout()).await? {
+            Some(found) => (found.iter().map(|quota| quota.name.clone()).collect(), found),
+            None => return Ok(None),
+        },
+        None => {
+            let names = quotas.list(after.as_deref(), QUOTAS_PER_BLOCK, node.timeout()).await?;
+            let found = read_all(quotas, &names, node.timeout()).await?;
+            (names, found)
+        }
+    };
     let next = match names.last().filter(|_| names.len() >= QUOTAS_PER_BLOCK as usize) {
         Some(last) => NextBlock::Quotas { after: Some(last.clone()) },
         None => NextBlock::Keyspace { after: None },
     };
-    let found = read_all(quotas, &names, node.timeout()).await?;
     let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&limits_of(&quota))?)));
-    Ok((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), Some(next)))
+    Ok(Some((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), next)))
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@
 //! a short while after the effect has run at its target. A restore must not run such an effect again.
 //!
 //! A backup can be read from a *checkpoint*, a copy of all shards at one moment. The checkpoint also shows which
-//! effects each target had run by that moment. The backup saves the senders without those effects.
+//! effects each target had run by that moment. The backup saves the senders without those effects. The shards may still
+//! have agents of deleted quotas (tenants), so the backup also asks which quotas existed at that moment.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use rafted_value::decode;
 use super::{Agents, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
+use crate::quotas::state::QuotaMoment;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN};
 use crate::stored::effects::outbox::{EffectId, Outbox, PendingEffect};
 use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
@@ -23,6 +25,9 @@ use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
 /// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). The cell is empty if the
 /// agent is too large to be sent between nodes.
 type Cells = Vec<(String, Vec<u8>)>;
+
+/// The id of a checkpoint, and its moment in the quota group. Without that moment, the present quotas count.
+pub type SavedAt = (u64, Option<QuotaMoment>);
 
 impl Agents {
     /// Reads the next batch of agents, and returns it with the cursor for the next call. Pass `None` as `from` in the
@@ -34,14 +39,14 @@ impl Agents {
         timeout: Duration,
     ) -> Result<(Cells, Option<ScanCursor>), AgentError> {
         let scan = self.inner.keyspace.scan(AgentQuery::Cell, from).timeout(timeout).await?;
-        Ok((self.of_existing_quotas(scan.keys, timeout).await?, scan.next))
+        Ok((self.of_existing_quotas(None, scan.keys, timeout).await?.ok_or_else(unexpected_answer)?, scan.next))
     }
 
-    /// Like [`Agents::save`], but reads the checkpoint with this id. Returns `None` if the checkpoint is lost.
+    /// Like [`Agents::save`], but reads a checkpoint. Returns `None` if the checkpoint is lost.
     #[doc(hidden)]
     pub async fn save_at(
         &self,
-        checkpoint: u64,
+        (checkpoint, moment): SavedAt,
         from: Option<ScanCursor>,
         timeout: Duration,
     ) -> Result<Option<(Cells, Option<ScanCursor>)>, AgentError> {
@@ -50,7 +55,7 @@ impl Agents {
             return Ok(None);
         };
         let answers = scan.keys.into_iter().map(|(key, (answer, _))| (key, answer)).collect();
-        let cells = self.of_existing_quotas(answers, timeout).await?;
+        let Some(cells) = self.of_existing_quotas(moment, answers, timeout).await? else { return Ok(None) };
         Ok(self.without_finished_effects(checkpoint, cells, timeout).await?.map(|cells| (cells, scan.next)))
     }
 
@@ -58,14 +63,16 @@ impl Agents {
     #[doc(hidden)]
     pub async fn save_one(
         &self,
-        (checkpoint, is_of_all_shards): (u64, bool),
+        ((checkpoint, moment), is_of_all_shards): (SavedAt, bool),
         key: &str,
         timeout: Duration,
     ) -> Result<Option<Cells>, AgentError> {
         let Some(answer) = self.inner.keyspace.query_at(checkpoint, key, AgentQuery::Cell, timeout).await? else {
             return Ok(None);
         };
-        let cells = self.of_existing_quotas(vec![(key.to_owned(), answer)], timeout).await?;
+        let Some(cells) = self.of_existing_quotas(moment, vec![(key.to_owned(), answer)], timeout).await? else {
+            return Ok(None);
+        };
         if is_of_all_shards { self.without_finished_effects(checkpoint, cells, timeout).await } else { Ok(Some(cells)) }
     }
 
@@ -74,7 +81,7 @@ impl Agents {
     #[doc(hidden)]
     pub async fn save_changed(
         &self,
-        checkpoint: u64,
+        (checkpoint, moment): SavedAt,
         mut scan: VersionScan,
         timeout: Duration,
     ) -> Result<Option<VersionPage>, AgentError> {
@@ -83,8 +90,8 @@ impl Agents {
             let page = keyspace.versions_at(checkpoint, scan.clone(), AgentQuery::Cell, timeout).await?;
             let Some(page) = page else { return Ok(None) };
             let Some(accounts) = &page.skipped else { break page };
-            let known =
-                quotas.incarnations(accounts.iter().map(|(quota, _)| quota.as_str()).collect(), timeout).await?;
+            let names = accounts.iter().map(|(quota, _)| quota.as_str()).collect();
+            let Some(known) = quotas.incarnations_at(moment, names, timeout).await? else { return Ok(None) };
             if accounts.iter().all(|(quota, incarnation)| known.get(quota) == Some(incarnation)) {
                 return Ok(Some(page));
             }
@@ -93,7 +100,7 @@ impl Agents {
         };
         let mut accounts = BTreeSet::new();
         accounts.extend(page.keys.iter().filter_map(|found| AgentCell::account(&found.key)));
-        let known = quotas.incarnations(accounts, timeout).await?;
+        let Some(known) = quotas.incarnations_at(moment, accounts, timeout).await? else { return Ok(None) };
         page.keys.retain(|found| {
             AgentCell::account(&found.key).is_some_and(|quota| known.get(quota) == Some(&found.generation))
         });
@@ -144,11 +151,14 @@ impl Agents {
 
     async fn of_existing_quotas(
         &self,
+        moment: Option<QuotaMoment>,
         answers: Vec<(String, AgentAnswer)>,
         timeout: Duration,
-    ) -> Result<Cells, AgentError> {
+    ) -> Result<Option<Cells>, AgentError> {
         let quotas = answers.iter().filter_map(|(key, _)| AgentCell::account(key)).collect();
-        let incarnations = self.inner.quotas.incarnations(quotas, timeout).await?;
+        let Some(incarnations) = self.inner.quotas.incarnations_at(moment, quotas, timeout).await? else {
+            return Ok(None);
+        };
         let mut cells = Vec::new();
         for (key, answer) in answers {
             let Ok(id) = AgentId::from_stored(&key) else { continue };
@@ -157,7 +167,7 @@ impl Agents {
                 cells.push((key, cell));
             }
         }
-        Ok(cells)
+        Ok(Some(cells))
     }
 }
 

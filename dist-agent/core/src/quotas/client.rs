@@ -7,6 +7,7 @@
 mod backups;
 mod blocking;
 mod deletions;
+mod past;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};

@@ -28,6 +28,7 @@
 //! If a shard reports after that expiry that it has no agents of the incarnation, the tombstone marks the shard's
 //! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
+mod past;
 mod backups;
 mod own_slots;
 mod tombstones;
@@ -50,6 +51,7 @@ use rafted_value::{Context, LogTime, PieceError, PieceReader, PieceWriter, Upgra
 use self::byte_limits::ByteLimit;
 use self::hash_set::Hashes;
 use self::holders::{holder, range_of};
+use self::past::Past;
 use self::report_pages::{Collected, PartialReports};
 use self::term_changes::TermChanges;
 use self::usage_by_hash::{Coverage, CoverageChange, common};
@@ -57,6 +59,8 @@ use crate::forms::{BACKUPS_SINCE, OWN_SLOTS_SINCE, QUOTAS, RESTORES_SINCE, UNPAG
 
 pub use self::backups::{BackupStep, Backups, MAX_SCHEDULES, Schedule, StoredBackup};
 pub(crate) use self::byte_limits::{AllLimits, SizedEntry};
+pub use self::past::QuotaMoment;
+pub(crate) use self::past::{PastQuery, PastQuotas};
 pub(crate) use self::report_pages::{QUOTAS_PER_PAGE, ReportMark, ReportPage};
 pub use self::restores::{RestoreStep, Restores, UnfinishedRestore};
 pub(crate) use self::term_changes::{ChangedTerms, Revision};
@@ -121,6 +125,8 @@ rafted_value::messages! {
         reserving: BTreeSet<String>,
         #[rkyv(with = Skip)]
         term_changes: TermChanges,
+        #[rkyv(with = Skip)]
+        past: Past,
     }
 
     /// The rate limit for requests to each agent of a quota.
@@ -246,6 +252,7 @@ rafted_value::messages! {
         Backups,
         /// Like `Changes`, with the expiry of own slots (`own_slots.rs`).
         TimedChanges { since: Option<Box<Revision>> },
+        Past(Box<PastQuery>),
     }
 
     /// The answer to a query.
@@ -260,6 +267,7 @@ rafted_value::messages! {
         Restores(Box<Restores>),
         Backups(Box<Backups>),
         TimedChanges(Box<(ChangedTerms, u64)>),
+        Past(Option<Box<PastQuotas>>),
     }
 
     /// One quota.
@@ -297,7 +305,9 @@ impl Value for QuotaGroup {
     fn command_in(&mut self, context: &Context<'_>, command: QuotaGroupCommand) -> QuotaGroupReply {
         self.term_changes.advance(context);
         let deleted = if let QuotaGroupCommand::Delete { quota } = &command { self.incarnation(quota) } else { None };
+        let before = self.affected_by(&command);
         let reply = self.run(Duration::from_millis(context.log_time().as_millis()), command);
+        self.remember(context, before);
         deleted.inspect(|incarnation| self.await_own_slots(incarnation.0, context));
         reply
     }
@@ -327,6 +337,7 @@ impl Value for QuotaGroup {
                 QuotaGroupAnswer::Pending(shards.into_iter().map(pending).collect())
             }
             QuotaGroupQuery::TimedChanges { since } => self.timed_changes(since.map(|since| *since), context),
+            QuotaGroupQuery::Past(query) => QuotaGroupAnswer::Past(self.past_quotas(context, *query).map(Box::new)),
             QuotaGroupQuery::Changes { since } => {
                 QuotaGroupAnswer::Changes(Box::new(self.term_changes.since(since.map(|since| *since), context)))
             }

@@ -166,7 +166,7 @@ async fn an_old_row_in_a_backup_is_noticed_and_a_retry_crosses_the_conversion() 
 /// Saves the only agent, which is large. Returns its key, its cell, and the pages of its rows with their stamp.
 pub(super) async fn save_large(agents: &Agents) -> (String, Vec<u8>, Vec<(u64, RowBatch)>) {
     let checkpoint = agents.kv().unwrap().take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
-    let (key, cell) = agents.save_at(checkpoint.id, None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    let (key, cell) = agents.save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     assert!(dist_agent_core::agents::saved_rows::missing_rows(&cell).is_some());
     let (mut pages, mut from) = (Vec::new(), Some(Vec::new()));
     while let Some(position) = from {

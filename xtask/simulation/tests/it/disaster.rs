@@ -3,6 +3,8 @@
 //!
 //! *Purses* pay each other by timers, and report each run to a sink. *Notes* change in one way before each point.
 
+mod tenants;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -65,6 +67,8 @@ pub enum Bug {
     EarlyRelease,
     /// The nodes report a note as unchanged, and no restore.
     Missed(Change),
+    /// The nodes read the present tenants, instead of those of the backup's moment.
+    PresentTenants,
 }
 
 #[dist_agent::agent("purse")]
@@ -143,8 +147,11 @@ struct Network {
 
 impl Tamper for Network {
     fn request(&self, request: &mut Request) {
-        if let (Some(Bug::EarlyRelease), Request::Restore { query, .. }) = (self.bug, request) {
-            query.hold = false;
+        match (self.bug, request) {
+            (Some(Bug::EarlyRelease), Request::Restore { query, .. }) => query.hold = false,
+            (Some(Bug::PresentTenants), Request::Values(query)) => hide_quotas(&mut query.checkpoint),
+            (Some(Bug::PresentTenants), Request::Block(query)) => query.cursor.iter_mut().for_each(hide_quotas),
+            _ => {}
         }
     }
 
@@ -170,6 +177,12 @@ impl Tamper for Network {
     fn max_delay_ms(&self) -> u64 {
         400
     }
+}
+
+/// Renames the field of a cursor that has the moment of the quota group.
+fn hide_quotas(cursor: &mut String) {
+    let hex = |text: &str| String::from_iter(text.bytes().map(|byte| format!("{byte:02x}")));
+    *cursor = cursor.replace(&hex("\"quotas\""), &hex("\"hidden\""));
 }
 
 /// The backup that survives.
@@ -204,6 +217,7 @@ pub fn run(seed: u64, mut random: Random, bug: Option<Bug>) {
         let requests = &mut Requests { cluster, random: Random(random.number()) };
         amid_faults(cluster, &mut random, restore(requests, (&repository, survivor), &network)).await;
         check(requests, &before, &runs).await;
+        amid_faults(cluster, &mut random, tenants::check(requests, &network)).await;
     });
 }
 

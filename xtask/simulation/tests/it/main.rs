@@ -310,7 +310,7 @@ fn killed_backups_and_restores_survive_a_disaster() {
     // The second seed restores a file.
     let runs = [0, 3].map(|offset| Run::of(disaster::FIRST_SEED + offset, None));
     runs.iter().for_each(Run::assert_passed);
-    for path in ["a killed point", "a checked point of changes", "a repeated restore"] {
+    for path in ["a killed point", "a checked point of changes", "a repeated restore", "a backup of a deleted tenant"] {
         assert!(runs.iter().any(|run| run.trace.contains(&format!("reached: {path}\n"))), "{path}");
     }
 }
@@ -329,6 +329,13 @@ fn a_change_that_a_point_misses_is_found() {
         let finding = Plant::InBackups(Bug::Missed(change)).find(disaster::FIRST_SEED, |_| true);
         assert!(finding.contains("misses a change of") && finding.contains("note0"), "{change:?}: {finding}");
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_backup_that_reads_later_tenants_is_found() {
+    let finding = Plant::InBackups(Bug::PresentTenants).find(disaster::FIRST_SEED, |_| true);
+    assert!(finding.contains("other tenants or agents than its moment"), "{finding}");
 }
 
 /// Runs short seeds with effects and restores, until each of the paths was reached.
@@ -386,7 +393,13 @@ impl Plant {
     fn from_variable() -> Option<Self> {
         let name = std::env::var(PLANT).ok()?;
         let mut all = vec![Self::EarlyFlush, Self::Strays, Self::EmptyPages, Self::StaleTerms, Self::EndlessRoom];
-        all.extend(Change::ALL.map(Bug::Missed).into_iter().chain([Bug::EarlyRelease]).map(Self::InBackups));
+        all.extend(
+            Change::ALL
+                .map(Bug::Missed)
+                .into_iter()
+                .chain([Bug::EarlyRelease, Bug::PresentTenants])
+                .map(Self::InBackups),
+        );
         let plant = all.iter().copied().find(|plant| format!("{plant:?}") == name);
         assert!(plant.is_some(), "{PLANT} is {name:?}: set it to one of {all:?}");
         plant

@@ -6,8 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dist_agent::agents::SavedAt;
 use dist_agent::blob::Blob;
 use dist_agent::node_support::backup::Block;
+use dist_agent::quotas::state::QuotaMoment;
 use dist_agent::{AgentError, Agents};
 use dist_agent_backup::file::{BackupFile, SILENT};
 use dist_agent_backup::nodes::Request;
@@ -24,7 +26,8 @@ use crate::job::{Call, Job, Link, Tamper};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DAY: Duration = Duration::from_secs(86_400);
-const WANTED: Wanted = Wanted { full: false, full_every: DAY, max_step: DAY, take_over: TakeOver::Never, every: None };
+pub const WANTED: Wanted =
+    Wanted { full: false, full_every: DAY, max_step: DAY, take_over: TakeOver::Never, every: None };
 
 /// The hash of each agent's cell and of each plain value, by keyspace and key. Agents have no keyspace here.
 type Content = BTreeMap<(String, String), u64>;
@@ -65,10 +68,10 @@ impl Repository {
                 cluster.reach("a killed point");
                 return Err("the job is killed".into());
             };
-            let id = checkpoint_id(&kept.checkpoint);
+            let at = saved_at(&kept.checkpoint);
             // Start the renewals first.
             job.run_until(|_| true).await;
-            expected = job.beside(cluster.on_node(random, |agents| content_at(agents, id))).await.ok().flatten();
+            expected = job.beside(cluster.on_node(random, |agents| content_at(agents, at))).await.ok().flatten();
         };
         let summary = added.manifest.summary;
         assert!(added.not_restorable.is_empty(), "{:?}", added.not_restorable);
@@ -113,16 +116,18 @@ pub fn explained(cluster: &Cluster<'_>, error: &Error) -> String {
     error.to_string()
 }
 
-fn checkpoint_id(hex: &str) -> u64 {
+fn saved_at(hex: &str) -> SavedAt {
     let json = Vec::from_iter((0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()));
-    serde_json::from_slice::<serde_json::Value>(&json).unwrap()["id"].as_u64().unwrap()
+    let moment: serde_json::Value = serde_json::from_slice(&json).unwrap();
+    let (index, last_number) = serde_json::from_value(moment["quotas"].clone()).unwrap();
+    (moment["id"].as_u64().unwrap(), Some(QuotaMoment { index, last_number }))
 }
 
 /// Reads all values of a checkpoint, as a backup to a file does.
-async fn content_at(agents: Agents, id: u64) -> Result<Option<Content>, AgentError> {
+async fn content_at(agents: Agents, at @ (id, _): SavedAt) -> Result<Option<Content>, AgentError> {
     let (kv, mut content, mut from) = (agents.kv().unwrap(), Content::new(), Some(None));
     while let Some(cursor) = from {
-        let Some((cells, next)) = agents.save_at(id, cursor, TIMEOUT).await? else { return Ok(None) };
+        let Some((cells, next)) = agents.save_at(at, cursor, TIMEOUT).await? else { return Ok(None) };
         content.extend(cells.into_iter().map(|(key, cell)| ((String::new(), key), fingerprint(&cell))));
         from = next.map(Some);
     }

@@ -3,11 +3,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dist_agent_core::agents::CELL_VERSION;
+use dist_agent_core::agents::{CELL_VERSION, SavedAt};
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
-use raft_kv::{Checkpoint, KeyHash, fingerprint};
+use raft_kv::{KeyHash, fingerprint};
 use serde::{Deserialize, Serialize};
 
 use super::{CHECKPOINT_KEPT_FOR, NextBlock};
@@ -33,11 +33,11 @@ impl LargeAgent {
     pub(super) async fn block(
         self,
         node: &Node,
-        of_all: Option<Checkpoint>,
+        of_all: Option<SavedAt>,
     ) -> Result<Option<(Block, NextBlock)>, ApiError> {
         let (Self { agent, checkpoint, from }, keyspace) = (self, node.kv.keyspace::<AgentCell>(AGENTS_KEYSPACE));
         let new_id = || fingerprint(agent.as_bytes()) ^ node.fleet().store().clock().wall().as_millis();
-        let id = of_all.map(|all| all.id).or(checkpoint).unwrap_or_else(new_id);
+        let at @ (id, _) = of_all.unwrap_or_else(|| (checkpoint.unwrap_or_else(new_id), None));
         if of_all.is_none() {
             keyspace.keep_shard((id, checkpoint.is_none()), &agent, CHECKPOINT_KEPT_FOR, node.timeout()).await?;
         }
@@ -51,7 +51,7 @@ impl LargeAgent {
             }));
         }
         let keyspace_id = keyspace.id(node.timeout()).await?;
-        let saved = node.agents.save_one((id, of_all.is_some()), &agent, node.timeout()).await?;
+        let saved = node.agents.save_one((at, of_all.is_some()), &agent, node.timeout()).await?;
         if of_all.is_none() {
             // Ignore a failure: the checkpoint then expires.
             let _ = keyspace.keep_shard((id, false), &agent, Default::default(), node.timeout()).await;

@@ -15,12 +15,13 @@ use crate::value_page::{Item, ValuePage};
 
 pub async fn read(node: &Node, asked: SavedValuesQuery) -> Result<Vec<u8>, ApiError> {
     let SavedValuesQuery { checkpoint, keyspace, lower, upper, after, known_version, known_stamp } = asked;
-    let (checkpoint, is_agents) = (decoded::<Moment>(checkpoint)?.checkpoint(), keyspace == AGENTS_KEYSPACE);
+    let moment = decoded::<Moment>(checkpoint)?;
+    let (checkpoint, is_agents) = (moment.checkpoint(), keyspace == AGENTS_KEYSPACE);
     let range = HashRange::new(KeyHash(lower), KeyHash(upper))
         .ok_or_else(|| ApiError::invalid(format!("lower is {lower}: it must not be above upper, which is {upper}")))?;
     let scan = VersionScan { range, after, known_version, known_stamp };
     let page = match is_agents {
-        true => node.agents.save_changed(checkpoint.id, scan, node.timeout()).await?,
+        true => node.agents.save_changed(moment.saved_at(), scan, node.timeout()).await?,
         false => {
             let page = node.kv.keyspace::<Blob>(&keyspace).versions_at(checkpoint.id, scan, (), node.timeout()).await;
             if let Err(KvError::KeyspaceNotFound { .. }) = page {

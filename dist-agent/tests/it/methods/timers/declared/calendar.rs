@@ -86,7 +86,7 @@ async fn a_restore_replaces_the_agent_of_a_job_only_while_it_is_untouched() {
     }
     nodes[0].agents.get::<Jobs>("default", "a").unwrap().declare("other".into(), 3_600, None).await.unwrap();
     let checkpoint = nodes[0].kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
-    let (key, cell) = nodes[0].agents.save_at(checkpoint.id, None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    let (key, cell) = nodes[0].agents.save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     for (node, is_written) in nodes.iter().zip([false, true]) {
         assert_eq!(node.agents.restore(&key, cell.clone(), false, TIMEOUT).await, Ok(is_written));
     }
@@ -111,7 +111,7 @@ async fn a_restored_job_that_the_program_omits_does_not_run() {
     pass_next_run(&old).await;
     let before = runs(&old).await;
     let checkpoint = old.kv.take_checkpoint(Vec::new(), TIMEOUT).await.unwrap().unwrap();
-    let (key, cell) = old.agents.save_at(checkpoint.id, None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
+    let (key, cell) = old.agents.save_at((checkpoint.id, None), None, TIMEOUT).await.unwrap().unwrap().0.remove(0);
     old.stop().await;
 
     sleep(65 * SECOND).await;
