@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _};
 use std::path::{Path, PathBuf};
 
-use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
+use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES, SealCheck};
 use dist_agent_core::node_support::location;
 use flate2::read::MultiGzDecoder;
 
@@ -94,8 +94,8 @@ impl BackupFile {
         Ok(Self { name: name.to_owned(), file, bytes: Cell::new(Some(bytes)), meter })
     }
 
-    /// Calls `take` with each block and its encoding, except for the end marker. `what` names this pass in the progress
-    /// bar.
+    /// Calls `take` with each block and its encoding, except for the seals and the end marker. `what` names this pass
+    /// in the progress bar.
     pub fn for_each_block(
         &self,
         what: &'static str,
@@ -111,7 +111,7 @@ impl BackupFile {
         Ok(())
     }
 
-    /// After a pass, returns the size without compression and padding.
+    /// After a pass, returns the size without compression, seals and padding.
     pub fn bytes(&self) -> u64 {
         self.bytes.get().unwrap_or_default()
     }
@@ -121,7 +121,8 @@ impl BackupFile {
     }
 }
 
-/// Reads a whole backup, and returns its size. An error about a block includes the block's byte offset.
+/// Reads a whole backup, and returns its size. An error about a block includes the block's byte offset. The size leaves
+/// out the seals, so that it is the same for a file and its temporary copy.
 pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<u64, Error> {
     let (mut input, context) = unpacked(input).map_err(|error| file_error(name, &error))?;
     let refuse = |reason: &dyn Display| file_error(name, &format!("{context}{reason}"));
@@ -133,6 +134,7 @@ pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<
     let start = read_start(&mut input).map_err(|error| unreadable(0, error))?;
     check_start(&start).map_err(|reason| refuse(&reason))?;
     let (mut input, mut at) = (BufReader::new(Read::chain(&start[HEAD_BYTES..], input)), HEAD_BYTES as u64);
+    let (mut seals, mut seal_bytes) = (SealCheck::default(), 0);
     loop {
         let mut head = [0; BLOCK_HEAD_BYTES];
         input.read_exact(&mut head).map_err(|error| unreadable(at, error))?;
@@ -141,11 +143,13 @@ pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<
         bytes[..BLOCK_HEAD_BYTES].copy_from_slice(&head);
         input.read_exact(&mut bytes[BLOCK_HEAD_BYTES..]).map_err(|error| unreadable(at, error))?;
         let block = Block::from_bytes(&bytes).map_err(|error| wrong(at, &error))?;
+        seals.add(&block, &bytes).map_err(|reason| refuse(&format!("it is damaged, because {reason}")))?;
         at += bytes.len() as u64;
-        if block == Block::End {
-            break;
+        match block {
+            Block::End => break,
+            _ if block.is_seal() => seal_bytes += bytes.len() as u64,
+            _ => take(block, &bytes)?,
         }
-        take(block, &bytes)?;
     }
     // If a job appends its backups to one file, a restore would otherwise use the oldest one.
     if has_more_than_padding(input).map_err(|error| unreadable(at, error))? {
@@ -155,7 +159,7 @@ pub(crate) fn read(name: &Path, input: &mut dyn Read, take: Take<'_>) -> Result<
             at + 1
         )));
     }
-    Ok(at)
+    Ok(at - seal_bytes)
 }
 
 /// Returns the data without its compression, and the first words of an error about this data.
@@ -267,6 +271,41 @@ mod tests {
         }
         for other in [&b""[..], b"PK", &whole[1..]] {
             assert!(blocks(other).unwrap_err().contains("not a dist-agent backup"));
+        }
+    }
+
+    /// Returns the first seal, three blocks, the second seal and the end.
+    fn sealed(value: u8) -> Vec<Vec<u8>> {
+        let (mut sealer, mut start) = backup::Sealer::begin();
+        let keys = |key: &str| Block::Keys { keyspace: "k".into(), keys: vec![(key.into(), vec![value])] }.to_bytes();
+        let content = ["a", "b", "c"].map(keys);
+        content.iter().for_each(|block| sealer.add(block));
+        let mut seal = sealer.finish();
+        let end = seal.split_off(seal.len() - Block::End.to_bytes().len());
+        [start.split_off(HEAD_BYTES)].into_iter().chain(content).chain([seal, end]).collect()
+    }
+
+    #[test]
+    fn a_missing_repeated_reordered_or_foreign_block_is_refused() {
+        let read = |all: &[Vec<u8>]| blocks(&[backup::head(), all.concat()].concat());
+        let (whole, other) = (sealed(1), sealed(2));
+        let unsealed = [&other[1..4], &other[5..]].concat();
+        assert_eq!((read(&whole), read(&unsealed)), (Ok(3), Ok(3)));
+        let mut damaged = Vec::new();
+        for at in 0..5 {
+            damaged.push([&whole[..at], &whole[at + 1..]].concat());
+            damaged.push([&whole[..=at], &whole[at..]].concat());
+            damaged.push([&whole[..=at], &other[1..2], &whole[at + 1..]].concat());
+        }
+        for at in 1..5 {
+            let mut swapped = whole.clone();
+            swapped.swap(at - 1, at);
+            damaged.extend([swapped, [&whole[..at], &unsealed[at - 1..]].concat()]);
+            damaged.extend([[&whole[..at], &whole[5..]].concat(), [&unsealed[..at - 1], &whole[at..]].concat()]);
+        }
+        damaged.push([&whole[..2], &other[2..]].concat());
+        for (number, all) in damaged.iter().enumerate() {
+            assert!(read(all).is_err_and(|error| error.contains("a block is missing, repeated")), "{number}");
         }
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use dist_agent_api::bodies::BackupQuery;
 use dist_agent_core::agents::{self, MAX_RESTORED_BYTES};
-use dist_agent_core::node_support::backup::{self, Block};
+use dist_agent_core::node_support::backup::{Block, Sealer};
 
 use crate::nodes::{Nodes, RETRY_TIMEOUT, Request, missing_cursor};
 use crate::repository::{self, Added, Origin};
@@ -41,28 +41,28 @@ pub fn write_file(
     progress: &mut dyn FnMut(&Block, usize),
 ) -> Result<Saved, Error> {
     let mut write = |bytes: &[u8]| out.write_all(bytes).map_err(|error| file_error(path, &error));
-    write(&backup::head())?;
+    let (mut sealer, start) = Sealer::begin();
+    write(&start)?;
     let mut saved = Saved::default();
-    for_each_block(nodes, wanted, true, &mut |block, mut bytes| {
+    for_each_block(nodes, wanted, true, &mut |block, bytes| {
         match &block {
             Block::Moment { time } => saved.moment = Some(*time),
             Block::Agents { agents, .. } => {
                 let large = agents.iter().filter(|(_, cell)| cell.is_empty() || cell.len() > MAX_RESTORED_BYTES);
                 saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
             }
-            Block::Requests { requests, .. } => {
-                saved.requests += requests.iter().count() as u64;
-                // Most keyspaces send an empty block, which would cost a restore one request.
-                if requests.0.is_empty() {
-                    bytes.clear();
-                }
-            }
+            // Most keyspaces send an empty block, which would cost a restore one request.
+            Block::Requests { requests, .. } if requests.0.is_empty() => return Ok(()),
+            Block::Requests { requests, .. } => saved.requests += requests.iter().count() as u64,
+            Block::End => return Ok(()),
             _ => {}
         }
         saved.counts.add(&block, None);
         progress(&block, bytes.len());
+        sealer.add(&bytes);
         write(&bytes)
     })?;
+    write(&sealer.finish())?;
     Ok(saved)
 }
 

@@ -318,7 +318,7 @@ pub(crate) enum CtlCommand {
     Backups(BackupsCommand),
     /// Writes all quotas, agents, keyspaces and keys to a file, as they are at one moment
     Backup {
-        /// The backup file to write
+        /// The backup file to write, or `-` for standard output
         file: PathBuf,
         /// Leave out these keyspaces
         #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]

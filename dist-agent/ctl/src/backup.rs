@@ -5,7 +5,7 @@ mod progress;
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, BufWriter, IntoInnerError};
+use std::io::{self, BufWriter, IntoInnerError, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use dist_agent_backup::saving::{self, Saved, Wanted};
@@ -31,11 +31,14 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
              s3://BUCKET/PREFIX`"
         )));
     }
-    if let Some(slip) = dist_agent_core::node_support::location::slip(file) {
+    let (is_dash, failed) = (file == Path::new("-"), |error: io::Error| file_error(file, &error));
+    if let Some(slip) = dist_agent_core::node_support::location::slip(file).filter(|_| !is_dash) {
         report::warn(&slip);
     }
-    let failed = |error: io::Error| file_error(file, &error);
-    let output = own_output(file).map_err(failed)?;
+    if is_dash && io::stdout().is_terminal() {
+        return Err(CtlError::Input("`-` is standard output, which is a terminal: redirect it, or give a file".into()));
+    }
+    let output = if is_dash { standard_output().map(Some) } else { own_output(file) }.map_err(failed)?;
     let is_output = output.is_some();
     let stream = if is_output { output } else { stream(file).map_err(failed)? };
     let Saved { moment, counts, requests, too_large } = match stream {
@@ -45,7 +48,8 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
             replace(client, &file, wanted).inspect(|saved| report_file(client, &file, saved))?
         }
     };
-    let (name, moment, without) = (file.display().to_string(), moment.map(time_text), wanted.without);
+    let name = if is_dash { "standard output".to_owned() } else { file.display().to_string() };
+    let (moment, without) = (moment.map(time_text), wanted.without);
     let json = json!({
         "file": name, "saved": counts, "too_large": too_large, "without": without, "moment": moment,
         "idempotency_keys": requests,
@@ -66,13 +70,21 @@ pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<O
     Ok(Some(Answer { json, text, failure }))
 }
 
+fn standard_output() -> io::Result<File> {
+    #[cfg(unix)]
+    let handle = std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned();
+    #[cfg(windows)]
+    let handle = std::os::windows::io::AsHandle::as_handle(&io::stdout()).try_clone_to_owned();
+    handle.map(File::from)
+}
+
 /// Returns a handle to standard output if `file` refers to it, as `/dev/stdout` does. The backup must then use this
 /// handle instead of the path. Standard output may be redirected to a file with earlier content, and writing by path
 /// would replace that file.
 #[cfg(unix)]
 fn own_output(file: &Path) -> io::Result<Option<File>> {
-    use std::os::{fd::AsFd as _, unix::fs::MetadataExt as _};
-    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    use std::os::unix::fs::MetadataExt as _;
+    let output = standard_output()?;
     let (own, named) = (output.metadata()?, fs::metadata(file));
     let is_it = named.is_ok_and(|named| (named.dev(), named.ino()) == (own.dev(), own.ino()));
     Ok(is_it.then_some(output))

@@ -33,6 +33,9 @@ struct Earlier {
 
 pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> Result<Answer, CtlError> {
     let (only, folder) = (Only::new(&args.only, &[])?, args.folder.as_path());
+    if folder == Path::new("-") {
+        return Err(CtlError::Input("an export has several files, so it cannot go to `-`: give a folder".into()));
+    }
     let failed = |error: io::Error| file_error(folder, &error);
     fs::create_dir_all(folder).map_err(failed)?;
     let _lock = lock(folder)?;

@@ -2,6 +2,7 @@
 //! progress during the backup: after a restore, each must finish exactly once.
 
 mod disaster;
+mod files;
 mod later_changes;
 mod points;
 mod repository;

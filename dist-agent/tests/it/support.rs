@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
 use serde_json::Value;
 use tempfile::TempDir;
 pub use testkit::{Process, example, free_tcp, free_udp, number_from, wait::until};
@@ -395,4 +396,24 @@ impl Client {
 pub fn without_bytes(mut quota: Value) -> Value {
     quota.as_object_mut().unwrap().remove("bytes");
     quota
+}
+
+/// Returns the encoded blocks of a backup file, with its seals.
+pub fn split_backup(file: impl AsRef<Path>) -> Vec<Vec<u8>> {
+    let bytes = std::fs::read(file).unwrap();
+    let (mut rest, mut all) = (&bytes[HEAD_BYTES..], Vec::new());
+    while let Some(head) = rest.first_chunk() {
+        all.push(rest.split_off(..BLOCK_HEAD_BYTES + backup::block_bytes(*head).unwrap()).unwrap().to_vec());
+    }
+    all
+}
+
+/// Returns the blocks of a backup file, without its seals.
+pub fn read_backup(file: impl AsRef<Path>) -> Vec<Block> {
+    split_backup(file).iter().map(|bytes| Block::from_bytes(bytes).unwrap()).filter(|block| !block.is_seal()).collect()
+}
+
+/// Writes a backup file as earlier releases did.
+pub fn write_unsealed_backup(file: impl AsRef<Path>, blocks: &[Block]) {
+    std::fs::write(file, [backup::head(), blocks.iter().flat_map(Block::to_bytes).collect()].concat()).unwrap();
 }

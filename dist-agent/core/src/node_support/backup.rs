@@ -2,7 +2,9 @@
 //! data to each other.
 //!
 //! [`rafted_value::blocks`] defines the framing. A list extends to the end of its block. The last block is
-//! `Block::End`. Each block is sent and restored separately.
+//! `Block::End`. Each block is sent and restored separately. A file also has two seals, which reveal missing blocks.
+
+mod seals;
 
 use std::collections::BTreeMap;
 
@@ -13,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+pub use self::seals::{SealCheck, Sealer};
 use crate::state_machine::registry::SavedTypes;
 
 const FORMAT: Format = Format { magic: "dist-agent backup\n", version: 1 };

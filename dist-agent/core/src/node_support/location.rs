@@ -12,6 +12,8 @@ pub fn slip(path: &Path) -> Option<String> {
     };
     let cause = if text.trim() != text {
         "begins or ends with white space: remove it"
+    } else if text == "-" {
+        "usually means standard input or output: if you mean a path with this name, put `./` before it"
     } else if first.starts_with(['~', '$', '"', '\'']) {
         "begins with a character that only a shell interprets: write the full path, or put `./` before it"
     } else if first.split_once(':').is_some_and(|parts| !is_time(parts)) {
@@ -28,7 +30,7 @@ mod tests {
 
     #[test]
     fn remote_locations_shell_syntax_and_stray_line_ends_are_slips() {
-        for given in ["b2:backups:shop", "10.0.0.1:9000/a", "backup@nas:/srv", "~/a", "$HOME/a", "\"a\"", "/a\n"] {
+        for given in ["b2:backups:shop", "10.0.0.1:9000/a", "backup@nas:/srv", "~/a", "$HOME/a", "\"a\"", "/a\n", "-"] {
             assert!(slip(Path::new(given)).is_some_and(|slip| slip.starts_with(&format!("{given:?} "))), "{given}");
         }
         for given in ["./b2:backups", "./~", "/srv/a:b", "srv/~a:b", "shop-2027-01-04T09:30:00", "my backups"] {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use dist_agent_core::node_support::backup::{self, Block};
+use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, Sealer};
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::node_support::quota_limits::limits_of;
 use dist_agent_core::node_support::salvage::{Output, Totals, save};
@@ -51,7 +51,7 @@ fn write(salvage: &Salvage, registry: &Arc<Registry>, out: &Path) -> io::Result<
     let mut options = File::options();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = BackupFile(BufWriter::new(options.write(true).create_new(true).open(out).map_err(failed)?));
+    let mut file = BackupFile::new(options.write(true).create_new(true).open(out).map_err(failed)?);
     file.fill(salvage, registry).inspect_err(|_| drop(fs::remove_file(out))).map_err(failed)
 }
 
@@ -80,19 +80,30 @@ fn report(salvage: &Salvage, &Totals { agents, keys, unreadable, dead_letters }:
     if unreadable == 0 && losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) }
 }
 
-struct BackupFile(BufWriter<File>);
+struct BackupFile {
+    out: BufWriter<File>,
+    /// The headers of the blocks after the moment. The seal can count them only once the moment is known.
+    heads: Vec<[u8; BLOCK_HEAD_BYTES]>,
+}
 
 impl BackupFile {
+    fn new(file: File) -> Self {
+        Self { out: BufWriter::new(file), heads: Vec::new() }
+    }
+
     fn fill(&mut self, salvage: &Salvage, registry: &Arc<Registry>) -> io::Result<Totals> {
         // With a moment, a restore holds the agents' timers until all agents exist. The time is known only at the end.
-        let start = || [backup::head(), Block::Moment { time: salvage.latest_time().as_millis() }.to_bytes()].concat();
-        self.0.write_all(&start())?;
+        let (moment, (mut sealer, start)) =
+            (|| Block::Moment { time: salvage.latest_time().as_millis() }.to_bytes(), Sealer::begin());
+        self.out.write_all(&[&start[..], &moment()].concat())?;
         let totals = save(salvage, registry, self)?;
-        self.block(&Block::End)?;
-        self.0.rewind()?;
-        self.0.write_all(&start())?;
-        self.0.flush()?;
-        self.0.get_ref().sync_all().map(|()| totals)
+        sealer.add(&moment());
+        self.heads.iter().for_each(|head| sealer.add(head));
+        self.out.write_all(&sealer.finish())?;
+        self.out.rewind()?;
+        self.out.write_all(&[start, moment()].concat())?;
+        self.out.flush()?;
+        self.out.get_ref().sync_all().map(|()| totals)
     }
 }
 
@@ -107,7 +118,9 @@ impl Output for BackupFile {
     }
 
     fn block(&mut self, block: &Block) -> io::Result<()> {
-        self.0.write_all(&block.to_bytes())
+        let bytes = block.to_bytes();
+        self.heads.extend(bytes.first_chunk::<BLOCK_HEAD_BYTES>());
+        self.out.write_all(&bytes)
     }
 
     fn unreadable(&mut self, keyspace: &str, key: &str) -> io::Result<()> {

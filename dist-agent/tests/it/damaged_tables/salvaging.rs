@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, HEAD_BYTES, block_bytes};
+use dist_agent_core::node_support::backup::Block;
 use serde_json::{Value, json};
 
 use super::{PATIENT, files_below, value};
@@ -50,11 +50,9 @@ fn killed(node: &mut NodeProcess) -> PathBuf {
 }
 
 fn agents_in(file: &Path) -> BTreeMap<String, Vec<u8>> {
-    let (bytes, mut all) = (fs::read(file).unwrap(), BTreeMap::new());
-    let mut rest = &bytes[HEAD_BYTES..];
-    while let Some(head) = rest.first_chunk() {
-        let block = rest.split_off(..BLOCK_HEAD_BYTES + block_bytes(*head).unwrap()).unwrap();
-        if let Block::Agents { agents, .. } = Block::from_bytes(block).unwrap() {
+    let mut all = BTreeMap::new();
+    for block in crate::support::read_backup(file) {
+        if let Block::Agents { agents, .. } = block {
             agents.into_iter().for_each(|(key, cell)| assert!(all.insert(key, cell).is_none()));
         }
     }

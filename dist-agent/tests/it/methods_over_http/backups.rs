@@ -1,8 +1,9 @@
 //! Tests backups of collections and named timers.
 
-use dist_agent_core::node_support::backup::{self, BLOCK_HEAD_BYTES, Block, HEAD_BYTES};
+use dist_agent_core::node_support::backup::Block;
 
 use super::*;
+use crate::support::{read_backup, write_unsealed_backup};
 
 /// The rows of a large list, which take 3 MB, and so need several blocks.
 const LARGE_ROWS: usize = 60;
@@ -23,16 +24,6 @@ fn start_with_large_list(letter: &str) -> (Cluster, String) {
 fn expect_ctl(client: &Client, line: &str, (code, part): (i32, &str)) {
     let found = ctl(client, line);
     assert!(found.0 == code && found.1.contains(part), "{line}: {found:?}");
-}
-
-fn blocks(file: &str) -> Vec<Block> {
-    let bytes = std::fs::read(file).unwrap();
-    let (mut rest, mut all) = (&bytes[HEAD_BYTES..], Vec::new());
-    while let Some(head) = rest.first_chunk() {
-        let length = BLOCK_HEAD_BYTES + backup::block_bytes(*head).unwrap();
-        all.push(Block::from_bytes(rest.split_off(..length).unwrap()).unwrap());
-    }
-    all
 }
 
 #[test]
@@ -102,10 +93,10 @@ fn an_incomplete_restore_leaves_the_old_agent_whole() {
     let ((source, file), (target, damaged)) = (start_with_large_list("a"), start_with_large_list("b"));
     let (client, old) = (target.client(0), rows(target.client(0), "large", ""));
     expect_ctl(source.client(0), &format!("backup {file}"), (0, "1 agents"));
-    let (whole, has_rows) = (blocks(&file), |block: &Block| matches!(block, Block::Rows { .. }));
+    let (whole, has_rows) = (read_backup(&file), |block: &Block| matches!(block, Block::Rows { .. }));
     let (first, mut with_gap) = (whole.iter().position(has_rows).unwrap(), whole.clone());
     with_gap[first + 1] = whole[first].clone();
-    std::fs::write(&damaged, [backup::head(), with_gap.iter().flat_map(Block::to_bytes).collect()].concat()).unwrap();
+    write_unsealed_backup(&damaged, &with_gap);
     for (flag, reason) in [("check", "the file has"), ("dry-run", "the file has"), ("replace", "not all of its rows")] {
         expect_ctl(client, &format!("restore --{flag} {damaged}"), (1, &format!("q/list/large: {reason}")));
     }

@@ -144,9 +144,10 @@ fn an_agent_that_cannot_be_restored_keeps_clients_and_timers_waiting() {
     let (old, file) = saved();
     old.client(0).command("schedule/s", r#"{"set": {"name": "t", "every_ms": 1000}}"#).expect(200);
     succeed(old.client(0), &format!("backup {file} --no-pause"));
-    let (whole, end) = (std::fs::read(&file).unwrap(), Block::End.to_bytes());
+    let mut blocks = crate::support::read_backup(&file);
     let lost = Block::Agents { version: CELL_VERSIONS[0], agents: vec![("q/counter/lost".into(), Vec::new())] };
-    std::fs::write(&file, [&whole[..whole.len() - end.len()], &lost.to_bytes()[..], &end[..]].concat()).unwrap();
+    blocks.insert(blocks.len() - 1, lost);
+    crate::support::write_unsealed_backup(&file, &blocks);
     let cluster = Cluster::start(1, true, &["--await-restore"]);
     let client = cluster.client(0);
     let (code, text) = ctl(client, &format!("restore {file}"));
