@@ -82,7 +82,7 @@ pub use crate::{
     kv::data_meter::DataMeter,
     kv::keyspace::{PrefixCursor, Subscription},
     routing::admission::Permit,
-    rows::{RowChanges, RowWrite, batch::RowBatch},
+    rows::{RowChanges, RowWrite, batch::RowBatch, staged_value},
     shard::{
         Accounts, CellStats, IndexReader, KeyAnswer, KeyCount, MAX_PROGRAMS_PER_KEY, MAX_SCANNED_ANSWER_BYTES, PROGRAM,
         Phase, Position, Remembered, SavedReply, ShardActivity, TEXT, Tally, Tenure, Ticked, VersionPage, VersionScan,

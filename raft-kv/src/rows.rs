@@ -348,6 +348,14 @@ impl RowChanges {
     }
 }
 
+/// Joins the staged parts of a large value, whose fingerprint is `stamp`. Returns `None` unless all have arrived.
+pub fn staged_value(table: &Table, key: &str, stamp: u64) -> Option<Vec<u8>> {
+    let (hash, mut bytes) = (KeyHash::of(key), Vec::new());
+    let prefix = rows_prefix(hash, Staged::read(&table.get(&Staged::key(hash, stamp))?)?.generation);
+    table.range(&prefix, &after_prefix(&prefix)).for_each(|(_, part)| bytes.extend_from_slice(&part));
+    (fingerprint(&bytes) == stamp).then_some(bytes)
+}
+
 /// Returns a new id, which is never 0. Replicas draw the same ids, so the calculation must never change.
 pub(crate) fn draw_id(context: &Context<'_>, previous: u64) -> u64 {
     fingerprint([context.table_seed(), previous].map(u64::to_le_bytes).as_flattened()).max(1)

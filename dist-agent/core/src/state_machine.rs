@@ -259,6 +259,7 @@ impl AgentCell {
             #[cfg(not(feature = "node"))]
             AgentQuery::Select(_) => return AgentAnswer::Malformed(crate::selecting::WHOLE_STATE.to_owned()),
             AgentQuery::Cell => return self.saved(context, key),
+            AgentQuery::CellPart { offset } => return self.saved_part(context, key, offset),
             AgentQuery::SavedRows { from } => return self.saved_rows(context, key, &from),
             AgentQuery::Rows { incarnation, .. }
             | AgentQuery::CheckExists { incarnation }

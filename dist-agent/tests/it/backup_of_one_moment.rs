@@ -3,6 +3,7 @@
 
 mod disaster;
 mod files;
+mod large_agents;
 mod later_changes;
 mod points;
 mod repository;

@@ -14,7 +14,7 @@ use super::saved_types::read_value;
 use super::schema_upgrade::upgrade;
 use super::version::{join, reads_schema, schema_in};
 use crate::forms::FORMAT;
-use crate::hash::{KeyHash, fingerprint};
+use crate::hash::KeyHash;
 use crate::keyed_value::{KeyedValue, Outcome};
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
@@ -72,9 +72,9 @@ impl<K: KeyedValue> Shard<K> {
             }
             Entry::Value(bytes) => read_value::<K>(page.schema, bytes),
             // The parts stay until they expire, because this page may be repeated.
-            Entry::StagedValue { stamp } => match self.rows.staged_bytes(KeyHash::of(key), stamp) {
-                Some(bytes) if fingerprint(&bytes) == stamp => read_value::<K>(page.schema, &bytes),
-                _ => Err(INCOMPLETE.to_owned()),
+            Entry::StagedValue { stamp } => match self.rows.staged_value(key, stamp) {
+                Some(bytes) => read_value::<K>(page.schema, &bytes),
+                None => Err(INCOMPLETE.to_owned()),
             },
         };
         match value.and_then(|value| self.import_value(context, key, value)) {

@@ -276,11 +276,8 @@ impl RowStore {
         self.write(tracker, &Staged::key(hash, page.stamp), Some(&staged.to_bytes()));
     }
 
-    /// Joins the values of the rows that are staged under a stamp.
-    pub(super) fn staged_bytes(&self, hash: KeyHash, stamp: u64) -> Option<Vec<u8>> {
-        let (prefix, mut bytes) = (rows_prefix(hash, self.staged(hash, stamp)?.generation), Vec::new());
-        self.table.range(&prefix, &after_prefix(&prefix)).for_each(|(_, part)| bytes.extend_from_slice(&part));
-        Some(bytes)
+    pub(super) fn staged_value(&self, key: &str, stamp: u64) -> Option<Vec<u8>> {
+        crate::rows::staged_value(&self.table, key, stamp)
     }
 
     /// Turns the staged rows of a hash into garbage. They do not name their key, so this also affects another key with

@@ -132,7 +132,7 @@ mod tests {
             ("q/note/old", cell(1, note(1)), "version 1"),
             ("q/note/new", cell(4, note(1)), "version 4"),
             ("q/note/bad", cell(3, vec![1]), "cannot be read"),
-            ("q/note/big", cell(3, note(agents::MAX_RESTORED_BYTES)), "can be restored"),
+            ("q/note/big", Vec::new(), "too large"),
             ("q/other/a", cell(3, note(1)), "no module \"other\""),
             ("late/note/a", cell(3, note(1)), "its quota"),
         ];

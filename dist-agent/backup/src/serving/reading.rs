@@ -313,9 +313,10 @@ async fn block(
                 None => Some(node.agents.save(from, node.timeout()).await?),
             };
             let Some((mut agents, next)) = saved else { return Err(lost().await) };
-            let large = agents.iter().position(|(_, cell)| has_rows && missing_rows(cell).is_some());
+            let is_large = |cell: &[u8]| cell.is_empty() || (has_rows && missing_rows(cell).is_some());
+            let large = agents.iter().position(|(_, cell)| is_large(cell));
             let next = match (large.and_then(|at| agents.drain(at..).next()), next) {
-                (Some((agent, _)), _) => NextBlock::LargeAgent(LargeAgent::new(agent)),
+                (Some((agent, _)), _) => NextBlock::LargeAgent(LargeAgent::new(agent, has_rows)),
                 (None, Some(position)) => NextBlock::Agents { from: Some(KeyPosition::new(position)) },
                 (None, None) => NextBlock::Keyspace { after: Some(AGENTS_KEYSPACE.to_owned()) },
             };

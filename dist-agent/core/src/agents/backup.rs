@@ -4,16 +4,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dist_agent_api::Code;
 use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{Precondition, run_blocking};
+use rafted_value::Gate;
 
 use super::saved_versions::{check_conversions, modules_in};
 use super::{Agents, malformed, unexpected_answer};
+use crate::config::DEFAULT_TIMEOUT;
 use crate::error::AgentError;
 use crate::forms::CELL;
 use crate::id::AgentId;
 use crate::state_machine::registry::Registry;
 use crate::stored::command::Command;
+pub use crate::stored::message::MAX_RESTORED_BYTES;
 use crate::stored::message::{AgentCell, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
 
 /// The version of the encoded cells in new backups.
@@ -22,8 +26,8 @@ pub const CELL_VERSION: u64 = CELL.at(5) as u64;
 /// The versions of encoded cells that can be restored.
 pub const CELL_VERSIONS: [u64; 3] = [CELL.at(1) as u64, CELL.at(4) as u64, CELL_VERSION];
 
-/// The maximum size of an encoded agent that can be restored. A backup contains no larger agent.
-pub const MAX_RESTORED_BYTES: usize = MAX_SENT_BYTES;
+/// Older nodes cannot join the parts of an agent that is too large for one command.
+const RESTORES_IN_PARTS: Gate = Gate::new(7);
 
 /// How many agents of a block may wait for their quotas or modules concurrently.
 const CHECKED_AT_ONCE: usize = 256;
@@ -34,7 +38,7 @@ type Checked = (AgentId, BTreeSet<String>);
 /// Explains why an agent of this size cannot be restored. The size is 0 if the agent was too large to be saved.
 pub fn too_large(bytes: usize) -> String {
     match bytes {
-        0 => format!("it was too large to be backed up, and at most {MAX_RESTORED_BYTES} bytes can be restored"),
+        0 => "it was too large for the program that made the backup: upgrade all nodes, and back up again".to_owned(),
         bytes => format!("it has {bytes} bytes, and at most {MAX_RESTORED_BYTES} can be restored"),
     }
 }
@@ -89,6 +93,17 @@ impl Agents {
     /// its state.
     #[doc(hidden)]
     pub async fn check_restorable(&self, key: &str, cell: &[u8]) -> Result<(), AgentError> {
+        if (MAX_SENT_BYTES + 1..=MAX_RESTORED_BYTES).contains(&cell.len()) {
+            let feature = format!("an agent of {} bytes", cell.len());
+            self.inner.nodes.require(RESTORES_IN_PARTS, &feature, DEFAULT_TIMEOUT).await.map_err(|error| {
+                // The other agents can still be restored.
+                if error.code() == Code::UpgradePending {
+                    AgentError::TooLarge { reason: error.to_string() }
+                } else {
+                    error
+                }
+            })?;
+        }
         let module = AgentCell::history_group(key).unwrap_or_default();
         let Some(gate) = self.inner.registry.runner_gates.get(module).copied() else {
             return self.check_saved_agent(key, cell);
@@ -219,7 +234,7 @@ impl Agents {
         self.check_restorable(&key, &cell).await?;
         let incarnation = self.inner.quotas.incarnation(id.quota(), timeout).await?;
         let mut decoded = AgentCell::from_saved(&cell).map_err(|error| malformed(&id, error.to_string()))?;
-        let modules = modules_in(&id, &decoded);
+        let (modules, saved_bytes) = (modules_in(&id, &decoded), cell.len());
         let letters = decoded.outbox.iter_mut().flat_map(|outbox| &mut outbox.dead);
         let cell = match letters.fold(false, |has_changed, letter| letter.mark_as_earlier() | has_changed) {
             true => decoded.into_saved().map_err(|error| malformed(&id, error.to_string()))?,
@@ -228,6 +243,11 @@ impl Agents {
         for module in &modules {
             self.expect_old_data(module).await?;
         }
+        // Use the size that has passed the gate. A command has room for the marks of the letters, too.
+        let cell = match saved_bytes {
+            ..=MAX_SENT_BYTES => cell,
+            _ => Restore::staged_cell(self.inner.keyspace.stage_value(&key, &cell, timeout).await?),
+        };
         Ok(((id, modules), key, Restore { incarnation, cell, replace }))
     }
 
@@ -290,7 +310,7 @@ mod tests {
             ("default/note/old", with(1, cell.state.clone()), "version 1"),
             ("default/note/new", with(4, cell.state.clone()), "version 4"),
             ("default/note/bad", with(3, Some(vec![1])), "cannot be read"),
-            ("default/note/big", with(3, Some(vec![1; MAX_RESTORED_BYTES])), "can be restored"),
+            ("default/note/big", vec![0; MAX_RESTORED_BYTES + 1], "can be restored"),
             ("default/other/b", with(3, cell.state.clone()), "\"other\" is not known"),
         ];
         for (key, cell, expected) in rows {

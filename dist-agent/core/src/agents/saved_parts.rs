@@ -19,7 +19,7 @@ use super::saved_rows::all_missing_rows;
 use super::{Agents, left, malformed, unexpected_answer};
 use crate::error::AgentError;
 use crate::id::AgentId;
-use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery};
+use crate::stored::message::{AgentAnswer, AgentCell};
 
 /// Some rows, and the position of the part's next page.
 type Page = (RowBatch, Option<Vec<u8>>);
@@ -40,7 +40,7 @@ impl Agents {
         let from = match from {
             Some(from) => from,
             // The cell in the backup may list the parts in another order, because its effects may be dead letters.
-            None => match self.inner.keyspace.query_at(checkpoint, key, AgentQuery::Cell, timeout).await? {
+            None => match self.whole_cell(checkpoint, key, timeout).await? {
                 Some(AgentAnswer::Cell { cell, .. }) => start_of_part(&cell, stamp).ok_or_else(unknown)?,
                 Some(_) => return Err(unexpected_answer()),
                 None => return Ok(None),

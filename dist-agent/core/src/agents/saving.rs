@@ -11,8 +11,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_kv::request::ScanCursor;
-use raft_kv::{KeyedValue as _, Once, PROGRAM, Remembered, VersionPage, VersionScan, fingerprint};
+use raft_kv::{KeyedValue as _, KvError, Once, PROGRAM, Remembered, VersionPage, VersionScan, fingerprint};
 use rafted_value::decode;
+use rafted_value::error::NotHappened;
 
 use super::{Agents, unexpected_answer};
 use crate::error::AgentError;
@@ -20,10 +21,10 @@ use crate::id::AgentId;
 use crate::quotas::state::QuotaMoment;
 use crate::stored::effects::dead_letter::{DeadLetter, FORGOTTEN};
 use crate::stored::effects::outbox::{EffectId, Outbox, PendingEffect};
-use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply};
+use crate::stored::message::{AgentAnswer, AgentCell, AgentQuery, AgentReply, MAX_SENT_BYTES};
 
-/// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). The cell is empty if the
-/// agent is too large to be sent between nodes.
+/// Pairs of an agent's key and its encoded *cell* (everything that is stored for the agent). In a page, the cell is empty
+/// if the agent is too large for one message. [`Agents::save_one`] then reads it.
 type Cells = Vec<(String, Vec<u8>)>;
 
 /// The id of a checkpoint, and its moment in the quota group. Without that moment, the present quotas count.
@@ -67,7 +68,7 @@ impl Agents {
         key: &str,
         timeout: Duration,
     ) -> Result<Option<Cells>, AgentError> {
-        let Some(answer) = self.inner.keyspace.query_at(checkpoint, key, AgentQuery::Cell, timeout).await? else {
+        let Some(answer) = self.whole_cell(checkpoint, key, timeout).await? else {
             return Ok(None);
         };
         let Some(cells) = self.of_existing_quotas(moment, vec![(key.to_owned(), answer)], timeout).await? else {
@@ -105,15 +106,55 @@ impl Agents {
             AgentCell::account(&found.key).is_some_and(|quota| known.get(quota) == Some(&found.generation))
         });
         let mut cells = Cells::new();
-        for found in &page.keys {
+        for (at, found) in page.keys.iter().enumerate() {
             let Some(answer) = &found.answer else { continue };
-            let answer = decode(answer).map_err(|_| unexpected_answer())?;
-            cells.push((found.key.clone(), saved_cell(&found.key, answer)?.1));
+            let (key, answer) = (found.key.clone(), decode(answer).map_err(|_| unexpected_answer())?);
+            if !matches!(answer, AgentAnswer::Failed(_)) {
+                cells.push((key, saved_cell(answer)?.1));
+                continue;
+            }
+            // A large agent ends its page, because several might not fit into an answer.
+            let Some(whole) = self.whole_cell(checkpoint, &key, timeout).await? else { return Ok(None) };
+            cells.push((key.clone(), saved_cell(whole)?.1));
+            page.next = Some(key);
+            page.keys.truncate(at + 1);
+            break;
         }
         let Some(cells) = self.without_finished_effects(checkpoint, cells, timeout).await? else { return Ok(None) };
         let answers = page.keys.iter_mut().filter_map(|found| found.answer.as_mut());
         answers.zip(cells).for_each(|(answer, (_, cell))| *answer = cell);
         Ok(Some(page))
+    }
+
+    /// Asks for an agent's cell in a checkpoint, if necessary in parts. Returns `None` if the checkpoint is lost.
+    pub(super) async fn whole_cell(
+        &self,
+        checkpoint: u64,
+        key: &str,
+        timeout: Duration,
+    ) -> Result<Option<AgentAnswer>, AgentError> {
+        let ask = |query| self.inner.keyspace.query_at(checkpoint, key, query, timeout);
+        let (first, mut whole) = (ask(AgentQuery::Cell).await?, Vec::new());
+        let Some(AgentAnswer::Failed(reason)) = &first else { return Ok(first) };
+        // A leader that knows only forms 6 cannot decode the query.
+        const _: rafted_value::Gate = rafted_value::Gate::new(7);
+        loop {
+            let (incarnation, part) = match ask(AgentQuery::CellPart { offset: whole.len() as u64 }).await {
+                Ok(Some(AgentAnswer::Cell { incarnation, cell })) => (incarnation, cell),
+                Ok(None) => return Ok(None),
+                Ok(Some(_)) | Err(KvError::NotHappened(NotHappened::Malformed(_))) => break,
+                Err(error) => return Err(error.into()),
+            };
+            whole.extend_from_slice(&part);
+            if part.len() < MAX_SENT_BYTES {
+                // After an election, the parts may come from programs that encode the agent differently.
+                let stamp = whole.split_off(whole.len().saturating_sub(size_of::<u64>()));
+                let is_whole = stamp == fingerprint(&whole).to_le_bytes();
+                return Ok(is_whole.then_some(AgentAnswer::Cell { incarnation, cell: whole }));
+            }
+        }
+        tracing::warn!(id = key, reason, "agent left out of a backup");
+        Ok(first)
     }
 
     async fn without_finished_effects(
@@ -162,7 +203,7 @@ impl Agents {
         let mut cells = Vec::new();
         for (key, answer) in answers {
             let Ok(id) = AgentId::from_stored(&key) else { continue };
-            let (incarnation, cell) = saved_cell(&key, answer)?;
+            let (incarnation, cell) = saved_cell(answer)?;
             if incarnation.is_none_or(|incarnation| incarnations.get(id.quota()) == Some(&incarnation)) {
                 cells.push((key, cell));
             }
@@ -172,16 +213,13 @@ impl Agents {
 }
 
 /// Returns the incarnation of an agent's quota, and the cell for a backup. An agent that is too large has neither.
-fn saved_cell(key: &str, answer: AgentAnswer) -> Result<(Option<u64>, Vec<u8>), AgentError> {
+fn saved_cell(answer: AgentAnswer) -> Result<(Option<u64>, Vec<u8>), AgentError> {
     match answer {
         AgentAnswer::Cell { incarnation, cell } => {
             let not_held = AgentCell::from_saved(&cell).ok().and_then(|cell| cell.without_hold());
             Ok((Some(incarnation), not_held.as_ref().map_or(Ok(cell), encoded)?))
         }
-        AgentAnswer::Failed(reason) => {
-            tracing::warn!(id = key, reason, "agent left out of a backup");
-            Ok((None, Vec::new()))
-        }
+        AgentAnswer::Failed(_) => Ok((None, Vec::new())),
         _ => Err(unexpected_answer()),
     }
 }

@@ -17,7 +17,7 @@ use crate::quotas::client::{Quota, all_in};
 use crate::quotas::state::{GROUP_NAME, QuotaGroup};
 use crate::state_machine::registry::Registry;
 use crate::stored::effects::dead_letter::{DeadLetter, SAVED_WHILE_WAITING};
-use crate::stored::message::{AGENTS_KEYSPACE, AgentAnswer, AgentCell, AgentQuery};
+use crate::stored::message::{AGENTS_KEYSPACE, AgentCell};
 
 /// A block ends once it has this size, or [`VALUES_PER_BLOCK`] values.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -169,7 +169,7 @@ impl Saved for AgentCell {
         }
         let mut agent = self.without_hold().unwrap_or(self);
         writer.stop_commands(&mut agent);
-        let AgentAnswer::Cell { cell, .. } = agent.query_in(context, key, AgentQuery::Cell) else {
+        let Ok(cell) = agent.saved_whole(context, key) else {
             return writer.leave_out(key);
         };
         if missing_rows(&cell).is_some() {

@@ -59,7 +59,7 @@ pub(super) fn restore(
         return refuse(Refusal::OldIncarnation);
     }
     let (active, cell) =
-        (current.filter(|cell| cell.activation.incarnation == incarnation), AgentCell::from_saved(&saved.cell));
+        (current.filter(|cell| cell.activation.incarnation == incarnation), saved.read_cell(context, key));
     // Whether the existing agent still matches the backup. The states must be equal. If the saved agent has a timeout
     // or waiting effects, the existing agent must also be held. An agent that is not held has been running, and may
     // already have sent the saved effects.
@@ -80,7 +80,7 @@ pub(super) fn restore(
     }
     let mut cell = match cell {
         Ok(cell) => cell,
-        Err(error) => return refuse(Refusal::Malformed(error.to_string())),
+        Err(reason) => return refuse(Refusal::Malformed(reason)),
     };
     // A repeated command finds no staged rows, because the first one has used them.
     let same_rows = active.map(|active| active.rows.clone()).filter(|rows| rows.stamp() == cell.rows.stamp());

@@ -2,10 +2,10 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use raft_kv::RowBatch;
+use raft_kv::{RowBatch, fingerprint};
 use rafted_value::Context;
 
-use crate::stored::message::{AgentAnswer, AgentCell, MAX_SENT_BYTES, RowsQuery};
+use crate::stored::message::{AgentAnswer, AgentCell, MAX_RESTORED_BYTES, MAX_SENT_BYTES, RowsQuery};
 
 /// Rows are added to a page until it has this size.
 const PAGE_BYTES: usize = 512 << 10;
@@ -15,16 +15,33 @@ const MAX_INCLUDED_BYTES: u64 = 256 << 10;
 
 impl AgentCell {
     pub(super) fn saved(&self, context: &Context<'_>, key: &str) -> AgentAnswer {
-        let max_bytes = self.max_included_bytes();
-        let mut saved = Self { rows: self.rows.saved(context, key, max_bytes), ..self.clone() };
-        saved.backlog_rows_mut().into_iter().for_each(|rows| *rows = rows.saved(context, key, max_bytes));
-        match saved.into_saved() {
+        match self.saved_whole(context, key) {
             Ok(cell) if cell.len() > MAX_SENT_BYTES => AgentAnswer::Failed(format!(
                 "the agent has {} bytes, and at most {MAX_SENT_BYTES} can be sent between nodes",
                 cell.len()
             )),
             Ok(cell) => AgentAnswer::Cell { incarnation: self.activation.incarnation, cell },
-            Err(error) => AgentAnswer::Failed(error.to_string()),
+            Err(reason) => AgentAnswer::Failed(reason),
+        }
+    }
+
+    pub(super) fn saved_part(&self, context: &Context<'_>, key: &str, offset: u64) -> AgentAnswer {
+        self.saved_whole(context, key).map_or_else(AgentAnswer::Failed, |mut whole| {
+            whole.extend(fingerprint(&whole).to_le_bytes());
+            let part = whole.get(offset as usize..).and_then(|rest| rest.chunks(MAX_SENT_BYTES).next());
+            AgentAnswer::Cell { incarnation: self.activation.incarnation, cell: part.unwrap_or_default().to_vec() }
+        })
+    }
+
+    /// Encodes the agent for a backup.
+    pub(crate) fn saved_whole(&self, context: &Context<'_>, key: &str) -> Result<Vec<u8>, String> {
+        let max_bytes = self.max_included_bytes();
+        let mut saved = Self { rows: self.rows.saved(context, key, max_bytes), ..self.clone() };
+        saved.backlog_rows_mut().into_iter().for_each(|rows| *rows = rows.saved(context, key, max_bytes));
+        let cell = saved.into_saved().map_err(|error| error.to_string())?;
+        match cell.len() {
+            ..=MAX_RESTORED_BYTES => Ok(cell),
+            bytes => Err(format!("the agent has {bytes} bytes, and at most {MAX_RESTORED_BYTES} can be saved")),
         }
     }
 

@@ -31,9 +31,13 @@ pub const AGENTS_KEYSPACE: &str = "agents";
 /// The type name under which [`AgentCell`] is registered with raft-kv.
 pub(crate) const TYPE_NAME: &str = "agent";
 
-/// The maximum size of an encoded agent in a message between nodes. The whole agent must fit into one message, which
-/// has at most 8 MiB.
+/// The maximum size of an encoded agent in a message between nodes, which has at most 8 MiB. Backups and restores send
+/// a larger agent in parts.
 pub(crate) const MAX_SENT_BYTES: usize = 7 << 20;
+
+/// The maximum size of an encoded agent in a backup, whose blocks have at most 63 MiB. The limits of states, effects
+/// and dead letters keep an agent far below it.
+pub const MAX_RESTORED_BYTES: usize = 60 << 20;
 
 /// The reservation id of an agent that was created without a quota slot. Real reservation ids start at 1.
 pub(crate) const NO_RESERVATION: u64 = 0;
@@ -151,7 +155,7 @@ rafted_value::messages! {
     pub struct Restore {
         /// The incarnation of the quota, as the sender knows it.
         pub(crate) incarnation: u64,
-        /// The encoded cell.
+        /// The encoded cell, or the stamp of its staged parts (`saved_cell.rs`).
         pub(crate) cell: Vec<u8>,
         /// Whether to overwrite an existing agent. If `false`, an existing agent is kept.
         pub(crate) replace: bool,
@@ -282,6 +286,8 @@ rafted_value::messages! {
         From(Box<(UserQuery, Option<Sender>)>),
         /// Tests and returns fields. The answer is `Answer` with the encoded `Selected`, or `NotFound` for a mismatch.
         Select(Box<SelectQuery>),
+        /// Like `Cell`, for up to `MAX_SENT_BYTES` from this offset. The cell is followed by its fingerprint.
+        CellPart { offset: u64 },
     }
 
     /// The arguments of [`AgentQuery::Select`].

@@ -7,10 +7,11 @@ use rafted_value::{LogTime, WireError, decode, encode_to_vec};
 
 use super::{Keyspace, Scan, ScanCursor, error_after_changes};
 use crate::error::KvError;
-use crate::hash::{HashRange, KeyHash};
+use crate::hash::{HashRange, KeyHash, fingerprint};
 use crate::keyed_value::KeyedValue;
 use crate::routing::dispatcher::{Target, unpack};
 use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
+use crate::rows::MAX_ROW_BYTES;
 use crate::rows::batch::RowBatch;
 use crate::rows::layout::hash_of;
 use crate::shard::{
@@ -98,8 +99,12 @@ impl<K: KeyedValue> Keyspace<K> {
         let query = encode_to_vec(&query).map_err(|error| NotHappened::Malformed(error.to_string()))?;
         let read = CheckpointRead::Get { key: key.to_owned(), query };
         let query = ShardQuery::AtCheckpoint(Box::new(CheckpointQuery { id, from: KeyHash::of(key), read }));
-        let read = unpack!(ShardAnswer::Got { answer, .. } => Some(answer), ShardAnswer::NotFound => None);
-        self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await
+        let read = unpack! {
+            ShardAnswer::Got { answer, .. } => Ok(Some(answer)),
+            ShardAnswer::NotFound => Ok(None),
+            ShardAnswer::Unreadable(reason) => Err(NotHappened::Malformed(reason)),
+        };
+        Ok(self.dispatcher.query::<Shard<K>, _>(self.target(key), &query, TimeLimit::new(limit), read).await??)
     }
 
     /// Keeps the checkpoint `id` of the one shard that has `key` for the time `keep`. With `is_new`, takes it first.
@@ -122,6 +127,19 @@ impl<K: KeyedValue> Keyspace<K> {
     pub async fn stage_rows(&self, key: &str, stamp: u64, rows: RowBatch, limit: Duration) -> Result<(), KvError> {
         let page = StagedRows { key: key.to_owned(), stamp, rows };
         self.send_for_backup(key, ShardCommand::StageRows(Box::new(page)), limit).await
+    }
+
+    /// Stores a value that is too large for one command in parts. Returns the stamp for `staged_value`. The parts stay
+    /// until they expire, so that the command which reads them can be repeated. `limit` applies to each part.
+    #[doc(hidden)]
+    pub async fn stage_value(&self, key: &str, value: &[u8], limit: Duration) -> Result<u64, KvError> {
+        let stamp = fingerprint(value);
+        for (number, part) in (0_u64..).zip(value.chunks(MAX_ROW_BYTES)) {
+            let mut rows = RowBatch::default();
+            rows.push(&(number * MAX_ROW_BYTES as u64).to_be_bytes(), Some(part));
+            self.stage_rows(key, stamp, rows, limit).await?;
+        }
+        Ok(stamp)
     }
 
     /// Reads a page of the records of named requests, from a checkpoint if one is given. Also returns the position of

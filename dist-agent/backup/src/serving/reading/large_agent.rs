@@ -1,8 +1,9 @@
-//! Saves an agent whose rows need blocks of their own: first the rows, and then the agent. All these blocks must show
-//! the same moment. So if the backup has no checkpoint, the agent's shard takes one of its own.
+//! Saves an agent that needs blocks of its own: first the rows that its cell lacks, and then the agent. All their parts
+//! must show the same moment. So if the backup has no checkpoint, the agent's shard takes one of its own.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use dist_agent_core::agents::saved_rows::missing_rows;
 use dist_agent_core::agents::{CELL_VERSION, SavedAt};
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -25,8 +26,8 @@ pub(super) struct LargeAgent {
 }
 
 impl LargeAgent {
-    pub(super) fn new(agent: String) -> Self {
-        Self { agent, checkpoint: None, from: Some(String::new()) }
+    pub(super) fn new(agent: String, has_rows: bool) -> Self {
+        Self { agent, checkpoint: None, from: has_rows.then(String::new) }
     }
 
     /// Reads the next block. Returns `None` if the checkpoint is lost.
@@ -41,7 +42,15 @@ impl LargeAgent {
         if of_all.is_none() {
             keyspace.keep_shard((id, checkpoint.is_none()), &agent, CHECKPOINT_KEPT_FOR, node.timeout()).await?;
         }
-        if let Some(from) = from {
+        // Read the cell before the first page, too, because only the cell shows whether any rows are missing.
+        let mut agents = Vec::new();
+        if checkpoint.is_none() || from.is_none() {
+            let saved = node.agents.save_one((at, of_all.is_some()), &agent, node.timeout()).await?;
+            let Some(saved) = saved else { return Ok(None) };
+            agents = saved;
+        }
+        let needs_rows = checkpoint.is_some() || agents.iter().any(|(_, cell)| missing_rows(cell).is_some());
+        if let Some(from) = from.filter(|_| needs_rows) {
             let from = STANDARD.decode(from).map_err(|_| ApiError::wrong_cursor())?;
             let page = node.agents.save_rows(id, (&agent, from), node.timeout()).await?;
             return Ok(page.map(|(stamp, rows, next)| {
@@ -51,12 +60,11 @@ impl LargeAgent {
             }));
         }
         let keyspace_id = keyspace.id(node.timeout()).await?;
-        let saved = node.agents.save_one((at, of_all.is_some()), &agent, node.timeout()).await?;
         if of_all.is_none() {
             // Ignore a failure: the checkpoint then expires.
             let _ = keyspace.keep_shard((id, false), &agent, Default::default(), node.timeout()).await;
         }
         let next = NextBlock::Agents { from: Some(KeyPosition(keyspace_id, KeyHash::of(&agent).0, Some(agent))) };
-        Ok(saved.map(|agents| (Block::Agents { version: CELL_VERSION, agents }, next)))
+        Ok(Some((Block::Agents { version: CELL_VERSION, agents }, next)))
     }
 }
