@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use dist_agent_api::bodies::{KeepHistory, PageQuery};
+use dist_agent_api::bodies::{KeepHistory, KeepHistoryQuery, OlderChanges, PageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
 use dist_agent_core::agents::history::ALL_MODULES;
-use dist_agent_core::node_support::duration::{OFF, history_duration};
+use dist_agent_core::node_support::duration::{OFF, history_duration, shown_history_duration};
 use dist_agent_core::node_support::time::duration_in_words;
 use dist_agent_dev::table::for_terminal;
 
@@ -17,23 +17,26 @@ use crate::table::table;
 /// The number of changes that one request reads.
 const PAGE_CHANGES: u64 = 100;
 
-/// Sets how long a history is kept. On a terminal, a shorter time needs a confirmation.
+/// Sets how long a history is kept. A shorter time needs a confirmation.
 pub(super) fn keep(client: &Client, module: &str, given: &str, is_confirmed: bool) -> Result<Answer, CtlError> {
     let time = history_duration(given).map_err(CtlError::Input)?;
     let subject = if module == ALL_MODULES { "each module without a setting of its own" } else { module };
     let words = duration_in_words(time);
-    if !is_confirmed && confirmation::is_possible() {
-        let before = kept_for(client, module)?;
+    let before = if is_confirmed { Duration::ZERO } else { kept_for(client, module)? };
+    if time < before {
         let deleted = if time.is_zero() { "all changes".to_owned() } else { format!("all changes older than {words}") };
-        let question = format!(
-            "The history of {subject} is kept for {}, and no backup contains it.\nDelete {deleted}?",
-            duration_in_words(before)
-        );
-        if time < before && !confirmation::ask(&question) {
+        let kept = format!("history of {subject} is kept for {}, and no backup contains it", duration_in_words(before));
+        if !confirmation::is_possible() {
+            return Err(CtlError::Input(format!(
+                "nothing was changed, because the {kept}: to delete {deleted}, add --yes"
+            )));
+        }
+        if !confirmation::ask(&format!("The {kept}.\nDelete {deleted}?")) {
             return Err(CtlError::Input("nothing was changed, because the answer was not yes".to_owned()));
         }
     }
-    client.ask(&routes::KEEP_HISTORY.at(&[module]).json(&KeepHistory { keep: given.to_owned() }))?;
+    let query = KeepHistoryQuery { changes: (is_confirmed || time < before).then_some(OlderChanges::Delete) };
+    client.ask(&routes::KEEP_HISTORY.at(&[module]).query(&query).json(&KeepHistory { keep: given.to_owned() }))?;
     Ok(Answer::message(match given {
         OFF => format!("the history of {subject} is switched off, and its changes are being deleted"),
         _ => format!("the history of {subject} keeps each change for {given}, and deletes older ones (after {words})"),
@@ -44,7 +47,7 @@ pub(super) fn keep(client: &Client, module: &str, given: &str, is_confirmed: boo
 fn kept_for(client: &Client, module: &str) -> Result<Duration, CtlError> {
     let settings = client.ask(&routes::HISTORY_SETTINGS.at(&[]))?.body.modules;
     let setting = [module, ALL_MODULES].into_iter().find_map(|name| settings.iter().find(|one| one.module == name));
-    setting.map_or(Ok(Duration::ZERO), |setting| history_duration(&setting.keep).map_err(CtlError::Input))
+    setting.map_or(Ok(Duration::ZERO), |setting| shown_history_duration(&setting.keep).map_err(CtlError::Input))
 }
 
 pub(super) fn list(client: &Client) -> Result<Answer, CtlError> {

@@ -13,7 +13,7 @@ use dist_agent_backup::Error;
 use dist_agent_backup::nodes::{Nodes, Reply, Request, Ticket};
 use dist_agent_backup::restore::keep_text;
 use dist_agent_client::{Request as HttpRequest, Waits};
-use dist_agent_core::node_support::duration::history_duration;
+use dist_agent_core::node_support::duration::shown_history_duration;
 use dist_agent_dev::table::for_terminal;
 
 use crate::requests::failed;
@@ -103,7 +103,8 @@ impl Client {
             }
             Request::HistorySettings => {
                 let settings = self.ask(&routes::HISTORY_SETTINGS.at(&[]))?.body.modules.into_iter();
-                let millis = settings.map(|one| Ok((one.module, history_duration(&one.keep)?.as_millis() as u64)));
+                let millis =
+                    settings.map(|one| Ok((one.module, shown_history_duration(&one.keep)?.as_millis() as u64)));
                 Reply::Histories(millis.collect::<Result<_, String>>().map_err(CtlError::Input)?)
             }
             Request::KeepHistory { module, keep } => {

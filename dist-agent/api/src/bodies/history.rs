@@ -7,8 +7,12 @@ pub const CAUSES: [&str; 7] = ["command", "timer", "expiry", "end", "restore", "
 
 requests! {
     KeepHistory {
-        /// How long each change is kept, such as `30d`. The value `off` deletes the history.
+        /// How long each change is kept, such as `30d` or `90min`. The value `off` deletes the history.
         keep: String,
+    }
+    KeepHistoryQuery {
+        /// A shorter time and `off` need the value `delete`, because they delete recorded changes.
+        changes?: OlderChanges,
     }
     HistoryUsageQuery {
         /// Lists only the histories of this quota.
@@ -137,4 +141,12 @@ pub enum RewindOutcome {
     Changed,
     /// The agent was skipped, because it has sent or received effects since the time. `despite_effects` overrides this.
     HasEffects,
+}
+
+/// The consent to a shorter history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum OlderChanges {
+    Delete,
 }

@@ -54,7 +54,7 @@ void describe("on real nodes", { skip }, () => {
   test("a history is read in pages, and erased with its agent", async () => {
     const client = new Client(nodes.known.nodes, { timeout });
     const keep = (time: string): unknown =>
-      execFileSync(program, ["ctl", "--http", nodes.known.nodes.join(), "history", "keep", "*", time]);
+      execFileSync(program, ["ctl", "--http", nodes.known.nodes.join(), "history", "keep", "*", time, "--yes"]);
     const agent = counter(client, "history/é");
     assert.deepEqual(await agent.historyPage(), { changes: [], next: undefined, earliest: undefined });
     keep("1d");

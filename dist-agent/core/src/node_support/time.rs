@@ -10,7 +10,7 @@ use time::{Date, Month, OffsetDateTime};
 const UNITS: [(u64, &[&str]); 5] = [
     (86_400_000, &["d", "day", "days"]),
     (3_600_000, &["h", "hour", "hours"]),
-    (60_000, &["m", "min", "mins", "minute", "minutes"]),
+    (60_000, &["min", "m", "mins", "minute", "minutes"]),
     (1_000, &["s", "sec", "secs", "second", "seconds"]),
     (1, &["ms", "millisecond", "milliseconds"]),
 ];
@@ -25,7 +25,7 @@ pub fn duration_text(duration: Duration) -> String {
     in_largest_unit(duration).map(|(count, names)| format!("{count}{}", names[0])).unwrap_or_default()
 }
 
-/// Like [`duration_text`], but spells the unit out, so that nobody mistakes minutes for months.
+/// Like [`duration_text`], but spells the unit out.
 pub fn duration_in_words(duration: Duration) -> String {
     let words = in_largest_unit(duration).and_then(|(count, names)| {
         let plural = *names.last()?;
@@ -63,7 +63,7 @@ pub fn read_time(given: &str, now: SystemTime) -> Result<LogTime, String> {
 }
 
 /// Splits a text after the characters at its start that fit.
-fn split_while(text: &str, fits: impl Fn(&char) -> bool) -> (&str, &str) {
+pub(super) fn split_while(text: &str, fits: impl Fn(&char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|character| !fits(&character)).unwrap_or(text.len()))
 }
 

@@ -19,7 +19,7 @@ pub(crate) enum HistoryCommand {
         /// How long each change is kept, such as 12h or 30d. Older changes are deleted, and `off` deletes all
         #[arg(value_name = "TIME|off", value_parser = |given: &str| history_duration(given).map(|_| given.to_owned()))]
         keep: String,
-        /// Shorten the time without asking. `ctl` asks only on a terminal
+        /// Shorten the time without asking. Without a terminal, a shorter time and `off` need this flag
         #[arg(long)]
         yes: bool,
     },

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use dist_agent_core::error::IdempotencyKey;
-use dist_agent_core::node_support::duration::duration;
+use dist_agent_core::node_support::duration::retention;
 use raft_kv::limits::{MAX_KEPT_FOR, MIN_KEPT_FOR};
 
 use super::ranking::Ranking;
@@ -168,7 +168,7 @@ pub(crate) struct OnceArgs {
     /// printed for that request. By default, a new key is generated
     #[arg(long, value_name = "KEY")]
     pub(crate) idempotency_key: Option<IdempotencyKey>,
-    /// How long the cluster remembers that idempotency key, from 1m to 90d. The default is 24h
+    /// How long the cluster remembers that idempotency key, from 1min to 90d. The default is 24h
     #[arg(long, value_name = "TIME", requires = "idempotency_key", value_parser = keep)]
     pub(crate) keep: Option<Duration>,
 }
@@ -183,8 +183,8 @@ pub(crate) struct LoadArgs {
     /// The file that records how far the load has come. By default, it is the loaded file's name plus ".progress"
     #[arg(long, value_name = "FILE")]
     pub(crate) progress: Option<PathBuf>,
-    /// How long the cluster remembers the idempotency keys of the lines, from 3m to 90d. A shorter time saves memory on
-    /// the nodes. Continue a killed load at least 90 s before this time ends
+    /// How long the cluster remembers the idempotency keys of the lines, from 3min to 90d. A shorter time saves memory
+    /// on the nodes. Continue a killed load at least 90 s before this time ends
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = load_keep)]
     pub(crate) keep: Duration,
     /// If you continue a killed load after the time of --keep, decides about the lines that may or may not have run
@@ -202,15 +202,15 @@ pub(crate) enum Unsure {
 }
 
 fn keep(given: &str) -> Result<Duration, String> {
-    let time = duration(given)?;
+    let time = retention(given)?;
     let is_allowed = (MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&time);
-    if is_allowed { Ok(time) } else { Err("use a time from 1m to 90d".to_owned()) }
+    if is_allowed { Ok(time) } else { Err("use a time from 1min to 90d".to_owned()) }
 }
 
 fn load_keep(given: &str) -> Result<Duration, String> {
-    let time = duration(given)?;
+    let time = retention(given)?;
     let is_allowed = (MIN_LOAD_KEEP..=MAX_KEPT_FOR).contains(&time);
-    if is_allowed { Ok(time) } else { Err("use a time from 3m to 90d".to_owned()) }
+    if is_allowed { Ok(time) } else { Err("use a time from 3min to 90d".to_owned()) }
 }
 
 /// The subcommands of `ctl keyspace`.

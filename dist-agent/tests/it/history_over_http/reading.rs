@@ -23,7 +23,7 @@ fn on_a_terminal_a_shorter_time_needs_a_confirmation() {
         writeln!(terminal, "\nEND").unwrap();
         (code, shown.join().unwrap().split_once("Delete ").map(|(_, rest)| rest.split('?').next().unwrap().to_owned()))
     };
-    assert_eq!(keep(&["account", "1m"], ""), (2, Some("all changes older than 1 minute".to_owned())));
+    assert_eq!(keep(&["account", "1min"], ""), (2, Some("all changes older than 1 minute".to_owned())));
     assert_eq!(keep(&["*", "off"], "no"), (2, Some("all changes".to_owned())));
     assert!(!expect_ctl(&client, "history list", 0, &["30d"]).contains("account"));
     assert_eq!(changes(&client, "account/ann").as_array().unwrap().len(), 1);
@@ -31,7 +31,29 @@ fn on_a_terminal_a_shorter_time_needs_a_confirmation() {
     assert_eq!(keep(&["account", "60d"], "yes"), (0, Some("all changes older than 60 days".to_owned())));
     expect_ctl(&client, "history list", 0, &["60d"]);
     assert_eq!(keep(&["account", "7d", "--yes"], ""), (0, None));
-    expect_ctl(&client, "history keep account 6m", 0, &["6 minutes"]);
+}
+
+#[test]
+fn a_history_is_shortened_only_with_consent_and_never_by_a_time_that_could_be_months() {
+    let (_cluster, client) = start(1, &[]);
+    let put = |path: &str, keep: &str| client.put(&format!("/v1/history/{path}"), json!({"keep": keep}).to_string());
+    let settings = || {
+        let list = client.get("/v1/history").expect(200).json();
+        Value::from_iter(list["modules"].as_array().unwrap().iter().map(|one| one["keep"].clone()))
+    };
+    expect_ctl(&client, "history keep account 6m --yes", 2, &["write 180d, or 6min"]);
+    expect_ctl(&client, "command default account ann 1 --idempotency-key k --keep 3m", 2, &["write 90d, or 3min"]);
+    put("account?changes=delete", "6m").expect_error(400, "invalid_request");
+    for (module, keep) in [("account", "6min"), ("account", "off"), ("*", "29d")] {
+        expect_ctl(&client, &format!("history keep {module} {keep}"), 2, &["kept for 30 days", "add --yes"]);
+        put(module, keep).expect_error(409, "wrong_state");
+    }
+    put("account?changes=keep", "1d").expect_error(400, "invalid_request");
+    assert_eq!(settings(), json!(["30d"]));
+    put("account", "30d").expect(204);
+    put("account?changes=delete", "1d").expect(204);
+    expect_ctl(&client, "history keep * 6min --yes", 0, &["6 minutes"]);
+    assert_eq!(settings(), json!(["6min", "1d"]));
 }
 
 #[test]
@@ -89,9 +111,9 @@ fn pages_have_each_change_once_until_the_history_is_switched_off() {
     for query in ["cursor=x", "limit=0", "limit=1001"] {
         client.get(&format!("/v1/agents/q/counter/c/history?{query}")).expect_error(400, "invalid_request");
     }
-    expect_ctl(&client, "history keep countr 1d", 1, &["unknown_module"]);
+    expect_ctl(&client, "history keep countr 90d", 1, &["unknown_module"]);
     expect_ctl(&client, "history keep counter 0d", 2, &["or `off`"]);
-    expect_ctl(&client, "history keep counter off", 0, &["switched off"]);
+    expect_ctl(&client, "history keep counter off --yes", 0, &["switched off"]);
     expect_ctl(&client, "history list", 0, &["*        30d", "counter  off"]);
     assert_eq!(expect_ctl(&client, "history show q counter c", 0, &["history keep counter"]).lines().count(), 1);
 }
@@ -161,7 +183,7 @@ fn histories_need_an_admin_of_their_quota() {
 fn dev_keeps_histories_unless_the_cluster_has_a_setting() {
     let directory = tempfile::tempdir().unwrap();
     let [script, data] = ["script", "data"].map(|name| directory.path().join(name).to_str().unwrap().to_owned());
-    let lines = "command default counter c {\"add\":7}\nhistory show default counter c\nhistory keep * off\n";
+    let lines = "command default counter c {\"add\":7}\nhistory show default counter c\nhistory keep * off --yes\n";
     std::fs::write(&script, lines).unwrap();
     for expected in ["reply: 7", "The history is switched off"] {
         let (code, text) = run(&["dev", "--nodes", "1", "--data-dir", &data, "--script", &script]);

@@ -105,7 +105,7 @@ fn unclear_times_and_times_outside_the_history_are_refused() {
     }
     client.post("/v1/agents/q/account/ann/rewind", r#"{"to":"1ms ago","newest":1}"#).expect(400);
     let time = mark(&client);
-    expect_ctl(&client, "history keep account off", 0, &[]);
+    expect_ctl(&client, "history keep account off --yes", 0, &[]);
     expect_ctl(&client, &format!("rewind q account --to {time} --yes"), 1, &["history"]);
     assert_eq!(balance(&client, "ann"), 100);
 }

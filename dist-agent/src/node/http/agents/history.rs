@@ -12,9 +12,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{
     CAUSES, ChangedAgents, ChangedQuery, HistoryPage, HistorySetting, HistorySettings, HistorySize, HistoryUsage,
-    HistoryUsageQuery, KeepHistory, PageQuery, Rewind, RewindOutcome, RewindPlan, RewindQuery, RewindResult,
+    HistoryUsageQuery, KeepHistory, KeepHistoryQuery, PageQuery, Rewind, RewindOutcome, RewindPlan, RewindQuery,
+    RewindResult,
 };
-use dist_agent_core::agents::history::{Change, MAX_PAGE, Plan, Setting};
+use dist_agent_core::agents::history::{ALL_MODULES, Change, MAX_PAGE, Plan, Setting};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::duration::{OFF, history_duration};
 use dist_agent_core::node_support::http_error::ApiError;
@@ -66,12 +67,26 @@ pub(in crate::node::http) async fn usage(
 pub(in crate::node::http) async fn keep(
     State(shared): State<Shared>,
     ApiPath(module): ApiPath<String>,
+    ApiQuery(asked): ApiQuery<KeepHistoryQuery>,
     options: Options,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let agents = &shared.serving()?.agents;
     let KeepHistory { keep } = from_json(&options.json(body).await?)?;
     let keep = history_duration(&keep).map_err(ApiError::invalid)?;
+    if asked.changes.is_none() {
+        let settings = agents.history_settings(options.timeout()).await?;
+        let applies =
+            [module.as_str(), ALL_MODULES].into_iter().find_map(|name| settings.iter().find(|one| one.module == name));
+        if let Some(before) = applies.map(|setting| setting.keep).filter(|before| keep < *before) {
+            let message = format!(
+                "the history of {module:?} is kept for {}, so this request would delete changes: to confirm, add \
+                 ?changes=delete, or use `ctl history keep` of this release with --yes",
+                duration_text(before)
+            );
+            return Err(ApiError::new(Code::WrongState, message));
+        }
+    }
     agents.keep_history(&module, keep, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -125,7 +125,7 @@ impl<'a> Operator<'a> {
         self.members = self.nodes.names()[..founders].to_vec();
         self.members.iter().try_for_each(|node| self.nodes.launch(node))?;
         self.wait_safe()?;
-        self.ctl(&["history", "keep", "*", "20m"]).map(drop)
+        self.ctl(&["history", "keep", "*", "20min"]).map(drop)
     }
 
     /// Waits until all members are ready, and any one of them may stop.
