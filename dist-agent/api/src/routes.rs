@@ -173,7 +173,7 @@ routes! {
     QUOTAS = GET "/v1/quotas", READ, quotas::list(QuotaListQuery, ()) -> QuotaList;
     /// Returns a quota. Its count of agents may be a few seconds old.
     QUOTA = GET "/v1/quotas/{quota}", READ, quotas::read((), ()) -> QuotaRow;
-    /// Creates a quota, or changes its limits.
+    /// Creates a quota, or changes its limits. Omitted limits stay.
     PUT_QUOTA = PUT "/v1/quotas/{quota}", ADMIN, quotas::put((), Limits) -> (), statuses: &[204];
     /// Deletes a quota. Commands get 404 immediately. Its agents end within a minute, or later if they are millions.
     DELETE_QUOTA = DELETE "/v1/quotas/{quota}", ADMIN, quotas::delete(QuotaDeleteQuery, ()) -> (),
@@ -197,7 +197,8 @@ routes! {
     KEYSPACES = GET "/v1/keyspaces", READ, keyspaces::list(PageQuery, ()) -> KeyspaceList;
     /// Returns a keyspace with its sharding policy.
     KEYSPACE = GET "/v1/keyspaces/{keyspace}", READ, keyspaces::read((), ()) -> KeyspaceRow;
-    /// Creates a keyspace (201), or changes its sharding policy (204). The node answers when the shards are ready.
+    /// Creates a keyspace (201), or changes the given fields of its sharding policy (204). The node answers when the
+    /// shards are ready.
     PUT_KEYSPACE = PUT "/v1/keyspaces/{keyspace}", ADMIN, keyspaces::put((), Policy) -> (), statuses: &[201, 204];
     /// Deletes a keyspace with all its keys.
     DELETE_KEYSPACE = DELETE "/v1/keyspaces/{keyspace}", ADMIN, keyspaces::delete((), ()) -> (), statuses: &[204];

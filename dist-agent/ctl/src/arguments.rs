@@ -21,7 +21,7 @@ pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, Location};
 pub(crate) use self::export::ExportArgs;
 pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
 pub(crate) use self::indexes::{FindArgs, IndexCommand};
-pub(crate) use self::quota::{Limit, QuotaCommand};
+pub(crate) use self::quota::{Limit, QuotaCommand, RateLimit};
 pub(crate) use self::ranking::Ranking;
 pub(crate) use self::requests::{
     AgentArgs, AgentName, DeadLetterArgs, EffectArgs, JsonArgs, KeyspaceCommand, ListenArgs, LoadArgs, MaxAgeArgs,

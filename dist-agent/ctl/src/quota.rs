@@ -7,7 +7,7 @@ use dist_agent_core::node_support::rate;
 use serde_json::{Value, json};
 
 use super::{Answer, Client, CtlError, confirmation};
-use crate::arguments::{Limit, QuotaCommand};
+use crate::arguments::{Limit, QuotaCommand, RateLimit};
 use crate::table::render;
 
 pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, CtlError> {
@@ -16,7 +16,7 @@ pub(super) fn run(client: &Client, command: &QuotaCommand) -> Result<Answer, Ctl
         QuotaCommand::Get { quota } => Ok(client.ask(&routes::QUOTA.at(&[quota]))?.shown(|row| table(&[row]))),
         QuotaCommand::Put { quota, limit: Limit(limit), rate_limit, max_bytes } => {
             let max_bytes = max_bytes.map(|Limit(bytes)| bytes);
-            let rate_limit = rate_limit.as_ref().map(rate::show);
+            let rate_limit = rate_limit.map(|RateLimit(rate)| rate.as_ref().map(rate::show));
             client.ask(&routes::PUT_QUOTA.at(&[quota]).json(&Limits { limit: *limit, rate_limit, max_bytes }))?;
             let limit = limit.map_or("any number of".to_owned(), |limit| format!("up to {limit}"));
             let size = max_bytes.flatten().map(|bytes| format!(", with {bytes} bytes in all")).unwrap_or_default();

@@ -13,6 +13,7 @@ pub(crate) mod time_units;
 mod message_pack;
 mod losses;
 mod spellings;
+pub(crate) mod objects;
 #[cfg(test)]
 mod random_versions;
 

@@ -98,6 +98,50 @@ fn quotas(client: &Client) {
     client.delete("/v1/quotas/slow?with_agents=true").expect(204);
 }
 
+#[test]
+fn an_array_is_refused_in_place_of_an_object() {
+    let cluster = Cluster::start(1, true, &[]);
+    let client = cluster.client(0);
+    for (method, path, body) in [
+        ("PUT", "balancing", "[true]"),
+        ("PUT", "upgrade", "[true]"),
+        ("PUT", "quotas/default", "[0, null, null]"),
+        ("PUT", "history/counter", r#"["off"]"#),
+        ("POST", "agents/default", "[[], true]"),
+        ("POST", "agents/default/list/a/command", r#"{"trim": [1]}"#),
+    ] {
+        let refused = client.send(method, &format!("/v1/{path}"), &[], Some(body.as_bytes()));
+        let error = refused.expect_error(400, "invalid_request").json();
+        assert!(error["message"].as_str().unwrap().contains("a list, expected an object"), "{path}: {error}");
+    }
+    let item = r#"{"commands": [["counter", "a", {"add": 1}, null, null, null, null]]}"#;
+    assert_eq!(client.post("/v1/agents/default", item).expect(200).json()["results"][0]["error"], "invalid_request");
+}
+
+#[test]
+fn a_put_keeps_the_settings_that_it_omits() {
+    let cluster = Cluster::start(1, true, &[]);
+    let client = cluster.client(0);
+    let limits = || ["limit", "rate_limit", "max_bytes"].map(|field| client.get("/v1/quotas/q").json()[field].take());
+    client.put("/v1/quotas/q", r#"{"limit": 1, "rate_limit": "100,30", "max_bytes": 9000}"#).expect(204);
+    client.put("/v1/quotas/q", r#"{"limit": 2}"#).expect(204);
+    assert_eq!(limits(), [json!(2), json!("100,30"), json!(9000)]);
+    assert_eq!(crate::support::ctl(client, "quota put q 3").0, 0);
+    assert_eq!(limits(), [json!(3), json!("100,30"), json!(9000)]);
+    assert_eq!(crate::support::ctl(client, "quota put q 3 --rate-limit unlimited").0, 0);
+    assert_eq!(limits(), [json!(3), json!(null), json!(9000)]);
+
+    let put = |body: &str| {
+        let put = client.send("PUT", "/v1/keyspaces/k", &[("X-Timeout-Ms", "30000")], Some(body.as_bytes()));
+        assert!(put.status < 300, "{put:?}");
+        client.get("/v1/keyspaces/k").json()["policy"].take()
+    };
+    let mut policy = put(r#"{"max_shards": 1, "replicas": 5, "cool_down_ms": 7}"#);
+    assert_eq!([put(""), put("{}")], [policy.clone(), policy.clone()]);
+    policy["max_shards"] = json!(2);
+    assert_eq!(put(r#"{"max_shards": 2}"#), policy);
+}
+
 fn agents(client: &Client) {
     client.query("counter/a", "\"get\"").expect_error(404, "agent_not_found");
     assert_eq!(client.command("counter/a", "{\"add\": 1}").expect(200).json(), json!({"reply": 1}));

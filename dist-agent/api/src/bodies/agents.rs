@@ -67,9 +67,11 @@ requests! {
         /// The maximum number of agents; null means unlimited. The field is required, so that it is not forgotten.
         #[serde(deserialize_with = "<Option<u64> as serde::Deserialize>::deserialize")]
         limit: Option<u64>,
-        /// The default for the header `X-Rate-Limit`, such as `100,30`.
+        /// The default for the header `X-Rate-Limit`, such as `100,30`; null means none. Without this field, the
+        /// rate limit is kept.
         #[schemars(pattern(RATE_PATTERN))]
-        rate_limit?: String,
+        #[serde(default, deserialize_with = "even_null")]
+        rate_limit?: Option<String>,
         /// The maximum size of all agents, in bytes; null means unlimited. Without this field, the limit is kept.
         #[serde(default, deserialize_with = "even_null")]
         max_bytes?: Option<u64>,

@@ -12,14 +12,14 @@ requests! {
 }
 
 answers! {
-    /// The rules by which a keyspace's shards are split and merged. Omitted fields get their defaults. A keyspace that
-    /// is created without any field begins with one shard, and adapts to the load.
+    /// The rules by which a keyspace's shards are split and merged. Omitted fields stay, or get their defaults in a
+    /// new keyspace. A keyspace that is created without any field begins with one shard, and adapts to the load.
     #[schemars(deny_unknown_fields)]
     Policy {
         #[schemars(range(min = 1, max = 4_096))] min_shards?: u32,
         max_shards?: u32, replicas?: u32, max_keys_per_shard?: u64, max_bytes_per_shard?: u64,
         /// If true, a shard is split if it uses 70 % of a core, every node gets a share of the shards, and `min_shards`
-        /// is 1 by default. Only requests have this field. Answers show it as a `max_load_per_shard` of 700000.
+        /// of a new keyspace is 1. Only requests have this field. Answers show it as a `max_load_per_shard` of 700000.
         follows_cluster?: bool,
         /// A shard that gets more commands and queries per second is split. 700000 stands for `follows_cluster`.
         max_load_per_shard?: u64,

@@ -102,7 +102,9 @@ def test_quotas_and_keyspaces_are_created_and_changed(url: str, kind: Any) -> No
             await done(client.put_quota(name, limit=7, rate_limit="1,500"))
             assert read("quotas").items() >= {"limit": 7, "rate_limit": "1,500", "max_bytes": 9000}.items()
             await done(client.put_quota(name, limit=7, max_bytes=None))
-            assert read("quotas").get("max_bytes") is None
+            assert (read("quotas").get("max_bytes"), read("quotas")["rate_limit"]) == (None, "1,500")
+            await done(client.put_quota(name, limit=7, rate_limit=None))
+            assert read("quotas")["rate_limit"] is None
             await done(client.put_keyspace(name))
             await done(client.put_keyspace(name, {"min_shards": 1, "max_shards": 9}))
             assert read("keyspaces")["policy"]["max_shards"] == 9

@@ -133,13 +133,13 @@ export class Client {
     return new Keyspace(this, requests.keyspacePath(keyspace));
   }
 
-  /** Creates a quota (tenant). If the quota exists, replaces its limits. Needs the role `admin`. */
+  /** Creates a quota (tenant). If the quota exists, changes the given limits. Needs the role `admin`. */
   putQuota(quota: string, limits: QuotaLimits, options: CallOptions = {}): Promise<void> {
     return this.run(requests.putQuota(quota, limits), options);
   }
 
   /**
-   * Creates a keyspace. If the keyspace exists, replaces its whole policy, and keeps its keys. Needs the role `admin`.
+   * Creates a keyspace. If the keyspace exists, changes the given fields of its policy. Needs the role `admin`.
    *
    * `policy` has the fields of the HTTP interface, such as `{ min_shards: 4 }`. By default, the number of a new
    * keyspace's shards adapts to the load.

@@ -143,8 +143,11 @@ export interface Expiry {
 export interface QuotaLimits {
   /** The maximum number of agents, or `null` for any number. */
   readonly limit: number | null;
-  /** The rate limit of each agent, as `"MS_PER_TOKEN,MAX_TOKENS"`, such as `"100,30"`. Defaults to none. */
-  readonly rateLimit?: string | undefined;
+  /**
+   * The rate limit of each agent, as `"MS_PER_TOKEN,MAX_TOKENS"`, such as `"100,30"`. `null` removes this limit. By
+   * default, it stays unchanged.
+   */
+  readonly rateLimit?: string | null | undefined;
   /** The maximum size of all agents together. `null` removes this limit. By default, it stays unchanged. */
   readonly maxBytes?: number | null | undefined;
 }

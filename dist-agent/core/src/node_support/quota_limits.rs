@@ -10,13 +10,17 @@ use super::rate;
 use crate::error::AgentError;
 use crate::quotas::client::{MaxBytes, QUOTAS_AT_ONCE, Quota, QuotaLimits, Quotas};
 
-/// Leaves out `max_bytes` unless there is such a limit.
+/// Leaves out `rate_limit` and `max_bytes` unless there is such a limit.
 pub fn limits_of(quota: &Quota) -> Limits {
-    Limits { limit: quota.limit, rate_limit: quota.rate.as_ref().map(rate::show), max_bytes: quota.max_bytes.map(Some) }
+    Limits {
+        limit: quota.limit,
+        rate_limit: quota.rate.as_ref().map(rate::show).map(Some),
+        max_bytes: quota.max_bytes.map(Some),
+    }
 }
 
 pub fn read_limits(given: Limits) -> Result<QuotaLimits, ApiError> {
-    let rate = given.rate_limit.map(|given| rate::read(&given)).transpose();
+    let rate = given.rate_limit.flatten().map(|given| rate::read(&given)).transpose();
     let rate = rate.map_err(|error| ApiError::invalid(format!("rate_limit {error}")))?;
     let max_bytes = given.max_bytes.map(|max| max.map_or(MaxBytes::Unlimited, MaxBytes::Limit)).unwrap_or_default();
     Ok(QuotaLimits { agents: given.limit, rate, max_bytes })

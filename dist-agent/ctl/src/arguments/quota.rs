@@ -23,10 +23,10 @@ pub(crate) enum QuotaCommand {
         #[arg(value_parser = limit)]
         limit: Limit,
         /// Limit the rate of requests to each agent with a token bucket: MS_PER_TOKEN,MAX_TOKENS, such as 100,30. Each
-        /// node applies the limit separately. A command costs 3 tokens, and a query costs 1. If you omit this flag, the
-        /// quota has no rate limit, even if it had one before
-        #[arg(long, value_name = "RATE", value_parser = rate::read)]
-        rate_limit: Option<Rate>,
+        /// node applies the limit separately. A command costs 3 tokens, and a query costs 1. `unlimited` removes the
+        /// limit. If you omit this flag, the quota keeps its limit
+        #[arg(long, value_name = "RATE", value_parser = rate_limit)]
+        rate_limit: Option<RateLimit>,
         /// Limit the total size of the agents: a size such as 500MiB or 10GiB, a number of bytes, or `unlimited`. If
         /// you omit this flag, the quota keeps its limit
         #[arg(long, value_name = "SIZE", value_parser = max_bytes)]
@@ -54,6 +54,14 @@ fn limit(given: &str) -> Result<Limit, String> {
         "unlimited" => Ok(Limit(None)),
         number => number.parse().map(|limit| Limit(Some(limit))).map_err(|_| "give a number or `unlimited`".to_owned()),
     }
+}
+
+/// A rate limit; `None` is unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RateLimit(pub(crate) Option<Rate>);
+
+fn rate_limit(given: &str) -> Result<RateLimit, String> {
+    (given != "unlimited").then(|| rate::read(given)).transpose().map(RateLimit).map_err(|error| error.to_string())
 }
 
 fn max_bytes(given: &str) -> Result<Limit, String> {

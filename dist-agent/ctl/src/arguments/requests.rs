@@ -227,7 +227,7 @@ pub(crate) enum KeyspaceCommand {
     Put {
         /// The name of the keyspace to create or change
         keyspace: String,
-        /// The policy as JSON, such as '{"min_shards": 16}'. Omitted fields get their defaults
+        /// The policy as JSON, such as '{"min_shards": 16}'. Omitted fields stay as they are
         #[arg(value_name = "POLICY")]
         policy: Vec<String>,
     },

@@ -9,7 +9,7 @@ use dist_agent_core::blob::Blob;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, AgentCell};
-use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, Kv, KvError, Policy, PutOutcome};
+use raft_kv::{KeyHash, KeyedValue as _, KeyspaceInfo, KvError, Policy, PutOutcome};
 use serde_json::{Map, Value, json};
 
 use super::Shared;
@@ -73,10 +73,14 @@ pub(super) async fn put(
 ) -> Result<StatusCode, ApiError> {
     let kv = &shared.serving()?.kv;
     check_name("keyspace", &keyspace)?;
-    let policy = match read_policy(&options.json(body).await?)? {
-        Some(policy) => policy,
-        None => reading(&options, default_policy(kv, &keyspace)).await?,
+    let body = options.json(body).await?;
+    let current = async {
+        match kv.keyspace_info(&keyspace).await {
+            Err(KvError::KeyspaceNotFound { .. }) => Ok(None),
+            found => found.map(|found| Some(found.policy)),
+        }
     };
+    let policy = read_policy(&body, reading(&options, current).await?.as_ref())?;
     let type_name = if keyspace == AGENTS_KEYSPACE { AgentCell::NAME } else { Blob::NAME };
     let put = |type_name: &str| kv.put_keyspace(&keyspace, type_name, policy.clone()).timeout(options.timeout());
     let outcome = match put(type_name).await {
@@ -117,41 +121,43 @@ fn row(keyspace: KeyspaceInfo) -> Result<KeyspaceRow, ApiError> {
     })
 }
 
-/// Returns the policy for a request that names none. A new keyspace adapts to the load, and a repeated request leaves
-/// it so. Any other keyspace gets the default of each field, so a keyspace that has these defaults keeps its shards.
-async fn default_policy(kv: &Kv, keyspace: &str) -> Result<Policy, KvError> {
-    match kv.keyspace_info(keyspace).await {
-        Ok(found) if found.policy.with_current_defaults() != Policy::by_load() => Ok(Policy::default()),
-        Ok(_) | Err(KvError::KeyspaceNotFound { .. }) => Ok(Policy::by_load()),
-        Err(error) => Err(error),
+/// Parses a keyspace's sharding policy. Omitted fields stay as they are in `current`. In a new keyspace, they get their
+/// defaults. If such a keyspace gets no field at all, it adapts to the load.
+fn read_policy(body: &[u8], current: Option<&Policy>) -> Result<Policy, ApiError> {
+    let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { from_json(body)? };
+    if fields.is_empty() {
+        return Ok(current.cloned().unwrap_or_else(Policy::by_load));
     }
-}
-
-/// Parses a keyspace's sharding policy. Returns `None` if the body is empty or has no field.
-fn read_policy(body: &[u8]) -> Result<Option<Policy>, ApiError> {
-    if body.is_empty() {
-        return Ok(None);
-    }
-    // Accept only a JSON object. serde would also accept an array, and take its items as the fields in order.
-    let mut fields: Map<String, Value> = from_json(body)?;
     // A policy is stored, shown and backed up without this field.
-    let Some(given) = fields.remove("follows_cluster") else {
-        return if fields.is_empty() { Ok(None) } else { from_json(body).map(Some) };
+    let follows_cluster = fields.remove("follows_cluster").map(|given| {
+        let wrong = || ApiError::invalid(format!("follows_cluster is {given}: give true or false, or omit it"));
+        given.as_bool().ok_or_else(wrong)
+    });
+    let follows_cluster = follows_cluster.transpose()?;
+    let mut base = match (current, follows_cluster) {
+        (Some(current), _) => current.clone(),
+        (None, Some(true)) => Policy::by_load(),
+        (None, _) => Policy::default(),
     };
-    let wrong = || ApiError::invalid(format!("follows_cluster is {given}: give true or false, or omit it"));
-    let follows_cluster = given.as_bool().ok_or_else(wrong)?;
-    if follows_cluster {
-        let by_load = Policy::by_load();
-        fields.entry("min_shards").or_insert(json!(by_load.shards().start()));
-        fields.entry("max_load_per_shard").or_insert(json!(by_load.max_load_per_shard()));
+    if let Some(follows) = follows_cluster.filter(|follows| *follows != base.follows_cluster()) {
+        let load = if follows { Policy::by_load() } else { Policy::default() }.max_load_per_shard();
+        base = base.with_max_load_per_shard(load).map_err(|error| ApiError::invalid(error.to_string()))?;
     }
-    let policy: Policy = from_json(json!(fields).to_string().as_bytes())?;
-    if (policy.max_load_per_shard() == Policy::by_load().max_load_per_shard()) != follows_cluster {
+    // If only one bound of the shards is given, the other one gives way.
+    let [min, max] = ["min_shards", "max_shards"].map(|field| fields.get(field).and_then(Value::as_u64));
+    let (least, most) = base.shards().into_inner();
+    let mut merged = json!(base);
+    merged["min_shards"] = json!(u64::from(least).min(max.unwrap_or(u64::MAX)));
+    merged["max_shards"] = json!(u64::from(most).max(min.unwrap_or(0)));
+    fields.into_iter().for_each(|(field, value)| merged[field] = value);
+    let policy: Policy = serde_json::from_value(merged)
+        .map_err(|error| ApiError::invalid(format!("the body is not a valid policy: {error}")))?;
+    if let Some(given) = follows_cluster.filter(|given| *given != policy.follows_cluster()) {
         let load = policy.max_load_per_shard();
         let message = format!("follows_cluster = {given} contradicts max_load_per_shard = {load}: omit one of them");
         return Err(ApiError::invalid(message));
     }
-    Ok(Some(policy))
+    Ok(policy)
 }
 
 async fn reading<T>(options: &Options, request: impl Future<Output = Result<T, KvError>>) -> Result<T, ApiError> {
@@ -169,8 +175,8 @@ mod tests {
         assert_eq!(json!(shown), json!(Policy::default()));
     }
 
-    fn read(text: &str) -> Result<Option<Policy>, Code> {
-        read_policy(text.as_bytes()).map_err(|error| error.code)
+    fn read(text: &str) -> Result<Policy, Code> {
+        read_policy(text.as_bytes(), None).map_err(|error| error.code)
     }
 
     #[test]
@@ -185,13 +191,13 @@ mod tests {
 
     #[test]
     fn a_policy_can_follow_the_cluster_by_name() {
-        let by_load = Ok(Some(Policy::by_load()));
+        let by_load = Ok(Policy::by_load());
         assert_eq!(read(r#"{"follows_cluster": true}"#), by_load);
         assert_eq!(read(r#"{"min_shards": 1, "max_load_per_shard": 700000}"#), by_load);
         assert_eq!(read(r#"{"follows_cluster": true, "max_load_per_shard": 700000}"#), by_load);
         let own = Policy::by_load().with_shards(4..=1_024).unwrap().with_replicas(5).unwrap();
-        assert_eq!(read(r#"{"follows_cluster": true, "min_shards": 4, "replicas": 5}"#), Ok(Some(own)));
-        assert_eq!(read(r#"{"follows_cluster": false}"#), Ok(Some(Policy::default())));
+        assert_eq!(read(r#"{"follows_cluster": true, "min_shards": 4, "replicas": 5}"#), Ok(own));
+        assert_eq!(read(r#"{"follows_cluster": false}"#), Ok(Policy::default()));
         for wrong in [
             r#"{"follows_cluster": 1}"#,
             r#"{"follows_cluster": null}"#,
@@ -203,9 +209,22 @@ mod tests {
     }
 
     #[test]
+    fn omitted_fields_stay() {
+        let own = Policy::new().with_shards(4..=6).unwrap().with_replicas(5).unwrap();
+        let change = |policy: &Policy, text: &str| read_policy(text.as_bytes(), Some(policy)).unwrap();
+        for (text, shards) in [("", 4..=6), (r#"{"min_shards": 9}"#, 9..=9), (r#"{"max_shards": 2}"#, 2..=2)] {
+            assert_eq!(change(&own, text), own.clone().with_shards(shards).unwrap());
+        }
+        let following = change(&own, r#"{"follows_cluster": true}"#);
+        assert_eq!(following, own.clone().with_max_load_per_shard(700_000).unwrap());
+        assert_eq!(change(&following, r#"{"replicas": 5}"#), following);
+        assert_eq!(change(&following, r#"{"follows_cluster": false}"#), own);
+    }
+
+    #[test]
     fn a_policy_is_read_or_refused() {
-        assert_eq!((read(""), read("{ }")), (Ok(None), Ok(None)));
-        let shards = |text: &str| read(text).unwrap().unwrap().shards();
+        assert_eq!((read(""), read("{ }")), (Ok(Policy::by_load()), Ok(Policy::by_load())));
+        let shards = |text: &str| read(text).unwrap().shards();
         assert_eq!(shards(r#"{"replicas": 1}"#), 8..=1_024);
         assert_eq!(shards(r#"{"min_shards": 4}"#), 4..=1_024);
         assert_eq!(shards(r#"{"min_shards": 4, "max_shards": 4, "replicas": 1}"#), 4..=4);

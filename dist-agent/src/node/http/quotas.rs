@@ -22,8 +22,13 @@ pub(super) async fn put(
 ) -> Result<StatusCode, ApiError> {
     let serving = shared.serving()?;
     check_name("quota", &quota)?;
-    let limits = read_limits(from_json(&options.json(body).await?)?)?;
-    serving.agents.quotas().put(&quota, limits, options.timeout()).await?;
+    let (quotas, given): (_, Limits) = (serving.agents.quotas(), from_json(&options.json(body).await?)?);
+    let (keeps_rate, mut limits) = (given.rate_limit.is_none(), read_limits(given)?);
+    if keeps_rate {
+        let found = read_all(quotas, std::slice::from_ref(&quota), options.timeout()).await?;
+        limits.rate = found.first().and_then(|quota| quota.rate);
+    }
+    quotas.put(&quota, limits, options.timeout()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -38,7 +43,7 @@ pub(super) async fn read(
 
 pub(super) fn row(quota: &Quota) -> QuotaRow {
     let Limits { limit, rate_limit, max_bytes } = limits_of(quota);
-    let (bytes, max_bytes) = (Some(quota.bytes), max_bytes.flatten());
+    let (rate_limit, bytes, max_bytes) = (rate_limit.flatten(), Some(quota.bytes), max_bytes.flatten());
     QuotaRow { quota: quota.name.clone(), limit, rate_limit, count: quota.count, bytes, max_bytes }
 }
 

@@ -15,6 +15,7 @@ use raft_fleet::disaster_recovery::{AbsenceReason, LeaderlessGroup, RecoverError
 use super::Shared;
 use super::request::Options;
 use crate::node::http::answer::Answer;
+use crate::node::json::objects;
 
 /// The time that is reserved for the response to reach the caller before the caller times out.
 const ANSWER_MARGIN: Duration = Duration::from_millis(50);
@@ -62,7 +63,7 @@ pub(super) async fn apply(
 ) -> Result<Answer<Recovered>, ApiError> {
     let fleet = registered(&shared)?;
     let body = options.json(body).await?;
-    let given: Apply = serde_json::from_slice(&body)
+    let given: Apply = objects::from_slice(&body)
         .map_err(|error| ApiError::invalid(format!("the body is not {{\"plan\": …}}: {error}")))?;
     let plan = RecoveryPlan::from_text(&given.plan).map_err(|error| ApiError::invalid(error.to_string()))?;
     let late = |_| {

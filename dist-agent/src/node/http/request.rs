@@ -29,6 +29,7 @@ use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 
 use super::auth::{Action, User, from_hex};
 use crate::node::json::codec::Integers;
+use crate::node::json::objects;
 
 /// The maximum number of bytes that are drained (read and discarded) from the body of a request. A body is drained if
 /// it is too large, or if the request is refused. Draining the body lets the client finish sending, so that it can read
@@ -334,8 +335,7 @@ fn too_large() -> ApiError {
 
 /// Reads a JSON body.
 pub(crate) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    serde_json::from_slice(body)
-        .map_err(|error| ApiError::invalid(format!("the body is not the expected JSON: {error}")))
+    objects::from_slice(body).map_err(|error| ApiError::invalid(format!("the body is not the expected JSON: {error}")))
 }
 
 /// Reads a time. This node's clock decides what `10m ago` means.

@@ -195,10 +195,11 @@ def keyspace_path(keyspace: str) -> str:
 
 
 def put_quota(
-    quota: str, limit: int | None, rate_limit: str | None, max_bytes: int | EllipsisType | None
+    quota: str, limit: int | None, rate_limit: str | EllipsisType | None, max_bytes: int | EllipsisType | None
 ) -> Request[None]:
     """Builds the request that creates or changes a quota."""
-    body = {"limit": limit, "rate_limit": rate_limit, **({} if max_bytes is ... else {"max_bytes": max_bytes})}
+    limits = {"limit": limit, "rate_limit": rate_limit, "max_bytes": max_bytes}
+    body = {name: value for name, value in limits.items() if value is not ...}
     return Request("PUT", f"/v1/quotas/{_quoted(quota)}", _no_content, to_json(body), _JSON, changes=True)
 
 

@@ -66,22 +66,24 @@ class Client(Sender):
         quota: str,
         *,
         limit: int | None,
-        rate_limit: str | None = None,
+        rate_limit: str | EllipsisType | None = ...,
         max_bytes: int | EllipsisType | None = ...,
         timeout: float | None = None,
     ) -> None:
-        """Creates a quota (tenant). If the quota exists, replaces its limits. Needs the role `admin`.
+        """Creates a quota (tenant). If the quota exists, changes the given limits. Needs the role `admin`.
 
         - `limit` is the maximum number of agents, or `None` for any number.
         - `rate_limit` is the rate limit of each agent, as `"MS_PER_TOKEN,MAX_TOKENS"`, such as `"100,30"`.
-        - `max_bytes` is the maximum size of all agents together. `None` removes it. By default, it stays unchanged.
+        - `max_bytes` is the maximum size of all agents together.
+
+        `None` removes a limit. By default, `rate_limit` and `max_bytes` stay unchanged.
         """
         self._run(requests.put_quota(quota, limit, rate_limit, max_bytes), timeout)
 
     def put_keyspace(
         self, keyspace: str, policy: Mapping[str, float] | None = None, *, timeout: float | None = None
     ) -> None:
-        """Creates a keyspace. If it exists, replaces its whole policy, and keeps its keys. Needs the role `admin`.
+        """Creates a keyspace. If it exists, changes the given fields of its policy. Needs the role `admin`.
 
         `policy` has the fields of the HTTP interface, such as `{"min_shards": 4}`. By default, the number of a new
         keyspace's shards adapts to the load.

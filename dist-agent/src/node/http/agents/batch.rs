@@ -35,6 +35,7 @@ use crate::node::http::answer::Answer;
 use crate::node::http::auth::Action;
 use crate::node::http::leader_hint::LeaderHint;
 use crate::node::http::request::{ApiCaller, ApiPath, Options, idempotency};
+use crate::node::json::objects;
 
 /// How many commands a request may run concurrently on one shard. Each shard has its own limit, so that a shard without
 /// a leader cannot hold up the commands for other shards.
@@ -88,7 +89,7 @@ pub(in crate::node::http) async fn commands(
     refuse_idempotency_headers(&headers)?;
     let body = options.json(body).await?;
     serving.agents.check_load(&quota, options.timeout())?;
-    let Commands { commands, ordered } = serde_json::from_slice(&body)
+    let Commands { commands, ordered } = objects::from_slice(&body)
         .map_err(|error| ApiError::invalid(format!("the body is not an object with the list \"commands\": {error}")))?;
     if commands.len() > MAX_BATCH_COMMANDS {
         let count = commands.len();
@@ -228,7 +229,7 @@ impl Batch<'_> {
 }
 
 fn read(options: &Options, quota: &str, index: usize, item: &RawValue) -> Result<(AgentId, Waiting), ApiError> {
-    let item: CommandItem = serde_json::from_str(item.get()).map_err(|error| {
+    let item: CommandItem = objects::from_str(item.get()).map_err(|error| {
         ApiError::invalid(format!("the item is not an object with \"module\", \"key\" and \"command\": {error}"))
     })?;
     let keep = item.idempotency_keep_ms.map(|millis| millis.to_string());

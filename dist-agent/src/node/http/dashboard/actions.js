@@ -142,11 +142,13 @@ export const quotaAction = ({ quota = "", limit: old = "", rate_limit: most = ""
 		],
 		tell: ({ name = quota, limit, rate }) => ({
 			lines: [limit && Number(limit) < count && sign("warning", `Its ${count} agents stay, but new agents are refused.`)],
-			same: ctl(`quota put ${word(name)} ${limit || "unlimited"}${rate && ` --rate-limit ${word(rate)}`}`),
+			same: ctl(`quota put ${word(name)} ${limit || "unlimited"}`) +
+				(rate || most ? ` --rate-limit ${word(rate || "unlimited")}` : ""),
 			isReady: name && /^\d*$/.test(limit),
 		}),
 		act: async ({ name = quota, limit, rate }) => {
-			await put(`v1/quotas/${path(name)}`, { limit: limit ? Number(limit) : null, ...(rate && { rate_limit: rate }) });
+			const rateLimit = (rate || most) && { rate_limit: rate || null };
+			await put(`v1/quotas/${path(name)}`, { limit: limit ? Number(limit) : null, ...rateLimit });
 			return `${name} may have ${limit || "any number of"} agents`;
 		},
 	}));
