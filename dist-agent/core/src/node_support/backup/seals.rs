@@ -88,6 +88,6 @@ mod tests {
     fn a_seal_is_stable() {
         let (mut sealer, _) = Sealer::begin();
         sealer.add(&Block::Moment { time: 7 }.to_bytes());
-        assert_eq!(sealer.seal(), Block::Keys { keyspace: "(seal) HASH".into(), keys: Vec::new() });
+        assert_eq!(sealer.seal(), Block::Keys { keyspace: "(seal) 080e79ca7323b013".into(), keys: Vec::new() });
     }
 }
