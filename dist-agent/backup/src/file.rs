@@ -276,7 +276,7 @@ mod tests {
 
     /// Returns the first seal, three blocks, the second seal and the end.
     fn sealed(value: u8) -> Vec<Vec<u8>> {
-        let (mut sealer, mut start) = backup::Sealer::begin();
+        let (mut sealer, mut start) = backup::Sealer::begin(None);
         let keys = |key: &str| Block::Keys { keyspace: "k".into(), keys: vec![(key.into(), vec![value])] }.to_bytes();
         let content = ["a", "b", "c"].map(keys);
         content.iter().for_each(|block| sealer.add(block));

@@ -41,12 +41,15 @@ pub fn write_file(
     progress: &mut dyn FnMut(&Block, usize),
 ) -> Result<Saved, Error> {
     let mut write = |bytes: &[u8]| out.write_all(bytes).map_err(|error| file_error(path, &error));
-    let (mut sealer, start) = Sealer::begin();
-    write(&start)?;
-    let mut saved = Saved::default();
+    let (mut saved, mut sealer, mut has_begun) = (Saved::default(), Sealer::default(), false);
     for_each_block(nodes, wanted, true, &mut |block, bytes| {
+        if !std::mem::replace(&mut has_begun, true) {
+            saved.moment = if let Block::Moment { time } = block { Some(time) } else { None };
+            let start;
+            (sealer, start) = Sealer::begin(saved.moment);
+            write(&start)?;
+        }
         match &block {
-            Block::Moment { time } => saved.moment = Some(*time),
             Block::Agents { agents, .. } => {
                 let large = agents.iter().filter(|(_, cell)| cell.is_empty() || cell.len() > MAX_RESTORED_BYTES);
                 saved.too_large.extend(large.map(|(key, cell)| format!("{key}: {}", agents::too_large(cell.len()))));
@@ -54,7 +57,8 @@ pub fn write_file(
             // Most keyspaces send an empty block, which would cost a restore one request.
             Block::Requests { requests, .. } if requests.0.is_empty() => return Ok(()),
             Block::Requests { requests, .. } => saved.requests += requests.iter().count() as u64,
-            Block::End => return Ok(()),
+            // The sealer writes these blocks.
+            Block::Moment { .. } | Block::End => return Ok(()),
             _ => {}
         }
         saved.counts.add(&block, None);

@@ -110,6 +110,6 @@ fn a_backup_is_reported_after_it_is_stored_and_succeeds_if_the_report_fails() {
     let (code, text) = run(&["ctl", "--http", &address, "backup", file.to_str().unwrap()]);
     assert_eq!((code, text.contains("the backup is stored, but")), (0, true), "{text}");
     until(START, "the backup is reported", || node.is_finished());
-    let (sealer, start) = backup::Sealer::begin();
+    let (sealer, start) = backup::Sealer::begin(None);
     assert_eq!(node.join().unwrap().unwrap().unwrap(), [start, sealer.finish()].concat());
 }

@@ -82,7 +82,7 @@ fn report(salvage: &Salvage, &Totals { agents, keys, unreadable, dead_letters }:
 
 struct BackupFile {
     out: BufWriter<File>,
-    /// The headers of the blocks after the moment. The seal can count them only once the moment is known.
+    /// The headers of the blocks after the first seal. The last seal can count them only once the moment is known.
     heads: Vec<[u8; BLOCK_HEAD_BYTES]>,
 }
 
@@ -93,15 +93,14 @@ impl BackupFile {
 
     fn fill(&mut self, salvage: &Salvage, registry: &Arc<Registry>) -> io::Result<Totals> {
         // With a moment, a restore holds the agents' timers until all agents exist. The time is known only at the end.
-        let (moment, (mut sealer, start)) =
-            (|| Block::Moment { time: salvage.latest_time().as_millis() }.to_bytes(), Sealer::begin());
-        self.out.write_all(&[&start[..], &moment()].concat())?;
+        let begin = || Sealer::begin(Some(salvage.latest_time().as_millis()));
+        self.out.write_all(&begin().1)?;
         let totals = save(salvage, registry, self)?;
-        sealer.add(&moment());
+        let (mut sealer, start) = begin();
         self.heads.iter().for_each(|head| sealer.add(head));
         self.out.write_all(&sealer.finish())?;
         self.out.rewind()?;
-        self.out.write_all(&[start, moment()].concat())?;
+        self.out.write_all(&start)?;
         self.out.flush()?;
         self.out.get_ref().sync_all().map(|()| totals)
     }

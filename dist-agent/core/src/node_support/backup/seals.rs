@@ -1,13 +1,13 @@
 //! Reveals blocks of a backup file that are missing, repeated, reordered, or from another backup.
 //!
 //! ```text
-//!   header  seal  block…  seal  End
+//!   header  [Moment]  seal  block…  seal  End
 //! ```
 //!
 //! A *seal* has a hash of all earlier block headers, and so of their lengths and checksums. The first seal shows that a
 //! second one must follow, because the files of earlier releases have none. Those releases refuse a new kind of block,
 //! and a longer `End`. So a seal is a block without keys, for a keyspace whose name has the hash. Restoring it does
-//! nothing.
+//! nothing. They also require a `Moment` to come first.
 
 use raft_kv::fingerprint;
 
@@ -34,12 +34,13 @@ pub struct SealCheck {
 }
 
 impl Sealer {
-    /// Also returns the bytes that precede the file's content.
-    pub fn begin() -> (Self, Vec<u8>) {
-        let mut sealer = Self::default();
+    /// Also returns the bytes up to the first seal. They include the block of the backup's `moment`, if it has one.
+    pub fn begin(moment: Option<u64>) -> (Self, Vec<u8>) {
+        let (mut sealer, moment) = (Self::default(), moment.map(|time| Block::Moment { time }.to_bytes()));
+        moment.iter().for_each(|block| sealer.add(block));
         let first = sealer.seal().to_bytes();
         sealer.add(&first);
-        (sealer, [head(), first].concat())
+        (sealer, [head(), moment.unwrap_or_default(), first].concat())
     }
 
     /// Counts an encoded block of the content. Its header suffices.
@@ -86,8 +87,15 @@ mod tests {
     /// Users keep backups for years, so the hash must never change.
     #[test]
     fn a_seal_is_stable() {
-        let (mut sealer, _) = Sealer::begin();
+        let (mut sealer, _) = Sealer::begin(None);
         sealer.add(&Block::Moment { time: 7 }.to_bytes());
         assert_eq!(sealer.seal(), Block::Keys { keyspace: "(seal) 080e79ca7323b013".into(), keys: Vec::new() });
+    }
+
+    #[test]
+    fn the_moment_stays_the_first_block_and_is_sealed() {
+        let ((_, start), (_, later)) = (Sealer::begin(Some(7)), Sealer::begin(Some(8)));
+        let first = [head(), Block::Moment { time: 7 }.to_bytes()].concat();
+        assert!(start.starts_with(&first) && start[first.len()..] != later[first.len()..]);
     }
 }
