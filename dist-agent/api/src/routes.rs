@@ -133,7 +133,7 @@ routes! {
     HISTORY_USAGE = GET "/v1/history_usage", ADMIN,
         agents::history::usage(HistoryUsageQuery, ()) -> HistoryUsage, errors: &[409];
     /// Sets how long the changes of a module's agents are kept, such as `30d`. `off` deletes them. The module `*`
-    /// stands for all without a setting. A shorter time and `off` need `changes=delete`.
+    /// stands for all without a setting. A shorter time and `off` need `shorten=true`.
     KEEP_HISTORY = PUT "/v1/history/{module}", ADMIN,
         agents::history::keep(KeepHistoryQuery, KeepHistory) -> (), statuses: &[204], errors: &[409];
     /// Reads a page of an agent's changes, the newest first. Values are included only if the module shows its state.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dist_agent_api::bodies::{KeepHistory, KeepHistoryQuery, OlderChanges, PageQuery};
+use dist_agent_api::bodies::{KeepHistory, KeepHistoryQuery, PageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
 use dist_agent_core::agents::history::ALL_MODULES;
@@ -35,7 +35,7 @@ pub(super) fn keep(client: &Client, module: &str, given: &str, is_confirmed: boo
             return Err(CtlError::Input("nothing was changed, because the answer was not yes".to_owned()));
         }
     }
-    let query = KeepHistoryQuery { changes: (is_confirmed || time < before).then_some(OlderChanges::Delete) };
+    let query = KeepHistoryQuery { shorten: is_confirmed || time < before };
     client.ask(&routes::KEEP_HISTORY.at(&[module]).query(&query).json(&KeepHistory { keep: given.to_owned() }))?;
     Ok(Answer::message(match given {
         OFF => format!("the history of {subject} is switched off, and its changes are being deleted"),

@@ -232,7 +232,7 @@ fn a_purge_covers_a_deleted_quota_and_a_history_that_was_switched_off() {
     client.command(&format!("counter/{}", marker("ended")), r#"{"add": 1}"#).expect(200);
     client.delete(&format!("/v1/agents/q/counter/{}", marker("ended"))).expect(204);
     until_found(&data_dir(&cluster.nodes[0]), &["history", "receipt", "ended"]);
-    client.put("/v1/history/counter?changes=delete", r#"{"keep": "off"}"#).expect(204);
+    client.put("/v1/history/counter?shorten=true", r#"{"keep": "off"}"#).expect(204);
     assert!(client.delete("/v1/quotas/q?with_agents=true").status < 300);
     let (code, text) = purge(client);
     assert_eq!(code, 0, "{text}");

@@ -11,8 +11,8 @@ requests! {
         keep: String,
     }
     KeepHistoryQuery {
-        /// A shorter time and `off` need the value `delete`, because they delete recorded changes.
-        changes?: OlderChanges,
+        /// Allows a shorter time, or `off`, which deletes recorded changes.
+        #[serde(default)] shorten: bool,
     }
     HistoryUsageQuery {
         /// Lists only the histories of this quota.
@@ -141,12 +141,4 @@ pub enum RewindOutcome {
     Changed,
     /// The agent was skipped, because it has sent or received effects since the time. `despite_effects` overrides this.
     HasEffects,
-}
-
-/// The consent to a shorter history.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum OlderChanges {
-    Delete,
 }

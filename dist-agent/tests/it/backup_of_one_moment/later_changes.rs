@@ -40,7 +40,7 @@ fn a_backup_has_the_tenants_of_its_moment_with_their_limits_and_agents() {
         client.put_quota(tenant, limit);
         client.post(&format!("/v1/agents/{tenant}/counter/{key}/command"), r#"{"add": 1}"#).expect(200);
     };
-    let delete = |tenant: &str| client.delete(&format!("/v1/quotas/{tenant}")).expect(204);
+    let delete = |tenant: &str| client.delete(&format!("/v1/quotas/{tenant}?with_agents=true")).expect(204);
     ["changed", "deleted", "earlier", "renewed"].into_iter().for_each(|tenant| create(tenant, "7", "a"));
     delete("earlier");
     let cursor = begin(client);

@@ -43,15 +43,15 @@ fn a_history_is_shortened_only_with_consent_and_never_by_a_time_that_could_be_mo
     };
     expect_ctl(&client, "history keep account 6m --yes", 2, &["write 180d, or 6min"]);
     expect_ctl(&client, "command default account ann 1 --idempotency-key k --keep 3m", 2, &["write 90d, or 3min"]);
-    put("account?changes=delete", "6m").expect_error(400, "invalid_request");
+    put("account?shorten=true", "6m").expect_error(400, "invalid_request");
     for (module, keep) in [("account", "6min"), ("account", "off"), ("*", "29d")] {
         expect_ctl(&client, &format!("history keep {module} {keep}"), 2, &["kept for 30 days", "add --yes"]);
         put(module, keep).expect_error(409, "wrong_state");
     }
-    put("account?changes=keep", "1d").expect_error(400, "invalid_request");
+    put("account?shorten=false", "1d").expect_error(409, "wrong_state");
     assert_eq!(settings(), json!(["30d"]));
     put("account", "30d").expect(204);
-    put("account?changes=delete", "1d").expect(204);
+    put("account?shorten=true", "1d").expect(204);
     expect_ctl(&client, "history keep * 6min --yes", 0, &["6 minutes"]);
     assert_eq!(settings(), json!(["6min", "1d"]));
 }

@@ -24,6 +24,6 @@ fn each_quota_and_module_shows_its_history_with_the_rows_that_it_keeps() {
     assert!(!expect_ctl(&client, "history usage default", 0, &["default", "list", " 60"]).contains("counter"));
     client.delete("/v1/agents/q/list/a").expect(204);
     assert_eq!(kept_rows("?quota=q"), ["q/list 10", "q/counter 0"], "no row is counted twice");
-    client.put("/v1/history/list?changes=delete", r#"{"keep": "off"}"#).expect(204);
+    client.put("/v1/history/list?shorten=true", r#"{"keep": "off"}"#).expect(204);
     until(START, "the history is deleted", || kept_rows("") == ["q/counter 0"]);
 }

@@ -74,14 +74,14 @@ pub(in crate::node::http) async fn keep(
     let agents = &shared.serving()?.agents;
     let KeepHistory { keep } = from_json(&options.json(body).await?)?;
     let keep = history_duration(&keep).map_err(ApiError::invalid)?;
-    if asked.changes.is_none() {
+    if !asked.shorten {
         let settings = agents.history_settings(options.timeout()).await?;
         let applies =
             [module.as_str(), ALL_MODULES].into_iter().find_map(|name| settings.iter().find(|one| one.module == name));
         if let Some(before) = applies.map(|setting| setting.keep).filter(|before| keep < *before) {
             let message = format!(
                 "the history of {module:?} is kept for {}, so this request would delete changes: to confirm, add \
-                 ?changes=delete, or use `ctl history keep` of this release with --yes",
+                 ?shorten=true, or use `ctl history keep` of this release with --yes",
                 duration_text(before)
             );
             return Err(ApiError::new(Code::WrongState, message));
