@@ -53,14 +53,22 @@ impl<'a> Drain<'a> {
         }
     }
 
-    /// Waits for each agent whose key has this prefix. The agents may get new effects afterwards.
+    /// Waits for all agents whose keys have this prefix. Callers and timers may cause new effects afterwards.
     pub(crate) async fn agents(&self, prefix: &str) -> Result<(), AgentError> {
-        let mut next = Some(PrefixCursor::AtHash(KeyHash(0)));
+        // An effect can cause another one in an agent that a pass has left behind.
+        self.pass(prefix).await?;
+        while self.pass(prefix).await? {}
+        Ok(())
+    }
+
+    /// Waits for each agent in turn. Returns whether any had pending effects.
+    async fn pass(&self, prefix: &str) -> Result<bool, AgentError> {
+        let (mut next, mut has_waited) = (Some(PrefixCursor::AtHash(KeyHash(0))), false);
         while let Some(from) = next {
             if Instant::now() >= self.waits_until {
                 return Err(refusal(format!(
-                    "nothing was deleted, because the time was too short to check all agents in {prefix} for pending \
-                     effects: give a longer timeout,"
+                    "nothing was deleted, because the agents in {prefix} keep making effects, or are too many to \
+                     check in time: stop their callers, give a longer timeout,"
                 )));
             }
             let page = self.keyspace.scan_prefix(prefix, AgentQuery::Effects, from, MAX_KEYS_PER_REQUEST);
@@ -69,11 +77,14 @@ impl<'a> Drain<'a> {
             for (key, answer) in answers {
                 let answer = if let KeyAnswer::Encoded(bytes) = answer { decode(&bytes).ok() } else { None };
                 if !matches!(answer, Some(AgentAnswer::Effects { outbox: None, .. })) {
+                    // The effects may be done by now, but they may have caused others.
+                    let had_effects = matches!(&answer, Some(AgentAnswer::Effects { outbox: Some(outbox), .. }) if !outbox.waiting.is_empty());
                     self.agent(&key).await?;
+                    has_waited |= had_effects && !self.is_left_over(&key).await?;
                 }
             }
         }
-        Ok(())
+        Ok(has_waited)
     }
 
     /// Whether the agent belongs to a deleted quota with the same name.

@@ -116,7 +116,7 @@ fn needs_forms_7(cell: &AgentCell) -> bool {
 }
 
 fn is_of_forms_7(effect: &EffectKind) -> bool {
-    matches!(effect, EffectKind::Bound(_) | EffectKind::TimerRunAs { .. })
+    matches!(effect, EffectKind::Bound(_) | EffectKind::TimerRunAs { .. }) || effect.has_derived_id()
 }
 
 impl CellWithoutRows {

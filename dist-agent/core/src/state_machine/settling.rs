@@ -43,7 +43,12 @@ pub(crate) fn settle(
         return Outcome::keep(reply(true, None));
     };
     let buries = !dead.is_empty() && before.is_lossless(context);
-    let (outbox, buried) = before.keeping_ids(&kept_ids).settled(context, &done, dead);
+    let mut before = before.keeping_ids(&kept_ids);
+    if !dead.is_empty() {
+        let is_rejected = |serial| dead.iter().any(|(failed, _)| *failed == serial) && !kept_ids.contains(&serial);
+        before.to_mut().drop_derived_ids(is_rejected);
+    }
+    let (outbox, buried) = before.settled(context, &done, dead);
     let all = outbox.as_ref().is_none_or(|outbox| outbox.waiting.is_empty());
     store(context, with_outbox(cell, outbox), reply(all, buries.then_some(buried)))
 }

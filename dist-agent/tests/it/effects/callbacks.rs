@@ -39,6 +39,15 @@ mod buyer {
             self.notes.push(text);
         }
 
+        /// Sends so much that most of it waits in a backlog.
+        pub fn mail_much(&mut self, cx: &mut Context<Self>) {
+            (0..3).for_each(|_| cx.deliver("later", vec![0; 200_000]));
+        }
+
+        pub fn relay(&mut self, cx: &mut Context<Self>, to: String) {
+            cx.to::<Self>(&to).mail_much();
+        }
+
         pub fn mail_and_end(&mut self, cx: &mut Context<Self>, erases: bool) {
             cx.deliver("mail", "");
             if erases { cx.erase() } else { cx.end() }
@@ -59,6 +68,11 @@ async fn start(room: u64) -> Node {
     let mut modules = registry::<Buyer>();
     let answer = async |_, _| Ok(SinkAnswer::call::<Buyer>(|buyer| buyer.note("mailed".into())));
     modules.sink_fn("mail", TIMEOUT, answer).unwrap();
+    let fail_slowly = async |_, _| {
+        sleep(TIMEOUT / 10).await;
+        Ok(SinkAnswer::failed("no answer"))
+    };
+    modules.sink_fn("later", TIMEOUT, fail_slowly).unwrap();
     let node = Site::new(1, 1).start(0, modules).await.unwrap();
     eventually("the newest formats", rafted_value::Forms::NEWEST, async || node.kv.fleet().written_forms()).await;
     node.agents.quotas().put("far", Some(room), TIMEOUT).await.unwrap();
@@ -146,10 +160,11 @@ async fn a_rewind_brings_back_the_instance_that_awaits_a_callback() {
 async fn the_answer_of_a_sink_does_not_bring_back_an_agent_with_methods() {
     let node = start(0).await;
     for (key, erases) in [("ann", false), ("bob", true)] {
+        node.agents.get::<Buyer>("default", key).unwrap().mail_much().await.unwrap();
         node.agents.get::<Buyer>("default", key).unwrap().mail_and_end(erases).await.unwrap();
         sleep(TIMEOUT).await;
         let stored = node.agents.stored(&id(&format!("default/buyer/{key}")), TIMEOUT).await.unwrap();
-        assert_eq!((stored.state, stored.effects_waiting, stored.dead_letters), (None, 0, usize::from(!erases)));
+        assert_eq!((stored.state, stored.effects_waiting, stored.dead_letters), (None, 0, if erases { 0 } else { 4 }));
     }
     node.stop().await;
 }
@@ -167,5 +182,26 @@ async fn a_callback_from_before_an_upgrade_keeps_its_rule() {
     agents.quotas().put("far", None, TIMEOUT).await.unwrap();
     eventually("the old refund runs", Some(vec!["refund".to_owned()]), async || notes(agents, "old").await).await;
     eventually("the new refund is a letter", 1, async || letters(agents, "default/buyer/new").await.len()).await;
+    node.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_deletion_of_a_quota_also_waits_for_the_effects_that_effects_cause() {
+    let node = start(2).await;
+    let agents = &node.agents;
+    // The agents are read in the order of their hashes, so try both orders.
+    for (from, to) in [("a", "b"), ("b", "a")] {
+        agents.quotas().put("far", Some(1), TIMEOUT).await.unwrap();
+        sleep(TIMEOUT).await;
+        agents.get::<Buyer>("far", from).unwrap().relay(to.into()).await.unwrap();
+        let make_room = async {
+            sleep(TIMEOUT).await;
+            agents.quotas().put("far", None, TIMEOUT).await.unwrap();
+        };
+        let (deleted, ()) = tokio::join!(agents.quotas().delete("far", 10 * TIMEOUT), make_room);
+        assert!(deleted.unwrap_err().to_string().contains(&format!("far/buyer/{to} has")));
+        agents.quotas().force_delete("far", TIMEOUT).await.unwrap();
+        sleep(3 * TIMEOUT).await;
+    }
     node.stop().await;
 }

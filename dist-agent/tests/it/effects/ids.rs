@@ -33,6 +33,10 @@ mod plan {
             cx.timer("declared").declared().after(Duration::from_secs(5)).bill();
         }
 
+        pub fn charge_later(&mut self, cx: &mut Context<Self>, text: String) {
+            cx.timer("later").after(Duration::from_secs(1)).charge(text);
+        }
+
         pub fn bill_late(&mut self, cx: &mut Context<Self>) {
             cx.timer("late").at(LogTime::from_millis(1)).bill();
         }
@@ -77,9 +81,11 @@ fn take_ids(calls: &Calls) -> std::collections::BTreeSet<String> {
 async fn a_letter_keeps_its_id_unless_its_sink_has_rejected_it() {
     let (node, calls) = start().await;
     let agents = &node.agents;
-    for (text, expected_ids) in [("rejected", 2), ("broken", 1), ("down", 1)] {
-        let id = AgentId::of("default", "plan", text).unwrap();
-        agents.get::<Plan>("default", text).unwrap().charge(text.into()).await.unwrap();
+    let cases = [("rejected", true, 2), ("rejected", false, 2), ("broken", true, 1), ("broken", false, 1)];
+    for (text, is_by_timer, expected_ids) in cases.into_iter().chain([("down", false, 1)]) {
+        let id = AgentId::of("default", "plan", &format!("{text}-{is_by_timer}")).unwrap();
+        let plan = agents.get::<Plan>("default", id.key()).unwrap();
+        if is_by_timer { plan.charge_later(text.into()).await } else { plan.charge(text.into()).await }.unwrap();
         sleep(TIMEOUT).await;
         if text == "down" {
             let (repair, effect) = (Repair::GiveUpAndKeepId, calls.lock().first().cloned());
@@ -90,7 +96,7 @@ async fn a_letter_keeps_its_id_unless_its_sink_has_rejected_it() {
         let before = calls.lock().len();
         assert_eq!(agents.send_dead_letters(&id, TIMEOUT).await.unwrap().sent, 1);
         eventually("the sink is called again", true, async || calls.lock().len() > before).await;
-        assert_eq!(take_ids(&calls).len(), expected_ids, "{text}");
+        assert_eq!(take_ids(&calls).len(), expected_ids, "{id}");
     }
     node.stop().await;
 }

@@ -86,14 +86,19 @@ impl Actions {
         self.effects.push(Effect(Ok(EffectKind::Forget)));
     }
 
-    /// Moves the effects and the messages into an outcome.
-    pub(crate) fn commit<S, R>(&mut self, state: S, reply: R) -> Outcome<S, R> {
-        self.is_committed = true;
+    /// Binds the callbacks to the agent's instance. Call this before the timers are stored.
+    pub(crate) fn bind_callbacks(&mut self) {
         for Effect(kind) in &mut self.effects {
             if let Some((kind, random)) = kind.as_mut().ok().filter(|kind| kind.has_follow_ups()).zip(self.random) {
                 *kind = std::mem::replace(kind, EffectKind::Forget).bound_to(Some(self.timers.instance(random)));
             }
         }
+    }
+
+    /// Moves the effects and the messages into an outcome.
+    pub(crate) fn commit<S, R>(&mut self, state: S, reply: R) -> Outcome<S, R> {
+        self.is_committed = true;
+        self.bind_callbacks();
         self.effects.extend((self.erases && self.random.is_some()).then_some(Effect(Ok(EffectKind::Erased))));
         let outcome = match (self.erases, self.ends) {
             (true, _) => Outcome::erase(reply),

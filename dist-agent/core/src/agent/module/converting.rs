@@ -66,6 +66,7 @@ pub(super) fn state<A: Agent>(inputs: Inputs<'_>, stored: StoredState<'_>) -> Ra
     let (mut state, mut rows) = (state?, inputs.rows.cloned().unwrap_or_default());
     let is_upgrade = A::former().is_some_and(|former| stored.version <= former.0.version());
     let on_tick = next_timeout(inputs, &actions.timers, is_upgrade);
+    actions.bind_callbacks();
     let (effects, told) = (std::mem::take(&mut actions.effects), std::mem::take(&mut actions.told));
     let outcome = if actions.ends || actions.erases {
         Outcome::remove(())

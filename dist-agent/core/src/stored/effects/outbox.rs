@@ -42,7 +42,7 @@ const MAX_BYTES_FOR_FOLLOW_UPS: usize = 2 * MAX_EFFECT_BYTES;
 /// The maximum length of a chain of effects, in which each effect causes the next one. Without this limit, two agents
 /// could send each other commands forever.
 pub(crate) const MAX_HOPS: u8 = 32;
-/// The `hops` of a delivery whose agent has erased itself. All other effects have at least 1.
+/// The `hops` of a delivery or a backlog whose agent has erased itself. All other effects have at least 1.
 const ERASED_HOPS: u8 = 0;
 /// The maximum number of dead letters before forms 3.
 const FORMER_MAX_DEAD: usize = 16;
@@ -302,7 +302,7 @@ impl Outbox {
 
     /// Marks the waiting deliveries as those of an erased agent. The mark outlasts the creation of the next agent.
     pub(crate) fn mark_erased(&mut self) {
-        let deliveries = self.waiting.iter_mut().filter(|effect| effect.kind.delivery().is_some());
+        let deliveries = self.waiting.iter_mut().filter(|effect| effect.kind.sink().is_some());
         deliveries.for_each(|effect| effect.hops = ERASED_HOPS);
     }
 
@@ -317,6 +317,16 @@ impl Outbox {
             next.to_mut().waiting[at].kind.keep_id(EffectId { epoch: self.epoch, serial: effect.serial });
         }
         next
+    }
+
+    /// Lets the deliveries that their sinks have rejected get new ids, even if a timer has made them. A service may
+    /// remember its rejection under the id.
+    pub(crate) fn drop_derived_ids(&mut self, is_rejected: impl Fn(u64) -> bool) {
+        for effect in
+            self.waiting.iter_mut().filter(|effect| effect.kind.has_derived_id() && is_rejected(effect.serial))
+        {
+            effect.kind = effect.kind.as_made();
+        }
     }
 
     /// Turns the waiting effect with the [name](EffectId::name) `id` into a dead letter. Returns `None` if there is no

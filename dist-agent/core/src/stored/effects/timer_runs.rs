@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
+use std::ops::Range;
 
 use raft_kv::fingerprint;
 use rafted_value::LogTime;
@@ -14,7 +15,14 @@ use rafted_value::LogTime;
 use super::EffectKind;
 use super::outbox::{EffectId, Outbox, OutboxEpoch};
 
+/// The `index` in the epoch of a derived id. No command has such an index, and neither has a held outbox.
+const DERIVED_INDEXES: Range<u64> = 1 << 62..1 << 63;
+
 impl EffectKind {
+    pub(crate) fn has_derived_id(&self) -> bool {
+        self.kept_id().is_some_and(|id| DERIVED_INDEXES.contains(&id.epoch.index))
+    }
+
     pub(crate) fn is_withdrawal(&self) -> bool {
         matches!(self, Self::Withdraw { .. })
     }
@@ -67,8 +75,8 @@ pub(crate) fn derive_ids(effects: &mut [EffectKind], timer: &str, time: LogTime)
     let mut counts = BTreeMap::new();
     for kind in effects {
         let Some(sink) = kind.sink() else { continue };
-        // The name of a sink has no space. The shift avoids the index of a held outbox.
-        let index = fingerprint(format!("{sink} {timer}").as_bytes()) >> 1;
+        // The name of a sink has no space.
+        let index = DERIVED_INDEXES.start | (fingerprint(format!("{sink} {timer}").as_bytes()) >> 2);
         let serial = *counts.entry(index).and_modify(|count| *count += 1).or_insert(1);
         kind.keep_id(EffectId { epoch: OutboxEpoch { log_time: time.as_millis(), index }, serial });
     }

@@ -22,7 +22,9 @@ use std::ops::Range;
 use raft_kv::{Rows, fingerprint};
 use rafted_value::{Context, LogTime};
 
-use super::{EffectId, HOUR_MILLIS, Outbox, OutboxEpoch, PendingEffect, SERIALS_PER_HOUR, SERIALS_PER_MILLI};
+use super::{
+    ERASED_HOPS, EffectId, HOUR_MILLIS, Outbox, OutboxEpoch, PendingEffect, SERIALS_PER_HOUR, SERIALS_PER_MILLI,
+};
 use crate::rules::Rules;
 use crate::stored::effects::EffectKind;
 use crate::stored::effects::dead_letter::{DeadLetter, SAVED_WHILE_WAITING};
@@ -309,7 +311,8 @@ impl Outbox {
             let (bytes, is_backlog) = (tail.bytes + effect.kind.payload().len(), effect.kind.is_backlog());
             let fits = tail.items == 0 || (tail.backlog.is_none() && tail.items < HEAD_ITEMS && bytes <= HEAD_BYTES);
             if fits || is_backlog || !range.contains(&at) || effect.kind.timer().is_some() {
-                *tail = Tail { items: tail.items + 1, bytes, backlog: is_backlog.then_some(self.waiting.len()) };
+                let takes_rows = is_backlog && effect.hops != ERASED_HOPS;
+                *tail = Tail { items: tail.items + 1, bytes, backlog: takes_rows.then_some(self.waiting.len()) };
                 self.waiting.push(effect);
                 continue;
             }
@@ -333,11 +336,13 @@ impl Outbox {
         let places = (0..self.waiting.len()).filter(|&at| is_first(at) && self.waiting[at].kind.is_backlog());
         let places = Vec::from_iter(places);
         for at in places.into_iter().rev() {
+            let is_erased = self.waiting[at].hops == ERASED_HOPS;
             let EffectKind::Backlog(backlog) = &mut self.waiting[at].kind else { continue };
             let (items, sink) = (backlog.take_head(context, key), backlog.sink.clone());
             let replaced = at..at + usize::from(backlog.parts.is_empty());
             let head = Vec::from_iter(items.into_iter().map(|(id, hops, payload)| {
                 let kind = EffectKind::Deliver { sink: sink.clone(), payload };
+                let hops = if is_erased { ERASED_HOPS } else { hops };
                 match id.epoch == self.epoch && self.held_since().is_none() {
                     true => PendingEffect { serial: id.serial, hops, kind },
                     false => PendingEffect { serial: self.new_serial(), hops, kind: kind.keeping(id) },
