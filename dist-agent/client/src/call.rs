@@ -114,9 +114,9 @@ pub struct Problem {
     pub status: Option<u16>,
     /// How long to wait before a retry, if the node specified a time.
     pub retry_after: Option<Duration>,
-    /// Whether the request failed only because its idempotency key was too old. Such a key has the form `_CLIENT:SERIAL`,
-    /// where `SERIAL` is a sequence number. The key becomes too old when it is *overtaken*: many other requests with
-    /// the same `CLIENT` have used higher numbers. A retry with a new key can succeed.
+    /// Whether the request failed only because its idempotency key was too old. Such a key has the form
+    /// `_CLIENT:SERIAL`, where `SERIAL` is a sequence number. The key becomes too old when it is *overtaken*: many
+    /// other requests with the same `CLIENT` have used higher numbers. A retry with a new key can succeed.
     pub is_overtaken: bool,
     /// Whether the idempotency key has remembered this refusal or failure. To try again, use a new key.
     pub is_remembered: bool,

@@ -213,7 +213,8 @@ impl<'a> Request<'a> {
         Request { key: Some(Key { key: key.into(), is_reusable: false }), ..self }
     }
 
-    /// Lets a refused or failed command run when its key is sent again, as a data fix needs. A delayed attempt may, too.
+    /// Lets a refused or failed command run when its key is sent again, as a data fix needs. A delayed attempt may,
+    /// too.
     pub fn forget_refusals(self) -> Request<'a> {
         self.with(Header::Refusals.name(), "forget")
     }

@@ -10,8 +10,9 @@
 //! the load sends the unsure lines again, with the same idempotency keys. A line may specify its own idempotency key.
 //! Otherwise, the key consists of the line's number and a random name that identifies the load.
 //!
-//! If the user runs a finished load again, it repeats only the failed lines that have their own keys, as those of a data
-//! fix do. Such a key forgets refusals, and lets its line run once, even if the user has also loaded it from another file.
+//! If the user runs a finished load again, it repeats only the failed lines that have their own keys, as those of a
+//! data fix do. Such a key forgets refusals, and lets its line run once, even if the user has also loaded it from
+//! another file.
 
 mod bar;
 mod chunk;

@@ -36,8 +36,8 @@ export class DistAgentError extends Error {
 export class Refused extends DistAgentError {
   override readonly name: "Refused" | "NotFound" | "PreconditionFailed" = "Refused";
   /**
-   * With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `undefined`. A retry also
-   * gets `undefined` if that error was above 4 KiB, or if the agent has forgotten its past.
+   * With the code `refused`, the error that the method has returned, as parsed JSON. Otherwise `undefined`. A retry
+   * also gets `undefined` if that error was above 4 KiB, or if the agent has forgotten its past.
    */
   readonly refusal: unknown;
   /** Whether the idempotency key has remembered this error from an earlier attempt. */

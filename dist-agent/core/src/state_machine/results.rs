@@ -142,11 +142,11 @@ pub(crate) fn run_handled(
     };
     let is_refusal = matches!(handled.next, StateChange::Refuse | StateChange::SetAndRefuse(_));
     let declined = (is_refusal && (is_effect || Rules::of(context).marks_refusals)).then(|| handled.reply.clone());
-    // If a refusal is not remembered, a retry runs the handler again. In two cases it must be remembered, so the refusal
-    // is treated as `Keep`.
+    // If a refusal is not remembered, a retry runs the handler again. In two cases it must be remembered, so the
+    // refusal is treated as `Keep`.
     //
-    // The first case is a command with an `origin`: an effect, or a command whose key keeps refusals. Its sender takes a
-    // refusal as final, so a delayed copy must not run later.
+    // The first case is a command with an `origin`: an effect, or a command whose key keeps refusals. Its sender takes
+    // a refusal as final, so a delayed copy must not run later.
     //
     // The second case is a log entry in an older format. Another replica may apply that entry with an earlier release
     // of dist-agent, which remembers the key of every command. This replica must do the same.

@@ -72,8 +72,8 @@ impl Chunk {
                 command: parsed.command.to_owned(),
                 idempotency_key: parsed.idempotency_key.or_else(|| Some(format!("{}:{line}", progress.name))),
                 idempotency_keep_ms: keep.as_millis().try_into().ok(),
-                // A line's own key must still be usable once the cause of a refusal is corrected. Any other line is then
-                // loaded with a new key, so a delayed attempt with this key must not run.
+                // A line's own key must still be usable once the cause of a refusal is corrected. Any other line is
+                // then loaded with a new key, so a delayed attempt with this key must not run.
                 idempotency_refusals: Some(if has_own_key { "forget" } else { "keep" }.to_owned()),
                 if_exists: parsed.if_exists.then_some(true),
             };

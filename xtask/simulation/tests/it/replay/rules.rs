@@ -1,5 +1,5 @@
-//! Checks that each replay rule has a recorded log that fails without it. That is a log whose group has the name of the rule,
-//! or else a log from a run of the last release.
+//! Checks that each replay rule has a recorded log that fails without it. That is a log whose group has the name of the
+//! rule, or else a log from a run of the last release.
 
 use dist_agent::blob::Blob;
 use raft_kv::{KeyedValue, Keyspaces, Shard, TestSwitch};
