@@ -145,7 +145,13 @@ impl Chunk {
             !rows.is_empty()
         });
         let per_agent = MAX_BATCH_COMMANDS.div_ceil(self.agents.len().max(1)).min(MAX_LINES_PER_AGENT);
-        let candidates = self.agents.iter().flat_map(|rows| rows.iter().take(per_agent));
+        // A line with its own key forgets a refusal, so its retry could succeed after the agent's later lines. Those
+        // lines therefore wait for its outcome.
+        let holds_back = |row: &usize| self.rows[*row].has_own_key && self.marks[*row] != FINISHED;
+        let candidates = self.agents.iter().flat_map(|rows| {
+            let count = rows.iter().take(per_agent).position(holds_back).map_or(per_agent, |at| at + 1);
+            rows.iter().take(count)
+        });
         let (mut chosen, mut body) = (Vec::new(), BODY_START.to_owned());
         for &row in candidates.filter(|row| self.marks[**row] != FINISHED).take(MAX_BATCH_COMMANDS) {
             let (separator, item) = (if chosen.is_empty() { "" } else { "," }, &self.rows[row].item);
@@ -206,6 +212,19 @@ mod tests {
         assert_eq!(chunk((0..100).map(|_| (7, "1".to_owned())), &new).next_request().0.len(), MAX_LINES_PER_AGENT);
         let large = (0..3).map(|key| (key, format!("\"{}\"", "x".repeat(400_000))));
         assert_eq!(chunk(large, &new).next_request().0, [0, 1]);
+    }
+
+    #[test]
+    fn later_lines_of_an_agent_wait_for_the_outcome_of_a_line_that_forgets_refusals() {
+        let (plain, own) = ("1", r#"1, "idempotency_key": "withdrawal""#);
+        let lines = [(0, plain), (0, own), (0, plain), (1, plain), (1, plain)];
+        let mut chunk = chunk(lines.into_iter().map(|(key, line)| (key, line.to_owned())), &Progress::default());
+        for _lost_answer in 0..2 {
+            let (rows, body) = chunk.next_request();
+            assert_eq!((rows, body.matches("forget").count()), (vec![0, 1, 3, 4], 1));
+        }
+        [0, 1, 3, 4].into_iter().for_each(|row| chunk.finish(row));
+        assert_eq!(chunk.next_request().0, [2]);
     }
 
     #[test]
