@@ -71,6 +71,11 @@ impl TaskCall {
         Ok(Some((continuation.version.unwrap_or(1), self.encode(command)?)))
     }
 
+    /// Whether a `then` has a parameter for the task's result.
+    pub(crate) fn takes_result(&self) -> bool {
+        self.then.as_ref().is_some_and(|then| then.into.is_some())
+    }
+
     /// The oldest version of the module that the arguments of the task or of a continuation may have.
     pub(crate) fn oldest_version(&self) -> u32 {
         let continuations = self.then.iter().chain(&self.or_else);
@@ -167,6 +172,7 @@ mod tests {
     fn without_continuations_only_a_failure_is_kept() {
         let call = TaskCall::parse(br#"{"task":"ask","arguments":{}}"#).unwrap();
         assert_eq!(call.answer(Ok("7")), Ok(None));
+        assert!(!call.takes_result());
         assert_eq!(call.answer(Err(Failure::Other("down".to_owned()))), Err("down".to_owned()));
     }
 }

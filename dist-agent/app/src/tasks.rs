@@ -88,7 +88,11 @@ async fn run(
     let task = Task { runners: &runners, api: &api, agents: &agents, name: &name, delivery: &delivery, call: &call };
     task.check_then()?;
     let result = match tokio::time::timeout(patience.saturating_sub(TIMEOUT_MARGIN), task.attempts()).await {
-        Ok(result) => result.map_err(NotDelivered::Later)?,
+        Ok(Ok(result)) => result,
+        Ok(Err(NoOutcome::Unable(reason))) => return Err(NotDelivered::Later(reason)),
+        Ok(Err(NoOutcome::InvalidResult(reason))) => {
+            return Ok(SinkAnswer::failed(format!("the task has succeeded, but its result is not valid: {reason}")));
+        }
         Err(_) => {
             task.count("timeout");
             let reason = format!("the task took longer than {patience:?}: allow more with --sink-patience {name}=TIME");
@@ -113,6 +117,14 @@ async fn run(
         // The task may have done a part of its work, so it keeps its id.
         Err(reason) => SinkAnswer::failed(reason),
     })
+}
+
+/// The reason why neither `then` nor `or_else` runs.
+enum NoOutcome {
+    /// This node cannot run the task at present.
+    Unable(String),
+    /// The task has succeeded, but `then` cannot get its result.
+    InvalidResult(String),
 }
 
 /// One delivery to a task's sink.
@@ -149,11 +161,11 @@ impl Task<'_> {
             .map_err(|error| NotDelivered::Later(error.to_string()))
     }
 
-    /// Returns the task's final result. The outer error means that this node cannot run the task at present.
-    async fn attempts(&self) -> Result<Result<String, Failure<String>>, String> {
+    /// Returns the task's final result.
+    async fn attempts(&self) -> Result<Result<String, Failure<String>>, NoOutcome> {
         let (mut pauses, mut deaths) = (RETRY_PAUSES.into_iter(), 0);
         loop {
-            match self.attempt(deaths).await? {
+            match self.attempt(deaths).await.map_err(NoOutcome::Unable)? {
                 Some(End::Done(result)) => {
                     self.count("done");
                     return Ok(Ok(result));
@@ -162,14 +174,17 @@ impl Task<'_> {
                     self.count("refused");
                     return Ok(Err(Failure::Refused(refusal)));
                 }
-                Some(End::Unable(reason)) => return Err(reason),
-                Some(End::Failed { message, traceback, is_final }) => {
+                Some(End::Unable(reason)) => return Err(NoOutcome::Unable(reason)),
+                Some(End::Failed { message, traceback, is_final, is_done }) => {
                     self.count("failed");
                     // An exception may quote a caller's text, which must not look like a line of the log.
                     let details = traceback.trim_end().replace(['\n', '\r'], "\n    ");
                     let (name, agent) = (self.name, self.delivery.sender.as_stored());
                     tracing::error!("the task `{name}` has failed for the agent {agent:?}:\n    {details}");
                     self.record_failure(&message, traceback).await;
+                    if is_done {
+                        return Err(NoOutcome::InvalidResult(message));
+                    }
                     let Some(pause) = pauses.next().filter(|_| !is_final) else {
                         return Ok(Err(Failure::Other(message)));
                     };
@@ -198,6 +213,7 @@ impl Task<'_> {
             id,
             agent: sender.as_stored(),
             arguments: self.call.arguments.get(),
+            takes_result: self.call.takes_result(),
         });
         let mut open = FuturesUnordered::new();
         let end = loop {

@@ -3,7 +3,7 @@
 //!
 //! | sender | kind | further members of the head | body |
 //! |---|---|---|---|
-//! | node | `start` | `task`, `id`, `agent`, `max_requests` | the arguments |
+//! | node | `start` | `task`, `id`, `agent`, `max_requests`, `takes_result` | the arguments |
 //! | node | `cancel` | | |
 //! | runner | `command`, `query` | a command's idempotency `key` | a call of the task's agent: `{"method":{..}}` |
 //! | runner | `stream` | | a message for the agent's listeners |
@@ -12,7 +12,7 @@
 //! | runner | `http` | `request`, `method`, `path`, `headers` | the body of a request to the HTTP interface |
 //! | node | `http` | `request`, `status` | the body of the response |
 //! | runner | `done`, `refused` | | the task's result, or its refusal |
-//! | runner | `failed` | `message`, `traceback`, `is_final` | |
+//! | runner | `failed` | `message`, `traceback`, `is_final`, `is_done` | |
 //! | runner | `unable` | `message` | |
 //!
 //! An attempt has at most one open request to its agent, and `max_requests` to the HTTP interface, which it numbers.
@@ -31,7 +31,7 @@ use crate::task_api::HttpRequest;
 pub(super) const MAX_HTTP_REQUESTS: usize = 8;
 
 pub(super) enum ToRunner<'a> {
-    Start { task: &'a str, id: &'a str, agent: &'a str, arguments: &'a str },
+    Start { task: &'a str, id: &'a str, agent: &'a str, arguments: &'a str, takes_result: bool },
     Reply(Reply),
     Response { request: u64, status: u16, body: String },
     Cancel,
@@ -65,11 +65,13 @@ pub(super) enum Request {
 pub(super) enum End {
     Done(String),
     Refused(String),
-    /// The task has raised an exception. With `is_final`, its work is done, but its result is not valid.
+    /// The task has raised an exception. With `is_final`, it has ended, but its result or refusal is not valid.
     Failed {
         message: String,
         traceback: String,
         is_final: bool,
+        /// The task has succeeded, so its `or_else` must not run.
+        is_done: bool,
     },
     /// The task has not run, because this release of the program cannot read the arguments.
     Unable(String),
@@ -86,6 +88,8 @@ struct Head {
     traceback: String,
     #[serde(default)]
     is_final: bool,
+    #[serde(default)]
+    is_done: bool,
 }
 
 #[derive(Deserialize)]
@@ -99,9 +103,12 @@ struct HttpHead {
 impl ToRunner<'_> {
     pub(super) fn line(&self, number: u64) -> String {
         let (mut head, body) = match self {
-            Self::Start { task, id, agent, arguments } => {
-                let most = MAX_HTTP_REQUESTS;
-                (json!({"kind": "start", "task": task, "id": id, "agent": agent, "max_requests": most}), *arguments)
+            Self::Start { task, id, agent, arguments, takes_result } => {
+                let head = json!({
+                    "kind": "start", "task": task, "id": id, "agent": agent, "max_requests": MAX_HTTP_REQUESTS,
+                    "takes_result": takes_result,
+                });
+                (head, *arguments)
             }
             Self::Response { request, status, body } => {
                 (json!({"kind": "http", "request": request, "status": status}), body.as_str())
@@ -124,7 +131,7 @@ impl Event {
     pub(super) fn parse(line: &[u8]) -> Result<(u64, Self), String> {
         let line = std::str::from_utf8(line).map_err(|error| error.to_string())?;
         let (head, body) = line.split_once('\t').unwrap_or((line, ""));
-        let Head { number, kind, key, message, traceback, is_final } =
+        let Head { number, kind, key, message, traceback, is_final, is_done } =
             serde_json::from_str::<Head>(head).map_err(|error| error.to_string())?;
         let json =
             || serde_json::from_str::<IgnoredAny>(body).map(|_| body.to_owned()).map_err(|error| error.to_string());
@@ -142,7 +149,7 @@ impl Event {
             }
             "done" => Self::End(End::Done(json()?)),
             "refused" => Self::End(End::Refused(json()?)),
-            "failed" => Self::End(End::Failed { message, traceback, is_final }),
+            "failed" => Self::End(End::Failed { message, traceback, is_final, is_done }),
             "unable" => Self::End(End::Unable(message)),
             other => return Err(format!("the kind {other:?} is unknown")),
         };
@@ -165,7 +172,7 @@ mod tests {
 
     #[test]
     fn arguments_cannot_begin_another_message() {
-        let start = ToRunner::Start { task: "ask", id: "i", agent: "q/m/a\nb", arguments: "{\n}" };
+        let start = ToRunner::Start { task: "ask", id: "i", agent: "q/m/a\nb", arguments: "{\n}", takes_result: true };
         assert_eq!(start.line(1).lines().count(), 1);
     }
 }
