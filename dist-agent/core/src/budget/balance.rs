@@ -36,7 +36,7 @@ impl Balance {
     /// Call this before the definition `old` is replaced by a plan, while `held` units are reserved.
     pub(super) fn promise(&mut self, old: &Limit, held: u64, now: u64) {
         self.advance(old, now);
-        let own = u64::try_from(self.meter.left(rule(old)) - i128::from(self.meter.added())).unwrap_or(0);
+        let own = u64::try_from(self.meter.left(rule(old)) - i128::from(self.unspent())).unwrap_or(0);
         self.promised = held.min(self.promised.max(own));
     }
 
@@ -101,15 +101,22 @@ impl Balance {
     /// Returns a time from which `units` are available if nothing more is charged, or `None` if there is no such time.
     /// The time is exact if it is in the future.
     pub(super) fn available_at(&self, limit: &Limit, units: u64) -> Option<u64> {
-        // Waived units do not shorten a wait, because they come back before the limit's own units.
-        if self.left(limit) >= units.into() { Some(0) } else { self.meter.available_at(rule(limit), units) }
+        // Waived units come back before the limit's own units. So they shorten only the wait for the end of a debt.
+        let waived = if units == 0 { self.waived(limit) } else { 0 };
+        let rule = Rule::new(limit.units.saturating_add(waived), limit.refill());
+        if self.left(limit) >= units.into() { Some(0) } else { self.meter.available_at(rule, units) }
     }
 
     /// Returns the time from which this balance equals that of a new limit, or `None` if there is no such time.
     pub(super) fn blank_at(&self, limit: &Limit) -> Option<u64> {
+        if self.unspent() > 0 { None } else { self.meter.available_at(rule(limit), limit.units) }
+    }
+
+    /// The purchased units that are left.
+    fn unspent(&self) -> u64 {
         let mut refilled = self.meter;
         refilled.reset();
-        if refilled.added() > 0 { None } else { self.meter.available_at(rule(limit), limit.units) }
+        refilled.added()
     }
 
     /// The rule above whose units the purchased units are spent.

@@ -484,7 +484,10 @@ impl Books {
             let next_end = ends.pop().filter(|Reverse((end, ..))| fits_at.is_none_or(|time| *end < time));
             let Some(Reverse((end, units, is_charged))) = next_end else { return fits_at };
             balance.advance(limit, end);
-            balance.charge(limit, if is_charged { units } else { 0 });
+            if is_charged {
+                let promised = balance.charge_promised(limit, units, end);
+                balance.charge(limit, units - promised);
+            }
             (held, now) = (held.saturating_sub(units), end);
         }
     }

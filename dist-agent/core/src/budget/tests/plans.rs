@@ -65,6 +65,18 @@ fn a_hold_that_the_earlier_plan_has_granted_spends_no_purchased_units() {
 }
 
 #[test]
+fn a_hold_spends_no_purchased_units_even_if_some_were_spent_before_an_upgrade() {
+    let agents = agents();
+    let change = |units| budget_with(&agents, &[("a", monthly(units))]);
+    let budget = change(100);
+    budget.command(add(500)).unwrap();
+    budget.command(take(&[("a", 400)])).unwrap();
+    change(1_000).command(reserve("h", 900, MINUTE, AtEnd::Return)).unwrap();
+    change(100).command(settle("h", 900)).unwrap();
+    assert_eq!(left(&budget), [200]);
+}
+
+#[test]
 fn a_customer_goes_from_a_trial_through_several_plans_and_cancels() {
     let agents = agents();
     let change = |limit: Limit| budget_with(&agents, &[("a", limit)]);
