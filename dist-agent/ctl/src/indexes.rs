@@ -23,7 +23,8 @@ fn list_text(IndexList { indexes }: IndexList) -> String {
     let mut text = table!(indexes; module, name, value_type, revision, ready, indexed, missing, unfinished_shards);
     for index in indexes.iter().filter(|index| index.outdated > 0) {
         let (module, name, agents) = (&index.module, &index.name, index.outdated);
-        text += &format!("{module}.{name} is being refreshed, and searches continue. Agents left: {agents}.\n");
+        text +=
+            &format!("{module}.{name} is being refreshed, and searches continue. Agents left, or failing: {agents}.\n");
     }
     for index in indexes.iter().filter(|index| !index.on_all_nodes) {
         text +=

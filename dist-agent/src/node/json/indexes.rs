@@ -185,7 +185,7 @@ mod tests {
         let (index, largest) = (JsonIndex(&description.indexes[0]), u128::MAX.to_string());
         let whole = ["\"in_transit\"", "null", largest.as_str()];
         let selection = index.selection("q", "parcel", &whole, Unbounded, Unbounded).unwrap();
-        assert_eq!(selection.index, Parcel::declared_indexes()[0]);
+        assert_eq!(selection.index.id, Parcel::declared_indexes()[0].id);
         let mut json = Vec::new();
         index.write_value(&selection.prefix, &mut json).unwrap();
         assert_eq!(str::from_utf8(&json).unwrap(), format!("[{}]", whole.join(",")));

@@ -29,7 +29,7 @@ impl Agent for Card {
     type Command = Command;
     type Reply = ();
     type Query = ();
-    type Answer = ();
+    type Answer = Vec<Label>;
 
     fn handle_command(_: &AgentId, _: Option<&Self>, _: Command) -> Outcome<Self, ()> {
         unreachable!("the cards stay unchanged during this release")
