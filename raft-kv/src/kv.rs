@@ -15,6 +15,7 @@ use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use raft_fleet::info::LedGroup;
 use raft_fleet::{Fleet, FleetBuilder, FleetError, supervise};
+use rafted_value::BoxFuture;
 use rafted_value::error::{NotHappened, UnknownOutcome};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -35,6 +36,7 @@ use crate::routing::request::{DEFAULT_TIMEOUT, Request, TimeLimit};
 use crate::routing::table_updates::{announce, follow};
 use crate::shard::{Shard, ShardActivity, ShardStats};
 use crate::ticker::{MAX_TICK, Ticker};
+use crate::types::hold::Check;
 use crate::types::led_shard::LedShard;
 use crate::types::registry::{KeyedType, KeyedTypes};
 
@@ -192,6 +194,24 @@ impl Kv {
     #[doc(hidden)]
     pub fn follow_ticks(&self, tick: Duration) {
         self.value_tick.send_replace(tick);
+    }
+
+    /// Sets the function that the node calls before it runs due timeouts, and before each call of a hook. They wait
+    /// while it returns `true`. This needs [`KeyedTypes::with_hold`].
+    #[doc(hidden)]
+    pub fn hold_while(&self, check: impl Fn() -> BoxFuture<bool> + Send + Sync + 'static) {
+        let check: Arc<Check> = Arc::new(check);
+        self.types.hold.set(&check);
+        self.tasks.lock().spawn(async move {
+            let _owned = check;
+            std::future::pending().await
+        });
+    }
+
+    /// If a split or merge has delayed a page of a restore on this node since that time, returns the explanation.
+    #[doc(hidden)]
+    pub fn restore_delay(&self, since: tokio::time::Instant) -> Option<String> {
+        self.dispatcher.routing.delay_since(since)
     }
 
     /// Waits until the group that stores the list of keyspaces answers.

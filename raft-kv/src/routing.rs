@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use self::request::TimeLimit;
 use crate::hash::{HashRange, KeyHash, Remainder};
@@ -27,11 +29,24 @@ use crate::shard::{Destination, ShardId};
 const WAITING_DIVISOR: u32 = 8;
 const MAX_WAIT_FOR_MOVE: Duration = Duration::from_secs(5);
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A shorter wait for a move is reported only if the move outlasts it.
+const REPORTED_WAIT: Duration = Duration::from_secs(1);
+/// The minimum time between two log lines about such waits.
+const DELAY_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The routing table of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     routes: ArcSwap<Routes>,
+    delay: Mutex<Option<Delay>>,
+}
+
+/// The last time that a move has delayed a restore.
+#[derive(Debug)]
+struct Delay {
+    reason: String,
+    ended: Instant,
+    logged: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -102,9 +117,32 @@ impl Routing {
     pub(crate) async fn yield_to_move(&self, keyspace: &str, hash: KeyHash, timeout: Duration) {
         let limit = TimeLimit::new(MAX_WAIT_FOR_MOVE.min(timeout / WAITING_DIVISOR));
         let is_moving = |route: Arc<Route>| route.shard(hash).is_some_and(|own| route.sources.contains(&own.number));
+        let began = Instant::now();
         while self.get(keyspace).is_some_and(is_moving) && !limit.is_over() {
             limit.pause(MOVE_POLL_INTERVAL).await;
         }
+        if began.elapsed() >= REPORTED_WAIT || self.get(keyspace).is_some_and(is_moving) {
+            self.record_delay(keyspace, hash, began.elapsed());
+        }
+    }
+
+    fn record_delay(&self, keyspace: &str, hash: KeyHash, waited: Duration) {
+        let reason = format!(
+            "the restore is delayed, because a shard of the keyspace {keyspace:?} is being split or merged. Each page \
+             for that shard waits for up to {MAX_WAIT_FOR_MOVE:?}. If this lasts, make sure that all nodes are up"
+        );
+        let (mut last, ended) = (self.delay.lock(), Instant::now());
+        let logged = last.as_ref().map(|last| last.logged).filter(|logged| logged.elapsed() < DELAY_LOG_INTERVAL);
+        if logged.is_none() {
+            let group = self.get(keyspace).and_then(|route| Some(route.shard(hash)?.group.clone()));
+            tracing::warn!(group = group.as_deref(), ?waited, "{reason}");
+        }
+        *last = Some(Delay { reason, ended, logged: logged.unwrap_or(ended) });
+    }
+
+    /// Returns the reason of the last delay of a restore, unless it has ended before `since`.
+    pub(crate) fn delay_since(&self, since: Instant) -> Option<String> {
+        self.delay.lock().as_ref().filter(|delay| delay.ended >= since).map(|delay| delay.reason.clone())
     }
 
     /// Replaces the current table if `table` is newer. An older table, which may arrive late, is ignored.
@@ -235,14 +273,18 @@ mod tests {
         let waited_ms = async |half: usize, seconds| {
             let start = tokio::time::Instant::now();
             routing.yield_to_move("a", halves[half].lower(), Duration::from_secs(seconds)).await;
-            start.elapsed().as_millis()
+            let is_explained = routing.delay_since(start).is_some_and(|text| text.contains("\"a\" is being split"));
+            let waited = (start.elapsed().as_millis(), is_explained);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            waited
         };
-        assert_eq!([waited_ms(0, 40).await, waited_ms(1, 8).await, waited_ms(1, 3_600).await], [0, 1_000, 5_000]);
+        let waits = [waited_ms(1, 4).await, waited_ms(0, 40).await, waited_ms(1, 3_600).await];
+        assert_eq!(waits, [(500, true), (0, false), (5_000, true)]);
         let end_the_move = async {
             tokio::time::sleep(Duration::from_millis(180)).await;
             routing.install(table(2, &["a"]));
         };
-        assert_eq!(tokio::join!(waited_ms(1, 40), end_the_move).0, 200);
+        assert_eq!(tokio::join!(waited_ms(1, 40), end_the_move).0, (200, false));
     }
 
     #[test]

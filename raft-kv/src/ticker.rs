@@ -80,7 +80,8 @@ impl Ticker {
         for led in self.fleet.led_groups() {
             let is_draft = drafts.iter().any(|id| ShardId::of_group(&led.name).is_some_and(|own| own.keyspace == *id));
             let Some(keyed) = self.types.of_group(&led.type_name) else { continue };
-            let timeouts = being_read.read(&led.name, || keyed.timeouts(&self.fleet, &led.name, is_draft));
+            let timeouts =
+                being_read.read(&led.name, || keyed.timeouts(&self.fleet, &led.name, is_draft, &self.types.hold));
             if let Some(timeouts) = timeouts.flatten() {
                 // This fails only if the ticker has ended.
                 let _ = found.send((led.name, timeouts));

@@ -277,6 +277,8 @@ routes! {
     /// Records that a restore has ended, and lifts its block on clients. Without `name`, all restores end. It is safe
     /// to retry.
     END_RESTORE = POST "/v1/restore/end", ADMIN, backup::end((), EndRestore) -> RestoreState;
+    /// Ends a drill, so that the waiting timers, effects and tasks run. It is safe to retry.
+    GO_LIVE = POST "/v1/restore/go-live", ADMIN, backup::go_live((), ()) -> RestoreState;
     /// Lists the restores that have begun and not ended.
     UNFINISHED_RESTORES = GET "/v1/restore/unfinished", ADMIN, backup::unfinished((), ()) -> UnfinishedRestores;
     /// Restores one block of a backup. It is safe to retry after any error.

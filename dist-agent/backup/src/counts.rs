@@ -9,7 +9,7 @@ pub struct Counts {
     quotas: u64,
     pub keyspaces: u64,
     pub(crate) keys: u64,
-    pub(crate) agents: u64,
+    pub agents: u64,
 }
 
 impl Counts {

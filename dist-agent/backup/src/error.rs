@@ -33,7 +33,8 @@ pub enum Error {
     OtherTypes(String),
     /// A restore has stopped early. Some agents may already be restored.
     #[error(
-        "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait"
+        "{0}\nThe restore is not finished: run it again. Until then, the timers and effects of restored agents wait, \
+         and a whole restore blocks the clients. To give it up, run `ctl restore --end`"
     )]
     Unfinished(Box<Error>),
     /// A restore has written all its data, but could not report its end to the cluster.

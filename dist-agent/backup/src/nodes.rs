@@ -40,6 +40,7 @@ pub enum Request {
         is_single: bool,
     },
     Release(Release),
+    GoLive,
     EndRestore(EndRestore),
     HasQuota(String),
     HasAgent(AgentId),

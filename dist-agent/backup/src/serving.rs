@@ -1,6 +1,7 @@
 //! The node's side of backups and restores. Each function answers one route, and keeps no state.
 
 pub mod letters;
+pub mod restores;
 pub mod writing;
 pub mod reading;
 
@@ -10,24 +11,11 @@ use dist_agent_api::Code;
 use dist_agent_core::agents::Agents;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_fleet::Fleet;
-use raft_fleet::info::{NodeInfo, NodeState};
 use raft_kv::request::ScanCursor;
 use raft_kv::{KeyHash, Kv};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-
-/// The attribute that a node publishes while it runs a drill.
-pub const DRILL_ATTRIBUTE: &str = "drill";
-
-/// Returns the names of the nodes that run a drill, and those of the others that are not dead.
-pub fn drilling(nodes: &[NodeInfo]) -> (Vec<&str>, Vec<&str>) {
-    let names = |is_drill: bool| {
-        let alive = nodes.iter().filter(|node| node.state != NodeState::Dead);
-        alive.filter(|node| node.attributes.contains_key(DRILL_ATTRIBUTE) == is_drill).map(|node| &*node.name).collect()
-    };
-    (names(true), names(false))
-}
 
 /// A node that answers one request.
 pub struct Node {
@@ -43,6 +31,11 @@ impl Node {
 
     fn fleet(&self) -> &Fleet {
         self.kv.fleet()
+    }
+
+    /// The id of the cluster, as its backups record it.
+    fn cluster(&self) -> Option<String> {
+        self.fleet().store().node().cluster.map(|cluster| format!("{:032x}", cluster.id))
     }
 
     /// The time that the request has left.

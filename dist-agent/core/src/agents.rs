@@ -216,8 +216,8 @@ impl Agents {
         let fleet = nodes::publish(fleet, &registry, config);
         registry.local.config.get_or_init(|| config.clone());
         let types = match !registry.hooks.is_empty() {
-            true => types.with_hook::<AgentCell>(Some(registry.clone()), HookAdapter::new(registry)),
-            false => types.with_environment::<AgentCell>(registry),
+            true => types.with_hold().with_hook::<AgentCell>(Some(registry.clone()), HookAdapter::new(registry)),
+            false => types.with_hold().with_environment::<AgentCell>(registry),
         };
         let fleet = types.register(fleet)?.register::<QuotaGroup>(state::TYPE_NAME)?;
         Ok((fleet, types))
@@ -248,6 +248,7 @@ impl Agents {
         let node = kv.fleet().name().as_str();
         let mut tasks = manage_quotas(node, &quotas);
         kv.follow_ticks(config.tick_interval());
+        quotas.hold_in_drills(&kv);
         data_limit::enforce(&mut tasks, &kv, &config);
         supervise(&mut tasks, node, "sweeper", &registry.local, |local| async move { local.sweep_regularly().await });
         supervise(&mut tasks, node, "retired versions", &(kv.clone(), registry.clone()), |(kv, registry)| async move {

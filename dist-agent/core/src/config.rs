@@ -43,7 +43,6 @@ pub struct AgentsConfig {
     shards: Option<u32>,
     replicas: u32,
     pub(crate) awaits_restore: bool,
-    pub(crate) is_drill: bool,
     handler_limit: Duration,
     max_data_bytes: Option<u64>,
     sink_patience: PerSink<Duration>,
@@ -95,7 +94,6 @@ impl Default for AgentsConfig {
             // With three replicas, no data is lost if one of their nodes fails.
             replicas: 3,
             awaits_restore: false,
-            is_drill: false,
             handler_limit: DEFAULT_HANDLER_LIMIT,
             // A good limit depends on what else the process and the machine keep in memory.
             max_data_bytes: None,
@@ -178,13 +176,6 @@ impl AgentsConfig {
     #[must_use]
     pub fn with_awaited_restore(self, awaits_restore: bool) -> Self {
         Self { awaits_restore, ..self }
-    }
-
-    /// Sets whether this node fires no timers and calls no sinks, because it has a copy of a live cluster's data.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_drill(self, is_drill: bool) -> Self {
-        Self { is_drill, ..self }
     }
 
     /// Sets the *patience* of a sink: the time limit for one call, 100 ms to 1 hour. A call that takes longer is

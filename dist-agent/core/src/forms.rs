@@ -14,7 +14,7 @@ pub(crate) const BLOB: VersionByForms = VersionByForms([1, 1, 2, 3, 3, 3, 3]);
 pub(crate) const HIDES_EXPIRED_SINCE: u32 = BLOB.at(4);
 
 /// The value of the quota group.
-pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5, 6, 6]);
+pub(crate) const QUOTAS: VersionByForms = VersionByForms([3, 3, 3, 4, 5, 6, 7]);
 /// A sender makes its own slots for a quota without a limit. The reports of a node's shards may share a log entry.
 pub(crate) const OWN_SLOTS_SINCE: u32 = QUOTAS.at(6);
 /// This version lacks `ReportPage`, `partial`, and all sizes and limits in bytes.
@@ -23,6 +23,8 @@ pub(crate) const UNPAGED_VERSION: u32 = QUOTAS.at(3);
 pub(crate) const RESTORES_SINCE: u32 = QUOTAS.at(5);
 /// The quota group records the last backup, and the schedules of backups.
 pub(crate) const BACKUPS_SINCE: u32 = QUOTAS.at(5);
+/// The quota group records a drill.
+pub(crate) const DRILLS_SINCE: u32 = QUOTAS.at(7);
 
 #[cfg(test)]
 mod tests {
@@ -44,7 +46,9 @@ mod tests {
             row("`kv.shard.*`: a shard", |forms| Shard::<Blob>::version_in(forms) >> Shard::<Blob>::INNER_VERSION_BITS),
             row("`kv.shard.agent`: the agents in a shard", |forms| CELL.at(forms)),
             row("`kv.shard.blob`: the keys that are served over HTTP", |forms| BLOB.at(forms)),
-            row("`agents.quotas`: quotas, unfinished restores, and the record of backups", |forms| QUOTAS.at(forms)),
+            row("`agents.quotas`: quotas, unfinished restores, a drill, and the record of backups", |forms| {
+                QUOTAS.at(forms)
+            }),
         ];
         let heads: [String; COLUMNS] =
             std::array::from_fn(|forms| if forms == 0 { "value".to_owned() } else { format!("forms {forms}") });

@@ -101,7 +101,6 @@ impl KeyedValue for AgentCell {
         is_failure: Self::is_failure,
         refusal_of_kind: AgentReply::of_refusal_kind,
         is_numbered: IdempotencyKey::is_numbered,
-        holds_timeouts: |context| local(context).is_some_and(LocalState::is_drill),
         query_time: Self::query_time,
         query_at: Self::query_at,
         remote_queries: Some(raft_kv::RemoteQueries { permit: Self::query_permit, page: page_queries::answer }),
@@ -251,6 +250,7 @@ impl AgentCell {
             AgentQuery::From(parts) => (parts.0, parts.1.map_or(Caller::Program, Caller::from)),
             AgentQuery::CountOld(batch) => return converting::count(context, key, self, &batch),
             AgentQuery::Terms => return indexing::answer(context, key, self),
+            AgentQuery::IsUntouched => return AgentAnswer::Answer(vec![jobs::is_untouched(context, key, self).into()]),
             #[cfg(feature = "node")]
             AgentQuery::Select(query) => {
                 let (Ok(answer) | Err(answer)) = selecting::answer(context, now, (key, self), &query);
@@ -403,7 +403,7 @@ impl AgentCell {
         }
         let moment = current.moment(context);
         let mut outcome = match current.schedule {
-            _ if current.held_until().is_some() => restoring::release(context, Some(current), false, ()),
+            _ if current.held_until().is_some() => restoring::release(context, Some(current), (false, None), ()),
             Schedule::Deactivate { due, .. } if due <= moment.tick() && current.state.is_none() => {
                 settling::expire(context, key, current)
             }
@@ -542,7 +542,9 @@ fn run(
         Command::Forget { incarnation, .. } => erasing::forget(current, incarnation),
         Command::Rewind { request, refires } => rewinding::step(context, (key, current), (request, refires), recorder),
         Command::Restore { saved, is_held } => restoring::restore(context, (key, current), &saved, is_held),
-        Command::Release { sends_effects } => restoring::release(context, current, sends_effects, AgentReply::Released),
+        Command::Release { sends_effects, restore } => {
+            restoring::release(context, current, (sends_effects, restore), AgentReply::Released)
+        }
         // The leader leaves a conversion undecided only if the module is retired.
         Command::Convert(_) => refuse(Refusal::UnknownModule),
         Command::Converted(decision) => converting::apply(context, current, decision),

@@ -1,7 +1,7 @@
 //! `ctl effects` and `ctl dead-letters`. An *effect* is an agent's outgoing message, and a *dead letter* is an effect
 //! that has failed permanently.
 
-use dist_agent_api::bodies::{AgentListQuery, AgentRow, Body, EffectRow, HandleRestored, LetterChange};
+use dist_agent_api::bodies::{AgentListQuery, AgentRow, Body, EffectRow, HandleRestored, LetterChange, RestoredAgent};
 use dist_agent_api::{Call, Code, routes};
 use dist_agent_client::Request;
 use serde_json::json;
@@ -55,27 +55,36 @@ fn restored(client: &Client, args: &DeadLetterArgs) -> Result<Answer, CtlError> 
     let change = change.into_iter().find_map(|(is_given, change)| is_given.then_some(change));
     let (quota, module, key) =
         (args.quota.clone(), args.agent_module.clone().or(args.module.clone()), args.key.clone());
-    let (mut asked, mut agents, mut total) =
-        (HandleRestored { change, quota, module, key, cursor: None }, Vec::new(), 0);
+    let asked = HandleRestored { change, quota, module, key, restore_id: args.restore_id, cursor: None };
+    let (mut agents, mut total) = (Vec::new(), 0);
     client.reach_in_time()?;
-    let failure = loop {
-        let page = match client.ask_with_retries(&routes::RESTORED_LETTERS.at(&[]).json(&asked)) {
-            Ok(page) => page,
-            Err(error) => break Some(error),
-        };
-        total += page.agents.iter().map(|agent| agent.letters).sum::<u64>();
-        agents.extend(page.agents.into_iter().filter(|_| change.is_none()));
-        asked.cursor = page.next;
-        if asked.cursor.is_none() {
-            break None;
-        }
+    let add = |agent: RestoredAgent| {
+        total += agent.letters;
+        agents.extend(change.is_none().then_some(agent));
     };
+    let failure = for_restored(client, asked, add).err();
     let (json, text) = match change {
         None => (json!({"agents": agents}), table!(agents; quota, module, key, letters)),
         Some(LetterChange::Send) => (json!({"sent": total, "left": 0}), format!("{} sent again\n", count(total))),
         Some(_) => (json!({"dropped": total}), format!("{} dropped\n", count(total))),
     };
     Ok(Answer { json, text, failure })
+}
+
+/// Sends the request for each page, and passes on the agents that had such letters.
+pub(super) fn for_restored(
+    client: &Client,
+    mut asked: HandleRestored,
+    mut take: impl FnMut(RestoredAgent),
+) -> Result<(), CtlError> {
+    loop {
+        let page = client.ask_with_retries(&routes::RESTORED_LETTERS.at(&[]).json(&asked))?;
+        page.agents.into_iter().for_each(&mut take);
+        asked.cursor = page.next;
+        if asked.cursor.is_none() {
+            return Ok(());
+        }
+    }
 }
 
 fn count(letters: u64) -> String {

@@ -89,6 +89,7 @@ impl Client {
                 Reply::Restored(call.answer(&direct(request)?.body)?)
             }
             Request::Release(body) => self.ask(&routes::RELEASE_AGENTS.at(&[]).json(&body)).map(|_| Reply::Done)?,
+            Request::GoLive => Reply::State(self.ask(&routes::GO_LIVE.at(&[]))?.body),
             Request::EndRestore(body) => Reply::State(self.ask(&routes::END_RESTORE.at(&[]).json(&body))?.body),
             Request::HasQuota(quota) => match self.ask(&routes::QUOTA.at(&[&quota])) {
                 Err(CtlError::Refused { code: Some(Code::QuotaNotFound), .. }) => Reply::Exists(false),

@@ -6,11 +6,11 @@ mod summary;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dist_agent_api::bodies::EndRestore;
+use dist_agent_api::bodies::{EndRestore, HandleRestored, RestoreState};
 use dist_agent_backup::file::BackupFile;
 use dist_agent_backup::nodes::{Nodes, Reply, Request};
 use dist_agent_backup::restore::point::{self, Selection};
-use dist_agent_backup::restore::{self, Only, Options, offline};
+use dist_agent_backup::restore::{self, Only, Options, Report, offline};
 use dist_agent_backup::{Error, file_error, store, time_text};
 use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_dev::signals;
@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::arguments::RestoreArgs;
 use super::backup::{Progress, report};
-use super::{Answer, Client, CtlError};
+use super::{Answer, Client, CtlError, effects};
 
 /// The repository of a point.
 pub(super) struct Repository {
@@ -36,11 +36,11 @@ pub(super) fn check(registry: &Registry, args: &RestoreArgs) -> Result<Answer, C
 pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlError> {
     static IS_FINISHED: AtomicBool = AtomicBool::new(false);
     if args.file.is_none() {
-        return client.with_nodes(|nodes| end_all(client, nodes));
+        return client.with_nodes(|nodes| without_backup(client, nodes, args));
     }
     let only = Only::new(&args.only, &args.only_keyspace)?;
-    let (&RestoreArgs { replace, block_clients, dry_run, ignore_types, .. }, timeout) = (args, client.timeout);
-    let options = Options { only: only.clone(), replace, block_clients, dry_run, ignore_types, timeout };
+    let (&RestoreArgs { replace, keep_existing, go_live, dry_run, ignore_types, .. }, timeout) = (args, client.timeout);
+    let options = Options { only: only.clone(), replace, keep_existing, go_live, dry_run, ignore_types, timeout };
     waiting::for_nodes(client);
     let (file, repository) =
         open_given(args, || client.with_nodes(|nodes| restore::unfinished(nodes, &only, timeout)))?;
@@ -52,13 +52,15 @@ pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlErro
         false => eprintln!("\nthe restore is not finished: run the same command again"),
     };
     signals::before_end(interrupted).map_err(|error| file.error(&error))?;
-    let report = client.with_nodes(|nodes| restore::run(nodes, &file, options))?;
-    let is_drill = report.is_drill;
+    let mut report = client.with_nodes(|nodes| restore::run(nodes, &file, options))?;
+    IS_FINISHED.store(report.failed.count == 0, Ordering::SeqCst);
+    count_letters(client, &mut report);
+    let (is_drill, state) = (report.is_drill, summary::state_after(&report));
     let mut answer = summary::restored(report, &only);
     if answer.failure.is_some() {
+        answer.text += state;
         return Ok(answer);
     }
-    IS_FINISHED.store(true, Ordering::SeqCst);
     if let Some(Repository { location, every_ms }) = repository.filter(|_| only.is_whole() && !is_drill) {
         report::expect_job(client, &location, every_ms);
         answer.text += &format!(
@@ -66,7 +68,7 @@ pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlErro
              once: until then, the repository refuses its backups. Then make sure that `ctl backups run` runs\n"
         );
     }
-    let (building, are_ready) = waiting::for_indexes(client, &answer.text);
+    let (building, are_ready) = waiting::for_indexes(client, &format!("{}{state}", answer.text));
     if are_ready {
         answer.text += "searches are ready\n";
     } else if !building.is_empty() {
@@ -74,7 +76,20 @@ pub(super) fn run(client: &Client, args: &RestoreArgs) -> Result<Answer, CtlErro
         answer.text += &format!("searches fail until these indexes are built: {names}. See `ctl indexes`\n");
     }
     answer.json["building_indexes"] = json!(building);
+    answer.text += state;
     Ok(answer)
+}
+
+/// Corrects the number of letters if agents were kept, because an earlier attempt may have written and released them.
+fn count_letters(client: &Client, Report { id, kept, effects, .. }: &mut Report) {
+    if id.is_none() || kept.agents == 0 || (effects.letters == 0 && !effects.may_have_more_letters) {
+        return;
+    }
+    let (asked, mut letters) = (HandleRestored { restore_id: *id, ..HandleRestored::default() }, 0);
+    let counted = effects::for_restored(client, asked, |agent| letters += agent.letters);
+    // The restore has succeeded, even if its letters cannot be counted.
+    effects.letters = counted.map_or(0, |()| letters);
+    effects.may_have_more_letters = true;
 }
 
 fn open_given(
@@ -112,13 +127,14 @@ pub(super) fn open(
     Ok((point::fetch(&*store, &chain, Progress::METER)?, Some(repository)))
 }
 
-/// `ctl restore --end`.
-fn end_all(client: &Client, nodes: &dyn Nodes) -> Result<Answer, CtlError> {
-    let text = "the cluster waits for no restore, and clients can write\nif a restore was unfinished, the timers and \
-                effects of its agents wait until you repeat it, or for up to a day\n";
-    let state = match nodes.ask(&Request::EndRestore(EndRestore { name: None }), client.timeout)? {
-        Reply::State(state) => Some(state),
-        _ => None,
-    };
-    Ok(Answer::new(text.to_owned(), json!(state)))
+/// `ctl restore --end` and `ctl restore --go-live`.
+fn without_backup(client: &Client, nodes: &dyn Nodes, args: &RestoreArgs) -> Result<Answer, CtlError> {
+    let requests = [(args.end, Request::EndRestore(EndRestore { name: None })), (args.go_live, Request::GoLive)];
+    let mut state = RestoreState::default();
+    for (_, request) in requests.iter().filter(|(is_given, _)| *is_given) {
+        if let Reply::State(new) = nodes.ask(request, client.timeout)? {
+            state = new;
+        }
+    }
+    Ok(Answer::new(summary::without_backup(&state, args.end), json!(state)))
 }

@@ -87,8 +87,9 @@ impl NodeHandle {
 }
 
 impl NodeBuilder {
-    /// Runs your own async code on the node. Each node calls `code` once, as soon as the node serves requests. You can
-    /// call this method several times. All the functions then run concurrently.
+    /// Runs your own async code on the node. Each node calls `code` once, as soon as the node serves requests, and
+    /// neither a restore nor a drill holds it. You can call this method several times. All the functions then run
+    /// concurrently.
     ///
     /// - If `code` returns `Ok`, the node keeps running.
     /// - If `code` returns an error or panics, the node prints the message, stops, and exits with the code 1. So your
@@ -221,6 +222,10 @@ impl OwnCode {
             Some(name) => Err(OwnCodeError::TypeName(name.to_owned())),
             None => Ok(self.types.clone().with::<Blob>()),
         }
+    }
+
+    pub(super) fn has_tasks(&self) -> bool {
+        !self.tasks.is_empty() || self.workers.is_some()
     }
 
     pub(super) fn has_routes(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Tests the tasks, routes and value types of a program, on a real node with a real HTTP port.
 
+mod drills;
 mod queries;
 
 use std::sync::Arc;
@@ -90,6 +91,14 @@ impl TestNode {
             assert!(Instant::now() < deadline, "{request}: {answer}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    async fn ctl(&self, line: &str) -> std::process::ExitCode {
+        let line = format!("dist-agent ctl --http {} {line}", self.address);
+        let Command::Ctl(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
+            panic!()
+        };
+        tokio::task::spawn_blocking(move || dist_agent_ctl::run(&args, Ok(Default::default()))).await.unwrap()
     }
 
     /// Waits until the node fails, and returns the message.
@@ -421,23 +430,17 @@ async fn keyspaces_of_own_types_work_beside_plain_ones_and_are_saved_and_restore
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");
-    let ctl = async |command: &str, flags: &str| {
-        let line = format!("dist-agent ctl --http {} {command} {} {flags}", node.address, file.display());
-        let Command::Ctl(args) = CommandLine::try_parse_from(line.split_whitespace()).unwrap().command else {
-            panic!()
-        };
-        tokio::task::spawn_blocking(move || dist_agent_ctl::run(&args, Ok(Default::default()))).await.unwrap()
-    };
+    let ctl = async |command: &str, flags: &str| node.ctl(&format!("{command} {} {flags}", file.display())).await;
     for flags in ["", "--no-pause"] {
         assert_eq!(ctl("backup", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
         items.command("tea", 8).await.unwrap();
-        for (flags, left) in [("--dry-run", 8), ("", 8), ("--replace --only-keyspace items", 7)] {
+        for (flags, left) in [("--dry-run", 8), ("--keep-existing", 8), ("--replace --only-keyspace items", 7)] {
             assert_eq!(ctl("restore", flags).await, std::process::ExitCode::SUCCESS, "{flags}");
             assert_eq!(items.query("tea", ()).await, Ok(left), "{flags}");
         }
     }
     handle.kv().delete_keyspace("items").await.unwrap();
-    assert_eq!(ctl("restore", "").await, std::process::ExitCode::SUCCESS);
+    assert_eq!(ctl("restore", "--keep-existing").await, std::process::ExitCode::SUCCESS);
     assert_eq!(items.query("tea", ()).await, Ok(7));
     node.expect("GET /v1/keyspaces/items", "", 200, r#""max_shards":7"#).await;
     assert_eq!(ctl("backup", "--without other,items").await, std::process::ExitCode::SUCCESS);
@@ -451,7 +454,7 @@ async fn keyspaces_of_own_types_work_beside_plain_ones_and_are_saved_and_restore
         assert_eq!(ctl("backups add", "").await, std::process::ExitCode::SUCCESS);
     }
     handle.kv().delete_keyspace("items").await.unwrap();
-    assert_eq!(ctl("restore", "").await, std::process::ExitCode::SUCCESS);
+    assert_eq!(ctl("restore", "--keep-existing").await, std::process::ExitCode::SUCCESS);
     for key in ["tea", "coffee", "milk"] {
         assert_eq!(items.query(key, ()).await, Ok(7), "{key}");
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
-use dist_agent_backup::serving::DRILL_ATTRIBUTE;
+use dist_agent_backup::serving::restores::OWN_CODE_ATTRIBUTE;
 use dist_agent_core::agents::data_limit::Size;
 use dist_agent_core::agents::{Agents, NodeOwner};
 use dist_agent_core::config::ConfigError;
@@ -146,6 +146,7 @@ impl Server {
         let routes = Routes { router, shortcut: Some(Arc::new(CallRoutes { shared: shared.clone(), admission })) };
         let http = tokio::spawn(connections::serve(listener, tls, routes, stopping));
         let builder = fleet_builder(args).await?.identity(identity.borrow().clone());
+        let builder = if parts.own.has_tasks() { builder.attribute(OWN_CODE_ATTRIBUTE, "1") } else { builder };
         let builder = app_rollout::with_attributes(with_attributes(builder, args, http_address), &release);
         let node = LocalNode::start(builder, types, parts.registry, config).await?;
         let fleet = node.kv().fleet();
@@ -175,11 +176,12 @@ impl Server {
             own_routes.set(own_start.router(&handle)?);
             serves.send_replace(Some(Arc::new(serving)));
             tracing::info!("the node serves requests");
-            // During a block, the first command of the program's tasks would fail, and could stop the node. So they
-            // wait. The node becomes ready meanwhile, so that a load balancer lets the restore through.
+            // During a block, the first command of the program's tasks would fail, and could stop the node. In a drill,
+            // they could act on the copy. So they wait. The node becomes ready meanwhile, so that a load balancer lets
+            // the restore through.
             tokio::select! {
                 biased;
-                () = until_unblocked(handle.agents()) => {}
+                () = until_live(handle.agents()) => {}
                 () = follow_replicas(&serves, &not_ready_reason) => return Ok(()),
             }
             if let Some(workers_started) = own_start.begin(handle) {
@@ -301,7 +303,6 @@ fn warn_of_useless_limits(args: &NodeArgs) {
 /// Adds the attributes that the node publishes about itself.
 fn with_attributes(builder: FleetBuilder, args: &NodeArgs, http: SocketAddr) -> FleetBuilder {
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-    let builder = if args.others.drill { builder.attribute(DRILL_ATTRIBUTE, "1") } else { builder };
     COMMIT
         .into_iter()
         .fold(builder, |builder, commit| builder.attribute(COMMIT_ATTRIBUTE, commit))
@@ -322,10 +323,10 @@ async fn refused(starting: &mut JoinHandle<Result<(), ServerError>>) -> ServerEr
     std::future::pending().await
 }
 
-/// Waits while a restore blocks the writes of clients.
-async fn until_unblocked(agents: &Agents) {
+/// Waits while a restore blocks the writes of clients, and during a drill.
+async fn until_live(agents: &Agents) {
     // With a timeout of zero, the check uses the last answer, and renews it in the background.
-    while agents.quotas().check_unblocked(Duration::ZERO).await.is_err() {
+    while agents.quotas().check_unblocked(Duration::ZERO).await.is_err() || agents.may_be_drill().await {
         tokio::time::sleep(BLOCK_CHECK_INTERVAL).await;
     }
 }

@@ -341,8 +341,7 @@ impl NodeArgs {
         if self.app.is_given() {
             config = config.with_sink_stop_timeout(APP_SINK_STOP_TIMEOUT)?;
         }
-        let config =
-            self.sinks.apply_to(config)?.with_awaited_restore(self.others.await_restore).with_drill(self.others.drill);
+        let config = self.sinks.apply_to(config)?.with_awaited_restore(self.others.await_restore);
         match self.max_data {
             Some(bytes) => config.with_max_data_bytes(bytes),
             None => Ok(config),

@@ -155,7 +155,7 @@ fn backups_during_transfers_and_splits_have_the_right_sum_and_no_write_without_t
     let mut with_transfers = 0;
     for file in &files {
         let other = Cluster::of(&example("trait_bank"), number_from("RESTORED_NODES", 1), true, &[]);
-        let sent = ctl(other.client(0), &["restore", text(file)])["effects_sent"].take();
+        let sent = ctl(other.client(0), &["restore", "--go-live", text(file)])["effects_sent"].take();
         assert_ne!(sent, false);
         with_transfers += usize::from(sent == true);
         assert_eq!(until(TIMEOUT, "the restored transfers have finished", || settled_sum(other.client(1))), sum);
@@ -204,7 +204,7 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
     client.put_quota("default", "null");
     arrives("bob", 3);
 
-    let restore = || ctl(client, &["restore", text(&file)])["effects_sent"].take();
+    let restore = || ctl(client, &["restore", "--keep-existing", text(&file)])["effects_sent"].take();
     client.delete("/v1/agents/default/account/ann").expect(204);
     assert_eq!((restore(), &account("ann")["dead_letters"]), (json!(false), &json!(1)));
     arrives("bob", 3);
@@ -229,7 +229,7 @@ fn a_saved_transfer_is_not_sent_if_another_agent_has_changed_since_the_backup() 
     ctl(client, &["backup", text(&file)]);
     commands(client, [credit("bob", 1)].into_iter());
     client.delete("/v1/agents/default/account/ann").expect(204);
-    assert_eq!(ctl(client, &["restore", text(&file)])["effects_sent"], false);
+    assert_eq!(ctl(client, &["restore", "--keep-existing", text(&file)])["effects_sent"], false);
     assert_eq!(client.get("/v1/agents/default/account/ann").json()["dead_letters"], 1);
 }
 

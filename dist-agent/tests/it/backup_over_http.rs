@@ -76,7 +76,7 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
 
     let other = Cluster::start(2, true, &[]);
     let client = other.client(1);
-    let (code, answer, error) = ctl(client, &["restore", path]);
+    let (code, answer, error) = ctl(client, &["restore", "--go-live", path]);
     let none = json!({"quotas": 0, "keyspaces": 0, "keys": 0, "agents": 0});
     assert_eq!((code, &answer["restored"], &answer["kept"]), (0, &all, &none), "{error}");
     assert_eq!(client.get("/v1/quotas/few").json()["limit"], 7);
@@ -98,11 +98,11 @@ fn a_restore_fills_an_empty_cluster_and_keeps_existing_data_by_default() {
     until(TIMEOUT, "the restored timer fires", || (fired() == json!({"answer": ["later"]})).then_some(()));
     assert_eq!(pay(client), 1, "a retry does not run again");
 
-    // Restore again, as after an interruption: newer values are kept, and missing keys are restored.
+    // Restore again: newer values are kept, and missing keys are restored.
     client.put("/v1/kv/demo/k%2F1", "newer").expect(204);
     client.delete("/v1/kv/demo/k%2F2").expect(204);
     client.put_quota("few", "8");
-    let (code, answer, error) = ctl(client, &["restore", path]);
+    let (code, answer, error) = ctl(client, &["restore", "--keep-existing", path]);
     // The one restored quota is `default`. It still has its initial settings and no agents, so a restore overwrites it
     // although it exists.
     let one = json!({"quotas": 1, "keyspaces": 0, "keys": 1, "agents": 0});
@@ -398,7 +398,7 @@ fn a_job_that_starts_before_the_restore_continues_after_the_take_over() {
     let points = || succeed(&new, &["backups", "list", path])["points"].as_array().unwrap().len();
     assert_eq!(points(), 2);
 
-    succeed(&new, &["restore", path]);
+    succeed(&new, &["restore", "--go-live", path]);
     assert_eq!(new.client(0).post("/v1/agents/default/counter/a/query", "\"get\"").expect(200).json()["answer"], 2);
     assert_eq!(succeed(&new, &["backups", "add", path, "--take-over"])["kind"], "full");
     until(TIMEOUT, "the job adds a point", || (points() > 3).then_some(()));

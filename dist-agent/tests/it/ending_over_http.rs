@@ -74,7 +74,7 @@ fn an_agent_is_ended_and_a_backup_keeps_the_times_of_keys() {
     until(TIMEOUT, "the first key expires", || (read_lock(client, "short") == 404).then_some(()));
     client.delete("/v1/kv/locks/longer").expect(204);
     client.delete("/v1/kv/locks/plain").expect(204);
-    for (flag, counts) in [("--check ", "restorable"), ("", "restored")] {
+    for (flag, counts) in [("--check ", "restorable"), ("--keep-existing ", "restored")] {
         let (code, output) = ctl(client, &format!("--output json restore {flag}{file}"));
         let answer: Value = serde_json::from_str(&output).unwrap();
         let (keys, expired) = (answer[counts]["keys"].as_u64().unwrap(), answer["expired"].as_u64().unwrap());

@@ -115,7 +115,7 @@ fn the_first_search_after_a_rewind_or_a_restore_is_complete() {
     // A backup has no entries, so it also fits a program with other indexes.
     let empty = start("revised", 1);
     for (target, program) in [(&cluster, "indexed"), (&empty, "revised")] {
-        expect_ctl(target.client(0), &format!("restore --replace {}", file.display()));
+        expect_ctl(target.client(0), &format!("restore --replace --go-live {}", file.display()));
         assert_eq!(rows(target.client(0), "by_owner", &json!({})), saved);
         parcels.check(target, program);
     }

@@ -154,7 +154,7 @@ fn the_books_agree_to_the_cent_after_kills_a_change_of_types_and_a_restore() {
     let (shop, _cluster) = Shop::of(&changed, &services, 1, &["--await-restore"]);
     services.records.lock().is_analytics_down = false;
     services.records.lock().loses_payment_answers = false;
-    shop.ctl(&format!("restore {file} --block-clients")).unwrap();
+    shop.ctl(&format!("restore {file} --go-live")).unwrap();
     assert_eq!(shop.orders().iter().filter(|order| order["status"] == "charging").count(), customers.len());
     // The exports go first, because the answers to the charges cause newer exports.
     shop.ctl("dead-letters default event --send").unwrap();

@@ -1,5 +1,6 @@
-//! Tests `ctl restore --only` and `--only-keyspace`, and restores that have many blocks in flight.
+//! Tests `ctl restore --only` and `--only-keyspace`, drills, and restores that have many blocks in flight.
 
+mod drills;
 mod sources;
 mod unfinished;
 
@@ -180,7 +181,7 @@ fn with_many_blocks_in_flight_all_rows_arrive_and_all_timers_continue() {
     for (flags, printed, other_rows) in [(" --only q", "1532 agents", Value::Null), ("", "3033 agents", json!(30))] {
         let target = Cluster::start(1, true, &[]);
         let target = target.client(0);
-        expect_ctl(target, &format!("restore {file}{flags}"), printed);
+        expect_ctl(target, &format!("restore --go-live {file}{flags}"), printed);
         let rows = ["q/list/a", "q/list/b", "q2/list/a"].map(|list| answer(target, list, "\"count\""));
         assert_eq!(rows, [json!(30), json!(30), other_rows]);
         for (key, before) in Vec::from_iter((0..30).map(|key| (key, beats(target, key)))) {

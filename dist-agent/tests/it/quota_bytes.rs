@@ -123,7 +123,7 @@ fn the_limit_is_set_shown_and_restored_over_http() {
     run("quota put acme 1000 --max-bytes unlimited");
     run("quota put default unlimited --max-bytes 5");
     until(TIMEOUT, "the limit is gone", || (add().status == 200).then_some(()));
-    run(&format!("restore {}", backup.display()));
+    run(&format!("restore --keep-existing {}", backup.display()));
     assert_eq!([max_bytes("acme"), max_bytes("default")], [None, Some(5)]);
     run(&format!("restore --replace {}", backup.display()));
     assert_eq!([max_bytes("acme"), max_bytes("default")], [Some(1 << 20), None]);

@@ -44,8 +44,6 @@ pub struct Extension<K: KeyedValue> {
     /// that were written with this [`KeyedValue::VERSION`] or a later one. Such a type must not set
     /// [`KeyedValue::DECIDES`].
     pub expires_since: Option<u32>,
-    /// Whether this node runs no timeouts at present. They stay due.
-    pub holds_timeouts: fn(&Context<'_>) -> bool,
     /// Returns the time that a query sees if it runs now. The default is the log time that a command would get.
     pub query_time: fn(&Context<'_>) -> LogTime,
     /// Like [`KeyedValue::query_in`], for a value that was copied earlier. The time is the result of `query_time` at
@@ -114,7 +112,6 @@ impl<K: KeyedValue> Extension<K> {
         label: |_| Label::default(),
         hides_deleted_keys: false,
         expires_since: None,
-        holds_timeouts: |_| false,
         query_time: |context| context.query_time(),
         query_at: |value, context, now, key, query| value.query_in(&context.with_log_time(now), key, query),
         remote_queries: None,

@@ -7,6 +7,7 @@ use rafted_value::{AppliedCommand, LeaderHook, Leading, LogTime};
 
 use crate::keyed_value::KeyedValue;
 use crate::shard::{KeyTransition, Shard, ShardCommand, ShardId, ShardReply};
+use crate::types::hold::Hold;
 
 /// Asynchronous code that runs on the node that leads a shard, after a command or a timeout has run on a key.
 ///
@@ -70,18 +71,21 @@ pub struct KeyEvent<'a, K: KeyedValue> {
 /// Adapts a `KeyedHook` to `LeaderHook`: turns the events of a shard into events for single keys.
 pub(crate) struct ShardHook<K, H> {
     pub(crate) hook: Arc<H>,
+    pub(crate) hold: Hold,
     pub(crate) keyed: PhantomData<fn() -> K>,
 }
 
 impl<K: KeyedValue, H: KeyedHook<K>> LeaderHook<Shard<K>> for ShardHook<K, H> {
     async fn elected(&self, leading: &Leading<Shard<K>>) {
         if let Some(shard) = ShardId::of_group(leading.group()) {
+            self.hold.passed().await;
             self.hook.elected(shard).await;
         }
     }
 
     async fn stepped_down(&self, led: &Leading<Shard<K>>) {
         if let Some(shard) = ShardId::of_group(led.group()) {
+            self.hold.passed().await;
             self.hook.stepped_down(shard).await;
         }
     }
@@ -89,6 +93,7 @@ impl<K: KeyedValue, H: KeyedHook<K>> LeaderHook<Shard<K>> for ShardHook<K, H> {
     async fn command_applied(&self, leading: &Leading<Shard<K>>, applied: &AppliedCommand<Shard<K>>) {
         let Some(shard) = ShardId::of_group(leading.group()) else { return };
         for changed in applied.told::<KeyTransition<K>>() {
+            self.hold.passed().await;
             let key = KeyEvent {
                 shard,
                 key: &changed.key,

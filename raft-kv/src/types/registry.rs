@@ -18,6 +18,7 @@ use crate::keyspaces::Keyspaces;
 use crate::keyspaces::shard_load::Sample;
 use crate::policy::Policy;
 use crate::shard::{Phase, Shard, ShardActivity, ShardMemory, ShardStats, has_format, written_version};
+use crate::types::hold::Hold;
 use crate::types::hook::{KeyedHook, ShardHook};
 use crate::types::led_shard::LedShard;
 use crate::types::saved_pages::{PagesOf, SavedPages};
@@ -31,6 +32,7 @@ pub struct KeyedTypes {
     added: BTreeMap<&'static str, (TypeId, bool)>,
     /// A name that was added twice, in different ways.
     conflict: Option<&'static str>,
+    pub(crate) hold: Hold,
 }
 
 /// The CPU time that a shard's leader spends on Raft for each command or query, in microseconds. This covers messages,
@@ -40,7 +42,7 @@ const CONSENSUS_MICROS: u64 = 20;
 
 /// Type-erased access to the shard operations that need to know the value type.
 pub(crate) trait KeyedType: Send + Sync {
-    fn register(&self, builder: FleetBuilder) -> Result<FleetBuilder, FleetError>;
+    fn register(&self, builder: FleetBuilder, hold: &Hold) -> Result<FleetBuilder, FleetError>;
     /// Whether keys can move between shards.
     fn moves(&self) -> bool;
     /// Whether idle keys can leave memory.
@@ -63,7 +65,7 @@ pub(crate) trait KeyedType: Send + Sync {
     fn activity(&self, fleet: &Fleet, group: &str, hot: usize) -> Option<ShardActivity>;
     /// Returns a future that runs the due timeouts of a shard; `None` if no timeout is due, or if this node does not
     /// lead the shard. This method blocks while a command runs, so call it only where blocking is allowed.
-    fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool) -> Option<BoxFuture<()>>;
+    fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool, hold: &Hold) -> Option<BoxFuture<()>>;
     /// Returns [`Shard::memory`] of a replica, which need not be the leader. This method blocks while a command
     /// runs, so call it only where blocking is allowed.
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory>;
@@ -79,7 +81,7 @@ struct Typed<K> {
 }
 
 /// A function that registers `Shard<K>` with the fleet, under the given type name.
-type Register = dyn Fn(FleetBuilder, &str) -> Result<FleetBuilder, FleetError> + Send + Sync;
+type Register = dyn Fn(FleetBuilder, &str, &Hold) -> Result<FleetBuilder, FleetError> + Send + Sync;
 
 impl KeyedTypes {
     /// Returns an empty set of types.
@@ -89,13 +91,13 @@ impl KeyedTypes {
 
     /// Adds a type. Each type needs its own name.
     pub fn with<K: KeyedValue>(self) -> Self {
-        self.add::<K>(false, |builder, name| builder.register::<Shard<K>>(name))
+        self.add::<K>(false, |builder, name, _| builder.register::<Shard<K>>(name))
     }
 
     /// Adds a type together with an environment: a shared object that the type's code can read with
     /// [`Context::environment`](rafted_value::Context::environment).
     pub fn with_environment<K: KeyedValue>(self, environment: Arc<dyn Any + Send + Sync>) -> Self {
-        self.add::<K>(true, move |builder, name| builder.register_with::<Shard<K>>(name, environment.clone()))
+        self.add::<K>(true, move |builder, name, _| builder.register_with::<Shard<K>>(name, environment.clone()))
     }
 
     /// Adds a type with a hook, and optionally with an environment. The hook is called for all keys in the shards that
@@ -106,16 +108,23 @@ impl KeyedTypes {
         hook: impl KeyedHook<K>,
     ) -> Self {
         let hook = Arc::new(hook);
-        self.add::<K>(true, move |builder, name| {
-            let hook = ShardHook { hook: hook.clone(), keyed: PhantomData };
+        self.add::<K>(true, move |builder, name, hold| {
+            let hook = ShardHook { hook: hook.clone(), hold: hold.clone(), keyed: PhantomData };
             builder.register_with_hook::<Shard<K>>(name, environment.clone(), hook)
         })
+    }
+
+    /// Makes the node's timeouts and hook calls depend on [`Kv::hold_while`](crate::Kv::hold_while). They all wait for
+    /// that call. Values that merely expire are exempt.
+    #[doc(hidden)]
+    pub fn with_hold(self) -> Self {
+        Self { hold: Hold::until_checked(), ..self }
     }
 
     fn add<K: KeyedValue>(
         mut self,
         has_extras: bool,
-        register: impl Fn(FleetBuilder, &str) -> Result<FleetBuilder, FleetError> + Send + Sync + 'static,
+        register: impl Fn(FleetBuilder, &str, &Hold) -> Result<FleetBuilder, FleetError> + Send + Sync + 'static,
     ) -> Self {
         if self
             .added
@@ -143,7 +152,7 @@ impl KeyedTypes {
             )));
         }
         let builder = builder.register::<Keyspaces>(KEYSPACES_TYPE)?;
-        self.by_name.values().try_fold(builder, |builder, keyed| keyed.register(builder))
+        self.by_name.values().try_fold(builder, |builder, keyed| keyed.register(builder, &self.hold))
     }
 
     /// The names of the types, sorted.
@@ -174,9 +183,9 @@ const KEYSPACES_TYPE: &str = "kv.keyspaces";
 pub(crate) const SHARD_TYPE_PREFIX: &str = "kv.shard.";
 
 impl<K: KeyedValue> KeyedType for Typed<K> {
-    fn register(&self, builder: FleetBuilder) -> Result<FleetBuilder, FleetError> {
+    fn register(&self, builder: FleetBuilder, hold: &Hold) -> Result<FleetBuilder, FleetError> {
         check_name(K::NAME).map_err(|error| FleetError::Setting(error.to_string()))?;
-        (self.register)(builder, &format!("{SHARD_TYPE_PREFIX}{}", K::NAME))
+        (self.register)(builder, &format!("{SHARD_TYPE_PREFIX}{}", K::NAME), hold)
     }
 
     fn parks(&self) -> bool {
@@ -233,15 +242,15 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         Some(shard.activity(group, now, hot))
     }
 
-    fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool) -> Option<BoxFuture<()>> {
+    fn timeouts(&self, fleet: &Fleet, group: &str, is_draft: bool, hold: &Hold) -> Option<BoxFuture<()>> {
         let shard = LedShard::new(group.into(), fleet.led::<Shard<K>>(group)?);
         let now = shard.latest_log_time();
         // An unfinished import only cleans up. The hooks of its timeouts would act on data that may be discarded.
-        if is_draft || shard.read(|_, context| (K::EXTENSION.holds_timeouts)(context))? {
+        if is_draft {
             let is_needed = shard.read(|shard, _| shard.needs_cleaning(now))?;
             return is_needed.then(|| Box::pin(async move { drop(shard.propose_tick(0).await) }) as BoxFuture<()>);
         }
-        let is_due = shard.read(|shard, _| shard.due(now) > 0 || shard.needs_cleaning(now))?;
+        let (is_due, needs_cleaning) = shard.read(|shard, _| (shard.due(now) > 0, shard.needs_cleaning(now)))?;
         // After an upgrade, a shard switches to the newest format when it applies a command in that format. Until then,
         // it refuses new kinds of commands whenever one of its replicas is down. Clients may still run the previous
         // program, so they may never send such a command. But a `Tick`, the command that runs timeouts, comes from this
@@ -252,7 +261,17 @@ impl<K: KeyedValue> KeyedType for Typed<K> {
         let is_behind = shard
             .read(|_, context| (switches && written_version(context) < schema) || !has_format(context, format))?
             && !fleet.upgrade().is_held;
-        (is_due || is_behind).then(|| Box::pin(async move { shard.run_timeouts().await }) as BoxFuture<()>)
+        if !(is_due || needs_cleaning || is_behind) {
+            return None;
+        }
+        let hold = hold.clone();
+        Some(Box::pin(async move {
+            if K::EXTENSION.expires_since.is_some() || !hold.is_on().await {
+                shard.run_timeouts().await;
+            } else if needs_cleaning || is_behind {
+                drop(shard.propose_tick(0).await);
+            }
+        }))
     }
 
     fn memory(&self, replica: &LocalReplica) -> Option<ShardMemory> {

@@ -60,7 +60,7 @@ answers! {
         epochs: BTreeMap<String, u64>,
         /// For each keyspace that `GET /v1/backup/values` can read, the last hash of each shard.
         shards: BTreeMap<String, Vec<u32>>,
-        /// Whether the node runs with `--drill`.
+        /// Whether the cluster is in a drill.
         drill: bool,
     }
 }

@@ -46,8 +46,14 @@ requests! {
         name: String,
         /// Whether only a part of a backup is restored. If so, a cluster that awaits a restore continues to wait.
         #[serde(default)] partial: bool,
-        /// Refuses the writes of clients with status 503 until this restore has ended.
+        /// Makes a partial restore refuse the writes of clients with status 503 until it has ended, as a whole one does.
         #[serde(default)] block_clients: bool,
+        /// Lets a whole restore begin although the cluster has other data. By default, it fails with status 409.
+        #[serde(default)] accept_data: bool,
+        /// The cluster that has written the backup. Unless it is this one, a restore into an empty cluster starts a drill.
+        cluster?: String,
+        /// Starts no drill.
+        #[serde(default)] no_drill: bool,
     }
     EndRestore {
         /// The restore that has ended. If you omit it, all unfinished or awaited restores end.
@@ -59,6 +65,8 @@ requests! {
         agents: Vec<String>,
         /// Whether the agents' saved effects are sent. Otherwise they become dead letters.
         send_effects: bool,
+        /// The `id` of the restore, by which `POST /v1/restore/letters` can select its dead letters.
+        restore_id?: u32,
     }
 }
 
@@ -101,8 +109,12 @@ answers! {
     RestoreState {
         /// Whether any restore blocks the writes of clients.
         clients_blocked: bool,
-        /// Whether the node runs with `--drill`.
+        /// Whether the cluster is in a drill, and so holds its timers, effects and tasks.
         drill: bool,
+        /// In the answer to a beginning: whether the cluster had data, and accepted the writes of clients.
+        was_serving: bool,
+        /// In the answer to a beginning: the same number for each attempt. It is missing during an upgrade.
+        id?: u32,
     }
     /// `names` has the name with which each restore has begun, the oldest first.
     UnfinishedRestores { names: Vec<String> }
@@ -119,5 +131,7 @@ answers! {
         changed: u64,
         /// With `hold`: the agents that wait for `POST /v1/restore/release`.
         held: Vec<String>,
+        /// Why the restore is slow, if a split or merge has delayed it.
+        delay?: String,
     }
 }

@@ -13,6 +13,8 @@ requests! {
         /// Omit it to change nothing.
         change?: LetterChange,
         quota?: String, module?: String, key?: String,
+        /// Selects only the letters of the restore with this `id`.
+        restore_id?: u32,
         /// The field `next` of the previous answer.
         cursor?: String,
     }

@@ -127,8 +127,8 @@ impl<'a> Attempt<'a> {
         }
         if own.is_none() && !self.catalogue.points.is_empty() && is_drill && self.wanted.take_over != TakeOver::Always {
             return Err(failed(format!(
-                "the nodes run with --drill, and a take-over would end the backups of the original cluster in {store}: \
-                 restart them without that flag first, or add --force"
+                "this cluster is in a drill, and a take-over would end the backups of the original cluster in {store}: \
+                 run `ctl restore --go-live` first, or add --force"
             )));
         }
         let follows_break = !own.is_some_and(|own| continues(&own.lineage, &lineage));

@@ -9,11 +9,11 @@
 //! A phase with a star reads the whole backup. A phase ends when all its requests are answered. A dry run skips
 //! `Begin`, and ends after `Write`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{BeginRestore, CheckTypes, EndRestore, Release, RestoreQuery};
+use dist_agent_api::bodies::{BeginRestore, CheckTypes, EndRestore, Release, RestoreCounts, RestoreQuery};
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 
@@ -38,7 +38,10 @@ const PART_WARNING: &str = "warning: a restore recalls no effect, so restoring a
 pub struct Options {
     pub only: Only,
     pub replace: bool,
-    pub block_clients: bool,
+    /// Lets a whole restore add to a cluster that has data.
+    pub keep_existing: bool,
+    /// Starts no drill, and ends one that has begun earlier.
+    pub go_live: bool,
     /// Writes nothing, and only asks what could be restored.
     pub dry_run: bool,
     pub ignore_types: bool,
@@ -92,6 +95,7 @@ enum Purpose {
     History(Setting),
     Target,
     Release,
+    GoLive,
     End,
 }
 
@@ -99,6 +103,8 @@ enum Purpose {
 struct Record {
     name: String,
     blocks_clients: bool,
+    /// Whether the cluster had data, and accepted the writes of clients.
+    was_serving: bool,
 }
 
 pub(super) struct Restore {
@@ -107,6 +113,8 @@ pub(super) struct Restore {
     pass: Pass,
     window: Window<Purpose>,
     notes: VecDeque<String>,
+    /// The reasons for delays that have been noted.
+    delays: BTreeSet<String>,
     part: Part,
     survey: Survey,
     /// `None` until the phase `Begin` has ended, and in a dry run.
@@ -124,6 +132,7 @@ impl Restore {
             pass: Pass::Due("verified"),
             window: Window::new(options.timeout),
             notes: VecDeque::new(),
+            delays: BTreeSet::new(),
             part: Part::new(&options.only),
             survey: Survey::default(),
             record: None,
@@ -203,15 +212,19 @@ impl Restore {
     }
 
     pub(super) fn take_answer(&mut self, ticket: Ticket, result: Result<Reply, Error>, now: Duration) {
+        if let Ok(Reply::Restored(RestoreCounts { delay: Some(reason), .. })) = &result
+            && self.delays.insert(reason.clone())
+        {
+            self.notes.push_back(reason.clone());
+        }
         self.notes.extend(self.window.answer(ticket, result, now));
     }
 
     /// Returns the report, or explains the error that has stopped the restore.
     pub(super) fn finish(self, result: Result<(), Error>) -> Result<Report, Error> {
-        let is_past_writing = !matches!(self.phase, Phase::Survey | Phase::Prepare | Phase::Begin | Phase::Write);
         match result {
             Ok(()) => Ok(Report { moment: self.survey.moment, ..self.report }),
-            Err(error) if self.writing.may_hold || is_past_writing => Err(Error::Unfinished(Box::new(error))),
+            Err(error) if self.record.is_some() => Err(Error::Unfinished(Box::new(error))),
             Err(error) => Err(error),
         }
     }
@@ -221,10 +234,16 @@ impl Restore {
             Phase::Survey => self.prepare()?,
             Phase::Prepare if self.options.dry_run => self.write(),
             Phase::Prepare => {
-                let Options { only, block_clients, .. } = &self.options;
+                let Options { only, replace, keep_existing, go_live, .. } = &self.options;
                 let name = record::name(only, self.survey.moment, self.survey.bytes);
-                let begin =
-                    BeginRestore { name: name.clone(), partial: !self.part.is_whole(), block_clients: *block_clients };
+                let begin = BeginRestore {
+                    name: name.clone(),
+                    partial: !self.part.is_whole(),
+                    block_clients: false,
+                    accept_data: *replace || *keep_existing,
+                    cluster: self.survey.cluster(),
+                    no_drill: *go_live,
+                };
                 self.ask(Purpose::Begin(name), Request::BeginRestore(begin));
                 Phase::Begin
             }
@@ -236,8 +255,9 @@ impl Restore {
                 }
                 Phase::Histories
             }
-            // During a block, effects would create the failed agents with empty states.
-            Phase::Histories if self.blocks_clients() && self.report.failed.count > 0 => {
+            // Clients and effects would create the failed agents with empty states. But a cluster that has served
+            // without these agents must not stay down for them.
+            Phase::Histories if self.report.failed.count > 0 && self.keeps_block() => {
                 self.report.ending = Ending::Incomplete;
                 Phase::Done
             }
@@ -302,14 +322,20 @@ impl Restore {
 
     fn release(&mut self, agents: Vec<String>) {
         let order = Order { bytes: agents.iter().map(String::len).sum(), ..Order::default() };
-        let request = Request::Release(Release { agents, send_effects: self.sends_commands });
+        let request =
+            Request::Release(Release { agents, send_effects: self.sends_commands, restore_id: self.report.id });
         self.window.push(Purpose::Release, request, order);
     }
 
     fn end(&mut self) -> Phase {
         self.report.effects = self.effects();
         if let Some(name) = self.record.as_ref().map(|record| record.name.clone()) {
-            self.ask(Purpose::End, Request::EndRestore(EndRestore { name: Some(name) }));
+            // An ended restore cannot be repeated, so it ends last.
+            if self.options.go_live && self.report.is_drill {
+                self.ask(Purpose::GoLive, Request::GoLive);
+            }
+            let order = Order { follows_all: true, ..Order::default() };
+            self.window.push(Purpose::End, Request::EndRestore(EndRestore { name: Some(name) }), order);
         }
         Phase::End
     }
@@ -328,7 +354,6 @@ impl Restore {
             _ => None,
         };
         Effects {
-            were_released: !held.is_empty(),
             are_commands_sent,
             reason,
             letters: held.deliveries + if self.sends_commands { 0 } else { held.commands },
@@ -350,9 +375,11 @@ impl Restore {
                 return Err(Error::Input(text.to_owned()));
             }
             (Purpose::Begin(name), Ok(Reply::State(state))) => {
-                self.record = Some(Record { name, blocks_clients: state.clients_blocked });
-                self.report.is_drill = state.drill;
+                self.record =
+                    Some(Record { name, blocks_clients: state.clients_blocked, was_serving: state.was_serving });
+                (self.report.is_drill, self.report.id) = (state.drill, state.id);
             }
+            (Purpose::GoLive, Ok(Reply::State(state))) => self.report.is_drill = state.drill,
             (Purpose::Histories, Ok(Reply::Histories(current))) => {
                 let settings = differences(&self.survey.histories, &current, self.options.replace);
                 settings.into_iter().for_each(|setting| self.set_history(setting));
@@ -362,12 +389,16 @@ impl Restore {
                 self.set_history(Setting { obstacle: Some("the nodes have no such module"), ..setting });
             }
             (Purpose::Target, Ok(Reply::Exists(exists))) => self.sends_commands &= !exists,
-            (Purpose::End, Ok(Reply::State(state))) if state.clients_blocked => {
-                self.report.ending = Ending::StillBlocked
+            (Purpose::End, Ok(Reply::State(state))) => {
+                self.report.is_drill = state.drill;
+                if state.clients_blocked {
+                    self.report.ending = Ending::StillBlocked;
+                } else if self.record.as_ref().is_some_and(|record| record.blocks_clients) {
+                    self.report.ending = Ending::Unblocked;
+                }
             }
-            (Purpose::End, Ok(_)) if self.blocks_clients() => self.report.ending = Ending::Unblocked,
             (Purpose::End, Err(error)) => self.report.ending = Ending::Unknown(Error::NotEnded(Box::new(error))),
-            (Purpose::Quota(_) | Purpose::Types | Purpose::Release | Purpose::End, Ok(_)) => {}
+            (Purpose::Quota(_) | Purpose::Types | Purpose::Release, Ok(_)) => {}
             (_, Ok(_)) => return Err(unexpected()),
             (_, Err(error)) => return Err(error),
         }
@@ -382,8 +413,8 @@ impl Restore {
         self.window.push(Purpose::History(setting), request, Order { follows_all: true, ..Order::default() });
     }
 
-    fn blocks_clients(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.blocks_clients)
+    fn keeps_block(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.blocks_clients && !record.was_serving)
     }
 
     fn read(&mut self, word: &'static str, phase: Phase) -> Phase {

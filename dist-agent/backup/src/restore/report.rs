@@ -19,8 +19,10 @@ pub struct Report {
     pub histories: Vec<String>,
     pub effects: Effects,
     pub ending: Ending,
-    /// Whether the nodes fire no timers and call no sinks.
+    /// Whether the restore has left the cluster in a drill.
     pub is_drill: bool,
+    /// The number that selects this restore's dead letters; `None` during an upgrade.
+    pub id: Option<u32>,
 }
 
 /// The items that cannot be restored, each with the reason.
@@ -33,8 +35,6 @@ pub struct Failures {
 /// The fate of the timers and effects in the backup.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Whether the restore has released timers or effects.
-    pub were_released: bool,
     /// Whether the pending commands between agents were sent; `None` if there were none, or if they are still held.
     pub are_commands_sent: Option<bool>,
     /// Why they are dead letters instead.

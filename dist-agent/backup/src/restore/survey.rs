@@ -46,6 +46,11 @@ impl Survey {
         }
     }
 
+    /// Returns the cluster that has written the backup, if the backup names it.
+    pub(super) fn cluster(&self) -> Option<String> {
+        self.types.as_ref()?.cluster.clone()
+    }
+
     /// Returns the saved types, and the modules whose types matter.
     pub(super) fn types(&self) -> Option<(&SavedTypes, Vec<String>)> {
         Some((self.types.as_ref().filter(|_| !self.modules.is_empty())?, self.modules.iter().cloned().collect()))

@@ -44,8 +44,6 @@ impl Stage {
 #[derive(Debug, Default)]
 pub(super) struct Writing {
     pub(super) query: RestoreQuery,
-    /// Whether any agent may be held.
-    pub(super) may_hold: bool,
     /// Whether any agent already existed, and may have differed from the backup.
     pub(super) has_changed: bool,
     pub(super) held: Held,
@@ -57,7 +55,6 @@ impl Writing {
     /// Returns the request for a block. `encoded` has its bytes, if they are known.
     pub(super) fn request(&mut self, block: &Block, encoded: Option<&[u8]>) -> (Request, Order) {
         let (stage, is_agents) = (Stage::of(block), matches!(block, Block::Agents { .. }));
-        self.may_hold |= is_agents && self.query.hold && !self.query.check;
         let bytes = encoded.map_or_else(|| block.to_bytes().into(), Arc::<[u8]>::from);
         let order = Order {
             bytes: bytes.len(),
@@ -81,7 +78,7 @@ impl Writing {
             self.rows.add(block);
             self.rows.correct(block, &mut answer);
         }
-        let RestoreCounts { restored, kept, expired, mut failed, changed, held } = answer;
+        let RestoreCounts { restored, kept, expired, mut failed, changed, held, .. } = answer;
         match block {
             // If the type is wrong, all pages of the keyspace fail for the same reason.
             Block::TypedKeys { .. } => failed.retain(|reason| report.failed.named.last() != Some(reason)),

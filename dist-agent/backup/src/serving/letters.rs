@@ -16,8 +16,10 @@ const AGENTS_AT_ONCE: usize = 128;
 pub async fn handle(node: &Node, asked: HandleRestored) -> Result<RestoredLetters, ApiError> {
     let from = asked.cursor.map(decoded::<Option<KeyPosition>>).transpose()?.flatten();
     let last_start = node.timeout() / 2;
-    let (mut found, next) =
-        node.agents.restored_letters(from.clone().map(KeyPosition::into_cursor), node.timeout()).await?;
+    let (mut found, next) = node
+        .agents
+        .restored_letters(from.clone().map(KeyPosition::into_cursor), asked.restore_id, node.timeout())
+        .await?;
     found.retain(|(id, _)| {
         let parts = [(&asked.quota, id.quota()), (&asked.module, id.module()), (&asked.key, id.key())];
         parts.iter().all(|(wanted, own)| wanted.as_ref().is_none_or(|wanted| wanted == own))

@@ -29,6 +29,7 @@ use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::{limits_of, read_all};
 use dist_agent_core::quotas::state::QuotaMoment;
+use dist_agent_core::state_machine::registry::SavedTypes;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use raft_kv::request::ScanCursor;
 use raft_kv::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint, KeyedValue as _, KvError, final_name};
@@ -271,7 +272,7 @@ async fn block(
             if is_agents {
                 let settings = node.agents.history_settings(node.timeout()).await?.into_iter();
                 block.put_histories(&settings.map(|one| (one.module, one.keep.as_millis() as u64)).collect());
-                block.put_types(&node.agents.registry().saved_types());
+                block.put_types(&SavedTypes { cluster: node.cluster(), ..node.agents.registry().saved_types() });
             }
             Ok((block, Some(next)))
         }

@@ -4,10 +4,7 @@
 mod typed;
 
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{
-    BeginRestore, CheckTypes, EndRestore, MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery, RestoreState,
-    TypeConflicts, UnfinishedRestores,
-};
+use dist_agent_api::bodies::{CheckTypes, MAX_RELEASED_AT_ONCE, Release, RestoreCounts, RestoreQuery, TypeConflicts};
 use dist_agent_core::agents::{CELL_VERSIONS, other_cell_version};
 use dist_agent_core::blob::{Blob, BlobCommand};
 use dist_agent_core::error::AgentError;
@@ -16,7 +13,7 @@ use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::quota_limits::read_limits;
 use dist_agent_core::quotas::client::{MaxBytes, QUOTAS_AT_ONCE, Quota, QuotaLimits};
-use dist_agent_core::quotas::state::{DEFAULT_QUOTA, RestoreStep};
+use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 use dist_agent_core::state_machine::registry::SavedTypes;
 #[cfg(feature = "workers")]
 use dist_agent_core::state_store::restoring;
@@ -26,52 +23,16 @@ use futures_util::stream::{self, StreamExt as _};
 use raft_kv::{KeyedValue as _, KvError, Policy, Precondition};
 use rafted_value::LogTime;
 
-use super::{Node, drilling, from_json};
+use super::{Node, from_json};
 
 /// The maximum number of workers' states that a restore writes concurrently.
 #[cfg(feature = "workers")]
 const STATES_AT_ONCE: usize = 256;
 
-const MAX_NAME_BYTES: usize = 200;
-
 pub fn check_types(node: &Node, CheckTypes { modules, rust, app }: CheckTypes) -> TypeConflicts {
-    TypeConflicts { conflicts: node.agents.registry().conflicts_with(&SavedTypes { rust, app }, &modules) }
-}
-
-pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, ApiError> {
-    let (BeginRestore { name, partial, block_clients }, nodes) = (asked, node.fleet().nodes());
-    let (with, without) = drilling(&nodes);
-    if !with.is_empty() && !without.is_empty() {
-        let message = format!(
-            "--drill is set on {}, but not on {}, which would fire the restored timers: give it to all nodes or to none",
-            with.join(", "),
-            without.join(", ")
-        );
-        return Err(ApiError::new(Code::WrongState, message));
+    TypeConflicts {
+        conflicts: node.agents.registry().conflicts_with(&SavedTypes { rust, app, cluster: None }, &modules),
     }
-    let step = RestoreStep::Begin { name: checked_name(name)?, is_whole: !partial, blocks_clients: block_clients };
-    record(node, step).await
-}
-
-pub async fn end(node: &Node, EndRestore { name }: EndRestore) -> Result<RestoreState, ApiError> {
-    record(node, name.map(checked_name).transpose()?.map_or(RestoreStep::EndAll, RestoreStep::End)).await
-}
-
-pub async fn unfinished(node: &Node) -> Result<UnfinishedRestores, ApiError> {
-    let restores = node.agents.restores(node.timeout()).await?.unfinished;
-    Ok(UnfinishedRestores { names: restores.into_iter().map(|restore| restore.name).collect() })
-}
-
-fn checked_name(name: String) -> Result<String, ApiError> {
-    match name.len() {
-        1..=MAX_NAME_BYTES => Ok(name),
-        bytes => Err(ApiError::invalid(format!("the restore's name has {bytes} bytes: use 1 to {MAX_NAME_BYTES}"))),
-    }
-}
-
-async fn record(node: &Node, step: RestoreStep) -> Result<RestoreState, ApiError> {
-    let restores = node.agents.change_restores(step, node.timeout()).await?;
-    Ok(RestoreState { clients_blocked: restores.blocks_clients(), drill: node.agents.is_drill() })
 }
 
 /// Restores one block. It is safe to send a block again, even if the outcome of the first attempt is unknown.
@@ -84,6 +45,7 @@ pub async fn restore(node: &Node, query: RestoreQuery, mut block: Block) -> Resu
         return Ok(RestoreCounts { expired, ..checked(node, &block).await });
     }
     node.agents.nodes().published().check_room()?;
+    let began = tokio::time::Instant::now();
     let restored = match block {
         Block::Quotas(quotas) => restore_quotas(node, quotas, replace).await?,
         Block::Keyspace { name, policy } => restore_keyspace(node, &name, &policy, replace).await?,
@@ -116,11 +78,11 @@ pub async fn restore(node: &Node, query: RestoreQuery, mut block: Block) -> Resu
         }
         Block::Moment { .. } | Block::End => RestoreCounts::default(),
     };
-    Ok(RestoreCounts { expired, ..restored })
+    Ok(RestoreCounts { expired, delay: node.kv.restore_delay(began), ..restored })
 }
 
 /// Lets the timeouts and effects of restored agents continue. It is safe to repeat this request.
-pub async fn release(node: &Node, Release { agents, send_effects }: Release) -> Result<(), ApiError> {
+pub async fn release(node: &Node, Release { agents, send_effects, restore_id }: Release) -> Result<(), ApiError> {
     if agents.len() > MAX_RELEASED_AT_ONCE {
         let message =
             format!("{} agents are given, and at most {MAX_RELEASED_AT_ONCE} are allowed: send fewer", agents.len());
@@ -128,7 +90,7 @@ pub async fn release(node: &Node, Release { agents, send_effects }: Release) -> 
     }
     let ids =
         agents.iter().map(|id| AgentId::from_stored(id)).collect::<Result<Vec<_>, _>>().map_err(AgentError::from)?;
-    let releases = ids.iter().map(|id| node.agents.release(id, send_effects, node.timeout()));
+    let releases = ids.iter().map(|id| node.agents.release(id, (send_effects, restore_id), node.timeout()));
     let released = futures_util::future::join_all(releases).await;
     let partly = |error| {
         ApiError::new(Code::UnknownOutcome, format!("not all agents are released: send the request again: {error}"))

@@ -177,10 +177,17 @@ impl Agents {
         self.restore_one((key, cell), (replace, true), timeout).await
     }
 
-    /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held.
+    /// Lets the timeout and the effects of a held agent continue. Does nothing if the agent is not held. With the id of a
+    /// `restore`, this needs [`Agents::require_drills`].
     #[doc(hidden)]
-    pub async fn release(&self, id: &AgentId, sends_effects: bool, timeout: Duration) -> Result<(), AgentError> {
-        self.inner.keyspace.command(id.as_stored(), Command::Release { sends_effects }.into()).timeout(timeout).await?;
+    pub async fn release(
+        &self,
+        id: &AgentId,
+        (sends_effects, restore): (bool, Option<u32>),
+        timeout: Duration,
+    ) -> Result<(), AgentError> {
+        let command = Command::Release { sends_effects, restore };
+        self.inner.keyspace.command(id.as_stored(), command.into()).timeout(timeout).await?;
         Ok(())
     }
 

@@ -122,14 +122,14 @@ impl EffectSender {
             led.iter().any(|shard| shard.group() == &*group).then(|| (LaneId::new(agent, target), group))
         };
         let now = Instant::now().into_std();
-        for (lane, group) in new.iter().filter_map(of_led_shard).filter(|(lane, _)| may_run(lane, &self.local)) {
+        for (lane, group) in new.iter().filter_map(of_led_shard) {
             self.schedule.insert(lane, &group, now);
         }
     }
 
     fn add(&mut self, found: Found) {
         let now = Instant::now().into_std();
-        for (lane, group) in found.into_iter().filter(|(lane, _)| may_run(lane, &self.local)) {
+        for (lane, group) in found {
             self.schedule.insert_found(lane, &group, now);
         }
     }
@@ -176,11 +176,6 @@ impl EffectSender {
             _ => failures.lock().remove(&failed_lane),
         };
     }
-}
-
-/// In a drill, deliveries stay in their outboxes.
-fn may_run(lane: &LaneId, local: &LocalState) -> bool {
-    !(lane.is_to_sink() && local.is_drill())
 }
 
 /// Regularly searches the shards that this node leads, and sends the lanes that have effects to `results`. Also counts the

@@ -8,6 +8,7 @@ mod backups;
 mod blocking;
 mod deletions;
 mod past;
+mod drill;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,6 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::blocking::ClientBlock;
+use self::drill::KnownDrill;
 use crate::error::{AgentError, COMMAND_TOKENS};
 use crate::id::check_name;
 use crate::quotas::cache::{CACHE_LEASE, QuotaCache, Room, Slots, Terms};
@@ -64,6 +66,7 @@ struct QuotasInner {
     keyspace: Keyspace<AgentCell>,
     cache: QuotaCache,
     block: ClientBlock,
+    drill: Arc<KnownDrill>,
     grants: Grants,
     /// The tasks that request and release slots. A task continues even if its caller stops waiting. All tasks are
     /// aborted when the last clone of `Quotas` is dropped.
@@ -162,7 +165,8 @@ pub(crate) enum Reported {
 impl Quotas {
     pub(crate) fn new(group: Group<QuotaGroup>, keyspace: Keyspace<AgentCell>) -> Self {
         let (cache, grants, tasks) = (QuotaCache::default(), Grants::default(), Mutex::default());
-        let inner = QuotasInner { group, keyspace, cache, block: ClientBlock::default(), grants, tasks };
+        let drill = Arc::new(KnownDrill::new(group.clone()));
+        let inner = QuotasInner { group, keyspace, cache, block: ClientBlock::default(), drill, grants, tasks };
         Self { inner: Arc::new(inner) }
     }
 

@@ -28,6 +28,7 @@
 //! If a shard reports after that expiry that it has no agents of the incarnation, the tombstone marks the shard's
 //! hashes as *clean*. When all hashes are clean, the tombstone is removed.
 
+mod snapshots;
 mod past;
 mod backups;
 mod own_slots;
@@ -55,7 +56,7 @@ use self::past::Past;
 use self::report_pages::{Collected, PartialReports};
 use self::term_changes::TermChanges;
 use self::usage_by_hash::{Coverage, CoverageChange, common};
-use crate::forms::{BACKUPS_SINCE, OWN_SLOTS_SINCE, QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
+use crate::forms::{BACKUPS_SINCE, DRILLS_SINCE, OWN_SLOTS_SINCE, QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
 
 pub use self::backups::{BackupStep, Backups, MAX_SCHEDULES, Schedule, StoredBackup};
 pub(crate) use self::byte_limits::{AllLimits, SizedEntry};
@@ -117,9 +118,12 @@ rafted_value::messages! {
         /// Snapshots store the unfinished restores in a fourth piece.
         #[rkyv(with = Skip)]
         restores: Vec<UnfinishedRestore>,
-        /// Snapshots store the record of backups in their last piece.
+        /// Snapshots store the record of backups in a fifth piece.
         #[rkyv(with = Skip)]
         backups: Backups,
+        /// See [`Restores::drill_since`]. Snapshots store it in their last piece.
+        #[rkyv(with = Skip)]
+        drill_since: Option<u64>,
         /// The quotas that have reservations. This index is rebuilt when a snapshot is read.
         #[rkyv(with = Skip)]
         reserving: BTreeSet<String>,
@@ -268,6 +272,8 @@ rafted_value::messages! {
         Backups(Box<Backups>),
         TimedChanges(Box<(ChangedTerms, u64)>),
         Past(Option<Box<PastQuotas>>),
+        /// Replaces `Restores` during a drill, and adds the time at which it began.
+        Drill(Box<(Restores, u64)>),
     }
 
     /// One quota.
@@ -286,6 +292,7 @@ impl Value for QuotaGroup {
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
     /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes. Since
     /// version 5, restores and backups are recorded. Since version 6, a tombstone waits for own slots.
+    /// Since version 7, a drill is recorded.
     const VERSION: u32 = QUOTAS.newest();
 
     type Command = QuotaGroupCommand;
@@ -327,7 +334,7 @@ impl Value for QuotaGroup {
             {
                 QuotaGroupAnswer::Blocked(self.sized_entry(&quota).map(Box::new))
             }
-            QuotaGroupQuery::Restores => QuotaGroupAnswer::Restores(Box::new(self.restores())),
+            QuotaGroupQuery::Restores => self.restores().into_answer(),
             QuotaGroupQuery::Get { quota } => QuotaGroupAnswer::Quota(self.entry(&quota)),
             QuotaGroupQuery::GetSized { quota } => QuotaGroupAnswer::Sized(self.sized_entry(&quota).map(Box::new)),
             QuotaGroupQuery::Backups => QuotaGroupAnswer::Backups(Box::new(self.backups.clone())),
@@ -357,6 +364,7 @@ impl Value for QuotaGroup {
         // During a hold, a leader with forms 6 accepts only the version that the group has used so far.
         const _: rafted_value::Gate = rafted_value::Gate::new(7);
         let since = match command {
+            QuotaGroupCommand::Restore(step) if step.is_of_drill() => DRILLS_SINCE,
             QuotaGroupCommand::Restore(_) => RESTORES_SINCE,
             QuotaGroupCommand::Backup(_) => BACKUPS_SINCE,
             QuotaGroupCommand::ReportPage(_) | QuotaGroupCommand::PutAll(_) => UNPAGED_VERSION + 1,
@@ -367,28 +375,15 @@ impl Value for QuotaGroup {
     }
 
     fn write_pieces(&self, pieces: &mut PieceWriter<'_>) -> Result<(), PieceError> {
-        pieces.write(self)?;
-        pieces.write(&self.partial)?;
-        pieces.write(&self.stored_bytes())?;
-        pieces.write(&(self.restores.clone(), self.restore_steps))?;
-        pieces.write(&self.backups)
+        self.write_pieces_as(Self::VERSION, pieces).map(drop)
+    }
+
+    fn write_pieces_as(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
+        self.write_snapshot(version, pieces)
     }
 
     fn read_pieces(version: u32, pieces: &mut PieceReader<'_>) -> Result<Self, UpgradeError> {
-        check_version(version)?;
-        let mut group: Self = pieces.read()?.ok_or(PieceError::Missing)?;
-        if version > UNPAGED_VERSION {
-            group.partial = pieces.read()?.ok_or(PieceError::Missing)?;
-            group.restore_bytes(pieces.read()?.ok_or(PieceError::Missing)?);
-        }
-        if version >= RESTORES_SINCE {
-            (group.restores, group.restore_steps) = pieces.read()?.ok_or(PieceError::Missing)?;
-        }
-        if version >= BACKUPS_SINCE {
-            group.backups = pieces.read()?.ok_or(PieceError::Missing)?;
-        }
-        group.reserving = group.ledger.quotas().filter(|quota| group.is_reserving(quota)).map(str::to_owned).collect();
-        Ok(group)
+        Self::read_snapshot(version, pieces)
     }
 }
 

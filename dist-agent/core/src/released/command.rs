@@ -64,6 +64,7 @@ rafted_value::messages! {
         End { incarnation: u64 },
         /// A settlement with its `kept_ids`.
         SettleKeepingIds(Box<(Settlement, Vec<u64>)>),
+        ReleaseOf { restore: u32, sends_effects: bool },
     }
 }
 
@@ -134,7 +135,8 @@ impl From<AgentCommand> for Command {
             RewindAndRefire(request) => Self::Rewind { request, refires: true },
             Restore(saved) => Self::Restore { saved, is_held: false },
             RestoreHeld(saved) => Self::Restore { saved, is_held: true },
-            Release { sends_effects } => Self::Release { sends_effects },
+            Release { sends_effects } => Self::Release { sends_effects, restore: None },
+            ReleaseOf { restore, sends_effects } => Self::Release { sends_effects, restore: Some(restore) },
             Convert(batch) => Self::Convert(batch),
             Converted(parts) => Self::Converted(join(parts.0, parts.1, parts.2)),
             Settle { epoch, done, dead } => Self::Settle(Settlement::new(epoch, done, dead)),
@@ -174,7 +176,8 @@ impl From<Command> for AgentCommand {
             Command::Rewind { request, refires: true } => Self::RewindAndRefire(request),
             Command::Restore { saved, is_held: false } => Self::Restore(saved),
             Command::Restore { saved, is_held: true } => Self::RestoreHeld(saved),
-            Command::Release { sends_effects } => Self::Release { sends_effects },
+            Command::Release { sends_effects, restore: None } => Self::Release { sends_effects },
+            Command::Release { sends_effects, restore: Some(restore) } => Self::ReleaseOf { restore, sends_effects },
             Command::Convert(batch) => Self::Convert(batch),
             Command::Converted(decision) => Self::Converted(Box::new(split(decision))),
             Command::Settle(mut settlement) if !settlement.kept_ids.is_empty() => {

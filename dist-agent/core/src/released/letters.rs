@@ -11,10 +11,30 @@ const ROUTINE_TAG: &str = "refused: ";
 /// Replaces the reason of a letter that a restore has made, once a later backup of that letter is restored.
 const OF_EARLIER_RESTORE: &str = "may have run: it waited in an earlier backup, or in salvaged data";
 
+/// The beginning of the reason of each letter that this restore has made.
+fn of_restore(restore: u32) -> String {
+    format!("{SAVED_WHILE_WAITING} (restore {restore})")
+}
+
 impl DeadLetter {
     /// Whether the agent's latest restore has made this letter from a waiting effect.
     pub(crate) fn is_restored(&self) -> bool {
         self.reason.starts_with(SAVED_WHILE_WAITING)
+    }
+
+    /// Whether the restore with this id has made this letter, and is the agent's latest one.
+    pub(crate) fn is_restored_by(&self, restore: u32) -> bool {
+        self.reason.starts_with(&of_restore(restore))
+    }
+
+    /// If the agent's latest restore has made this letter, adds the id of that restore.
+    pub(crate) fn name_restore(&mut self, restore: u32) {
+        let Some(details) = self.reason.strip_prefix(SAVED_WHILE_WAITING) else { return };
+        // `into_effect` does this only for the plain reason.
+        if details.is_empty() && self.kind.follow_ups().or_else.is_some() {
+            self.kind.follow_ups_mut().into_iter().for_each(|follow_ups| follow_ups.or_else = None);
+        }
+        self.reason = of_restore(restore) + details;
     }
 
     /// Changes a letter of a saved agent so that it cannot be taken for one of the effects that wait in the backup.

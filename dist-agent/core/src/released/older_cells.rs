@@ -104,6 +104,7 @@ impl OlderForm<AgentCell> for AgentCell {
                 AgentCell::from_saved(&saved.cell).is_ok_and(|it| needs_forms_7(&it))
             }
             ReplaceEffects(pairs) => pairs.iter().any(|(effect, _)| is_of_forms_7(effect)),
+            ReleaseOf { .. } => true,
             // A leader decides a command in the forms of its sender.
             _ => false,
         };

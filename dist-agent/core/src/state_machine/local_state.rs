@@ -141,11 +141,6 @@ impl LocalState {
         self.config.get().map_or(DEFAULT_HANDLER_LIMIT, AgentsConfig::handler_limit)
     }
 
-    /// Whether this node fires no timers and calls no sinks.
-    pub(crate) fn is_drill(&self) -> bool {
-        self.config.get().is_some_and(|config| config.is_drill)
-    }
-
     /// Reads the node's monotonic clock. Returns zero until the clock is set.
     pub(crate) fn monotonic_time(&self) -> Duration {
         self.clock.get().map_or(Duration::ZERO, |clock| clock.monotonic())

@@ -110,16 +110,19 @@ pub(super) fn restore(
 }
 
 /// Lets the timer and the effects of a held agent continue. If `sends_effects` is `false`, the effects from the backup
-/// become dead letters.
+/// become dead letters. All letters that the restore has made get the id `restore`.
 pub(super) fn release<R>(
     context: &Context<'_>,
     current: Option<&AgentCell>,
-    sends_effects: bool,
+    (sends_effects, restore): (bool, Option<u32>),
     reply: R,
 ) -> Outcome<AgentCell, R> {
     let Some(cell) = current.filter(|cell| cell.held_until().is_some()) else { return Outcome::keep(reply) };
     let mut cell = cell.clone();
     cell.outbox = cell.outbox.and_then(|outbox| outbox.released(context, sends_effects));
+    if let (Some(outbox), Some(restore)) = (&mut cell.outbox, restore) {
+        outbox.dead.iter_mut().for_each(|letter| letter.name_restore(restore));
+    }
     settling::store(context, cell, reply)
 }
 
@@ -129,6 +132,7 @@ mod tests {
 
     use super::*;
     use crate::stored::effects::EffectKind;
+    use crate::stored::effects::dead_letter::DeadLetter;
     use crate::stored::effects::outbox::{EffectId, PendingEffect};
     use crate::stored::message::Repair;
 
@@ -179,14 +183,30 @@ mod tests {
             stored(restore(&at(5), ("k", None), &saved(Schedule::Idle, vec![to_sink(), to_agent("a")]), true));
         held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_agent("new")], 1).unwrap();
         assert!(!held.outbox.as_ref().unwrap().has_effects_to_send());
-        let sent = stored(release(&at(7), Some(&held), true, ()));
+        let sent = stored(release(&at(7), Some(&held), (true, None), ()));
         assert_eq!(effects(&sent), (vec![to_agent("a"), to_agent("new")], vec![to_sink()]));
         assert!(sent.has_work() && sent.outbox.as_ref().unwrap().epoch.index == 7, "the effects get new names");
-        assert!(matches!(release(&at(8), Some(&sent), false, ()).next, Next::Keep), "a second release does nothing");
-        let not_sent = stored(release(&at(7), Some(&held), false, ()));
+        assert!(
+            matches!(release(&at(8), Some(&sent), (false, None), ()).next, Next::Keep),
+            "a second release does nothing"
+        );
+        let not_sent = stored(release(&at(7), Some(&held), (false, None), ()));
         assert_eq!(effects(&not_sent), (vec![to_agent("new")], vec![to_sink(), to_agent("a")]));
         let backed_up = held.without_hold().unwrap();
         assert_eq!((effects(&backed_up), backed_up.held_until()), (effects(&not_sent), None));
+    }
+
+    #[test]
+    fn a_release_names_its_restore_only_in_the_letters_that_the_restore_has_made() {
+        let saved = saved(Schedule::Idle, vec![to_sink(), to_agent("a")]);
+        let mut held = stored(restore(&at(5), ("k", None), &saved, true));
+        held.outbox.as_mut().unwrap().dead.push(DeadLetter { kind: to_sink(), reason: "rejected".into() });
+        let released = stored(release(&at(6), Some(&held), (false, Some(12)), ()));
+        assert!(matches!(release(&at(7), Some(&released), (false, Some(1)), ()).next, Next::Keep));
+        let mut letters = released.outbox.unwrap().dead;
+        let of = |letters: &[DeadLetter], id| Vec::from_iter(letters.iter().map(|letter| letter.is_restored_by(id)));
+        assert_eq!((of(&letters, 12), of(&letters, 1)), (vec![true, false, true], vec![false; 3]));
+        assert!(letters[0].mark_as_earlier() && !letters[0].is_restored_by(12));
     }
 
     /// Returns the ids that the sinks get.
@@ -201,7 +221,7 @@ mod tests {
         let saved = Restore { incarnation: 1, cell: cell.to_saved().unwrap(), replace: false };
         let mut cell = stored(restore(context, ("k", None), &saved, holds));
         if holds {
-            cell = stored(release(context, Some(&cell), true, ()));
+            cell = stored(release(context, Some(&cell), (true, None), ()));
         }
         assert!(delivery_ids(&cell).is_empty(), "the deliveries wait for an operator");
         stored(settling::repair(context, ("k", Some(&cell)), 1, (Repair::Send, None)))
@@ -224,7 +244,7 @@ mod tests {
         let at = |millis| at(millis).with_version(CELL.at(5));
         let mut held = stored(restore(&at(5), ("k", None), &saved(Schedule::Timeout { due: 2 }, Vec::new()), true));
         held.outbox = Outbox::with(held.outbox.as_deref(), &at(6), vec![to_sink()], 1).unwrap();
-        let sent = delivery_ids(&stored(release(&at(7), Some(&held), true, ())));
+        let sent = delivery_ids(&stored(release(&at(7), Some(&held), (true, None), ())));
         assert_eq!(delivery_ids(&restore_and_send(&at(8), &held.without_hold().unwrap(), true)), sent);
     }
 
@@ -234,7 +254,7 @@ mod tests {
         let end = held.deadline().unwrap();
         assert_eq!(end, LogTime::from_millis(5).saturating_add(HELD_FOR));
         let expired = AgentCell::timeout(&at(end.as_millis()), &held, "q/m/k");
-        for released in [stored(expired), stored(release(&at(6), Some(&held), true, ()))] {
+        for released in [stored(expired), stored(release(&at(6), Some(&held), (true, None), ()))] {
             assert_eq!((released.deadline(), released.outbox), (Some(LogTime::from_millis(2)), None));
         }
     }
@@ -244,7 +264,7 @@ mod tests {
         let saved = saved(Schedule::Idle, vec![to_agent("a")]);
         let held = stored(restore(&at(5), ("k", None), &saved, true));
         let other = AgentCell { state: Some(vec![2]), ..held.clone() };
-        let released = stored(release(&at(6), Some(&held), true, ()));
+        let released = stored(release(&at(6), Some(&held), (true, None), ()));
         for (existing, was_changed) in [(held, false), (other, true), (released, true)] {
             for replace in [false, true] {
                 let reply = restore(&at(7), ("k", Some(&existing)), &Restore { replace, ..saved.clone() }, true).reply;

@@ -47,9 +47,10 @@ pub enum Command {
         is_held: bool,
     },
     /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
-    /// backup become dead letters.
+    /// backup become dead letters. The letters from the backup's effects get the id `restore`.
     Release {
         sends_effects: bool,
+        restore: Option<u32>,
     },
     /// Converts a batch of old data. The reply is `Ran`, with the encoded `OldData`.
     Convert(Box<OldBatch>),

@@ -288,6 +288,8 @@ rafted_value::messages! {
         Select(Box<SelectQuery>),
         /// Like `Cell`, for up to `MAX_SENT_BYTES` from this offset. The cell is followed by its fingerprint.
         CellPart { offset: u64 },
+        /// Asks whether only the declaration of a job has written the agent. The answer is `Answer`, with one byte.
+        IsUntouched,
     }
 
     /// The arguments of [`AgentQuery::Select`].

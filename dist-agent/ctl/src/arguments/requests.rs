@@ -94,6 +94,9 @@ pub(crate) struct DeadLetterArgs {
     /// Only the effects that were pending in a restored backup. Without QUOTA, those of all quotas
     #[arg(long, conflicts_with = "id")]
     pub(crate) restored: bool,
+    /// Only those of one restore. `ctl restore` prints this number
+    #[arg(long, value_name = "NUMBER", requires = "restored")]
+    pub(crate) restore_id: Option<u32>,
     /// Send the letters again. Each gets a new idempotency key, except for deliveries from a backup
     #[arg(long, group = "change")]
     pub(crate) send: bool,

@@ -1,5 +1,6 @@
 //! Words the result of a restore.
 
+use dist_agent_api::bodies::RestoreState;
 use dist_agent_backup::restore::{Effects, Ending, Only, Report};
 use dist_agent_backup::{Counts, time_text};
 use serde_json::json;
@@ -14,15 +15,39 @@ const STILL_BLOCKED: &str = "clients are still blocked: `ctl status` names the r
 
 const INCOMPLETE: &str = "clients are still blocked, and the restored timers and effects wait for up to a day: correct \
     the cause, and restore again. To do without the failed items, run `ctl restore --end`, and then restore again \
-    without --block-clients\n";
+    with --keep-existing\n";
 
-const EARLIER_LETTERS: &str = "if an earlier restore has left letters in agents that this one has not written, that \
-    command sends them, too. To list them first, omit --send\n";
+const ENDED: &str = "the cluster waits for no restore, and clients can write\nif a restore was unfinished, the timers \
+    and effects of its agents wait until you repeat it with --keep-existing, or for up to a day\n";
 
-const DRILL: &str = "this is a drill: timers, tasks and sinks wait until the nodes start without --drill\n";
+const EARLIER_LETTERS: &str = "until the upgrade is finalized, that command also sends the letters that earlier \
+    restores have left. To list them first, omit --send\n";
 
-const NO_DRILL: &str = "the restored timers now fire, and may start tasks and call sinks again. If this is only a \
-    drill, stop the nodes, and start them with --drill\n";
+const DRILL: &str = "the cluster is in a drill: timers, effects and tasks wait. Only if it replaces the cluster that \
+    wrote the backup, run `ctl restore --go-live`\n";
+
+const LIVE: &str = "the cluster is live: timers, effects and tasks run\n";
+
+const NOT_FINISHED: &str = "the cluster is in no drill: its timers, effects and tasks run when the restore has ended\n";
+
+/// The last line after a restore.
+pub(super) fn state_after(report: &Report) -> &'static str {
+    match report.ending {
+        _ if report.is_drill => DRILL,
+        Ending::Incomplete => NOT_FINISHED,
+        _ => LIVE,
+    }
+}
+
+/// The text after `--end` or `--go-live` alone.
+pub(super) fn without_backup(state: &RestoreState, has_ended: bool) -> String {
+    let clients = match (state.clients_blocked, has_ended) {
+        (true, _) => STILL_BLOCKED,
+        (false, true) => ENDED,
+        (false, false) => "",
+    };
+    [clients, if state.drill { DRILL } else { LIVE }].concat()
+}
 
 /// The answer of a check or a dry run.
 pub(super) fn checked(Report { moment, restored: restorable, expired, failed, .. }: Report) -> Answer {
@@ -35,25 +60,19 @@ pub(super) fn checked(Report { moment, restored: restorable, expired, failed, ..
 }
 
 pub(super) fn restored(report: Report, only: &Only) -> Answer {
-    let Report { moment, restored, kept, expired, failed, histories, effects, ending, is_drill } = report;
+    let Report { moment, restored, kept, expired, failed, histories, effects, ending, is_drill, id } = report;
     let failed = failed.into_list();
     let json = json!({
         "restored": restored, "kept": kept, "expired": expired, "failed": failed, "moment": moment.map(time_text),
         "effects_sent": effects.are_commands_sent, "dead_letters": effects.letters, "histories": histories,
-        "drill": is_drill,
+        "drill": is_drill, "restore_id": id,
     });
     let mut text = format!("{} are restored\n{}", restored.text(), expired_text(expired));
     text.extend(histories.iter().map(|line| format!("{line}\n")));
     if kept != Counts::default() {
         text += &format!("{} already existed and were kept: use --replace to overwrite them\n", kept.text());
     }
-    let was_new = kept == Counts::default() && effects.reason.is_none() && matches!(ending, Ending::Unblocked);
-    text += &effects_text(&effects, only, was_new);
-    text += match (is_drill, effects.were_released && only.is_whole()) {
-        (true, _) => DRILL,
-        (false, true) => NO_DRILL,
-        (false, false) => "",
-    };
+    text += &effects_text(&effects, only, id);
     let mut failure = (!failed.is_empty()).then(|| CtlError::NotRestored(failures_text(&failed)));
     match ending {
         Ending::NeverBlocked => {}
@@ -65,31 +84,34 @@ pub(super) fn restored(report: Report, only: &Only) -> Answer {
     Answer { json, text, failure }
 }
 
-fn effects_text(effects: &Effects, only: &Only, was_new: bool) -> String {
+fn effects_text(effects: &Effects, only: &Only, id: Option<u32>) -> String {
     let mut text = match (effects.reason, effects.are_commands_sent) {
         (Some(reason), _) => format!(
             "{reason}, so the pending commands of restored agents are now dead letters: see `ctl dead-letters QUOTA`\n"
         ),
-        (None, Some(_)) => "commands between agents that were under way at the backup now continue\n".to_owned(),
+        (None, Some(_)) => "commands between agents that were under way at the backup will continue\n".to_owned(),
         (None, None) => String::new(),
     };
-    let commands = send_commands(only);
     if effects.letters > 0 {
+        let commands = send_commands(only, id);
         text += &format!(
             "pending tasks and other effects that now wait as dead letters, because they may have run since the \
-             backup: {}. To send exactly these, run {commands}\n",
+             backup: {}. To send these, run {commands}\n",
             effects.letters
         );
+        text.extend(id.is_none().then_some(EARLIER_LETTERS));
     } else if effects.may_have_more_letters {
-        text += &format!("if pending effects from this backup wait as dead letters, send them with {commands}\n");
-    }
-    if !was_new && (effects.letters > 0 || effects.may_have_more_letters) {
-        text += EARLIER_LETTERS;
+        text += "if pending effects from this backup wait as dead letters, `ctl dead-letters --restored` lists them\n";
     }
     text
 }
 
-fn send_commands(only: &Only) -> String {
+fn send_commands(only: &Only, id: Option<u32>) -> String {
+    if let Some(id) = id {
+        return format!("`ctl dead-letters --restored --restore-id {id} --send`");
+    }
+    // Until all nodes know the ids of restores, only the part can narrow the selection.
+    const _: rafted_value::Gate = rafted_value::Gate::new(7);
     let command = |path: &str| {
         let is_plain = |word: &str| word.chars().all(|it| it.is_ascii_alphanumeric() || "_-.:/@".contains(it));
         let quoted =
@@ -142,7 +164,7 @@ mod tests {
     fn the_command_for_the_letters_covers_only_the_restored_part() {
         let command = |paths: &[&str]| {
             let paths = Vec::from_iter(paths.iter().map(|path| path.to_string()));
-            send_commands(&Only::new(&paths, &[]).unwrap())
+            send_commands(&Only::new(&paths, &[]).unwrap(), None)
         };
         assert_eq!(command(&[]), "`ctl dead-letters --restored --send`");
         assert_eq!(

@@ -75,7 +75,7 @@ fn report(salvage: &Salvage, &Totals { agents, keys, unreadable, dead_letters }:
     if unreadable > 0 {
         eprintln!("loss: {unreadable} agents or keys are unreadable: take them from an older backup");
     }
-    let restore = format!("{} ctl restore FILE --block-clients", own_name());
+    let restore = format!("{} ctl restore FILE", own_name());
     eprintln!("keep the directories, start a new cluster with --await-restore, and run `{restore}`");
     if unreadable == 0 && losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) }
 }

@@ -11,7 +11,7 @@ use dist_agent_api::bodies::{
 };
 use dist_agent_api::headers::NEXT_CURSOR;
 use dist_agent_backup::serving::reading::{self, checkpoint};
-use dist_agent_backup::serving::{Node, letters, writing};
+use dist_agent_backup::serving::{Node, letters, restores, writing};
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, MAX_BLOCK_BYTES};
 use dist_agent_core::node_support::http_error::ApiError;
 
@@ -61,15 +61,19 @@ pub(super) async fn check_types(State(shared): State<Shared>, options: Options, 
 }
 
 pub(super) async fn begin(State(shared): State<Shared>, options: Options, body: Bytes) -> Json<RestoreState> {
-    Answer::json(&writing::begin(&node(&shared, &options)?, from_json(&body)?).await?)
+    Answer::json(&restores::begin(&node(&shared, &options)?, from_json(&body)?).await?)
 }
 
 pub(super) async fn end(State(shared): State<Shared>, options: Options, body: Bytes) -> Json<RestoreState> {
-    Answer::json(&writing::end(&node(&shared, &options)?, from_json(&body)?).await?)
+    Answer::json(&restores::end(&node(&shared, &options)?, from_json(&body)?).await?)
+}
+
+pub(super) async fn go_live(State(shared): State<Shared>, options: Options) -> Json<RestoreState> {
+    Answer::json(&restores::go_live(&node(&shared, &options)?).await?)
 }
 
 pub(super) async fn unfinished(State(shared): State<Shared>, options: Options) -> Json<UnfinishedRestores> {
-    Answer::json(&writing::unfinished(&node(&shared, &options)?).await?)
+    Answer::json(&restores::unfinished(&node(&shared, &options)?).await?)
 }
 
 pub(super) async fn restore(

@@ -68,9 +68,7 @@ impl Lasting {
         if let Ok(restores) = agents.restores(timeout).await {
             *self.restores.lock() = restores;
         }
-        let mut problems = restores::problems(&self.restores.lock());
-        problems.extend(agents.fleet().and_then(|fleet| restores::drill(&fleet.nodes())));
-        problems
+        restores::problems(&self.restores.lock())
     }
 
     /// Asks the cluster for its backups. If there is no answer in time, the previous answer counts.

@@ -100,7 +100,8 @@ fn settings(path: &Path, flags: &[&Arg]) -> Result<Vec<Setting>, FileError> {
         let name: &str = name.get_ref();
         let wrong = |reason| FileError::at(path, &text, at, reason);
         let arg = flags.iter().find(|arg| arg.get_long() == Some(name)).ok_or_else(|| {
-            let names: Vec<&str> = flags.iter().filter_map(|arg| arg.get_long()).collect();
+            let names: Vec<&str> =
+                flags.iter().filter(|arg| !arg.is_hide_set()).filter_map(|arg| arg.get_long()).collect();
             wrong(format!("there is no setting {name:?}; allowed are {}", names.join(", ")))
         })?;
         let flag = format!("--{name}");

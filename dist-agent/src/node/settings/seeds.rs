@@ -2,11 +2,15 @@
 
 use std::path::PathBuf;
 
+use clap::builder::{BoolishValueParser, TypedValueParser as _};
 use clap::{ArgGroup, Args};
 use raft_fleet::FleetBuilder;
 use raft_fleet::discovery::{Seed, SeedFile, SeedList};
 
 use super::node_name;
+
+const STORED_DRILL: &str = "delete this setting: a restore into empty nodes is now a drill until `ctl restore --go-live`. \
+    A copy that was restored with this setting would act without it, so empty its directories, and restore again";
 
 /// The flags for finding other nodes, and for choosing the node that creates a new cluster.
 #[derive(Debug, Clone, Args)]
@@ -32,12 +36,11 @@ pub(crate) struct SeedArgs {
     pub(crate) bootstrap_node: Option<String>,
     /// If the cluster is new, reject the writes of clients until `ctl restore` has restored a backup. Give this flag to
     /// all nodes. An existing cluster ignores it
-    #[arg(long, env = "DIST_AGENT_AWAIT_RESTORE", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(long, env = "DIST_AGENT_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
     pub(crate) await_restore: bool,
-    /// Fire no timers, start no tasks and call no sinks, so that a restored copy of live data cannot act. Give this
-    /// flag to all nodes. The timers and deliveries wait until the nodes start without it
-    #[arg(long, env = "DIST_AGENT_DRILL", value_parser = clap::builder::BoolishValueParser::new())]
-    pub(crate) drill: bool,
+    #[arg(long = "drill", env = "DIST_AGENT_DRILL", hide = true)]
+    #[arg(value_parser = BoolishValueParser::new().try_map(|is_on| if is_on { Err(STORED_DRILL) } else { Ok(false) }))]
+    _drill: bool,
 }
 
 /// The comma-separated seeds (addresses of nodes to contact) of one flag or environment variable, such as "a:1, b:1".

@@ -103,7 +103,8 @@ fn wrong_flags_are_usage_errors() {
 fn generate_the_tables_of_flags() {
     use clap::CommandFactory as _;
     let command = CommandLine::command();
-    let flags = Vec::from_iter(command.find_subcommand("node").unwrap().get_arguments());
+    let flags =
+        Vec::from_iter(command.find_subcommand("node").unwrap().get_arguments().filter(|flag| !flag.is_hide_set()));
     let sections = Vec::from_iter(flags.chunk_by(|one, next| one.get_help_heading() == next.get_help_heading()));
     assert_eq!(sections.len(), testkit::page("docs/reference/settings.md").matches("<!-- generated:").count());
     for section in sections {

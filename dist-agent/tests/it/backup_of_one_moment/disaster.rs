@@ -182,7 +182,7 @@ fn lose_all_disks(count: usize, every: &str) {
     let new_cluster = |nodes| Cluster::of(&example("trait_bank"), nodes, true, &["--await-restore"]);
     for point in &points[..count - 1] {
         let cluster = new_cluster(1);
-        repository.ctl(&cluster, &format!("restore --block-clients --before {}", point["moment"].as_str().unwrap()));
+        repository.ctl(&cluster, &format!("restore --go-live --before {}", point["moment"].as_str().unwrap()));
         assert_restored(cluster.client(0), point, &acknowledged);
     }
     // The job may have added another point just before the disaster.
@@ -190,7 +190,7 @@ fn lose_all_disks(count: usize, every: &str) {
     let list = repository.ctl(&cluster, "backups list");
     let newest = list["points"].as_array().unwrap().last().unwrap();
     assert!(moment(newest) >= moment(&points[count - 1]), "{list}");
-    repository.ctl(&cluster, "restore --block-clients");
+    repository.ctl(&cluster, "restore --go-live");
     assert_restored(cluster.client(0), newest, &acknowledged);
     assert_eq!(repository.ctl(&cluster, "backups add --take-over")["kind"], "full");
     assert_eq!(repository.ctl(&cluster, "backups verify")["damage"], json!([]));

@@ -44,9 +44,9 @@ fn verify_names_a_missing_and_a_damaged_object_and_a_restore_refuses_before_it_w
         client.get("/v1/quotas/q").expect(404);
     };
     let missing = repository.change_object(&points[2], |file| fs::remove_file(file).unwrap());
-    expect_refusal(&repository, "restore --block-clients", &missing);
+    expect_refusal(&repository, "restore", &missing);
     let damaged = repository.change_object(&points[1], flip_bit);
-    expect_refusal(&repository, &format!("restore --block-clients --point {}", points[1]), &damaged);
+    expect_refusal(&repository, &format!("restore --point {}", points[1]), &damaged);
 
     let output = repository.command(&new, "backups verify").output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -198,7 +198,7 @@ fn a_restored_cluster_misses_its_backups_until_the_job_runs_again() {
     until(TIMEOUT, "the first point", || health(&old)["backups"]["last"].is_object());
     drop(job);
 
-    repository.ctl(&new, "restore --block-clients");
+    repository.ctl(&new, "restore --go-live");
     repository.ctl(&new, "backups add --take-over");
     until(TIMEOUT, "the problem", || health(&new).to_string().contains("backup_overdue"));
     let _job = start_job(&new);

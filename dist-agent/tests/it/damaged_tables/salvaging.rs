@@ -34,13 +34,18 @@ fn salvage(dirs: &[PathBuf], name: &str) -> Salvaged {
 }
 
 fn ctl(client: &Client, command: &str, file: &Path) {
-    let output = program().args(["ctl", "--http", &client.address.to_string(), command]).arg(file).output().unwrap();
+    let output = program()
+        .args(["ctl", "--http", &client.address.to_string()])
+        .args(command.split(' '))
+        .arg(file)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
 fn restored(file: &Path) -> Cluster {
     let cluster = Cluster::start(1, true, &[]);
-    ctl(cluster.client(0), "restore", file);
+    ctl(cluster.client(0), "restore --go-live", file);
     cluster
 }
 

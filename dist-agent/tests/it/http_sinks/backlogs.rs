@@ -258,7 +258,7 @@ fn the_operator_sees_sends_and_drops_restored_backlogs() {
 
     let (cluster, analytics, mail) = open(1, UP, &[]);
     let client = cluster.client(0);
-    expect_ctl(client, &format!("restore {}", file.display()));
+    expect_ctl(client, &format!("restore --go-live {}", file.display()));
     problem(client, "dead_letters");
     let agents = expect_ctl(client, "dead-letters q");
     assert!(agents.contains(" kept ") && agents.contains(" dropped "), "{agents}");

@@ -15,7 +15,7 @@ fn a_restored_delivery_waits_for_the_operator_and_keeps_its_idempotency_key() {
             assert_eq!(code, 0, "{line}: {text}");
         };
         if let Some(first) = keys.first() {
-            run_ctl(&format!("restore {}", file.display()));
+            run_ctl(&format!("restore --go-live {}", file.display()));
             let reason = dead_letter(&cluster, "order");
             assert!(reason.ends_with(first) && sink.calls.lock().is_empty(), "{reason}");
             run_ctl("dead-letters q --send");
@@ -26,4 +26,29 @@ fn a_restored_delivery_waits_for_the_operator_and_keeps_its_idempotency_key() {
         run_ctl(&format!("backup {}", file.display()));
     }
     assert!(keys.iter().all(|key| *key == keys[0]), "{keys:?}");
+}
+
+#[test]
+fn the_command_that_a_restore_prints_sends_only_the_letters_of_that_restore() {
+    let (sink, directory) = (Sink::start(None), tempfile::tempdir().unwrap());
+    let cluster = start_node(&["--sink", &format!("s=http://{}", sink.address), "--sink-patience", "s=10m"]);
+    let (client, file) = (cluster.client(0), directory.path().join("all.bak").display().to_string());
+    let run_ctl = |line: &str| {
+        let (code, text) = ctl(client, line);
+        assert_eq!(code, 0, "{line}: {text}");
+        text
+    };
+    for key in ["earlier", "later"] {
+        send(&cluster, key, "s", &json!(["hang"]));
+        sink.calls(key, 1);
+        run_ctl(&format!("backup {file}"));
+        run_ctl(&format!("restore {file} --replace --only q/timer/{key}"));
+    }
+    // This restore covers both agents, but keeps the first one with its letter.
+    run_ctl("erase q timer later --force");
+    let text = run_ctl(&format!("restore {file} --only q"));
+    let command = text.split_once("since the backup: 1. To send these, run `ctl ").expect(&text).1;
+    assert_eq!(run_ctl(command.split('`').next().unwrap()).trim(), "1 dead letter is sent again");
+    let left = run_ctl("dead-letters --restored");
+    assert!(left.contains("earlier") && !left.contains("later"), "{left}");
 }

@@ -47,7 +47,7 @@ fn lists_and_timers_are_restored_kept_and_replaced() {
 
     let other = Cluster::start(3, true, &[]);
     let client = other.client(1);
-    expect_ctl(client, &format!("restore {file}"), (0, "23 agents are restored"));
+    expect_ctl(client, &format!("restore --go-live {file}"), (0, "23 agents are restored"));
     assert!(all(other.client(2)) == saved);
     assert_eq!(answer(client, "schedule/s", &json!("pending"))[1], json!({"name": "late", "at_ms": late}));
     let beats = || client.get("/v1/agents/q/schedule/s").json()["collections"][0]["rows"].as_u64().unwrap();
@@ -56,7 +56,7 @@ fn lists_and_timers_are_restored_kept_and_replaced() {
     assert_eq!(reply(client, "list/large", &json!({"append": {"value": 1}})), LARGE_ROWS + 1);
     assert_eq!(reply(client, "list/0", &json!({"append": {"value": 1}})), 1);
     let changed = all(client);
-    expect_ctl(client, &format!("restore {file}"), (0, "23 agents already existed"));
+    expect_ctl(client, &format!("restore --keep-existing {file}"), (0, "23 agents already existed"));
     assert!(all(client) == changed);
     for _ in 0..2 {
         expect_ctl(client, &format!("restore --replace {file}"), (0, "23 agents are restored"));

@@ -52,7 +52,7 @@ fn a_checkpoint_sends_its_rows_only_on_request() {
 
     let restores = || take(client, "{}")["epochs"]["(restores)"].take();
     assert_eq!(restores(), 0);
-    client.post("/v1/restore/begin", r#"{"name":"a"}"#).expect(200);
+    client.post("/v1/restore/begin", r#"{"name":"a","partial":true}"#).expect(200);
     client.post("/v1/restore/end", "{}").expect(200);
     assert_eq!(restores(), 2);
 }

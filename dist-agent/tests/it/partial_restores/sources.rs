@@ -56,7 +56,7 @@ fn a_missing_or_damaged_object_is_named_before_a_restore_writes() {
     add_point(client, &repository);
     command(client, COUNTER, &json!({"add": 1}), &[]);
     let expect_refusal = || {
-        let (code, text) = ctl(client, &format!("restore {repository} --replace --block-clients"));
+        let (code, text) = ctl(client, &format!("restore {repository} --replace"));
         assert!(code == 1 && text.contains(object.strip_prefix(&repository).unwrap().to_str().unwrap()), "{text}");
         assert_eq!(answer(client, COUNTER, "\"get\""), 3);
         assert_eq!(client.get("/v1/restore/unfinished").expect(200).json()["names"], json!([]));
@@ -98,7 +98,7 @@ fn a_piped_backup_switches_histories_on_and_no_restore_shortens_one() {
     for setting in ["* 1d", "counter 9d"] {
         expect_ctl(client, &format!("history keep {setting} --yes"), "");
     }
-    expect_ctl(client, &format!("restore {file}"), "the cluster has its own");
+    expect_ctl(client, &format!("restore {file} --keep-existing"), "the cluster has its own");
     assert_eq!(settings(), json!(["1d", "9d", "off"]));
     expect_ctl(client, &format!("restore {file} --replace"), "would delete recorded changes");
     assert_eq!(settings(), json!(["2d", "9d", "off"]));

@@ -15,7 +15,7 @@ const ADD: &str = r#"{"add": 1}"#;
 const PATIENT: &[(&str, &str)] = &[("X-Timeout-Ms", "25000")];
 
 /// Starts a node whose counter has the value 1,000, and backs it up.
-fn saved() -> (Cluster, String) {
+pub(super) fn saved() -> (Cluster, String) {
     let (cluster, file) = start();
     cluster.client(0).command("counter/c", r#"{"add": 1000}"#).expect(200);
     succeed(cluster.client(0), &format!("backup {file}"));
@@ -23,7 +23,7 @@ fn saved() -> (Cluster, String) {
 }
 
 #[track_caller]
-fn succeed(client: &Client, line: &str) -> String {
+pub(super) fn succeed(client: &Client, line: &str) -> String {
     let (code, text) = ctl(client, line);
     assert_eq!(code, 0, "{text}");
     text
@@ -52,11 +52,8 @@ pub(super) fn kill_restore(client: &Client, arguments: &[&str]) {
 
 /// Waits until the health report has exactly these severities of unfinished restores.
 fn expect_problems(client: &Client, severities: &[&str]) {
-    let command = |severity| match severity {
-        "critical" => "dist-agent ctl restore SOURCE --block-clients",
-        _ => "dist-agent ctl restore SOURCE",
-    };
-    let expected: Vec<_> = severities.iter().map(|severity| json!([severity, command(*severity), true])).collect();
+    let expected: Vec<_> =
+        severities.iter().map(|severity| json!([severity, "dist-agent ctl restore SOURCE", true])).collect();
     until(START, &format!("the problems are {severities:?}"), || {
         let health = client.get("/v1/health").expect(200).json();
         let found = health["problems"].as_array().unwrap().iter().filter(|one| one["code"] == "restore_unfinished");
@@ -83,12 +80,12 @@ fn expect_blocked(client: &Client) {
     assert_eq!(client.post("/v1/agents/q", batch.to_string()).json()["results"][0]["detail"], "restoring");
 }
 
-fn add_one(client: &Client) -> Value {
+pub(super) fn add_one(client: &Client) -> Value {
     client.send("POST", "/v1/agents/q/counter/c/command", PATIENT, Some(ADD.as_bytes())).expect(200).json()["reply"]
         .take()
 }
 
-fn restart(cluster: &mut Cluster) {
+pub(super) fn restart(cluster: &mut Cluster) {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start());
     cluster.nodes.iter().for_each(|node| node.wait_until_ready());
@@ -98,13 +95,13 @@ fn restart(cluster: &mut Cluster) {
 fn a_killed_restore_is_a_problem_and_keeps_its_block_until_the_operator_ends_it() {
     let (cluster, file) = saved();
     let client = cluster.client(0);
-    kill_restore(client, &[&file]);
+    kill_restore(client, &[&file, "--only", "q"]);
     succeed(client, &format!("restore {file} --only q2"));
     expect_problems(client, &["warning"]);
     assert_eq!(add_one(client), 1_001);
-    kill_restore(client, &[&file, "--block-clients"]);
+    kill_restore(client, &[&file, "--keep-existing"]);
     expect_blocked(client);
-    expect_problems(client, &["critical"]);
+    expect_problems(client, &["critical", "warning"]);
     let (before, (code, text)) = (std::fs::read(&file).unwrap(), ctl(client, &format!("backup {file}")));
     assert!(code == 1 && text.contains("waits for a restore") && std::fs::read(&file).unwrap() == before, "{text}");
     assert_eq!(client.query("counter/c", r#""get""#).expect(200).json()["answer"], 1_001);
@@ -150,7 +147,7 @@ fn an_agent_that_cannot_be_restored_keeps_clients_and_timers_waiting() {
     crate::support::write_unsealed_backup(&file, &blocks);
     let cluster = Cluster::start(1, true, &["--await-restore"]);
     let client = cluster.client(0);
-    let (code, text) = ctl(client, &format!("restore {file}"));
+    let (code, text) = ctl(client, &format!("restore {file} --go-live"));
     assert!(code == 1 && text.contains("q/counter/lost") && text.contains("still blocked"), "{text}");
     let version = || client.get("/v1/agents/q/schedule/s").expect(200).json()["version"].take();
     let restored = version();
@@ -159,7 +156,7 @@ fn an_agent_that_cannot_be_restored_keeps_clients_and_timers_waiting() {
     expect_blocked(client);
     succeed(client, "restore --end");
     assert_eq!(version(), restored);
-    assert_eq!(ctl(client, &format!("restore {file}")).0, 1);
+    assert_eq!(ctl(client, &format!("restore {file} --keep-existing")).0, 1);
     let released = version();
     until(START, "the timer fires", || version() != released);
     expect_problems(client, &[]);

@@ -139,16 +139,15 @@ pub fn check(run: &mut Run<'_>, servers: &mut Servers) -> Result<()> {
     Ok(())
 }
 
-/// Restores the backup into an empty cluster. The writes go to an agent that is not in the backup.
+/// Restores the backup into an empty cluster, whose clients are blocked meanwhile.
 pub fn restore(run: &mut Run<'_>, servers: &mut Servers) -> Result<()> {
-    let ((folder, data), api) = (run.backup.take().context("there is no backup")?, &servers.api);
-    let write = |number| writes::count(api, "restore", number);
-    let (took, writes) = writes::during(write, || ctl(&run.program, servers, "restore", folder.path()));
+    let ((folder, data), began) = (run.backup.take().context("there is no backup")?, std::time::Instant::now());
+    let took = ctl(&run.program, servers, "restore", folder.path()).map(|()| began.elapsed());
     drop(folder);
-    run.operation("restore", took, &writes)?;
+    run.figure("restore", "s", took.as_ref().map_or(f64::NAN, |took| took.as_secs_f64()), None);
+    took?;
     servers.api.begin_phase();
-    let api = &servers.api;
-    run.faults("restore-faults", "values", writes.count_faults(api, "restore")? + data.count_faults(api)?);
+    run.faults("restore-faults", "values", data.count_faults(&servers.api)?);
     Ok(())
 }
 

@@ -1,12 +1,14 @@
 //! A cluster takes points amid faults, splits and moving replicas, and is then lost. A new one restores its last point
 //! amid the same faults. The jobs are killed at random steps, and started again.
 //!
+//! In most seeds, the restore starts a drill. The new cluster must then do nothing, amid more faults and restarts.
+//!
 //! *Purses* pay each other by timers, and report each run to a sink. *Notes* change in one way before each point.
 
 mod tenants;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,9 +22,10 @@ use dist_agent_backup::nodes::{Reply, Request};
 use dist_agent_backup::repository::Name;
 use dist_agent_backup::restore::{self, Ending, Options};
 use dist_agent_backup::saving::{self, Wanted};
-use dist_agent_backup::serving::{Node, letters};
+use dist_agent_backup::serving::{Node, letters, restores};
 use dist_agent_backup::value_page::ValuePage;
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use testkit::Random;
 use testkit::faults::Nodes as _;
@@ -65,6 +68,8 @@ impl Change {
 pub enum Bug {
     /// The nodes hold no restored agent.
     EarlyRelease,
+    /// The restore starts no drill.
+    NoDrill,
     /// The nodes report a note as unchanged, and no restore.
     Missed(Change),
     /// The nodes read the present tenants, instead of those of the backup's moment.
@@ -121,15 +126,21 @@ mod agent {
     }
 }
 
-/// The sink of both clusters. It has the payload of each delivery's id.
+/// The sink of both clusters.
 #[derive(Clone, Default)]
-struct Runs(Arc<Mutex<BTreeMap<String, Vec<u8>>>>);
+struct Runs {
+    /// The payload of each delivery's id.
+    payloads: Arc<Mutex<BTreeMap<String, Vec<u8>>>>,
+    /// The ids with which the current cluster has begun calls.
+    called: Arc<Mutex<BTreeSet<String>>>,
+}
 
 impl Sink for Runs {
     async fn deliver(&self, delivery: Delivery) -> Result<(), NotDelivered> {
+        self.called.lock().insert(delivery.id.clone());
         // So most points have pending deliveries.
         sleep(PERIOD / 4).await;
-        let first = self.0.lock().entry(delivery.id.clone()).or_insert_with(|| delivery.payload.clone()).clone();
+        let first = self.payloads.lock().entry(delivery.id.clone()).or_insert_with(|| delivery.payload.clone()).clone();
         assert_eq!(first, delivery.payload, "two deliveries have the id {}", delivery.id);
         Ok(())
     }
@@ -151,6 +162,7 @@ impl Tamper for Network {
             (Some(Bug::EarlyRelease), Request::Restore { query, .. }) => query.hold = false,
             (Some(Bug::PresentTenants), Request::Values(query)) => hide_quotas(&mut query.checkpoint),
             (Some(Bug::PresentTenants), Request::Block(query)) => query.cursor.iter_mut().for_each(hide_quotas),
+            (Some(Bug::NoDrill), Request::BeginRestore(begin)) => begin.no_drill = true,
             _ => {}
         }
     }
@@ -213,9 +225,17 @@ pub fn run(seed: u64, mut random: Random, bug: Option<Bug>) {
         sleep(2 * PERIOD).await;
         (survivor, statements(requests).await, began.elapsed())
     });
+    runs.called.lock().clear();
+    // A drill would hide an early release.
+    let go_live = seed % 4 == 1 || bug == Some(Bug::EarlyRelease);
     with_cluster(plan, (random.number(), age + PERIOD), &program, async |cluster| {
         let requests = &mut Requests { cluster, random: Random(random.number()) };
-        amid_faults(cluster, &mut random, restore(requests, (&repository, survivor), &network)).await;
+        amid_faults(cluster, &mut random, restore(requests, (&repository, survivor), &network, go_live)).await;
+        if go_live {
+            send_letters(requests).await;
+        } else {
+            drill(requests, &mut random, &before, &runs).await;
+        }
         check(requests, &before, &runs).await;
         amid_faults(cluster, &mut random, tenants::check(requests, &network)).await;
     });
@@ -295,7 +315,12 @@ async fn save_file(requests: &mut Requests<'_>, repository: &Repository) -> Surv
     Survivor::File(Arc::new(PATIENT.until("a file is saved", attempt).await))
 }
 
-async fn restore(requests: &mut Requests<'_>, (repository, survivor): (&Repository, Survivor), network: &Rc<Network>) {
+async fn restore(
+    requests: &mut Requests<'_>,
+    (repository, survivor): (&Repository, Survivor),
+    network: &Rc<Network>,
+    go_live: bool,
+) {
     let cluster = requests.cluster;
     for attempt in 0.. {
         let survivor = survivor.clone();
@@ -304,7 +329,7 @@ async fn restore(requests: &mut Requests<'_>, (repository, survivor): (&Reposito
                 Survivor::Point(name) => fetch(link, name)?,
                 Survivor::File(path) => BackupFile::open(&path, SILENT)?,
             };
-            restore::run(link, &file, Options { block_clients: true, timeout: 3 * TIMEOUT, ..Options::default() })
+            restore::run(link, &file, Options { go_live, timeout: 3 * TIMEOUT, ..Options::default() })
         };
         let mut job = Job::new((cluster, &mut requests.random), &repository.store, network.clone(), restore);
         // The steps before the first request change nothing.
@@ -315,6 +340,12 @@ async fn restore(requests: &mut Requests<'_>, (repository, survivor): (&Reposito
         job.settle().await;
         match result {
             None => cluster.note(format!("the restore is killed after {calls} calls, before {step:?}")),
+            Some(Err(error)) if error.to_string().contains("already has data") => {
+                // The checks that follow fail if data is missing.
+                let read = async |agents: Agents| agents.restores(TIMEOUT).await;
+                assert!(!requests.operate("a read of the restores", read).await.blocks_clients(), "{error}");
+                return cluster.reach("the refused repetition of a finished restore");
+            }
             Some(Err(error)) => drop(explained(cluster, &error)),
             Some(Ok(report)) => {
                 assert_eq!(report.failed.count, 0, "{report:?}");
@@ -336,8 +367,33 @@ async fn statements(requests: &mut Requests<'_>) -> Vec<Statement> {
     all
 }
 
-async fn check(requests: &mut Requests<'_>, before: &[Statement], runs: &Runs) {
-    sleep(PERIOD).await;
+/// Checks that the restored cluster does nothing, although timers are due and effects wait. Then lets it go live.
+async fn drill(requests: &mut Requests<'_>, random: &mut Random, before: &[Statement], runs: &Runs) {
+    let cluster = requests.cluster;
+    let cents = |purses: &[Statement]| Vec::from_iter(purses.iter().map(|purse| purse.cents));
+    let restored = statements(requests).await;
+    amid_faults(cluster, random, send_letters(requests)).await;
+    let all = 0..cluster.world.count();
+    for nodes in all.clone().map(|node| node..node + 1).chain([all]) {
+        let restart = async |(node, seed)| cluster.faults.restart(node, &mut Random(seed), cluster).await;
+        join_all(nodes.map(|node| (node, random.number())).map(restart)).await;
+        cluster.all_serving().await;
+        sleep(PERIOD / 2).await;
+    }
+    let held = statements(requests).await;
+    let is_saved = |(held, before): (&Statement, &Statement)| before.runs.starts_with(&held.runs);
+    assert!(held.iter().zip(before).all(is_saved), "a timer has fired during the drill");
+    assert_eq!(cents(&held), cents(&restored), "a payment has arrived during the drill");
+    assert!(runs.called.lock().is_empty(), "a sink was called during the drill");
+    cluster.reach("a drill with restarts");
+    let go_live = async |agents: Agents| {
+        let node = Node::new(agents.kv().unwrap().clone(), agents.clone(), TIMEOUT);
+        restores::go_live(&node).await.map_err(|error| AgentError::unknown(error.message))
+    };
+    assert!(!amid_faults(cluster, random, requests.operate("the end of the drill", go_live)).await.drill);
+}
+
+async fn send_letters(requests: &mut Requests<'_>) {
     let send = async |agents: Agents| {
         let mut asked = HandleRestored { change: Some(LetterChange::Send), ..HandleRestored::default() };
         loop {
@@ -350,13 +406,17 @@ async fn check(requests: &mut Requests<'_>, before: &[Statement], runs: &Runs) {
         }
     };
     requests.operate("the restored letters", send).await;
+}
+
+async fn check(requests: &mut Requests<'_>, before: &[Statement], runs: &Runs) {
+    sleep(PERIOD).await;
     for own in (0..PURSES).map(|number| id("p", number)) {
         requests.retried("a closed purse", |agents| purse(&agents, &own).close().into_future()).await;
     }
     for own in (0..PURSES).map(|number| id("p", number)) {
         PATIENT.until("all effects are done", async || requests.outbox(&own).await == (0, 0)).await;
     }
-    let (after, delivered) = (statements(requests).await, Vec::from_iter(runs.0.lock().values().cloned()));
+    let (after, delivered) = (statements(requests).await, Vec::from_iter(runs.payloads.lock().values().cloned()));
     assert!(after.iter().all(|purse| purse.is_open), "a timer has created a purse before its restore");
     assert_eq!(after.iter().map(|purse| purse.cents).sum::<i64>(), 0, "a payment is lost or doubled");
     for (before, after) in before.iter().zip(&after) {
@@ -368,5 +428,8 @@ async fn check(requests: &mut Requests<'_>, before: &[Statement], runs: &Runs) {
             "a delivery is lost"
         );
     }
+    let (called, payloads) = (runs.called.lock(), runs.payloads.lock());
+    let reported = Vec::from_iter(called.iter().filter_map(|id| payloads.get(id)));
+    assert_eq!(BTreeSet::from_iter(&reported).len(), reported.len(), "a run is reported under two ids");
     requests.cluster.reach("a restored cluster");
 }

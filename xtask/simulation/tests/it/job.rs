@@ -20,7 +20,7 @@ use dist_agent_api::Code;
 use dist_agent_backup::Error;
 use dist_agent_backup::nodes::{Nodes, Reply, Request, Ticket};
 use dist_agent_backup::serving::reading::{self, checkpoint};
-use dist_agent_backup::serving::{Node, writing};
+use dist_agent_backup::serving::{Node, restores, writing};
 use dist_agent_backup::store::{Memory, Object, Store};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -222,7 +222,7 @@ impl<'a, T: Send + 'static> Job<'a, T> {
         let (tamper, may_be_late) = (self.tamper.clone(), self.may_be_late.clone());
         tamper.request(&mut request);
         let changes = matches!(request, Request::BeginRestore(_) | Request::Restore { .. } | Request::Release(_));
-        let changes = changes || matches!(request, Request::EndRestore(_));
+        let changes = changes || matches!(request, Request::GoLive | Request::EndRestore(_));
         async move {
             sleep(pause + random.ms(0..tamper.max_delay_ms())).await;
             let sent = request.clone();
@@ -266,14 +266,15 @@ async fn answer(agents: Agents, request: Request) -> Result<Reply, ApiError> {
         Request::Block(asked) => bytes(reading::read(node, asked).await?),
         Request::Rows(asked) => bytes(checkpoint::rows(node, asked).await?),
         Request::Values(asked) => Reply::Bytes(reading::values::read(node, asked).await?, None),
-        Request::UnfinishedRestores => Reply::Texts(writing::unfinished(node).await?.names),
+        Request::UnfinishedRestores => Reply::Texts(restores::unfinished(node).await?.names),
         Request::CheckTypes(asked) => Reply::Texts(writing::check_types(node, asked).conflicts),
-        Request::BeginRestore(asked) => Reply::State(writing::begin(node, asked).await?),
+        Request::BeginRestore(asked) => Reply::State(restores::begin(node, asked).await?),
         Request::Restore { query, block, .. } => {
             Reply::Restored(writing::restore(node, query, Block::from_bytes(&block).unwrap()).await?)
         }
         Request::Release(asked) => writing::release(node, asked).await.map(|()| Reply::Done)?,
-        Request::EndRestore(asked) => Reply::State(writing::end(node, asked).await?),
+        Request::GoLive => Reply::State(restores::go_live(node).await?),
+        Request::EndRestore(asked) => Reply::State(restores::end(node, asked).await?),
         Request::HasQuota(quota) => exists(agents.quotas().get(&quota, TIMEOUT).await.map(|_| true))?,
         Request::HasAgent(id) => exists(agents.stored(&id, TIMEOUT).await.map(|found| found.version.is_some()))?,
         Request::HistorySettings => {

@@ -310,7 +310,13 @@ fn killed_backups_and_restores_survive_a_disaster() {
     // The second seed restores a file.
     let runs = [0, 3].map(|offset| Run::of(disaster::FIRST_SEED + offset, None));
     runs.iter().for_each(Run::assert_passed);
-    for path in ["a killed point", "a checked point of changes", "a repeated restore", "a backup of a deleted tenant"] {
+    for path in [
+        "a killed point",
+        "a checked point of changes",
+        "a repeated restore",
+        "a backup of a deleted tenant",
+        "a drill with restarts",
+    ] {
         assert!(runs.iter().any(|run| run.trace.contains(&format!("reached: {path}\n"))), "{path}");
     }
 }
@@ -320,6 +326,13 @@ fn killed_backups_and_restores_survive_a_disaster() {
 fn an_early_release_of_timers_is_found() {
     let finding = Plant::InBackups(Bug::EarlyRelease).find(disaster::FIRST_SEED, |_| true);
     assert!(finding.contains("a timer has created a purse before its restore"), "{finding}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_copy_that_acts_is_found() {
+    let finding = Plant::InBackups(Bug::NoDrill).find(disaster::FIRST_SEED, |_| true);
+    assert!(finding.contains("during the drill"), "{finding}");
 }
 
 #[test]
@@ -397,7 +410,7 @@ impl Plant {
             Change::ALL
                 .map(Bug::Missed)
                 .into_iter()
-                .chain([Bug::EarlyRelease, Bug::PresentTenants])
+                .chain([Bug::EarlyRelease, Bug::NoDrill, Bug::PresentTenants])
                 .map(Self::InBackups),
         );
         let plant = all.iter().copied().find(|plant| format!("{plant:?}") == name);

@@ -48,7 +48,8 @@ impl Backup {
         let setup = Setup { program, directory, memory: false, flags: Vec::new(), environment: Some(environment) };
         let mut nodes = Nodes::new(setup, &ports::addresses(RESTORED_NODES, None, None)?, RESTORED_NODES);
         let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
-        let restored = nodes.start(&NodeSelection::All, &client).and_then(|()| self.ctl(&nodes.http(), &["restore"]));
+        let restored =
+            nodes.start(&NodeSelection::All, &client).and_then(|()| self.ctl(&nodes.http(), &["restore", "--go-live"]));
         let checked = restored.and_then(|()| check(&client));
         nodes.stop_all();
         checked.context("after a restore into an empty cluster")

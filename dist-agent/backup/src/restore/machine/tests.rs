@@ -1,6 +1,6 @@
 //! Drives the machine by hand. The simulation runs it against clusters.
 
-use dist_agent_api::bodies::{RestoreCounts, RestoreState};
+use dist_agent_api::bodies::RestoreState;
 use dist_agent_core::state_machine::registry::SavedTypes;
 
 use super::*;
@@ -18,9 +18,9 @@ fn usual(request: &Request) -> Result<Reply, Error> {
     Ok(match request {
         Request::CheckTypes(_) => Reply::Texts(Vec::new()),
         Request::BeginRestore(begin) => {
-            Reply::State(RestoreState { clients_blocked: begin.block_clients, drill: false })
+            Reply::State(RestoreState { clients_blocked: !begin.partial, ..RestoreState::default() })
         }
-        Request::EndRestore(_) => Reply::State(RestoreState::default()),
+        Request::GoLive | Request::EndRestore(_) => Reply::State(RestoreState::default()),
         Request::HasQuota(_) => Reply::Exists(true),
         Request::Restore { block, .. } => {
             let Ok(Block::Agents { agents, .. }) = Block::from_bytes(block) else { return restored(Vec::new(), &[]) };
@@ -46,6 +46,7 @@ fn name(request: &Request) -> String {
         },
         Request::Release(release) => format!("release:{}:{}", release.agents.join(","), release.send_effects),
         Request::HasQuota(_) => "quota".into(),
+        Request::GoLive => "live".into(),
         _ => "end".into(),
     }
 }
@@ -67,7 +68,8 @@ fn run(options: Options, mut answer: impl FnMut(&Request) -> Result<Reply, Error
                 answered.push(name(&request));
                 restore.take_answer(ticket, answer(&request), Duration::ZERO);
             }
-            Ok(Step::Note(_)) => {}
+            Ok(Step::Note(text)) if text == PART_WARNING => {}
+            Ok(Step::Note(text)) => answered.push(format!("({text})")),
             end => break end.map(drop),
         }
     };
@@ -80,7 +82,7 @@ fn refused(code: Code) -> Result<Reply, Error> {
 
 #[test]
 fn agents_are_released_only_after_all_blocks() {
-    let (requests, report) = run(Options { block_clients: true, ..Options::default() }, usual);
+    let (requests, report) = run(Options::default(), usual);
     assert_eq!(requests, "types:a,b begin settings settings q/b/2 q/a/1 requests release:q/a/1,q/b/2:true end");
     assert!(matches!(report.unwrap().ending, Ending::Unblocked));
 }
@@ -99,12 +101,42 @@ fn other_types_stop_a_restore_before_its_first_write() {
 }
 
 #[test]
-fn a_failed_agent_keeps_clients_blocked_and_timers_held() {
+fn a_failed_agent_keeps_clients_blocked_and_timers_held_unless_the_cluster_was_serving() {
     let fails =
         |request: &Request| if name(request) == "q/a/1" { restored(Vec::new(), &["x"]) } else { usual(request) };
-    let (requests, report) = run(Options { block_clients: true, ..Options::default() }, fails);
+    let (requests, report) = run(Options::default(), fails);
     assert!(requests.ends_with("requests") && matches!(report.unwrap().ending, Ending::Incomplete), "{requests}");
-    assert!(run(Options::default(), fails).0.ends_with("release:q/b/2:false end"));
+    let serving = |request: &Request| match fails(request) {
+        Ok(Reply::State(state)) => Ok(Reply::State(RestoreState { was_serving: true, ..state })),
+        other => other,
+    };
+    assert!(run(Options::default(), serving).0.ends_with("release:q/b/2:false end"));
+}
+
+#[test]
+fn a_drill_ends_only_on_request_and_after_the_release() {
+    for (go_live, end) in [(false, ":true end"), (true, ":true live end")] {
+        let mut drill = true;
+        let in_drill = |request: &Request| {
+            drill &= !matches!(request, Request::GoLive);
+            match usual(request) {
+                Ok(Reply::State(state)) => Ok(Reply::State(RestoreState { drill, ..state })),
+                other => other,
+            }
+        };
+        let (requests, report) = run(Options { go_live, ..Options::default() }, in_drill);
+        assert!(requests.ends_with(end) && report.unwrap().is_drill != go_live, "{requests}");
+    }
+}
+
+#[test]
+fn the_reason_for_a_delay_is_noted_once() {
+    let delayed = |request: &Request| match usual(request) {
+        Ok(Reply::Restored(counts)) => Ok(Reply::Restored(RestoreCounts { delay: Some("a split".into()), ..counts })),
+        other => other,
+    };
+    let requests = run(Options::default(), delayed).0;
+    assert!(requests.contains("begin settings (a split) settings") && requests.matches('(').count() == 1, "{requests}");
 }
 
 #[test]

@@ -88,7 +88,7 @@ async fn describe(node: &Node, moment: Moment) -> Result<TakenCheckpoint, ApiErr
         cluster: format!("{:032x}", cluster.id),
         epochs,
         shards: shard_ends(node).await?,
-        drill: node.agents.is_drill(),
+        drill: node.agents.restores(node.timeout()).await?.drill_since.is_some(),
     })
 }
 

@@ -271,7 +271,7 @@ def test_a_backup_is_restored_in_a_new_cluster(cluster: Cluster) -> None:
         tab.command("remind", name="late", after_ms=DAY_MS)
     cluster.ctl("backup", "all.bak", token=ADMIN)
     with run_tabs() as new:
-        new.ctl("restore", cluster.folder / "all.bak", token=ADMIN)
+        new.ctl("restore", cluster.folder / "all.bak", "--go-live", token=ADMIN)
         for module in MODULES:
             tab = Tab(new, module, "saved")
             assert tab.is_indexed(3)

@@ -127,7 +127,7 @@ def check_pending_work(sample: Sample) -> None:
 
 def check_restore(sample: Sample, exchanges: list[dict[str, Any]], *source: str) -> None:
     sample.cluster.start()
-    sample.cluster.ctl("restore", *source)
+    sample.cluster.ctl("restore", "--go-live", *source)
     compare_until_expiry(sample.node, sample.expected["retries"])
     compare(sample.node, exchanges)
     check_cron_timers(sample.node)

@@ -11,15 +11,13 @@ from apps import Cluster, run_app, wait_for
 
 PROGRAM = """
 import asyncio, os
-from dist_agent.app import Agent, List, Refusal, Task, index, internal, query, serve
+from dist_agent.app import Agent, List, Task, index, internal, query, serve
 
 async def charge(task: Task, key: str) -> None:
     with open("charged", "a") as charged:
         charged.write(f"{key} {task.id}\\n")
 
 async def pay(task: Task, who: str) -> None:
-    if who == "given up" and os.path.exists("original"):
-        raise Refusal("no")
     while os.path.exists("original"):
         await asyncio.sleep(0.2)
     with open("paid", "a") as paid:
@@ -63,15 +61,18 @@ def original() -> Iterator[Cluster]:
         (cluster.folder / "original").touch()
         (node,) = cluster.nodes
         assert node.request("PUT", "/v1/quotas/other", {"limit": None}).status < 300
+        # A drill keeps the timer from firing before the point is taken.
+        assert node.request("POST", "/v1/restore/begin", {"name": "nothing"}).json()["drill"] is True
+        cluster.ctl("restore", "--end")
         cluster.agent("plan", "old").command({"pay_out": {"who": "given up"}})
-        wait_for(lambda: letters(cluster, "default"), "the dead letter")
+        effects = ["effects", "default", "plan", "old"]
+        (waiting,) = json.loads(cluster.ctl("--output", "json", *effects).stdout)["waiting"]
+        cluster.ctl(*effects, "--give-up", waiting["id"])
         for quota in ["default", "other"]:
             cluster.client.agent(quota, "plan", "old").command({"pay_out": {"who": quota}})
-        # The flag keeps the timer from firing before the point is taken.
-        node.restart(flags=[*QUICK, "--drill"])
         assert cluster.agent("plan", "ann").command({"subscribe": {}}) is True
         cluster.ctl("backups", "add", "repository")
-        node.restart(flags=QUICK)
+        cluster.ctl("restore", "--go-live")
         wait_for(lambda: lines(cluster, "charged"), "the charge")
         yield cluster
 
@@ -81,11 +82,11 @@ def repository(original: Cluster) -> Path:
     return original.folder / "repository"
 
 
-def test_a_drill_holds_timers_and_tasks_until_the_nodes_start_without_it(original: Cluster, repository: Path) -> None:
-    with run_app(PROGRAM, flags=[*NEW, "--drill"], start=False) as drill:
+def test_a_drill_holds_timers_and_tasks_until_it_goes_live(original: Cluster, repository: Path) -> None:
+    with run_app(PROGRAM, flags=NEW, start=False) as drill:
         (node,) = drill.nodes
         node.start(wait=False)
-        assert "this is a drill" in drill.ctl("restore", repository, "--block-clients").stdout
+        assert "in a drill" in drill.ctl("restore", repository).stdout.splitlines()[-1]
         assert drill.agent("plan", "ann").query("read") == 1
         assert "--force" in drill.ctl("backups", "add", repository, "--take-over", check=False).stderr
         drill.ctl("dead-letters", "--restored", "--send")
@@ -94,7 +95,7 @@ def test_a_drill_holds_timers_and_tasks_until_the_nodes_start_without_it(origina
         assert "backup_overdue" not in node.problems()
         assert lines(drill, "charged") == lines(drill, "paid") == []
 
-        node.restart(flags=NEW)
+        drill.ctl("restore", "--go-live")
         wait_for(lambda: lines(drill, "charged") and len(lines(drill, "paid")) == 2, "the held work")
         wait_for(lambda: "drill" not in node.problems(), "the end of the problem")
         [(key, task)], [(first_key, first_task)] = (map(str.split, lines(it, "charged")) for it in (drill, original))
@@ -105,7 +106,8 @@ def test_a_drill_holds_timers_and_tasks_until_the_nodes_start_without_it(origina
 def test_the_printed_command_sends_exactly_the_pending_tasks(repository: Path) -> None:
     with run_app(PROGRAM, flags=NEW, start=False) as new:
         new.nodes[0].start(wait=False)
-        text = new.ctl("restore", repository, "--block-clients").stdout
+        text = new.ctl("restore", repository, "--go-live").stdout
+        assert "is live" in text.splitlines()[-1]
         indexes = new.nodes[0].request("GET", "/v1/indexes").json()["indexes"]
         assert [index["ready"] for index in indexes] == [True]
         found = re.search(r"since the backup: 2\. .* run `ctl ([^`]+)`", text)

@@ -153,6 +153,10 @@ impl<'a> Sender<'a> {
         shard: LedShard<AgentCell>,
         agent: &Arc<str>,
     ) -> Result<(Self, Vec<PendingEffect>), TurnEnd> {
+        // The effects stay in the outbox, where each search finds them again.
+        if agents.may_be_drill().await {
+            return Err(TurnEnd::Finished);
+        }
         let (to_read, key) = (shard.clone(), agent.clone());
         let read = move || {
             let (key, claims) = (&*key, |cell: &AgentCell| cell.claims().to_vec());

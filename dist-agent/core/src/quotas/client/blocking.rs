@@ -14,9 +14,7 @@ use tokio::time::Instant;
 use super::{Quotas, RENEWAL_TIMEOUT, unexpected};
 use crate::error::AgentError;
 use crate::quotas::cache::CACHE_LEASE;
-use crate::quotas::state::{
-    DEFAULT_QUOTA, QuotaGroupAnswer, QuotaGroupCommand, QuotaGroupQuery, QuotaGroupReply, RestoreStep, Restores,
-};
+use crate::quotas::state::{DEFAULT_QUOTA, QuotaGroupAnswer, QuotaGroupCommand, QuotaGroupReply, RestoreStep};
 
 /// This process's knowledge of the block.
 #[derive(Default)]
@@ -94,16 +92,9 @@ impl Quotas {
         self.entry(DEFAULT_QUOTA, timeout).await.map(drop)
     }
 
-    pub(crate) async fn restores(&self, timeout: Duration) -> Result<Restores, AgentError> {
-        match self.query(QuotaGroupQuery::Restores, timeout).await? {
-            QuotaGroupAnswer::Restores(restores) => Ok(*restores),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    pub(crate) async fn change_restores(&self, step: RestoreStep, timeout: Duration) -> Result<Restores, AgentError> {
+    pub(crate) async fn change_restores(&self, step: RestoreStep, timeout: Duration) -> Result<(), AgentError> {
         match self.command(QuotaGroupCommand::Restore(Box::new(step)), timeout).await? {
-            QuotaGroupReply::Restores(restores) => Ok(*restores),
+            QuotaGroupReply::Restores(_) => Ok(()),
             other => Err(unexpected(&other)),
         }
     }

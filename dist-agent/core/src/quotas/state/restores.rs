@@ -6,9 +6,14 @@
 //!   any cluster --Begin--> unfinished --End--> gone
 //! ```
 //!
+//! During a *drill*, the cluster has a copy of another cluster's data, and must not act on it. A drill begins only while
+//! clients are blocked, and outlasts the restore. Only `EndDrill` ends it.
+//!
 //! A restore has a name, so that the end of one restore cannot hide another one that was interrupted.
 
-use super::{QuotaGroup, RateLimit};
+use rafted_value::rkyv::with::Skip;
+
+use super::{QuotaGroup, QuotaGroupAnswer, RateLimit};
 
 /// The maximum number of unfinished restores. Beyond it, the oldest ones are combined under the name [`COMBINED`].
 const MAX_UNFINISHED: usize = 16;
@@ -38,6 +43,10 @@ rafted_value::messages! {
         pub unfinished: Vec<UnfinishedRestore>,
         /// How often a restore has begun or ended. By this number, a backup notices a restore since the previous one.
         pub steps: u64,
+        /// If the cluster is in a drill, the time at which it began, in ms since 1970. The released layout has no room
+        /// for it, so only the answer to a query carries it.
+        #[rkyv(with = Skip)]
+        pub drill_since: Option<u64>,
     }
 
     /// A change of the unfinished restores. It is safe to repeat.
@@ -55,6 +64,16 @@ rafted_value::messages! {
         End(String),
         /// The operator gives up all unfinished or awaited restores.
         EndAll,
+        /// A drill begins, if the clients are blocked. So a late copy of this step cannot stop a serving cluster.
+        BeginDrill,
+        /// The cluster goes live.
+        EndDrill,
+    }
+}
+
+impl RestoreStep {
+    pub(super) fn is_of_drill(&self) -> bool {
+        matches!(self, Self::BeginDrill | Self::EndDrill)
     }
 }
 
@@ -62,6 +81,13 @@ impl Restores {
     /// Whether the writes of clients are refused.
     pub fn blocks_clients(&self) -> bool {
         self.is_awaited || self.unfinished.iter().any(|restore| restore.blocks_clients)
+    }
+
+    pub(super) fn into_answer(self) -> QuotaGroupAnswer {
+        match self.drill_since {
+            Some(since) => QuotaGroupAnswer::Drill(Box::new((self, since))),
+            None => QuotaGroupAnswer::Restores(Box::new(self)),
+        }
     }
 }
 
@@ -78,12 +104,13 @@ impl QuotaGroup {
             is_awaited: self.rates.contains_key(AWAITED),
             unfinished: self.restores.clone(),
             steps: self.restore_steps,
+            drill_since: self.drill_since,
         }
     }
 
     pub(super) fn change_restores(&mut self, step: RestoreStep, now: u64) -> Restores {
         let was_blocking = self.restores().blocks_clients();
-        self.restore_steps += 1;
+        self.restore_steps += u64::from(!step.is_of_drill());
         match step {
             RestoreStep::Begin { name, is_whole, blocks_clients } => {
                 let was_awaited = is_whole && self.rates.remove(AWAITED).is_some();
@@ -94,6 +121,8 @@ impl QuotaGroup {
                 self.rates.remove(AWAITED);
                 self.restores.clear();
             }
+            RestoreStep::BeginDrill => self.drill_since = self.drill_since.or(was_blocking.then_some(now)),
+            RestoreStep::EndDrill => self.drill_since = None,
         }
         let restores = self.restores();
         if restores.blocks_clients() != was_blocking {

@@ -26,6 +26,10 @@ pub struct SavedTypes {
     pub rust: String,
     /// The result of [`AppTypes::text`].
     pub app: Option<String>,
+    /// The id of the cluster that has written the backup. It is here, because the release of forms 6 rejects unknown
+    /// fields in all other places.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
 }
 
 impl Registry {
@@ -36,7 +40,7 @@ impl Registry {
 
     #[doc(hidden)]
     pub fn saved_types(&self) -> SavedTypes {
-        SavedTypes { rust: self.types().text(), app: self.app_types.as_ref().map(|types| types.text()) }
+        SavedTypes { rust: self.types().text(), app: self.app_types.as_ref().map(|types| types.text()), cluster: None }
     }
 
     /// Returns each reason why this program would misread the saved agents of these modules. An unknown module is no

@@ -1,9 +1,7 @@
 //! Describes the restores for which the cluster waits, and drills.
 
 use dist_agent_api::bodies::{Problem, Severity};
-use dist_agent_backup::serving::drilling;
 use dist_agent_core::quotas::state::{Restores, UnfinishedRestore};
-use raft_fleet::info::NodeInfo;
 use rafted_value::LogTime;
 
 use crate::node::http::problems::BuildProblem as _;
@@ -11,9 +9,17 @@ use crate::node::http::problems::BuildProblem as _;
 const AWAITED: &str = "the cluster was created with --await-restore, so it refuses the writes of clients. Only \
     if you want to do without the backup, run `ctl restore --end`. Otherwise, restore the backup";
 
+const DRILL: &str = "the cluster has a restored copy of another cluster's data, and is in a drill. So it fires no \
+    timers, carries out no effects, and starts no tasks, hooks or workers. Only if it replaces the other cluster, run \
+    `ctl restore --go-live`";
+
 pub(super) fn problems(restores: &Restores) -> Vec<Problem> {
     let awaited = restores.is_awaited.then(|| problem(Severity::Critical, AWAITED.to_owned()));
-    awaited.into_iter().chain(restores.unfinished.iter().map(unfinished)).collect()
+    awaited
+        .into_iter()
+        .chain(restores.unfinished.iter().map(unfinished))
+        .chain(restores.drill_since.map(drill))
+        .collect()
 }
 
 fn unfinished(UnfinishedRestore { name, since, blocks_clients }: &UnfinishedRestore) -> Problem {
@@ -29,22 +35,11 @@ fn unfinished(UnfinishedRestore { name, since, blocks_clients }: &UnfinishedRest
     problem(severity, message).since(LogTime::from_millis(*since).into())
 }
 
-/// A forgotten `--drill` would stop timers and deliveries for ever.
-pub(super) fn drill(nodes: &[NodeInfo]) -> Option<Problem> {
-    let (names, others) = drilling(nodes);
-    let (names, others) = (names.join(", "), others.join(", "));
-    let mut message = format!(
-        "--drill is set on {names}, so the shards that they lead fire no timers, start no tasks and call no sinks. \
-         Only if this cluster replaces the original one, restart its nodes without the flag"
-    );
-    if !others.is_empty() {
-        message += &format!(". The flag is missing on {others}, so the shards there do call your services");
-    }
-    (!names.is_empty()).then(|| Problem::new(Severity::Warning, "drill", "cluster", message))
+/// A forgotten drill would stop timers and effects for ever.
+fn drill(since: u64) -> Problem {
+    Problem::new(Severity::Critical, "drill", "cluster", DRILL.to_owned()).since(LogTime::from_millis(since).into())
 }
 
-/// Only a restore that blocks the clients is critical.
 fn problem(severity: Severity, message: String) -> Problem {
-    let flag = if severity == Severity::Critical { " --block-clients" } else { "" };
-    Problem::new(severity, "restore_unfinished", "cluster", message).command(format!("ctl restore SOURCE{flag}"))
+    Problem::new(severity, "restore_unfinished", "cluster", message).command("ctl restore SOURCE".to_owned())
 }

@@ -34,12 +34,17 @@ pub struct Restoring<'a> {
 
 /// The agents call only each other, and go back to one moment. So their pending calls must run exactly once, as in a
 /// new cluster, although `ctl` cannot know that.
-struct SendsCalls;
+struct SendsCalls {
+    /// Only the HTTP interface can make the restore of a part block the clients.
+    block_clients: bool,
+}
 
 impl Tamper for SendsCalls {
     fn request(&self, request: &mut Request) {
-        if let Request::Release(release) = request {
-            release.send_effects = true;
+        match request {
+            Request::BeginRestore(begin) => begin.block_clients = self.block_clients,
+            Request::Release(release) => release.send_effects = true,
+            _ => {}
         }
     }
 }
@@ -84,7 +89,7 @@ impl Backup {
         let has_agents = |bytes: &[u8]| matches!(Block::from_bytes(bytes), Ok(Block::Agents { .. }));
         let stops = |request: &Request| matches!(request, Request::Restore { block, .. } if has_agents(block));
         let (name, _) = self.run(requests, false, stops).await;
-        let end = async |agents: Agents, name| agents.change_restores(RestoreStep::End(name), TIMEOUT).await;
+        let end = async |agents: Agents, name| agents.change_restores(&[RestoreStep::End(name)], TIMEOUT).await;
         requests.operate("the end of a restore", |agents| end(agents, name.clone())).await;
     }
 
@@ -100,13 +105,17 @@ impl Backup {
         stops: impl Fn(&Request) -> bool,
     ) -> (String, Restoring<'a>) {
         let only = Only::new(&Vec::from_iter(self.ids.iter().map(AgentId::to_string)), &[]).unwrap();
-        let options = Options { only, replace: true, block_clients, timeout: PATIENT.timeout, ..Options::default() };
+        let options = Options { only, replace: true, timeout: PATIENT.timeout, ..Options::default() };
         let (cluster, mut name) = (requests.cluster, String::new());
         let attempt = async || {
             let (options, point) = (options.clone(), self.point);
             let restore = move |link: &Link| restore::run(link, &fetch(link, point)?, options);
-            let mut job =
-                Job::new((cluster, &mut requests.random), &self.repository.store, Rc::new(SendsCalls), restore);
+            let mut job = Job::new(
+                (cluster, &mut requests.random),
+                &self.repository.store,
+                Rc::new(SendsCalls { block_clients }),
+                restore,
+            );
             let is_stop = |call: &Call| {
                 if let Some(Request::BeginRestore(begin)) = call.request() {
                     name.clone_from(&begin.name);

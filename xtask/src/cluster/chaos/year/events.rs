@@ -253,7 +253,7 @@ pub fn restore_all(operator: &mut Operator<'_>) -> Result<()> {
     operator.members.iter().try_for_each(|node| fs::remove_dir_all(plan.directory.join(node)))?;
     *operator.nodes = plan.nodes(NODES);
     operator.start_cluster(NODES)?;
-    operator.ctl(&["restore", &file])?;
+    operator.ctl(&["restore", &file, "--go-live"])?;
     each_listener(&|listener| listener.open(service))?;
     operator.log("  the service is back");
     Ok(())

@@ -58,3 +58,25 @@ fn restores_keep_their_bytes_and_stay_out_of_earlier_versions() {
         b"a backup\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\xe8\xff\xff\xff\x01\0\0\0\x01\0\0\0\0\0\0\0"
     );
 }
+
+#[test]
+fn a_drill_begins_only_during_a_block_and_outlasts_all_restores() {
+    let mut group = QuotaGroup::first();
+    for (step, is_drill) in [
+        (RestoreStep::BeginDrill, false),
+        (begin("a", true, true), false),
+        (RestoreStep::BeginDrill, true),
+        (RestoreStep::End("a".into()), true),
+        (RestoreStep::BeginDrill, true),
+        (RestoreStep::EndAll, true),
+        (RestoreStep::EndDrill, false),
+    ] {
+        after(&mut group, step.clone());
+        let answer = group.query(QuotaGroupQuery::Restores);
+        assert_eq!(matches!(answer, QuotaGroupAnswer::Drill(drill) if drill.1 == 7), is_drill, "{step:?}");
+        let has_older_form = group.write_pieces_as(6, &mut PieceWriter::to_list(&mut Vec::new())).unwrap();
+        assert_eq!(has_older_form, !is_drill, "{step:?}");
+        let command = QuotaGroupCommand::Restore(Box::new(step.clone()));
+        assert_eq!(QuotaGroup::downgrade_command(6, &command).is_none(), step.is_of_drill(), "{step:?}");
+    }
+}

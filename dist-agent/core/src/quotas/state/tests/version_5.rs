@@ -63,7 +63,7 @@ fn the_commands_keep_their_bytes() {
 fn a_snapshot_has_an_unfinished_restore_and_a_schedule() {
     let group = read("snapshot", 5);
     let unfinished = vec![UnfinishedRestore { name: "a whole backup".into(), since: 200, blocks_clients: true }];
-    assert_eq!(group.restores(), Restores { is_awaited: false, unfinished, steps: 3 });
+    assert_eq!(group.restores(), Restores { is_awaited: false, unfinished, steps: 3, drill_since: None });
     let schedule = Schedule {
         target: TARGET.into(),
         every_ms: 60_000,
@@ -73,14 +73,14 @@ fn a_snapshot_has_an_unfinished_restore_and_a_schedule() {
         failed_removals: 2,
     };
     assert_eq!(group.backups, Backups { last: Some(backup()), schedules: vec![schedule] });
-    assert_eq!(pieces(&replayed()), stored("snapshot"));
+    assert_eq!(pieces(&replayed())[..5], stored("snapshot"));
 }
 
 /// New clusters of this release wrote their first snapshot in the oldest version.
 #[test]
 fn a_first_snapshot_awaits_a_restore() {
     let group = read("awaiting", 3);
-    assert_eq!(group.restores(), Restores { is_awaited: true, unfinished: Vec::new(), steps: 0 });
+    assert_eq!(group.restores(), Restores { is_awaited: true, ..Restores::default() });
     assert_eq!(group.names(None, 9), [DEFAULT_QUOTA]);
     assert_eq!(pieces(&QuotaGroup::awaiting_restore())[..1], stored("awaiting"));
 }
