@@ -36,10 +36,23 @@ impl Hold {
         check().await
     }
 
-    /// Waits until the hold is off.
-    pub(crate) async fn passed(&self) {
-        while self.is_on().await {
-            tokio::time::sleep(POLL_INTERVAL).await;
+    /// Waits until the hold is off, and returns `true`. Gives up if it would have to wait although `leads` is `false`,
+    /// because a node that is cut off must still learn that it has stepped down.
+    pub(crate) async fn passed(&self, leads: impl Fn() -> bool + Send + Sync) -> bool {
+        let off = async {
+            while self.is_on().await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let deposed = async {
+            while leads() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = off => true,
+            () = deposed => false,
         }
     }
 }
@@ -59,5 +72,17 @@ mod tests {
             assert_eq!(hold.is_on().await, is_on);
         }
         assert!(hold.is_on().await, "the check is dropped");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_held_call_waits_only_while_its_replica_leads() {
+        assert!(Hold::default().passed(|| false).await);
+        let (hold, began) = (Hold::until_checked(), tokio::time::Instant::now());
+        let unanswered: Arc<Check> = Arc::new(|| Box::pin(std::future::pending()));
+        hold.set(&unanswered);
+        for _ in 0..2 {
+            assert!(!hold.passed(|| began.elapsed() < 4 * POLL_INTERVAL).await);
+            assert_eq!(began.elapsed(), 4 * POLL_INTERVAL);
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! Hooks: asynchronous user code that runs on a shard's leader after a command is committed.
 
+use std::collections::HashSet;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rafted_value::{AppliedCommand, LeaderHook, Leading, LogTime};
 
 use crate::keyed_value::KeyedValue;
@@ -72,20 +74,26 @@ pub struct KeyEvent<'a, K: KeyedValue> {
 pub(crate) struct ShardHook<K, H> {
     pub(crate) hook: Arc<H>,
     pub(crate) hold: Hold,
+    /// The shards whose election was held until the replica stepped down. The hook gets neither call.
+    pub(crate) skipped: Mutex<HashSet<ShardId>>,
     pub(crate) keyed: PhantomData<fn() -> K>,
 }
 
 impl<K: KeyedValue, H: KeyedHook<K>> LeaderHook<Shard<K>> for ShardHook<K, H> {
     async fn elected(&self, leading: &Leading<Shard<K>>) {
         if let Some(shard) = ShardId::of_group(leading.group()) {
-            self.hold.passed().await;
-            self.hook.elected(shard).await;
+            if self.hold.passed(|| leading.is_current()).await {
+                self.skipped.lock().remove(&shard);
+                self.hook.elected(shard).await;
+            } else {
+                self.skipped.lock().insert(shard);
+            }
         }
     }
 
     async fn stepped_down(&self, led: &Leading<Shard<K>>) {
-        if let Some(shard) = ShardId::of_group(led.group()) {
-            self.hold.passed().await;
+        let shard = ShardId::of_group(led.group()).filter(|shard| !self.skipped.lock().remove(shard));
+        if let Some(shard) = shard {
             self.hook.stepped_down(shard).await;
         }
     }
@@ -93,7 +101,9 @@ impl<K: KeyedValue, H: KeyedHook<K>> LeaderHook<Shard<K>> for ShardHook<K, H> {
     async fn command_applied(&self, leading: &Leading<Shard<K>>, applied: &AppliedCommand<Shard<K>>) {
         let Some(shard) = ShardId::of_group(leading.group()) else { return };
         for changed in applied.told::<KeyTransition<K>>() {
-            self.hold.passed().await;
+            if !self.hold.passed(|| leading.is_current()).await {
+                return;
+            }
             let key = KeyEvent {
                 shard,
                 key: &changed.key,

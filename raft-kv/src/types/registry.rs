@@ -109,7 +109,8 @@ impl KeyedTypes {
     ) -> Self {
         let hook = Arc::new(hook);
         self.add::<K>(true, move |builder, name, hold| {
-            let hook = ShardHook { hook: hook.clone(), hold: hold.clone(), keyed: PhantomData };
+            let hook =
+                ShardHook { hook: hook.clone(), hold: hold.clone(), skipped: Default::default(), keyed: PhantomData };
             builder.register_with_hook::<Shard<K>>(name, environment.clone(), hook)
         })
     }

@@ -136,6 +136,12 @@ impl<V: Value> Leading<V> {
         self.term
     }
 
+    /// Whether the replica still leads in [`Self::term`].
+    #[doc(hidden)]
+    pub fn is_current(&self) -> bool {
+        self.source.hook_queue().is_some_and(|queue| queue.leading_term() == self.term)
+    }
+
     /// Reads the replica's current value. The value may have changed since the event that caused this hook call.
     /// Commands are blocked while `read` runs, so keep it short.
     pub fn read<T>(&self, read: impl FnOnce(&V, &Context<'_>) -> T) -> Option<T> {
