@@ -111,7 +111,7 @@ answers! {
         clients_blocked: bool,
         /// Whether the cluster is in a drill, and so holds its timers, effects and tasks.
         drill: bool,
-        /// In the answer to a beginning: whether the cluster had data, and accepted the writes of clients.
+        /// In the answer to a beginning: whether a whole restore has first found the cluster with data, and serving.
         was_serving: bool,
         /// In the answer to a beginning: the same number for each attempt. It is missing during an upgrade.
         id?: u32,

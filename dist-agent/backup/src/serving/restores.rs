@@ -27,6 +27,10 @@ const MAX_NAME_BYTES: usize = 200;
 /// next attempt would continue without the check.
 const CHECKING: &str = "a backup into this new cluster";
 
+/// The record of a whole restore has this suffix if the cluster had data, and accepted the writes of clients. Later
+/// attempts find the clients blocked. All data formats can store a name.
+const SERVING: &str = " into this serving cluster";
+
 const WITHOUT_DRILL: &str = "If this cluster replaces the one that wrote the backup, add --go-live instead";
 
 pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, ApiError> {
@@ -38,7 +42,8 @@ pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, Api
     let formats = node.agents.require_drills(node.timeout() / 2).await;
     let has_id = formats.is_ok() && !node.fleet().upgrade().is_held;
     let is_own = cluster.is_some() && cluster == node.cluster();
-    let (may_drill, was_blocked) = (!no_drill && !is_own && known.drill_since.is_none(), known.blocks_clients());
+    let may_drill = !no_drill && !is_own && known.drill_since.is_none();
+    let was_open = !known.blocks_clients() || known.unfinished.iter().any(|restore| restore.name.ends_with(SERVING));
     let (mut steps, mut data) = (Vec::new(), None);
     if find(&known, &name).is_none() && (may_drill || !partial) {
         data = any_data(node).await?;
@@ -60,19 +65,23 @@ pub async fn begin(node: &Node, asked: BeginRestore) -> Result<RestoreState, Api
         }
         steps.extend((may_drill && (data.is_none() || known.is_awaited)).then_some(RestoreStep::BeginDrill));
     }
-    steps.push(RestoreStep::Begin {
-        name: name.clone(),
-        is_whole: !partial,
-        blocks_clients: block_clients || !partial,
-    });
+    let recorded = match find(&known, &name) {
+        Some(earlier) => earlier.name.clone(),
+        None if data.is_some() && was_open && !partial => format!("{name}{SERVING}"),
+        None => name.clone(),
+    };
+    let (was_serving, blocks_clients) = (recorded.ends_with(SERVING), block_clients || !partial);
+    steps.push(RestoreStep::Begin { name: recorded, is_whole: !partial, blocks_clients });
     steps.extend(end_of_check(&known));
     let after = node.agents.change_restores(&steps, node.timeout()).await?;
     let id = find(&after, &name).filter(|_| has_id).map(id_of);
-    Ok(RestoreState { was_serving: data.is_some() && !was_blocked, id, ..state(&after) })
+    Ok(RestoreState { was_serving, id, ..state(&after) })
 }
 
 pub async fn end(node: &Node, EndRestore { name }: EndRestore) -> Result<RestoreState, ApiError> {
-    let step = name.map(checked_name).transpose()?.map_or(RestoreStep::EndAll, RestoreStep::End);
+    let (name, known) = (name.map(checked_name).transpose()?, node.agents.restores(node.timeout()).await?);
+    let recorded = name.map(|name| find(&known, &name).map(|restore| restore.name.clone()).unwrap_or(name));
+    let step = recorded.map_or(RestoreStep::EndAll, RestoreStep::End);
     Ok(state(&node.agents.change_restores(&[step], node.timeout()).await?))
 }
 
@@ -87,7 +96,7 @@ pub async fn go_live(node: &Node) -> Result<RestoreState, ApiError> {
 
 pub async fn unfinished(node: &Node) -> Result<UnfinishedRestores, ApiError> {
     let restores = node.agents.restores(node.timeout()).await?.unfinished;
-    Ok(UnfinishedRestores { names: restores.into_iter().map(|restore| restore.name).collect() })
+    Ok(UnfinishedRestores { names: restores.iter().map(|restore| given_name(restore).to_owned()).collect() })
 }
 
 fn checked_name(name: String) -> Result<String, ApiError> {
@@ -103,7 +112,11 @@ fn state(restores: &Restores) -> RestoreState {
 }
 
 fn find<'a>(restores: &'a Restores, name: &str) -> Option<&'a UnfinishedRestore> {
-    restores.unfinished.iter().find(|restore| restore.name == name)
+    restores.unfinished.iter().find(|restore| given_name(restore) == name)
+}
+
+fn given_name(restore: &UnfinishedRestore) -> &str {
+    restore.name.strip_suffix(SERVING).unwrap_or(&restore.name)
 }
 
 fn id_of(UnfinishedRestore { name, since, .. }: &UnfinishedRestore) -> u32 {

@@ -44,6 +44,19 @@ fn a_whole_restore_needs_consent_if_the_cluster_has_other_data() {
 }
 
 #[test]
+fn each_attempt_of_a_restore_knows_that_the_cluster_was_serving() {
+    let (cluster, _) = saved();
+    let client = cluster.client(0);
+    for _ in 0..2 {
+        let state = client.post("/v1/restore/begin", r#"{"name": "a", "accept_data": true}"#).expect(200).json();
+        assert_eq!([&state["was_serving"], &state["clients_blocked"], &state["drill"]], [true, true, false]);
+        assert_eq!(client.get("/v1/restore/unfinished").expect(200).json()["names"], json!(["a"]));
+    }
+    client.post("/v1/restore/end", r#"{"name": "a"}"#).expect(200);
+    assert_eq!(add_one(client), 1_001);
+}
+
+#[test]
 fn a_copy_fires_no_timer_until_it_goes_live_even_after_a_restart() {
     let (old, file) = saved();
     command(old.client(0), "q/schedule/s", &json!({"set": {"name": "t", "every_ms": 1_000}}), &[]);
