@@ -69,7 +69,7 @@ def test_a_stopped_stream_is_charged(recipes: SimpleNamespace) -> None:
 def test_purchases_outlast_plans_and_the_cut_off_is_noticed(recipes: SimpleNamespace) -> None:
     recipes.sign_up("shop")
     with pytest.raises(LimitReached):
-        recipes.export_report("shop", 1)
+        recipes.export_report("shop", 0)
     for _ in range(2):
         recipes.paid("shop", "p1", 12)
         assert recipes.export_report("shop", 1) == 7
