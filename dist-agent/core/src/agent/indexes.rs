@@ -76,14 +76,23 @@ impl Index {
         !self.id
     }
 
-    /// Stands beside `id` in the edition of an agent for which the index cannot be computed, but may be searched. The
-    /// agent has its earlier entries, or none. **It is a stored form.**
+    /// Stands beside `id` in the edition of an agent for which the index cannot be computed, but may be searched.
+    /// Searches omit the agent. **It is a stored form.**
     pub(crate) fn skip_id(&self) -> u64 {
         self.id ^ 1
     }
 
+    /// Like [`Self::skip_id`], for an unchanged agent that has kept its earlier entries. **It is a stored form.**
+    pub(crate) fn stale_id(&self) -> u64 {
+        self.id ^ 2
+    }
+
+    pub(crate) fn failure_ids(&self) -> [u64; 3] {
+        [self.failure_id(), self.skip_id(), self.stale_id()]
+    }
+
     pub(crate) fn has_failed_in(&self, edition: &[u64]) -> bool {
-        edition.contains(&self.failure_id()) || edition.contains(&self.skip_id())
+        self.failure_ids().iter().any(|id| edition.contains(id))
     }
 }
 
@@ -104,7 +113,7 @@ pub(crate) struct Current<'a> {
 impl Current<'_> {
     /// Whether this node could have written each id of an edition.
     pub(crate) fn knows(self, edition: &[u64]) -> bool {
-        let own = || self.indexes.iter().flat_map(|index| index.ids().chain([index.failure_id(), index.skip_id()]));
+        let own = || self.indexes.iter().flat_map(|index| index.ids().chain(index.failure_ids()));
         edition.iter().all(|id| own().chain(self.mark).any(|own| own == *id))
     }
 

@@ -16,28 +16,35 @@ pub(super) fn read(agent: &IndexedKey, indexes: &[Index]) -> (Terms, Vec<IndexFa
     (terms, failures.collect())
 }
 
-/// Completes the `new` terms of an unchanged agent, where an index has failed. The agent keeps its `stored` entries. If
-/// it was not in the index, searches omit it only while `room` is left, and otherwise fail.
-pub(super) fn with_fallbacks(stored: &Terms, new: Terms, indexes: &[Index], room: &mut u64) -> Terms {
+/// Completes the `new` terms of an unchanged agent, where an index has failed. The agent keeps its `stored` entries.
+/// Without any, searches omit it, or fail if there is no `room` for that. The room is negative if commands have left
+/// too many agents omitted.
+pub(super) fn with_fallbacks(stored: &Terms, new: Terms, indexes: &[Index], room: &mut i64) -> Terms {
     let Terms { mut edition, mut terms } = new;
+    *room += i64::from(is_omitted(&stored.edition, indexes));
     for index in indexes {
-        let (searchable, may_omit) = ([index.id, index.skip_id()], edition.contains(&index.skip_id()) && *room > 0);
         if !index.has_failed_in(&edition) {
             continue;
         }
-        edition.retain(|id| !searchable.contains(id) && *id != index.failure_id());
+        let was_omitted = stored.edition.contains(&index.skip_id());
+        let may_omit = *room > 0 && (was_omitted || edition.contains(&index.skip_id()));
+        edition.retain(|id| *id != index.id && !index.failure_ids().contains(id));
         let kept = Vec::from_iter(stored.terms.iter().filter(|term| term.index == index.id).cloned());
-        if stored.edition.contains(&index.id) && terms.len() + kept.len() <= MAX_INDEX_ENTRIES {
-            edition.extend(searchable);
+        if stored.edition.contains(&index.id) && !was_omitted && terms.len() + kept.len() <= MAX_INDEX_ENTRIES {
+            edition.extend([index.id, index.stale_id()]);
             terms.extend(kept);
         } else if may_omit {
-            edition.extend(searchable);
-            *room -= 1;
+            edition.extend([index.id, index.skip_id()]);
         } else {
             edition.push(index.failure_id());
         }
     }
+    *room -= i64::from(is_omitted(&edition, indexes));
     Terms::new(edition, terms)
+}
+
+pub(super) fn is_omitted(edition: &[u64], indexes: &[Index]) -> bool {
+    indexes.iter().any(|index| edition.contains(&index.skip_id()))
 }
 
 fn decoded(answer: &KeyAnswer) -> Result<Computed, String> {

@@ -41,7 +41,7 @@ const MAX_CONCURRENT_ROUNDS: usize = 4;
 const BATCH_AGENTS: u32 = if cfg!(test) { 4 } else { MAX_KEYS_PER_REQUEST };
 /// Searches omit at most this many of a shard's agents of one module. If a method fails for more, the results would be
 /// too wrong to be of use.
-const MAX_OMITTED_AGENTS: u64 = 10;
+const MAX_OMITTED_AGENTS: i64 = 10;
 /// The number of agents of one module that a check reads in each shard.
 const CHECKED_AGENTS: u64 = 1_000;
 /// The number of agents in one step of a check.
@@ -95,8 +95,9 @@ struct Survey {
 struct Work {
     passes: BTreeMap<Vec<u64>, Pass>,
     backlog: Backlog,
-    /// The number of further agents that searches may omit.
-    room_to_omit: u64,
+    /// The number of further agents that searches may omit. A command omits a failing agent regardless, or a busy one
+    /// would stop the searches. The next round then makes up for a negative number.
+    room_to_omit: i64,
     check: Option<Check>,
 }
 
@@ -177,13 +178,14 @@ impl Backfill {
             let batches = u32::try_from(*count).unwrap_or(u32::MAX).div_ceil(BATCH_AGENTS);
             let adds_index = !has_all(edition, indexes);
             let pass = work.passes.entry(edition.clone()).or_default();
+            let omits_too_many = work.room_to_omit < 0 && answers::is_omitted(edition, indexes);
             if !is_outdated(edition, current, is_agreed) {
                 if adds_index {
                     work.backlog.obstacle = Some("the nodes have different indexes: run one program on all".to_owned());
                 }
             } else if full.is_some() && adds_index && batches > 1 {
                 work.backlog.obstacle.clone_from(&full);
-            } else if pass.not_before.is_none_or(|time| time <= Instant::now()) {
+            } else if omits_too_many || pass.not_before.is_none_or(|time| time <= Instant::now()) {
                 pause = pause.min(self.fill((module, edition), pass, &mut work.backlog, &mut work.room_to_omit).await?);
                 if pass.after.is_none() && !pass.has_skipped && has_failure(edition, indexes) {
                     pass.not_before = Some(Instant::now() + FAILURE_PAUSE * batches);
@@ -257,7 +259,7 @@ impl Backfill {
         (module, edition): (&str, &[u64]),
         pass: &mut Pass,
         backlog: &mut Backlog,
-        room_to_omit: &mut u64,
+        room_to_omit: &mut i64,
     ) -> Result<Duration, KvError> {
         let (after, current) = (pass.after.as_deref(), self.registry.current_indexes(module));
         let page = self.shard.keys_of_edition(module, edition, after, BATCH_AGENTS, AgentQuery::Terms).await?;
@@ -294,9 +296,11 @@ impl Work {
         for (edition, count) in &survey.editions {
             if has_failure(edition, indexes) {
                 backlog.failed += count;
-                match indexes.iter().any(|index| edition.contains(&index.failure_id())) {
-                    true => backlog.blocking += count,
-                    false => self.room_to_omit = self.room_to_omit.saturating_sub(*count),
+                if indexes.iter().any(|index| edition.contains(&index.failure_id())) {
+                    backlog.blocking += count;
+                }
+                if answers::is_omitted(edition, indexes) {
+                    self.room_to_omit = self.room_to_omit.saturating_sub_unsigned(*count);
                 }
             } else if !has_all(edition, indexes) {
                 backlog.waiting += count;

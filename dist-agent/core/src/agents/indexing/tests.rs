@@ -116,6 +116,16 @@ async fn entries_follow_the_code_and_a_panic_for_a_few_agents_stops_no_search() 
     assert_eq!(run(0).await.failed, 0, "a failed agent is tried again");
     assert_eq!(shifted().await, Ok(Vec::from_iter(0..20)));
 
+    // A command removes the old entries of an agent that fails. That must not hide any number of agents.
+    OFFSET.store(15, Relaxed);
+    let write =
+        async |key: u8, value| agents.agent::<Number>("default", &key.to_string()).unwrap().command(value).await;
+    for key in 0..15 {
+        write(key, (key + 1) % 15).await.unwrap();
+    }
+    let report = run(15).await;
+    assert_eq!((report.failed, report.blocking, shifted().await), (15, 5, Err(dist_agent_api::Code::IndexBuilding)));
+
     // In a new index, failed agents have no old values.
     for (offset, expected) in [(10, Ok(Vec::from_iter(0..10))), (11, Err(dist_agent_api::Code::IndexBuilding))] {
         while !shard.index_group("number", false).await.unwrap() {}
