@@ -23,6 +23,8 @@ from dist_agent.app import Agent, Changed, List, Since, Was, query, serve
 """
 
 PROGRAM = """
+{constant}
+
 class Line(BaseModel):
     item: str = ""
     {line}
@@ -45,7 +47,7 @@ serve(Order)
 
 
 def program(**parts: str) -> str:
-    empty = dict.fromkeys(["line", "address", "options", "field", "argument"], "")
+    empty = dict.fromkeys(["constant", "line", "address", "options", "field", "argument"], "")
     return PRELUDE + PROGRAM.format(**empty | {"cents": "0"} | parts)
 
 
@@ -104,6 +106,32 @@ def test_the_default_of_a_new_field_must_stay(
 
 CENTS = "Changed(2, old=int, was='euros', convert=lambda x: x * 100, back=lambda x: x // 100)"
 ADDRESS = {"field": "to: Address = Address()"}
+ENDS, ID = "\n    ends: datetime | None = None", "\n    id: UUID = Field(default_factory=uuid4)"
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        ADDRESS | {"address": "rate: int = NUMBER" + ENDS},
+        ADDRESS | {"address": "rate: int = NUMBER" + ID},
+        ADDRESS | {"address": "due: date = date(2027, 1, NUMBER)"},
+        {"field": "to: Address = Field(default_factory=lambda: Address())", "address": "rate: int = NUMBER"},
+        {"field": "ends: date = END", "constant": "DAY = NUMBER; END: date = date(2027, 1, DAY)"},
+        {"field": "rates: list[int] = Field(default_factory=lambda: [RATE])", "constant": "RATE = NUMBER"},
+    ],
+)
+def test_a_change_in_a_model_or_constant_is_found(releases: Releases, parts: dict[str, str]) -> None:
+    first, second = ({place: text.replace("NUMBER", number) for place, text in parts.items()} for number in "57")
+    releases.start(**first)
+    with pytest.raises(Refused, match=r"was .*5.*, and is .*7"):
+        releases.start(**second)
+    releases.start(**first)
+
+
+def test_a_change_is_found_in_a_model_that_begins_to_vary(releases: Releases) -> None:
+    releases.start(**ADDRESS, address="rate: int = 5")
+    with pytest.raises(Refused, match="was 5, and is 7"):
+        releases.start(**ADDRESS, address="rate: int = 7" + ID)
 
 
 @pytest.mark.parametrize(
@@ -117,6 +145,8 @@ ADDRESS = {"field": "to: Address = Address()"}
         ({"field": "tags: list[str] = []"}, {"field": "tags: list[str] = Field(default_factory=list)"}),
         (ADDRESS, {"field": "to: Address = Field(default_factory=Address)"}),
         (ADDRESS, ADDRESS | {"address": "zip: str = ''"}),
+        tuple({"field": "all: list[Address] = Field(default_factory=list)", "address": f"n: int = {n}"} for n in "57"),
+        ({"field": "due: date = date(2027, 1, 1)"}, {"field": "due: date = DUE", "constant": "DUE = date(2027, 1, 1)"}),
         (ADDRESS, ADDRESS | {"address": "id: UUID = Field(default_factory=uuid4)"}),
     ],
 )

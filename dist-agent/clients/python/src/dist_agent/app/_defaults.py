@@ -6,6 +6,7 @@ Each start of a program must give the same description, so no value may come fro
 import ast
 import hashlib
 import inspect
+import sys
 import textwrap
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from ._shapes import DECLARED, Member, Reading, Record, Secret
 MAX_SHOWN_CHARS = 60
 
 _EMPTY_FACTORIES = (None, list, dict, set, frozenset, tuple, deque, Counter, OrderedDict, str, int, float, bool)
+_EMPTY_JSON = ("null", "[]", "{}")
 _CLOCK_OR_RANDOM = ("date", "time", "uuid")
 
 
@@ -30,7 +32,11 @@ def describe_defaults(record: Record, cls: type, version: int) -> Iterator[dict[
             continue
         names = {"member": member.keys[member.stage_in(version)], "name": f"{record.name}.{member.name}"}
         is_secret = any(isinstance(shape, Secret) for shape in member.shape.reachable())
-        for part, text in _parts(member, cls, version):
+        parts, source = _parts(member, cls, version), _sources(cls).get(member.name, "")
+        # A source such as `Plan()` does not show the defaults that it uses. A model may begin to vary in any release.
+        if parts and parts[0][1] not in _EMPTY_JSON and (parts[-1][1] == source or source.endswith("()")):
+            parts += _model_defaults(member, version).items()
+        for part, text in parts:
             if is_secret or len(text) > MAX_SHOWN_CHARS:
                 digest = hashlib.sha256(text.encode()).hexdigest()[:8]
                 text = f"{'' if is_secret else text[:MAX_SHOWN_CHARS]}... (hash {digest})"
@@ -54,6 +60,18 @@ def _parts(member: Member, cls: type, version: int) -> list[tuple[str, str]]:
             parts = leaves[:1] if models and isinstance(data, dict | list) else []
     source = _sources(cls).get(member.name)
     return parts if source is None else [*parts, ("()" if parts else "", source)]
+
+
+def _model_defaults(member: Member, version: int) -> dict[str, str]:
+    """Describes the default of each field in the models of a member's type."""
+    return {
+        f" ({record.name}.{one.keys[one.stage_in(version)]}{part})": text
+        for record in member.shape.reachable()
+        if isinstance(record, Record)
+        for one in record.members
+        if not one.info.is_required() and version < one.until
+        for part, text in _parts(one, record.cls, version)
+    }
 
 
 def _may_vary(member: Member) -> bool:
@@ -94,8 +112,32 @@ def _sources(cls: Any) -> dict[str, str]:
             for node in getattr(ast.parse(textwrap.dedent(inspect.getsource(base))).body[0], "body", ()):
                 match node:
                     case ast.AnnAssign(target=ast.Name(name), value=ast.expr() as value):
-                        found[name] = _expression(value)
+                        found[name] = _expression(_constants(base.__module__).visit(value))
     return found
+
+
+class _Constants(ast.NodeTransformer):
+    """Replaces the constants of a module with their expressions. Their values may come from a clock."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, ast.expr] = {}
+
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        return self.values.get(node.id, node)
+
+
+@cache
+def _constants(module: str) -> _Constants:
+    constants = _Constants()
+    with suppress(KeyError, OSError, TypeError, SyntaxError):
+        for node in ast.parse(inspect.getsource(sys.modules[module])).body:
+            match node:
+                case (
+                    ast.Assign(targets=[ast.Name(name)], value=value)
+                    | ast.AnnAssign(target=ast.Name(name), value=ast.expr() as value)
+                ):
+                    constants.values[name] = constants.visit(value)
+    return constants
 
 
 def _expression(value: ast.expr) -> str:
