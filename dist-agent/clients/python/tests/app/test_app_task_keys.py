@@ -97,6 +97,15 @@ async def work(task: Task, how: str) -> list[int]:
             await safe.call(Safe.open)
             await safe.call(Safe.add)
         found.append(await safe.call(Safe.read))
+    elif how.startswith("lease"):
+        async def send(command: str, owner: str, **more: int) -> bool:
+            body = {command: {"owner": owner, **more}}
+            if how == "lease": return await cluster.agent(quota, "lease", name).command(body)
+            return (await cluster.commands(quota, [("lease", name, body)]))[0]
+        found.append(int(await send("acquire", "task", ticks=600)))
+        if is_first:
+            await send("release", "task")
+            await send("acquire", "other", ticks=600)
     elif how.startswith("budget"):
         budget = cluster.budget(quota, name)
         await budget.take({"credits": 1}, limits={"credits": {"units": 1_000}})
@@ -146,6 +155,13 @@ def test_a_retried_task_runs_each_command_once(cluster: Cluster, how: str) -> No
     purse = cluster.agent("purse", how)
     purse.command({"start": {"how": how}})
     assert wait_for(lambda: purse.query("ended")) == [EXPECTED[how]]
+
+
+@pytest.mark.parametrize("how", ["lease", "lease in a batch"])
+def test_a_retried_task_asks_for_its_lease_again(cluster: Cluster, how: str) -> None:
+    purse = cluster.agent("purse", how)
+    purse.command({"start": {"how": how}})
+    assert wait_for(lambda: purse.query("ended")) == [[0, 0]]
 
 
 def test_each_call_of_a_task_runs_its_own_commands(cluster: Cluster) -> None:

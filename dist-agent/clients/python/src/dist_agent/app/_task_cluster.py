@@ -58,7 +58,8 @@ class KeyedClient(AsyncClient):
     def _prepare(self, request: Request[T], timeout: float | None) -> Sending[T]:
         # Each attempt needs an open hold, so only its `settle` runs once.
         is_repeated = request.is_keyless or _hold_command(request)[0] in ("reserve", "extend", "release")
-        if request.changes and request.key is None and not is_repeated:
+        # A lease may have gone to another owner since the last attempt.
+        if request.changes and request.key is None and not is_repeated and _module_of(request) != "lease":
             request = replace(request, key=self._keys.take(f"{request.method} {request.path}", request.body or b""))
         return super()._prepare(request, timeout)
 
@@ -112,9 +113,14 @@ class _Budget(AsyncBudget):
         return super().reserve(units, hold=name, **options)
 
 
+def _module_of(request: Request[Any]) -> str:
+    """Returns the module that a command goes to. It is empty for any other request."""
+    return request.path.split("/")[-3] if request.is_command else ""
+
+
 def _hold_command(request: Request[Any]) -> tuple[str, str]:
     """Returns the name of a budget's command and that of its hold. Both are empty for any other request."""
-    if request.is_command and request.path.split("/")[-3] == "budget":
+    if _module_of(request) == "budget":
         command = json.loads(request.body or b"null")
         for name, content in command.items() if isinstance(command, dict) else ():
             if isinstance(content, dict) and isinstance(content.get("hold"), str):

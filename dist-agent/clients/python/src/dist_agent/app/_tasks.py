@@ -40,6 +40,7 @@ class Task:
 
     The commands of `task.agent` and `task.cluster` run once. If an attempt within a day sends an equal command, it gets
     the earlier reply or refusal. A command that has failed runs again. Equal commands within one attempt all run.
+    Commands to a `lease` run in each attempt. For a lock of your own, use a key from `task.attempt`.
 
     If its agent ends, the task continues, but its result or failure is dropped. Its calls raise `Refusal`, and so does
     `stream` after the first refused message.
