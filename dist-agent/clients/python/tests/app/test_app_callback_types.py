@@ -1,9 +1,12 @@
 """Tests that a callback whose parameter cannot get the outcome fails the calling command, before any commit."""
 
+from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import pytest
+from pydantic import AwareDatetime, PastDate, PastDatetime
 from test_app_calls import call
 from typed_shop import Line
 
@@ -36,6 +39,23 @@ def test_a_then_of_another_type_fails_its_command(result: Any, parameter: Any) -
 )
 def test_a_then_that_can_read_the_reply_is_accepted(result: Any, parameter: Any) -> None:
     assert ending(result, parameter)["end"] == "done"
+
+
+@pytest.mark.parametrize(
+    ("result", "parameter", "end"),
+    [
+        (dict[str, datetime], dict[str, AwareDatetime], "done"),
+        (tuple[str, datetime], tuple[str, PastDatetime], "done"),
+        (tuple[str, AwareDatetime], tuple[str, datetime], "done"),
+        (tuple[str, date], tuple[str, PastDate], "done"),
+        (dict[UUID, str], dict[str, str], "done"),
+        (dict[UUID, Any], dict[UUID, Any], "done"),
+        (dict[UUID, int], dict, "failed"),
+        (dict[str, PastDatetime], dict[str, str], "failed"),
+    ],
+)
+def test_only_a_then_that_leaves_a_value_as_text_is_refused(result: Any, parameter: Any, end: str) -> None:
+    assert ending(result, parameter)["end"] == end
 
 
 def test_an_or_else_whose_reason_is_no_failure_fails_its_command() -> None:

@@ -34,6 +34,8 @@ MARSHAL_VERSION = 2
 """Later versions also record which objects are shared."""
 DECLARE_TYPE = "convert the value, or declare its exact type, without `Any` or a union whose JSON is ambiguous"
 """The remedy for a value that comes back with another type."""
+KEEP_ZONE = "declare a `ZonedDatetime` with a `ZoneInfo`, or call `astimezone(UTC)`"
+"""The remedy for a `datetime` that comes back with only its offset."""
 
 _SCALARS = frozenset({NoneType, bool, bytes, date, Decimal, float, int, str, timedelta, UUID})
 _FIXED_ZONES = frozenset({NoneType, timezone, TzInfo})
@@ -173,8 +175,7 @@ class _Comparison:
 
     def _times(self, cls: type, ones: Column, others: Column, path: str) -> None:
         if not have_fixed_zones(ones) and _zone_counts(ones) - _zone_counts(others):
-            keep = "declare a `ZonedDatetime` with a `ZoneInfo`, or call `astimezone(UTC)`"
-            remedy = "put the zone into a field of its own" if issubclass(cls, time) else keep
+            remedy = "put the zone into a field of its own" if issubclass(cls, time) else KEEP_ZONE
             problem = f"{cls.__name__} comes back without its time zone, and then ignores summer time"
             self.found.append(Difference(path, problem, remedy, len(ones) != len(others), _zoned(ones), _zoned(others)))
         self._leaves(ones, others, path)

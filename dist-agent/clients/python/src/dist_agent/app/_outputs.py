@@ -1,6 +1,7 @@
 """Writes results, messages and refusals, and reports the values that their receivers would get changed."""
 
 import marshal
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
@@ -10,28 +11,22 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
-from ._comparison import DECLARE_TYPE, Comparer, Difference, not_finite
+from ._comparison import DECLARE_TYPE, KEEP_ZONE, Comparer, Difference, not_finite
 from ._core_schemas import UPGRADE, checker_of, skips_serializers
 from ._hints import MODULE_SCOPE, Scope
 from ._losses import IS_STRICT, report, tolerating
 from ._screening import Screen
 from ._shape_builder import ShapeBuilder
-from ._shapes import DECLARED, Reading, Shape
+from ._shapes import DECLARED, Reading, Record, Shape
 from ._stored import new_losses
 from ._unfit import UNFIT
 from ._values import any_json, explain, standard_json
 
 _UNTYPED = (Any, dict, list, dict[str, Any], list[Any], list[dict], list[dict[str, Any]])  # type: ignore[type-arg]
-_WRITTEN_AS_TEXT = {
-    "AwareDatetime",
-    "bytes",
-    "date",
-    "datetime",
-    "Decimal",
-    "time",
-    "timedelta",
-    "UUID",
-    "ZonedDatetime",
+_WRITTEN_AS_TEXT = {"bytes", "date", "datetime", "Decimal", "time", "timedelta", "UUID", "ZonedDatetime"}
+_PLAIN_KINDS = {
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), "datetime"),
+    **dict.fromkeys(("PastDate", "FutureDate"), "date"),
 }
 
 
@@ -63,7 +58,8 @@ class Output:
     def dump(self, value: object, internal: bool = False, is_only_shown: bool = False) -> bytes:
         """Only an agent or a sink gets removed fields, because its program may be older, and still require them.
 
-        With `is_only_shown`, the value answers a query. Where it has no declared type, the client expects plain JSON.
+        With `is_only_shown`, the value answers a query. The client expects plain JSON for untyped values, and only
+        the offset of a `datetime`.
         """
         if type(value) is self._plain:
             return to_json(value)
@@ -88,16 +84,13 @@ class Output:
 
     def lost_in(self, receiver: Shape) -> str | None:
         """Names a type of single values that a receiver would leave as text, or read as a `float`."""
-        kinds = {shape.kind for shape in receiver.reachable()}
+        # JSON has only strings as keys, so these matter only if the receiver leaves a type open.
+        with_keys = any(shape.kind == "any" for shape in receiver.reachable())
+        kinds = _kinds(receiver, with_keys)
         # A model may omit some fields on purpose.
         if "object" in kinds or kinds.isdisjoint(("any", "str", "float")):
             return None
-        return min({shape.kind for shape in self._shape.reachable()} & (_WRITTEN_AS_TEXT - kinds), default=None)
-
-    @cached_property
-    def _has_union(self) -> bool:
-        unions = (shape.options() for shape in self._shape.reachable())
-        return any(sum(option.kind != "constant" for option in options) > 1 for options in unions)
+        return min(_kinds(self._shape, with_keys) & (_WRITTEN_AS_TEXT - kinds), default=None)
 
     @cached_property
     def _twin(self) -> "Output":
@@ -117,10 +110,20 @@ class Output:
         if internal or self._screen.may_change(value):
             standard_json(json, self._what)
             if IS_STRICT.get() and (losses := self._losses(value, json, internal)):
-                if is_only_shown and not self._has_union:
-                    losses = [one for one in losses if one.remedy != DECLARE_TYPE]
+                if is_only_shown:
+                    losses = [one for one in losses if not self._is_expected(one)]
                 report(self._what, new_losses(losses))
         return json
+
+    def _is_expected(self, loss: Difference) -> bool:
+        """Whether a client's query may have this loss. A typed client would misread an ambiguous union."""
+        if loss.remedy != DECLARE_TYPE:
+            return loss.remedy == KEEP_ZONE
+        options = self._shape.options()
+        for step in re.findall(r"\.\w+|\[.+?\]", loss.path):
+            options = [option for one in options for part in _parts_at(one, step) for option in part.options()]
+        kinds = [option.kind for option in options if option.kind != "constant"]
+        return len(kinds) <= 1 or "any" in kinds
 
     def _load_exactly(self, json: bytes | str) -> Any:
         if self._needs_shape:
@@ -156,6 +159,27 @@ class Output:
             return again != json and self._load_exactly(again) == loaded
         except ValueError:
             return False
+
+
+def _kinds(shape: Shape, with_keys: bool) -> set[str]:
+    """Returns the kinds within a shape. A constrained time counts as a plain one."""
+    found = [shape]
+    for one in found:
+        parts = one.parts[-1:] if one.kind == "dict" and not with_keys else one.parts
+        found.extend(part for part in parts if part not in found)
+    return {_PLAIN_KINDS.get(one.kind, one.kind) for one in found}
+
+
+def _parts_at(shape: Shape, step: str) -> list[Shape]:
+    """Follows one step of a difference's path, such as `.price`, `[0]` or `[*]`."""
+    if isinstance(shape, Record) and (members := [one.shape for one in shape.members if step == f".{one.name}"]):
+        return members
+    # `options` has already looked into a `RootModel`.
+    if step == ".root" or shape.kind == "any":
+        return [shape]
+    if shape.kind == "tuple":
+        return [part for at, part in enumerate(shape.parts) if step in (f"[{at}]", "[*]")]
+    return [] if isinstance(shape, Record) else shape.parts[:1] if step == ".keys" else shape.parts[-1:]
 
 
 def _is_plain_json(value: Any, json: bytes) -> bool:
