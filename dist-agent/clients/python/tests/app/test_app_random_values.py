@@ -129,7 +129,7 @@ def message(writer: Program, reader: Program, value: object) -> object:
 def task(writer: Program, reader: Program, value: object) -> object:
     arguments = writer.action(lambda agent: agent.cx.run(writer.task, value, **writer.beside))["run"]["arguments"]
     with _losses.strictness(reader.is_strict):
-        head, reply = asyncio.run(_call(Method(reader.task), cast(Task, None), json.dumps(arguments).encode()))
+        head, reply = asyncio.run(_call(Method(reader.task), cast(Task, None), json.dumps(arguments).encode(), True))
     if head["kind"] != "done":
         raise Failed(head["message"])
     return writer.receive("take", {"value": json.loads(reply), **writer.beside})

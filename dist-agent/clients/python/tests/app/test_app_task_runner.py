@@ -12,7 +12,8 @@ from apps import ENVIRONMENT
 
 PROGRAM = """
 import asyncio, sys
-from typing import Annotated
+from decimal import Decimal
+from typing import Annotated, Any
 from dist_agent.app import Agent, Task, Was, query
 from dist_agent.app._task_runner import serve_tasks
 
@@ -41,10 +42,12 @@ async def fail(task: Task, how: str) -> str:
     if how == "cancel": raise asyncio.CancelledError
     return "x" * (5 << 20) if how == "large" else 7
 
+async def charge(task: Task) -> dict[str, Any]: return {"paid": Decimal("1.10")}
+
 @Was("former")
 async def renamed(task: Task, text: Annotated[str, Was("word")], times: int = 2) -> str: return text * times
 
-serve_tasks([speak, ramble, give_up, fail, renamed], 0, 1)
+serve_tasks([speak, ramble, give_up, fail, charge, renamed], 0, 1)
 """
 
 
@@ -52,9 +55,10 @@ class Runner:
     def __init__(self, calls: socket.socket, results: Iterator[bytes]) -> None:
         self._calls, self._results, self._number = calls, results, 0
 
-    def start(self, task: str, **arguments: object) -> None:
+    def start(self, task: str, takes_result: bool | None = True, **arguments: object) -> None:
         self._number += 1
-        self.send("start", arguments, task=task, id="id", agent="q/box/k", max_requests=1)
+        head = {} if takes_result is None else {"takes_result": takes_result}
+        self.send("start", arguments, task=task, id="id", agent="q/box/k", max_requests=1, **head)
 
     def send(self, kind: str, body: object = None, **head: object) -> None:
         head |= {"kind": kind, "number": self._number}
@@ -126,7 +130,18 @@ def test_a_cancelled_attempt_sends_nothing_more(runner: Runner) -> None:
 def test_only_unfinished_work_is_retried(runner: Runner, how: str, is_final: bool) -> None:
     runner.start("fail", how=how)
     message = runner.receive()
-    assert (message["kind"], message["is_final"]) == ("failed", is_final)
+    assert (message["kind"], message["is_final"], message["is_done"]) == ("failed", is_final, is_final)
+
+
+@pytest.mark.parametrize("how", ["large", "type"])
+def test_a_result_that_no_then_takes_is_dropped(runner: Runner, how: str) -> None:
+    runner.start("fail", takes_result=False, how=how)
+    assert runner.receive() == {"kind": "done", "body": None}
+
+
+def test_a_node_that_would_run_or_else_gets_a_changed_result(runner: Runner) -> None:
+    runner.start("charge", takes_result=None)
+    assert runner.receive() == {"kind": "done", "body": {"paid": "1.10"}}
 
 
 def test_arguments_of_another_release_wait(runner: Runner) -> None:

@@ -16,6 +16,9 @@ class Job(Agent, name="job", listeners=True, show_state=True):
 
     def start(self, how: str) -> None: self.cx.run(work, how).then(self.add).or_else(self.failed)
     def start_bare(self, how: str) -> None: self.cx.run(work, how)
+    def start_ignoring(self, how: str) -> None: self.cx.run(work, how).then(self.ended).or_else(self.failed)
+    @internal
+    def ended(self) -> None: self.results.append("ended")
     def erase(self) -> None: self.cx.erase()
     def close(self) -> None: self.cx.end()
     def start_stuck(self) -> None: self.cx.run(stuck).or_else(self.failed)
@@ -40,6 +43,7 @@ async def work(task: Task, how: str) -> str:
             await task.agent.call(Job.add, how)
         except Refusal as refusal:
             Path(f"{how}.refusal").write_text(refusal.value)
+    if how == "huge": return "x" * (5 << 20)
     if how == "stream": task.stream("a word")
     if how.endswith("refuse"): raise Refusal("no credit")
     if how == "call":
@@ -116,6 +120,16 @@ def test_a_failure_without_or_else_is_a_dead_letter(cluster: Cluster) -> None:
     agent.command({"start_bare": {"how": "refuse"}})
     [letter] = wait_for(agent.dead_letters, "the dead letter")
     assert "no credit" in letter.reason
+
+
+def test_a_task_that_has_succeeded_never_runs_or_else(cluster: Cluster) -> None:
+    agent = cluster.agent("job", "huge")
+    start(cluster, "huge", "huge")
+    agent.command({"start_ignoring": {"how": "huge"}})
+    assert results(cluster, "huge") == ["ended"]
+    [letter] = wait_for(agent.dead_letters, "the dead letter")
+    assert "the task has succeeded" in letter.reason
+    assert len(attempts(cluster, "huge")) == 2
 
 
 def test_a_timeout_cancels_the_task_and_is_final(cluster: Cluster) -> None:

@@ -29,6 +29,7 @@ from pydantic import (
     FutureDate,
     GetPydanticSchema,
     PlainSerializer,
+    RootModel,
     SecretStr,
     WrapValidator,
 )
@@ -209,6 +210,42 @@ def test_a_query_shows_its_untyped_values_as_json_only_to_clients() -> None:
     assert "comes back as str" in call(Shop, "show", {"number": "1"}, kind="query", caller={"sink": "ask"})["message"]
     assert "NaN" in call(Shop, "show", {"number": "nan"}, kind="query")["message"]
     assert "str comes back as Decimal" in call(Shop, "code", kind="query")["message"]
+
+
+class Coupon(BaseModel):
+    code: Decimal | str = "a"
+    details: dict[str, Any] = {}
+
+
+def shown(annotation: Any, value: object) -> Any:
+    return json.loads(Output("it", annotation).dump(value, is_only_shown=True))
+
+
+def test_a_union_fails_a_query_only_at_its_own_place() -> None:
+    assert shown(list[Coupon], [Coupon(details={"price": PRICE})]) == [{"code": "a", "details": {"price": "1.10"}}]
+    assert shown(tuple[Any, Decimal | str], (PRICE, "a")) == ["1.10", "a"]
+    for annotation, value in [(list[Coupon], [Coupon(code="007")]), (RootModel[list[Decimal | str]], ["007"])]:
+        with pytest.raises(ValueError, match="str comes back as Decimal"):
+            shown(annotation, value)
+
+
+def test_a_query_shows_a_local_time_with_its_offset() -> None:
+    assert shown(datetime, LESSON) == "2027-03-23T09:00:00+01:00"
+    with pytest.raises(ValueError, match="without its time zone"):
+        Output("it", datetime).dump(LESSON, internal=True)
+
+
+def test_a_test_drops_a_result_that_no_then_takes() -> None:
+    async def charge(_task: Task) -> dict[str, Any]:
+        return {"paid": PRICE}
+
+    class Shop(Agent, name="shop"):
+        def pay(self) -> None:
+            self.cx.run(charge)
+
+    with TestAgents(Shop, program=node_program()) as agents:
+        agents.get(Shop, "acme", "ann").pay()
+        agents.take_task(charge).reply({"paid": PRICE})
 
 
 class Corner(Enum):
@@ -462,7 +499,7 @@ def test_a_test_fails_where_a_node_would() -> None:
     class Shop(Agent, name="shop"):
         @internal
         def ask(self, _about: Any) -> None:
-            self.cx.run(quote, None)
+            self.cx.run(quote, None).then(self.ask)
 
     with TestAgents(Shop, program=node_program()) as agents:
         shop = agents.get(Shop, "acme", "a")
@@ -523,7 +560,8 @@ def test_a_task_is_as_strict_as_its_agent_and_infinity_fails_only_its_call() -> 
         strict.command("ask")
         report = "the result of `quote` changes in JSON (Decimal comes back as str)"
         assert wait_for(lambda: loose.query("seen")) == "1.50"
-        assert report in wait_for(lambda: strict.query("seen"))
+        assert report in wait_for(strict.dead_letters)[0].reason
+        assert strict.query("seen") is None
 
         runners = set(node.runner_pids())
         for place in ("field", "row", "result", "message", "refusal"):

@@ -15,7 +15,7 @@ from pydantic_core import from_json, to_json
 
 from .._core import Answer, Kind, Lost, Problem
 from .._errors import DistAgentError, NotHappened, Refused, ReplyLost
-from ._losses import strictness
+from ._losses import IS_STRICT, strictness
 from ._methods import Method
 from ._outputs import refusal_json
 from ._stored import Writing
@@ -92,7 +92,7 @@ class _Attempt:
         sending = asyncio.create_task(task._stream.send_all())
         try:
             with Writing({}):
-                ending = await _call(method, task, arguments)
+                ending = await _call(method, task, arguments, head.get("takes_result"))
             task._stream.close()
             if not self._is_closed:
                 await sending
@@ -163,14 +163,16 @@ class _Attempt:
                 line = line[os.write(self._results, line) :]
 
 
-async def _call(method: Method, task: Task, arguments: bytes) -> tuple[dict[str, object], bytes]:
-    """Returns the head and the body of the attempt's last message."""
+async def _call(
+    method: Method, task: Task, arguments: bytes, takes_result: bool | None
+) -> tuple[dict[str, object], bytes]:
+    """Returns the head and the body of the attempt's last message. An earlier node sends no `takes_result`."""
     try:
         named = method.decode(arguments)
     except Exception as error:
         message = f"`{method.name}` cannot read its arguments ({explain(error)}): deploy a program that accepts them"
         return {"kind": "unable", "message": message}, b""
-    is_final = False
+    is_final = is_done = False
     try:
         try:
             result = await method.function(task, **named)
@@ -178,12 +180,16 @@ async def _call(method: Method, task: Task, arguments: bytes) -> tuple[dict[str,
             is_final = True
             return {"kind": "refused"}, _checked("refusal", refusal_json(refusal.value))
         # A retry would repeat the work, and would rarely give a valid result.
-        is_final = True
-        return {"kind": "done"}, _checked("result", method.dump_result(result))
+        is_final = is_done = True
+        # An earlier node ignores `is_done`, and would run `or_else`. So it gets a changed result, as in its release.
+        with strictness(IS_STRICT.get() and takes_result is not None):
+            return {"kind": "done"}, b"null" if takes_result is False else _checked(
+                "result", method.dump_result(result)
+            )
     # Even `sys.exit` or a library's `CancelledError` fails only this attempt.
     except BaseException as error:
         texts = {"message": summary_of(error), "traceback": traceback_of(error)}
-        return {"kind": "failed", "is_final": is_final, **texts}, b""
+        return {"kind": "failed", "is_final": is_final, "is_done": is_done, **texts}, b""
 
 
 def _error_of(code: str, message: str, is_remembered: bool) -> DistAgentError:

@@ -102,8 +102,9 @@ class TakenTask(Generic[R]):
 
     def reply(self, result: R) -> None:
         """Ends the task with a result, and runs its `then`."""
+        is_taken = (json.loads(self._payload).get("then") or {}).get("into") is not None
         with strictness(self._is_strict):
-            self._send("reply", self._method.dump_result(result).decode())
+            self._send("reply", self._method.dump_result(result).decode() if is_taken else "null")
 
     def refuse(self, value: object) -> None:
         """Ends the task as if it had raised `Refusal(value)`, and runs its `or_else`."""
