@@ -48,7 +48,7 @@ pub struct Recorder {
     /// An output: the terms of the next value. It is read only if a value is stored.
     pub terms: TermChange,
     /// An output: if the reply is a refusal, its kind. The request's receipt keeps the kind when it loses the reply
-    /// (`Extension::refusal_of_kind`).
+    /// (`RequestRules::refusal_of_kind`).
     pub refusal: Option<std::num::NonZeroU8>,
 }
 

@@ -15,7 +15,7 @@ use rafted_value::{Context, LogTime, Wire};
 use crate::rows::Rows;
 
 pub(crate) use self::default_size::is_default_size;
-pub use self::extension::{Extension, Label, RemoteQueries};
+pub use self::extension::{Extension, Label, RemoteQueries, RequestRules};
 pub use self::older::{OlderForm, OlderForms};
 pub(crate) use self::result::{KeyOutcome, KeyResult, NextBytes};
 pub use self::versions::KeyedVersions;

@@ -6,7 +6,6 @@
 
 mod releases;
 mod record;
-mod defaults;
 mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};

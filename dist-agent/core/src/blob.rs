@@ -56,7 +56,10 @@ impl KeyedValue for Blob {
         query_time: |context| context.query_time(),
         expires_since: Some(HIDES_EXPIRED_SINCE),
         hides_deleted_keys: true,
-        is_numbered: crate::error::IdempotencyKey::is_numbered,
+        requests: raft_kv::RequestRules {
+            refusal_of_kind: |_| None,
+            is_numbered: crate::error::IdempotencyKey::is_numbered,
+        },
         ..Extension::NONE
     };
     type Command = BlobCommand;

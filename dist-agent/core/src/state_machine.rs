@@ -99,8 +99,10 @@ impl KeyedValue for AgentCell {
         is_built_in: true,
         finishes_work: |command| command.finishes_work(),
         is_failure: Self::is_failure,
-        refusal_of_kind: AgentReply::of_refusal_kind,
-        is_numbered: IdempotencyKey::is_numbered,
+        requests: raft_kv::RequestRules {
+            refusal_of_kind: AgentReply::of_refusal_kind,
+            is_numbered: IdempotencyKey::is_numbered,
+        },
         query_time: Self::query_time,
         query_at: Self::query_at,
         remote_queries: Some(raft_kv::RemoteQueries { permit: Self::query_permit, page: page_queries::answer }),

@@ -23,11 +23,8 @@ pub struct Extension<K: KeyedValue> {
     /// Whether a command has failed, although it counts as run. If a request is part of a sequence
     /// (`CommandRequest::in_sequence`), its key keeps only such a reply.
     pub is_failure: fn(&K::Reply) -> bool,
-    /// Returns the reply for the retry of a request that was refused, if only the [`Recorder::refusal`] is left.
-    pub refusal_of_kind: fn(u8) -> Option<K::Reply>,
-    /// Whether the client with this name has rising serials. From forms 7 on, each request of any other client is
-    /// remembered alone, so its serial is never too old.
-    pub is_numbered: fn(&str) -> bool,
+    /// How the type's requests are remembered.
+    pub requests: RequestRules<K>,
     /// Whether the value must stay in memory despite [`KeyedValue::PARKS`]. `Shard::with_work` searches only there.
     pub stays_in_memory: fn(&K) -> bool,
     /// Whether such a value may be parked anyway from forms 5 on. `Shard::parked_with_work` then finds it.
@@ -87,6 +84,16 @@ pub struct Extension<K: KeyedValue> {
     pub on_unindexed: fn(&Context<'_>),
 }
 
+/// The functions for requests with idempotency keys.
+#[derive(Debug)]
+pub struct RequestRules<K: KeyedValue> {
+    /// Returns the reply for the retry of a request that was refused, if only the [`Recorder::refusal`] is left.
+    pub refusal_of_kind: fn(u8) -> Option<K::Reply>,
+    /// Whether the client with this name has rising serials. From forms 7 on, each request of any other client is
+    /// remembered alone, so its serial is never too old.
+    pub is_numbered: fn(&str) -> bool,
+}
+
 /// The functions for queries that wait for another process. Each string is the `history_group` of the keys.
 #[derive(Debug)]
 #[allow(clippy::type_complexity, reason = "each field is the signature of a function")]
@@ -105,8 +112,7 @@ impl<K: KeyedValue> Extension<K> {
         is_built_in: false,
         finishes_work: |_| false,
         is_failure: |_| false,
-        refusal_of_kind: |_| None,
-        is_numbered: |_| true,
+        requests: RequestRules { refusal_of_kind: |_| None, is_numbered: |_| true },
         stays_in_memory: K::has_work,
         parks_with_work: |_| false,
         label: |_| Label::default(),

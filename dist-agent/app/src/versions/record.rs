@@ -3,6 +3,8 @@
 //! A program must read all that the previous one has stored, unless it has run here before, as in a rollback. Runners
 //! keep the fields of a program that was rolled back. So no later program may use their names for other types.
 
+mod defaults;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -12,7 +14,7 @@ use dist_agent_core::state_machine::registry::AppTypes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::defaults::{FieldDefault, changed_defaults};
+use self::defaults::{FieldDefault, changed_defaults};
 use super::layout::{Rules, Type, differences};
 use crate::manifest::Manifest;
 
@@ -51,7 +53,7 @@ pub(super) struct Recorded {
     #[serde(flatten)]
     pub(super) program: Program,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) defaults: Vec<FieldDefault>,
+    defaults: Vec<FieldDefault>,
 }
 
 impl Recorded {

@@ -1,6 +1,6 @@
 //! Finds out whether a named request has run. Changes nothing.
 //!
-//! A value type may declare that a client is not *numbered* (`Extension::is_numbered`). Its requests have receipts from
+//! A value type may declare that a client is not *numbered* (`RequestRules::is_numbered`). Its requests have receipts from
 //! forms 7 on, and were in a window before. Senders with both forms may repeat one request, so each checks both places.
 
 use std::time::Duration;

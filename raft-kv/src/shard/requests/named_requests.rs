@@ -43,7 +43,7 @@ pub(crate) struct Rules {
     pub(super) has_window_rows: bool,
     /// Whether such a window drops the receipts up to [`Named::finished_up_to`].
     pub(super) drops_finished: bool,
-    /// The value type's `Extension::is_numbered`.
+    /// The value type's `RequestRules::is_numbered`.
     pub(super) is_numbered: fn(&str) -> bool,
     /// Whether a new request of a client that is not numbered gets a receipt, instead of a place in a window.
     pub(super) has_unnumbered_clients: bool,

@@ -31,8 +31,10 @@ impl KeyedValue for Judge {
                 (text == ERASE, NonZeroU8::new(KIND).filter(|_| text.starts_with("no")));
             Outcome::remove(text)
         },
-        refusal_of_kind: |kind| Some(format!("kind {kind}")),
-        is_numbered: |client| client.starts_with('_'),
+        requests: crate::RequestRules {
+            refusal_of_kind: |kind| Some(format!("kind {kind}")),
+            is_numbered: |client| client.starts_with('_'),
+        },
         ..Extension::NONE
     };
 

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::layout::same_objects;
-use super::record::Recorded;
+use super::Recorded;
+use crate::versions::layout::same_objects;
 
 /// The default of a field in one version, or a part of it. This is a stored form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
