@@ -49,12 +49,21 @@ fn value_again<T: Wire>(bytes: &[u8]) -> Vec<Vec<u8>> {
 
 /// Decodes a stored snapshot or command, and encodes it in forms 6.
 fn again<V: Value>(forms: u32, kind: &str, version: u32, mut pieces: IntoIter<Vec<u8>>) -> Vec<Vec<u8>> {
-    assert_eq!((V::version_in(forms), V::version_in(6)), (version, V::VERSION));
+    assert_eq!(V::version_in(forms), version);
+    let written = V::version_in(6);
     if kind != "snapshot" {
-        return vec![encode(&V::upgrade_command(version, &pieces.next().unwrap()).unwrap()).unwrap().to_vec()];
+        let command = V::upgrade_command(version, &pieces.next().unwrap()).unwrap();
+        return vec![match written == V::VERSION {
+            true => encode(&command).unwrap().to_vec(),
+            false => V::downgrade_command(written, &command).unwrap(),
+        }];
     }
-    let (stored, mut again) = (V::read_pieces(version, &mut PieceReader::of_list(&mut pieces)), Vec::new());
-    stored.unwrap().write_pieces(&mut PieceWriter::to_list(&mut again)).unwrap();
+    let (stored, mut again) = (V::read_pieces(version, &mut PieceReader::of_list(&mut pieces)).unwrap(), Vec::new());
+    let writer = &mut PieceWriter::to_list(&mut again);
+    match written == V::VERSION {
+        true => stored.write_pieces(writer).unwrap(),
+        false => assert!(stored.write_pieces_as(written, writer).unwrap()),
+    }
     again
 }
 

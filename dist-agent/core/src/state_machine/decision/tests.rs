@@ -137,8 +137,8 @@ impl Replica {
             Next::Remove => self.cell = None,
         }
         match outcome.reply {
-            AgentReply::Failed(reason) if !outcome.ran => {
-                assert!(reason.contains("another state"), "{reason}");
+            AgentReply::Failed(reason) if reason.contains("another state") => {
+                assert!(!outcome.ran, "{reason}");
                 End::Again
             }
             AgentReply::Failed(reason) => End::Failed(reason),
