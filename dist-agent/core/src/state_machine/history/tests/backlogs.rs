@@ -12,7 +12,6 @@ use super::{DAY, KEY};
 use crate::agents::saved_parts::{start_of_part, within_part};
 use crate::agents::saved_rows::all_missing_rows;
 use crate::released::command::AgentCommand;
-use crate::stored::effects::EffectKind;
 use crate::stored::effects::outbox::backlog::{HEAD_ITEMS, REFILLED_ITEMS};
 use crate::stored::effects::outbox::{EffectId, Outbox};
 use crate::stored::history::Rewound;
@@ -87,7 +86,7 @@ fn drain(world: &mut World, key: &str, sink: &str) -> (Vec<u32>, Vec<String>) {
             break;
         }
         // Deliveries of declared timers are never in rows, and have their own limit.
-        let runs = waiting.iter().filter(|it| matches!(it.kind, EffectKind::TimerRun { .. })).count();
+        let runs = waiting.iter().filter(|it| it.kind.timer().is_some()).count();
         assert!(done.len() <= REFILLED_ITEMS + runs);
         // The repeated command must not remove any of the next head.
         for _ in 0..2 {
