@@ -18,7 +18,7 @@ fn orders_are_found_counted_and_checked() {
 }
 
 #[test]
-fn the_check_reports_an_index_that_was_changed_without_a_revision() {
+fn changed_results_start_a_refresh_and_the_check_reports_those_that_keep_changing() {
     let mut cluster = Cluster::of(&example("refusing"), 1, false, &[]);
     place_orders(cluster.client(0));
     let node = &mut cluster.nodes[0];
@@ -26,8 +26,9 @@ fn the_check_reports_an_index_that_was_changed_without_a_revision() {
     node.set("ORDER_CHANGED_INDEX", "1");
     node.start();
     node.wait_until_ready();
+    until(START, "the refresh adds the paid order", || rows(&node.client, "unpaid", "").len() == 4);
     let (code, text) = ctl(&node.client, "indexes check q order");
-    assert!(code == 1 && text.contains("q/order/o2\tunpaid\t") && text.contains("revision"), "{text}");
+    assert!(code == 1 && text.contains("q/order/o2\tunpaid\t") && text.contains("refresh = 2"), "{text}");
     assert!(text.contains("checked 4 agents, wrong 1\n"), "{text}");
 }
 

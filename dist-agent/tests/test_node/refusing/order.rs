@@ -47,8 +47,11 @@ mod ordering {
         /// The unpaid orders, the oldest first.
         #[index]
         fn unpaid(&self) -> Option<u64> {
-            // The variable stands for a program whose author has changed the index, and has forgotten its revision.
-            (!self.is_paid || std::env::var_os("ORDER_CHANGED_INDEX").is_some()).then_some(self.placed)
+            use std::sync::atomic::{AtomicU64, Ordering};
+            static CALLS: AtomicU64 = AtomicU64::new(0);
+            // The variable stands for a program whose index has changed, and no longer depends only on its agent.
+            let is_changed = std::env::var_os("ORDER_CHANGED_INDEX").is_some();
+            if self.is_paid { is_changed.then(|| CALLS.fetch_add(1, Ordering::Relaxed)) } else { Some(self.placed) }
         }
 
         /// The orders for each event.

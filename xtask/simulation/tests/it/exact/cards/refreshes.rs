@@ -35,6 +35,12 @@ impl Agent for Card {
         unreachable!("the cards stay unchanged during this release")
     }
 
+    /// Returns the label by which the card is found after the refresh.
+    fn handle_query(&self, _: &AgentId, (): ()) -> Vec<Label> {
+        let fixed = self.fixed.clone().unwrap();
+        vec![(FIXED, if self.text == BROKEN { fixed } else { edited(&fixed) })]
+    }
+
     fn declared_indexes() -> Vec<Index> {
         let index = super::Card::declared_indexes().remove(0);
         vec![if RELEASE.load(Relaxed) == 1 { index.with_code("edited") } else { index }]
