@@ -45,7 +45,7 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "pub fn go(&mut self, cx: &mut Context<Self>) { cx.to::<Room>(\"b\").pay().or_else(|me| me.lost()); } \
          pub fn pay(&mut self) -> Result<(), u8> { Ok(()) } \
          pub fn lost(&mut self, #[reason] why: dist_agent::Failure<bool>) {}",
-        "fails with `u8`, but this `or_else` takes a `Failure<bool>`: write `Failure<u8>`",
+        "fails with `u8`, but this `or_else` takes a `dist_agent::Failure<bool>`: write `Failure<u8>`",
     ),
     (
         "METHOD",
