@@ -89,9 +89,8 @@ impl Drop for NumberedKey<'_> {
 
 /// Returns an element of a batch. `command` is JSON.
 pub fn batch_item(module: &str, agent: &str, command: &str, key: Option<&NumberedKey<'_>>) -> String {
-    let fields = key.map_or_else(String::new, |key| {
-        format!(r#","idempotency_key":"{key}","idempotency_keep_ms":{KEEP_MS}"#)
-    });
+    let fields =
+        key.map_or_else(String::new, |key| format!(r#","idempotency_key":"{key}","idempotency_keep_ms":{KEEP_MS}"#));
     format!(r#"{{"module":"{module}","key":"{agent}","command":{command}{fields}}}"#)
 }
 
