@@ -210,7 +210,7 @@ fn a_saved_transfer_is_sent_only_if_the_cluster_is_as_it_was_at_the_backup() {
     arrives("bob", 3);
 
     client.put_quota("default", "9");
-    client.delete("/v1/agents/default?module=account").expect(204);
+    client.delete("/v1/agents/default?module=account&force=true").expect(204);
     assert_eq!(restore(), true);
     arrives("bob", 3);
     assert_eq!((restore(), &account("ann")["dead_letters"]), (Value::Null, &json!(0)));
@@ -228,7 +228,7 @@ fn a_saved_transfer_is_not_sent_if_another_agent_has_changed_since_the_backup() 
     commands(client, [transfer("ann", "cleo", 1)].into_iter());
     ctl(client, &["backup", text(&file)]);
     commands(client, [credit("bob", 1)].into_iter());
-    client.delete("/v1/agents/default/account/ann").expect(204);
+    client.delete("/v1/agents/default/account/ann?force=true").expect(204);
     assert_eq!(ctl(client, &["restore", "--keep-existing", text(&file)])["effects_sent"], false);
     assert_eq!(client.get("/v1/agents/default/account/ann").json()["dead_letters"], 1);
 }

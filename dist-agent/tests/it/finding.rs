@@ -123,7 +123,7 @@ async fn a_failed_agent_is_a_row_and_an_ended_agent_is_not() {
 
     // Delete the quota, and create it again. The old agents are still stored for a while, but a pass must skip them.
     let quotas = nodes[0].agents.quotas();
-    quotas.delete("q", TIMEOUT).await.unwrap();
+    quotas.force_delete("q", TIMEOUT).await.unwrap();
     assert_eq!(items(&client, "q").next_page().await, Err(AgentError::QuotaNotFound { quota: "q".into() }));
     quotas.put("q", None, TIMEOUT).await.unwrap();
     send(&nodes[0].agents, "q", "new", ItemCommand::Set(Item::Bytes(2))).await;

@@ -254,7 +254,8 @@ mod tests {
     #[test]
     fn each_value_means_the_same_in_the_file_as_in_its_flag() {
         let command = CommandLine::command();
-        for arg in settable(command.find_subcommand(NODE).unwrap()) {
+        // `--drill` only explains that it is gone.
+        for arg in settable(command.find_subcommand(NODE).unwrap()).into_iter().filter(|arg| arg.get_id() != "_drill") {
             let name = arg.get_long().unwrap();
             let value = sample_value(arg);
             let in_file = match &value {

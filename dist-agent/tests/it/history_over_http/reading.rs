@@ -80,7 +80,7 @@ fn a_change_shows_its_command_state_rows_timers_and_effects() {
     assert!(!text.contains(['\u{1b}', '\u{9b}']) && !text.contains("check the key"), "{text}");
     expect_ctl(&client, "history show q account typo", 0, &["check the key"]);
     let rewind = format!("rewind q account ann --to {time} --despite-effects --dry-run");
-    expect_ctl(&client, &rewind, 0, &["a timer that has fired is not set again"]);
+    expect_ctl(&client, &rewind, 0, &["a timer that has fired comes back"]);
 }
 
 #[test]

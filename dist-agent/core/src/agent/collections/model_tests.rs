@@ -257,6 +257,7 @@ impl World {
             AgentReply::Ran { reply, activated } => {
                 (if activated { "created" } else { "ran" }, Some(decode(&reply).unwrap()))
             }
+            AgentReply::Declined(reply) => ("ran", Some(decode(&reply).unwrap())),
             AgentReply::Failed(reason) if reason.ends_with("planned") => ("panic", None),
             AgentReply::Failed(reason) if reason.ends_with("on another state") => {
                 self.waiting.push(Request { rejected_in: Some(round), ..request });
