@@ -45,6 +45,9 @@ pub struct Recorder {
     /// An output: whether the key's history and its remembered replies must be deleted (`shard/erasing.rs`). From
     /// forms 6 on, the history of a key that keeps a value begins again with this change.
     pub erases: bool,
+    /// An output: the change has undone the key's requests after this time, so they may run again (`shard/erasing.rs`).
+    /// Only commands with forms 7 may set it.
+    pub undoes_after: Option<LogTime>,
     /// An output: the terms of the next value. It is read only if a value is stored.
     pub terms: TermChange,
     /// An output: if the reply is a refusal, its kind. The request's receipt keeps the kind when it loses the reply

@@ -6,6 +6,9 @@ use dist_agent_api::Role;
 
 use crate::id::AgentId;
 
+/// A task of an app sends its commands as a client with this prefix and the task's name.
+pub const TASK_PREFIX: &str = "task:";
+
 /// The sender of a command. Handlers get it in [`Agent::allows`](crate::Agent::allows) and
 /// [`Agent::handle_command_from`](crate::Agent::handle_command_from). Methods get it from
 /// [`Context::caller`](crate::Context::caller), also in a query.

@@ -543,7 +543,12 @@ fn run(
         Command::Erase { incarnation, force } => erasing::erase(current, (incarnation, force), recorder),
         Command::Forget { incarnation, .. } => erasing::forget(current, incarnation),
         Command::Rewind { request, refires } => rewinding::step(context, (key, current), (request, refires), recorder),
-        Command::Restore { saved, is_held } => restoring::restore(context, (key, current), &saved, is_held),
+        Command::Restore { saved, is_held, undoes_after } => {
+            let outcome = restoring::restore(context, (key, current), &saved, is_held);
+            let is_written = matches!(outcome.next, Next::Set(_));
+            recorder.undoes_after = undoes_after.filter(|_| is_written).map(LogTime::from_millis);
+            outcome
+        }
         Command::Release { sends_effects, restore } => {
             restoring::release(context, current, (sends_effects, restore), AgentReply::Released)
         }

@@ -124,6 +124,8 @@ impl<K: KeyedValue> Shard<K> {
             self.begin_erasure(context, hash, key, version.map(|_| next_version));
         } else if version.is_none() {
             self.hide_if_deleted(context, hash, key);
+        } else if let Some(after) = recorder.undoes_after {
+            self.begin_undoing(now, key, after);
         }
 
         // The indexes.

@@ -8,6 +8,9 @@
 //! A client's window loses only its replies, so a retry still learns whether its request has run or was refused. Before
 //! forms 7, it was reduced to its highest serial, unless the key kept a value. If the key keeps a value, its history
 //! keeps the entries from the erasure on.
+//!
+//! If a key returns to an earlier value, a kind of erasure *undoes* its later requests: it deletes their receipts, so
+//! that a repeated request runs again. It leaves the history, the marks and the windows alone.
 
 use rafted_value::{Context, LogTime};
 
@@ -28,6 +31,8 @@ pub(super) const ERASED_PER_COMMAND: usize = 128;
 const KEEPS_ENTRIES: u8 = u8::MAX;
 /// Comes before everything else in the row of an erasure that has begun with forms 7.
 const KEEPS_RECEIPTS: u8 = u8::MAX - 1;
+/// Begins the row of an erasure that undoes requests. Their time and the position follow.
+const UNDOES: u8 = u8::MAX - 2;
 
 /// The value of an erasure's row.
 struct Progress<'a> {
@@ -83,6 +88,30 @@ impl<K: KeyedValue> Shard<K> {
         }
     }
 
+    pub(super) fn begin_undoing(&mut self, now: LogTime, key: &str, after: LogTime) {
+        let erasure = erasure_of::<K>(key);
+        if self.receipts.bytes() > 0 {
+            self.undo_requests(now, &erasure, (after, &[]), ERASED_PER_COMMAND);
+        }
+    }
+
+    /// Checks up to `limit` receipts from `position` on, and stores the progress. Returns how many it has checked.
+    fn undo_requests(&mut self, now: LogTime, erasure: &[u8], from: (LogTime, &[u8]), limit: usize) -> usize {
+        let ((after, position), prefix) =
+            (from, receipts_prefix(Space::Receipts, hash_of(erasure), key_id_of(erasure)));
+        let all = self.table().range(Ord::max(position, &prefix), &after_prefix(&prefix));
+        let rows = Vec::from_iter(all.take(limit + 1).map(|(row, _)| row));
+        for row in rows.iter().take(limit) {
+            self.requests(now).delete_if_after(row, after);
+        }
+        let next = rows.get(limit).map(|row| [&[UNDOES][..], &after.as_millis().to_be_bytes(), row].concat());
+        if next.is_some() || !position.is_empty() {
+            let mut tracker = Tracker::new(&mut self.moves, now, !self.checkpoints.is_empty());
+            self.rows.write(&mut tracker, erasure, next.as_deref());
+        }
+        rows.len().min(limit)
+    }
+
     pub(super) fn hides_deleted_keys(context: &Context<'_>) -> bool {
         K::EXTENSION.hides_deleted_keys && EntryRules::of(context).hides_deleted_keys
     }
@@ -104,13 +133,18 @@ impl<K: KeyedValue> Shard<K> {
     /// If a running erasure leaves the key a value, returns the version of the first entry that stays.
     pub(super) fn first_kept_entry(&self, key: &str) -> Option<u64> {
         let erasure = erasure_of::<K>(key);
-        Progress::read(&self.rows.table_of(&erasure).get(&erasure)?).first_kept
+        let value = self.rows.table_of(&erasure).get(&erasure)?;
+        if read_undoing(&value).is_some() { Some(0) } else { Progress::read(&value).first_kept }
     }
 
     pub(super) fn continue_erasures(&mut self, now: LogTime, mut limit: usize) {
         while limit > 0
             && let Some((erasure, value)) = self.rows.next_erasure(self.moves.ownership())
         {
+            if let Some(from) = read_undoing(&value) {
+                limit = limit.saturating_sub(1 + self.undo_requests(now, &erasure, from, limit));
+                continue;
+            }
             let progress = Progress::read(&value);
             let Progress { keeps_receipts, first_kept, position } = progress;
             let is_kept = |row: &[u8]| is_history(row) && first_kept.is_some_and(|first| version_of(row) >= first);
@@ -145,6 +179,12 @@ impl<K: KeyedValue> Shard<K> {
             limit = limit.saturating_sub(1);
         }
     }
+}
+
+/// If an erasure undoes requests, returns the time after which they ran, and its position.
+fn read_undoing(value: &[u8]) -> Option<(LogTime, &[u8])> {
+    let (after, position) = value.strip_prefix(&[UNDOES])?.split_first_chunk()?;
+    Some((LogTime::from_millis(u64::from_be_bytes(*after)), position))
 }
 
 fn erasure_of<K: KeyedValue>(key: &str) -> Vec<u8> {

@@ -154,6 +154,10 @@ impl<K: KeyedValue> Shard<K> {
     /// Adds saved records of requests, up to the first one that the shard does not serve.
     pub(super) fn restore_requests(&mut self, context: &Context<'_>, entries: &RowBatch) -> Reply<K> {
         let (now, mut count) = (context.log_time(), 0);
+        // An erasure that undoes requests could delete the records that this command adds.
+        if EntryRules::of(context).erasures_keep_receipts && self.rows.next_erasure(self.moves.ownership()).is_some() {
+            return Err(Moved::WAIT);
+        }
         for (entry, value) in entries.iter() {
             let hash = hash_of(entry);
             match self.tracker(now).check_rate(hash) {

@@ -300,7 +300,8 @@ impl Restore {
         // Effects would create the missing agents with empty states, even during a block. So a recorded restore holds
         // the agents of any backup.
         let hold = self.record.is_some() || self.survey.moment.is_some();
-        self.writing.query = RestoreQuery { replace: self.options.replace, check: self.options.dry_run, hold };
+        let Options { replace, dry_run: check, .. } = self.options;
+        self.writing.query = RestoreQuery { replace, check, hold, moment: self.survey.moment.filter(|_| replace) };
         match (self.options.dry_run, self.part.is_whole()) {
             (true, _) => self.read("checked", Phase::Write),
             (false, true) => self.read("restored", Phase::Write),

@@ -37,7 +37,7 @@ pub fn check_types(node: &Node, CheckTypes { modules, rust, app }: CheckTypes) -
 
 /// Restores one block. It is safe to send a block again, even if the outcome of the first attempt is unknown.
 pub async fn restore(node: &Node, query: RestoreQuery, mut block: Block) -> Result<RestoreCounts, ApiError> {
-    let RestoreQuery { replace, check, hold } = query;
+    let RestoreQuery { replace, check, hold, moment } = query;
     // The client sets the histories after the last block, and has checked the types before the first.
     drop((block.take_histories(), block.take_types()));
     let expired = remove_expired(&mut block, node.fleet().store().clock().wall());
@@ -57,7 +57,7 @@ pub async fn restore(node: &Node, query: RestoreQuery, mut block: Block) -> Resu
             restore_keys(node, &keyspace, keys, replace).await?
         }
         Block::ExpiringKeys { keyspace, keys } => restore_keys(node, &keyspace, keys, replace).await?,
-        Block::Agents { version, agents } => restore_agents(node, version, agents, (replace, hold)).await?,
+        Block::Agents { version, agents } => restore_agents(node, version, agents, (replace, hold), moment).await?,
         Block::Rows { agent, stamp, rows } => {
             match node.agents.restore_rows((&agent, stamp), rows, replace, node.timeout()).await {
                 Err(error) if !is_final(error.code()) => return Err(error.into()),
@@ -245,6 +245,7 @@ async fn restore_agents(
     version: u64,
     agents: Vec<(String, Vec<u8>)>,
     how: (bool, bool),
+    moment: Option<u64>,
 ) -> Result<RestoreCounts, ApiError> {
     if !CELL_VERSIONS.contains(&version) {
         return Err(ApiError::invalid(other_cell_version(version)));
@@ -254,7 +255,7 @@ async fn restore_agents(
     #[cfg(feature = "workers")]
     let states = restore_states(node, states, how.0).await;
     let keys = Vec::from_iter(agents.iter().map(|(key, _)| key.clone()));
-    let written = node.agents.restore_block(agents, how, node.timeout()).await;
+    let written = node.agents.restore_block(agents, how, moment, node.timeout()).await;
     let written = keys.into_iter().zip(written);
     #[cfg(feature = "workers")]
     let written = written.chain(states);

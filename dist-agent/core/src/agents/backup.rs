@@ -20,6 +20,9 @@ use crate::stored::command::Command;
 pub use crate::stored::message::MAX_RESTORED_BYTES;
 use crate::stored::message::{AgentCell, AgentReply, MAX_SENT_BYTES, Refusal, Restore, Restored};
 
+/// A shard's clock may be behind the one that has given a backup's moment.
+const MOMENT_MARGIN_MS: u64 = 5_000;
+
 /// The version of the encoded cells in new backups.
 pub const CELL_VERSION: u64 = CELL.at(5) as u64;
 
@@ -193,19 +196,24 @@ impl Agents {
 
     /// Like [`Agents::restore`] or [`Agents::restore_held`], for a block of a backup. Returns one result for each
     /// agent, in the same order.
+    ///
+    /// With `replace` and the backup's `moment`, the agents forget their later idempotency keys, because these commands
+    /// are undone. Afterwards, restore the backup's idempotency keys.
     #[doc(hidden)]
     pub async fn restore_block(
         &self,
         agents: Vec<(String, Vec<u8>)>,
         (replace, hold): (bool, bool),
+        moment: Option<u64>,
         timeout: Duration,
     ) -> Vec<Result<Restored, AgentError>> {
+        let undoes_after = moment.filter(|_| replace).map(|time| time.saturating_sub(MOMENT_MARGIN_MS));
         let checks = Vec::from_iter(agents.into_iter().map(|agent| self.before_restore(agent, replace, timeout)));
         let checks: Vec<_> = stream::iter(checks).buffered(CHECKED_AT_ONCE).collect().await;
         let (mut commands, mut checked) = (Vec::new(), Vec::new());
         for check in checks {
             checked.push(check.map(|(agent, key, saved)| {
-                commands.push((key, Command::Restore { saved, is_held: hold }.into()));
+                commands.push((key, Command::Restore { saved, is_held: hold, undoes_after }.into()));
                 agent
             }));
         }
@@ -228,7 +236,10 @@ impl Agents {
         how: (bool, bool),
         timeout: Duration,
     ) -> Result<Restored, AgentError> {
-        self.restore_block(vec![(key.to_owned(), cell)], how, timeout).await.pop().ok_or_else(unexpected_answer)?
+        self.restore_block(vec![(key.to_owned(), cell)], how, None, timeout)
+            .await
+            .pop()
+            .ok_or_else(unexpected_answer)?
     }
 
     async fn before_restore(
@@ -327,7 +338,7 @@ mod tests {
         assert_eq!(agents.restore("default/note/c", saved[0].1.clone(), false, timeout).await, Ok(true));
         let keys = ["default/note/d", "none/note/e", "default/note/c", "default/other/f", "default/note/g"];
         let block = Vec::from(keys.map(|key| (key.to_owned(), saved[0].1.clone())));
-        let results = agents.restore_block(block, (false, false), timeout).await;
+        let results = agents.restore_block(block, (false, false), None, timeout).await;
         let written = Vec::from_iter(results.into_iter().map(|result| result.ok().map(|done| done.is_written)));
         assert_eq!(written, [Some(true), None, Some(false), None, Some(true)]);
         let note = agents.agent::<Note>("default", "c").unwrap();

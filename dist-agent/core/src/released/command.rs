@@ -65,6 +65,8 @@ rafted_value::messages! {
         /// A settlement with its `kept_ids`.
         SettleKeepingIds(Box<(Settlement, Vec<u64>)>),
         ReleaseOf { restore: u32, sends_effects: bool },
+        /// A restore with `is_held` and `undoes_after`.
+        RestoreUndoing(Box<(Restore, bool, u64)>),
     }
 }
 
@@ -75,7 +77,7 @@ impl AgentCommand {
         use AgentCommand::*;
         let is_undecided_call =
             matches!(self, User(_) | FromProgram(_) | From { .. } | WithoutGrowth { .. } | ForExisting { .. });
-        is_undecided_call || matches!(self, Restore(_) | RestoreHeld(_) | ReplaceEffects(_))
+        is_undecided_call || matches!(self, Restore(_) | RestoreHeld(_) | RestoreUndoing(_) | ReplaceEffects(_))
     }
 
     /// Whether this command finishes work that a shard has accepted before.
@@ -133,8 +135,9 @@ impl From<AgentCommand> for Command {
             Forget { incarnation, sender } => Self::Forget { incarnation, sender },
             Rewind(request) => Self::Rewind { request, refires: false },
             RewindAndRefire(request) => Self::Rewind { request, refires: true },
-            Restore(saved) => Self::Restore { saved, is_held: false },
-            RestoreHeld(saved) => Self::Restore { saved, is_held: true },
+            Restore(saved) => Self::Restore { saved, is_held: false, undoes_after: None },
+            RestoreHeld(saved) => Self::Restore { saved, is_held: true, undoes_after: None },
+            RestoreUndoing(parts) => Self::Restore { saved: parts.0, is_held: parts.1, undoes_after: Some(parts.2) },
             Release { sends_effects } => Self::Release { sends_effects, restore: None },
             ReleaseOf { restore, sends_effects } => Self::Release { sends_effects, restore: Some(restore) },
             Convert(batch) => Self::Convert(batch),
@@ -174,8 +177,11 @@ impl From<Command> for AgentCommand {
             Command::Forget { incarnation, sender } => Self::Forget { incarnation, sender },
             Command::Rewind { request, refires: false } => Self::Rewind(request),
             Command::Rewind { request, refires: true } => Self::RewindAndRefire(request),
-            Command::Restore { saved, is_held: false } => Self::Restore(saved),
-            Command::Restore { saved, is_held: true } => Self::RestoreHeld(saved),
+            Command::Restore { saved, is_held, undoes_after: Some(time) } => {
+                Self::RestoreUndoing(Box::new((saved, is_held, time)))
+            }
+            Command::Restore { saved, is_held: false, .. } => Self::Restore(saved),
+            Command::Restore { saved, is_held: true, .. } => Self::RestoreHeld(saved),
             Command::Release { sends_effects, restore: None } => Self::Release { sends_effects },
             Command::Release { sends_effects, restore: Some(restore) } => Self::ReleaseOf { restore, sends_effects },
             Command::Convert(batch) => Self::Convert(batch),

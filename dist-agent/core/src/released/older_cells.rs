@@ -99,6 +99,11 @@ impl OlderForm<AgentCell> for AgentCell {
             Repair { incarnation, repair: message::Repair::GiveUpAndKeepId, id } => {
                 return Some(Repair { incarnation: *incarnation, repair: message::Repair::GiveUp, id: id.clone() });
             }
+            // Under forms 6, a restore leaves all idempotency keys.
+            RestoreUndoing(parts) => {
+                let restore = Command::Restore { saved: parts.0.clone(), is_held: parts.1, undoes_after: None };
+                return <Self as OlderForm<Self>>::downgrade_command(&restore.into());
+            }
             From { sender, .. } => matches!(**sender, Sender::Bound(_)),
             Restore(saved) | RestoreHeld(saved) => {
                 AgentCell::from_saved(&saved.cell).is_ok_and(|it| needs_forms_7(&it))

@@ -42,9 +42,11 @@ pub enum Command {
     },
     /// Restores an agent from a backup. The command needs no slot, because the agent counts against its quota from the
     /// shard's next report on. If the agent `is_held`, its timeout and effects wait for `Release` (`restoring.rs`).
+    /// If it is written, the requests after the time `undoes_after` may run again.
     Restore {
         saved: Restore,
         is_held: bool,
+        undoes_after: Option<u64>,
     },
     /// Resumes the timeout and the effects of a restored agent. If `sends_effects` is `false`, the effects from the
     /// backup become dead letters. The letters from the backup's effects get the id `restore`.

@@ -8,6 +8,7 @@ use rafted_value::LogTime;
 
 use super::sender::Sender;
 use super::timers::Schedule;
+use crate::caller::TASK_PREFIX;
 
 /// An entry has only the size of a larger command or reply.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -183,6 +184,12 @@ impl Reason {
     pub(crate) fn is_stream(&self) -> bool {
         let sender = self.sender.as_ref().and_then(|sender| sender.as_deref());
         self.command.is_none() && matches!(sender, Some(Sender::Sink { answers: None, .. }))
+    }
+
+    /// Whether a task has sent the command. It is then a part of another agent's effect.
+    pub(crate) fn is_from_task(&self) -> bool {
+        let sender = self.sender.as_ref().and_then(|sender| sender.as_deref());
+        matches!(sender, Some(Sender::Client { name: Some(name), .. }) if name.starts_with(TASK_PREFIX))
     }
 }
 

@@ -97,7 +97,7 @@ pub(crate) struct DeadLetterArgs {
     /// Only those of one restore. `ctl restore` prints this number
     #[arg(long, value_name = "NUMBER", requires = "restored")]
     pub(crate) restore_id: Option<u32>,
-    /// Send the letters again. Each gets a new idempotency key, except for deliveries from a backup
+    /// Send the letters again. A delivery keeps its idempotency key, unless its sink has rejected it
     #[arg(long, group = "change")]
     pub(crate) send: bool,
     /// Delete the letters. A letter may be a sink's whole backlog

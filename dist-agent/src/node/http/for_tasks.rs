@@ -10,6 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use dist_agent_api::Code;
 use dist_agent_app::protocol::MAX_LINE_BYTES;
 use dist_agent_app::task_api::{HttpRequest, TaskApi, TaskClient};
+use dist_agent_core::caller::TASK_PREFIX;
 use dist_agent_core::node_support::http_error::ApiError;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
@@ -40,7 +41,7 @@ pub(crate) fn serve(api: &TaskApi, router: Router) {
 }
 
 fn as_http(TaskClient { task, quota }: TaskClient, given: HttpRequest) -> Result<Request<Body>, ApiError> {
-    let client = ApiClient { name: format!("task:{task}"), role: Role::Write, quotas: Some(vec![quota]) };
+    let client = ApiClient { name: format!("{TASK_PREFIX}{task}"), role: Role::Write, quotas: Some(vec![quota]) };
     let request = Request::builder().method(given.method.as_str()).uri(given.path);
     // A token must not give a task other rights.
     let headers = given.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(header::AUTHORIZATION.as_str()));

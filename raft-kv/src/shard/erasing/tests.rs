@@ -10,25 +10,31 @@ use crate::shard::{
     StagedRows, Step,
 };
 
-rafted_value::messages! { struct Erasable; }
+rafted_value::messages! {
+    struct Erasable;
+    enum Action { Remove, Erase, Set, UndoAfter(u64) }
+}
 
 impl KeyedValue for Erasable {
     const NAME: &'static str = "erasable";
-    /// Whether the command erases the key.
-    type Command = bool;
+    type Command = Action;
     type Reply = ();
     type Query = ();
     type Answer = ();
 
     const EXTENSION: Extension<Self> = Extension {
-        recorded_command: |_, _, _, erases, recorder| {
-            recorder.erases = erases;
-            Outcome::remove(())
+        recorded_command: |_, _, _, action, recorder| {
+            match action {
+                Action::Erase => recorder.erases = true,
+                Action::UndoAfter(time) => recorder.undoes_after = Some(LogTime::from_millis(time)),
+                Action::Remove | Action::Set => {}
+            }
+            if matches!(action, Action::Remove | Action::Erase) { Outcome::remove(()) } else { Outcome::set(Self, ()) }
         },
         ..Extension::NONE
     };
 
-    fn command(_: Option<&Self>, _: &str, _: bool) -> Outcome<Self, ()> {
+    fn command(_: Option<&Self>, _: &str, _: Action) -> Outcome<Self, ()> {
         unreachable!("the extension runs the commands")
     }
 
@@ -49,7 +55,7 @@ impl World {
         world
     }
 
-    fn send(&mut self, command: ShardCommand<bool>) -> ShardReply<()> {
+    fn send(&mut self, command: ShardCommand<Action>) -> ShardReply<()> {
         self.shard.command_in(&self.context, command)
     }
 
@@ -58,19 +64,33 @@ impl World {
             key: "k".into(),
             precondition: Precondition::None,
             once: None,
-            command: true,
+            command: Action::Erase,
         }));
     }
 
     /// Returns whether the request has run now.
     fn request(&mut self, serial: u64) -> bool {
         let once = Some(Once { client: "web".into(), serial, fingerprint: 1 });
-        let run = Run { key: "k".into(), precondition: Precondition::None, once, command: false };
+        let run = Run { key: "k".into(), precondition: Precondition::None, once, command: Action::Remove };
         matches!(self.send(ShardCommand::Run(run)), ShardReply::Ran(ran) if !ran.repeated)
     }
 
+    fn run(&mut self, key: &str, name: Option<String>, command: Action) -> ShardReply<()> {
+        let once = name.map(|client| Once { client, serial: 0, fingerprint: 1 });
+        self.send(ShardCommand::Run(Run { key: key.into(), precondition: Precondition::None, once, command }))
+    }
+
+    /// Sends a request for each number, and returns how many have run now.
+    fn set(&mut self, key: &str, numbers: std::ops::Range<u32>) -> usize {
+        let has_run = |number: &u32| match self.run(key, Some(format!("order-{number}")), Action::Set) {
+            ShardReply::Ran(ran) => !ran.repeated,
+            other => panic!("{other:?}"),
+        };
+        numbers.filter(has_run).count()
+    }
+
     /// Returns the command that restores the current records of requests.
-    fn save(&self) -> ShardCommand<bool> {
+    fn save(&self) -> ShardCommand<Action> {
         let answer = self.shard.query_in(&self.context, ShardQuery::SavedRequests(Box::new(RequestCursor::START)));
         let ShardAnswer::SavedRequests(page) = answer else { panic!("{answer:?}") };
         ShardCommand::RestoreRequests(Box::new(page.entries))
@@ -118,4 +138,22 @@ fn an_erasure_drops_the_rows_of_an_unfinished_restore() {
         let left = world.shard.table().rows().filter(|(_, row)| **row == *b"secret").count();
         assert_eq!(left, if forms == 4 { 3 } else { 1 }, "forms {forms}");
     }
+}
+
+#[test]
+fn the_requests_that_a_change_has_undone_run_again() {
+    let (mut world, moment) = (World::new(7), 1 << 40);
+    assert_eq!(world.set("k", 0..300), 300);
+    let restore = world.save();
+    let later = Context::new(LogTime::from_millis(moment + 10), 2, None);
+    world.context = later.with_version(Shard::<Erasable>::version_in(7));
+    assert_eq!((world.set("k", 300..900), world.set("other", 0..5)), (600, 5));
+
+    world.run("k", None, Action::UndoAfter(moment));
+    assert!(matches!(world.run("k", None, Action::Set), ShardReply::Moved { .. }), "the key must wait");
+    assert!(matches!(world.send(restore), ShardReply::Moved { .. }), "saved records must wait");
+    for _ in 0..8 {
+        world.send(ShardCommand::Tick { limit: 1 });
+    }
+    assert_eq!((world.set("k", 0..300), world.set("k", 300..900), world.set("other", 0..5)), (0, 600, 0));
 }

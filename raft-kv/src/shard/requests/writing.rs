@@ -13,6 +13,7 @@ use super::sequences::Mark;
 use super::window_layout::{Part, Window, parents_of, timestamp};
 use super::window_rows::{BlockChanges, block_time, renewed, serial_of, without_expired_replies};
 use crate::hash::KeyHash;
+use crate::history::time_of_version;
 use crate::rows::layout::{Space, hash_of};
 use crate::shard::archive::Key;
 use crate::shard::moves::Tracker;
@@ -267,6 +268,19 @@ impl<'a, C: RequestCells> RequestWriter<'a, C> {
         }
         let next = slot.live(self.tracker.now).filter(|row| !Part::Block.matches(*row)).map(Receipt::without_reply);
         self.write(slot, next.as_deref().map(value_of));
+    }
+
+    /// Deletes a row if it is the receipt of a request that ran after `time`. A receipt without a version has only its
+    /// timestamp, which a long retention moves ahead. So the caller must add the older receipts again.
+    pub(crate) fn delete_if_after(&mut self, row: &[u8], time: LogTime) {
+        let slot = self.rows.find(self.table, row.to_vec());
+        let ran_at = |receipt: Receipt<'_>| match receipt.kept() {
+            KeptReply::Reply { version: Some(version), .. } => time_of_version(version),
+            _ => receipt.time(),
+        };
+        if slot.live(self.tracker.now).is_some_and(|receipt| !receipt.is_mark() && ran_at(receipt) > time) {
+            self.put(slot, None);
+        }
     }
 
     /// Like [`Self::drop_reply`], but a window keeps its receipts. Its blocks change together with its head.

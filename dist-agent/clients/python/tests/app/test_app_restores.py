@@ -100,7 +100,7 @@ def test_a_drill_holds_timers_and_tasks_until_it_goes_live(original: Cluster, re
         wait_for(lambda: "drill" not in node.problems(), "the end of the problem")
         [(key, task)], [(first_key, first_task)] = (map(str.split, lines(it, "charged")) for it in (drill, original))
         assert key == first_key != "None"
-        assert task != first_task
+        assert task == first_task
 
 
 def test_the_printed_command_sends_exactly_the_pending_tasks(repository: Path) -> None:
@@ -131,3 +131,62 @@ def test_a_program_that_would_misread_the_point_is_refused_before_the_first_writ
         assert node.request("GET", "/v1/restore/unfinished").json()["names"] == []
         new.ctl("restore", repository, "--ignore-types")
         assert node.request("GET", "/v1/quotas/other").status == 200
+
+
+TRANSFERS = """
+from decimal import Decimal
+from dist_agent.app import Agent, Refusal, Task, internal, query, serve
+
+async def payout(task: Task, to: str) -> None:
+    await task.cluster.agent("default", "wallet", to).command({"deposit": {"cents": 10}})
+
+class Wallet(Agent, name="wallet"):
+    cents: int = 0
+
+    def deposit(self, cents: int) -> None: self.cents += cents
+    def pay_later(self, to: str) -> None: self.cx.timer("pay").after(seconds=0).pay(to)
+    @internal
+    def pay(self, to: str) -> None:
+        if self.cents < 10:
+            raise Refusal({"have": Decimal(self.cents)})
+        self.cents -= 10
+        self.cx.run(payout, to)
+    @query
+    def balance(self) -> int: return self.cents
+    @query
+    def is_due(self) -> bool: return self.cx.timer("pay").due() is not None
+
+serve(Wallet, payout)
+"""
+
+
+def test_the_credit_of_a_task_is_not_lost_in_a_restore_or_a_rewind() -> None:
+    with run_app(TRANSFERS, flags=QUICK) as cluster:
+        (node,), ann, bob = cluster.nodes, cluster.agent("wallet", "ann"), cluster.agent("wallet", "bob")
+        # A drill keeps the timer from firing before the backup is taken.
+        assert node.request("POST", "/v1/restore/begin", {"name": "nothing"}).json()["drill"] is True
+        cluster.ctl("restore", "--end")
+        cluster.ctl("history", "keep", "wallet", "1d")
+        for wallet in (ann, bob):
+            wallet.command({"deposit": {"cents": 100}}, key="first")
+        ann.command({"pay_later": {"to": "bob"}})
+        cluster.ctl("backup", "saved.bak")
+        cluster.ctl("restore", "--go-live")
+        wait_for(lambda: bob.query("balance") == 110, "the credit")
+
+        opened = node.request("GET", "/v1/agents/default/wallet/bob/history").json()["changes"][-1]["time"]
+        cluster.ctl("rewind", "default", "wallet", "--to", opened, "--yes", check=False)
+        assert (ann.query("balance"), bob.query("balance")) == (90, 110)
+
+        bob.command({"deposit": {"cents": 1}})
+        cluster.ctl("restore", "saved.bak", "--replace")
+        wait_for(lambda: bob.query("balance") == 110, "the repeated credit")
+        bob.command({"deposit": {"cents": 100}}, key="first")
+        assert (ann.query("balance"), bob.query("balance")) == (90, 110)
+
+
+def test_a_refused_timer_has_fired_whatever_the_refusal_holds() -> None:
+    with run_app(TRANSFERS, flags=QUICK) as cluster:
+        ann = cluster.agent("wallet", "ann")
+        ann.command({"pay_later": {"to": "bob"}})
+        wait_for(lambda: not ann.query("is_due"), "the timer's end")

@@ -79,7 +79,7 @@ impl Answer {
             bytes += stored.bytes.len();
             self.changes += 1;
             self.effects_sent += entry.details.as_ref().map_or(0, |details| details.effects.len() as u64);
-            self.effects_received += u64::from(entry.reason.is_effect);
+            self.effects_received += u64::from(entry.reason.is_effect || entry.reason.is_from_task());
             if is_shown {
                 let after = shown(&state);
                 state = entries.undo(state, entry.before.take());

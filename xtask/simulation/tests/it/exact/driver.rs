@@ -89,6 +89,8 @@ struct Sent {
     command: Command,
     key: IdempotencyKey,
     outcome: Outcome,
+    /// Whether the newest backup has the command's key.
+    is_saved: bool,
 }
 
 fn numbered_key(number: u64) -> IdempotencyKey {
@@ -270,7 +272,7 @@ impl Driver<'_> {
             (_, Outcome::Replied(reply)) => self.await_results(at, &command, reply.clone()),
             _ => panic!("{command:?} must not end with {outcome:?}"),
         }
-        self.agents[at].sent.push(Sent { command, key, outcome });
+        self.agents[at].sent.push(Sent { command, key, outcome, is_saved: false });
     }
 
     fn await_results(&mut self, at: usize, command: &Command, reply: Reply) {
@@ -305,7 +307,9 @@ impl Driver<'_> {
     async fn repeat(&mut self, at: usize) {
         let age = if self.requests.random.percent(70) { self.below(6) } else { self.below(200) } as usize;
         let agent = &self.agents[at];
-        let Some(Sent { command, key, outcome }) = agent.sent.iter().rev().take(age + 1).next_back() else { return };
+        let Some(Sent { command, key, outcome, .. }) = agent.sent.iter().rev().take(age + 1).next_back() else {
+            return;
+        };
         let repeated = self.requests.send(&agent.id, command, key).await;
         self.note(at, format!("repeats {key}: {repeated:?}"));
         // Forms 6 number all clients, and their erasures lose refusals and windows.
@@ -562,6 +566,7 @@ impl Driver<'_> {
         let ids = self.ids();
         let backup = Backup::take(&mut self.requests, &self.repository, &ids).await;
         self.backup = Some((backup, [first, second]));
+        self.agents.iter_mut().flat_map(|agent| &mut agent.sent).for_each(|sent| sent.is_saved = true);
     }
 
     async fn restore(&mut self) {
@@ -583,6 +588,9 @@ impl Driver<'_> {
             }
         }
         restoring.finish().await;
+        // The other keys are free again.
+        let is_kept = |sent: &Sent| sent.is_saved || (sent.key.serial() > 0 && sent.key.client() != UNNUMBERED);
+        self.agents.iter_mut().for_each(|agent| agent.sent.retain(is_kept));
         self.may_have_dead_letters |= self.requests.cluster.plan.has(Feature::Effects);
         if self.may_have_dead_letters && !self.may_have_dead_beat && self.requests.random.percent(70) {
             self.send_letters().await;

@@ -93,7 +93,9 @@ class App:
                     end += b',"newer_item":%b' % to_json(writing.newer_items[writing.needed])
                 return _ending(head, began, end, new_state, value)
             except Refusal as refusal:
-                return _ending(head, began, b'"refused"', b"", refusal_json(refusal.value, _is_internal(head)))
+                # Nothing reads a timer's refusal. If its value failed the call, the timer would run again.
+                value = refusal_json(None if head.get("timer_key") else refusal.value, _is_internal(head))
+                return _ending(head, began, b'"refused"', b"", value)
         except _Invalid as error:
             return _ending(head, began, b'"invalid","message":%b' % to_json(str(error)))
         # Even `sys.exit` fails only its call.
