@@ -40,7 +40,7 @@ requests! {
         /// Makes the timers and effects of restored agents wait for `POST /v1/restore/release`, for a day at most. By
         /// default, timers run immediately, and pending effects become dead letters.
         #[serde(default)] hold: bool,
-        /// The backup's moment, in milliseconds since 1970. Replaced agents forget their later idempotency keys.
+        /// The backup's moment, in milliseconds since 1970. Written agents forget their later idempotency keys.
         #[serde(default, skip_serializing_if = "Option::is_none")] moment: Option<u64>,
     }
     BeginRestore {

@@ -301,7 +301,7 @@ impl Restore {
         // the agents of any backup.
         let hold = self.record.is_some() || self.survey.moment.is_some();
         let Options { replace, dry_run: check, .. } = self.options;
-        self.writing.query = RestoreQuery { replace, check, hold, moment: self.survey.moment.filter(|_| replace) };
+        self.writing.query = RestoreQuery { replace, check, hold, moment: self.survey.moment };
         match (self.options.dry_run, self.part.is_whole()) {
             (true, _) => self.read("checked", Phase::Write),
             (false, true) => self.read("restored", Phase::Write),

@@ -197,8 +197,8 @@ impl Agents {
     /// Like [`Agents::restore`] or [`Agents::restore_held`], for a block of a backup. Returns one result for each
     /// agent, in the same order.
     ///
-    /// With `replace` and the backup's `moment`, the agents forget their later idempotency keys, because these commands
-    /// are undone. Afterwards, restore the backup's idempotency keys.
+    /// With the backup's `moment`, the written agents forget their later idempotency keys, because these commands are
+    /// undone. Afterwards, restore the backup's idempotency keys.
     #[doc(hidden)]
     pub async fn restore_block(
         &self,
@@ -207,7 +207,7 @@ impl Agents {
         moment: Option<u64>,
         timeout: Duration,
     ) -> Vec<Result<Restored, AgentError>> {
-        let undoes_after = moment.filter(|_| replace).map(|time| time.saturating_sub(MOMENT_MARGIN_MS));
+        let undoes_after = moment.map(|time| time.saturating_sub(MOMENT_MARGIN_MS));
         let checks = Vec::from_iter(agents.into_iter().map(|agent| self.before_restore(agent, replace, timeout)));
         let checks: Vec<_> = stream::iter(checks).buffered(CHECKED_AT_ONCE).collect().await;
         let (mut commands, mut checked) = (Vec::new(), Vec::new());

@@ -178,11 +178,14 @@ def test_the_credit_of_a_task_is_not_lost_in_a_restore_or_a_rewind() -> None:
         cluster.ctl("rewind", "default", "wallet", "--to", opened, "--yes", check=False)
         assert (ann.query("balance"), bob.query("balance")) == (90, 110)
 
-        bob.command({"deposit": {"cents": 1}})
-        cluster.ctl("restore", "saved.bak", "--replace")
-        wait_for(lambda: bob.query("balance") == 110, "the repeated credit")
-        bob.command({"deposit": {"cents": 100}}, key="first")
-        assert (ann.query("balance"), bob.query("balance")) == (90, 110)
+        for flag in ("--replace", "--keep-existing"):
+            bob.command({"deposit": {"cents": 1}})
+            if flag == "--keep-existing":
+                assert node.request("DELETE", "/v1/agents/default?module=wallet").status == 204
+            cluster.ctl("restore", "saved.bak", flag)
+            wait_for(lambda: bob.query("balance") == 110, "the repeated credit")
+            bob.command({"deposit": {"cents": 100}}, key="first")
+            assert (ann.query("balance"), bob.query("balance")) == (90, 110)
 
 
 def test_a_refused_timer_has_fired_whatever_the_refusal_holds() -> None:
