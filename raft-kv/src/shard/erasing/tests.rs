@@ -5,6 +5,7 @@ use rafted_value::{Context, LogTime, Value as _};
 use crate::hash::HashRange;
 use crate::keyed_value::{Extension, KeyedValue, Outcome};
 use crate::rows::batch::RowBatch;
+use crate::shard::requests::KEPT_FOR;
 use crate::shard::{
     Once, Precondition, RequestCursor, Run, Shard, ShardAnswer, ShardCommand, ShardId, ShardQuery, ShardReply,
     StagedRows, Step,
@@ -76,7 +77,7 @@ impl World {
     }
 
     fn run(&mut self, key: &str, name: Option<String>, command: Action) -> ShardReply<()> {
-        let once = name.map(|client| Once { client, serial: 0, fingerprint: 1 });
+        let once = name.map(|client| Once { client, serial: 0, fingerprint: 1 }.kept_for(KEPT_FOR));
         self.send(ShardCommand::Run(Run { key: key.into(), precondition: Precondition::None, once, command }))
     }
 
