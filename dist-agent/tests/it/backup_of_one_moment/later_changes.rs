@@ -12,12 +12,12 @@ fn begin(client: &Client) -> String {
 }
 
 /// Returns the limit of each tenant, and each agent. After an error, returns that response.
-fn read(client: &Client, cursor: String) -> Result<Vec<String>, Response> {
+fn read(client: &Client, cursor: String) -> Result<Vec<String>, Box<Response>> {
     let (mut next, mut found) = (Some(cursor), Vec::new());
     while let Some(cursor) = next {
         let response = client.get(&format!("/v1/backup?cursor={cursor}"));
         if response.status != 200 {
-            return Err(response);
+            return Err(Box::new(response));
         }
         match Block::from_bytes(&response.body).unwrap() {
             Block::Quotas(quotas) => found.extend(quotas.iter().map(|(name, limits)| {
