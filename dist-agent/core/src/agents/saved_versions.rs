@@ -126,7 +126,7 @@ mod tests {
             let (_, row) = writing.run(|| <Native as RowFormat<u64>>::write(&5)).unwrap();
             let (due, command) = (LogTime::from_millis(7), VersionedCommand { version, bytes: vec![1, 2] });
             let timer =
-                StoredTimer { due, first: due, period: 0, command, is_declared: false, is_late: false, calendar: None };
+                StoredTimer { due, first: due, period: 0, command, is_declared: false, salt: None, calendar: None };
             let timer = rafted_value::encode_to_vec(&timer).unwrap();
             assert_eq!([version_before(3, &row), version_before(3, &timer)], [expected; 2]);
         }

@@ -63,7 +63,7 @@ pub(super) fn timeout(
     let Some(before) = inputs.rows.filter(|_| !inputs.timers().0.is_empty()) else {
         let mut one = code.timeout(inputs, state)?;
         if identifies_effects(inputs.context) {
-            timer_runs::derive_ids(&mut one.effects, "", due);
+            timer_runs::derive_ids(&mut one.effects, "", due, None);
         }
         return one.check_sinks(inputs.context, applied).map(|()| one);
     };
@@ -169,8 +169,8 @@ fn fire(
         if due.is_declared {
             timer_runs::mark(effects, name);
         }
-        if identifies_effects(inputs.context) && !due.is_late {
-            timer_runs::derive_ids(effects, name, due.regular_time(due_at));
+        if identifies_effects(inputs.context) {
+            timer_runs::derive_ids(effects, name, due.regular_time(due_at), due.salt);
         }
     }
     // If an index method fails, only this timer must be postponed.

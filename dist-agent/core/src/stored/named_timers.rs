@@ -2,7 +2,7 @@
 //! rows. The agent's one timeout (`timers.rs`) is set to the earliest of them.
 //!
 //! ```text
-//!   'd' | due time | name   -->  nothing, or: 1 if it is declared, 2 if it is late, else 0 | its `Calendar`, if any
+//!   'd' | due time | name   -->  nothing, or: 1 if it is declared, else 0 | its `Calendar`, if any; or: `SALTED` | its salt
 //!   'n' | name              -->  the `StoredTimer`
 //! ```
 //!
@@ -28,6 +28,8 @@ const MAX_NAME_BYTES: usize = 256;
 const ROWS_PER_TIMER: u64 = 2;
 /// The `first` time of a cron timer whose due run has happened, and that has no next time yet.
 const ALREADY_RUN: LogTime = LogTime::from_millis(0);
+/// Precedes a timer's salt. The second byte is no text, so earlier releases find no calendar in it.
+const SALTED: &[u8] = &[2, u8::MAX];
 
 rafted_value::messages! {
     pub(crate) struct StoredTimer {
@@ -40,10 +42,10 @@ rafted_value::messages! {
         /// The layout of this struct is released, so the index by time stores this field and the next two.
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) is_declared: bool,
-        /// Whether the time of the next run had passed when the timer was set. The timer may then have fired for that
-        /// time before, so the time does not identify the run.
+        /// A random number, if the time of the next run had passed when the timer was set. The timer may then have
+        /// fired for that time before, so the time alone does not identify the run.
         #[rkyv(with = rkyv::with::Skip)]
-        pub(crate) is_late: bool,
+        pub(crate) salt: Option<u64>,
         #[rkyv(with = rkyv::with::Skip)]
         pub(crate) calendar: Option<Box<Calendar>>,
     }
@@ -138,7 +140,7 @@ impl NamedTimers {
         };
         let old = self.get(name).filter(|old| old.calendar.is_none());
         if let Some(old) = old.filter(|old| old.period == new.period && (is_relative || has_same_times(old))) {
-            let kept = StoredTimer { due: old.due, first: old.first, is_late: old.is_late, ..new };
+            let kept = StoredTimer { due: old.due, first: old.first, salt: old.salt, ..new };
             return if kept == old { Ok(()) } else { self.set(name, &kept) };
         }
         if !new.is_declared {
@@ -176,7 +178,7 @@ impl NamedTimers {
             None => calendar.next_after(now).map(|due| (due, due)).map_err(failed)?,
         };
         let calendar = Some(Box::new(calendar.clone()));
-        let new = StoredTimer { due, first, period: 0, command, is_declared, is_late: false, calendar };
+        let new = StoredTimer { due, first, period: 0, command, is_declared, salt: None, calendar };
         if old.as_ref() == Some(&new) { Ok(()) } else { self.set(name, &new) }
     }
 
@@ -234,7 +236,7 @@ impl NamedTimers {
             self.set(name, &StoredTimer { first: ALREADY_RUN, ..timer.clone() }).ok()?;
         } else if let Some(due) = timer.next_after(now) {
             timer.due = due;
-            self.set(name, &StoredTimer { is_late: false, ..timer.clone() }).ok()?;
+            self.set(name, &StoredTimer { salt: None, ..timer.clone() }).ok()?;
         }
         Some(timer)
     }
@@ -256,9 +258,10 @@ impl StoredTimer {
 
     /// Returns the value of the timer's row in the index by time.
     fn mark(&self) -> Vec<u8> {
-        match &self.calendar {
-            Some(calendar) => [vec![u8::from(self.is_declared)], calendar.to_bytes()].concat(),
-            None => Vec::from_iter(self.is_declared.then_some(1).or(self.is_late.then_some(2))),
+        match (&self.calendar, self.salt.filter(|_| !self.is_declared)) {
+            (Some(calendar), _) => [vec![u8::from(self.is_declared)], calendar.to_bytes()].concat(),
+            (None, Some(salt)) => [SALTED, &salt.to_be_bytes()].concat(),
+            (None, None) => Vec::from_iter(self.is_declared.then_some(1)),
         }
     }
 
@@ -266,7 +269,7 @@ impl StoredTimer {
         let Some((kind, calendar)) = mark.split_first() else { return self };
         Self {
             is_declared: *kind == 1,
-            is_late: *kind == 2,
+            salt: mark.strip_prefix(SALTED).and_then(<[u8]>::first_chunk).map(|salt| u64::from_be_bytes(*salt)),
             calendar: Calendar::from_bytes(calendar).map(Box::new),
             ..self
         }
@@ -339,7 +342,7 @@ mod tests {
     fn a_replica_skips_a_cron_timer_without_knowing_its_zone() {
         let (due, command) = (LogTime::from_millis(60_000), VersionedCommand { version: 1, bytes: vec![] });
         let calendar = Calendar::from_bytes(b"Mars/Olympus 0 3 * * *\xfe").map(Box::new);
-        let timer = StoredTimer { due, first: due, period: 0, command, is_declared: true, is_late: false, calendar };
+        let timer = StoredTimer { due, first: due, period: 0, command, is_declared: true, salt: None, calendar };
         let mut timers = NamedTimers::default();
         timers.set("a", &timer).unwrap();
         assert!(timers.skip("a", due, &NamedTimers::default()));
@@ -391,7 +394,7 @@ mod tests {
                         period: 0,
                         command,
                         is_declared: false,
-                        is_late: false,
+                        salt: None,
                         calendar: None,
                     };
                     assert!(timers.set(name, &timer).is_ok());

@@ -1,5 +1,6 @@
 //! Takes every built-in module through a rewind, an erasure and a restore, in each order. After each of them, an agent
-//! must be exactly as some of its commands would leave it, and no retry of a command may run.
+//! must be exactly as some of its commands would leave it, and no retry of a command may run, unless a restore has
+//! undone that command.
 
 use std::collections::BTreeSet;
 
@@ -43,6 +44,8 @@ struct Agent<'a> {
     applied: Vec<usize>,
     /// The number of commands before the erasure; 0 if the agent was not erased.
     erased: usize,
+    /// The number of commands before the restore; 0 if the agent was not restored.
+    restored: usize,
     /// The time of command 1.
     created_at: Value,
 }
@@ -122,7 +125,7 @@ impl Agent<'_> {
                 None
             }
             Restore => {
-                self.applied = vec![1, 2];
+                (self.applied, self.restored) = (vec![1, 2], self.replies.len());
                 Some(format!(" --only q/{}", self.name))
             }
         }
@@ -130,7 +133,8 @@ impl Agent<'_> {
 
     fn retry_all(&self) {
         let newest = self.newest_change();
-        for (number, reply) in (1..).zip(&self.replies) {
+        let is_free = |number: &usize| !self.is_numbered && (3..=self.restored).contains(number);
+        for (number, reply) in (1..).zip(&self.replies).filter(|(number, _)| !is_free(number)) {
             let answer = self.send(number);
             let is_right = match answer.status {
                 200 => answer.json()["reply"] == *reply,
@@ -173,8 +177,19 @@ fn each_order_of_rewind_erase_and_restore_leaves_a_state_that_commands_could_rea
             // Each module and each order gets both kinds of idempotency keys.
             let is_numbered = (row + column).is_multiple_of(2);
             let name = format!("{module}/{}{is_numbered}", order.map(|repair| format!("{repair:?}-")).concat());
-            let (replies, applied, erased, created_at) = Default::default();
-            agents.push(Agent { client, module, name, order, is_numbered, replies, applied, erased, created_at });
+            let (replies, applied, erased, restored, created_at) = Default::default();
+            agents.push(Agent {
+                client,
+                module,
+                name,
+                order,
+                is_numbered,
+                replies,
+                applied,
+                erased,
+                restored,
+                created_at,
+            });
         }
     }
     (0..2).for_each(|_| run_next(&mut agents));

@@ -71,8 +71,8 @@ impl Actions {
             }
         };
         let period = period.map_or(0, |period| period.as_millis().try_into().unwrap_or(u64::MAX).max(1));
-        let is_late = self.random.is_some() && !is_declared && due <= now;
-        let timer = StoredTimer { due, first: due, period, command, is_declared, is_late, calendar: None };
+        let salt = self.random.filter(|_| !is_declared && due <= now);
+        let timer = StoredTimer { due, first: due, period, command, is_declared, salt, calendar: None };
         self.timers.update(name, timer, is_relative, now)
     }
 

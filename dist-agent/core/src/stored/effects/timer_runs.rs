@@ -71,12 +71,13 @@ pub(crate) fn mark(effects: &mut [EffectKind], timer: &str) {
 /// Gives the deliveries of one run the ids that they also get if a restore repeats that run. Like the run's
 /// `timer_key`, an id depends on the timer's name and its regular time. A restore may follow an upgrade, so the
 /// calculation must never change.
-pub(crate) fn derive_ids(effects: &mut [EffectKind], timer: &str, time: LogTime) {
+pub(crate) fn derive_ids(effects: &mut [EffectKind], timer: &str, time: LogTime, salt: Option<u64>) {
     let mut counts = BTreeMap::new();
     for kind in effects {
         let Some(sink) = kind.sink() else { continue };
         // The name of a sink has no space.
-        let index = DERIVED_INDEXES.start | (fingerprint(format!("{sink} {timer}").as_bytes()) >> 2);
+        let hash = fingerprint(format!("{sink} {timer}").as_bytes()) ^ salt.unwrap_or(0);
+        let index = DERIVED_INDEXES.start | (hash >> 2);
         let serial = *counts.entry(index).and_modify(|count| *count += 1).or_insert(1);
         kind.keep_id(EffectId { epoch: OutboxEpoch { log_time: time.as_millis(), index }, serial });
     }
