@@ -87,7 +87,9 @@ impl<'a> Inputs<'a> {
     }
 
     pub(super) fn actions(&self) -> Actions {
-        let random = identifies_effects(self.context).then(|| self.context.table_seed());
+        // The timers of one tick share their seed.
+        let run = self.moment.timer_run.map_or(0, |[run, _]| run);
+        let random = identifies_effects(self.context).then(|| self.context.table_seed() ^ run);
         Actions { timers: self.timers(), random, ..Actions::default() }
     }
 
