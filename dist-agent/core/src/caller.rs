@@ -37,7 +37,7 @@ pub enum Caller {
     /// An end user, whose token the application's server has signed. Such tokens work only for the modules that a
     /// `[[signer]]` names in the file of `--tokens`.
     User {
-        /// The token's claim `sub`.
+        /// The token's claim `sub`, after any `subject_prefix` of its signer.
         subject: String,
     },
 }

@@ -11,6 +11,8 @@ import { startNode } from "../src/testing.js";
 import { SIGNER, skip, tokensFile } from "./nodes.js";
 
 const UUID = "f81d4fae-7dec-11d0-a765-00a0c91e6bf6";
+/** Each signer needs this line, also the one that `tokensFile` ends with. */
+const SHARED = `subject_prefix = ""\n`;
 const GRANTS = `grants = [
   { quota = "default", module = "topic", key = "{sub}", commands = ["publish"], listen = true },
   { quota = "default", module = "topic", prefix = "{sub}/", commands = ["publish"] },
@@ -77,9 +79,9 @@ test("a node accepts the tokens of identity providers", { skip, timeout: 300_000
   ] as const;
   const signers = table.map(([name, { claims, audience: [claim, value] }, , keys]) => {
     const audience = `audience = "${value}"${claim === "aud" ? "" : `\naudience_claim = "${claim}"`}`;
-    return `[[signer]]\nname = "${name}"\n${keys}\nissuer = "${claims.iss}"\n${audience}\n${GRANTS}\n`;
+    return `[[signer]]\nname = "${name}"\n${SHARED}${keys}\nissuer = "${claims.iss}"\n${audience}\n${GRANTS}\n`;
   });
-  const tokens = tokensFile(signers.join(""));
+  const tokens = tokensFile(SHARED + signers.join(""));
   const save = (...keys: object[]): void => writeFileSync(join(dirname(tokens), "keys.json"), JSON.stringify({ keys }));
   const first = { ...(await exportJWK(rsa.publicKey)), kid: "rsa", alg: "RS256", use: "sig" };
   const second = { ...(await exportJWK(other.publicKey)), kid: "other" };

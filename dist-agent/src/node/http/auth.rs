@@ -5,6 +5,7 @@ mod file;
 mod signing;
 mod user;
 mod user_rates;
+mod subjects;
 mod signer;
 mod unknown_keys;
 mod grants;
@@ -13,7 +14,7 @@ mod download;
 mod keys;
 mod ring_provider;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -63,6 +64,7 @@ pub(crate) struct Clients {
     by_certificate: BTreeMap<String, Arc<ApiClient>>,
     signers: HashMap<String, Arc<Signer>>,
     signers_by_issuer: HashMap<String, Vec<Arc<Signer>>>,
+    subject_prefixes: BTreeSet<String>,
     /// The signer with which the program signs.
     own_signer: Option<Arc<Signer>>,
     key_sets: KeySets,
@@ -106,10 +108,16 @@ impl Clients {
             added.map_err(|reason| FileError::at(path, text, start, format!("client {name:?}: {reason}")))?;
             names.insert(name);
         }
-        for entry in file.signer {
-            let (start, name) = (entry.span().start, entry.get_ref().name.clone());
+        let places = Vec::from_iter(file.signer.iter().map(|entry| (entry.span().start, entry.get_ref().name.clone())));
+        let wrong = |(start, name): &(usize, String), reason: String| {
+            FileError::at(path, text, *start, format!("signer {name:?}: {reason}"))
+        };
+        for (entry, place) in file.signer.into_iter().zip(&places) {
             let added = clients.add_signer(entry.into_inner(), path.parent().unwrap_or(path));
-            added.map_err(|reason| FileError::at(path, text, start, format!("signer {name:?}: {reason}")))?;
+            added.map_err(|reason| wrong(place, reason))?;
+        }
+        for place in &places {
+            subjects::check_prefix(&clients, &clients.signers[&place.1]).map_err(|reason| wrong(place, reason))?;
         }
         Ok(clients)
     }
@@ -122,6 +130,7 @@ impl Clients {
         if let Some(provider) = &signer.rules.provider {
             self.signers_by_issuer.entry(provider.issuer.clone()).or_default().push(signer.clone());
         }
+        self.subject_prefixes.extend(signer.rules.subject_prefix.clone());
         if self.own_signer.is_none() && signer.own_secret().is_some() {
             self.own_signer = Some(signer.clone());
         }

@@ -25,7 +25,7 @@ class Grant(TypedDict, total=False):
     module: Required[str]
     key: str
     prefix: str
-    """End a prefix with a separator, because `"ann"` also matches `"anna"`."""
+    """A prefix must end in a separator, because `"ann"` also matches `"anna"`."""
     commands: list[str] | tuple[str, ...]
     """The names of the allowed commands. Defaults to none."""
     queries: list[str] | tuple[str, ...]

@@ -36,7 +36,7 @@ pub struct EndUser {
 }
 
 impl EndUser {
-    /// The user's id: the token's claim `sub`. It may contain any character.
+    /// The user's id: the token's claim `sub`, after any `subject_prefix` of its signer. It may contain any character.
     pub fn subject(&self) -> &str {
         &self.subject
     }

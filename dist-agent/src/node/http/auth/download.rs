@@ -1,5 +1,6 @@
 //! Keeps the key set of an identity provider up to date. The node fetches it regularly, and soon after a token with an
-//! unknown `kid`. The last good keys stay in use, and in the data directory, however long the provider is down.
+//! unknown `kid`. The last set stays in use, and in the data directory, however long the provider is down. A set
+//! without keys counts, too, because a provider may withdraw its only key.
 
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -18,9 +19,9 @@ use tokio::time::{Instant, sleep_until};
 use ureq::tls::{PemItem, RootCerts};
 
 use super::hash;
-use super::keys::{Keys, key_set};
+use super::keys::{Keys, key_set, no_usable_key};
 
-/// A key that the provider has withdrawn stays valid for about this long.
+/// A key that has left the provider's document stays valid for about this long.
 const FETCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between the beginnings of two fetches, whatever tokens arrive.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,12 +58,14 @@ struct Status {
     failing: Option<Failing>,
 }
 
-/// A series of failed fetches.
+/// A series of fetches that have failed, or found no usable key.
 #[derive(Clone)]
 pub(super) struct Failing {
     pub(super) since: SystemTime,
     pub(super) reason: String,
     count: u32,
+    /// Whether the latest fetch has got a valid set, which is empty.
+    has_set: bool,
 }
 
 impl Source {
@@ -134,6 +137,11 @@ impl Download {
         status.failing.clone().filter(|failing| failing.count >= MIN_REPORTED_FAILURES || status.keys.is_empty())
     }
 
+    /// Whether the provider may have keys that this node could not fetch.
+    pub(super) fn may_be_outdated(&self) -> bool {
+        self.failing().map_or_else(|| self.keys().is_empty(), |failing| !failing.has_set)
+    }
+
     /// Asks for a fetch. Waits for it only if it runs or can begin now, so that strangers' tokens rarely wait.
     pub(super) async fn refresh(&self) {
         let mut status = self.status.clone();
@@ -166,8 +174,9 @@ impl Fetcher {
             self.status.send_modify(|status| status.latest = Some((began, true)));
             let document = run_blocking(fetch.clone()).await;
             let keys = document.as_deref().map_err(String::clone).and_then(|text| self.keys_in(text));
+            let document = document.ok().filter(|document| keys.is_ok() && *document != self.stored);
             let failures = self.record(began, keys);
-            if let Some(document) = document.ok().filter(|document| failures == 0 && *document != self.stored) {
+            if let Some(document) = document {
                 self.store(document).await;
             }
             let pause = if failures == 0 { FETCH_INTERVAL } else { FETCH_INTERVAL.min(MIN_INTERVAL * failures) };
@@ -188,20 +197,21 @@ impl Fetcher {
         let uri = self.source.uri.as_str();
         self.status.send_modify(|status| {
             status.latest = Some((began, false));
-            match (keys, status.failing.take()) {
-                (Ok(keys), _) if keys == status.keys => {}
-                (Ok(keys), _) => {
-                    tracing::info!(uri, keys = keys.len(), "fetched new keys of an identity provider");
-                    (status.keys, status.changes) = (keys, status.changes + 1);
-                }
-                (Err(reason), before) => {
-                    if before.is_none() {
-                        tracing::warn!(uri, reason, "cannot fetch a provider's keys; the previous ones stay in use");
-                    }
-                    let (since, count) = before.map_or((SystemTime::now(), 0), |before| (before.since, before.count));
-                    status.failing = Some(Failing { since, reason, count: count.saturating_add(1) });
-                }
+            if let Some(keys) = keys.as_ref().ok().filter(|keys| **keys != status.keys) {
+                tracing::info!(uri, keys = keys.len(), "fetched new keys of an identity provider");
+                (status.keys, status.changes) = (keys.clone(), status.changes + 1);
             }
+            let (before, has_set) = (status.failing.take(), keys.is_ok());
+            let reason = match keys {
+                Ok(keys) if keys.is_empty() => no_usable_key(self.source.only),
+                Ok(_) => return,
+                Err(reason) => reason,
+            };
+            if before.is_none() {
+                tracing::warn!(uri, reason, keys_in_use = status.keys.len(), "cannot fetch a provider's keys");
+            }
+            let (since, count) = before.map_or((SystemTime::now(), 0), |before| (before.since, before.count));
+            status.failing = Some(Failing { since, reason, count: count.saturating_add(1), has_set });
         });
         self.status.borrow().failing.as_ref().map_or(0, |failing| failing.count)
     }
@@ -249,7 +259,8 @@ mod tests {
 
     use super::*;
 
-    /// A provider with the `kid` of its only key, unless it is down, and the number of fetches.
+    /// A provider with the `kid` of its only key, unless it is down, and the number of fetches. An empty `kid` stands
+    /// for an empty set.
     #[derive(Clone, Default)]
     struct Provider(Arc<Mutex<(Option<&'static str>, u32)>>);
 
@@ -260,6 +271,9 @@ mod tests {
                 let (id, fetches) = &mut *this.0.lock();
                 *fetches += 1;
                 let (id, x) = (id.ok_or("down")?, "A".repeat(43));
+                if id.is_empty() {
+                    return Ok(r#"{"keys": []}"#.to_owned());
+                }
                 Ok(format!(r#"{{"keys": [{{"kid": "{id}", "kty": "OKP", "crv": "Ed25519", "x": "{x}"}}]}}"#))
             })
         }
@@ -309,6 +323,29 @@ mod tests {
         assert!(ids(&download) == "a" && download.failing().is_none());
         sleep(24 * 60 * FETCH_INTERVAL).await;
         assert!(ids(&download) == "a" && download.failing().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_set_ends_the_last_key_also_after_a_restart() {
+        let (provider, folder) = (Provider(Arc::new(Mutex::new((Some("a"), 0)))), tempfile::tempdir().unwrap());
+        let start = || provider.download(Some(folder.path().join("keys.json")));
+        let download = start();
+        sleep(2 * MIN_INTERVAL).await;
+        assert_eq!(ids(&download), "a");
+        provider.0.lock().0 = Some("");
+        sleep(FETCH_INTERVAL).await;
+        assert!(download.keys().is_empty() && !download.may_be_outdated());
+        assert_eq!(download.changes(), 2, "the change must end the streams");
+        assert!(download.failing().unwrap().reason.contains("no public key"));
+
+        provider.0.lock().0 = None;
+        drop(download);
+        let download = start();
+        download.refresh().await;
+        assert!(download.keys().is_empty() && download.may_be_outdated());
+        provider.0.lock().0 = Some("b");
+        sleep(FETCH_INTERVAL).await;
+        assert!(ids(&download) == "b" && download.failing().is_none());
     }
 
     #[test]

@@ -82,6 +82,10 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(10)).await;
             assert!(!clients.has_changed().unwrap(), "retries must not wake the streams");
         }
+        write("keys", r#"{"keys": []}"#);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert!(clients.borrow().signers["p"].keys().is_empty(), "an empty set withdraws the last key");
+        assert!(clients.borrow().key_sets.files().error.unwrap().contains("no public key"));
     }
 
     #[cfg(unix)]

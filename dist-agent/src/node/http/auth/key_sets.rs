@@ -8,7 +8,7 @@ use dist_agent_core::node_support::text_file;
 use jsonwebtoken::Algorithm;
 
 use super::download::{Download, Source};
-use super::keys::{Keys, key_set};
+use super::keys::{Keys, key_set, no_usable_key};
 use crate::node::followed_file::NamedFiles;
 
 #[derive(Clone, Default)]
@@ -18,7 +18,7 @@ struct Sets {
 }
 
 /// A file that becomes invalid keeps its previous keys, because a failed copy must neither lock users out nor delay the
-/// removal of a client.
+/// removal of a client. A valid set without keys withdraws them all.
 #[derive(Clone, Default)]
 pub(super) struct KeySets {
     previous: Sets,
@@ -41,7 +41,13 @@ impl KeySets {
 
     pub(super) fn read(&mut self, path: &Path, only: Option<Algorithm>) -> Result<Keys, String> {
         let source = (path.to_owned(), only);
+        let is_empty = || format!("`jwks_file` {}: {}", path.display(), no_usable_key(only));
         let keys = match (read_key_set(path, only), self.previous.files.get(&source)) {
+            (Ok(keys), None) if keys.is_empty() => return Err(is_empty()),
+            (Ok(keys), Some(_)) if keys.is_empty() => {
+                self.error = Some(format!("{} (its earlier keys have ended, and all other changes apply)", is_empty()));
+                keys
+            }
             (Err(error), Some(previous)) => {
                 self.error = Some(format!("{error} (changes to the other files still apply)"));
                 previous.clone()

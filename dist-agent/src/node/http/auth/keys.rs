@@ -12,6 +12,7 @@ use serde_json::Value;
 const MIN_SECRET_BYTES: usize = 32;
 /// The sizes that `ring` verifies: 2,048 to 8,192 bits.
 const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=1_024;
+const REMEDY: &str = "use the document at the provider's `jwks_uri`";
 
 /// The constant bytes that precede a public key in its DER encoding, and the key's length.
 type KeyLayout = (&'static [u8], usize);
@@ -97,18 +98,18 @@ impl Key {
     }
 }
 
-/// Returns the usable keys of a JWKS. With `only`, keys of other algorithms are left out.
+/// Returns the usable keys of a JWKS, which may be none. With `only`, keys of other algorithms are left out.
 pub(super) fn key_set(text: &str, only: Option<Algorithm>) -> Result<Keys, String> {
-    const REMEDY: &str = "use the document at the provider's `jwks_uri`";
     let set: Value = serde_json::from_str(text).map_err(|error| format!("it is not JSON ({error}): {REMEDY}"))?;
     let listed = set["keys"].as_array().ok_or_else(|| format!("it has no list \"keys\": {REMEDY}"))?;
     let keys = listed.iter().filter_map(|jwk| Some((jwk["kid"].as_str().map(str::to_owned), Key::from_jwk(jwk)?)));
-    let keys: Vec<_> = keys.filter(|(_, key)| only.is_none_or(|only| only == key.algorithm())).collect();
-    if keys.is_empty() {
-        let wanted = only.map_or("RS256 (2048 to 8192 bits), ES256 or EdDSA".to_owned(), |only| format!("{only:?}"));
-        return Err(format!("none of its {} keys is a public key for {wanted}: {REMEDY}", listed.len()));
-    }
-    Ok(keys.into())
+    Ok(keys.filter(|(_, key)| only.is_none_or(|only| only == key.algorithm())).collect())
+}
+
+/// Describes a key set that has no usable key.
+pub(super) fn no_usable_key(only: Option<Algorithm>) -> String {
+    let wanted = only.map_or("RS256 (2048 to 8192 bits), ES256 or EdDSA".to_owned(), |only| format!("{only:?}"));
+    format!("it lists no public key for {wanted}: add one at the provider, and {REMEDY}")
 }
 
 /// Decodes PEM text, which may be indented. Its line breaks may be written as `\n`, as is usual in environment
@@ -166,7 +167,8 @@ mod tests {
         ]});
         let (set, good) = (set.to_string(), Key::Rsa { modulus: vec![255; 256], exponent: vec![1, 0, 1] });
         assert!(key_set(&set, None) == Ok(vec![(Some("good".to_owned()), good)].into()));
-        for (text, cause) in [(set.as_str(), "none of its 6 keys"), ("<html>", "not JSON"), ("[]", "no list")] {
+        assert!(key_set(&set, Some(Algorithm::ES256)).is_ok_and(|keys| keys.is_empty()));
+        for (text, cause) in [("<html>", "not JSON"), ("[]", "no list")] {
             assert!(key_set(text, Some(Algorithm::ES256)).err().unwrap().contains(cause), "{cause}");
         }
     }

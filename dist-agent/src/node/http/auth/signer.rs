@@ -35,6 +35,7 @@ pub(super) struct SignerEntry {
     jwks_uri: Option<String>,
     pub(super) jwks_ca_file: Option<PathBuf>,
     issuer: Option<String>,
+    subject_prefix: Option<String>,
     audience: Option<Audiences>,
     audience_claim: Option<AudienceClaim>,
     #[serde(default)]
@@ -122,6 +123,7 @@ pub(super) struct Rules {
     pub(super) grants: Vec<Grant>,
     pub(super) has_own_routes: bool,
     pub(super) provider: Option<Provider>,
+    pub(super) subject_prefix: Option<String>,
 }
 
 /// The claims that every token of an identity provider must have.
@@ -135,7 +137,7 @@ pub(super) struct Provider {
 impl Signer {
     pub(super) fn new(mut entry: SignerEntry, key_sets: &mut KeySets) -> Result<Self, String> {
         let (provider, keys) = (entry.take_provider()?, entry.take_keys(key_sets)?);
-        let SignerEntry { name, modules, quotas, grants, own_routes, rate_limit, .. } = entry;
+        let SignerEntry { name, modules, quotas, grants, own_routes, rate_limit, subject_prefix, .. } = entry;
         check_quotas(quotas.as_deref())?;
         check_grants(&grants)?;
         if modules.is_empty() && grants.is_empty() && !own_routes {
@@ -144,10 +146,19 @@ impl Signer {
         modules.iter().try_for_each(|module| check_name("module", module)).map_err(|error| error.to_string())?;
         let rate =
             rate_limit.as_deref().map(rate::read).transpose().map_err(|error| format!("`rate_limit`: {error}"))?;
-        let rules = Rules { modules, quotas, grants, has_own_routes: own_routes, provider };
+        let rules = Rules { modules, quotas, grants, has_own_routes: own_routes, provider, subject_prefix };
         rules.grants.iter().try_for_each(|grant| rules.check_quota_of(grant))?;
         ring_provider::install();
         Ok(Self { name, rules, keys, rate, unknown: Mutex::default() })
+    }
+
+    /// `None` stands for the application's own server.
+    pub(super) fn issuer(&self) -> Option<&str> {
+        self.rules.provider.as_ref().map(|provider| provider.issuer.as_str())
+    }
+
+    pub(super) fn subject_prefix(&self) -> &str {
+        self.rules.subject_prefix.as_deref().unwrap_or_default()
     }
 
     pub(super) fn keys(&self) -> Keys {

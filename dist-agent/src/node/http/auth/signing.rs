@@ -12,7 +12,8 @@ use serde_json::json;
 
 use super::Clients;
 use super::grants::{Grant, grants_of};
-use super::user::{MAX_LIFETIME_SECONDS, MAX_SUBJECT_BYTES, User};
+use super::subjects::{MAX_SUBJECT_BYTES, subject_of};
+use super::user::{MAX_LIFETIME_SECONDS, User};
 
 /// A right that [`NodeHandle::sign_token`](crate::NodeHandle::sign_token) writes into one user's token. It allows
 /// nothing until you add commands, queries, watching or listening.
@@ -30,8 +31,8 @@ impl UserGrant {
         Self(Grant { quota: quota.into(), module: module.into(), key: Some(key.into()), ..Grant::default() })
     }
 
-    /// Makes a right to all agents whose keys begin with `prefix`. End the prefix with a separator that no id contains,
-    /// because `ann` also matches `anna`.
+    /// Makes a right to all agents whose keys begin with `prefix`. It must be empty, or end in a separator such as `/`,
+    /// because `ann` also matches `anna`. Choose one that no id contains.
     pub fn prefix(quota: &str, module: &str, prefix: &str) -> Self {
         Self(Grant { quota: quota.into(), module: module.into(), prefix: Some(prefix.into()), ..Grant::default() })
     }
@@ -111,11 +112,13 @@ pub(crate) fn sign(
             "it would last {valid_for:?}: give 1 to {MAX_LIFETIME_SECONDS} seconds"
         )));
     }
-    if !(1..=MAX_SUBJECT_BYTES).contains(&subject.len()) {
-        let reason = format!("its subject has {} bytes: give an id of 1 to {MAX_SUBJECT_BYTES} bytes", subject.len());
-        return Err(SignError::bad_subject(reason));
+    // A renewal with the user's subject would otherwise make another user.
+    let prefix = signer.subject_prefix();
+    if !prefix.is_empty() && subject.starts_with(prefix) {
+        return Err(SignError::bad_subject(format!("give the id without the signer's `subject_prefix` {prefix:?}")));
     }
-    grants_of(subject, &signer.rules.grants).map_err(SignError::bad_subject)?;
+    let whole = subject_of(clients, signer, subject).map_err(SignError::bad_subject)?;
+    grants_of(&whole, &signer.rules.grants).map_err(SignError::bad_subject)?;
     let (name, now) = (&signer.name, SystemTime::now());
     let agents: Vec<&Grant> = grants.iter().map(|grant| &grant.0).collect();
     for grant in &agents {
@@ -144,7 +147,8 @@ mod tests {
     #[test]
     fn the_first_own_signer_signs_only_tokens_that_work() {
         let signer = |name: &str, rest: &str| {
-            let grants = "grants = [{quota = 'q', module = 'm', prefix = '{sub}/'}]\nquotas = ['q']";
+            let grants =
+                "grants = [{quota = 'q', module = 'm', prefix = '{sub}/'}]\nquotas = ['q']\nsubject_prefix = ''";
             format!("[[signer]]\nname = '{name}'\nalgorithm = 'HS256'\nsecret = '{name:032}'\n{grants}\n{rest}\n")
         };
         let entries = [

@@ -17,13 +17,13 @@ use serde_json::Value;
 
 use super::grants::{Grant, grants_of};
 use super::signer::{Claims, Rules, Signer, UsedKey};
+use super::subjects::subject_of;
 use super::user_rates::UserRates;
 use super::{Clients, hash, quoted};
 use crate::node::json::command_names::name_in;
 
 /// Entra lists up to 200 groups in a token.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
-pub(super) const MAX_SUBJECT_BYTES: usize = 256;
 /// A single token cannot be revoked, so it must not last long.
 pub(super) const MAX_LIFETIME_SECONDS: f64 = 86_400.0;
 /// How far the signer's clock may be ahead of this node's. No token is accepted after its `exp`.
@@ -70,10 +70,7 @@ impl User {
             return Err(refused(format!("it has {bytes} bytes, and {MAX_TOKEN_BYTES} are allowed: use a `prefix`")));
         }
         let (signer, Claims { sub, exp, nbf, agents, .. }, key) = verify_signature(clients, token).map_err(refused)?;
-        if !(1..=MAX_SUBJECT_BYTES).contains(&sub.len()) {
-            let bytes = sub.len();
-            return Err(refused(format!("its `sub` has {bytes} bytes: give an id of 1 to {MAX_SUBJECT_BYTES} bytes")));
-        }
+        let subject = subject_of(clients, &signer, &sub).map_err(refused)?;
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         if exp <= now {
             let error = refused(format!("it expired {:.0} s ago by this node's clock: get a new one", now - exp));
@@ -82,8 +79,8 @@ impl User {
         Ok(Self {
             valid_for: time_left(nbf, exp, now).map_err(refused)?,
             token_grants: token_grants(agents, &signer.rules).map_err(refused)?,
-            signer_grants: grants_of(&sub, &signer.rules.grants).map_err(refused)?,
-            subject: sub,
+            signer_grants: grants_of(&subject, &signer.rules.grants).map_err(refused)?,
+            subject,
             signer,
             key,
             rates: None,
@@ -102,7 +99,7 @@ impl User {
             return Self::verify(clients, token, SystemTime::now());
         };
         signers.iter().for_each(|signer| signer.count_unknown_key(&id));
-        if downloads.iter().any(|download| download.keys().is_empty() || download.failing().is_some()) {
+        if downloads.iter().any(|download| download.may_be_outdated()) {
             let message = "this node cannot fetch the newest keys of the token's provider: retry, or ask another node";
             return Err(ApiError::new(Code::NotReady, message));
         }
@@ -257,6 +254,14 @@ fn token_grants(agents: Option<Value>, rules: &Rules) -> Result<Vec<Grant>, Stri
     if !grants.iter().all(Grant::has_key_or_prefix) {
         return Err("each item of its `agents` must have either a `key` or a `prefix`".into());
     }
+    let is_open = |prefix: &&str| prefix.ends_with(|last: char| last.is_ascii_alphanumeric() || !last.is_ascii());
+    if let Some(prefix) = grants.iter().filter_map(|grant| grant.prefix.as_deref()).find(is_open) {
+        return Err(format!(
+            "the `prefix` {} in its `agents` must end in a separator, such as `/` or `:`, because \"ann\" also \
+             matches \"anna\": add the separator, or give a `key`",
+            quoted(prefix)
+        ));
+    }
     Ok(grants)
 }
 
@@ -276,6 +281,21 @@ fn time_left(begin: Option<f64>, end: f64, now: f64) -> Result<Duration, String>
 mod tests {
     use super::*;
     use crate::node::http::auth::key_sets::KeySets;
+
+    #[test]
+    fn the_prefix_in_a_token_ends_in_a_separator() {
+        let entry = format!("name = 'web'\nalgorithm = 'HS256'\nmodules = ['m']\nsecret = '{:032}'", 0);
+        let signer = Signer::new(toml::from_str(&entry).unwrap(), &mut KeySets::default()).unwrap();
+        let read = |prefix: &str| {
+            token_grants(Some(serde_json::json!([{"quota": "q", "module": "m", "prefix": prefix}])), &signer.rules)
+        };
+        for prefix in ["", "ann/", "zoë:", "order-"] {
+            assert!(read(prefix).is_ok(), "{prefix}");
+        }
+        for prefix in ["ann", "user/7", "zoë"] {
+            assert!(read(prefix).unwrap_err().contains("must end in a separator"), "{prefix}");
+        }
+    }
 
     #[test]
     fn a_scoped_key_keeps_its_stored_form_and_has_no_serial() {
