@@ -97,6 +97,7 @@ def serve_names(server: socket.socket) -> None:
 def check(root: Path, sources: str) -> None:
     """Uses host names for a node's address, for a sink, and in `ctl`."""
     (root / "etc/nsswitch.conf").write_text(f"hosts: {sources}\n")
+    (root / "sinks.toml").write_text("billing.open-to-clients = true\n")
     program = ["unshare", f"--root={root}", "/dist-agent"]
 
     def ctl(host: str, *arguments: str) -> int:
@@ -110,7 +111,7 @@ def check(root: Path, sources: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as sink:
         flags = ["--name", "n1", "--memory", "--dev-tls", "/tls", "--listen", "in-dns.test:7101"]
         flags += ["--insecure-http"]
-        flags += ["--sink", f"billing=http://in-dns.test:{sink.getsockname()[1]}/"]
+        flags += ["--sink", f"billing=http://in-dns.test:{sink.getsockname()[1]}/", "--sink-options", "/sinks.toml"]
         node = subprocess.Popen([*program, "node", *flags], env={"RUST_LOG": "error"})
         timer = json.dumps({"set": {"name": "bill", "after_ms": 1, "sink": "billing"}})
         deadline = time.monotonic() + DEADLINE

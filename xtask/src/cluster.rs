@@ -185,6 +185,7 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     let mut new = if options.namespaces { namespaces::enter_router(build)? } else { build()? };
     signals::check()?;
     let temporary = tempfile::Builder::new().prefix("xtask-chaos-").tempdir()?;
+    old = old.map(|old| chaos::Sink::without_options(&old, temporary.path().join("old-release"))).transpose()?;
     if options.namespaces {
         println!("skipped: slow links (only the relay can delay datagrams)");
         new = namespaces::wrap(&new, temporary.path().join("new-program"))?;
@@ -203,7 +204,8 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
     let sink = chaos::Sink::start(network.own_address())?;
     let of_network =
         (0..addresses.len()).map(|index| (format!("n{}", index + 1), network.environment(index))).collect();
-    let environment = Some(environment(machines.clone(), of_network, sink.setting(), options.max_memory.clone()));
+    let of_sink = sink.variables(&directory)?;
+    let environment = Some(environment(machines.clone(), of_network, of_sink, options.max_memory.clone()));
     let setup = Setup { program, directory: directory.clone(), memory: false, flags, environment };
     let mut nodes = Nodes::new(setup, &addresses, founders);
     let client = Client::new(nodes.http()).cancel_when(signals::interrupted);
@@ -241,20 +243,20 @@ fn chaos(options: &ChaosOptions) -> Result<()> {
 }
 
 /// Returns the environment variables of each node. Some of them let the test shift the node's clock and make its disk
-/// appear full. Another holds the address of the test's *sink*, an HTTP server to which agents send data. That address
-/// is not passed as a flag, because an old executable would refuse an unknown flag. `of_network` has the variables
+/// appear full. Others describe the test's *sink*, an HTTP server to which agents send data. These settings
+/// are not passed as flags, because an old executable would refuse an unknown flag. `of_network` has the variables
 /// that the network needs, by the node's name.
 fn environment(
     machines: Option<Machines>,
     of_network: BTreeMap<String, Vec<(String, String)>>,
-    sink: String,
+    of_sink: [(String, String); 2],
     max_memory: Vec<String>,
 ) -> Environment {
     Arc::new(move |node| {
         let own = machines.iter().flat_map(|machines| machines.environment(node));
         let own = own.chain(of_network.get(node).into_iter().flatten().cloned());
         let own = own.chain(chaos::memory::variable(&max_memory, node));
-        own.chain([("DIST_AGENT_SINK".to_owned(), sink.clone())]).collect()
+        own.chain(of_sink.clone()).collect()
     })
 }
 

@@ -8,7 +8,6 @@ mod rows;
 mod classes;
 
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use dist_agent_core::agent::indexes::{Index, IndexValues};
 use dist_agent_core::agent::module::{
     Converter as _, Inputs, Module, Ran, Work, dynamic, refuse_outsider, visit_rows_with,
 };
+use dist_agent_core::agent::named_sinks::HttpSinks;
 use dist_agent_core::agent::versions::conversions::ModuleType;
 use dist_agent_core::runner_gate::RunnerGate;
 use dist_agent_core::selecting::{RowView, View};
@@ -151,7 +151,7 @@ impl Module for AppModule {
         _: &AgentId,
         (_, command): (u32, &[u8]),
         caller: &Caller,
-        _: &BTreeSet<String>,
+        _: &HttpSinks,
     ) -> Result<(), AgentError> {
         let malformed = |reason| AgentError::malformed(self.name(), reason);
         let call = Invocation::parse(command).map_err(malformed)?;

@@ -152,12 +152,7 @@ impl Task<'_> {
             )));
         }
         module
-            .check_caller(
-                id,
-                (version, command.as_slice()),
-                &Caller::Sink(self.name.to_owned()),
-                &registry.public_sinks,
-            )
+            .check_caller(id, (version, command.as_slice()), &Caller::Sink(self.name.to_owned()), &registry.http_sinks)
             .map_err(|error| NotDelivered::Later(error.to_string()))
     }
 

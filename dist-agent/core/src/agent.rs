@@ -2,6 +2,7 @@
 
 pub mod hook;
 pub mod module;
+pub mod named_sinks;
 pub mod methods;
 pub mod listeners;
 pub mod indexes;

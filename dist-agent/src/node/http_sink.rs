@@ -3,7 +3,7 @@
 //!
 //! | answer | result |
 //! |---|---|
-//! | 2xx | The effect is done. A body `{"command": …}` is run as a command of the sending agent. |
+//! | 2xx | The effect is done. A body `{"command": …}` is run by the sending agent, if the sink lists that command. |
 //! | 400, 410, 413, 422 | The effect becomes a dead letter. |
 //! | any other status, or no answer | The effect is sent again. `Retry-After` pauses the whole sink. |
 //!
@@ -32,7 +32,8 @@ use tokio::sync::watch;
 
 use self::connections::{Answer, BodyEnd, Connections};
 use self::options::{OptionsByName, SinkOptions};
-use super::json::codec::{Codecs, Integers};
+use super::json::codec::{Codec, Codecs, Integers};
+use super::json::command_names::name_in;
 use super::settings::{SinkArgs, SinkUrl};
 
 /// The default time limit for one call.
@@ -62,7 +63,8 @@ pub(super) fn register(args: &SinkArgs, modules: &mut RegistryBuilder, codecs: &
             codecs: codecs.clone(),
         });
         modules.add(|registry| {
-            registry.public_sinks.insert(name.to_owned());
+            let named = sink.clone();
+            registry.http_sinks.insert(name, move || named.options().is_open_to_clients);
             let call = move || Call::new(sink.clone());
             match args.batch_items(name) {
                 Some(items) => registry
@@ -82,6 +84,12 @@ struct HttpSink {
     codecs: Codecs,
 }
 
+impl HttpSink {
+    fn options(&self) -> Arc<SinkOptions> {
+        self.options.borrow().get(&self.name).cloned().unwrap_or_default()
+    }
+}
+
 /// One call of a sink. It keeps the options with which it began, so that it hides the secrets that it has sent, even if
 /// they are rotated meanwhile.
 struct Call {
@@ -91,14 +99,13 @@ struct Call {
 
 impl Call {
     fn new(sink: Arc<HttpSink>) -> Self {
-        let options = sink.options.borrow().get(&sink.name).cloned().unwrap_or_default();
-        Self { sink, options }
+        Self { options: sink.options(), sink }
     }
 
     async fn run(self, agents: Agents, delivery: Delivery) -> Result<SinkAnswer, NotDelivered> {
         let module = delivery.sender.module().to_owned();
         let answer = self.post(&agents, delivery).await?;
-        if answer.status.is_success() && !self.options.ignores_answers {
+        if answer.status.is_success() && self.options.reads_answers() {
             return match self.command_in(&answer, &module) {
                 Err(NotDelivered::Never(reason)) => Ok(SinkAnswer::failed(reason)),
                 result => result,
@@ -174,7 +181,7 @@ impl Call {
         }
         let unusable = |fault: &str| {
             let (status, quote) = (answer.status, self.quote(&answer.body));
-            let hint = "if this sink sends no commands, set ignore-answers in --sink-options";
+            let hint = "if this sink sends no commands, set `commands = []` in --sink-options";
             NotDelivered::Never(format!("the sink answered {status}, but {fault}{quote}; {hint}"))
         };
         if let BodyEnd::Broken(error) = &answer.end {
@@ -204,6 +211,13 @@ impl Call {
             let error = self.excerpt(&error.to_string());
             unusable(&format!("its command is not valid for the module {module:?} ({error})"))
         })?;
+        let name = command_name(&*codec, module, json);
+        if !self.options.allows(&name) {
+            return Err(unusable(&format!(
+                "its command {name:?} has not run, because the sink's option `commands` does not list it (to run it, \
+                 add it there, and send this letter again)"
+            )));
+        }
         Ok(SinkAnswer::encoded(module, codec.version(), command))
     }
 
@@ -229,6 +243,12 @@ impl Call {
         excerpt.extend(characters.next().map(|_| '…'));
         excerpt
     }
+}
+
+/// Returns the name by which a sink lists a valid command. If the commands of a module have no names, the module's name
+/// stands for all of them.
+fn command_name(codec: &dyn Codec, module: &str, json: &RawValue) -> String {
+    name_in(json.get()).filter(|_| !codec.command_names().is_empty()).unwrap_or_else(|| module.to_owned())
 }
 
 /// Web frameworks choose a parser by the content type, so the type must describe the payload.

@@ -62,7 +62,7 @@ struct Test {
     repeated_calls: usize,
     /// The expected conversation (the "talk") of the assistant.
     talk: Vec<Value>,
-    _clients: tempfile::NamedTempFile,
+    _files: [tempfile::NamedTempFile; 2],
 }
 
 impl Test {
@@ -72,9 +72,10 @@ impl Test {
         let mut clients = tempfile::NamedTempFile::new().unwrap();
         let token = AUTHORIZATION.1.trim_start_matches("Bearer ");
         write!(clients, "[[client]]\nname = \"bob\"\nrole = \"write\"\ntoken = \"{token}\"\n").unwrap();
+        let (file, options) = crate::support::sink_options(include_str!("../../examples/assistant/sinks.toml"));
         let flags = [0, 1, 2].map(|node| {
             let sink = |name| format!("--sink={name}=http://{}/{name}/{node}", sinks.local_addr().unwrap());
-            [sink("model"), sink("tool"), format!("--tokens={}", clients.path().display())]
+            [sink("model"), sink("tool"), options.clone(), format!("--tokens={}", clients.path().display())]
         });
         let flags = flags.each_ref().map(|flags| flags.each_ref().map(String::as_str));
         let flags = flags.each_ref().map(|flags| flags.as_slice());
@@ -86,7 +87,7 @@ impl Test {
             acted: BTreeMap::new(),
             repeated_calls: 0,
             talk: Vec::new(),
-            _clients: clients,
+            _files: [clients, file],
         }
     }
 

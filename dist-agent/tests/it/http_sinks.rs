@@ -2,6 +2,7 @@
 //! client libraries cover more: they use sinks written with Flask and Express, and kill sinks and nodes.
 
 mod backlogs;
+mod grants;
 mod restored;
 mod services;
 
@@ -16,9 +17,10 @@ use std::time::Instant;
 use dist_agent::Identity;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use tokio_rustls::rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::support::{Cluster, START, ctl, head, program, read_request, run, run_command, until};
+use crate::support::{Cluster, START, ctl, head, program, read_request, run, run_command, sink_options, until};
 
 /// A request that a sink has received.
 #[derive(Debug, Clone)]
@@ -104,6 +106,18 @@ fn start_node(flags: &[&str]) -> Cluster {
     cluster
 }
 
+/// Returns options that open these sinks to clients, and let their answers set timers.
+fn opening(sinks: &[&str]) -> (NamedTempFile, String) {
+    let section = |name: &&str| format!("[{name}]\nopen-to-clients = true\ncommands = ['after']\n");
+    sink_options(&String::from_iter(sinks.iter().map(section)))
+}
+
+/// Like [`start_node`], with the options of [`opening`].
+fn start_open(sinks: &[&str], flags: &[&str]) -> (Cluster, NamedTempFile) {
+    let (file, options) = opening(sinks);
+    (start_node(&[flags, &[options.as_str()]].concat()), file)
+}
+
 fn send(cluster: &Cluster, key: &str, sink: &str, note: &Value) {
     let command = json!({"after": {"ticks": 1, "note": note, "sink": sink}});
     cluster.client(0).command(&format!("timer/{key}"), &command.to_string()).expect(200);
@@ -132,7 +146,8 @@ fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
     let sink = Sink::start(None);
     let url = format!("s=http://ann:s3cr%2Ft@localhost:{}/hook/hush-hush?token=t0ps3cret", sink.address.port());
     let impatient = format!("impatient=http://{}", sink.address);
-    let cluster = start_node(&["--sink", &url, "--sink", &impatient, "--sink-patience", "impatient=1s"]);
+    let (cluster, _file) =
+        start_open(&["s", "impatient"], &["--sink", &url, "--sink", &impatient, "--sink-patience", "impatient=1s"]);
 
     send(&cluster, "a%2Fb%20%C3%BC", "s", &json!({"order": 7}));
     let Call { head, note, .. } = sink.calls("a%2Fb%20%C3%BC", 1).remove(0);
@@ -185,7 +200,7 @@ fn the_status_decides_whether_an_effect_is_done_retried_or_dead() {
 #[test]
 fn an_answer_is_a_command_of_the_sending_agent() {
     let sink = Sink::start(None);
-    let cluster = start_node(&["--sink", &format!("s=http://{}", sink.address)]);
+    let (cluster, _file) = start_open(&["s"], &["--sink", &format!("s=http://{}", sink.address)]);
     let client = cluster.client(0);
     send(&cluster, "answered", "s", &json!([[200, r#"{"id": 1, "command": {"after": {"ticks": 1, "note": "hi"}}}"#]]));
     for (number, body) in ["", "OK", "[1]", r#"{"ok": true}"#, r#"{"command": null}"#].into_iter().enumerate() {
@@ -210,7 +225,7 @@ fn an_answer_is_a_command_of_the_sending_agent() {
 #[test]
 fn a_timer_that_has_ended_still_recognizes_a_retry() {
     let sink = Sink::start(None);
-    let cluster = start_node(&["--sink", &format!("s=http://{}", sink.address)]);
+    let (cluster, _file) = start_open(&["s"], &["--sink", &format!("s=http://{}", sink.address)]);
     let command = br#"{"after": {"ticks": 1, "note": 1, "sink": "s"}}"#;
     for _ in 0..2 {
         let key = [("Idempotency-Key", "once")];
@@ -223,7 +238,7 @@ fn a_timer_that_has_ended_still_recognizes_a_retry() {
 #[test]
 fn a_budget_that_is_rewound_to_an_unsent_notice_keeps_notifying() {
     let sink = Sink::start(None);
-    let cluster = start_node(&["--sink", &format!("mail=http://{}", sink.address)]);
+    let (cluster, _file) = start_open(&["mail"], &["--sink", &format!("mail=http://{}", sink.address)]);
     let client = cluster.client(0);
     assert_eq!(ctl(client, "history keep budget 1d").0, 0);
     let limit = json!({"units": 10, "notify": {"sink": "mail", "at_percent": [50, 100]}});
@@ -245,7 +260,8 @@ fn a_budget_notifies_its_sink_and_keeps_admitting_while_another_sink_is_down() {
     let down = TcpListener::bind("127.0.0.1:0").unwrap();
     let urls = [format!("mail=http://{}", sink.address), format!("down=http://{}", down.local_addr().unwrap())];
     // The backlog has room for the first 600 notices, but not for the next 600.
-    let cluster = start_node(&["--sink", &urls[0], "--sink", &urls[1], "--sink-backlog", "0.12MiB"]);
+    let (cluster, _file) =
+        start_open(&["mail", "down"], &["--sink", &urls[0], "--sink", &urls[1], "--sink-backlog", "0.12MiB"]);
     let client = cluster.client(0);
     let percents = |sink: &str| if sink == "down" { vec![50, 80] } else { vec![80] };
     let limit = |sink| json!({"units": 10, "notify": {"sink": sink, "at_percent": percents(sink)}});
@@ -281,9 +297,10 @@ fn https_needs_a_trusted_certificate_for_the_host() {
     assert_eq!(run(&["tls", "issue", path, "--name", "sink", "--host", "127.0.0.1"]).0, 0);
     let sink = Sink::start(Some(Identity::load(path, "sink").unwrap().server_over_tcp(&[]).unwrap()));
     let sinks = format!("s=https://{},other=https://localhost:{}", sink.address, sink.address.port());
+    let (_file, options) = opening(&["s", "other"]);
     let start = |flags: &[&str]| {
         let program = std::path::Path::new(env!("CARGO_BIN_EXE_dist-agent"));
-        let flags = [&["--tick-interval", "10ms", "--sink", &sinks], flags].concat();
+        let flags = [&["--tick-interval", "10ms", "--sink", &sinks, &options], flags].concat();
         let cluster = Cluster::with(program, &[("RUST_LOG", "dist_agent=debug")], 1, true, &flags);
         cluster.client(0).put_quota("q", "null");
         cluster
@@ -327,7 +344,7 @@ fn wrong_flags_are_explained_without_secrets() {
     for (code, text) in ["--help", "--replace"].map(with_variable) {
         assert!(text.contains("--sink <NAME=URL>") && !text.contains("s3cret"), "{code}: {text}");
     }
-    let mut file = tempfile::NamedTempFile::new().unwrap();
+    let mut file = NamedTempFile::new().unwrap();
     writeln!(file, "sink-patience = [\"a=1m\"]\nsink = [\"a=http://h\", \"b=h/s3cret\"]").unwrap();
     let (code, text) = run_command(program().args(node).arg("--config").arg(file.path()));
     assert!(code == 2 && text.contains("line 2") && !text.contains("s3cret"), "{text}");
@@ -336,19 +353,20 @@ fn wrong_flags_are_explained_without_secrets() {
 #[test]
 fn dev_passes_sinks_to_its_nodes() {
     let sink = Sink::start(None);
-    let mut script = tempfile::NamedTempFile::new().unwrap();
+    let mut script = NamedTempFile::new().unwrap();
     let agent = json!({"module": "timer", "key": "t", "letters": 1, "last_reason": "the sink answered 410 Gone"});
     let lines = [
         r#"command default timer t {"after":{"ticks":1,"note":[[410]],"sink":"b"}}"#,
         &format!("until dead-letters default --output json '{}'", json!({"agents": [agent]})),
     ];
     writeln!(script, "{}", lines.join("\n")).unwrap();
-    let mut dev = program();
+    let (mut dev, (_file, options)) = (program(), opening(&["b"]));
     dev.args([
         "dev",
         "--nodes",
         "1",
         "--memory",
+        &options,
         "--sink",
         "a=http://127.0.0.1:1",
         "--sink-patience",

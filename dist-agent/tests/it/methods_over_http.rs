@@ -9,7 +9,7 @@ use std::net::TcpListener;
 use dist_agent_client::{Kind, Request};
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, START, ctl, example, head, program, read_request, run, until};
+use crate::support::{Client, Cluster, START, ctl, example, head, program, read_request, run, sink_options, until};
 
 fn start(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(1, true, flags);
@@ -101,7 +101,8 @@ fn a_list_is_trimmed_and_read_from_both_ends() {
 #[test]
 fn a_schedule_sends_its_notes_to_listeners_and_sinks() {
     let sink = TcpListener::bind("127.0.0.1:0").unwrap();
-    let cluster = start(&["--sink", &format!("s=http://{}", sink.local_addr().unwrap())]);
+    let (_file, options) = sink_options("s.open-to-clients = true");
+    let cluster = start(&["--sink", &format!("s=http://{}", sink.local_addr().unwrap()), &options]);
     let client = cluster.client(0);
     let set = |timer: Value| client.command("schedule/s", &json!({"set": timer}).to_string());
     let late = set(json!({"name": "late", "after_ms": 3_600_000})).expect(200).json()["reply"].take();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::{Cluster, START, read_request, run, until};
+use crate::support::{Cluster, START, read_request, run, sink_options, until};
 
 const BODY: &[u8] = b"{\"add\": 1}";
 
@@ -105,7 +105,8 @@ fn open_requests_are_finished_and_a_second_signal_does_not_wait_for_them() {
 fn a_stopping_node_serves_until_its_call_of_a_sink_is_done() {
     let sink = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("s=http://{}", sink.local_addr().unwrap());
-    let flags = ["--sink", &url, "--sink-patience", "s=10m", "--sink-stop-timeout", "1h"];
+    let (_file, options) = sink_options("s.open-to-clients = true");
+    let flags = ["--sink", &url, &options, "--sink-patience", "s=10m", "--sink-stop-timeout", "1h"];
     let mut cluster = Cluster::start(1, false, &flags);
     let client = cluster.client(0).clone();
     client.put_quota("q", "null");

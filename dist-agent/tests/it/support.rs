@@ -30,6 +30,14 @@ pub fn until_count(max_pause: Duration, what: &str, goal: usize, mut count: impl
     reached
 }
 
+/// Returns a file with these options of sinks, and the flag that names the file.
+pub fn sink_options(text: &str) -> (tempfile::NamedTempFile, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let flag = format!("--sink-options={}", file.path().display());
+    (file, flag)
+}
+
 /// Returns a command for the program under test.
 pub fn program() -> Command {
     command_of(Path::new(NODE))

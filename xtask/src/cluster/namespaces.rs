@@ -65,9 +65,13 @@ fn check_system() -> Result<()> {
 /// Writes a script to `script` that runs `program` in the namespace that [`Namespaces::environment`] selects. Without
 /// those variables, as for `ctl`, the program runs in the router. Returns the script's path.
 pub fn wrap(program: &Path, script: PathBuf) -> Result<PathBuf> {
+    write_script(&format!("${{{NAMESPACE_VARIABLE}:+nsenter --net=${NAMESPACE_VARIABLE}}}"), program, script)
+}
+
+/// Writes a script that runs `program` after the words in `prefix`. Returns the script's path.
+pub fn write_script(prefix: &str, program: &Path, script: PathBuf) -> Result<PathBuf> {
     let program = program.to_str().context("the path of the nodes' program is not UTF-8")?.replace('\'', r"'\''");
-    let enter = format!("${{{NAMESPACE_VARIABLE}:+nsenter --net=${NAMESPACE_VARIABLE}}}");
-    fs::write(&script, format!("#!/bin/sh\nexec {enter} '{program}' \"$@\"\n"))?;
+    fs::write(&script, format!("#!/bin/sh\nexec {prefix} '{program}' \"$@\"\n"))?;
     output(Command::new("chmod").arg("+x").arg(&script))?;
     Ok(script)
 }

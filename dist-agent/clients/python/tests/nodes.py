@@ -189,12 +189,19 @@ class Refusing(BaseHTTPRequestHandler):
         pass
 
 
-def add_sink(nodes: list[Node]) -> None:
+def open_sinks(folder: Path, *names: str) -> str:
+    """Returns a flag that opens these sinks to clients."""
+    options = folder / "sinks.toml"
+    options.write_text("".join(f"{name}.open-to-clients = true\n" for name in names))
+    return f"--sink-options={options}"
+
+
+def add_sink(nodes: list[Node], folder: Path) -> None:
     """Starts the sink `refusing`, which runs until this script ends, and adds it to the flags of the nodes."""
     sink = ThreadingHTTPServer(("127.0.0.1", 0), Refusing)
     threading.Thread(target=sink.serve_forever, daemon=True).start()
     for node in nodes:
-        node.command += ["--sink", f"refusing=http://127.0.0.1:{sink.server_port}/"]
+        node.command += ["--sink", f"refusing=http://127.0.0.1:{sink.server_port}/", open_sinks(folder, "refusing")]
 
 
 def run_commands(nodes: list[Node]) -> None:
@@ -222,7 +229,7 @@ def main() -> None:
     try:
         nodes, proofs = secure(program, folder) if "--secure" in sys.argv else (cluster(program, folder), {})
         if "--sink" in sys.argv:
-            add_sink(nodes)
+            add_sink(nodes, folder)
         for node in nodes:
             node.command += sys.argv[sys.argv.index("--") + 1 :] if "--" in sys.argv else []
             node.start()

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from nodes import Node, free_port
+from nodes import Node, free_port, open_sinks
 from servers import Servers
 from test_loops import until
 from test_nodes import MANUAL, PROGRAM, TIMEOUT
@@ -34,6 +34,7 @@ def recipes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
     folder = tmp_path_factory.mktemp("recipes")
     with Servers([{"no_content": {}}] * 10, [1, 2]) as sink:
         flags = ["--name", "n1", "--memory", "--listen", f"127.0.0.1:{free_port()}", "--dev-tls", str(folder / "tls")]
+        flags.append(open_sinks(folder, "mail"))
         node = Node(PROGRAM, [*flags, "--sink", f"mail={sink.addresses[0]}/"], free_port(), folder / "n1.log", None)
         node.start()
         try:

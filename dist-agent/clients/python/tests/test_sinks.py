@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from nodes import POLL, Node, cluster, end_with_parent, free_port
+from nodes import POLL, Node, cluster, end_with_parent, free_port, open_sinks
 from standardwebhooks import Webhook, WebhookVerificationError
 from test_nodes import MANUAL, PROGRAM
 
@@ -178,6 +178,7 @@ def test_each_effect_arrives_under_one_key_while_the_sinks_are_killed(tmp_path: 
         for sink in sinks:
             stack.callback(sink.kill)
         flags = [f"--sink={sink.name}=http://127.0.0.1:{sink.port}/hook" for sink in sinks]
+        flags.append(open_sinks(tmp_path, *(sink.name for sink in sinks)))
         nodes = stack.enter_context(running(tmp_path, lambda _: flags))
         client = stack.enter_context(Client([node.address for node in nodes.values()], timeout=DEADLINE))
         began, kills_ended = time.monotonic(), threading.Event()
@@ -227,7 +228,7 @@ def test_standardwebhooks_verifies_each_attempt_with_each_secret(tmp_path: Path)
     old, new, other = (f"whsec_{base64.b64encode(bytes(range(size))).decode()}" for size in (24, 32, 64))
     options, note = tmp_path / "sinks.toml", {"name": "Zoë"}
     options.touch(0o600)
-    options.write_text(f'[s]\nsigning-secrets = ["{old}", "{new}"]\n')
+    options.write_text(f'[s]\nopen-to-clients = true\nsigning-secrets = ["{old}", "{new}"]\n')
     with http.server.HTTPServer(("127.0.0.1", 0), FailsOnce) as sink:
         sink.timeout = DEADLINE
         flags = [f"--sink=s=http://127.0.0.1:{sink.server_port}", f"--sink-options={options}"]
@@ -293,8 +294,8 @@ def slow() -> Iterator[SlowSink]:
 
 @pytest.fixture
 def nodes(tmp_path: Path, slow: SlowSink) -> Iterator[dict[str, Node]]:
-    url = f"http://127.0.0.1:{slow.server_port}"
-    with running(tmp_path, lambda name: [f"--sink=s={url}/{name}", "--sink-patience=10m"]) as nodes:
+    url, options = f"http://127.0.0.1:{slow.server_port}", open_sinks(tmp_path, "s")
+    with running(tmp_path, lambda name: [f"--sink=s={url}/{name}", "--sink-patience=10m", options]) as nodes:
         yield nodes
 
 

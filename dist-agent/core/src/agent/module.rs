@@ -6,7 +6,6 @@ mod converting;
 mod calling;
 
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -18,11 +17,12 @@ use super::effects::UNVERSIONED;
 use super::failure::Failure;
 use super::floors::floor_of;
 use super::indexes::{Index, IndexValues};
+use super::named_sinks::HttpSinks;
 use super::versions::conversions::{self, ModuleType, read, read_command, read_former_state, write_command};
 use crate::caller::Caller;
 use crate::error::AgentError;
 use crate::error::cause::Cause;
-use crate::id::{AgentId, MAX_NAME_BYTES};
+use crate::id::AgentId;
 use crate::runner_gate::RunnerGate;
 use crate::selecting::{RowView, View};
 use crate::stored::conversion::{OldData, RowPlace};
@@ -63,7 +63,7 @@ pub trait Module: Send + Sync {
         id: &AgentId,
         command: (u32, &[u8]),
         caller: &Caller,
-        public_sinks: &BTreeSet<String>,
+        sinks: &HttpSinks,
     ) -> Result<(), AgentError>;
     /// The oldest version whose commands the module can read. It can also read the commands of all later versions.
     fn oldest(&self) -> u32;
@@ -402,11 +402,11 @@ impl<A: Agent> Module for TypedModule<A> {
         id: &AgentId,
         (version, command): (u32, &[u8]),
         caller: &Caller,
-        public_sinks: &BTreeSet<String>,
+        sinks: &HttpSinks,
     ) -> Result<(), AgentError> {
         // A command that cannot be decoded passes this check. A later step refuses that command, with a more helpful
         // error.
-        let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, public_sinks);
+        let refusal = || refusal::<A>(&read_command::<A>(version, command).ok()?, caller, sinks);
         match catch_panic(id, refusal) {
             Ok(None) => Ok(()),
             Ok(Some(error)) => Err(error),
@@ -630,7 +630,7 @@ pub fn refuse_outsider(module: &str, caller: &Caller) -> Result<(), AgentError> 
 }
 
 /// Returns the error if `caller` may not send this command.
-fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTreeSet<String>) -> Option<AgentError> {
+fn refusal<A: Agent>(command: &A::Command, caller: &Caller, sinks: &HttpSinks) -> Option<AgentError> {
     let malformed = |reason| AgentError::malformed(A::MODULE, reason);
     if A::is_internal_command(command) && !caller.is_internal() {
         return Some(malformed(format!("the method is `#[internal]`, so {caller}")).because(Cause::NotAllowed));
@@ -638,13 +638,7 @@ fn refusal<A: Agent>(command: &A::Command, caller: &Caller, public_sinks: &BTree
     if !A::allows(caller, command) {
         return Some(malformed(caller.to_string()).because(Cause::NotAllowed));
     }
-    if matches!(caller, Caller::Program | Caller::Agent(_)) {
-        return None;
-    }
-    let sink = (A::BUILT_IN.named_sinks)(command).into_iter().find(|sink| !public_sinks.contains(*sink))?;
-    let shown: String = sink.chars().take(MAX_NAME_BYTES).collect();
-    let advice = "correct the name, or start the nodes with --sink NAME=URL";
-    Some(malformed(format!("this node has no HTTP sink {shown:?}: {advice}")))
+    (A::BUILT_IN.named_sinks)(command).into_iter().find_map(|sink| sinks.refusal(A::MODULE, sink, caller))
 }
 
 /// Finds the oldest version that `read` supports, by calling `read` for each earlier version, newest first. `read`

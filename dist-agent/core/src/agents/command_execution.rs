@@ -245,7 +245,7 @@ impl<'a> CommandExecution<'a> {
             self.id,
             (self.version, &self.command),
             &self.caller,
-            &self.agents.registry.public_sinks,
+            &self.agents.registry.http_sinks,
         )?;
         let published = self.agents.nodes.published();
         if published.room.full_node(|| None).is_some() {

@@ -32,6 +32,8 @@ pub enum Cause {
     IndexBuilding,
     /// A deletion would drop pending effects or dead letters.
     UnsentEffects,
+    /// The command names a sink that is not open to clients.
+    ClosedSink,
 }
 
 impl Cause {
@@ -75,6 +77,7 @@ impl Cause {
             Self::NotAllowed => "may not send this command (see Agent::allows)",
             Self::InternalCommand => "may not send this command: call it from an agent, a timer or a task",
             Self::InternalQuery => "may not send this query: call it from the program's own code",
+            Self::ClosedSink => "send from an agent, or add `open-to-clients = true` to the sink in --sink-options",
             Self::Exists => "exists already: use another key, or end the agent first",
             Self::IndexBuilding => "retry later, or set `allow_incomplete`; `ctl indexes` shows the progress",
             Self::ReplyGone => {
@@ -144,7 +147,9 @@ impl AgentError {
             (_, Some(Cause::Exists)) => Code::AlreadyExists,
             (_, Some(Cause::UnsentEffects)) => Code::WrongState,
             (_, Some(Cause::IndexBuilding)) => Code::IndexBuilding,
-            (_, Some(Cause::NotAllowed | Cause::InternalCommand | Cause::InternalQuery)) => Code::Forbidden,
+            (_, Some(Cause::NotAllowed | Cause::InternalCommand | Cause::InternalQuery | Cause::ClosedSink)) => {
+                Code::Forbidden
+            }
             (_, Some(Cause::ReplyGone)) | (Self::AlreadyDone { .. }, _) => Code::AlreadyDone,
             (Self::Id(_) | Self::Malformed { .. } | Self::RateTooSmall { .. }, _) => Code::InvalidRequest,
             (Self::UnknownModule { .. }, _) => Code::UnknownModule,

@@ -19,6 +19,7 @@ use crate::agent::effects::{AnySink, Sink};
 use crate::agent::hook::{self, AgentHook, AnyHook};
 use crate::agent::indexes::{Current, Index};
 use crate::agent::module::{Module, module_of};
+use crate::agent::named_sinks::HttpSinks;
 use crate::agent::versions::conversions::ModuleType;
 use crate::agent::versions::known_types::KnownTypes;
 use crate::id::{IdError, check_name};
@@ -42,9 +43,8 @@ pub struct Registry {
     pub(crate) runner_gates: BTreeMap<&'static str, &'static RunnerGate>,
     pub(crate) hooks: BTreeMap<&'static str, Arc<dyn AnyHook>>,
     sinks: BTreeMap<String, AnySink>,
-    /// A *sink* is code that passes data to an external system. In a command to a built-in module, a client may name
-    /// only the sinks in this set. The other sinks assume that every payload comes from the program's own handlers.
-    pub public_sinks: BTreeSet<String>,
+    /// Those of the sinks that a command to a built-in module can name.
+    pub http_sinks: HttpSinks,
     retired: BTreeSet<String>,
     pub(crate) jobs: jobs::Jobs,
     /// For each module that is served over HTTP, the function that writes its replies as JSON.

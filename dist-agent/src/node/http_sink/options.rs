@@ -41,8 +41,10 @@ pub(super) struct SinkOptions {
     pub(super) signing_keys: Vec<hmac::Key>,
     /// The texts to hide if the sink repeats them in an answer.
     pub(super) secrets: Vec<String>,
-    /// Whether the body of a successful answer is ignored, even if it contains a command.
-    pub(super) ignores_answers: bool,
+    /// Whether clients may name the sink in commands to built-in modules.
+    pub(super) is_open_to_clients: bool,
+    /// The commands that an answer may run. Without a list, answers are still read, so that a command is not lost.
+    commands: Option<Vec<String>>,
     /// The statuses outside 2xx that mean success.
     pub(super) done_statuses: Vec<StatusCode>,
     final_statuses: Option<Vec<StatusCode>>,
@@ -99,6 +101,16 @@ impl SinkOptions {
         self.final_statuses.as_deref().unwrap_or(&DEFAULT_FINAL_STATUSES).contains(&status)
     }
 
+    /// Whether the body of a successful answer is read.
+    pub(super) fn reads_answers(&self) -> bool {
+        self.commands.as_ref().is_none_or(|commands| !commands.is_empty())
+    }
+
+    /// Whether an answer may run the command with this name.
+    pub(super) fn allows(&self, command: &str) -> bool {
+        self.commands.iter().flatten().any(|listed| listed == command)
+    }
+
     fn of(section: &DeTable<'_>) -> Result<Self, Mistake> {
         let mut options = Self::default();
         for (at, name, value) in section.iter().map(entry) {
@@ -128,10 +140,15 @@ impl SinkOptions {
             }
             "final-statuses" => self.final_statuses = Some(statuses()?),
             "done-statuses" => self.done_statuses = statuses()?,
-            "ignore-answers" => self.ignores_answers = value.as_bool().ok_or_else(|| expected("true or false"))?,
+            "commands" => {
+                let names = list(value, |name| name.as_str().map(str::to_owned));
+                self.commands = Some(names.ok_or_else(|| expected(r#"a list of names, such as ["charged"]"#))?);
+            }
+            "open-to-clients" => self.is_open_to_clients = value.as_bool().ok_or_else(|| expected("true or false"))?,
             _ => {
-                let allowed = "headers, signing-secrets, final-statuses, done-statuses, ignore-answers";
-                return Err(format!("there is no option {name:?}; allowed are {allowed}"));
+                let allowed = "headers, signing-secrets, final-statuses, done-statuses, commands, open-to-clients";
+                let hint = if name.starts_with("ignore") { "; to ignore answers, write commands = []" } else { "" };
+                return Err(format!("there is no option {name:?}; allowed are {allowed}{hint}"));
             }
         }
         match self.final_statuses.iter().flatten().find(|status| self.done_statuses.contains(status)) {
@@ -196,7 +213,7 @@ mod tests {
             let options = &read(bytes).unwrap()["billing"];
             assert_eq!(options.headers["authorization"], "Bearer YOUR-TOKEN");
             assert_eq!(options.done_statuses, [303, 409]);
-            assert!(options.ignores_answers && options.is_final(StatusCode::PAYMENT_REQUIRED));
+            assert!(!options.reads_answers() && options.is_final(StatusCode::PAYMENT_REQUIRED));
         }
     }
 
@@ -217,14 +234,16 @@ mod tests {
             ("signing-secrets = ['whsec_s3cretAA']", "has 6 bytes"),
             ("final-statuses = [200]", "300 to 599"),
             ("final-statuses = [409]\ndone-statuses = [409]", "remove it from one list"),
-            ("ignore-answers = 'yes'", "true or false"),
+            ("ignore-answers = true", "write commands = []"),
+            ("commands = 'charged'", "a list of names"),
+            ("open-to-clients = 'yes'", "true or false"),
         ];
         for (line, expected) in rows {
             let error = read(format!("[billing]\n{line}")).err().expect(line);
             assert!(error.contains(", line 2: ") && error.contains(expected) && !error.contains("s3cret"), "{error}");
         }
         assert!(read("# nothing\n").is_err_and(|error| error.contains("it is empty")));
-        assert!(read("ignore-answers = true").is_err_and(|error| error.contains("belongs to no sink")));
+        assert!(read("commands = []").is_err_and(|error| error.contains("belongs to no sink")));
     }
 
     #[cfg(unix)]

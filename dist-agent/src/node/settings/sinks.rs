@@ -47,7 +47,7 @@ pub(crate) struct SinkArgs {
     #[arg(long, env = "DIST_AGENT_SINK_CA", value_name = "FILE")]
     pub(crate) sink_ca: Option<PathBuf>,
     /// A TOML file with a section for each HTTP sink that needs options: headers, signing-secrets,
-    /// final-statuses, done-statuses or ignore-answers. The file is reloaded when it changes
+    /// final-statuses, done-statuses, commands or open-to-clients. The file is reloaded when it changes
     #[arg(long, env = "DIST_AGENT_SINK_OPTIONS", value_name = "FILE")]
     pub(crate) sink_options: Option<PathBuf>,
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{balance, changes, deposit, expect_ctl, mark, send_all, start};
-use crate::support::{Client, START, run, until};
+use crate::support::{Client, START, run, sink_options, until};
 
 #[test]
 fn a_rewind_needs_confirmation_and_can_be_undone() {
@@ -128,7 +128,8 @@ fn a_rewound_lease_ends_again() {
 
 #[test]
 fn fired_timers_come_back_unless_their_agent_has_sent_effects_and_the_plan_says_so() {
-    let (_cluster, client) = start(1, &["--tick-interval", "100ms", "--sink", "app=http://127.0.0.1:1/"]);
+    let (_file, options) = sink_options("app.open-to-clients = true");
+    let (_cluster, client) = start(1, &["--tick-interval", "100ms", "--sink", "app=http://127.0.0.1:1/", &options]);
     for (key, sink, refires, note) in
         [("a", json!("app"), false, "\"expire\". A"), ("b", json!(null), true, "fires again")]
     {

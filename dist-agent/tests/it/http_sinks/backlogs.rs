@@ -215,7 +215,7 @@ fn only_the_rejected_item_of_a_batch_becomes_a_dead_letter() {
 
 #[test]
 fn a_status_for_a_known_item_does_not_finish_the_rest_of_its_batch() {
-    let mut options = tempfile::NamedTempFile::new().unwrap();
+    let mut options = NamedTempFile::new().unwrap();
     writeln!(options, "analytics.done-statuses = [409]").unwrap();
     let knows_first: Behaviour = |items| if number(&items[0]) == 0 { 409 } else { 204 };
     let (cluster, analytics, _mail) = open(1, knows_first, &["--sink-options", options.path().to_str().unwrap()]);

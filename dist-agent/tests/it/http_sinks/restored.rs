@@ -9,7 +9,8 @@ fn a_restored_delivery_waits_for_the_operator_and_keeps_its_idempotency_key() {
     // The second backup has the delivery that the first restore has sent again.
     for _ in 0..3 {
         let sink = Sink::start(None);
-        let cluster = start_node(&["--sink", &format!("s=http://{}", sink.address), "--sink-patience", "s=10m"]);
+        let (cluster, _options) =
+            start_open(&["s"], &["--sink", &format!("s=http://{}", sink.address), "--sink-patience", "s=10m"]);
         let run_ctl = |line: &str| {
             let (code, text) = ctl(cluster.client(0), line);
             assert_eq!(code, 0, "{line}: {text}");
@@ -31,7 +32,8 @@ fn a_restored_delivery_waits_for_the_operator_and_keeps_its_idempotency_key() {
 #[test]
 fn the_command_that_a_restore_prints_sends_only_the_letters_of_that_restore() {
     let (sink, directory) = (Sink::start(None), tempfile::tempdir().unwrap());
-    let cluster = start_node(&["--sink", &format!("s=http://{}", sink.address), "--sink-patience", "s=10m"]);
+    let (cluster, _options) =
+        start_open(&["s"], &["--sink", &format!("s=http://{}", sink.address), "--sink-patience", "s=10m"]);
     let (client, file) = (cluster.client(0), directory.path().join("all.bak").display().to_string());
     let run_ctl = |line: &str| {
         let (code, text) = ctl(client, line);

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
-use tempfile::NamedTempFile;
 
 use super::*;
 
-/// Starts a node that knows `sink` under two names: `s` has the options, and `usual` has none.
+/// The start of a file that opens both sinks. Further lines are options of `s`.
+const OPEN: &str = "usual.open-to-clients = true\n[s]\nopen-to-clients = true\n";
+
+/// Starts a node that knows `sink` under two names: `s` has the options, and `usual` is only open to clients.
 fn start_with_options(sink: &Sink, options: &str) -> (Cluster, NamedTempFile) {
-    let file = NamedTempFile::new().unwrap();
-    std::fs::write(&file, format!("[s]\n{options}")).unwrap();
+    let (file, options) = sink_options(&format!("{OPEN}{options}"));
     let sinks = format!("s=http://ann:password@{0},usual=http://{0}", sink.address);
-    (start_node(&["--sink", &sinks, "--sink-options", file.path().to_str().unwrap()]), file)
+    (start_node(&["--sink", &sinks, &options]), file)
 }
 
 /// Returns a note that makes the sink answer 200 with this header, and then drop the connection.
@@ -38,7 +39,7 @@ fn headers_are_sent_to_their_sink_hidden_in_errors_and_rotated_without_a_restart
         ("kept", "Bearer s3cret-two", "could not reload the options", "Bearer s3cret-one"),
         ("rotated", "'Bearer s3cret-two'", "reloaded the options", "Bearer s3cret-two"),
     ] {
-        std::fs::write(&file, format!("[s.headers]\nAuthorization = {value}")).unwrap();
+        std::fs::write(&file, format!("{OPEN}headers.Authorization = {value}")).unwrap();
         cluster.nodes[0].wait_until_logged(logged);
         send(&cluster, key, "s", &json!(1));
         assert_eq!(head(key)["Authorization"], sent);
@@ -67,7 +68,7 @@ fn each_sink_has_its_own_final_and_done_statuses() {
 #[test]
 fn an_ignored_answer_is_neither_a_command_nor_a_failure() {
     let sink = Sink::start(None);
-    let (cluster, _file) = start_with_options(&sink, "ignore-answers = true");
+    let (cluster, _file) = start_with_options(&sink, "commands = []");
     let notes = [
         json!([[201, r#"{"command": {"after": {"ticks": 1, "note": "an echo"}}}"#]]),
         json!([[200, r#"{"command": "INSERT", "rowCount": 1}"#]]),
@@ -84,7 +85,7 @@ fn an_ignored_answer_is_neither_a_command_nor_a_failure() {
 }
 
 /// Starts a sink with a self-signed certificate, and a node that trusts the certificate.
-fn start_self_signed(is_ca: IsCa) -> (Sink, Cluster) {
+fn start_self_signed(is_ca: IsCa) -> (Sink, (Cluster, NamedTempFile)) {
     let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new(["127.0.0.1".to_owned()]).unwrap());
     params.is_ca = is_ca;
     let directory = tempfile::tempdir().unwrap();
@@ -94,12 +95,12 @@ fn start_self_signed(is_ca: IsCa) -> (Sink, Cluster) {
     key_file.persist(directory.path().join("s.key")).unwrap();
     let sink = Sink::start(Some(batched_comm::tls::server_over_tcp(directory.path(), "s", &[]).unwrap()));
     let url = format!("s=https://{}", sink.address);
-    (sink, start_node(&["--sink", &url, "--sink-ca", certificate.to_str().unwrap()]))
+    (sink, start_open(&["s"], &["--sink", &url, "--sink-ca", certificate.to_str().unwrap()]))
 }
 
 #[test]
 fn an_odd_answer_counts_as_a_success_unless_it_is_cut_off() {
-    let (sink, cluster) = start_self_signed(IsCa::ExplicitNoCa);
+    let (sink, (cluster, _file)) = start_self_signed(IsCa::ExplicitNoCa);
     let rows = [
         ("empty", "Server: simple", "", 1),
         ("folded", "X-Policy: a;\r\n b", "", 1),
@@ -121,7 +122,7 @@ fn an_odd_answer_counts_as_a_success_unless_it_is_cut_off() {
 
 #[test]
 fn the_error_for_the_certificate_of_an_authority_gives_the_remedy() {
-    let (sink, cluster) = start_self_signed(IsCa::Ca(BasicConstraints::Unconstrained));
+    let (sink, (cluster, _file)) = start_self_signed(IsCa::Ca(BasicConstraints::Unconstrained));
     send(&cluster, "t", "s", &json!(1));
     cluster.nodes[0].wait_until_logged("basicConstraints=CA:FALSE");
     assert!(sink.calls.lock().is_empty());

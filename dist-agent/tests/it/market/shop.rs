@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::services::Services;
-use crate::support::{Client, Cluster, Response, command_of, example, run_command, until};
+use crate::support::{Client, Cluster, Response, command_of, example, run_command, sink_options, until};
 
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const OPERATOR: &str = "the-token-of-the-operator";
@@ -22,7 +22,7 @@ pub struct Customer {
 pub struct Shop {
     nodes: Vec<Client>,
     release: PathBuf,
-    _tokens: NamedTempFile,
+    _files: [NamedTempFile; 2],
 }
 
 impl Shop {
@@ -35,13 +35,14 @@ impl Shop {
         let (tokens, text) = (NamedTempFile::new().unwrap(), include_str!("../../../examples/market/tokens.toml"));
         std::fs::write(&tokens, text.replace("OPERATOR", OPERATOR).replace("SECRET", &"secret".repeat(8))).unwrap();
         let sinks = format!("payments=http://{0}/payments,analytics=http://{0}/analytics", services.address);
-        let mut flags = vec!["--tokens", tokens.path().to_str().unwrap(), "--sink", &sinks];
+        let (file, options) = sink_options(include_str!("../../../examples/market/sinks.toml"));
+        let mut flags = vec!["--tokens", tokens.path().to_str().unwrap(), "--sink", &sinks, &options];
         // With a longer patience, a new leader would wait before it repeats a call.
         flags.extend(["--sink-batch=analytics=500", "--sink-patience=payments=5s", "--sink-patience=analytics=5s"]);
         flags.extend_from_slice(more);
         let cluster = Cluster::with(release, &[("NO_STAND_INS", "1")], count, false, &flags);
         let nodes = cluster.nodes.iter().map(|node| node.client.clone()).collect();
-        (Self { nodes, release: release.to_owned(), _tokens: tokens }, cluster)
+        (Self { nodes, release: release.to_owned(), _files: [tokens, file] }, cluster)
     }
 
     /// Sends a request, such as `GET /`, to a random node. An empty token or key, and a null body, are omitted.

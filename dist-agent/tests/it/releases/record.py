@@ -105,7 +105,11 @@ class Recorder:
         clock = {"LD_PRELOAD": library.strip(), "FAKETIME": FUTURE, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         shared = ["--bootstrap-expect", "3", "--dev-tls", "tls"]
         shared += [f"--seed=127.0.0.1:{FIRST_PORT + at}" for at in range(len(NODES))]
-        if "--sink" in subprocess.check_output([program, "node", "--help"], text=True):
+        usage = subprocess.check_output([program, "node", "--help"], text=True)
+        if "open-to-clients" in usage:
+            (self.folder / "sinks.toml").write_text("down.open-to-clients = true\nrejecting.open-to-clients = true\n")
+            shared += ["--sink-options", "sinks.toml"]
+        if "--sink" in usage:
             shared += [f"--sink={name}=http://127.0.0.1:{self.sink_port}/{name}" for name in ("down", "rejecting")]
         for at, name in enumerate(NODES):
             address = f"127.0.0.1:{FIRST_PORT + at}"

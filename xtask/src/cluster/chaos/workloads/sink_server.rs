@@ -2,8 +2,10 @@
 
 use std::{
     collections::BTreeMap,
+    fs,
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    path::{Path, PathBuf},
     sync::Arc,
     thread,
 };
@@ -12,7 +14,10 @@ use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::cluster::namespaces;
+
 const NAME: &str = "chaos";
+const OPTIONS_VARIABLE: &str = "DIST_AGENT_SINK_OPTIONS";
 /// One in `FAILS_ONE_IN` calls of the sink fails. Such a call still records its note.
 const FAILS_ONE_IN: u64 = 5;
 /// The maximum size of a request's body. A note is far smaller.
@@ -90,9 +95,18 @@ impl Sink {
         Ok(sink)
     }
 
-    /// Returns the value for the nodes' setting `--sink`.
-    pub fn setting(&self) -> String {
-        format!("{NAME}=http://{}/", self.address)
+    /// Writes the sink's options into `directory`, and returns the nodes' environment variables for the sink.
+    pub fn variables(&self, directory: &Path) -> Result<[(String, String); 2]> {
+        let options = directory.join("sinks.toml");
+        fs::write(&options, format!("[{NAME}]\nopen-to-clients = true\ncommands = ['after']\n"))?;
+        let url = format!("{NAME}=http://{}/", self.address);
+        Ok([("DIST_AGENT_SINK".to_owned(), url), (OPTIONS_VARIABLE.to_owned(), options.display().to_string())])
+    }
+
+    /// Writes a script that runs an earlier release without the sink's options, which it would reject. Returns the
+    /// script's path.
+    pub fn without_options(program: &Path, script: PathBuf) -> Result<PathBuf> {
+        namespaces::write_script(&format!("env -u {OPTIONS_VARIABLE}"), program, script)
     }
 }
 
