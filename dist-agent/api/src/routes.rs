@@ -88,7 +88,7 @@ routes! {
     /// pending effects.
     AGENTS = GET "/v1/agents/{quota}", READ, agents::list(AgentListQuery, ()) -> AgentList;
     /// Ends a quota's agents of one `module`, or with `all=true` those of all modules.
-    END_AGENTS = DELETE "/v1/agents/{quota}", WRITE, agents::delete(AgentDeleteQuery, ()) -> (),
+    END_AGENTS = DELETE "/v1/agents/{quota}", ADMIN, agents::delete(AgentDeleteQuery, ()) -> (),
         errors: &[409], statuses: &[204];
 
     /// Finds agents by an index. The rows are sorted by value, and then by key. Each page reflects all commands that
@@ -105,26 +105,26 @@ routes! {
     CHECK_INDEXES = GET "/v1/indexes/{quota}/{module}/check", READ,
         agents::indexes::check(CursorQuery, ()) -> CheckedIndexes, errors: &[409];
 
-    /// Lists an agent's pending effects and dead letters, the oldest first. Only admins get `payload`, or
-    /// `payload_base64` if it is not text. A backlog is one entry, with the number `deliveries` and no payload.
+    /// Lists an agent's pending effects and dead letters, the oldest first. Only admins get the reason, and `payload`,
+    /// or `payload_base64` if it is not text. A backlog is one entry, with the number `deliveries` and no payload.
     EFFECTS = GET "/v1/agents/{quota}/{module}/{key}/effects", READ, agents::effects::list((), ()) -> Effects;
     /// Turns one pending effect into a dead letter.
-    GIVE_UP = POST "/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", WRITE,
+    GIVE_UP = POST "/v1/agents/{quota}/{module}/{key}/effects/{id}/give_up", ADMIN,
         agents::effects::give_up((), ()) -> GivenUp, headers: &[IdempotencyKey, Keep];
     /// Lists an agent's permanently failed effects, the oldest first.
     LETTERS = GET "/v1/agents/{quota}/{module}/{key}/dead_letters", READ,
         agents::effects::list_letters((), ()) -> DeadLetters;
     /// Turns an agent's dead letters into pending effects again.
-    SEND_LETTERS = POST "/v1/agents/{quota}/{module}/{key}/dead_letters", WRITE,
+    SEND_LETTERS = POST "/v1/agents/{quota}/{module}/{key}/dead_letters", ADMIN,
         agents::effects::send((), ()) -> Sent, headers: &[IdempotencyKey, Keep];
     /// Drops an agent's dead letters.
-    DROP_LETTERS = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters", WRITE,
+    DROP_LETTERS = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters", ADMIN,
         agents::effects::delete((), ()) -> Dropped, headers: &[IdempotencyKey, Keep];
     /// Turns one dead letter into a pending effect again.
-    SEND_LETTER = POST "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", WRITE,
+    SEND_LETTER = POST "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", ADMIN,
         agents::effects::send_one((), ()) -> Sent, headers: &[IdempotencyKey, Keep];
     /// Drops one dead letter.
-    DROP_LETTER = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", WRITE,
+    DROP_LETTER = DELETE "/v1/agents/{quota}/{module}/{key}/dead_letters/{id}", ADMIN,
         agents::effects::delete_one((), ()) -> Dropped, headers: &[IdempotencyKey, Keep];
 
     /// Lists how long the history of each module is kept.
@@ -154,7 +154,8 @@ routes! {
     REWIND = POST "/v1/agents/{quota}/{module}/{key}/rewind", ADMIN,
         agents::history::rewind((), Rewind) -> RewindResult;
     /// Erases an agent with its rows, history, messages and remembered replies. The request waits for pending effects,
-    /// and is rejected while dead letters remain; `force=true` drops both. A missing agent is not an error.
+    /// and is rejected while dead letters remain; an admin's `force=true` drops both. A missing agent is
+    /// not an error.
     ERASE = POST "/v1/agents/{quota}/{module}/{key}/erase", WRITE,
         agents::erasure::erase(ForceQuery, ()) -> (), statuses: &[204];
     /// Deletes an agent's history, kept messages and remembered replies. The agent stays. A retry forgets again.

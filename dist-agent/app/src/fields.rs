@@ -1,5 +1,7 @@
 //! Turns the fields in a manifest into the views with which the node reads an app's states and rows.
 
+use std::borrow::Cow;
+
 use dist_agent_core::selecting::{Field, Missing, Shape, ShowState, View};
 use serde::Deserialize;
 
@@ -11,6 +13,7 @@ use crate::{keys, stored};
 #[allow(missing_docs, reason = "each variant is that of `Shape`")]
 pub enum ShapeManifest {
     Any,
+    Secret,
     Bool,
     Integer,
     Float,
@@ -52,6 +55,12 @@ pub struct FieldManifest {
     default: Option<String>,
 }
 
+/// Masks the secrets in the JSON of a state, a row or arguments, which was written in this version of its module.
+pub fn masked<'a>(shapes: &[ShapeManifest], json: &'a str, version: u32) -> Cow<'a, str> {
+    let has_secrets = shapes.iter().any(|shape| matches!(shape, ShapeManifest::Secret));
+    has_secrets.then(|| view(shapes)).flatten().map_or(json.into(), |view| view.masked(json.into(), version))
+}
+
 /// Returns `None` if the SDK describes no fields.
 pub(crate) fn view(shapes: &[ShapeManifest]) -> Option<View> {
     let show: ShowState = |state| stored::state(state).map(|json| Some(json.into())).map_err(|error| error.to_string());
@@ -80,6 +89,7 @@ pub(crate) fn row_views(shapes: &[ShapeManifest], is_list: bool) -> (View, View)
 fn shape(described: ShapeManifest) -> Shape {
     match described {
         ShapeManifest::Any => Shape::Any,
+        ShapeManifest::Secret => Shape::Secret,
         ShapeManifest::Bool => Shape::Bool,
         ShapeManifest::Integer => Shape::Integer,
         ShapeManifest::Float => Shape::Float,

@@ -99,6 +99,9 @@ pub struct MethodManifest {
     pub result: Value,
     /// The schema of a refusal, if it is known.
     pub refusal: Option<Value>,
+    /// The types in the arguments, if these have a secret. The first one is the object with all arguments.
+    #[serde(default)]
+    pub fields: Vec<ShapeManifest>,
 }
 
 /// The kinds of methods.
@@ -184,6 +187,9 @@ pub struct MemberManifest {
 pub struct TaskManifest {
     /// The name of the function.
     pub name: String,
+    /// The types in the arguments, if these have a secret. The first one is the object with all arguments.
+    #[serde(default)]
+    pub fields: Vec<ShapeManifest>,
 }
 
 /// The members that every version of the protocol has.

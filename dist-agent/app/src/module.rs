@@ -1,5 +1,6 @@
 //! A class of the app as a [`Module`]. To the rest of the node, its agents are like those of a Rust type.
 
+mod masking;
 mod indexes;
 mod calls;
 mod returned;

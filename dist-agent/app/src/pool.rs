@@ -186,7 +186,7 @@ impl Pool {
         let failing = &mut self.roster.state.lock().failing;
         match &result {
             Ok(Ending::Done(_) | Ending::Refused(_)) => failing.record_success(|| call.name()),
-            Ok(Ending::Failed(cause)) | Err(CallError::Failed(cause)) => {
+            Ok(Ending::Failed(_)) | Err(CallError::Failed(_)) => {
                 let (method, agent) = (call.name(), raft_kv::fingerprint(call.id.as_stored().as_bytes()) as u32);
                 if failing.record_failure(FailedCall {
                     method,
@@ -194,7 +194,7 @@ impl Pool {
                     has_lost_runner: result.is_err(),
                     at: Instant::now(),
                 }) {
-                    return hand_over(cause);
+                    return hand_over("its log has the cause");
                 }
             }
             _ => {}

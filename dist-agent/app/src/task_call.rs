@@ -5,6 +5,7 @@ use dist_agent_core::stored::state::StoredState;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::fields::{ShapeManifest, masked};
 use crate::stored::{self, INSTANCE, Invocation, JSON_FORM, REASON, REPLY, STREAM};
 
 /// A task with its arguments, and the agent's methods that get its result.
@@ -50,6 +51,18 @@ impl TaskCall {
     pub fn parse(payload: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(payload)
             .map_err(|error| format!("the delivery is not a call of a task ({error}): start tasks with `cx.run`"))
+    }
+
+    /// Masks the secrets in all arguments. `task` has the types of the task's own, and `method` returns a method's.
+    pub(crate) fn mask<'a>(&mut self, task: &[ShapeManifest], method: impl Fn(&str) -> &'a [ShapeManifest]) {
+        let mask = |arguments: &mut Box<RawValue>, shapes: &[ShapeManifest], version: Option<u32>| {
+            let json = masked(shapes, arguments.get(), version.unwrap_or(1)).into_owned();
+            *arguments = RawValue::from_string(json).unwrap_or_default();
+        };
+        mask(&mut self.arguments, task, self.version);
+        for next in self.then.iter_mut().chain(&mut self.or_else) {
+            mask(&mut next.arguments, method(&next.method), next.version);
+        }
     }
 
     /// Returns the command that passes a result to the agent, with the command's version. Returns `None` for a success

@@ -48,6 +48,11 @@ impl Caller {
         matches!(self, Self::Program | Self::Agent(_) | Self::Sink(_))
     }
 
+    /// Whether this is an HTTP client with the role `admin`. On a node without `--tokens`, each client is one.
+    pub fn is_admin(&self) -> bool {
+        matches!(self, Self::Client { role: Role::Admin, .. })
+    }
+
     /// The subject of an end user's token. `None` for other callers.
     pub fn subject(&self) -> Option<&str> {
         match self {

@@ -19,6 +19,8 @@ pub mod schema;
 #[cfg(feature = "node")]
 pub(crate) mod scalar;
 #[cfg(feature = "node")]
+mod masking;
+#[cfg(feature = "node")]
 pub(crate) mod reading;
 #[cfg(feature = "node")]
 mod number;
@@ -54,6 +56,7 @@ pub type ShowState = for<'a> fn(StoredState<'a>) -> Result<Option<Cow<'a, str>>,
 pub struct View {
     /// The types, which refer to each other by their positions. The first one is the state.
     pub shapes: Vec<Shape>,
+    /// Its result still has the secrets.
     pub show: ShowState,
     /// Whether `show` returns stored data, which may have former names and lack fields.
     pub is_stored: bool,
@@ -76,6 +79,8 @@ pub enum Shape {
     Any,
     /// A type whose JSON is not in the order of its values.
     Unordered,
+    /// A value that is shown only as asterisks, and that no search may name.
+    Secret,
     Bool,
     Integer,
     Float,
@@ -161,6 +166,7 @@ impl Shape {
         match self {
             Self::Any => "any JSON",
             Self::Unordered => "an unordered type",
+            Self::Secret => "a secret",
             Self::Bool => "a boolean",
             Self::Integer => "an integer",
             Self::Float => "a float",

@@ -216,7 +216,8 @@ impl Test {
         (selection.caller, selection.cursor) = (search.caller.parse()?, search.cursor);
         let page = self.agents.find_page(&selection, registry.module(module).zip(query.as_deref()))?;
         let mut json = Vec::new();
-        write_page(&mut json, index, page, codec)?;
+        // A test gets the text of each failure, whichever caller it plays.
+        write_page(&mut json, index, page, codec, &Caller::Client { name: None, role: dist_agent_api::Role::Admin })?;
         String::from_utf8(json).map_err(failed)
     }
 

@@ -38,7 +38,7 @@ requests! {
         #[serde(default)] despite_effects: bool,
     }
     ForceQuery {
-        /// Drops pending effects and dead letters. By default, they prevent the deletion.
+        /// Drops pending effects and dead letters. By default, they prevent the deletion. It needs the role admin.
         #[serde(default)] force: bool,
     }
     Purge {

@@ -37,6 +37,9 @@ answers! {
         since: Option<String>, message: String,
         /// A command that helps to solve the problem.
         command: Option<String>,
+        /// The text of a failure, which may quote users' data. Only nodes get this field. An admin gets the text at the
+        /// end of `message`.
+        #[schemars(skip)] cause?: String,
     }
     /// `missing` has the nodes that did not answer.
     FailureList { failures: Vec<FailureGroup>, missing: Vec<String> }

@@ -12,6 +12,7 @@ use raft_kv::{KeyedValue as _, KvError};
 
 use crate::agents::keys::KeysError;
 use crate::blob::Blob;
+use crate::caller::Caller;
 use crate::error::refusal::Refused;
 use crate::error::{AgentError, IdempotencyKeyError};
 use crate::id::IdError;
@@ -26,7 +27,11 @@ const MAX_QUOTED_CHARS: usize = 500;
 /// If encoding adds this much to a command, an error says so.
 const MIN_NOTED_GROWTH_BYTES: usize = 4 << 10;
 
-/// An error of the HTTP interface.
+/// Replaces the text of a failure, because an exception or a panic may quote a hidden state.
+const HIDDEN_FAILURE: &str = "an agent has failed, and its state is unchanged. Only admins get the cause, which may \
+                              quote users' data: see `ctl failures`, or send the request as an admin";
+
+/// An error of the HTTP interface. As a response, it lacks the text of a failure: see [`ApiError::reveal`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
     /// The kind of the error.
@@ -77,6 +82,23 @@ impl ApiError {
         Self { message, is_remembered: true, ..self }
     }
 
+    /// Removes the text of a failure, unless the caller is an admin. Call this for each error inside an answer.
+    #[must_use]
+    pub fn shown_to(self, caller: &Caller) -> Self {
+        if caller.is_admin() { self } else { self.without_failure().unwrap_or(self) }
+    }
+
+    /// Puts the text of a failure back into the response for an admin. Any other response stays as it is.
+    pub fn reveal(mut response: Response) -> Response {
+        response.extensions_mut().remove::<Self>().map_or(response, |error| error.response())
+    }
+
+    /// Returns `None` if the error is no failure.
+    fn without_failure(&self) -> Option<Self> {
+        let hidden = (self.code == Code::AgentFailed).then(|| Self::new(self.code, HIDDEN_FAILURE))?;
+        Some(if self.is_remembered { hidden.remembered() } else { hidden })
+    }
+
     /// Converts the error of a command that has `json_bytes` as JSON, and `encoded_bytes` in the node. If the command
     /// has grown much, it may have exceeded a limit that its sender did not expect.
     pub fn of_command(error: AgentError, json_bytes: usize, encoded_bytes: usize) -> Self {
@@ -112,10 +134,8 @@ impl ApiError {
     fn retry_millis(&self) -> Option<u64> {
         self.retry_after.map(|after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX))
     }
-}
 
-impl IntoResponse for ApiError {
-    fn into_response(self) -> Response {
+    fn response(&self) -> Response {
         let status = StatusCode::from_u16(self.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, axum::Json(self.counted_body())).into_response();
         if self.code == Code::Unauthenticated {
@@ -130,6 +150,15 @@ impl IntoResponse for ApiError {
             // The header takes whole seconds. Round up, so that it is never less than `retry_after_ms` in the body.
             response.headers_mut().insert(header::RETRY_AFTER, millis.div_ceil(1_000).max(1).into());
         }
+        response
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let Some(hidden) = self.without_failure() else { return self.response() };
+        let mut response = hidden.response();
+        response.extensions_mut().insert(self);
         response
     }
 }
@@ -279,7 +308,8 @@ impl From<UpgradeRefused> for ApiError {
     }
 }
 
-/// Answers with the status and the JSON body that `/v1` has for this error. The body includes the error's message.
+/// Answers with the status and the JSON body that `/v1` has for this error. The body includes the error's message,
+/// except that of [`AgentError::AgentFailed`], which may quote the agent's state.
 impl IntoResponse for AgentError {
     fn into_response(self) -> Response {
         ApiError::from(self).into_response()
@@ -321,6 +351,16 @@ mod tests {
             let response = ApiError::from(error.clone()).into_response();
             assert_eq!((response.status().as_u16(), ApiError::from(error).code.name()), (status, text));
             assert_eq!(response.headers().contains_key(header::CONNECTION), status == 503, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_response_has_the_text_of_a_failure_only_if_it_is_revealed() {
+        let response = || AgentError::AgentFailed { reason: "a diagnosis".into() }.into_response();
+        for (response, has_text) in [(response(), false), (ApiError::reveal(response()), true)] {
+            assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
+            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+            assert_eq!(String::from_utf8_lossy(&body).contains("diagnosis"), has_text);
         }
     }
 

@@ -44,7 +44,7 @@ impl View {
     }
 
     fn with_json(&self, stored: StoredState<'_>, write: impl FnOnce(&str)) -> Result<(), Unread> {
-        let json = (self.show)(stored).map_err(Unread::Invalid)?.ok_or(Unread::NeedsCode)?;
+        let json = self.read(stored).map_err(Unread::Invalid)?.ok_or(Unread::NeedsCode)?;
         write(&State::new(self, stored.version, &json).get(&[])?);
         Ok(())
     }

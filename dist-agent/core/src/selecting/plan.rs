@@ -96,6 +96,9 @@ impl<'a> Planner<'a> {
             ));
         }
         let target = view.whole_target(name.split('.').filter(|_| name != WHOLE_STATE))?;
+        if view.is_secret(target.shape) {
+            return Err(format!("the field {name} is a secret, which no search may name: read it by a query"));
+        }
         self.may_need_code |= target.may_need_code;
         let path = target.path.iter().map(|step| (*step).to_owned()).collect();
         Ok((Column { path, kind: item_of(view, target.shape).name().to_owned(), changed: target.changed }, target))

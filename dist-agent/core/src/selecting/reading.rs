@@ -74,7 +74,7 @@ pub(super) struct Target<'a> {
 impl View {
     /// Returns a whole state with today's names, unless the module's code would have to run.
     pub fn whole(&self, state: StoredState<'_>) -> Option<String> {
-        let json = (self.show)(state).ok()??;
+        let json = self.read(state).ok()??;
         Some(State::new(self, state.version, &json).get(&[]).ok()?.into_owned())
     }
 
@@ -145,7 +145,7 @@ impl Field {
     }
 }
 
-fn named<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
+pub(super) fn named<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
     let by_name = fields.iter().find(|field| field.name == name);
     by_name.or_else(|| fields.iter().find(|field| field.former.iter().any(|former| former == name)))
 }

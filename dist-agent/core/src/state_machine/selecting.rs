@@ -60,7 +60,7 @@ fn fields(
         return Err(AgentAnswer::Failed(format!("this program cannot read version {} of a state", state.version)));
     }
     let apply = |state: StoredState<'_>| {
-        let json = (view.show)(state).map_err(Unread::Invalid)?.ok_or(Unread::NeedsCode)?;
+        let json = view.read(state).map_err(Unread::Invalid)?.ok_or(Unread::NeedsCode)?;
         plan.apply(&State::new(view, state.version, &json))
     };
     let found = match apply(state) {

@@ -256,7 +256,7 @@ impl Agent {
         });
         let collections = self.state.collections.iter().filter(|one| one.until.is_none()).map(|collection| {
             let (Collection { stored_name, key, value, .. }, name, format) = (collection, collection.field.to_string(), collection.format());
-            quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: __generated::show_row::<#key, #value, #format> })
+            quote!(__generated::Collection { name: #name, stored_name: #stored_name, show: &__generated::show_row::<#key, #value, #format> })
         });
         let row_views = self.state.collections.iter().filter(|one| one.until.is_none()).map(|collection| {
             let (Collection { stored_name, key, value, .. }, format) = (collection, collection.format());

@@ -315,7 +315,12 @@ pub(super) async fn admit(State(admission): State<Arc<Admission>>, mut request: 
         Ok(permit) => {
             // After the failure of a node, thousands of streams begin at once. They must leave room for commands.
             let permit = (!is_only_stream).then_some(permit);
+            // An admitted request has no caller only if every client is an admin.
+            let is_admin = request.extensions().get::<Caller>().is_none_or(Caller::is_admin);
             let mut answer = admission.large_bodies.answer(request, |request| next.run(request)).await;
+            if is_admin {
+                answer = ApiError::reveal(answer);
+            }
             if let Some(revoked) = revoked {
                 answer = sse::until(answer, revoked);
             }

@@ -159,8 +159,10 @@ pub(super) async fn end(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     ApiQuery(ForceQuery { force }): ApiQuery<ForceQuery>,
+    ApiCaller(caller): ApiCaller,
     options: Options,
 ) -> Result<StatusCode, ApiError> {
+    check_force(&caller, force)?;
     let serving = shared.serving()?;
     let id = id?;
     let timeout = options.timeout();
@@ -177,6 +179,7 @@ pub(super) async fn list(
     State(shared): State<Shared>,
     ApiPath(quota): ApiPath<String>,
     ApiQuery(listed): ApiQuery<AgentListQuery>,
+    ApiCaller(caller): ApiCaller,
     options: Options,
 ) -> Result<Answer<AgentList>, ApiError> {
     let page = Page::new(listed.cursor, listed.limit);
@@ -198,7 +201,7 @@ pub(super) async fn list(
         let found = agents.with_dead_letters(&quota, module, after.as_deref(), limit, options.timeout()).await?;
         let rows = found.agents.into_iter().map(|DeadLetterSummary { id, letters, last_reason, .. }| AgentRow {
             letters: Some(letters),
-            last_reason: Some(last_reason),
+            last_reason: Some(reason_for(&caller, &last_reason)),
             ..row(&id)
         });
         return listed_page(rows.collect(), found.next);
@@ -236,6 +239,18 @@ pub(super) async fn delete(
         false => agents.remove_all(&quota, module, options.timeout()).await?,
     };
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Refuses `force` unless the caller is an admin, because it drops effects and dead letters.
+fn check_force(caller: &Caller, force: bool) -> Result<(), ApiError> {
+    let message =
+        "`force` drops effects and dead letters, so it requires the role admin: omit it, or use an admin's token";
+    if force && !caller.is_admin() { Err(ApiError::new(Code::Forbidden, message)) } else { Ok(()) }
+}
+
+/// Shows the reason why an effect or an index has failed. It may quote an exception, a reply or a sink's answer.
+fn reason_for(caller: &Caller, reason: &str) -> String {
+    if caller.is_admin() { reason } else { "for admins only" }.to_owned()
 }
 
 fn row(id: &AgentId) -> AgentRow {

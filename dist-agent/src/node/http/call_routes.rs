@@ -58,6 +58,7 @@ impl CallRoutes {
     async fn admit(&self, call: Call, id: &AgentId, request: Request) -> Response {
         match self.admission.check_call(&request, call.route(), id.quota()) {
             Ok((permit, caller)) => {
+                let is_admin = caller.is_admin();
                 // These futures are large. Without the box, each of the enclosing steps would copy them.
                 let run = |request| -> BoxFuture<'_, Response> {
                     match call {
@@ -67,7 +68,8 @@ impl CallRoutes {
                         Call::Query => Box::pin(async move { self.query(id, caller, request).await.into_response() }),
                     }
                 };
-                admission::until_sent(self.admission.large_bodies.answer(request, run).await, permit)
+                let answer = self.admission.large_bodies.answer(request, run).await;
+                admission::until_sent(if is_admin { ApiError::reveal(answer) } else { answer }, permit)
             }
             Err(error) => error.into_response(),
         }

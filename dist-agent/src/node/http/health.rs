@@ -8,13 +8,17 @@ use dist_agent_core::node_support::http_error::ApiError;
 
 use super::Shared;
 use super::peers::{ANSWER_TIMEOUT, NodeQuery, ask_all, own_problems};
-use super::problems::{of_cluster, selected};
-use super::request::Options;
+use super::problems::{of_cluster, selected, shown_to};
+use super::request::{ApiCaller, Options};
 use super::state::Serving;
 use crate::node::http::answer::Answer;
 
 /// Returns the cluster-wide problems that this node knows of, plus the problems that each node reports about itself.
-pub(super) async fn health(State(shared): State<Shared>, options: Options) -> Result<Answer<Health>, ApiError> {
+pub(super) async fn health(
+    State(shared): State<Shared>,
+    ApiCaller(caller): ApiCaller,
+    options: Options,
+) -> Result<Answer<Health>, ApiError> {
     let serving = shared.serving()?;
     let fleet = serving.fleet();
     let (common, (answers, missing)) = tokio::join!(
@@ -22,7 +26,8 @@ pub(super) async fn health(State(shared): State<Shared>, options: Options) -> Re
         ask_all::<Vec<Problem>>(&shared, fleet, options.timeout(), |_| NodeQuery::Problems)
     );
     let own = answers.into_iter().flat_map(|reply| reply.answer);
-    let (problems, omitted) = selected(common.into_iter().chain(own).collect());
+    let (problems, omitted) =
+        selected(common.into_iter().chain(own).map(|problem| shown_to(&caller, problem)).collect());
     let status = problems.iter().map(|problem| problem.severity).max().unwrap_or_default();
     let node = fleet.name().to_string();
     Answer::json(&Health { node, status, problems, omitted, missing, backups: shared.lasting.backup_status(fleet) })

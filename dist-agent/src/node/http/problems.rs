@@ -21,6 +21,7 @@ use dist_agent_api::rfc3339;
 use dist_agent_core::agents::data_limit::{FullNode, Size, full_nodes};
 use dist_agent_core::agents::nodes::modules_of;
 use dist_agent_core::agents::usage_reporter::FailingReports;
+use dist_agent_core::caller::Caller;
 use dist_agent_core::node_support::own_name::own_name;
 use dist_agent_core::state_machine::local_state::failed_timeouts::FailedTimeout;
 use dist_agent_core::stored::timers::TIMEOUT_RETRY_AFTER;
@@ -72,12 +73,14 @@ pub(super) trait BuildProblem {
     fn new(severity: Severity, code: &str, subject: &str, message: String) -> Self;
     fn since(self, since: SystemTime) -> Self;
     fn command(self, command: String) -> Self;
+    /// Adds a text that users' code or data has produced, such as an exception. Only admins get it.
+    fn cause(self, cause: &str) -> Self;
 }
 
 impl BuildProblem for Problem {
     fn new(severity: Severity, code: &str, subject: &str, message: String) -> Self {
         let (code, subject) = (code.to_owned(), subject.to_owned());
-        Self { severity, code, subject, since: None, message, command: None }
+        Self { severity, code, subject, since: None, message, command: None, cause: None }
     }
 
     fn since(self, since: SystemTime) -> Self {
@@ -87,6 +90,19 @@ impl BuildProblem for Problem {
     fn command(self, command: String) -> Self {
         Self { command: Some(format!("{} {command}", own_name())), ..self }
     }
+
+    fn cause(self, cause: &str) -> Self {
+        Self { cause: Some(cause.to_owned()), ..self }
+    }
+}
+
+/// Moves a problem's cause into its message if the caller is an admin, and otherwise drops the cause.
+pub(super) fn shown_to(caller: &Caller, mut problem: Problem) -> Problem {
+    if let Some(cause) = problem.cause.take() {
+        problem.message += ". Cause: ";
+        problem.message += if caller.is_admin() { &cause } else { "for admins only" };
+    }
+    problem
 }
 
 /// Sorts the problems, worst first, and keeps at most [`MAX_OF_CODE`] per code. Also returns how many were left out.
@@ -346,11 +362,11 @@ fn slow_disk(node: &str, syncs: &TimeCounts) -> Option<Problem> {
 fn failed_timeouts(node: &str, failed: &BTreeMap<String, FailedTimeout>) -> Option<Problem> {
     let (first, FailedTimeout { since, reason, .. }) = failed.iter().min_by_key(|(_, failed)| failed.since)?;
     let message = format!(
-        "the timeouts of {} agents cannot run (for example, {first}: {reason}). They are retried after {} s or more",
+        "the timeouts of {} agents cannot run (for example, {first}). They are retried after {} s or more",
         failed.len(),
         TIMEOUT_RETRY_AFTER.as_secs()
     );
-    Some(Problem::new(Severity::Warning, "timeouts_fail", node, message).since(SystemTime::from(*since)))
+    Some(Problem::new(Severity::Warning, "timeouts_fail", node, message).cause(reason).since(SystemTime::from(*since)))
 }
 
 /// Returns a problem unless `modules` is empty. `modules` lists the modules (agent types) whose state type was changed

@@ -1,14 +1,13 @@
 //! Describes an app's module from its manifest, as the macro does for a module in Rust. OpenAPI, `ctl types`, searches
 //! and the web page then treat both alike. The parts are leaked, which happens once in a process.
 
+use dist_agent_app::fields::masked;
 use dist_agent_app::manifest::{
     CollectionKind, CollectionManifest, IndexManifest, MemberManifest, MethodKind, MethodManifest, ModuleManifest,
 };
 use dist_agent_app::module::{AppModule, value_type};
 use dist_agent_app::{keys, stored};
-use dist_agent_core::agent::methods::description::{
-    Collection, DescribedIndex, Description, Member, Method, SchemaOf, ShowRow,
-};
+use dist_agent_core::agent::methods::description::{Collection, DescribedIndex, Description, Member, Method, SchemaOf};
 use dist_agent_core::agent::module::Module as _;
 use dist_agent_core::generated::schemars::transform::{Transform, transform_subschemas};
 use dist_agent_core::generated::schemars::{Schema, SchemaGenerator};
@@ -80,9 +79,11 @@ fn message(class: &ModuleManifest, has_tasks: bool) -> Option<Value> {
 }
 
 fn collection(declared: &'static CollectionManifest) -> Collection {
-    let of_list: ShowRow = |key, row| stored::show_list_row(key, substitute(row).as_deref().unwrap_or(row));
-    let of_map: ShowRow = |key, row| stored::show_map_row(key, substitute(row).as_deref().unwrap_or(row));
-    let show = if declared.kind == CollectionKind::List { of_list } else { of_map };
+    let convert = if declared.kind == CollectionKind::List { stored::show_list_row } else { stored::show_map_row };
+    let show = leak(move |key: &[u8], row: &[u8]| {
+        let mask = |(version, json)| stored::write_row(version, &masked(&declared.fields, json, version));
+        convert(key, substitute(row).or_else(|| stored::row(row).map(mask)).as_deref().unwrap_or(row))
+    });
     Collection { name: &declared.name, stored_name: &declared.stored_name, show }
 }
 

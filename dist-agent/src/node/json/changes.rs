@@ -102,15 +102,15 @@ impl<'a> ChangeWriter<'a> {
     }
 
     fn effect(&mut self, SentEffect { target, is_for_sink, content, .. }: &SentEffect) -> SentEffectRow {
-        let what = format!("effect for {target}");
+        let (what, sender) = (format!("effect for {target}"), self.codecs.get(self.module));
         let content = match target.split('/').nth(1).filter(|_| !is_for_sink) {
             Some(module) => self.command(&what, module, Some(content)),
             None => self.value(&what, Some(content), |_, bytes| {
-                let text = str::from_utf8(bytes).ok()?;
+                let text = sender?.stored_payload(bytes)?;
                 // In valid JSON, a line break is only layout.
-                match serde_json::from_str::<&RawValue>(text) {
+                match serde_json::from_str::<&RawValue>(&text) {
                     Ok(json) => RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok(),
-                    Err(_) => to_raw_value(text).ok(),
+                    Err(_) => to_raw_value(&text).ok(),
                 }
             }),
         };

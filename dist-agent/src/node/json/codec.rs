@@ -60,7 +60,7 @@ pub(crate) struct Codecs {
 pub(crate) type ShowMessage = fn(&Told) -> Option<String>;
 
 /// Writes a stored state as JSON.
-type ShowState = fn(StoredState<'_>) -> Result<Value, CodecError>;
+type ShowState = Arc<dyn Fn(StoredState<'_>) -> Result<Value, CodecError> + Send + Sync>;
 
 /// The error for bytes or JSON that do not fit a module's types.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,6 +77,10 @@ pub(crate) trait Codec: Send + Sync {
     fn command(&self, json: &[u8], integers: Integers) -> Result<Vec<u8>, CodecError>;
     /// A stored command of this version as JSON text, or `None` if this program cannot read it.
     fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String>;
+    /// The payload of a delivery that an agent of this module has made, or `None` if it is not text.
+    fn stored_payload(&self, bytes: &[u8]) -> Option<String> {
+        str::from_utf8(bytes).ok().map(str::to_owned)
+    }
     /// The names of the commands, or none if the commands are not an enum.
     fn command_names(&self) -> &'static [&'static str];
     /// A stored reply of any version as JSON text, or `None` if this program cannot read it.
@@ -95,13 +99,14 @@ impl Codecs {
 
     /// Lets clients read the states of the module `A`.
     pub(crate) fn show<A: HttpAgent + Serialize>(&mut self) {
-        self.states.insert(A::MODULE, |stored| {
+        let show: ShowState = Arc::new(|stored| {
             if needs_rows_to_convert::<A>(stored.version) {
                 return Err(error("it belongs to the former code, until the next command converts it"));
             }
             let state: A = read(stored).map_err(|error| CodecError(error.to_string()))?;
             serde_json::to_value(&state).map_err(error)
         });
+        self.states.insert(A::MODULE, show);
     }
 
     /// Lets clients listen to the agents of the module `A`.

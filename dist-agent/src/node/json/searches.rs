@@ -8,6 +8,7 @@ use dist_agent_api::Code;
 use dist_agent_api::bodies::{Count, Counted, Find};
 use dist_agent_core::agent::indexes::Index;
 use dist_agent_core::agents::finding::{EncodedPage, Group, Selection};
+use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::selecting::{Select, Shape, Source, View};
@@ -105,6 +106,7 @@ fn describe_shape(view: &View, position: usize, levels: usize) -> Value {
     let kind = match shape {
         Shape::Any | Shape::Optional(_) => "any",
         Shape::Unordered => "unordered",
+        Shape::Secret => "secret",
         Shape::Bool => "boolean",
         Shape::Integer | Shape::Float => "number",
         Shape::Decimal => "decimal",
@@ -124,7 +126,7 @@ fn describe_shape(view: &View, position: usize, levels: usize) -> Value {
         }
         Shape::List(item) if levels > 0 => described["items"] = describe_shape(view, *item, levels - 1),
         Shape::Record(fields) if levels > 0 => {
-            for field in fields {
+            for field in fields.iter().filter(|field| !view.is_secret_at(field.shape)) {
                 described["fields"][field.name.as_str()] = describe_shape(view, field.shape, levels - 1);
             }
         }
@@ -178,8 +180,9 @@ pub(crate) fn grouped(groups: &[Group]) -> Result<Counted, ApiError> {
     Ok(Counted { count: groups.iter().map(|group| group.count).sum(), next: None, groups: Some(json) })
 }
 
-pub(crate) fn answer_as_json(codec: &dyn Codec, answer: Result<Vec<u8>, AgentError>) -> Returned {
-    codec.answer(&answer?).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
+pub(crate) fn answer_as_json(codec: &dyn Codec, caller: &Caller, answer: Result<Vec<u8>, AgentError>) -> Returned {
+    let answer = answer.map_err(|error| ApiError::from(error).shown_to(caller))?;
+    codec.answer(&answer).map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
 /// Writes the JSON of `FoundAgents`. Building that type would allocate, parse and copy each value again.
@@ -188,6 +191,7 @@ pub(crate) fn write_page(
     index: Option<JsonIndex>,
     page: EncodedPage,
     codec: &dyn Codec,
+    caller: &Caller,
 ) -> Result<(), ApiError> {
     json.extend_from_slice(br#"{"agents":["#);
     for (position, row) in page.rows.into_iter().enumerate() {
@@ -203,7 +207,7 @@ pub(crate) fn write_page(
             json.extend_from_slice(fields.as_bytes());
         }
         if let Some(answer) = row.answer {
-            write_answer(json, answer_as_json(codec, answer))?;
+            write_answer(json, answer_as_json(codec, caller, answer))?;
         }
         json.push(b'}');
     }

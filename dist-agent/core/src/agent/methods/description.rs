@@ -20,7 +20,7 @@ pub type SchemaOf = &'static (dyn Fn(&mut SchemaGenerator) -> Schema + Sync);
 pub type ParseMember = &'static (dyn Fn(&str) -> Result<Vec<u8>, String> + Sync);
 
 /// Converts the key and the value of a row to JSON.
-pub type ShowRow = fn(&[u8], &[u8]) -> Result<(Value, Value), HandlerError>;
+pub type ShowRow = &'static (dyn Fn(&[u8], &[u8]) -> Result<(Value, Value), HandlerError> + Sync);
 
 /// The interface of an agent with methods.
 pub struct Description {
@@ -55,7 +55,6 @@ pub struct Method {
 }
 
 /// One collection.
-#[derive(Debug)]
 pub struct Collection {
     /// The name of the field.
     pub name: &'static str,

@@ -162,7 +162,7 @@ impl Batch<'_> {
             };
             no_quota = reply.as_ref().err().filter(|error| error.code == Code::QuotaNotFound).cloned();
             is_held_back = reply.as_ref().is_err_and(asks_for_retry);
-            results.push((index, reply.map_or_else(failure, success)));
+            results.push((index, reply.map_or_else(|error| failure(error.shown_to(&self.caller)), success)));
         }
         results
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use base64::Engine as _;
+use dist_agent_api::Code;
 use dist_agent_api::bodies::{AgentRow, DeadLetters, Dropped, EffectRow, Effects, GivenUp, Sent};
-use dist_agent_api::{Code, Role};
 use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
@@ -61,10 +61,16 @@ pub(in crate::node::http) async fn list(
             Some(_) => "the restore of a backup has not ended",
             None => first.as_deref().unwrap_or("it is being sent, or waits for its turn or for a paused sink"),
         };
-        row(&shared, &caller, &EffectId { epoch: outbox.epoch, serial: *serial }.name(id.as_stored()), kind, reason)
+        row(
+            (&shared, &id),
+            &caller,
+            &EffectId { epoch: outbox.epoch, serial: *serial }.name(id.as_stored()),
+            kind,
+            reason,
+        )
     };
     let waiting = outbox.waiting.iter().map(waiting).collect();
-    Answer::json(&Effects { waiting, dead_letters: letters(&shared, &caller, &outbox) })
+    Answer::json(&Effects { waiting, dead_letters: letters((&shared, &id), &caller, &outbox) })
 }
 
 pub(in crate::node::http) async fn list_letters(
@@ -75,19 +81,20 @@ pub(in crate::node::http) async fn list_letters(
 ) -> Result<Answer<DeadLetters>, ApiError> {
     let id = id?;
     let outbox = shared.serving()?.agents.outbox(&id, options.timeout()).await?;
-    let dead_letters = outbox.map(|outbox| letters(&shared, &caller, &outbox)).unwrap_or_default();
+    let dead_letters = outbox.map(|outbox| letters((&shared, &id), &caller, &outbox)).unwrap_or_default();
     Answer::json(&DeadLetters { dead_letters })
 }
 
-fn letters(shared: &Shared, caller: &Caller, outbox: &Outbox) -> Vec<EffectRow> {
-    outbox.dead.iter().map(|letter| row(shared, caller, &letter.id(), &letter.kind, &letter.reason)).collect()
+fn letters(agent: (&Shared, &AgentId), caller: &Caller, outbox: &Outbox) -> Vec<EffectRow> {
+    outbox.dead.iter().map(|letter| row(agent, caller, &letter.id(), &letter.kind, &letter.reason)).collect()
 }
 
-/// Describes an effect. Only an admin gets its payload, which may contain secrets that no query reveals.
-fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &str) -> EffectRow {
-    let mut row = EffectRow { id: id.into(), effect: kind.to_string(), reason: reason.into(), ..EffectRow::default() };
+/// Describes an effect. Only an admin gets its payload and its reason, which may contain data that no query reveals.
+fn row((shared, sender): (&Shared, &AgentId), caller: &Caller, id: &str, kind: &EffectKind, reason: &str) -> EffectRow {
+    let reason = super::reason_for(caller, reason);
+    let mut row = EffectRow { id: id.into(), effect: kind.to_string(), reason, ..EffectRow::default() };
     row.deliveries = kind.is_backlog().then(|| kind.count());
-    if kind.is_backlog() || !matches!(caller, Caller::Client { role: Role::Admin, .. }) {
+    if kind.is_backlog() || !caller.is_admin() {
         return row;
     }
     let (target, bytes) = (kind.target(), kind.payload());
@@ -95,7 +102,10 @@ fn row(shared: &Shared, caller: &Caller, id: &str, kind: &EffectKind, reason: &s
         Some(((version, _), module)) => {
             shared.codecs.get(module).and_then(|codec| codec.stored_command(version, bytes))
         }
-        None => str::from_utf8(bytes).ok().map(str::to_owned),
+        None => match shared.codecs.get(sender.module()) {
+            Some(codec) => codec.stored_payload(bytes),
+            None => str::from_utf8(bytes).ok().map(str::to_owned),
+        },
     };
     match text {
         Some(text) => row.payload = text.into(),

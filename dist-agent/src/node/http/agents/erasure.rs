@@ -9,7 +9,7 @@ use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::node_support::time::time_text;
 use raft_fleet::PurgeReport;
 
-use super::{Shared, check_deletable};
+use super::{Shared, check_deletable, check_force};
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{AgentPath, ApiCaller, ApiPath, ApiQuery, Options, from_json, time};
 
@@ -18,8 +18,10 @@ pub(in crate::node::http) async fn erase(
     State(shared): State<Shared>,
     ApiPath(AgentPath(id)): ApiPath<AgentPath>,
     ApiQuery(ForceQuery { force }): ApiQuery<ForceQuery>,
+    ApiCaller(caller): ApiCaller,
     options: Options,
 ) -> Result<StatusCode, ApiError> {
+    check_force(&caller, force)?;
     let (serving, id) = (shared.serving()?, id?);
     check_deletable(&shared, &serving, &id, options.timeout()).await?;
     serving.agents.erase(&id, force, options.timeout()).await?;

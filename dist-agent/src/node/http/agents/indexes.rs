@@ -12,7 +12,7 @@ use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::run_blocking;
 
-use super::codec;
+use super::{codec, reason_for};
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, ApiQuery, Options, Page, cursor, from_json};
@@ -41,7 +41,7 @@ pub(in crate::node::http) async fn find(
     let index = searched.index()?;
     let (mut selection, query) = searched.find(read(&options.json(body).await?, from_json)?, options.integers)?;
     selection.limit = Page::new(None, page.limit).limit()?;
-    (selection.caller, selection.cursor, selection.timeout) = (caller, page.cursor, options.timeout());
+    (selection.caller, selection.cursor, selection.timeout) = (caller.clone(), page.cursor, options.timeout());
     let registered = agents.registry().module(&module);
     let registered =
         registered.ok_or_else(|| ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known")))?;
@@ -50,7 +50,7 @@ pub(in crate::node::http) async fn find(
     let bytes: usize = found.rows.iter().map(row_bytes).sum();
     let convert = move || {
         let mut json = Vec::with_capacity(bytes);
-        write_page(&mut json, index, found, &*codec)?;
+        write_page(&mut json, index, found, &*codec, &caller)?;
         Answer::<FoundAgents>::written(json)
     };
     if bytes <= MAX_INLINE_BYTES { convert() } else { run_blocking(convert).await }
@@ -103,6 +103,7 @@ pub(in crate::node::http) async fn check(
     State(shared): State<Shared>,
     ApiPath((quota, module)): ApiPath<(String, String)>,
     ApiQuery(page): ApiQuery<CursorQuery>,
+    ApiCaller(caller): ApiCaller,
     options: Options,
 ) -> Result<Answer<CheckedIndexes>, ApiError> {
     let agents = &shared.serving()?.agents;
@@ -113,7 +114,8 @@ pub(in crate::node::http) async fn check(
     }
     let after = Page::new(page.cursor, None).after()?;
     let found = agents.check_indexes(&quota, &module, after.as_deref(), options.timeout()).await?;
-    let row = |IndexFailure { agent, index, reason, .. }| WrongEntries { agent, index, reason };
+    let row =
+        |IndexFailure { agent, index, reason, .. }| WrongEntries { agent, index, reason: reason_for(&caller, &reason) };
     let wrong = found.wrong.into_iter().map(row).collect();
     Answer::json(&CheckedIndexes { wrong, checked: found.checked, next: found.next.as_deref().map(cursor) })
 }

@@ -5,7 +5,7 @@ use axum::extract::State;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Answers, KeyAnswer};
 use dist_agent_core::agents::{AnswerPage, AnswerRow, PageRequest};
-use dist_agent_core::error::AgentError;
+use dist_agent_core::caller::Caller;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use raft_kv::{run_blocking, yielding};
@@ -14,7 +14,7 @@ use super::codec;
 use crate::node::http::Shared;
 use crate::node::http::answer::Answer;
 use crate::node::http::request::{ApiCaller, ApiPath, ApiQuery, Options, Page, cursor};
-use crate::node::json::codec::Codec;
+use crate::node::json::codec::{Codec, Returned};
 use crate::node::json::searches::answer_as_json;
 
 /// Answers with one page.
@@ -46,17 +46,18 @@ pub(in crate::node::http) async fn query_all(
         timeout,
     };
     let found = agents.answer_page(registered, request).await?;
-    run_blocking(move || Answer::json(&page_as_json(&*codec, found))).await
+    run_blocking(move || Answer::json(&page_as_json(&*codec, &caller, found))).await
 }
 
-fn page_as_json(codec: &dyn Codec, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
-    let rows = yielding(rows).map(|AnswerRow { id, answer, .. }| row_as_json(codec, &id, answer));
+fn page_as_json(codec: &dyn Codec, caller: &Caller, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
+    let rows =
+        yielding(rows).map(|AnswerRow { id, answer, .. }| row_as_json(&id, answer_as_json(codec, caller, answer)));
     Answers { agents: rows.collect(), next: next.as_deref().map(cursor) }
 }
 
-fn row_as_json(codec: &dyn Codec, id: &AgentId, answer: Result<Vec<u8>, AgentError>) -> KeyAnswer {
+fn row_as_json(id: &AgentId, answer: Returned) -> KeyAnswer {
     let row = KeyAnswer { key: id.key().to_owned(), ..KeyAnswer::default() };
-    match answer_as_json(codec, answer) {
+    match answer {
         Ok(answer) => KeyAnswer { answer: Some(answer), ..row },
         Err(error) => KeyAnswer {
             refusal: error.body().refusal,

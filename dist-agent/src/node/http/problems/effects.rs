@@ -38,18 +38,22 @@ fn near_limit(node: &str, is_state: bool, agents: &[NearLimit]) -> Option<Proble
 
 fn stuck_effects(node: &str, stuck: &StuckEffects, now: SystemTime) -> Problem {
     let StuckEffects { agents, first, waited, reason } = stuck;
-    let message = format!("the effects of {agents} agents cannot be delivered (for example, {first}: {reason})");
-    let problem = Problem::new(Severity::Warning, "effects_stuck", node, message);
+    let message = format!("the effects of {agents} agents cannot be delivered (for example, {first})");
+    let problem = Problem::new(Severity::Warning, "effects_stuck", node, message).cause(reason);
     problem.since(now.checked_sub(*waited).unwrap_or(UNIX_EPOCH)).command(listing("effects", first))
 }
 
 fn dead_letters(node: &str, KeptLetters { agents, letters, example }: &KeptLetters) -> Option<Problem> {
     let (agent, reason) = example.as_ref()?;
     let message = format!(
-        "{letters} effects of {agents} agents wait for an operator (for example, {agent}: {reason}). Check the \
+        "{letters} effects of {agents} agents wait for an operator (for example, {agent}). Check the \
          reason, and then send these dead letters, or drop them"
     );
-    Some(Problem::new(Severity::Warning, "dead_letters", node, message).command(listing("dead-letters", agent)))
+    Some(
+        Problem::new(Severity::Warning, "dead_letters", node, message)
+            .cause(reason)
+            .command(listing("dead-letters", agent)),
+    )
 }
 
 fn refused_effects(node: &str, Refusals { since, refused, dropped, agent, .. }: &Refusals) -> Problem {

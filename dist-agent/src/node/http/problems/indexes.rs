@@ -25,9 +25,9 @@ pub(super) fn of_module(node: &str, module: &str, backlog: Backlog, now: SystemT
         let result = if blocking > 0 { "fail in their quotas" } else { "omit them, or find them by earlier values" };
         let message = format!(
             "{node} cannot index {failed} agents of the module {module}, so searches {result}: correct the index \
-             method, or change or end the agents. For {agent}, the index `{index}` fails: {reason}"
+             method, or change or end the agents. For {agent}, the index `{index}` fails"
         );
-        Problem::new(Severity::Warning, "index_fails", node, message)
+        Problem::new(Severity::Warning, "index_fails", node, message).cause(&reason)
     });
     building.into_iter().chain(failing).map(|problem| problem.command("ctl indexes".to_owned())).collect()
 }
@@ -42,7 +42,8 @@ mod tests {
         let (since, obstacle) = (Some(tokio::time::Instant::now()), Some("no room".to_owned()));
         let backlog = Backlog { since, waiting: 7, obstacle, failed: 1, blocking: 0, failure };
         let problems = || of_module("n1", "m", backlog.clone(), SystemTime::now());
-        assert!(problems()[0].message.ends_with("For q/m/k, the index `i` fails: planned"));
+        assert!(problems()[0].message.ends_with("For q/m/k, the index `i` fails"));
+        assert_eq!(problems()[0].cause.as_deref(), Some("planned"));
         tokio::time::advance(REPORTED_AFTER).await;
         assert!(problems()[0].message.contains("7 agents") && problems()[0].message.ends_with("no room"));
     }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use dist_agent_api::bodies::RawJson;
+use dist_agent_app::fields::{ShapeManifest, masked};
+use dist_agent_app::manifest::ModuleManifest;
 use dist_agent_app::module::{AppModule, RustModules};
 use dist_agent_app::stored;
 use dist_agent_core::agent::methods::description::Description;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::stored::state::StoredState;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::{Codec, CodecError, Codecs, Integers, Returned, error};
 use crate::node::json::{app_description, losses};
@@ -17,11 +18,11 @@ use crate::node::json::{app_description, losses};
 impl Codecs {
     /// Adds a module of an app. If the app has tasks, they can stream text to the module's listeners.
     pub(crate) fn insert_app(&mut self, module: &'static AppModule, has_tasks: bool) {
-        let class = module.manifest();
+        let class: &'static ModuleManifest = module.manifest();
         let name = class.name.as_str();
         let description = Box::leak(Box::new(app_description::describe(module, has_tasks)));
         if class.show_state {
-            self.states.insert(name, show_state);
+            self.states.insert(name, Arc::new(move |state| show_state(&class.fields, state)));
         }
         if description.message.is_some() {
             self.messages.insert(name, stored::message);
@@ -60,8 +61,12 @@ impl Codec for AppCodec {
         self.module.parse_command(json).and_then(without_losses).map_err(CodecError)
     }
 
-    fn stored_command(&self, _: u32, bytes: &[u8]) -> Option<String> {
-        Some(serde_json::from_slice::<&RawValue>(bytes).ok()?.get().to_owned())
+    fn stored_command(&self, version: u32, bytes: &[u8]) -> Option<String> {
+        self.module.masked_command(version, bytes)
+    }
+
+    fn stored_payload(&self, bytes: &[u8]) -> Option<String> {
+        self.module.masked_task_call(bytes).or_else(|| str::from_utf8(bytes).ok().map(str::to_owned))
     }
 
     fn command_names(&self) -> &'static [&'static str] {
@@ -95,9 +100,9 @@ fn without_losses(json: Vec<u8>) -> Result<Vec<u8>, String> {
     Ok(json)
 }
 
-fn show_state(state: StoredState<'_>) -> Result<Value, CodecError> {
-    let json = stored::state(state).map_err(error)?;
+fn show_state(shapes: &[ShapeManifest], state: StoredState<'_>) -> Result<Value, CodecError> {
+    let json = masked(shapes, stored::state(state).map_err(error)?, state.version);
     // A method can turn any text of a caller into a member name.
     losses::check_reserved(json.as_bytes()).map_err(CodecError)?;
-    serde_json::from_str(json).map_err(error)
+    serde_json::from_str(&json).map_err(error)
 }

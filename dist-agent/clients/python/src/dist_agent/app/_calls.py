@@ -12,6 +12,7 @@ from pydantic_core import from_json, to_json
 from ._agent import Agent
 from ._context import Context
 from ._definition import Definition, definition_of, describing
+from ._fields import describe_secrets
 from ._losses import IS_STRICT
 from ._methods import Index, Method
 from ._outputs import refusal_json
@@ -62,10 +63,11 @@ class App:
 
     def manifest(self) -> dict[str, Any]:
         """Describes the program to the node."""
+        tasks = (self._task_methods[task] for task in self.tasks)
         return {
             "protocol": PROTOCOL,
             "sdk": f"python {_package_version()}",
-            "tasks": [{"name": self._task_methods[task].stored_name} for task in self.tasks],
+            "tasks": [{"name": task.stored_name, **describe_secrets(task.arguments.record)} for task in tasks],
             "modules": [definition.manifest() for definition in self.definitions.values()],
             "retired": sorted(self._retired),
         }

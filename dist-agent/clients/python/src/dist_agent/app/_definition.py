@@ -99,6 +99,7 @@ class Definition:
                     "arguments": schemas[f"arguments {name}"],
                     "result": schemas[f"result {name}"],
                     "refusal": {},
+                    **_fields.describe_secrets(method.arguments.record),
                 }
                 for name, method in self.methods.items()
             ],

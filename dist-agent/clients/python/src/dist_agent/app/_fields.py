@@ -9,7 +9,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from ._marks import former_names
-from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Shape, Wrapper
+from ._shapes import DECLARED, Choice, Items, Member, Opaque, Record, Secret, Shape, Wrapper
 
 _KINDS = {
     **dict.fromkeys(["str", "AgentId", "EmailStr"], "text"),
@@ -29,7 +29,13 @@ def describe(root: Shape) -> list[dict[str, Any]]:
     """Returns the types in a state or row, which refer to each other by position. The first one is `root`."""
     types = _Types()
     types.add(root)
-    return types.all
+    # The node then also masks the parts that these types omit, such as a removed field.
+    return types.all + [{"kind": "secret"}] * _has_secret(root)
+
+
+def describe_secrets(arguments: Shape) -> dict[str, Any]:
+    """Returns the members of a method's or task's manifest that let the node mask its arguments."""
+    return {"fields": describe(arguments)} if _has_secret(arguments) else {}
 
 
 def shape_at(shape: Shape, path: str) -> Shape | None:
@@ -113,6 +119,9 @@ class _Types:
 
     def _describe(self, options: list[Shape]) -> dict[str, Any]:
         kinds = {option.kind for option in options}
+        is_opened = len(options) == 1 and isinstance(options[0], Record | Items) and kinds != {"tuple"}
+        if not is_opened and any(map(_has_secret, options)):
+            return {"kind": "secret"}
         if kinds <= {"constant"}:
             return {"kind": "enum", "variants": [option.name for option in options] or ["null"]}
         if len(options) > 1:
@@ -149,6 +158,10 @@ def _options(shape: Shape) -> list[Shape]:
     if isinstance(shape, Choice | Wrapper):
         return [option for part in shape.parts for option in _options(part)]
     return [shape]
+
+
+def _has_secret(shape: Shape) -> bool:
+    return any(isinstance(part, Secret) for part in shape.reachable())
 
 
 def _hides_members(shape: Shape) -> bool:
