@@ -13,6 +13,7 @@ use crate::agent::Agent;
 use crate::agent::effects::Effect;
 use crate::agent::failure::Failure;
 use crate::agent::module::{Inputs, Module};
+use crate::agent::named_sinks::HttpSinks;
 use crate::agents::finding::{EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection};
 use crate::agents::replies::{answered, replied};
 use crate::caller::Caller;
@@ -267,7 +268,7 @@ impl TestShard {
         (version, command): (u32, Vec<u8>),
         (caller, effect): (Caller, Option<(EffectId, &PendingEffect)>),
     ) -> Result<Vec<u8>, AgentError> {
-        module.check_caller(id, (version, &command), &caller, &BTreeSet::new())?;
+        module.check_caller(id, (version, &command), &caller, &HttpSinks::default())?;
         let registered = self.modules.get(id.module()).and_then(|registry| registry.module(id.module()));
         let raised = registered.and_then(|module| {
             module.raised_command(version, &command).map(|command| (module, module.version(), command))
