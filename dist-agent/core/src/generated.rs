@@ -22,7 +22,7 @@ pub use crate::agent::collections::row::{Declared, Native, RowForms, Via};
 pub use crate::agent::failure::{AnyError, ReasonFields};
 pub use crate::agent::indexes::{Index, IndexValues, MAX_INDEXES};
 pub use crate::agent::methods::index_value::{IndexValue, add_values};
-pub use crate::agent::methods::{Answers, Continuation, Methods, TakesCommands, TakesQueries};
+pub use crate::agent::methods::{Answers, Continuation, IsInternal, Methods, TakesCommands, TakesQueries};
 pub use crate::agent::module::{Inputs, Successor};
 pub use crate::agent::versions::conversions::{read_command, read_former_state};
 pub use crate::agent::versions::foreign::{Foreign, ForeignType};

@@ -19,6 +19,7 @@
 //!             cx.timer("due").after(std::time::Duration::from_secs(3_600)).remind(text);
 //!         }
 //!
+//!         #[internal]
 //!         pub fn remind(&mut self, cx: &mut Context<Self>, text: String) {
 //!             cx.deliver("mail", text);
 //!             cx.end();

@@ -83,8 +83,12 @@ class Org(Agent, name="org", show_state=True):
         plan = {"units": monthly_credits, "resets": "monthly"}
         self.cx.send("budget", "drafts", {"set": {"credits": plan}})
 
+    @internal
     def digest(self) -> None:
         self.cx.run(send_digest)
+
+    def digest_now(self) -> None:
+        self.digest()
 
     def take_number(self) -> int:
         self.last_number += 1

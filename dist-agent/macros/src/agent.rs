@@ -14,6 +14,8 @@ mod declaring;
 mod enum_value;
 mod scope;
 
+use std::collections::BTreeMap;
+
 use heck::ToSnakeCase as _;
 use proc_macro2::{Ident, TokenStream};
 use quote::{format_ident, quote};
@@ -45,6 +47,8 @@ struct Agent {
     options: Options,
     state: State,
     methods: Vec<Method>,
+    /// The number of arguments of each function, including the private ones.
+    argument_counts: BTreeMap<Ident, usize>,
     indexes: Vec<Index>,
     /// The content of the user's own `impl Agent`.
     overrides: Vec<ImplItem>,
@@ -109,6 +113,7 @@ pub fn expand(options: Options, item: syn::Item) -> syn::Result<TokenStream> {
         options,
         state: State::new(state, &scope)?,
         methods: Vec::new(),
+        argument_counts: BTreeMap::new(),
         indexes: Vec::new(),
         overrides: Vec::new(),
         agent_trait: syn::parse_quote!(::dist_agent::Agent),
@@ -210,6 +215,8 @@ impl Agent {
                     if let ImplItem::Fn(function) = item {
                         self.indexes.extend(Index::new(function, &block.attrs, &self.scope)?);
                         self.methods.extend(Method::new(function, &block.attrs, &self.state.written.ident)?);
+                        let signature = &function.sig;
+                        self.argument_counts.insert(signature.ident.clone(), method::argument_count(signature));
                     }
                 }
             }

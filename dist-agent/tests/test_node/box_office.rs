@@ -28,6 +28,7 @@ mod event {
             cx.timer(seat.to_string()).after(Duration::from_millis(100)).expire(seat);
         }
 
+        #[internal]
         pub fn expire(&mut self, cx: &mut Context<Self>, seat: u64) {
             cx.deliver("analytics", change(self, seat, "free"));
         }

@@ -163,7 +163,12 @@ mod account {
 
         /// Sets a timer that deposits a cent.
         pub fn promise(&mut self, cx: &mut Context<Self>, name: String) {
-            cx.timer(name).after(Duration::from_millis(1)).deposit(1);
+            cx.timer(name).after(Duration::from_millis(1)).keep_promise();
+        }
+
+        #[internal]
+        pub fn keep_promise(&mut self) {
+            self.deposit(1);
         }
 
         pub fn mail(&mut self, cx: &mut Context<Self>) {

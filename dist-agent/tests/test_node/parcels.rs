@@ -43,8 +43,11 @@ macro_rules! parcel {
                 pub fn label(&mut self, cx: &mut Context<Self>, owner: String, weight: u32) {
                     self.owner = owner;
                     self.weight = weight.into();
-                    cx.timer("inspection").after(std::time::Duration::from_secs(86_400)).examine();
+                    cx.timer("inspection").after(std::time::Duration::from_secs(86_400)).inspect();
                 }
+
+                #[internal]
+                pub fn inspect(&mut self) { self.examine(); }
 
                 /// A slow handler.
                 pub fn examine(&mut self) {

@@ -24,11 +24,17 @@ pub trait Methods: Agent {
     /// The handle that passes calls to the destination `D`.
     type Handle<D>;
 
-    /// The commands, without their `#[reply]` arguments.
+    /// Like [`Self::Handle`], with only the internal commands. Clients could otherwise fake a timer or a callback.
+    type Internal<D>;
+
+    /// The internal commands, without their `#[reply]` arguments.
     type Continuations: Default;
 
     /// Wraps a destination.
     fn handle<D>(destination: D) -> Self::Handle<D>;
+
+    /// Wraps a destination for internal commands.
+    fn internal<D>(destination: D) -> Self::Internal<D>;
 }
 
 /// Converts an agent whose code has changed in a way that no attribute can express. Implement it together with
@@ -96,6 +102,14 @@ pub trait TakesQueries<A: Agent> {
 )]
 pub trait Answers {}
 
+/// No type has this trait. In [`Methods::Internal`], all other methods require it, so that the compiler prints this.
+#[diagnostic::on_unimplemented(
+    message = "a timer or callback runs only an internal command: add `pub` and `#[internal]` to this method",
+    label = "this must be an internal method with `&mut self`",
+    note = "if clients call the method, too, leave it as it is, and add an internal method that calls it"
+)]
+pub trait IsInternal {}
+
 /// The destination that returns the command.
 #[derive(Debug)]
 pub struct Unsent;
@@ -136,7 +150,8 @@ impl<A> Context<'_, A> {
 
 impl SinkAnswer {
     /// Like [`SinkAnswer::command`], for an agent with methods: `SinkAnswer::call::<Chat>(|chat| chat.answered(text))`.
-    pub fn call<A: Methods>(call: impl FnOnce(A::Handle<Unsent>) -> A::Command) -> Self {
-        Self::command::<A>(&call(A::handle(Unsent)))
+    /// The method must be `#[internal]`.
+    pub fn call<A: Methods>(call: impl FnOnce(A::Internal<Unsent>) -> A::Command) -> Self {
+        Self::command::<A>(&call(A::internal(Unsent)))
     }
 }

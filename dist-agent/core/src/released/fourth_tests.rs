@@ -42,6 +42,7 @@ mod shop {
     }
 
     impl Shop {
+        #[internal]
         pub fn stock(&mut self, count: u64) -> u64 {
             self.items.extend(0..count);
             self.items.len()

@@ -1,6 +1,6 @@
 //! Generates the handle of an agent, whose methods build calls and pass them to a destination.
 
-use proc_macro2::TokenStream;
+use proc_macro2::{Ident, TokenStream};
 use quote::{format_ident, quote};
 
 use super::Agent;
@@ -9,10 +9,8 @@ use super::method::{Argument, Kind, Method};
 impl Agent {
     pub(super) fn handle(&self) -> TokenStream {
         let (name, visibility, handle) = (self.name(), &self.state.written.vis, self.generated("Handle"));
-        let (about, continuations) =
-            (format!("Calls the methods of a [`{name}`]."), format_ident!("__{name}Continuations"));
+        let (about, internal) = (format!("Calls the methods of a [`{name}`]."), self.internal_handles());
         let calls = self.methods.iter().filter(|method| !method.is_removed()).map(|method| self.call(method));
-        let with_reply = self.commands().filter(|method| !method.is_removed()).map(|method| self.continuation(method));
         quote! {
             #[doc = #about]
             #[derive(Debug, Clone)]
@@ -26,17 +24,41 @@ impl Agent {
                 fn deref(&self) -> &D { &self.0 }
             }
 
-            #[doc(hidden)]
+            #[allow(dead_code, missing_docs, unreachable_pub, clippy::all)]
+            const _: () = { #internal };
+        }
+    }
+
+    /// Generates the handles for timers and callbacks. Users see their names only in the compiler's errors, such as "no
+    /// field `count` on type `ThisClosureOnlyNamesAMethodOfOrder`".
+    fn internal_handles(&self) -> TokenStream {
+        let (name, visibility, handle) = (self.name(), &self.state.written.vis, self.generated("Handle"));
+        let internal = format_ident!("InternalMethodsOf{name}");
+        let continuations = format_ident!("ThisClosureOnlyNamesAMethodOf{name}");
+        let methods = Vec::from_iter(self.commands().filter(|method| method.is_internal && !method.is_removed()));
+        let calls = methods.iter().map(|method| self.call(method));
+        let with_reply = methods.iter().map(|method| self.continuation(method));
+        let is_other = |ident: &Ident| {
+            !self.methods.iter().any(|method| method.ident == *ident && method.is_removed())
+                && !methods.iter().any(|method| method.ident == *ident)
+        };
+        let others = self.argument_counts.iter().filter(|(ident, _)| is_other(ident));
+        let others = TokenStream::from_iter(others.map(|(ident, count)| uncallable(ident, *count)));
+        quote! {
+            #[derive(Debug)]
+            #visibility struct #internal<D>(D);
+            impl<__D> #internal<__D> { #(#calls)* #others }
+
             #[derive(Debug, Default)]
             #visibility struct #continuations;
-
-            #[allow(dead_code, missing_docs, clippy::all)]
-            impl #continuations { #(#with_reply)* }
+            impl #continuations { #(#with_reply)* #others }
 
             impl ::dist_agent::generated::Methods for #name {
                 type Handle<D> = #handle<D>;
+                type Internal<D> = #internal<D>;
                 type Continuations = #continuations;
                 fn handle<D>(destination: D) -> #handle<D> { #handle(destination) }
+                fn internal<D>(destination: D) -> #internal<D> { #internal(destination) }
             }
         }
     }
@@ -84,6 +106,20 @@ impl Agent {
                 let __command = #command::#variant { #reply #removed #(#names),* };
                 ::dist_agent::generated::Continuation(__command, ::core::marker::PhantomData)
             }
+        }
+    }
+}
+
+/// Generates a method whose call is an error with advice. For a missing method, the compiler would suggest another one.
+fn uncallable(ident: &Ident, argument_count: usize) -> TokenStream {
+    let parameters = std::iter::repeat_n(quote!(_: impl ::core::marker::Sized), argument_count);
+    // Without the lifetime, the compiler would check the bound here, and not at the call.
+    quote! {
+        pub fn #ident<'__a, __Output>(&'__a self, #(#parameters),*) -> __Output
+        where
+            &'__a (): ::dist_agent::generated::IsInternal,
+        {
+            ::core::unreachable!()
         }
     }
 }

@@ -61,7 +61,8 @@ impl Method {
         let ident = sig.ident.clone();
         let refuse = |message: &str| Err(Error::new(ident.span(), message));
         if !matches!(vis, Visibility::Public(_)) {
-            let is_marked = ["internal", "since", "was", "changed", "removed"].iter().any(|name| has(attrs, name));
+            let is_marked = ["internal", "since", "was", "changed", "removed"].iter().any(|name| has(attrs, name))
+                || typed(sig).any(|input| has(&input.attrs, "reply") || has(&input.attrs, "reason"));
             return if is_marked { refuse("only public methods can be called: write `pub fn`") } else { Ok(None) };
         }
         if sig.asyncness.is_some() {
@@ -272,6 +273,15 @@ impl Argument {
             take_former_names(&mut attributes.clone())?.into_iter().next().unwrap_or_else(|| ident.to_string());
         Ok(Self { is_reply, is_reason, is_removed, ty, ident, attributes, stored_name })
     }
+}
+
+/// Counts the arguments that a caller would pass to a function.
+pub fn argument_count(signature: &syn::Signature) -> usize {
+    typed(signature).filter(|input| !is_context(&input.ty)).count()
+}
+
+fn typed(signature: &syn::Signature) -> impl Iterator<Item = &syn::PatType> {
+    signature.inputs.iter().filter_map(|input| if let FnArg::Typed(typed) = input { Some(typed) } else { None })
 }
 
 /// Returns the `E` of `Failure<E>`.

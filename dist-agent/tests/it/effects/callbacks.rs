@@ -35,6 +35,7 @@ mod buyer {
             if is_sold { Ok(()) } else { Err(()) }
         }
 
+        #[internal]
         pub fn note(&mut self, text: String) {
             self.notes.push(text);
         }

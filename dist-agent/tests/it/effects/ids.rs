@@ -24,6 +24,7 @@ mod plan {
     pub struct Plan;
 
     impl Plan {
+        #[internal]
         pub fn charge(&mut self, cx: &mut Context<Self>, text: String) {
             cx.deliver("billing", text);
         }
@@ -41,6 +42,7 @@ mod plan {
             cx.timer("late").at(LogTime::from_millis(1)).bill();
         }
 
+        #[internal]
         pub fn bill(&mut self, cx: &mut Context<Self>) {
             cx.deliver("billing", "fee");
             cx.deliver("billing", "fee");

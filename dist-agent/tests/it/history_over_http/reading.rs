@@ -75,7 +75,8 @@ fn a_change_shows_its_command_state_rows_timers_and_effects() {
     let time = mark(&client);
     client.command("account/ann", r#"{"promise":{"name":"a\n\u001b[2J\u009b"}}"#).expect(200);
     until(START, "the timer fires", || (changes(&client, "account/ann")[0]["cause"] == "timer").then_some(()));
-    let parts = ["state.cents: 100 -> 70", "bookings[1]: (none) -> -30", r"timer a\n\u{1b}[2J", r#"timer {"deposit""#];
+    let parts =
+        ["state.cents: 100 -> 70", "bookings[1]: (none) -> -30", r"timer a\n\u{1b}[2J", r#"timer {"keep_promise""#];
     let text = expect_ctl(&client, "history show q account ann", 0, &parts);
     assert!(!text.contains(['\u{1b}', '\u{9b}']) && !text.contains("check the key"), "{text}");
     expect_ctl(&client, "history show q account typo", 0, &["check the key"]);

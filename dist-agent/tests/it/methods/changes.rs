@@ -56,6 +56,7 @@ mod first {
             Self { promoter, sold: 7, phase: Phase::Draft(2), seats, tips, sizes, notes }
         }
 
+        #[internal]
         pub fn sell(&mut self) {
             self.sold += 1;
         }

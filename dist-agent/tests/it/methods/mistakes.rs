@@ -53,6 +53,7 @@ const MISTAKES: &[(&str, &str, &str)] = &[
          pub fn got(&mut self, #[reply] number: bool) {}",
         "expected `Continuation<Room, u64>`, found `Continuation<Room, bool>`",
     ),
+    ("METHOD", "fn got(&mut self, #[reply] number: u64) {}", "write `pub fn`"),
     ("METHOD", "pub fn news(&mut self, cx: &mut Context<Self>) { cx.tell(1); }", "tells = TYPE"),
     ("METHOD", "#[index(unique)] fn by(&self) -> u8 { 1 }", "Unique values"),
     ("METHOD", "#[index(revision = 1)] fn by(&self) -> u8 { 1 }", "write `revision = 2`"),
@@ -124,6 +125,32 @@ fn the_first_error_is_at_the_mistake_and_says_what_to_do() {
     });
     let unhelpful: String = unhelpful.collect();
     assert!(unhelpful.is_empty(), "{unhelpful}");
+}
+
+#[test]
+fn a_timer_or_callback_needs_an_internal_method() {
+    let error_of = |call: &str| {
+        let methods = "fn hidden(&mut self, cx: &mut Context<Self>, n: u8) {} #[internal] pub fn done(&mut self) {}";
+        let go = format!("pub fn go(&mut self, cx: &mut Context<Self>) {{ {call}; }} {methods}");
+        errors(&AGENT.replace("METHOD", &go))
+    };
+    let then = r#"cx.to::<Room>("b").done().then(|me| me.CALL)"#;
+    for place in [
+        then,
+        r#"cx.to::<Room>("b").done().or_else(|me| me.CALL)"#,
+        r#"cx.timer("t").after(std::time::Duration::ZERO).CALL"#,
+        "dist_agent::SinkAnswer::call::<Room>(|me| me.CALL)",
+    ] {
+        assert_eq!(error_of(&place.replace("CALL", "done()")), "");
+        for call in ["say(String::new())", "hidden(1)"] {
+            let all = error_of(&place.replace("CALL", call));
+            let first = all.lines().next().unwrap_or_default();
+            assert!(first.contains("room.rs:13:") && first.contains("add `pub` and `#[internal]`"), "{place}: {all}");
+            assert!(!all.contains("__"), "{place}: {all}");
+        }
+    }
+    let all = error_of(&then.replace("me.CALL", "{ me.lines = List::new(); }"));
+    assert!(all.contains("ThisClosureOnlyNamesAMethodOfRoom"), "{all}");
 }
 
 #[test]

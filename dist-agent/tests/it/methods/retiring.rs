@@ -34,6 +34,7 @@ macro_rules! hall {
             pub struct Seat { $($price)* price: u64 }
 
             impl Hall {
+                #[internal]
                 pub fn add(&mut self, cx: &mut Context<Self>, seats: u32) -> u64 {
                     let first = self.seats.len() as u32;
                     self.seats.extend((first..first + seats).map(|seat| (seat, Seat { price: 500 / $unit })));
@@ -53,12 +54,14 @@ macro_rules! hall {
 }
 
 hall!(first () { notes: Map<u8, u8>, } {} 100 {
+    #[internal]
     pub fn note(&mut self, cx: &mut Context<Self>) -> u64 {
         self.notes.put(self.notes.len() as u8, 1);
         cx.timer("note").after(super::HOUR).note();
         self.notes.len()
     }
 
+    #[internal]
     pub fn grow(&mut self, cx: &mut Context<Self>) { cx.timer("grow").every(super::SECOND).grow(); }
 });
 hall!(marked () { #[removed(3)] notes: Map<u8, u8>, } {

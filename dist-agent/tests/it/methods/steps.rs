@@ -49,6 +49,7 @@ mod hall {
             cx.timer("visit").after(std::time::Duration::from_secs(3)).visit(key);
         }
 
+        #[internal]
         pub fn visit(&mut self, cx: &mut Context<Self>, key: String) {
             cx.to::<Self>(&key).note("visited".into());
         }
@@ -57,6 +58,7 @@ mod hall {
             cx.erase();
         }
 
+        #[internal]
         pub fn note(&mut self, text: String) {
             self.notes.push(text);
             self.notes.sort();

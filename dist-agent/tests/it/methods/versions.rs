@@ -41,6 +41,7 @@ macro_rules! ticket {
                 }
 
                 $(#[$echo_was])?
+                #[internal]
                 pub fn $echo(&mut self) -> u64 { self.$echoes += 1; 1 }
 
                 pub fn heard(&mut self, #[reply] one: u64) { self.$echoes += one; }
@@ -56,6 +57,7 @@ ticket!(new_field { #[since(2)] tags: List<u8>, #[since(2)] stars: u8, } { #[sin
 ticket!(new_method {} {} { #[since(2)] pub fn close(&mut self, why: String) -> String { why } } lines, echoes, say, echo);
 ticket!(renamed_field {} {} {} #[was("lines")] posts, #[was("echoes")] count, say, echo);
 ticket!(renamed_method {} {} {} lines, echoes, #[was("say")] add, #[was("echo")] yell);
+ticket!(internal_method {} {} {} lines, echoes, #[internal] say, echo);
 ticket!(voting {} { #[since(2)] pub votes: u8, } { #[since(2)] pub fn vote(&mut self) { self.lines.update(0, |line| line.votes += 1); } } lines, echoes, say, echo);
 ticket!(unmarked_method {} {} { pub fn close(&mut self) -> Result<(), u8> { Ok(()) } } lines, echoes, say, echo);
 ticket!(unmarked_row {} { pub votes: u8, } {} lines, echoes, say, echo);
@@ -115,6 +117,7 @@ rolled_out_and_back! {
     a_new_method_is_rolled_out_and_back: new_method say,
     a_renamed_field_is_rolled_out_and_back: renamed_field say,
     a_renamed_method_is_rolled_out_and_back: renamed_method add,
+    a_method_that_becomes_internal_is_rolled_out_and_back: internal_method say,
 }
 
 #[test]

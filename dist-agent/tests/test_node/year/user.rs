@@ -55,7 +55,7 @@ pub mod agent {
             } else {
                 self.book(cx, -10, "subscription".into())?;
                 let name = format!("bonus {}", self.months);
-                cx.timer(name.as_str()).after(Duration::from_secs(1)).book(3, "bonus".into());
+                cx.timer(name.as_str()).after(Duration::from_secs(1)).credit(3, "bonus".into());
             }
             Ok(self.months)
         }
@@ -75,7 +75,7 @@ pub mod agent {
 
         pub fn transfer(&mut self, cx: &mut Context<Self>, to: String, amount: u32) -> Result<i64, String> {
             let credit = cx.to::<User>(&to).book(amount.into(), format!("from {}", cx.id().key()));
-            credit.or_else(|me| me.book(amount.into(), format!("refund from {to}")));
+            credit.or_else(|me| me.credit(amount.into(), format!("refund from {to}")));
             // An `Err` also discards the call above.
             self.book(cx, -i64::from(amount), format!("to {to}"))
         }
@@ -91,11 +91,21 @@ pub mod agent {
             for chat in std::iter::from_fn(|| self.chats.pop_first()).take(500) {
                 cx.to::<Conversation>(&chat.key).delete();
             }
-            cx.timer("delete").after(Duration::from_secs(1)).delete();
+            cx.timer("delete").after(Duration::from_secs(1)).delete_more();
             if self.chats.is_empty() {
                 cx.to::<Email>(&self.email).release();
                 cx.end();
             }
+        }
+
+        #[internal]
+        pub fn delete_more(&mut self, cx: &mut Context<Self>) {
+            self.delete(cx);
+        }
+
+        #[internal]
+        pub fn credit(&mut self, cx: &mut Context<Self>, amount: i64, reason: String) -> Result<i64, String> {
+            self.book(cx, amount, reason)
         }
 
         pub fn balance(&self) -> i64 {

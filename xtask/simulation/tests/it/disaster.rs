@@ -104,6 +104,7 @@ mod agent {
             }
         }
 
+        #[internal]
         pub fn pay(&mut self, cx: &mut Context<Self>, payee: String) {
             let key = cx.timer_key().expect("a timer has a key");
             self.cents -= 1;

@@ -35,6 +35,7 @@ mod agent {
             }
         }
 
+        #[internal]
         pub fn chime(&mut self, cx: &mut Context<Self>) {
             self.minutes.push(cx.now().as_millis() / MINUTE_MS);
         }
@@ -45,6 +46,7 @@ mod agent {
             (self.minutes.clone(), cx.now().as_millis() / MINUTE_MS, due)
         }
 
+        #[internal]
         pub fn send(&mut self, cx: &mut Context<Self>, id: u64, to: String) {
             cx.to::<Self>(&to).credit(id).then(|me| me.note(id)).or_else(|me| me.note(id, "refunded".into()));
         }

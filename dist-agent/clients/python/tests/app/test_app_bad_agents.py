@@ -7,12 +7,13 @@ from dist_agent import DistAgentError
 TIMERS = """
 import os, threading
 from pathlib import Path
-from dist_agent.app import Agent, serve
+from dist_agent.app import Agent, internal, serve
 
 class Report(Agent, name="report"):
     def plan(self) -> None:
         self.cx.timer("t").after(seconds=0).make()
 
+    @internal
     def make(self) -> None:
         Path(f"hanging-{os.getpid()}").touch()
         threading.Event().wait()

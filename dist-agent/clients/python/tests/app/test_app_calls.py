@@ -79,6 +79,7 @@ def run(body: Callable[[Any], object], *answers: object, kind: str = "command") 
         def go(self) -> Any:
             return body(self)
 
+        @internal
         def add(self, amount: int) -> None:
             self.count += amount
 
@@ -196,7 +197,9 @@ def test_a_refusal_discards_the_changes() -> None:
         (lambda agent: agent.cx.call(Order.latest, "o"), "is not a command"),
         (lambda agent: agent.cx.call(Stock.take, 7, 1), "pass a string"),
         (lambda agent: agent.cx.call(Stock.take, "tea", 1, 2), "pass (count)"),
-        (lambda agent: agent.cx.call(Stock.take, "tea", 1).then(agent.add), "@internal"),
+        (lambda agent: agent.cx.call(Stock.take, "tea", 1).then(agent.go), "`@internal`"),
+        (lambda agent: agent.cx.call(Stock.take, "tea", 1).or_else(agent.go), "`@internal`"),
+        (lambda agent: agent.cx.timer("t").after(days=1).go(), "`@internal`"),
         (lambda agent: agent.cx.call(Stock.take, "tea", 1).then(lambda: None), "cannot be stored"),
         (lambda agent: agent.cx.run(print), "arguments of `serve`"),
         (lambda agent: agent.cx.tell("hi"), "tells=str"),

@@ -102,7 +102,7 @@ def test_an_imported_ticket_becomes_late_and_is_in_the_digest(desk: Desk) -> Non
     wait_for(lambda: "Ticket 1 is late: Old" in desk.services.mails.values(), "the mail")
     desk.open("Help!")
     count = desk.get("/queue")["count"]
-    desk.operator.agent("default", "org", "org").command("digest")
+    desk.operator.agent("default", "org", "org").command("digest_now")
     wait_for(lambda: f"Open tickets: {count}, of which late: 1" in desk.services.mails.values(), "the digest")
 
 

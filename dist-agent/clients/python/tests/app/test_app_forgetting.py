@@ -27,12 +27,14 @@ class Ticket(Agent, name="ticket", tells=str, show_state=True):
         self.cx.forget()
         if not text: raise Refusal("empty")
         return text
-    def redact_later(self, text: str) -> None: self.cx.timer("redact").after(seconds=0).redact(text)
+    @internal
+    def fire(self, method: str, text: str) -> str | None: return getattr(self, method)(text)
+    def redact_later(self, text: str) -> None: self.cx.timer("redact").after(seconds=0).fire("redact", text)
     def crash(self, name: str) -> None: {}[name]
-    def crash_later(self, name: str) -> None: self.cx.timer("crash").after(seconds=0).crash(name)
+    def crash_later(self, name: str) -> None: self.cx.timer("crash").after(seconds=0).fire("crash", name)
     def tell_later(self, text: str) -> None:
-        self.cx.timer("a").after(seconds=0).comment(text)
-        self.cx.timer("b").after(seconds=0).redact("gone")
+        self.cx.timer("a").after(seconds=0).fire("comment", text)
+        self.cx.timer("b").after(seconds=0).fire("redact", "gone")
     def look(self, name: str) -> None: self.cx.run(lookup, name)
     def refuse(self) -> None: raise Refusal("no")
     @query
@@ -72,7 +74,7 @@ def test_each_kind_of_failure_is_listed_by_cause_with_its_traceback(cluster: Clu
     assert cluster.nodes[1].command("ticket", "all", "refuse").status == 409
     own = wait_for(lambda: found if len(found := failures(cluster, "all")) == 3 else None)
     assert {(group["kind"], group["method"]) for group in own} == {
-        ("timer", "ticket.crash"),
+        ("timer", "ticket.fire"),
         ("query", "ticket.ratio"),
         ("task", "lookup"),
     }

@@ -39,7 +39,11 @@ class Box(Agent, name="box", tells=str):
         if self.label == "go":
             self.start()
         else:
-            self.cx.timer("poll").after(milliseconds=100).poll()
+            self.cx.timer("poll").after(milliseconds=100).poll_again()
+
+    @internal
+    def poll_again(self) -> None:
+        self.poll()
 
     def refuse(self) -> None:
         raise Refusal("never")

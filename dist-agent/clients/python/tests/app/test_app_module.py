@@ -33,12 +33,16 @@ class Stock(Agent, name="stock", tells=int, show_state=True):
         return {"left": self.left}
 
     def expire_soon(self) -> list[str]:
-        self.cx.timer("cancelled").after(milliseconds=1).erase()
+        self.cx.timer("cancelled").after(milliseconds=1).vanish()
         self.cx.timer("cancelled").cancel()
         self.cx.timer("expiry").after(milliseconds=2).expire()
         return list(self.cx.timers())
 
     def erase(self) -> None:
+        self.cx.erase()
+
+    @internal
+    def vanish(self) -> None:
         self.cx.erase()
 
     @internal

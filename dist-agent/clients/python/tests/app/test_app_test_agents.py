@@ -48,6 +48,7 @@ class Stock(Agent, name="stock"):
         self.left -= count
         return self.left
 
+    @internal
     def share(self, people: int) -> int:
         return self.left // people
 

@@ -42,7 +42,7 @@ serve(Shop)
 
 LEDGER = """
 from typing import Annotated
-from dist_agent.app import Agent, Changed, List, Removed, query, serve
+from dist_agent.app import Agent, Changed, List, Removed, internal, query, serve
 
 TO_TEXT = Changed(2, old=int, convert=str, back=int)
 
@@ -52,8 +52,11 @@ class Ledger(Agent, name="ledger", oldest={oldest}):
 
     def add(self, code: {code}) -> None:
         self.codes.push(code)
-        self.cx.timer(str(code)).after(days=1).add(code)
+        self.cx.timer(str(code)).after(days=1).repeat(code)
         {use}
+
+    @internal
+    def repeat(self, code: {code}) -> None: self.add(code)
 
     @query
     def show(self) -> list: return [getattr(self, "fax", None), *self.codes]

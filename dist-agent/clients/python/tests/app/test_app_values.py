@@ -161,6 +161,7 @@ def test_a_class_without_options_loses_no_value(place: str) -> None:
             return result if result is PRICE else None
 
         @internal
+        @internal
         def take(self, value: Any) -> None: ...
 
     class Lenient(Shop, name="lenient", strict=False): ...

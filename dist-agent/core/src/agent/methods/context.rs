@@ -215,7 +215,7 @@ impl<'a, A: Agent> Context<'a, A> {
     }
 }
 
-/// A timer, as [`Context::timer`] returns it. Choose the time, and then call the method that the timer should run.
+/// A timer, as [`Context::timer`] returns it. Choose the time, and then call the `#[internal]` method to run.
 ///
 /// A timer is never early, and usually less than two seconds late. If its method returns `Err`, the timer still counts
 /// as fired. If the method panics, it is retried, and the node's health names the agent.
@@ -256,27 +256,27 @@ impl<'a, A: Methods> Timer<'a, A> {
 
     /// Fires once, after a delay.
     #[must_use = "call the method that the timer should run"]
-    pub fn after(self, delay: Duration) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { times: Times::After(delay), timer: self })
+    pub fn after(self, delay: Duration) -> A::Internal<ToTimer<'a, A>> {
+        A::internal(ToTimer { times: Times::After(delay), timer: self })
     }
 
     /// Fires once, at a `LogTime`, a `SystemTime`, or a time of a crate such as chrono. A past time fires soon.
     #[must_use = "call the method that the timer should run"]
-    pub fn at(self, time: impl Into<SystemTime>) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { times: Times::At(log_time(time.into())), timer: self })
+    pub fn at(self, time: impl Into<SystemTime>) -> A::Internal<ToTimer<'a, A>> {
+        A::internal(ToTimer { times: Times::At(log_time(time.into())), timer: self })
     }
 
     /// Fires after each period, until it is cancelled. If it has missed several periods, it fires once. If it is set
     /// with this period already, it stays due when it was, and only gets the new call. To restart it, cancel it first.
     #[must_use = "call the method that the timer should run"]
-    pub fn every(self, period: Duration) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { times: Times::Every(period), timer: self })
+    pub fn every(self, period: Duration) -> A::Internal<ToTimer<'a, A>> {
+        A::internal(ToTimer { times: Times::Every(period), timer: self })
     }
 
     /// Like [`Timer::every`], but fires for the first time at `first`.
     #[must_use = "call the method that the timer should run"]
-    pub fn every_from(self, first: impl Into<SystemTime>, period: Duration) -> A::Handle<ToTimer<'a, A>> {
-        A::handle(ToTimer { times: Times::EveryFrom(log_time(first.into()), period), timer: self })
+    pub fn every_from(self, first: impl Into<SystemTime>, period: Duration) -> A::Internal<ToTimer<'a, A>> {
+        A::internal(ToTimer { times: Times::EveryFrom(log_time(first.into()), period), timer: self })
     }
 
     /// Fires whenever the local time matches a cron expression, until it is cancelled:
@@ -289,9 +289,9 @@ impl<'a, A: Methods> Timer<'a, A> {
     ///
     /// The command is refused if the zone is unknown, or if the expression is invalid or never matches.
     #[must_use = "call the method that the timer should run"]
-    pub fn cron(self, expression: &str, zone: &str) -> A::Handle<ToTimer<'a, A>> {
+    pub fn cron(self, expression: &str, zone: &str) -> A::Internal<ToTimer<'a, A>> {
         let times = Times::Cron { expression: expression.to_owned(), zone: zone.to_owned() };
-        A::handle(ToTimer { times, timer: self })
+        A::internal(ToTimer { times, timer: self })
     }
 
     /// Cancels the timer, and returns whether it was set. The pending deliveries of its earlier runs are dropped only if
@@ -372,22 +372,22 @@ impl<'a, A, T, E> Sent<'a, A, T, E> {
 }
 
 impl<A: Methods, T, E> Sent<'_, A, T, E> {
-    /// If the call succeeds, runs a method of this agent once: `.then(|me| me.paid(order))`. If that method has an
-    /// argument with `#[reply]`, leave it out here. It gets the target's reply.
+    /// If the call succeeds, runs an internal method of this agent once: `.then(|me| me.paid(order))`. If that method
+    /// has an argument with `#[reply]`, leave it out here. It gets the target's reply.
     pub fn then(self, call: impl FnOnce(A::Continuations) -> Continuation<A, T>) -> Self {
         let command = encoded::<A>(&call(A::Continuations::default()).0);
         self.link(|follow_ups| follow_ups.then = Some(command))
     }
 
-    /// If the target refuses the call, panics or does not exist, runs a method of this agent once:
+    /// If the target refuses the call, panics or does not exist, runs an internal method of this agent once:
     /// `.or_else(|me| me.refund(cents))`. Without `or_else`, such a call becomes a dead letter.
     ///
     /// If that method has an argument with `#[reason]`, leave it out here. It gets a [`Failure`](crate::Failure),
     /// which must have the error type of the called method.
     ///
     /// A call that never reaches its target, or whose outcome is unknown, always becomes a dead letter.
-    pub fn or_else<F: ReasonFor<E>>(self, call: impl FnOnce(A::Handle<OrElse>) -> Fallback<A, F>) -> Self {
-        let command = encoded::<A>(&call(A::handle(OrElse)).0);
+    pub fn or_else<F: ReasonFor<E>>(self, call: impl FnOnce(A::Internal<OrElse>) -> Fallback<A, F>) -> Self {
+        let command = encoded::<A>(&call(A::internal(OrElse)).0);
         self.link(|follow_ups| follow_ups.or_else = Some(command))
     }
 

@@ -354,12 +354,14 @@ mod beat {
     pub struct Beat;
 
     impl Beat {
+        #[internal]
         pub fn restart(&mut self, cx: &mut Context<Self>, is_declared: bool) {
             cx.timer("beat").cancel();
             let timer = if is_declared { cx.timer("beat").declared() } else { cx.timer("beat") };
             timer.every(std::time::Duration::from_secs(1)).restart(is_declared);
         }
 
+        #[internal]
         pub fn daily(&mut self, cx: &mut Context<Self>) {
             cx.timer("beat").cron("@daily", "UTC").daily();
         }

@@ -43,6 +43,7 @@ mod first {
             }
         }
 
+        #[internal]
         pub fn write(&mut self, cx: &mut Context<Self>, text: String) -> String {
             self.map.put(self.map.len(), text.clone());
             cx.tell(text.clone());
@@ -62,6 +63,7 @@ mod first {
             cx.timer("repeated").every(Duration::from_secs(10)).write("repeated".to_owned());
         }
 
+        #[internal]
         pub fn bill(&mut self, cx: &mut Context<Self>) {
             cx.timer("bill").after(Duration::from_secs(10)).bill();
         }
@@ -71,6 +73,7 @@ mod first {
             (0..later).for_each(|name| cx.timer(name.to_string()).after(Duration::from_secs(60)).bill());
         }
 
+        #[internal]
         pub fn end(&mut self, cx: &mut Context<Self>) {
             cx.end();
         }

@@ -42,6 +42,7 @@ mod jobs {
             cx.timer(name).cancel()
         }
 
+        #[internal]
         pub fn run(&mut self, cx: &mut Context<Self>, text: String, cancels: Option<String>) {
             self.runs += 1;
             cx.deliver("bell", text);

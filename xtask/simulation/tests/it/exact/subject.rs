@@ -214,6 +214,7 @@ mod agent {
             Ok(Reply { stamp: self.stamp, secret: text(secret, id, 0) })
         }
 
+        #[internal]
         pub fn arrive(&mut self, event: u64) {
             self.pair = event / NUMBERS_PER_AGENT;
             self.journal.push(event);
@@ -228,6 +229,7 @@ mod agent {
             });
         }
 
+        #[internal]
         pub fn beat(&mut self, cx: &mut Context<Self>) {
             cx.deliver(BEAT, self.note.clone());
         }
@@ -237,6 +239,7 @@ mod agent {
             if is_refused(call) { Err(call) } else { Ok(()) }
         }
 
+        #[internal]
         pub fn deliver(&mut self, cx: &mut Context<Self>, event: u64) {
             self.arrive(event);
             cx.deliver(SINK, event.to_le_bytes());

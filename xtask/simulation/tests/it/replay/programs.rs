@@ -87,6 +87,7 @@ pub mod planner {
     }
 
     impl Planner {
+        #[internal]
         pub fn count(&mut self) {
             self.count += 1;
         }

@@ -50,6 +50,7 @@ class App:
         for part in dict.fromkeys(parts):
             if isinstance(part, type) and issubclass(part, Agent):
                 definition = definition_of(part)
+                definition.check_callbacks()
                 if self.definitions.setdefault(definition.name, definition) is not definition:
                     raise DefinitionError(f"two classes have the name {definition.name!r}: rename one of them")
             else:

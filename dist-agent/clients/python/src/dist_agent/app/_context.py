@@ -159,7 +159,7 @@ class Context(Generic[A_co]):
 
 
 class Timer(Generic[A_co]):
-    """A named timer. Choose its time, and then call the method that it should run. That call returns nothing.
+    """A named timer. Choose its time, and then call the internal method that it should run. That call returns nothing.
 
     A timer is never early. If its method raises a `Refusal`, it counts as fired. After other exceptions, it is retried.
     """
@@ -211,7 +211,7 @@ class Timer(Generic[A_co]):
 
         def finish(name: str, /, *args: object, **kwargs: object) -> None:
             transaction.unfinished_timers = tuple(each for each in transaction.unfinished_timers if each != self._name)
-            call = _own_call(_command(self._context._definition, name), args, kwargs)
+            call = _own_call(_callback(self._context._definition, name), args, kwargs)
             members = (to_json(self._name), to_json(when), to_json(self._is_declared), call)
             transaction.act(b'{"timer":{"name":%b,"when":%b,"declared":%b,"call":%b}}' % members)
 
@@ -242,15 +242,12 @@ class Sent(Generic[R]):
     @overload
     def then(self, method: Callable[[], object], /) -> Self: ...
     def then(self, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> Any:
-        """If the call succeeds, runs a method of this agent once: `.then(self.taken, item)`.
+        """If the call succeeds, runs an internal method of this agent once: `.then(self.taken, item)`.
 
-        The method's first parameter gets the reply, unless the target is declared with `-> None`. A method that gets a
-        reply must be `@internal`.
+        The method's first parameter gets the reply, unless the target is declared with `-> None`.
         """
         own = self._own(method)
         wants_reply = (self._target is None or self._target.has_result) and bool(own.parameters)
-        if wants_reply and not own.is_internal:
-            raise TypeError(f"`{own.name}` gets a reply, which a client could fake: mark the method `@internal`")
         if wants_reply and self._target is not None and self._context._definition.is_strict:
             own.check_reply_of(self._target)
         return self._add("then", _own_call(own, args, kwargs, gets_outcome=wants_reply))
@@ -262,7 +259,7 @@ class Sent(Generic[R]):
     @overload
     def or_else(self, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Self: ...
     def or_else(self, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> Self:
-        """If the target refuses, fails or does not exist, runs a method of this agent once.
+        """If the target refuses, fails or does not exist, runs an internal method of this agent once.
 
         If the method's first parameter is a `Failure`, it gets the reason. Without `or_else`, a failed call becomes a
         dead letter.
@@ -280,7 +277,7 @@ class Sent(Generic[R]):
         if getattr(getattr(method, "__self__", None), "cx", None) is not self._context:
             raise TypeError(f"{method!r} cannot be stored: pass a method and its arguments, as in `then(self.paid, 3)`")
         _, name = getattr(method, "_agent_method", (None, method.__name__))
-        return _command(self._context._definition, name)
+        return _callback(self._context._definition, name)
 
     def _add(self, name: str, json: bytes) -> Self:
         if name in self._members:
@@ -298,6 +295,12 @@ def _command(definition: Definition, name: str) -> Method:
     if method is None or method.kind == "query":
         commands = [name for name, each in definition.methods.items() if each.kind != "query"]
         raise TypeError(f"`{name}` is not a command of `{definition.cls.__name__}`: use one of {commands}")
+    return method
+
+
+def _callback(definition: Definition, name: str) -> Method:
+    method = _command(definition, name)
+    method.check_internal()
     return method
 
 

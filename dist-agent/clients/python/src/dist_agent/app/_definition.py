@@ -19,6 +19,7 @@ from ._keys import bare
 from ._losses import Loss, strictness
 from ._methods import Index, Method, docs_of, has_internal, kind_of
 from ._outputs import Output
+from ._source import callbacks_in
 from ._stored import Fields
 from ._values import DefinitionError
 from ._versions import Versions
@@ -116,6 +117,15 @@ class Definition:
             ],
             "indexes": [each.manifest() for each in self.indexes],
         }
+
+    def check_callbacks(self) -> None:
+        """Refuses the timers and callbacks in the source that run public commands. Each call checks that again."""
+        for base in self._scopes:
+            for function in filter(inspect.isfunction, vars(base).values()):
+                with describing(f"{self.cls.__name__}.{function.__name__}"):
+                    for method in map(self.methods.get, callbacks_in(function)):
+                        if method is not None and method.kind != "query":
+                            method.check_internal()
 
     def _schemas(self) -> tuple[dict[str, Any], dict[str, Any]]:
         types: list[tuple[str, JsonSchemaMode, TypeAdapter[Any]]] = [("state", "validation", self.state.adapter)]

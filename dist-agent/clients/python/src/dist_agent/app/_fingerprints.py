@@ -9,20 +9,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from ._source import tree_of
+
 
 def of_function(function: Callable[..., object]) -> str:
     """Hashes a function's body, without its layout, comments and docstring. Returns "" if the source is missing."""
-    try:
-        source = inspect.getsource(function)
-        # Unlike `dedent`, this also works if a string has lines without indentation.
-        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except (OSError, TypeError, SyntaxError):
+    if (tree := tree_of(function)) is None:
         return ""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef):
-            body = node.body if ast.get_docstring(node) is None else node.body[1:]
-            return f"{zlib.crc32(repr(_plain(body)).encode()):08x}"
-    return ""
+    body = tree.body if ast.get_docstring(tree) is None else tree.body[1:]
+    return f"{zlib.crc32(repr(_plain(body)).encode()):08x}"
 
 
 def _plain(item: object) -> object:

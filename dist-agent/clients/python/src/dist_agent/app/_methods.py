@@ -34,7 +34,7 @@ def constructor(method: F) -> F:
 
 
 def internal(method: F) -> F:
-    """Marks a method that HTTP clients may not call. Agents, timers, tasks and sinks may call it."""
+    """Marks a method that HTTP clients may not call. Agents, tasks and sinks may. Timers and callbacks require it."""
     vars(method)["_agent_internal"] = True
     return method
 
@@ -119,6 +119,14 @@ class Method:
         self._result_kind = _json_kind(hints.get("return"))
         self._first_kind = _json_kind(hints[parameters[0].name]) if parameters else None
         self._fitting_targets: set[Method] = set()
+
+    def check_internal(self) -> None:
+        """Refuses a method for a timer or callback if clients can call it."""
+        if not self.is_internal:
+            raise TypeError(
+                f"a timer or callback runs `{self.name}`, so a client could fake it: mark the method `@internal`. If "
+                "clients call it, too, add an internal method that calls it"
+            )
 
     def check_reply_of(self, target: "Method") -> None:
         """Refuses a first parameter that cannot read the reply, or would get it as plain JSON, like a `Decimal`."""

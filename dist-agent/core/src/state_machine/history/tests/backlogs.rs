@@ -31,6 +31,7 @@ mod printed {
     }
 
     impl Book {
+        #[internal]
         pub fn print(&mut self, cx: &mut Context<Self>, sink: String, count: u32) {
             for _ in 0..count {
                 cx.deliver(&sink, self.pages.to_be_bytes());

@@ -28,6 +28,7 @@ mod indexed {
     }
 
     impl Book {
+        #[internal]
         pub fn write(&mut self, cx: &mut Context<Self>, page: u8) {
             self.pages.push(page);
             cx.deliver("printer", "page");
