@@ -169,6 +169,7 @@ impl Endpoint {
         };
         let name = own.known_as();
         let connector = Connector::new((quic, network.clone()), socket, client, own, config.hello_timeout());
+        connector.set_refused(identity.refused.clone());
         let shared = Arc::new(Shared::new(name, local_address, connector, config, (handle, network), rng));
         shared.spawn(accept::run(shared.clone()));
         shared.spawn(shared.clone().flush_drop_logs());
@@ -202,8 +203,8 @@ impl Endpoint {
         }
     }
 
-    /// Replaces the certificates. Existing connections continue. The new identity must have the same name as the old
-    /// one. The address, the mailboxes and the peers are unchanged.
+    /// Replaces the certificates. The new identity must have the same name as the old one. Peers that it
+    /// [refuses](Identity::refusing) are removed. The other connections, the address and the mailboxes are unchanged.
     ///
     /// # Errors
     /// If the identity cannot be used, or belongs to another node.
@@ -218,6 +219,10 @@ impl Endpoint {
             quic.set_server_config(Some(server));
         }
         self.shared().connector.set_client(client);
+        self.shared().connector.set_refused(identity.refused.clone());
+        for peer in self.shared().all_peers().iter().filter(|peer| identity.refused.contains(peer.name.certified())) {
+            self.remove_peer(&peer.name);
+        }
         Ok(())
     }
 

@@ -180,6 +180,15 @@ pub enum Refusal {
         /// The names in the certificate.
         certified: Vec<String>,
     },
+    /// The name in a certificate is one of those given to [`Identity::refusing`](crate::Identity::refusing).
+    #[error(
+        "{name} is listed as a client, so its certificate cannot connect to nodes: issue a node's certificate with \
+         another name"
+    )]
+    ListedClient {
+        /// The name.
+        name: NodeName,
+    },
     /// Both nodes have the same name.
     #[error("the node that dialled and the one that was dialled are both called {name}: every node needs its own name")]
     OwnName {

@@ -165,6 +165,7 @@ fn refusal_code(refusal: &Refusal) -> u8 {
         Refusal::ShuttingDown => 7,
         Refusal::Malformed(_) => 8,
         Refusal::OlderRelease { .. } => 9,
+        Refusal::ListedClient { .. } => 10,
         Refusal::Other { code, .. } => *code,
     }
 }

@@ -3,6 +3,7 @@
 //! connection. One carries the *lane*, which is the stream for messages. The other carries *bulk transfers*, which are
 //! streams for large content.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -135,6 +136,8 @@ pub(crate) struct Connector {
     socket: Arc<ClosableSocket>,
     client: RwLock<quinn::ClientConfig>,
     own: RwLock<Introduction>,
+    /// The names whose certificates are refused, although a trusted CA has issued them.
+    refused: RwLock<Arc<BTreeSet<String>>>,
     hello_timeout: Duration,
     /// Set to `None` by [`Connector::release`]. Otherwise, a remaining owner of this connector would keep the network
     /// threads alive.
@@ -150,8 +153,8 @@ impl Connector {
         hello_timeout: Duration,
     ) -> Connector {
         let networks = Mutex::new(Some(Networks { lanes: network, bulk: None }));
-        let (client, own) = (RwLock::new(client), RwLock::new(own));
-        Connector { quic: RwLock::new(Some(quic)), socket, client, own, hello_timeout, networks }
+        let (client, own, refused) = (RwLock::new(client), RwLock::new(own), RwLock::default());
+        Connector { quic: RwLock::new(Some(quic)), socket, client, own, refused, hello_timeout, networks }
     }
 
     pub(crate) fn quic(&self) -> Option<quinn::Endpoint> {
@@ -204,6 +207,16 @@ impl Connector {
         *self.client.write() = client;
     }
 
+    pub(crate) fn set_refused(&self, names: Arc<BTreeSet<String>>) {
+        *self.refused.write() = names;
+    }
+
+    fn check_refused(&self, certified: &[NodeName]) -> Result<(), Refusal> {
+        let refused = self.refused.read();
+        let found = certified.iter().find(|name| refused.contains(name.as_str()));
+        found.map_or(Ok(()), |name| Err(Refusal::ListedClient { name: name.clone() }))
+    }
+
     /// Dials `address`. If `expected` is given, fails unless the other node's certificate contains that name.
     pub(crate) async fn connect(
         &self,
@@ -227,6 +240,10 @@ impl Connector {
             Ok(Err(error)) => return Err(connect_error(address, &error)),
         };
         let names = tls::peer_names(&connection);
+        if let Err(refusal) = self.check_refused(&names) {
+            connection.close(Close::Refused.code(), refusal.to_string().as_bytes());
+            return Err(ConnectError::Refused { address, refusal });
+        }
         match expected {
             Some(expected) if !names.contains(expected) => {
                 connection.close(Close::Refused.code(), b"another node was expected here");
@@ -322,7 +339,7 @@ impl Connector {
             Err(ReadHelloError::Lost(_)) => Err(HelloError::Malformed("it is too short")),
         };
         let checked = match received {
-            Ok((peer, purpose)) => check(&own, &peer, &names).map(|()| (peer, purpose)),
+            Ok((peer, purpose)) => self.check_refused(&names).and(check(&own, &peer, &names)).map(|()| (peer, purpose)),
             Err(HelloError::Version { given }) => Err(Refusal::OtherVersion { given, spoken: hello::VERSION }),
             Err(HelloError::Malformed(reason)) => Err(Refusal::Malformed(reason.into())),
         };

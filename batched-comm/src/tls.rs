@@ -10,6 +10,9 @@
 //! that name with the name in the sender's certificate. The side that dialled also checks that it has reached the node
 //! that it expected.
 //!
+//! A certificate from [`issue_client`] has the URI `client:NAME` instead. Only TCP servers accept it, so its owner
+//! cannot connect to an endpoint.
+//!
 //! No key is ever replaced, and files are written atomically if the file system supports hard links. So any number of
 //! processes can start in an empty directory at the same time. They all end up with the same CA key. Two processes may
 //! both create a certificate for the CA. This is harmless, because the two certificates are interchangeable: both have
@@ -20,6 +23,7 @@ mod rotation;
 mod over_tcp;
 mod issue;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -36,16 +40,18 @@ use crate::error::{BindError, IdentityError};
 use crate::name::NodeName;
 use crate::random::RandomSource;
 use issue::{
-    NodeFiles, ca_certificate, ca_key_path, ca_path, create_dir, invalid_certificate, issue_error, make_ca, make_node,
-    node_certificate, read_certificates, read_key_der,
+    NodeFiles, Owner, ca_certificate, ca_key_path, ca_path, create_dir, invalid_certificate, issue_error, make_ca,
+    make_certificate, read_certificates, read_key_der, signed_certificate,
 };
 
-pub use issue::{init_ca, issue, valid_until};
-pub use over_tcp::server_over_tcp;
+pub use issue::{init_ca, issue, issue_client, valid_until};
+pub use over_tcp::{server_for_browsers, server_over_tcp};
 pub use rotation::{distrust, trust};
 
 /// The prefix of the node's name in a certificate's URI.
-const URI_SCHEME: &str = "node:";
+const NODE_SCHEME: &str = "node:";
+/// The prefix of the name in the certificate of a TCP server's client.
+const CLIENT_SCHEME: &str = "client:";
 /// The name of this protocol (ALPN). Peers that speak another protocol over QUIC are refused in the handshake.
 const PROTOCOL: &[u8] = b"batched-comm/1";
 
@@ -53,6 +59,8 @@ const PROTOCOL: &[u8] = b"batched-comm/1";
 #[derive(Clone)]
 pub struct Identity {
     inner: Arc<Inner>,
+    /// See [`Identity::refusing`].
+    pub(crate) refused: Arc<BTreeSet<String>>,
 }
 
 struct Inner {
@@ -81,12 +89,12 @@ impl Identity {
         let files = NodeFiles::new(dir, &name.parse()?)?;
         if !(files.certificate.exists() && files.key.exists() && ca_path(dir).exists()) {
             create_dir(dir)?;
-            // If `ca.pem` exists without `ca.key`, do not create a new key, which would not match `ca.pem`. `make_node`
-            // then reports the missing key.
+            // If `ca.pem` exists without `ca.key`, do not create a new key, which would not match `ca.pem`. The next
+            // step then reports the missing key.
             if !ca_path(dir).exists() || ca_key_path(dir).exists() {
                 make_ca(dir)?;
             }
-            make_node(dir, &files, &[])?;
+            make_certificate(dir, &files, Owner::Node { hosts: &[] })?;
         }
         Self::load(dir, name)
     }
@@ -120,6 +128,13 @@ impl Identity {
         &self.inner.name
     }
 
+    /// Makes an endpoint with this identity refuse each peer whose certificate has one of these names. Use this if
+    /// clients of your TCP server have certificates from [`issue()`], with which they could also act as nodes.
+    #[must_use]
+    pub fn refusing(self, names: impl IntoIterator<Item = String>) -> Identity {
+        Identity { refused: Arc::new(names.into_iter().collect()), ..self }
+    }
+
     fn new(
         name: NodeName,
         chain: Vec<CertificateDer<'static>>,
@@ -134,6 +149,11 @@ impl Identity {
         }
         let (first, rest) = chain.split_first().ok_or_else(|| content("the certificate chain is empty".into()))?;
         let found = names_in(first);
+        if found.is_empty() && !client_names_in(first).is_empty() {
+            return Err(content(format!(
+                "it is a client's certificate, which cannot connect to nodes; issue a node's certificate for {name}"
+            )));
+        }
         if !found.contains(&name) {
             let found = found.iter().map(NodeName::to_string).collect();
             return Err(IdentityError::OtherName { path: path.to_owned(), found, expected: name });
@@ -147,12 +167,12 @@ impl Identity {
             ))
         })?;
         let inner = Inner { name, chain, key, roots: Arc::new(roots) };
-        Ok(Identity { inner: Arc::new(inner) })
+        Ok(Identity { inner: Arc::new(inner), refused: Arc::default() })
     }
 
     /// Creates TLS 1.3 settings for a TCP server, such as an HTTP server. The server presents this identity's
     /// certificate. Clients need no certificate. If a client presents one, a trusted CA must have issued it, and you
-    /// can read its node names with [`names_in`].
+    /// can read its names with [`client_names_in`] and [`names_in`].
     ///
     /// # Errors
     /// If TLS does not accept the identity.
@@ -255,7 +275,7 @@ impl MemoryCa {
     pub fn issue(&self, name: &str) -> Result<Identity, IdentityError> {
         let name: NodeName = name.parse()?;
         let key = KeyPair::generate().map_err(issue_error)?;
-        let certificate = node_certificate(&name, &[], &key, &self.key)?;
+        let certificate = signed_certificate(&name, Owner::Node { hosts: &[] }, &key, &self.key)?;
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let roots = vec![self.certificate.clone()];
         Identity::new(name, vec![certificate.der().clone()], key, roots, Path::new("memory"))
@@ -272,8 +292,17 @@ pub(crate) fn peer_names(connection: &quinn::Connection) -> Vec<NodeName> {
 /// Reads the node names in a certificate. This function does not verify the certificate, so trust the names only if a
 /// trusted CA has issued it. For the certificate of a peer, TLS has checked this during the handshake.
 pub fn names_in(certificate: &CertificateDer<'_>) -> Vec<NodeName> {
+    names_with(NODE_SCHEME, certificate)
+}
+
+/// Reads the names in a certificate from [`issue_client`]. Like [`names_in`], it does not verify the certificate.
+pub fn client_names_in(certificate: &CertificateDer<'_>) -> Vec<NodeName> {
+    names_with(CLIENT_SCHEME, certificate)
+}
+
+fn names_with(scheme: &str, certificate: &CertificateDer<'_>) -> Vec<NodeName> {
     let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else { return Vec::new() };
-    certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix(URI_SCHEME)?.parse().ok()).collect()
+    certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix(scheme)?.parse().ok()).collect()
 }
 
 /// Accepts every node certificate that a trusted CA has issued. The caller must check the node name in the certificate.

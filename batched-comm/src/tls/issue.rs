@@ -14,7 +14,7 @@ use ring::digest;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
 
-use super::URI_SCHEME;
+use super::{CLIENT_SCHEME, NODE_SCHEME};
 use crate::error::IdentityError;
 use crate::name::NodeName;
 use crate::text;
@@ -56,7 +56,17 @@ pub fn init_ca(dir: impl AsRef<Path>) -> Result<(), IdentityError> {
 /// If `name` or a host is not valid, if the CA's key is missing, or if a file cannot be written.
 pub fn issue(dir: impl AsRef<Path>, name: &str, hosts: &[String]) -> Result<(), IdentityError> {
     let dir = dir.as_ref();
-    make_node(dir, &NodeFiles::new(dir, &name.parse()?)?, hosts)
+    make_certificate(dir, &NodeFiles::new(dir, &name.parse()?)?, Owner::Node { hosts })
+}
+
+/// Issues a certificate for a client of a TCP server, such as an HTTP client. It writes the same files as [`issue`].
+/// Endpoints refuse this certificate, even if its owner only dials.
+///
+/// # Errors
+/// If `name` is not valid, if the CA's key is missing, or if a file cannot be written.
+pub fn issue_client(dir: impl AsRef<Path>, name: &str) -> Result<(), IdentityError> {
+    let dir = dir.as_ref();
+    make_certificate(dir, &NodeFiles::new(dir, &name.parse()?)?, Owner::Client)
 }
 
 /// Returns the earliest expiry time of the certificates in the file `path`.
@@ -73,6 +83,13 @@ pub fn valid_until(path: impl AsRef<Path>) -> Result<SystemTime, IdentityError> 
         first = first.min(u64::try_from(end).unwrap_or_default());
     }
     Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(first))
+}
+
+/// The kind of a certificate's owner.
+#[derive(Clone, Copy)]
+pub(super) enum Owner<'a> {
+    Node { hosts: &'a [String] },
+    Client,
 }
 
 /// The paths of a node's files.
@@ -112,11 +129,11 @@ pub(super) fn make_ca(dir: &Path) -> Result<(), IdentityError> {
     publish(&ca_path(dir), ca_certificate(&key)?.pem().as_bytes(), Replace::Never)
 }
 
-pub(super) fn make_node(dir: &Path, files: &NodeFiles, hosts: &[String]) -> Result<(), IdentityError> {
+pub(super) fn make_certificate(dir: &Path, files: &NodeFiles, owner: Owner<'_>) -> Result<(), IdentityError> {
     let hint = "certificates can only be issued where the CA's key is; copy NAME.pem and NAME.key from there";
     let ca_key = read_key(&ca_key_path(dir), hint)?;
     let key = make_key(&files.key)?;
-    let certificate = node_certificate(&files.name, hosts, &key, &ca_key)?;
+    let certificate = signed_certificate(&files.name, owner, &key, &ca_key)?;
     publish(&files.certificate, certificate.pem().as_bytes(), Replace::Yes)
 }
 
@@ -152,19 +169,25 @@ pub(super) fn ca_certificate(key: &KeyPair) -> Result<rcgen::Certificate, Identi
     ca_params(key).self_signed(key).map_err(issue_error)
 }
 
-pub(super) fn node_certificate(
+pub(super) fn signed_certificate(
     name: &NodeName,
-    hosts: &[String],
+    owner: Owner<'_>,
     key: &KeyPair,
     ca_key: &KeyPair,
 ) -> Result<rcgen::Certificate, IdentityError> {
+    use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+    let (scheme, hosts, usages) = match owner {
+        Owner::Node { hosts } => (NODE_SCHEME, hosts, vec![ServerAuth, ClientAuth]),
+        Owner::Client => (CLIENT_SCHEME, [].as_slice(), vec![ClientAuth]),
+    };
     let mut params = CertificateParams::default();
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, name.as_str());
     params.distinguished_name = subject;
-    let uri = format!("{URI_SCHEME}{name}").try_into().map_err(issue_error)?;
+    let uri = format!("{scheme}{name}").try_into().map_err(issue_error)?;
     params.subject_alt_names.push(SanType::URI(uri));
-    let own_name = DnsName::try_from(name.as_str()).is_ok().then(|| name.to_string());
+    let has_host_name = matches!(owner, Owner::Node { .. }) && DnsName::try_from(name.as_str()).is_ok();
+    let own_name = has_host_name.then(|| name.to_string());
     for host in own_name.iter().chain(hosts) {
         let entry = match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
@@ -180,7 +203,7 @@ pub(super) fn node_certificate(
     }
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
     if hosts.is_empty() {
         valid_for(&mut params, NODE_YEARS);

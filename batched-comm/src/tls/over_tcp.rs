@@ -19,9 +19,9 @@ const HINT: &str = "put the server's certificate (from any CA) and key there, or
 /// connections between nodes require.
 ///
 /// Clients need no certificate. If a client presents one, a CA in `ca.pem` must have issued it, and you can read the
-/// node names in that certificate with [`names_in`](super::names_in). If there is no `ca.pem`, the server does not ask
-/// clients for certificates. TLS 1.3 is always supported. TLS 1.2 is supported if rustls is built with its feature
-/// `tls12`.
+/// names in that certificate with [`client_names_in`](super::client_names_in) and [`names_in`](super::names_in). If
+/// there is no `ca.pem`, the server does not ask clients for certificates. TLS 1.3 is always supported. TLS 1.2 is
+/// supported if rustls is built with its feature `tls12`.
 ///
 /// # Errors
 /// If a file is missing, does not contain a valid certificate or key, or does not match the other files.
@@ -30,7 +30,28 @@ pub fn server_over_tcp(
     name: &str,
     protocols: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, IdentityError> {
-    let dir = dir.as_ref();
+    server(dir.as_ref(), name, protocols, client_verifier(dir.as_ref())?)
+}
+
+/// Like [`server_over_tcp`], but never asks clients for certificates. If a server asks, Chromium retires its HTTP/2
+/// connections, and requests can stall behind open streams.
+///
+/// # Errors
+/// The errors of [`server_over_tcp`].
+pub fn server_for_browsers(
+    dir: impl AsRef<Path>,
+    name: &str,
+    protocols: &[&[u8]],
+) -> Result<Arc<ServerConfig>, IdentityError> {
+    server(dir.as_ref(), name, protocols, WebPkiClientVerifier::no_client_auth())
+}
+
+fn server(
+    dir: &Path,
+    name: &str,
+    protocols: &[&[u8]],
+    clients: Arc<dyn ClientCertVerifier>,
+) -> Result<Arc<ServerConfig>, IdentityError> {
     let files = NodeFiles::new(dir, &name.parse()?)?;
     let chain = read_certificates(&files.certificate, HINT)?;
     let key = read_key_der(&files.key, HINT)?;
@@ -38,7 +59,7 @@ pub fn server_over_tcp(
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(rustls::DEFAULT_VERSIONS)
         .map_err(unusable)?
-        .with_client_cert_verifier(client_verifier(dir)?)
+        .with_client_cert_verifier(clients)
         .with_single_cert(chain, key)
         .map_err(unusable)?;
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();

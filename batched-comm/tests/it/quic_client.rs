@@ -20,7 +20,9 @@ pub fn quic_client(dir: &Path, certificate: Option<(&Path, &str)>, protocol: &[u
         .with_root_certificates(roots);
     let mut config = match certificate {
         Some((own, name)) => {
-            Identity::dev(own, name).unwrap();
+            if !own.join(format!("{name}.pem")).exists() {
+                Identity::dev(own, name).unwrap();
+            }
             let certificate = CertificateDer::from_pem_file(own.join(format!("{name}.pem"))).unwrap();
             let key = PrivateKeyDer::from_pem_file(own.join(format!("{name}.key"))).unwrap();
             builder.with_client_auth_cert(vec![certificate], key).unwrap()

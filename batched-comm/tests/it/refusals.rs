@@ -2,7 +2,7 @@
 //! reason, and the node keeps working. A *hello* is the first message on a connection.
 
 use batched_comm::error::{ConnectError, Refusal};
-use batched_comm::{ClusterId, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent};
+use batched_comm::{ClusterId, DownReason, Endpoint, EndpointConfig, Identity, PeerEvent, tls};
 
 use crate::quic_client::quic_client;
 use crate::support::*;
@@ -448,4 +448,36 @@ async fn datagrams_that_are_not_quic_are_ignored() {
     }
     // This call reaches the same socket after the datagrams, so its answer shows that the victim has survived them.
     victim.assert_alive().await;
+}
+
+#[tokio::test]
+async fn the_certificate_of_a_client_is_no_identity_and_its_hello_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Endpoint::bind(any_port(), Identity::dev(dir.path(), "n1").unwrap()).await.unwrap();
+    tls::issue_client(dir.path(), "ann").unwrap();
+    let error = Identity::load(dir.path(), "ann").unwrap_err().to_string();
+    assert!(error.contains("it is a client's certificate"), "{error}");
+    let ann = Stranger::new(dir.path(), Some("ann"), PROTOCOL);
+    let reason = ann.send_until_closed(&node, &hello("ann", 1, 1)).await;
+    assert!(reason.contains("claims the name ann") && node.peers().is_empty(), "{reason}");
+}
+
+#[tokio::test]
+async fn a_refused_name_is_no_peer_in_either_direction_and_loses_its_connection() {
+    let ca = ca();
+    let identity = ca.issue("n1").unwrap();
+    let refusing = || identity.clone().refusing(["ann".to_owned()]);
+    let node = Endpoint::bind(any_port(), refusing()).await.unwrap();
+    let (ann, other) = (bind(&ca, "ann").await, bind(&ca, "n2").await);
+    let dialling = bind_with(&ca, "ann", EndpointConfig::new().as_client()).await;
+    for (from, to) in [(&ann, &node), (&dialling, &node), (&node, &ann)] {
+        assert!(refusal(from, to).await.to_string().contains("ann is listed as a client"));
+    }
+
+    node.set_identity(&identity).unwrap();
+    connect(&ann, &node).await;
+    connect(&other, &node).await;
+    node.set_identity(&refusing()).unwrap();
+    eventually("the reason", || last_error(&ann).contains("ann is listed as a client")).await;
+    assert!(!is_up(&node, &ann) && is_up(&node, &other));
 }
