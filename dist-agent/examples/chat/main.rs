@@ -131,7 +131,7 @@ fn page() -> Router {
 
 fn main() -> ExitCode {
     let node = Node::builder().agent::<Room>().listeners::<Room>().agent::<Person>().listeners::<Person>();
-    node.router(|_| page()).main()
+    node.public_router(|_| page()).main()
 }
 
 #[cfg(test)]

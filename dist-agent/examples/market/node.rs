@@ -16,6 +16,7 @@ pub fn builder() -> NodeBuilder {
         .agent::<Order>()
         .agent::<Office>()
         .job::<Office>("report", (SHOP, "main"), EACH_NIGHT, |office| office.close_day())
-        .router(|node| routes::router().merge(login::router()).with_state(node));
+        .router(|node| routes::for_operators().with_state(node))
+        .public_router(|node| routes::router().merge(login::router()).with_state(node));
     sinks::add_to(node)
 }

@@ -8,7 +8,7 @@ use dist_agent::axum::http::StatusCode;
 use dist_agent::axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use dist_agent::axum::routing::{MethodRouter, get, put};
 use dist_agent::axum::{Json, Router, response::Result};
-use dist_agent::{AgentError, Caller, EndUser, LogTime, NodeHandle, errors::ErrorCode, search::FoundPage};
+use dist_agent::{AgentError, EndUser, LogTime, NodeHandle, errors::ErrorCode, search::FoundPage};
 use serde::{Deserialize, Serialize};
 
 use super::event::agent::{Event, Listing};
@@ -32,8 +32,11 @@ pub fn router() -> Router<NodeHandle> {
         .route("/api/cities/{city}", get(upcoming_events))
         .route("/api/orders", get(my_orders))
         .route("/api/orders/{id}", put(check_out))
-        .route("/api/revenue", get(revenue))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+}
+
+pub fn for_operators() -> Router<NodeHandle> {
+    Router::new().route("/api/revenue", get(revenue))
 }
 
 /// Places an order, and waits for its outcome. The browser chooses the id, so a repeated request orders nothing more.
@@ -84,10 +87,9 @@ async fn upcoming_events(
     page(search.limit(ITEMS_PER_PAGE).ask().listing()?.next_page().await?)
 }
 
-/// Returns the cents that were paid from `?start=` to `?end=`. The argument `Caller` admits only operators.
+/// Returns the cents that were paid from `?start=` to `?end=`.
 async fn revenue(
     State(node): State<NodeHandle>,
-    _: Caller,
     Query(period): Query<Range<LogTime>>,
 ) -> Result<Json<u64>, AgentError> {
     sinks::revenue(node.agents(), period).await.map(Json)

@@ -135,8 +135,9 @@ impl NodeBuilder {
     /// Serves your own routes on the node's HTTP port. Each node calls `routes` once, just before it serves requests.
     /// Until then, your routes answer 503. If you call this method several times, the routers are merged.
     ///
-    /// **Your routes are public**, even with `--tokens`. To accept only the clients that are listed in that file, give
-    /// the handler a [`Caller`](crate::Caller) argument. For end users, give it an [`EndUser`](crate::EndUser).
+    /// Only the clients in the file of `--tokens` can call these routes. A [`Caller`](crate::Caller) argument gives a
+    /// handler the client, and its docs list the required roles. For visitors and end users, use
+    /// [`public_router`](Self::public_router).
     ///
     /// The node reserves the paths `/healthz`, `/readyz`, `/metrics`, `/dashboard/…` and `/v1/…`. If you add a
     /// route with such a path, the node stops with an error that names the route. A route for `/` replaces the node's
@@ -155,7 +156,13 @@ impl NodeBuilder {
     ///     Node::builder().router(|node| Router::new().route("/hello", get(hello)).with_state(node)).main()
     /// }
     /// ```
-    pub fn router(mut self, routes: impl FnOnce(NodeHandle) -> Router + Send + 'static) -> Self {
+    pub fn router(self, routes: impl FnOnce(NodeHandle) -> Router + Send + 'static) -> Self {
+        self.public_router(|node| own_routes::for_clients(routes(node)))
+    }
+
+    /// Like [`router`](Self::router), but **everybody can call these routes**, even with `--tokens`. To admit only end
+    /// users, give a handler an [`EndUser`](crate::EndUser) argument.
+    pub fn public_router(mut self, routes: impl FnOnce(NodeHandle) -> Router + Send + 'static) -> Self {
         self.own.get_mut().routers.push(Box::new(routes));
         self
     }

@@ -126,6 +126,10 @@ fn with_routes(routes: Router<NodeHandle>) -> NodeBuilder {
     NodeBuilder::default().agent::<Counter>().router(|node| routes.with_state(node))
 }
 
+fn with_public_routes(routes: Router<NodeHandle>) -> NodeBuilder {
+    NodeBuilder::default().agent::<Counter>().public_router(|node| routes.with_state(node))
+}
+
 #[tokio::test]
 async fn tasks_begin_when_the_node_serves_and_can_use_it_while_it_stops() {
     let (events, mut seen) = mpsc::unbounded_channel();
@@ -214,18 +218,49 @@ async fn a_route_that_cannot_be_served_stops_the_node() {
     }
 }
 
-#[tokio::test]
-async fn own_routes_are_public_unless_they_ask_for_the_caller() {
+/// Returns a file for `--tokens`, with a writer, a reader, and the admin of one tenant.
+fn three_clients() -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     let client = |(name, rest)| format!("[[client]]\nname='{name}'\ntoken='the-long-token-of-{name}'\n{rest}\n");
     let clients = [("ann", "role='write'"), ("bob", "role='read'"), ("acme", "role='admin'\nquotas=['acme']")];
     std::fs::write(&file, clients.map(client).concat()).unwrap();
+    file
+}
+
+#[tokio::test]
+async fn own_routes_need_a_client_unless_they_are_public() {
+    let file = three_clients();
+    let closed = Router::new().route("/office", get("open").post("done")).route("/list", post("done")).fallback("rest");
+    let builder = with_routes(closed).public_router(|_| Router::new().route("/list", get("for all")));
+    let node = TestNode::ready(builder, &format!("--tokens {}", file.path().display())).await;
+    for (request, name, status, text) in [
+        ("GET /office", "", 401, "NodeBuilder::public_router"),
+        ("GET /office", "a-stranger", 401, "unauthenticated"),
+        ("GET /office", "bob", 200, "open"),
+        ("GET /office", "acme", 403, "limited to quotas"),
+        ("POST /office", "bob", 403, "requires write"),
+        ("POST /office", "ann", 200, "done"),
+        ("GET /other", "", 401, "unauthenticated"),
+        ("GET /other", "bob", 200, "rest"),
+        ("GET /list", "", 200, "for all"),
+        ("POST /list", "", 401, "unauthenticated"),
+    ] {
+        let token =
+            if name.is_empty() { String::new() } else { format!("authorization: Bearer the-long-token-of-{name}") };
+        node.expect(&format!("{request}\n{token}"), "", status, text).await;
+    }
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_public_route_needs_a_client_only_if_it_asks_for_the_caller() {
+    let file = three_clients();
     let who = async |caller: Caller| caller.to_string();
     let routes = Router::new()
         .route("/who", get(who).post(who))
         .route("/maybe", get(async |caller: Option<Caller>| format!("known: {}", caller.is_some())))
         .route("/{*rest}", get("any page"));
-    let node = TestNode::ready(with_routes(routes), &format!("--tokens {}", file.path().display())).await;
+    let node = TestNode::ready(with_public_routes(routes), &format!("--tokens {}", file.path().display())).await;
     let table = [
         ("GET /maybe", "", 200, "known: false"),
         ("GET /maybe", "a-stranger", 200, "known: false"),
@@ -270,7 +305,8 @@ async fn own_routes_serve_the_home_page_and_sign_and_accept_user_tokens() {
         .route("/login", post(log_in))
         .route("/me", get(async |user: EndUser, _again: EndUser| user.caller().to_string()))
         .route("/office", get(async |caller: Caller| caller.to_string()));
-    let node = TestNode::ready(with_routes(routes), &format!("--tokens {}", file.path().display())).await;
+    let builder = with_public_routes(routes).router(|_| Router::new().route("/closed", get("for clients")));
+    let node = TestNode::ready(builder, &format!("--tokens {}", file.path().display())).await;
     let header_of = async |name: &str| {
         format!("authorization: Bearer {}", node.send("POST /login", name).await.lines().next_back().unwrap())
     };
@@ -280,6 +316,7 @@ async fn own_routes_serve_the_home_page_and_sign_and_accept_user_tokens() {
     node.expect("GET /me", "", 401, "for end users").await;
     node.expect(&format!("GET /\n{ann}A"), "", 401, "signature").await;
     node.expect(&format!("GET /office\n{ann}"), "", 401, "listed clients").await;
+    node.expect(&format!("GET /closed\n{ann}"), "", 401, "NodeBuilder::public_router").await;
 
     // These four requests use up the user's rate, and a new token does not restore it.
     node.expect(&format!("GET /me\n{ann}"), "", 200, "the user \"ann\"").await;

@@ -161,5 +161,5 @@ pub fn main() -> ExitCode {
     let routes = Router::new().route("/tickets", post(open)).route("/tickets/{id}", get(read).post(comment));
     let routes = routes.layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
     let node = Node::builder().agent::<Ticket>().agent::<Queue>().sink_fn("mail", Duration::from_secs(10), mail);
-    node.router(|node| routes.with_state(node.agents().clone())).run(report_daily).main()
+    node.public_router(|node| routes.with_state(node.agents().clone())).run(report_daily).main()
 }

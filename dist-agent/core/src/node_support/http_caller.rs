@@ -9,12 +9,12 @@ use super::http_error::ApiError;
 use crate::caller::Caller;
 
 /// The result of authenticating a request to one of the program's own routes. It is attached to the request as an
-/// extension. If authentication has failed, the client gets the error only if the route's handler has a `Caller`
-/// argument.
+/// extension. If authentication has failed, the client gets the error unless the route is public, and its handler has
+/// no `Caller` argument.
 #[derive(Clone)]
 pub struct Authenticated(pub Result<Caller, ApiError>);
 
-/// In a route of `NodeBuilder::router`, a handler with a `Caller` argument accepts only
+/// In a route of `NodeBuilder::router` or `public_router`, a handler with a `Caller` argument accepts only
 /// the clients that are listed in the `--tokens` file. Without a valid token or certificate, the answer is 401, and the
 /// handler does not run. End users get 401, too: a handler for them takes an `EndUser`.
 ///

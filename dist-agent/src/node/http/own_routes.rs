@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   request --> a path of the node? -- yes --> the node's router, which requires a role
-//!                                   -- no ---> the program's router, which is public
+//!                                   -- no ---> the program's router, which requires a client, except on public routes
 //! ```
 //!
 //! The program and the node have separate routers, so the program's routes and middleware never see a request for a
@@ -16,9 +16,10 @@ use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{Html, IntoResponse, Response};
 use dist_agent_api::Code;
+use dist_agent_core::node_support::http_caller::Authenticated;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use hyper::service::Service as _;
@@ -88,6 +89,21 @@ impl OwnRoutes {
     fn with_layer(&self, router: Router) -> Router {
         router.layer(from_fn_with_state((self.admission.clone(), self.shared.clone()), own_layer))
     }
+}
+
+/// Restricts a router, including its fallback, to the requests that an argument of type `Caller` accepts.
+pub(crate) fn for_clients(router: Router) -> Router {
+    router.layer(from_fn(require_client))
+}
+
+async fn require_client(request: Request, next: Next) -> Response {
+    let mut error = match request.extensions().get::<Authenticated>().cloned() {
+        Some(Authenticated(Ok(_))) => return next.run(request).await,
+        Some(Authenticated(Err(error))) => error,
+        None => ApiError::new(Code::Internal, "the request was not authenticated"),
+    };
+    error.message += "; to open this route to visitors or end users, add it with NodeBuilder::public_router";
+    error.into_response()
 }
 
 /// Returns an error if one of the program's routes uses a path that the node reserves. Requests would never reach such

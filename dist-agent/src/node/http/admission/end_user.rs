@@ -15,7 +15,7 @@ use super::Admission;
 use super::user_shares::UserPermit;
 use super::users::limit_timeout;
 
-/// The end user who has sent a request to a route of [`NodeBuilder::router`](crate::NodeBuilder::router).
+/// The end user who has sent a request to a route of [`public_router`](crate::NodeBuilder::public_router).
 ///
 /// A handler with this argument runs only if the request has `Authorization: Bearer TOKEN`, with a valid
 /// [user token](https://github.com/dist-agent/dist-agent/blob/main/docs/reference/user-tokens.md#your-own-routes).
