@@ -21,6 +21,7 @@ x-settings: &settings
   DIST_AGENT_DATA_DIR: /data/node
   DIST_AGENT_DEV_TLS: /tls # a volume that all nodes share; they create their certificates in it
   DIST_AGENT_HTTP: 0.0.0.0:8101
+  DIST_AGENT_PLAIN_HTTP: "true" # the ports are published only on 127.0.0.1
   DIST_AGENT_TOKENS: /clients/clients.toml
 
 # The folder with the list of HTTP clients. The list may be world-readable, because it has only the hashes of tokens.

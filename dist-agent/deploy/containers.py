@@ -159,7 +159,7 @@ def kubernetes(file: str, program: str, folder: Path) -> Cluster:
     ca, tls = folder / "ca", folder / "dist-agent-tls"
     run(program, "tls", "init-ca", str(ca))
     for node in nodes:
-        run(program, "tls", "issue", str(ca), "--name", node.name, "--host", name)
+        run(program, "tls", "issue", str(ca), "--node", "--name", node.name, "--host", name)
     tls.mkdir()
     (folder / "dist-agent-clients").mkdir()
     shutil.copy(folder / CLIENTS, folder / "dist-agent-clients")

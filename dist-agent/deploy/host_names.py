@@ -13,6 +13,7 @@ import fcntl
 import json
 import os
 import platform
+import secrets
 import shutil
 import socket
 import struct
@@ -21,6 +22,7 @@ import sys
 import tempfile
 import threading
 import time
+from hashlib import sha256
 from pathlib import Path
 
 PACKAGES = ["libc6", "libcap2", "libgcc-s1", "libnss-mdns", "libnss-myhostname", "libnss-resolve"]
@@ -98,11 +100,15 @@ def check(root: Path, sources: str) -> None:
     """Uses host names for a node's address, for a sink, and in `ctl`."""
     (root / "etc/nsswitch.conf").write_text(f"hosts: {sources}\n")
     (root / "sinks.toml").write_text("billing.open-to-clients = true\n")
+    token = secrets.token_hex(16)
+    digest = sha256(token.encode()).hexdigest()
+    (root / "clients.toml").write_text(f'[[client]]\nname = "check"\nrole = "admin"\nsha256 = "{digest}"\n')
     program = ["unshare", f"--root={root}", "/dist-agent"]
 
     def ctl(host: str, *arguments: str) -> int:
         command = [*program, "ctl", "--http", f"http://{host}:8101", *arguments]
-        return subprocess.run(command, env={}, capture_output=True, timeout=DEADLINE).returncode
+        variables = {"DIST_AGENT_CTL_TOKEN": token}
+        return subprocess.run(command, env=variables, capture_output=True, timeout=DEADLINE).returncode
 
     def expect(condition: bool, expected: str) -> None:
         if not condition:
@@ -110,7 +116,7 @@ def check(root: Path, sources: str) -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as sink:
         flags = ["--name", "n1", "--memory", "--dev-tls", "/tls", "--listen", "in-dns.test:7101"]
-        flags += ["--insecure-http"]
+        flags += ["--tokens", "/clients.toml"]  # an open node refuses host names with a dot
         flags += ["--sink", f"billing=http://in-dns.test:{sink.getsockname()[1]}/", "--sink-options", "/sinks.toml"]
         node = subprocess.Popen([*program, "node", *flags], env={"RUST_LOG": "error"})
         timer = json.dumps({"set": {"name": "bill", "after_ms": 1, "sink": "billing"}})

@@ -373,7 +373,7 @@ pub(crate) struct CredentialArgs {
     /// The certificate of the authority that issued the nodes' HTTPS certificates, such as ca.pem from `tls init-ca`
     #[arg(long, env = "DIST_AGENT_CTL_CA", value_name = "FILE", global = true)]
     pub(crate) ca: Option<PathBuf>,
-    /// A client certificate to authenticate with: NAME.pem from `tls issue`, with NAME.key in the same directory
+    /// A client certificate to authenticate with: NAME.pem from `tls issue --client`, with NAME.key beside it
     #[arg(long, env = "DIST_AGENT_CTL_CERTIFICATE", value_name = "FILE", global = true)]
     pub(crate) certificate: Option<PathBuf>,
 }

@@ -61,14 +61,30 @@ fn follow_identity(directory: &Path, name: &str) -> Result<watch::Receiver<Ident
     Ok(follow("the node's certificates", files, move || Identity::load(&directory, &name).map_err(with_commands))?)
 }
 
+/// Two ways to serve HTTPS with the same certificate.
+pub(super) struct Acceptors {
+    asking: TlsAcceptor,
+    for_browsers: TlsAcceptor,
+}
+
+impl Acceptors {
+    /// Asks for clients' certificates only if a client has one, because that request can stall a browser.
+    pub(super) fn choose(&self, has_client_certificates: bool) -> TlsAcceptor {
+        if has_client_certificates { self.asking.clone() } else { self.for_browsers.clone() }
+    }
+}
+
 /// The certificate for HTTPS; `None` without `--http-tls`.
 pub(super) fn https(
     args: &NodeArgs,
     protocols: &'static [&'static [u8]],
-) -> Result<Option<watch::Receiver<TlsAcceptor>>, CertificateError> {
+) -> Result<Option<watch::Receiver<Acceptors>>, CertificateError> {
     let Some(directory) = &args.http.tls_dir else { return Ok(None) };
     let (files, directory, name) = (files(directory, &args.name), directory.clone(), args.name.clone());
-    let load = move || tls::server_over_tcp(&directory, &name, protocols).map(TlsAcceptor::from).map_err(with_commands);
+    let load = move || -> Result<Acceptors, IdentityError> {
+        let asking = tls::server_over_tcp(&directory, &name, protocols).map_err(with_commands)?.into();
+        Ok(Acceptors { asking, for_browsers: tls::server_for_browsers(&directory, &name, protocols)?.into() })
+    };
     follow("the HTTPS certificates", files, load).map(Some).map_err(CertificateError::Https)
 }
 
@@ -76,7 +92,7 @@ pub(super) fn https(
 fn with_commands(mut error: IdentityError) -> IdentityError {
     if let IdentityError::Missing { hint, .. } = &mut error {
         *hint = "copy the file there, or create the files with the commands `tls init-ca DIR` and \
-                 `tls issue DIR --name NAME`";
+                 `tls issue DIR --node --name NAME`";
     }
     error
 }

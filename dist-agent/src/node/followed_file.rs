@@ -41,6 +41,31 @@ where
     follow_with_named(what, files, |_| NamedFiles::default(), make)
 }
 
+/// Makes a value from two followed ones, and makes it again whenever one of them changes.
+pub(crate) fn combine<A, B, T>(
+    mut first: watch::Receiver<A>,
+    mut second: watch::Receiver<B>,
+    make: fn(&A, &B) -> T,
+) -> watch::Receiver<T>
+where
+    A: Send + Sync + 'static,
+    B: Send + Sync + 'static,
+    T: Send + Sync + 'static,
+{
+    let (made, watching) = watch::channel(make(&first.borrow_and_update(), &second.borrow_and_update()));
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                Ok(()) = first.changed() => {}
+                Ok(()) = second.changed() => {}
+                () = made.closed() => return,
+            }
+            made.send_replace(make(&first.borrow_and_update(), &second.borrow_and_update()));
+        }
+    });
+    watching
+}
+
 /// The further files from which a value was made.
 #[derive(Default)]
 pub(crate) struct NamedFiles {

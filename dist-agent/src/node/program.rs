@@ -245,8 +245,13 @@ fn tls(command: &TlsCommand) -> ExitCode {
         TlsCommand::InitCa { dir } => {
             (batched_comm::tls::init_ca(dir), format!("a certificate authority in {}", dir.display()))
         }
-        TlsCommand::Issue { dir, name, hosts } => {
-            (batched_comm::tls::issue(dir, name, hosts), format!("{name}.pem and {name}.key in {}", dir.display()))
+        TlsCommand::Issue { dir, name, node, hosts, .. } => {
+            let issued = if *node {
+                batched_comm::tls::issue(dir, name, hosts)
+            } else {
+                batched_comm::tls::issue_client(dir, name)
+            };
+            (issued, format!("{name}.pem and {name}.key in {}", dir.display()))
         }
     };
     match result {

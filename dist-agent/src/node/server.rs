@@ -1,10 +1,10 @@
 //! Starts and stops the parts of a node in the right order: its HTTP server, its agents and the program's own code.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use batched_comm::Identity;
 use dist_agent_app::pool::Pool;
 use dist_agent_app::versions::{ReleaseRecord, TypeRecord};
 use dist_agent_backup::serving::restores::OWN_CODE_ATTRIBUTE;
@@ -20,10 +20,12 @@ use raft_fleet::{Advice, Fleet, FleetBuilder, FleetConfig, FleetError, NodeFailu
 use rafted_value::StoreConfig;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
+use tokio_rustls::TlsAcceptor;
 
 use super::certificates::{self, CertificateError};
+use super::followed_file::combine;
 use super::host_names::{UnknownHost, address_of};
-use super::http::auth::follow;
+use super::http::auth::{Clients, follow};
 use super::http::call_routes::CallRoutes;
 use super::http::connections::{self, Routes};
 use super::http::for_tasks;
@@ -34,7 +36,7 @@ use super::http::{Admission, Shared, SharedState, peers, router, sampling};
 use super::json::codec::Codecs;
 use super::measuring::WatchedFiles;
 use super::own_code::{OwnCode, OwnCodeError, OwnTasks};
-use super::settings::{COMMIT, HttpArgs, NodeArgs};
+use super::settings::{COMMIT, NodeArgs};
 use super::{app_rollout, threads};
 
 /// Why a node failed to start, or stopped without being asked to.
@@ -112,11 +114,8 @@ impl Server {
         let manifest = parts.app.as_ref().map(|pool| pool.manifest());
         let release = ReleaseRecord::read(manifest, args.data_dir.as_deref()).map_err(FleetError::Setting)?;
         warn_of_useless_limits(args);
-        let identity = certificates::identity(args)?;
-        let (tls, admission) = (
-            certificates::https(args, connections::PROTOCOLS)?,
-            admission(&args.http, args.data_dir.as_deref())?.with_memory(args.max_memory()),
-        );
+        let admission = admission(args)?.with_memory(args.max_memory());
+        let (identity, tls) = certificates_for(args, &admission)?;
         // Bind the port first. If the port is in use, the node then fails before it has stored any data.
         let bound = |source| ServerError::Http { address: args.http.address, source };
         let listener = connections::bind(args.http.address).await.map_err(bound)?;
@@ -362,18 +361,31 @@ async fn follow_replicas(
 /// The time between two checks of the node's replicas.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-fn admission(args: &HttpArgs, data_dir: Option<&Path>) -> Result<Admission, ServerError> {
-    let clients = args.tokens.clone().map(|file| follow(file, data_dir.map(Path::to_owned))).transpose()?;
-    if clients.is_some() && args.tls_dir.is_none() && !args.is_local() {
-        tracing::warn!(
-            "tokens and data cross the network as plain text: use --http-tls, or put a TLS proxy in front of this node"
-        );
-    }
+/// Follows the certificates for other nodes and for HTTPS. Both also depend on the clients that have certificates.
+fn certificates_for(
+    args: &NodeArgs,
+    admission: &Admission,
+) -> Result<(watch::Receiver<Identity>, Option<watch::Receiver<TlsAcceptor>>), CertificateError> {
+    let clients: watch::Receiver<Arc<Clients>> =
+        admission.clients.clone().unwrap_or_else(|| watch::channel(Arc::default()).1);
+    // Releases before forms 7 gave clients the same kind of certificate as nodes.
+    let identity = combine(certificates::identity(args)?, clients.clone(), |identity, clients| {
+        identity.clone().refusing(clients.certificate_names().cloned())
+    });
+    let https = certificates::https(args, connections::PROTOCOLS)?.map(|acceptors| {
+        combine(acceptors, clients, |acceptors, clients| acceptors.choose(clients.certificate_names().len() > 0))
+    });
+    Ok((identity, https))
+}
+
+fn admission(node: &NodeArgs) -> Result<Admission, ServerError> {
+    let args = &node.http;
+    let clients = args.tokens.clone().map(|file| follow(file, node.data_dir.clone(), &node.name)).transpose()?;
     let origins = args.allowed_origins.concat();
     if clients.is_none() && !origins.is_empty() {
         tracing::warn!("the pages of --allowed-origins have full access to this node: restrict them with --tokens");
     }
-    let admission = Admission::new(clients, args.max_open_requests).with_any_host(args.insecure_http);
+    let admission = Admission::new(clients, args.max_open_requests).with_any_host(args.has_any_host());
     Ok(admission.with_origins(origins).with_streams(connections::max_listeners(args.max_listeners)))
 }
 

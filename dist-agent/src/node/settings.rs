@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use dist_agent_core::config::{AgentsConfig, ConfigError};
 use dist_agent_core::id::check_name;
 use dist_agent_core::memory_limit::default_max_memory;
@@ -33,11 +33,11 @@ use rafted_value::{Forms, ReplicaId};
 
 use self::app::AppArgs;
 use self::host_address::host_address;
+use self::http::HttpArgs;
 use self::sizes::{max_data, max_memory, size};
 use self::times::{erase_within, sleep_after, stop_delay, tick_interval};
 
 pub(crate) use self::host_address::HostAddress;
-pub(crate) use self::http::HttpArgs;
 pub(crate) use self::seeds::SeedArgs;
 pub(crate) use self::sink_url::SinkUrl;
 pub(crate) use self::sinks::SinkArgs;
@@ -208,7 +208,8 @@ pub(crate) struct CertificateArgs {
     /// `tls`
     #[arg(long, env = "DIST_AGENT_TLS_DIR", value_name = "DIR", conflicts_with = "dev_tls")]
     pub(crate) tls_dir: Option<PathBuf>,
-    /// Like --tls-dir, but create missing certificates. For development, with all nodes on one machine
+    /// Like --tls-dir, but create missing certificates. For development, with all nodes on one machine. If --http is on
+    /// loopback, the node also needs no --tokens
     #[arg(long, env = "DIST_AGENT_DEV_TLS", value_name = "DIR")]
     pub(crate) dev_tls: Option<PathBuf>,
 }
@@ -239,14 +240,21 @@ pub(crate) enum TlsCommand {
         dir: PathBuf,
     },
     /// Creates a certificate for a node or client: DIR/NAME.pem and DIR/NAME.key
+    #[command(group(ArgGroup::new("owner").required(true).args(["node", "client"])))]
     Issue {
         /// The directory of the certificate authority, as created by `tls init-ca`
         dir: PathBuf,
         /// The name of the node or client
         #[arg(long, value_parser = node_name)]
         name: String,
-        /// An additional host name or IP address to include in the certificate. May be repeated
-        #[arg(long = "host", value_name = "H")]
+        /// The certificate is for a node, or for a Rust process that uses `Agents::connect`. Its owner has all rights
+        #[arg(long)]
+        node: bool,
+        /// The certificate is for an HTTP client. Its owner has only the role that --tokens gives it
+        #[arg(long)]
+        client: bool,
+        /// An additional host name or IP address to include in a node's certificate. May be repeated
+        #[arg(long = "host", value_name = "H", conflicts_with = "client")]
         hosts: Vec<String>,
     },
 }
@@ -326,7 +334,7 @@ impl NodeArgs {
     /// Checks flags that depend on each other.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         self.others.check()?;
-        self.http.check()
+        self.http.check(self.certificates.dev_tls.is_some())
     }
 
     /// Describes the settings that are valid, but were probably meant differently.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::{Cluster, START, free_tcp, free_udp, run, until};
 
 fn node<'a>(listen: &'a str, http: &'a str, more: &[&'a str]) -> Vec<&'a str> {
-    let mut arguments = vec!["node", "--name", "n1", "--listen", listen, "--http", http];
+    let mut arguments = vec!["node", "--name", "n1", "--listen", listen, "--http", http, "--insecure-http"];
     arguments.extend(more);
     arguments
 }
@@ -72,7 +72,7 @@ fn a_certificate_for_another_name_or_none_is_refused() {
         assert!(text.contains(missing) && text.contains("`tls issue DIR"), "{text}");
     }
     assert_eq!(run(&["tls", "init-ca", tls]).0, 0);
-    assert_eq!(run(&["tls", "issue", tls, "--name", "n2"]).0, 0);
+    assert_eq!(run(&["tls", "issue", tls, "--node", "--name", "n2"]).0, 0);
     for (from, to) in [("n2.pem", "n1.pem"), ("n2.key", "n1.key")] {
         std::fs::rename(directory.path().join(from), directory.path().join(to)).unwrap();
     }
@@ -97,10 +97,31 @@ fn the_bootstrap_node_must_be_named_if_the_first_seed_is_no_address() {
 }
 
 #[test]
-fn http_beyond_this_machine_needs_clients_that_are_known() {
-    let (code, text) = run(&node(&free_udp().to_string(), "0.0.0.0:0", &["--memory"]));
-    assert_eq!(code, 2, "{text}");
-    assert!(text.contains("--tokens") && text.contains("--insecure-http"), "{text}");
+fn a_node_that_would_be_open_or_expose_its_tokens_names_both_remedies() {
+    for (flags, remedies) in [
+        ("--http 127.0.0.1:0", ["--tokens", "--insecure-http"]),
+        ("--http 0.0.0.0:0", ["--tokens", "--insecure-http"]),
+        ("--http 0.0.0.0:0 --tokens missing", ["--http-tls", "--plain-http"]),
+    ] {
+        let line = format!("node --name n1 --memory --listen 127.0.0.1:0 {flags}");
+        let (code, text) = run(&Vec::from_iter(line.split(' ')));
+        assert!(code == 2 && remedies.iter().all(|flag| text.contains(flag)), "{flags}: {text}");
+    }
+}
+
+#[test]
+fn a_certificate_is_for_a_node_or_a_client_and_only_a_nodes_starts_a_node() {
+    let directory = tempfile::tempdir().unwrap();
+    let tls = directory.path().to_str().unwrap();
+    assert_eq!(run(&["tls", "init-ca", tls]).0, 0);
+    let issue = |flags: &[&str]| run(&[&["tls", "issue", tls, "--name", "n1"], flags].concat());
+    for flags in [&[][..], &["--node", "--client"]] {
+        let (code, text) = issue(flags);
+        assert!(code == 2 && text.contains("--node") && text.contains("--client"), "{text}");
+    }
+    assert_eq!(issue(&["--client"]).0, 0);
+    let (code, text) = run(&node("127.0.0.1:0", "127.0.0.1:0", &["--memory", "--tls-dir", tls]));
+    assert!(code == 2 && text.contains("it is a client's certificate"), "{text}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rcgen::{CertificateParams, KeyPair};
 
-use crate::support::{Process, START, free_tcp, free_udp, program, run, run_command, until};
+use crate::support::{Cluster, Process, START, free_tcp, free_udp, program, run, run_command, until};
 
 const CLIENT: &str = "[[client]]\nname = 'watcher'\nrole = 'read'\ntoken = 'the-token-of-the-watcher'\n";
 const MORE: &str = "[[client]]\nname = 'operator'\nrole = 'admin'\ncertificate = 'ann'\n";
@@ -24,8 +24,8 @@ fn a_node_with_https_serves_known_clients_and_reloads_their_list() {
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let tls = file("tls");
     assert_eq!(run(&["tls", "init-ca", &tls]).0, 0);
-    assert_eq!(run(&["tls", "issue", &tls, "--name", "n1", "--host", "127.0.0.1"]).0, 0);
-    assert_eq!(run(&["tls", "issue", &tls, "--name", "ann"]).0, 0);
+    assert_eq!(run(&["tls", "issue", &tls, "--node", "--name", "n1", "--host", "127.0.0.1"]).0, 0);
+    assert_eq!(run(&["tls", "issue", &tls, "--client", "--name", "ann"]).0, 0);
     let (clients, token) = (file("clients.toml"), file("token"));
     write_secret(clients.as_ref(), CLIENT);
     write_secret(token.as_ref(), "the-token-of-the-watcher\n");
@@ -47,8 +47,9 @@ fn a_node_with_https_serves_known_clients_and_reloads_their_list() {
     assert!(!is_ok && text.contains("unauthenticated"), "{text}");
     let (is_ok, text) = ctl(&["--token-file", &token, "drain", "n1"]);
     assert!(!is_ok && text.contains("forbidden") && text.contains("watcher"), "{text}");
+    // No listed client has a certificate, so the node asks for none, which browsers need.
     let (is_ok, text) = ctl(&["--certificate", &ann, "nodes"]);
-    assert!(!is_ok && text.contains("forbidden") && text.contains("ann"), "{text}");
+    assert!(!is_ok && text.contains("unauthenticated"), "{text}");
     let mut by_environment = program();
     by_environment.args(["ctl", "--http", &url, "nodes"]).env("DIST_AGENT_CTL_CA", &ca);
     let (code, text) = run_command(by_environment.env("DIST_AGENT_CTL_TOKEN", "the-token-of-the-watcher"));
@@ -65,10 +66,13 @@ fn a_node_with_https_serves_known_clients_and_reloads_their_list() {
     // The client is authorized, and the request fails only because the node n9 does not exist.
     let (is_ok, text) = ctl(&["--certificate", &ann, "remove", "n9"]);
     assert!(!is_ok && text.contains("node_not_found"), "{text}");
+    assert_eq!(run(&["tls", "issue", &tls, "--client", "--name", "bob"]).0, 0);
+    let (is_ok, text) = ctl(&["--certificate", &file("tls/bob.pem"), "nodes"]);
+    assert!(!is_ok && text.contains("forbidden") && text.contains("bob"), "{text}");
     // A certificate with the same name from another CA is refused.
     let other = file("other");
     assert_eq!(run(&["tls", "init-ca", &other]).0, 0);
-    assert_eq!(run(&["tls", "issue", &other, "--name", "ann"]).0, 0);
+    assert_eq!(run(&["tls", "issue", &other, "--client", "--name", "ann"]).0, 0);
     let (is_ok, text) = ctl(&["--certificate", &file("other/ann.pem"), "remove", "n9"]);
     assert!(!is_ok && text.contains("no node answered"), "{text}");
 }
@@ -123,7 +127,7 @@ fn https_uses_any_certificate_and_reloads_it_without_a_restart() {
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     // This CA is only for clients.
     assert_eq!(run(&["tls", "init-ca", &file("")]).0, 0);
-    assert_eq!(run(&["tls", "issue", &file(""), "--name", "ann"]).0, 0);
+    assert_eq!(run(&["tls", "issue", &file(""), "--client", "--name", "ann"]).0, 0);
     let put = |authority: &str| {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
@@ -150,4 +154,18 @@ fn https_uses_any_certificate_and_reloads_it_without_a_restart() {
     assert_eq!(is_answered("first.pem"), None);
     node.signal("TERM");
     assert!(node.wait(Duration::from_secs(10)).success());
+}
+
+/// `--dev-tls` gives `ann` a node's certificate, as `tls issue` of earlier releases did.
+#[test]
+fn a_listed_client_with_the_certificate_of_a_node_cannot_join() {
+    let clients = tempfile::NamedTempFile::new().unwrap();
+    write_secret(clients.path(), &[CLIENT, MORE].concat());
+    let cluster = Cluster::start(1, true, &["--tokens", clients.path().to_str().unwrap()]);
+    let mut ann = cluster.joiner("ann", &["--seed", &cluster.nodes[0].argument_after("--listen")]);
+    ann.start();
+    cluster.nodes[0].wait_until_logged("ann is listed as a client");
+    let token = [("Authorization", "Bearer the-token-of-the-watcher")];
+    let nodes = cluster.client(0).send("GET", "/v1/nodes", &token, None).expect(200).json();
+    assert_eq!(nodes["nodes"].as_array().unwrap().len(), 1, "{nodes}");
 }

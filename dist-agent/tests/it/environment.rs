@@ -45,6 +45,7 @@ fn settings_are_taken_as_people_write_them() {
         ("DIST_AGENT_ZONE", ""),
         ("DIST_AGENT_NAME", "n1"),
         ("DIST_AGENT_MEMORY", "yes"),
+        ("DIST_AGENT_INSECURE_HTTP", "on"),
         ("DIST_AGENT_TLS_DIR", "nowhere"),
     ];
     let (code, text) = run_command(program().arg("node").envs(settings));
@@ -65,7 +66,7 @@ fn a_variable_without_a_value_is_as_one_that_is_not_set() {
     let node = ["node", "--name", "n1", "--memory", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"];
     let address = format!("http://{}", free_tcp());
     let rows = [
-        ("node", [&node[..], &["--tls-dir", "nowhere"]].concat(), 2, "ca.pem is missing"),
+        ("node", [&node[..], &["--tls-dir", "nowhere", "--insecure-http"]].concat(), 2, "ca.pem is missing"),
         ("ctl", vec!["ctl", "--http", &address, "nodes"], 1, address.as_str()),
     ];
     for (command, arguments, expected_code, expected) in rows {

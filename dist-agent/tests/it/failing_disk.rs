@@ -26,6 +26,7 @@ fn a_node_whose_log_cannot_be_written_stops_and_prints_the_reason() {
     // limit without any request, because its own writes make the log preallocate segments of 64 MiB.
     command.args(["-c", "trap '' XFSZ; ulimit -f 8192; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_dist-agent"), "node"]);
     command.args(["--name", "n1", "--listen", &listen, "--http", &http, "--data-dir", data.to_str().unwrap()]);
+    command.arg("--insecure-http");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(&errors).unwrap());
     let code = Process::spawn(&mut command).wait(TIMEOUT).code();
     let printed = std::fs::read_to_string(&errors).unwrap();

@@ -294,7 +294,7 @@ fn https_needs_a_trusted_certificate_for_the_host() {
     let directory = tempfile::tempdir().unwrap();
     let (path, ca) = (directory.path().to_str().unwrap(), directory.path().join("ca.pem"));
     assert_eq!(run(&["tls", "init-ca", path]).0, 0);
-    assert_eq!(run(&["tls", "issue", path, "--name", "sink", "--host", "127.0.0.1"]).0, 0);
+    assert_eq!(run(&["tls", "issue", path, "--node", "--name", "sink", "--host", "127.0.0.1"]).0, 0);
     let sink = Sink::start(Some(Identity::load(path, "sink").unwrap().server_over_tcp(&[]).unwrap()));
     let sinks = format!("s=https://{},other=https://localhost:{}", sink.address, sink.address.port());
     let (_file, options) = opening(&["s", "other"]);
@@ -335,7 +335,7 @@ fn wrong_flags_are_explained_without_secrets() {
         ("--sink-options Cargo.toml", "--sink-options: Cargo.toml, line"),
         ("--sink-ca Cargo.toml", "has no certificate"),
     ];
-    let node = ["node", "--name", "n1", "--memory"];
+    let node = ["node", "--name", "n1", "--memory", "--insecure-http"];
     for (flags, expected) in rows {
         let (code, text) = run_command(program().args(node).args(flags.split(' ')));
         assert!(code == 2 && text.contains(expected) && !text.contains("s3cret"), "{flags}: {text}");

@@ -2,6 +2,7 @@
 //! `releases/record.py` records another one. Each set has snapshots, entries after them, idempotency keys and timers,
 //! and from forms 3 on also pending effects and dead letters. Its nodes were killed.
 
+mod closed_cluster;
 mod idempotency;
 mod ledger;
 mod old_programs;

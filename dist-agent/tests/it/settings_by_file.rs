@@ -35,7 +35,7 @@ fn a_flag_wins_over_the_environment_and_both_over_the_file() {
 fn a_switch_that_the_environment_turns_off_is_off_whatever_the_file_says() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.toml");
-    std::fs::write(&file, "name = 'n1'\nmemory = true\n").unwrap();
+    std::fs::write(&file, "name = 'n1'\nmemory = true\ninsecure-http = true\n").unwrap();
     let with = |arguments: &[&str]| {
         run_command(program().args(arguments).env("DIST_AGENT_MEMORY", "false").env("DIST_AGENT_CONFIG", &file))
     };

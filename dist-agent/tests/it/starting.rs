@@ -17,7 +17,7 @@ fn a_node_whose_log_is_not_open_yet_lives_and_a_stream_begins_when_it_serves() {
     let (listen, http) = (free_udp().to_string(), free_tcp());
     let mut command = program();
     command.args(["node", "--name", "n1", "--listen", &listen, "--http", &http.to_string(), "--data-dir"]);
-    let _node = Process::spawn(command.arg(directory.path()));
+    let _node = Process::spawn(command.arg(directory.path()).arg("--insecure-http"));
     let client = Client::new(http);
     until(START, "/healthz answers", || client.try_get("/healthz")).expect(200);
     let mut stream = TcpStream::connect(http).unwrap();

@@ -37,7 +37,7 @@ fn start(endpoint: &str, proxy: &TcpListener) -> (Process, Client) {
     for name in ["ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY", "all_proxy", "https_proxy", "http_proxy"] {
         command.env(name, format!("http://{}", proxy.local_addr().unwrap()));
     }
-    let node = Process::spawn(&mut command);
+    let node = Process::spawn(command.arg("--insecure-http"));
     let client = Client::new(http);
     until(START, "the node serves", || client.try_get("/readyz").filter(|answer| answer.status == 200));
     (node, client)

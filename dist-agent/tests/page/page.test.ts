@@ -476,6 +476,25 @@ void describe("the page", () => {
     }
   });
 
+  test("twenty tabs listen and poll through one node with HTTPS, whose folder also has the CA", async () => {
+    const closed = await Nodes.start(program, "--secure", "--browsers");
+    try {
+      const context = (await open("", "about:blank")).context();
+      const place = `${closed.known.nodes[0]}/#/agents/acme/topic/news`;
+      const tabs = await Promise.all(Array.from({ length: 20 }, () => context.newPage()));
+      await Promise.all(tabs.map(async (tab) => {
+        await tab.goto(place);
+        await tab.getByLabel("Token").fill(closed.known.token);
+        await tab.getByRole("button", { name: "Log in" }).click();
+        await tab.getByText("Live", { exact: true }).waitFor();
+      }));
+      await Promise.all(tabs.map(polled));
+      await context.close();
+    } finally {
+      await closed.stop();
+    }
+  });
+
   test("a hidden tab sends no requests until it is shown", async () => {
     const page = await open("", "about:blank");
     const asked: string[] = [];

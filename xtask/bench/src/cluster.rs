@@ -427,7 +427,8 @@ fn http_with(
     let (mut nodes, mut client) = (Vec::new(), Vec::<OsString>::new());
     for (node, name) in node_names(layout.nodes).iter().enumerate() {
         let (address, http) = (listen[node], http_addresses[node]);
-        let mut arguments: Vec<OsString> = ["node", "--name", name, "--tls-dir"].map(Into::into).into();
+        let mut arguments: Vec<OsString> =
+            ["node", "--name", name, "--insecure-http", "--tls-dir"].map(Into::into).into();
         arguments.extend([tls.into(), "--listen".into(), address.to_string().into()]);
         match data {
             Some(data) => arguments.extend(["--data-dir".into(), data.join(name).into()]),

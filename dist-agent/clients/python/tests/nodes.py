@@ -12,7 +12,7 @@ When stdin is closed, the script kills the nodes and deletes their data.
 With `--sink`, the nodes have the HTTP sink `refusing`, which turns each effect into a dead letter.
 
 With `--secure`, the script starts a single node, which uses HTTPS and requires authentication. The JSON then also
-contains tokens and the paths of certificates. Add `--browsers` for a node that asks for no client certificate.
+contains tokens and the paths of certificates. Add `--browsers` for a node whose clients have only tokens.
 
 The arguments after `--` are passed to each node.
 """
@@ -155,8 +155,8 @@ def secure(program: str, folder: Path) -> tuple[list[Node], dict[str, str]]:
     ca = folder / "ca"
     for made in (
         ["init-ca", str(ca)],
-        ["issue", str(ca), "--name", "n1", "--host", "127.0.0.1"],
-        ["issue", str(ca), "--name", "ann"],
+        ["issue", str(ca), "--node", "--name", "n1", "--host", "127.0.0.1"],
+        ["issue", str(ca), "--client", "--name", "ann"],
     ):
         subprocess.run([program, "tls", *made], check=True, stdout=subprocess.DEVNULL)
     clients = folder / "clients.toml"
@@ -165,12 +165,9 @@ def secure(program: str, folder: Path) -> tuple[list[Node], dict[str, str]]:
         f'[[client]]\nname = "tests"\nrole = "admin"\ntoken = "{TOKEN}"\n'
         f'[[client]]\nname = "reader"\nrole = "read"\ntoken = "{READER}"\n'
     )
-    if "--browsers" in sys.argv:
-        served = shutil.copytree(ca, folder / "served", ignore=shutil.ignore_patterns("ca.*"))
-    else:
-        served = ca
+    if "--browsers" not in sys.argv:
         clients.write_text(clients.read_text() + '[[client]]\nname = "ann"\nrole = "write"\ncertificate = "ann"\n')
-    arguments = ["--name", "n1", "--memory", "--listen", f"127.0.0.1:{free_port()}", "--http-tls", str(served)]
+    arguments = ["--name", "n1", "--memory", "--listen", f"127.0.0.1:{free_port()}", "--http-tls", str(ca)]
     arguments += ["--tls-dir", str(ca), "--tokens", str(clients)]
     tls = ssl.create_default_context(cafile=ca / "ca.pem")
     proofs = {"ca": ca / "ca.pem", "certificate": ca / "ann.pem", "key": ca / "ann.key"}

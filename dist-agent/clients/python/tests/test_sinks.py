@@ -76,7 +76,7 @@ def running(folder: Path, flags: Callable[[str], list[str]]) -> Iterator[dict[st
 @contextlib.contextmanager
 def running_alone(folder: Path, flags: list[str]) -> Iterator[Node]:
     """Runs a cluster of one node, with these extra flags."""
-    arguments = ["--name=n1", "--memory", "--listen=127.0.0.1:0", "--tick-interval=100ms", *flags]
+    arguments = ["--name=n1", "--memory", "--listen=127.0.0.1:0", "--tick-interval=100ms", "--insecure-http", *flags]
     node = Node(str(PROGRAM), arguments, free_port(), folder / "n1.log", None)
     try:
         node.start()

@@ -131,7 +131,7 @@ impl Admission {
     }
 
     /// Sets whether a node without a list of clients accepts any host name. An operator enables this with
-    /// `--insecure-http`.
+    /// `--insecure-http`, on an address beyond loopback.
     pub(crate) fn with_any_host(self, has_any_host: bool) -> Self {
         Self { has_any_host, ..self }
     }
@@ -206,7 +206,7 @@ impl Admission {
         }))
     }
 
-    /// Checks a request to a route of the program. Such a route is public, so the client need not be known.
+    /// Checks a request to a route of the program. Such a route may be public, so the client need not be known.
     fn check_public(&self, request: &mut Request) -> Result<OwnedSemaphorePermit, ApiError> {
         // Treat a protocol upgrade as a write. A WebSocket begins with a GET, but the web page that opens it can then
         // send anything.

@@ -86,6 +86,11 @@ impl Clients {
         self.by_certificate.get(name)
     }
 
+    /// The names in the certificates of all clients.
+    pub(crate) fn certificate_names(&self) -> impl ExactSizeIterator<Item = &String> {
+        self.by_certificate.keys()
+    }
+
     /// The problems with the signers' keys, each with the name of its signer.
     pub(crate) fn key_problems(&self) -> impl Iterator<Item = (&str, KeyProblem)> {
         self.signers.iter().flat_map(|(name, signer)| signer.problems().map(|problem| (name.as_str(), problem)))

@@ -29,7 +29,7 @@ use axum::body::Body;
 use axum::http::Request;
 use axum::response::Response;
 use batched_comm::NodeName;
-use batched_comm::tls::names_in;
+use batched_comm::tls::{client_names_in, names_in};
 use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use hyper::body::Incoming;
@@ -246,7 +246,8 @@ async fn encrypt(
     match handshake {
         Ok(Ok(stream)) => {
             let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            let names = certificate.map(|certificate| CertifiedNames(names_in(certificate).into()));
+            // Releases before forms 7 gave clients the same kind of certificate as nodes.
+            let names = certificate.map(|one| CertifiedNames([client_names_in(one), names_in(one)].concat().into()));
             if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
                 http2::serve((stream, watch), names, routes, slots, stopping).boxed().await;
             } else {

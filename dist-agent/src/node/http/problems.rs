@@ -394,7 +394,7 @@ fn newer_states(node: &str, modules: &[String]) -> Option<Problem> {
 
 fn expiring_certificate(node: &str, certificate: &CertificateExpiry, now: SystemTime) -> Option<Problem> {
     let file = certificate.file.display();
-    let issue = |problem: Problem| problem.command(format!("tls issue CA_DIR --name {node}"));
+    let issue = |problem: Problem| problem.command(format!("tls issue CA_DIR --node --name {node}"));
     let renew = "replace the file; the node uses the new certificate without a restart";
     let problem = match certificate.end.duration_since(now) {
         Ok(left) if left > EXPIRES_SOON => return None,

@@ -191,7 +191,7 @@ fn a_program_whose_numbers_wrap_does_not_start() {
         rustc(&["dist-agent"]).args(["-Awarnings", "-Coverflow-checks=off", "-o"]).args([&program, &file]).status();
     assert!(built.unwrap().success());
     // If the node accepted its agents, it would fail for lack of these certificates.
-    let line = "node --name n1 --listen 127.0.0.1:0 --http 127.0.0.1:0 --memory --tls-dir missing";
+    let line = "node --name n1 --listen 127.0.0.1:0 --http 127.0.0.1:0 --memory --tls-dir missing --insecure-http";
     let output = std::process::Command::new(program).args(line.split(' ')).current_dir(&directory).output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();
     assert!(

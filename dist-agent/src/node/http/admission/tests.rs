@@ -73,7 +73,7 @@ async fn routes(clients: Option<&str>) -> (Fleet, Ways) {
         std::fs::write(&path, clients).unwrap();
         #[cfg(unix)]
         std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-        follow(path.clone(), None).unwrap()
+        follow(path.clone(), None, "node").unwrap()
     });
     let identity = Identity::in_memory_ca().unwrap().issue("n1").unwrap();
     let builder = Fleet::builder("n1").listen("127.0.0.1:0".parse().unwrap()).in_memory().identity(identity);
