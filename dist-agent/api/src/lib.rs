@@ -13,14 +13,19 @@ mod route;
 pub mod bodies;
 pub mod headers;
 mod timestamp;
+mod location;
 pub mod conversion;
 mod refusal;
 mod code;
 mod role;
 
+pub use crate::location::{Location, without_secrets};
 pub use crate::{code::Code, refusal::RefusalReason, role::Role, timestamp::rfc3339};
 #[cfg(feature = "json")]
 pub use crate::{
     openapi::{openapi, portable_schema},
     route::{Call, Endpoint, Route, escaped},
 };
+
+/// The minimum length of a client's token. A shorter token could be guessed.
+pub const MIN_TOKEN_BYTES: usize = 16;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fmt, io};
 
+use dist_agent_api::Location;
 use dist_agent_core::node_support::location::slip;
 
 pub use self::memory::Memory;
@@ -77,8 +78,9 @@ pub fn open(given: &str) -> io::Result<Arc<dyn Store>> {
         }
         // A mistyped URL must not put the backups on the local disk.
         _ if location.is_empty() || is_url(location) => Err(io::Error::other(format!(
-            "`{location}` is neither the path of a folder nor s3://BUCKET/PREFIX; the address of an S3 server belongs \
-             in AWS_ENDPOINT_URL"
+            "`{}` is neither the path of a folder nor s3://BUCKET/PREFIX; the address of an S3 server belongs in \
+             AWS_ENDPOINT_URL, and its keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            Location::new(location)
         ))),
         _ => match slip(Path::new(location)).filter(|_| !is_folder(location)) {
             Some(slip) => Err(io::Error::other(format!("{slip}; a bucket is written as s3://BUCKET/PREFIX"))),

@@ -101,7 +101,7 @@ pub enum Kind {
 pub struct Problem {
     /// Whether the request took effect.
     pub kind: Kind,
-    /// The address of the node that was asked last.
+    /// The address of the node that was asked last, as a [`Location`](crate::api::Location) shows it.
     pub node: String,
     /// The node's error code, or one of the client's own codes: `unreachable`, `connection_lost`, `unknown_outcome`,
     /// `invalid_request`, or `http_STATUS` for a response that does not come from a node.

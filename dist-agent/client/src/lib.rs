@@ -7,12 +7,14 @@ mod call;
 mod resolver;
 mod events;
 mod leader;
+mod pages;
 mod proof;
 mod response;
 #[cfg(feature = "https")]
 pub mod https;
 
 use std::{
+    fmt,
     hash::{BuildHasher as _, RandomState},
     io::{self, BufRead as _, BufReader},
     ops::ControlFlow,
@@ -25,7 +27,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
-use dist_agent_api::{headers::Header, routes};
+use dist_agent_api::{Location, headers::Header, routes};
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use ureq::{
@@ -38,12 +40,14 @@ use ureq::{
 use self::{
     call::{Attempt, Call, FIRST_ATTEMPT_TIMEOUT, Outcome, Rules, Step, defect, node_timeout},
     leader::LeaderSearch,
+    pages::elements,
     proof::Proof,
     resolver::Cached,
 };
 pub use self::{
     call::{Kind, Problem, Waits},
     events::Event,
+    pages::whole,
     response::Response,
     search::Search,
 };
@@ -112,13 +116,13 @@ enum FirstNode {
 struct Target {
     name: String,
     /// `http://ADDRESS`, without a slash at the end.
-    base: String,
+    base: Location,
     /// Whether the node is expected to be up. Calls skip a node that is not.
     is_available: Arc<AtomicBool>,
 }
 
-/// A request to send.
-#[derive(Clone, Debug)]
+/// A request to send. `Debug` omits its query, headers and body, which may contain secrets.
+#[derive(Clone)]
 pub struct Request<'a> {
     method: Method,
     /// The percent-encoded path, with its query.
@@ -136,7 +140,7 @@ pub struct Request<'a> {
 }
 
 /// An idempotency key. A request with such a key runs at most once, however often it is sent.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 struct Key {
     key: String,
     /// Whether a later call may reuse the key. If so, the nodes must remember the key for the default retention time,
@@ -246,8 +250,8 @@ impl<'a> Request<'a> {
     }
 
     /// Builds the method, URL and headers for one attempt on the node at `base`.
-    fn head(&self, base: &str, token: Option<&str>, timeout: Duration, deadline: Duration) -> Builder {
-        let head = http::Request::builder().method(&self.method).uri(format!("{base}{}", self.path));
+    fn head(&self, base: &Location, token: Option<&str>, timeout: Duration, deadline: Duration) -> Builder {
+        let head = http::Request::builder().method(&self.method).uri(format!("{}{}", base.expose(), self.path));
         let mut head = head.header(Header::Timeout.name(), node_timeout(timeout).as_millis().max(1).to_string());
         if let Some(token) = token {
             head = head.header(http::header::AUTHORIZATION, format!("Bearer {token}"));
@@ -259,6 +263,13 @@ impl<'a> Request<'a> {
             }
         }
         self.headers.iter().fold(head, |head, (name, value)| head.header(*name, value))
+    }
+}
+
+impl fmt::Debug for Request<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = Location::new(self.path.as_str());
+        f.debug_struct("Request").field("method", &self.method).field("path", &path).finish_non_exhaustive()
     }
 }
 
@@ -426,7 +437,7 @@ impl Client {
             let message = "there is no such node".to_owned();
             return (Err(Problem::new(Kind::NotHappened, "the cluster", "unreachable", message)), 0);
         }
-        let nodes: Vec<String> = targets.iter().map(|target| target.base.clone()).collect();
+        let nodes: Vec<String> = targets.iter().map(|target| target.base.to_string()).collect();
         let rules = self.rules(request);
         let (start, mut call) = (Instant::now(), Call::new(&nodes, first, rules).with_trial(trial));
         let is_cancelled = || should_cancel() || (self.is_cancelled)();
@@ -434,7 +445,8 @@ impl Client {
         loop {
             pause(next.pause, &is_cancelled);
             let outcome = if targets[next.node].is_available.load(Ordering::Relaxed) {
-                self.send_attempt(&nodes[next.node], request, next.timeout).map_or_else(outcome_of, Outcome::Answer)
+                self.send_attempt(&targets[next.node].base, request, next.timeout)
+                    .map_or_else(outcome_of, Outcome::Answer)
             } else {
                 Outcome::Lost { reason: "the node is not running".to_owned(), was_sent: false }
             };
@@ -454,7 +466,8 @@ impl Client {
         request: &Request<'_>,
         mut on_event: impl FnMut(Seen<'_>) -> ControlFlow<T>,
     ) -> Result<T, Problem> {
-        let nodes: Vec<String> = self.targets().into_iter().map(|target| target.base).collect();
+        let targets = self.targets();
+        let nodes: Vec<String> = targets.iter().map(|target| target.base.to_string()).collect();
         let rules = Rules { proof: Proof::Stream, ..self.rules(request) };
         let (start, mut call) = (Instant::now(), Call::new(&nodes, self.first(nodes.len()), rules));
         let (mut next, mut last) = (call.begin(), None::<Event>);
@@ -468,7 +481,7 @@ impl Client {
             pause(next.pause, &self.is_cancelled);
             let node = &nodes[next.node];
             let mut outcome = Outcome::Lost { reason: "the stream ended".to_owned(), was_sent: true };
-            match self.open(node, request, next, last.as_ref()) {
+            match self.open(&targets[next.node].base, request, next, last.as_ref()) {
                 Err(error) => outcome = outcome_of(error),
                 Ok(response) if response.status().as_u16() != 200 || !is_stream(&response) => {
                     outcome = self.read(node, response).map_or_else(outcome_of, Outcome::Answer);
@@ -564,13 +577,13 @@ impl Client {
     }
 
     /// Sends one request to one node.
-    fn send_attempt(&self, base: &str, request: &Request<'_>, timeout: Duration) -> Result<Response, ureq::Error> {
+    fn send_attempt(&self, base: &Location, request: &Request<'_>, timeout: Duration) -> Result<Response, ureq::Error> {
         let head = request.head(base, self.token(), timeout, request.deadline.unwrap_or_else(|| self.deadline()));
         let response = match request.body {
             Some(body) => self.agent.run(self.with_timeouts(head.body(body)?, timeout))?,
             None => self.agent.run(self.with_timeouts(head.body(())?, timeout))?,
         };
-        self.read(base, response)
+        self.read(&base.to_string(), response)
     }
 
     /// Sets the timeouts of one attempt. Resolving the address and connecting each have their own timeout, which is
@@ -600,7 +613,7 @@ impl Client {
     /// arrive.
     fn open(
         &self,
-        base: &str,
+        base: &Location,
         request: &Request<'_>,
         this: Attempt,
         last: Option<&Event>,
@@ -616,8 +629,8 @@ impl Client {
 }
 
 impl Target {
-    fn new(name: &str, base: String, is_available: bool) -> Target {
-        Target { name: name.to_owned(), base, is_available: Arc::new(AtomicBool::new(is_available)) }
+    fn new(name: &str, base: impl Into<Location>, is_available: bool) -> Target {
+        Target { name: name.to_owned(), base: base.into(), is_available: Arc::new(AtomicBool::new(is_available)) }
     }
 }
 
@@ -628,7 +641,9 @@ fn is_stream(response: &http::Response<ureq::Body>) -> bool {
 
 fn outcome_of(error: ureq::Error) -> Outcome {
     let was_sent = match &error {
-        ureq::Error::Http(_) | ureq::Error::BadUri(_) => return Outcome::Unsendable(error.to_string()),
+        ureq::Error::Http(_) => return Outcome::Unsendable(error.to_string()),
+        // This error would quote the whole URL.
+        ureq::Error::BadUri(_) => return Outcome::Unsendable("the address is not http://HOST or https://HOST".into()),
         ureq::Error::ConnectionFailed | ureq::Error::HostNotFound => false,
         ureq::Error::Timeout(ureq::Timeout::Resolve | ureq::Timeout::Connect) => false,
         ureq::Error::Io(error) => error.kind() != io::ErrorKind::ConnectionRefused,
@@ -647,50 +662,6 @@ fn pause(time: Duration, is_cancelled: &impl Fn() -> bool) {
             _ => return,
         }
     }
-}
-
-/// Fetches all pages of a list, and merges them into one JSON object. A node sets the field `stale` in a page whose
-/// data may be out of date. If any page is stale, `stale` is set in the result, too. `get` fetches the JSON at a path.
-pub fn whole<E>(
-    path: &str,
-    filter: &str,
-    array: &str,
-    mut get: impl FnMut(&str) -> Result<Value, E>,
-) -> Result<Value, E> {
-    let mut whole = get(&if filter.is_empty() { path.to_owned() } else { format!("{path}?{filter}") })?;
-    while let Value::String(next) = take(&mut whole, "next") {
-        let filter = if filter.is_empty() { String::new() } else { format!("{filter}&") };
-        let mut page = get(&format!("{path}?{filter}cursor={}", escaped(&next)))?;
-        if let (Some(Value::Array(rows)), Value::Array(more)) = (whole.get_mut(array), take(&mut page, array)) {
-            rows.extend(more);
-        }
-        // Merge the `unheard` fields, which name the nodes that did not answer. They can differ from page to page.
-        let more = take(&mut page, "unheard");
-        if let Some(Value::Array(unheard)) = whole.get_mut("unheard") {
-            for node in more.as_array().into_iter().flatten() {
-                if !unheard.contains(node) {
-                    unheard.push(node.clone());
-                }
-            }
-        }
-        if page["stale"] == true {
-            whole["stale"] = true.into();
-        }
-        whole["next"] = take(&mut page, "next");
-    }
-    Ok(whole)
-}
-
-fn elements(path: &str, array: &str, mut list: Value) -> Result<Vec<Value>> {
-    match take(&mut list, array) {
-        Value::Array(elements) => Ok(elements),
-        _ => bail!("the answer to GET {path} has no array {array:?}: {list}"),
-    }
-}
-
-/// Removes a field and returns its value, or null if the field is missing.
-fn take(json: &mut Value, field: &str) -> Value {
-    json.as_object_mut().and_then(|fields| fields.remove(field)).unwrap_or_default()
 }
 
 #[cfg(test)]

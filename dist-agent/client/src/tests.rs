@@ -398,3 +398,16 @@ fn a_wait_continues_on_another_node_and_ends_with_an_answer_or_a_refusal() {
     assert_eq!(wait().unwrap_err().refusal(), Some("\"closed\""));
     assert!(wait().unwrap_err().message.contains("not a `u64`"));
 }
+
+#[test]
+fn errors_and_debug_output_show_no_secret() {
+    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let request = Request::get("/v1/nodes?access_token=MARK").with("Authorization", "MARK").waits(Waits::Never);
+    for base in [format!("http://ann:MARK@{closed}/MARK"), format!("ftp://ann:MARK@{closed}"), "?key=MARK".into()] {
+        let client = Client::at([base], ureq::Agent::config_builder()).with_token(Some("MARK".into()));
+        let sent = client.send(&request, || false).unwrap_err();
+        let followed = client.follow(&request, |_| ControlFlow::Break(())).unwrap_err();
+        let text = format!("{sent} {sent:?} {followed:?} {request:?} {:?}", client.targets());
+        assert!(text.contains("[hidden]") && !text.contains("MARK"), "{text}");
+    }
+}

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use dist_agent_api::Location;
 use dist_agent_api::headers::HIGHEST_MAX_AGE;
 use dist_agent_core::blob::LIFETIMES;
 use dist_agent_core::node_support::duration::duration;
@@ -45,7 +46,7 @@ pub struct CtlArgs {
         default_value = CTL_HTTP,
         global = true
     )]
-    pub(crate) http: Vec<String>,
+    pub(crate) http: Vec<Location>,
     /// How long to retry while the nodes cannot serve a request, such as 500ms, 30s or 2m. This applies to requests
     /// that access an agent or a key, and to each request of a restore, rewind or purge
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration, global = true)]
@@ -407,7 +408,7 @@ mod tests {
         for line in ["ctl --http http://h:1 --output json nodes", "ctl nodes --http http://h:1 --output json"] {
             let args = parse(line).unwrap();
             assert_eq!(args.command, CtlCommand::Nodes);
-            assert_eq!((args.http, args.output), (vec!["http://h:1".to_owned()], Output::Json));
+            assert_eq!((args.http, args.output), (vec![Location::new("http://h:1")], Output::Json));
         }
     }
 

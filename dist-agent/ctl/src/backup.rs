@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use dist_agent_backup::saving::{self, Saved, Wanted};
 use dist_agent_backup::syncing::{SyncingWriter, sync};
 use dist_agent_backup::{Error, file_error, store, time_text};
+use dist_agent_core::node_support::location::{Location, has_credentials, slip};
 use dist_agent_dev::signals;
 use serde_json::json;
 
@@ -24,15 +25,15 @@ const MAX_BEGINNINGS: u32 = 3;
 
 /// Writes a backup. If the backup goes to standard output, prints the summary on standard error, and returns `None`.
 pub(super) fn save(client: &Client, file: &Path, wanted: Wanted<'_>) -> Result<Option<Answer>, CtlError> {
-    let location = file.to_string_lossy();
-    if store::is_url(&location) {
+    let location = Location::of_path(file);
+    if store::is_url(location.expose()) || has_credentials(file) {
         return Err(CtlError::Input(format!(
             "`ctl backup` writes a local file, but {location} is a URL: for a bucket, use `ctl backups add \
              s3://BUCKET/PREFIX`"
         )));
     }
     let (is_dash, failed) = (file == Path::new("-"), |error: io::Error| file_error(file, &error));
-    if let Some(slip) = dist_agent_core::node_support::location::slip(file).filter(|_| !is_dash) {
+    if let Some(slip) = slip(file).filter(|_| !is_dash) {
         report::warn(&slip);
     }
     if is_dash && io::stdout().is_terminal() {

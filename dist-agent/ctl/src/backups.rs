@@ -31,7 +31,7 @@ const MAX_LIKELY_MONTHS: u64 = 12;
 const MAX_DAILY_MONTHS: u64 = 1_200;
 
 pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> Result<Answer, CtlError> {
-    let open = |location: &Location| store::open(&location.repository).map_err(failed);
+    let open = |location: &Location| store::open(location.repository.expose()).map_err(failed);
     match command {
         BackupsCommand::Run { point, every, keep_all, keep_daily } => {
             let store = open(&point.location)?;
@@ -61,7 +61,7 @@ pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> 
         }
         BackupsCommand::EndSchedule(location) => {
             // The job has reported the full location. But the exact text comes first, because it may be an older one.
-            report::end_schedule(client, &location.repository).or_else(|error| match open(location) {
+            report::end_schedule(client, location.repository.expose()).or_else(|error| match open(location) {
                 Ok(store) if matches!(error, CtlError::Refused { .. }) => {
                     report::end_schedule(client, &store.to_string())
                 }

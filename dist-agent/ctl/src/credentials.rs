@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use dist_agent_api::MIN_TOKEN_BYTES;
 use dist_agent_backup::store::certificates;
 use dist_agent_client::https;
 use dist_agent_core::node_support::text_file::{self, FileError};
@@ -26,6 +27,10 @@ pub(super) fn add(
 ) -> Result<ConfigBuilder<AgentScope>, FileError> {
     let by_environment = || std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.trim().is_empty());
     let token = match &args.token_file {
+        Some(path) if may_be_token(path) => {
+            let remedy = format!("there is no such file; if you gave the token itself, put it into {TOKEN_VARIABLE}");
+            return Err(FileError::new(Path::new("--token-file"), remedy));
+        }
         Some(path) => Some((path.as_path(), text_file::read(path)?)),
         None => by_environment().map(|token| (Path::new(TOKEN_VARIABLE), token)),
     };
@@ -48,6 +53,11 @@ pub(super) fn add(
         tls = tls.client_cert(Some(ClientCert::new_with_certs(&certificates(path)?, key)));
     }
     Ok(config.tls_config(tls.build()))
+}
+
+/// Whether a path may be a token that was given in place of its file.
+fn may_be_token(path: &Path) -> bool {
+    path.as_os_str().len() >= MIN_TOKEN_BYTES && !path.exists() && !path.parent().is_some_and(Path::is_dir)
 }
 
 /// Adds the token to each request.

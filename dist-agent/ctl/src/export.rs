@@ -11,6 +11,7 @@ use dist_agent_backup::file::BackupFile;
 use dist_agent_backup::restore::Only;
 use dist_agent_backup::restore::point::Selection;
 use dist_agent_backup::{Error, file_error, time_text};
+use dist_agent_core::node_support::location::{Location, has_credentials};
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
 use dist_agent_dev::signals;
 use serde::Deserialize;
@@ -35,6 +36,9 @@ pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> R
     let (only, folder) = (Only::new(&args.only, &[])?, args.folder.as_path());
     if folder == Path::new("-") {
         return Err(CtlError::Input("an export has several files, so it cannot go to `-`: give a folder".into()));
+    }
+    if has_credentials(folder) {
+        return Err(CtlError::Input(format!("{} is a URL: give a local folder", Location::of_path(folder))));
     }
     let failed = |error: io::Error| file_error(folder, &error);
     fs::create_dir_all(folder).map_err(failed)?;

@@ -192,7 +192,8 @@ pub fn run(args: &CtlArgs, modules: Result<(Arc<Registry>, Vec<&str>), RegisterE
         CtlCommand::Restore(_) | CtlCommand::Keyspace(_) => RESTORE_TIMEOUT,
         _ => REQUEST_TIMEOUT,
     };
-    let connect = || Client::new(args.http.clone(), node_timeout, args.timeout, &args.credentials);
+    let urls = || args.http.iter().map(|url| url.expose().to_owned()).collect();
+    let connect = || Client::new(urls(), node_timeout, args.timeout, &args.credentials);
     let modules = modules.map_err(CtlError::from);
     let answered = match &args.command {
         CtlCommand::Restore(restore) if restore.check => {

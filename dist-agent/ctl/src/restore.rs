@@ -110,7 +110,7 @@ pub(super) fn open(
         if selection.is_given() {
             return Err(Error::Input(format!(
                 "--before and --point need a repository, but {} is neither a folder nor s3://BUCKET/PREFIX",
-                location.display()
+                dist_agent_api::Location::of_path(location)
             )));
         }
         return Ok((BackupFile::open(location, Progress::METER)?, None));

@@ -265,6 +265,8 @@ fn tls(command: &TlsCommand) -> ExitCode {
 
 fn start_logging(format: LogFormat, traces: &Traces) {
     let (filter, wrong) = filter(std::env::var(EnvFilter::DEFAULT_ENV).ok());
+    // At lower levels, the HTTP client logs whole URLs and headers.
+    let filter = filter.add_directive("ureq=warn".parse().expect("the directive is valid"));
     let all = tracing_subscriber::registry();
     // Ignore the error: if the user's program has already set a subscriber, that subscriber is used.
     let _ = match traces.layer() {

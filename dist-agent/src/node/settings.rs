@@ -2,6 +2,7 @@
 //! types are the only definition of the settings, and clap prints their doc comments as `--help`.
 
 mod file;
+mod secrets;
 mod app;
 mod http;
 mod origins;
@@ -70,7 +71,7 @@ pub(crate) struct CommandLine {
 impl CommandLine {
     /// Parses the command line. Exits the process if the command line is invalid or asks for help.
     pub(crate) fn read() -> Self {
-        file::read(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
+        file::read(std::env::args_os().collect()).unwrap_or_else(|error| secrets::hide_in_error(error).exit())
     }
 }
 

@@ -80,6 +80,8 @@ mod rehearsing;
 mod releases;
 mod replacing;
 mod resizing_over_http;
+#[cfg(unix)]
+mod secrets;
 mod settings_by_file;
 mod slow_agents;
 mod slow_sinks;

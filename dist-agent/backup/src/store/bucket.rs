@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, io, thread};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use dist_agent_api::Location;
 use rafted_value::Backoff;
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
@@ -54,11 +55,11 @@ impl Bucket {
         let path = format!("{}/", path.trim_end_matches('/'));
         let (name, prefix) = path.split_once('/').unwrap_or_default();
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
-            // The name is not quoted, because it may contain a password.
-            return Err(io::Error::other(
-                "in s3://BUCKET/PREFIX, the bucket must consist of letters, digits, `.`, `_` and `-`; the address of \
-                 the server belongs in AWS_ENDPOINT_URL",
-            ));
+            return Err(io::Error::other(format!(
+                "`{}` is not s3://BUCKET/PREFIX with a bucket of letters, digits, `.`, `_` and `-`; the address of the \
+                 server belongs in AWS_ENDPOINT_URL, and its keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+                Location::new(format!("s3://{path}"))
+            )));
         }
         check_folder(&path)?;
         let address = address(name, &environment)?;
@@ -207,7 +208,10 @@ impl Bucket {
             _ if matches!(answer.status().as_u16(), 401 | 403) => {
                 "check the credentials, their permissions, and this machine's clock".to_owned()
             }
-            _ => format!("check AWS_ENDPOINT_URL and AWS_REGION, which lead to {}", self.address.base_url()),
+            _ => format!(
+                "check AWS_ENDPOINT_URL and AWS_REGION, which lead to {}",
+                Location::new(self.address.base_url().as_str())
+            ),
         };
         Failure::permanent(format!("{}; {remedy}", failure.message.trim_end_matches('.')))
     }
@@ -239,7 +243,8 @@ impl Store for Bucket {
 
 impl fmt::Display for Bucket {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(format!("s3://{}/{}", self.address.name(), self.prefix).trim_end_matches('/'))
+        let location = format!("s3://{}/{}", self.address.name(), self.prefix);
+        write!(formatter, "{}", Location::new(location.trim_end_matches('/')))
     }
 }
 
@@ -261,9 +266,9 @@ fn address(name: &str, environment: &Environment) -> io::Result<rusty_s3::Bucket
             return Err(io::Error::other(format!("the addressing style is `{other}`; use auto, path or virtual")));
         }
     };
-    let endpoint = endpoint.map_or_else(|| amazon_endpoint("s3", region), str::to_owned);
+    let endpoint = Location::new(endpoint.map_or_else(|| amazon_endpoint("s3", region), str::to_owned));
     let create = |url| rusty_s3::Bucket::new(url, style, name.to_owned(), region.to_owned()).ok();
-    endpoint.parse().ok().and_then(create).ok_or_else(|| {
+    endpoint.expose().parse().ok().and_then(create).ok_or_else(|| {
         io::Error::other(format!(
             "`{endpoint}` is no URL such as https://s3.example.com:9000; check AWS_ENDPOINT_URL and AWS_REGION"
         ))

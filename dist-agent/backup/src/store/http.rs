@@ -86,7 +86,9 @@ impl Http {
                 "{host}: {cause}; check that the server uses TLS. Its certificate needs this host as a subjectAltName. \
                  AWS_CA_BUNDLE must have a private authority, or a self-signed certificate itself"
             )),
-            ureq::Error::BodyExceedsLimit(_) | ureq::Error::BadUri(_) => Failure::permanent(format!("{host}: {error}")),
+            ureq::Error::BodyExceedsLimit(_) => Failure::permanent(format!("{host}: {error}")),
+            // This error would quote the whole URL.
+            ureq::Error::BadUri(_) => Failure::permanent(format!("{host}: begin its URL with http:// or https://")),
             _ => Failure::temporary(format!("no complete answer from {host}: {error}")),
         })
     }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use dist_agent_api::Location;
 use ureq::http::Uri;
 use ureq::{Proxy, ProxyProtocol};
 
@@ -20,11 +21,11 @@ pub(super) fn for_url(url: &str, environment: &Environment) -> Option<Proxy> {
         return None;
     }
     VARIABLES.into_iter().find_map(|name| {
-        let proxy = Proxy::new(environment.get(name)?).ok();
+        let given = Location::new(environment.get(name)?);
+        let proxy = Proxy::new(given.expose()).ok();
         let proxy = proxy.filter(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https));
         if proxy.is_none() {
-            // The value is not quoted, because it may contain a password.
-            eprintln!("warning: {name} is ignored: it must be an HTTP proxy, such as http://proxy.example.com:3128");
+            eprintln!("warning: {name} is ignored: {given:?} is no HTTP proxy, such as http://proxy.example.com:3128");
         }
         proxy
     })

@@ -2,15 +2,17 @@
 
 import asyncio
 import gzip
+import logging
 import socket
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import pytest
 
-from dist_agent import AsyncClient, Client, UnknownOutcome
+from dist_agent import AsyncClient, Client, DistAgentError, UnknownOutcome
 
 BODY = b'{"reply":7}'
 ZIPPED = gzip.compress(BODY)
@@ -28,7 +30,7 @@ class Seen:
 
 @contextmanager
 def server(response: bytes, *, closes: bool) -> Iterator[Seen]:
-    """Sends the same bytes for each request, whose body must be 1."""
+    """Sends the same bytes for each request, which must be a GET, or have the body 1."""
 
     def serve() -> None:
         while True:
@@ -46,7 +48,7 @@ def server(response: bytes, *, closes: bool) -> Iterator[Seen]:
         request = b""
         while more := connection.recv(4096):
             request += more
-            if request.endswith(b"\r\n\r\n1"):
+            if request.endswith(b"\r\n\r\n" if request.startswith(b"GET ") else b"\r\n\r\n1"):
                 seen.requests.append(request)
                 connection.sendall(response)
                 request = b""
@@ -113,3 +115,36 @@ def test_the_address_of_a_proxy_may_have_a_path_and_a_password() -> None:
     (request,) = seen.requests
     assert request.startswith(b"POST /da/v1/agents/q/m/k/command HTTP/1.1\r\nHost: %b\r\n" % seen.address.encode())
     assert b"\r\nAuthorization: Basic YW5uOnMv\r\n" in request
+
+
+def test_errors_and_logs_show_no_password(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    with (
+        server(OK + b"Content-Length: 6\r\n\r\n<html>", closes=False) as seen,
+        Client(f"http://ann:MARK@{seen.address}", timeout=1) as client,
+    ):
+        agent = client.agent("q", "m", "k")
+        for call in [lambda: agent.query(1), lambda: next(iter(agent.watch(1)))]:
+            with pytest.raises(DistAgentError) as raised:
+                call()
+            assert "MARK" not in f"{raised.value!r}{raised.value}{caplog.text}{client!r}"
+    assert len(seen.requests) >= 2
+    assert all(b"\r\nAuthorization: Basic YW5uOk1BUks=\r\n" in request for request in seen.requests)
+
+
+@pytest.mark.parametrize(
+    ("address", "token", "expected"),
+    [
+        ("http://ann:MARK@n1", "MARK", "http://n1 has a user or a password"),
+        ("ann:MARK@n1", None, "not a node address"),
+        ("http://ann:MARK/@n1", None, "percent-encode"),
+        ("http://ann:1/MARK@n1", None, "percent-encode"),
+        ("http://ann:MARK,MARK@n1", None, "percent-encode"),
+        ("http://n1?key=MARK", None, "without a query"),
+        ("n1:8101", None, "'n1:8101' is not"),
+    ],
+)
+def test_a_wrong_address_is_refused_without_its_secret(address: str, token: str | None, expected: str) -> None:
+    with pytest.raises(ValueError, match=expected) as raised:
+        Client(address, token=token)
+    assert "MARK" not in "".join(traceback.format_exception(raised.value))

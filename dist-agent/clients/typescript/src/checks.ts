@@ -2,12 +2,19 @@
 
 import { MAX_TIMEOUT } from "./core.js";
 
-/** Returns a node's URL without slashes at its end. */
+/** Matches an invalid address that an error may quote. */
+const WITHOUT_SECRET = /^(\w+:\/\/)?[\w.-]*(:\d+)?\/?$/;
+
+/** Returns a node's URL without slashes at its end. It has no password and no query, so errors may show it. */
 export function checkedAddress(node: string): string {
   const page = typeof location === "undefined" ? undefined : location.href;
   const url = URL.canParse(node || "/", page) ? new URL(node || "/", page) : undefined;
   if (url?.protocol !== "http:" && url?.protocol !== "https:") {
-    throw new TypeError(`${JSON.stringify(node)} is not a node address: use a URL such as http://127.0.0.1:8101`);
+    const shown = WITHOUT_SECRET.test(node) ? JSON.stringify(node) : "[hidden]";
+    throw new TypeError(`${shown} is not a node address: use a URL such as http://127.0.0.1:8101`);
+  }
+  if (/[@?#]/.test(node)) {
+    throw new TypeError("a node address has a password or a query: remove it, and authenticate with `token`");
   }
   return node.replace(/\/+$/, "");
 }

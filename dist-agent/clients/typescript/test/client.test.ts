@@ -187,6 +187,9 @@ test("names, keys and settings are encoded or refused", () => {
     assert.throws(() => new Client(nodes), /such as http:\/\/127\.0\.0\.1:8101/);
   }
   assert.throws(() => new Client("http://n1:8101", { token: "secret\n" }), /line break/);
+  for (const address of ["http://ann:MARK@n1", "ann:MARK@n1", "http://ann:MARK/@n1", "http://n1?key=MARK"]) {
+    assert.throws(() => new Client(address), (error: Error) => /^(?!.*MARK).*node address/.test(error.message));
+  }
   for (const timeout of [0, -1, 3_600_001, Number.NaN]) {
     assert.throws(() => new Client("http://n1:8101", { timeout }), /milliseconds/);
   }

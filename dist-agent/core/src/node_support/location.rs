@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+pub use dist_agent_api::Location;
+
 /// If a path was probably not meant as it is written, returns the cause and the remedy.
 pub fn slip(path: &Path) -> Option<String> {
     let text = path.to_string_lossy();
@@ -21,7 +23,12 @@ pub fn slip(path: &Path) -> Option<String> {
     } else {
         return None;
     };
-    Some(format!("{text:?} {cause}"))
+    Some(format!("{:?} {cause}", Location::of_path(path)))
+}
+
+/// Whether a path is a remote location with credentials. A local file with such a name would disclose them.
+pub fn has_credentials(path: &Path) -> bool {
+    slip(path).is_some() && Location::of_path(path).has_secret()
 }
 
 #[cfg(test)]

@@ -1,17 +1,18 @@
 //! Reads hand-written files. Errors name the file and the line, but never quote the file's text, because it may
 //! contain secrets.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use batched_comm::text;
+use dist_agent_api::Location;
 
 use crate::node_support::compressed;
 
 /// The error for a file that is unreadable or invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{}: {reason}", path.display(), line.map(|line| format!(", line {line}")).unwrap_or_default())]
+#[error("{path}{}: {reason}", line.map(|line| format!(", line {line}")).unwrap_or_default())]
 pub struct FileError {
-    path: PathBuf,
+    path: Location,
     /// The line number, starting at 1. `None` if the error concerns the whole file.
     line: Option<usize>,
     reason: String,
@@ -20,7 +21,7 @@ pub struct FileError {
 impl FileError {
     /// Creates an error that concerns the whole file.
     pub fn new(path: &Path, reason: impl ToString) -> Self {
-        Self { path: path.to_owned(), line: None, reason: reason.to_string() }
+        Self { path: Location::of_path(path), line: None, reason: reason.to_string() }
     }
 
     /// Creates an error for the line that contains the offset `byte` of `text`.

@@ -54,7 +54,7 @@ pub(crate) enum BackupsCommand {
 pub(crate) struct Location {
     /// A folder, or s3://BUCKET/PREFIX
     #[arg(env = "DIST_AGENT_BACKUP_REPOSITORY")]
-    pub(crate) repository: String,
+    pub(crate) repository: dist_agent_api::Location,
 }
 
 /// The arguments of the commands that add points.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use dist_agent_api::bodies::{BackupStatus, EndBackupSchedule, LastBackup, RecordBackup, ScheduleBackups};
-use dist_agent_api::routes;
+use dist_agent_api::{Location, routes};
 use dist_agent_dev::table::{for_terminal, uptime};
 
 use crate::{Answer, Client, CtlError};
@@ -53,6 +53,7 @@ pub(crate) fn stored(client: &Client, target: &str, backup: Stored) {
 /// `ctl backups end-schedule`.
 pub(crate) fn end_schedule(client: &Client, target: &str) -> Result<Answer, CtlError> {
     client.ask(&routes::END_BACKUP_SCHEDULE.at(&[]).json(&EndBackupSchedule { target: target.to_owned() }))?;
+    let target = Location::new(target);
     Ok(Answer::message(format!("the cluster expects no more backups in {target}, unless a job for it still runs")))
 }
 

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use dist_agent_api::MIN_TOKEN_BYTES;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::text_file::FileError;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -36,8 +37,6 @@ pub(crate) use self::user::{Action, User};
 pub(crate) use self::user_rates::UserRates;
 pub(crate) use dist_agent_api::Role;
 
-/// The minimum length of a token. A shorter token could be guessed.
-const MIN_TOKEN_BYTES: usize = 16;
 /// The length at which a message cuts off a name that the client has sent.
 const MAX_QUOTED_CHARS: usize = 128;
 

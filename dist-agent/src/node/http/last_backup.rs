@@ -3,8 +3,8 @@
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
-use dist_agent_api::Code;
 use dist_agent_api::bodies::{EndBackupSchedule, RecordBackup, ScheduleBackups};
+use dist_agent_api::{Code, Location};
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::quotas::state::{BackupStep, MAX_SCHEDULES, StoredBackup};
 
@@ -41,6 +41,7 @@ pub(super) async fn schedule(
     if shared.serving()?.agents.change_backups(step, options.timeout()).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
+    let target = Location::new(target);
     let message = format!(
         "{target:?} gets no schedule, because the cluster has the maximum of {MAX_SCHEDULES}: end one with \
          `ctl backups end-schedule`"
@@ -57,7 +58,7 @@ pub(super) async fn end_schedule(
     if shared.serving()?.agents.change_backups(BackupStep::EndSchedule(checked(&target)?), options.timeout()).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
-    let message = format!("{target:?} has no schedule: give the repository as `ctl status` shows it");
+    let message = format!("{:?} has no schedule: give the repository as `ctl status` shows it", Location::new(target));
     Err(ApiError::new(Code::NotFound, message))
 }
 

@@ -114,9 +114,9 @@ impl Connections {
     pub(super) async fn send(&self, request: Request<Body>, max_body_bytes: usize) -> Result<Answer, String> {
         let mut connection = match self.take_idle() {
             Some(connection) => connection,
-            None => self.open().await.map_err(|error| format!("cannot connect to {}: {error}", self.url))?,
+            None => self.open().await.map_err(|error| format!("cannot connect to {}: {error}", self.url.location))?,
         };
-        let lost = |cause: &dyn Error| format!("no complete answer from {}: {cause}", self.url);
+        let lost = |cause: &dyn Error| format!("no complete answer from {}: {cause}", self.url.location);
         let response = connection.send_request(request).await.map_err(|error| lost(first_cause(&error)))?;
         let (head, body) = response.into_parts();
         let has_length = head.headers.contains_key(CONTENT_LENGTH) || head.headers.contains_key(TRANSFER_ENCODING);

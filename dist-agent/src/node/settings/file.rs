@@ -16,7 +16,7 @@ use dist_agent_core::node_support::text_file::{self, FileError, line_of};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use super::CommandLine;
+use super::{CommandLine, secrets};
 use crate::node::settings::toml_file::wrong_toml;
 
 /// The command whose flags may be in a file.
@@ -26,7 +26,7 @@ const CONFIG: &str = "config";
 
 /// Parses the program's arguments, the environment, and the settings file if one is given.
 pub(super) fn read(mut arguments: Vec<OsString>) -> Result<CommandLine, clap::Error> {
-    let command = without_empty_variables(CommandLine::command());
+    let command = without_empty_variables(secrets::hide_in_help(CommandLine::command()));
     // This first pass only finds out which settings are given as flags or variables. They are validated below, together
     // with the file's settings.
     let first_pass = command.clone().ignore_errors(true).try_get_matches_from(&arguments)?;

@@ -5,21 +5,16 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use dist_agent_api::{Location, without_secrets};
 use dist_agent_ctl::percent::decoded;
 use hyper::header::HeaderValue;
 use hyper::http::uri::PathAndQuery;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// A text may quote only one path segment or query value of the URL. Such a part is hidden if it has at least this many
-/// bytes. Shorter ones, such as `v1`, are too common in ordinary text.
-const MIN_SECRET_BYTES: usize = 6;
-
-/// The text that is shown in place of a secret.
-pub(super) const HIDDEN: &str = "[hidden]";
-
-/// A valid `http` or `https` URL. `Debug` and `Display` write only its host and port.
+/// A valid `http` or `https` URL. `Debug` shows only its location.
 #[derive(Clone)]
 pub(crate) struct SinkUrl {
+    pub(crate) location: Location,
     pub(crate) is_https: bool,
     pub(crate) host: ServerName<'static>,
     pub(crate) port: u16,
@@ -27,7 +22,7 @@ pub(crate) struct SinkUrl {
     pub(crate) authority: HeaderValue,
     pub(crate) path_and_query: PathAndQuery,
     pub(crate) authorization: Option<HeaderValue>,
-    /// The parts of the URL to hide.
+    /// The forms in which the sink may repeat the secrets of the URL.
     secrets: Vec<String>,
 }
 
@@ -58,33 +53,29 @@ impl SinkUrl {
         let secrets =
             secrets(&path_and_query, [if password.is_empty() { user } else { password }, &token.unwrap_or_default()]);
         let authority = HeaderValue::from_str(authority).map_err(|_| invalid)?;
-        Ok(Self { is_https, host, port, authority, path_and_query, authorization, secrets })
+        Ok(Self {
+            location: Location::new(given),
+            is_https,
+            host,
+            port,
+            authority,
+            path_and_query,
+            authorization,
+            secrets,
+        })
     }
 
     /// Removes the secrets of this URL from a text. A server's answer may repeat them, as in "Cannot POST /hook/3f9a".
-    /// Also removes each of `others` that has at least [`MIN_SECRET_BYTES`].
+    /// Also removes each of `others` that has at least [`Location::MIN_SECRET_BYTES`].
     pub(crate) fn without_secrets(&self, text: &str, others: &[String]) -> String {
-        let secrets = self.secrets.iter().chain(others.iter().filter(|other| other.len() >= MIN_SECRET_BYTES));
-        // Some JSON libraries escape slashes.
-        let mut secrets: Vec<_> = secrets.flat_map(|secret| [secret.clone(), secret.replace('/', "\\/")]).collect();
-        // A secret may contain a shorter one.
-        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-        // First replace each secret with a single marker character. If `HIDDEN` were inserted directly, the search for
-        // the next secret could find a match inside `HIDDEN`.
-        const MARK: &str = "\u{fffc}";
-        secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, MARK)).replace(MARK, HIDDEN)
-    }
-}
-
-impl fmt::Display for SinkUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.authority.to_str().unwrap_or_default())
+        let others = others.iter().filter(|other| other.len() >= Location::MIN_SECRET_BYTES);
+        without_secrets(text, self.secrets.iter().chain(others).map(String::as_str))
     }
 }
 
 impl fmt::Debug for SinkUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        fmt::Debug::fmt(&self.location, f)
     }
 }
 
@@ -98,7 +89,7 @@ fn host_and_port(authority: &str, default_port: u16) -> Option<(ServerName<'stat
 }
 
 fn secrets(target: &PathAndQuery, credentials: [&str; 2]) -> Vec<String> {
-    let parts = target.as_str().split(['/', '?', '&', '=']).filter(|part| part.len() >= MIN_SECRET_BYTES);
+    let parts = target.as_str().split(['/', '?', '&', '=']).filter(|part| part.len() >= Location::MIN_SECRET_BYTES);
     let whole = [target.path(), target.query().unwrap_or_default()].into_iter().chain(credentials);
     let written = whole.chain(parts).filter(|secret| !["", "/"].contains(secret));
     let both_forms = |secret: &str| [secret.to_owned(), String::from_utf8_lossy(&decoded(secret)).into_owned()];
@@ -119,7 +110,9 @@ mod tests {
         ];
         for (given, expected) in rows {
             let url = SinkUrl::parse(given).unwrap();
-            assert_eq!(format!("{} {} {url:?} {}", url.host.to_str(), url.port, url.path_and_query), expected);
+            let authority = url.authority.to_str().unwrap();
+            assert_eq!(format!("{} {} {authority} {}", url.host.to_str(), url.port, url.path_and_query), expected);
+            assert!(!format!("{url:?}").contains("p@ss"));
         }
         for wrong in ["h:1", "ftp://h", "http://", "http://h:0", "http://h:70000", "http://u:p/w@h", "http://h/a b"] {
             assert!(SinkUrl::parse(wrong).is_err(), "{wrong}");
@@ -140,9 +133,9 @@ mod tests {
         let url = SinkUrl::parse("http://ann:dd@h/v1/T0KEN%21x?key=s3cr3t").unwrap();
         let text =
             url.without_secrets("POST /v1/T0KEN%21x?key=s3cr3t: v1 knows no T0KEN!x, s3cr3t, dd or YW5uOmRk", &[]);
-        assert_eq!(text.replace(HIDDEN, "*"), "POST *?*: v1 knows no *, *, * or *");
+        assert_eq!(text.replace(Location::HIDDEN, "*"), "POST *?*: v1 knows no *, *, * or *");
         assert_eq!(SinkUrl::parse("http://h/").unwrap().without_secrets("a/b", &[]), "a/b");
         let others = ["2".to_owned(), "odd/key".to_owned()];
-        assert_eq!(url.without_secrets(r"2 odd/key odd\/key", &others).replace(HIDDEN, "*"), "2 * *");
+        assert_eq!(url.without_secrets(r"2 odd/key odd\/key", &others).replace(Location::HIDDEN, "*"), "2 * *");
     }
 }

@@ -8,20 +8,20 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, Command};
+use dist_agent_api::Location;
 use dist_agent_core::config::{AgentsConfig, ConfigError, MAX_BATCH_ITEMS};
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::duration::duration;
 use dist_agent_core::node_support::size::size;
 
-use super::sink_url::{HIDDEN, SinkUrl};
+use super::sink_url::SinkUrl;
 
 /// The flags for sinks. Each flag may be repeated, and each of its values is a comma-separated list.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SinkArgs {
     /// An HTTP sink: each effect for the sink NAME is sent to URL as a POST. May be repeated. Give all nodes the same
     /// sinks
-    #[arg(long = "sink", env = "DIST_AGENT_SINK", hide_env_values = true, value_name = "NAME=URL",
-        value_parser = HiddenValue)]
+    #[arg(long = "sink", env = "DIST_AGENT_SINK", value_name = "NAME=URL", value_parser = HiddenValue)]
     urls: Vec<Vec<(String, SinkUrl)>>,
     /// How long one call of the sink NAME may take before it is cancelled and retried: 100ms to 1h. Without NAME, the
     /// time applies to all other sinks. May be repeated. The default is 30s for an HTTP sink, and 10m for a task
@@ -128,7 +128,7 @@ fn check_names<T>(flag: &str, values: &[PerSink<T>], known: &BTreeSet<&str>) -> 
     Ok(())
 }
 
-/// Parses the value of `--sink`. Unlike clap's own parsers, it does not quote the value in its errors.
+/// Parses the value of `--sink`. Its errors hide the whole value, which may be too malformed to look like a URL.
 #[derive(Clone)]
 struct HiddenValue;
 
@@ -137,7 +137,7 @@ impl TypedValueParser for HiddenValue {
 
     fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<Self::Value, clap::Error> {
         urls.parse_ref(command, arg, value).map_err(|mut error| {
-            error.insert(ContextKind::InvalidValue, ContextValue::String(HIDDEN.to_owned()));
+            error.insert(ContextKind::InvalidValue, ContextValue::String(Location::HIDDEN.to_owned()));
             error
         })
     }

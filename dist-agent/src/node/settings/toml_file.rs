@@ -3,12 +3,15 @@
 use std::ops::Range;
 use std::path::Path;
 
+use dist_agent_api::{MIN_TOKEN_BYTES, without_secrets};
 use dist_agent_core::node_support::text_file::{FileError, line_of};
 
 /// Converts an error of the TOML parser. Only its message is used, because its `Display` output would quote the
-/// line.
+/// line. The message may still quote a misplaced key or value, which is hidden if it is long enough to be a token.
 pub(crate) fn wrong_toml(path: &Path, text: &str, error: &toml::de::Error) -> FileError {
-    let Range { start, .. } = error.span().unwrap_or_default();
+    let Range { start, end } = error.span().unwrap_or_default();
+    let given = text.get(start..end).unwrap_or_default().trim_matches(['"', '\'']).trim();
+    let message = without_secrets(error.message(), Some(given).filter(|given| given.len() >= MIN_TOKEN_BYTES));
     let line = text.lines().nth(line_of(text, start) - 1).unwrap_or_default();
     let hint = match line {
         _ if line.contains(['“', '”', '„', '‘', '’']) => {
@@ -17,7 +20,7 @@ pub(crate) fn wrong_toml(path: &Path, text: &str, error: &toml::de::Error) -> Fi
         _ if line.contains(['\u{a0}', '\u{200b}']) => "; the line has a no-break or zero-width space: retype it",
         _ => "",
     };
-    FileError::at(path, text, start, format!("{}{hint}", error.message()))
+    FileError::at(path, text, start, format!("{message}{hint}"))
 }
 
 #[cfg(test)]

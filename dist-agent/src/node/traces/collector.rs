@@ -5,13 +5,14 @@ use std::env;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
+use dist_agent_api::Location;
 use dist_agent_client::https;
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_http::{Bytes, HeaderExtractor, HttpClient, HttpError, Request, Response};
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithHttpConfig as _};
+use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
@@ -23,8 +24,12 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::registry::LookupSpan;
 
-/// The environment variables for the collector's address. If neither is set, no traces are sent.
-const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
+/// The environment variables for the collector's address, each with the path to append. The first takes precedence. If
+/// neither is set, no traces are sent.
+const ENDPOINTS: [(&str, &str); 2] =
+    [("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", ""), ("OTEL_EXPORTER_OTLP_ENDPOINT", "/v1/traces")];
+/// The exporter logs its address, so only [`Sender`] gets the real one.
+const SHOWN_ENDPOINT: &str = "/collector";
 /// The crates whose spans are sent. The spans of other libraries are left out, because they are useless without log
 /// events, which are never sent.
 const SENT: [&str; 2] = ["dist_agent", "raft_kv"];
@@ -52,6 +57,8 @@ enum TracesError {
     Exporter(#[from] ExporterBuildError),
     #[error("OTEL_TRACES_EXPORTER is {0:?}, but only `otlp` and `none` are supported")]
     Unknown(String),
+    #[error("{0} is {1:?}, but must be a URL such as http://127.0.0.1:4318")]
+    Endpoint(&'static str, Location),
 }
 
 impl Traces {
@@ -97,14 +104,15 @@ impl Traces {
 fn provider(node: &str) -> Result<Option<SdkTracerProvider>, TracesError> {
     let set = |name: &str| env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
     let is_disabled = set("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    if is_disabled || ENDPOINTS.iter().all(|name| set(name).is_none()) {
-        return Ok(None);
-    }
+    let given = ENDPOINTS.into_iter().find_map(|(name, path)| Some((name, Location::new(set(name)?), path)));
+    let Some((variable, given, path)) = given.filter(|_| !is_disabled) else { return Ok(None) };
     if !wants_otlp(set("OTEL_TRACES_EXPORTER"))? {
         return Ok(None);
     }
     let timeout = timeout(TIMEOUTS.iter().find_map(|name| set(name)));
-    let exporter = SpanExporter::builder().with_http().with_http_client(Sender::new(timeout)).build()?;
+    let sender = Sender::new(endpoint(&given, path).ok_or(TracesError::Endpoint(variable, given))?, timeout);
+    let exporter =
+        SpanExporter::builder().with_http().with_endpoint(SHOWN_ENDPOINT).with_http_client(sender).build()?;
     let own = [("service.name", "dist-agent"), ("service.instance.id", node)];
     let resource =
         Resource::builder_empty().with_attributes(own.map(|(key, value)| KeyValue::new(key, value.to_owned())));
@@ -116,6 +124,14 @@ fn provider(node: &str) -> Result<Option<SdkTracerProvider>, TracesError> {
     };
     let provider = SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource.build()).build();
     Ok(Some(provider))
+}
+
+/// Appends `path` to a URL. Returns `None` if the result is invalid.
+fn endpoint(given: &Location, path: &str) -> Option<Location> {
+    let base = if path.is_empty() { given.expose() } else { given.expose().trim_end_matches('/') };
+    let url = format!("{base}{path}");
+    let is_valid = url.parse::<Uri>().is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+    is_valid.then(|| Location::new(url))
 }
 
 /// Whether traces must be sent by OTLP. `exporters` is the comma-separated list in `OTEL_TRACES_EXPORTER`.
@@ -150,25 +166,31 @@ fn is_sent(metadata: &Metadata<'_>) -> bool {
 
 /// The HTTP client of the exporter. It may block, because the exporter has a thread of its own.
 #[derive(Debug)]
-struct Sender(ureq::Agent);
+struct Sender {
+    agent: ureq::Agent,
+    endpoint: Location,
+}
 
 impl Sender {
-    fn new(timeout: Duration) -> Self {
+    fn new(endpoint: Location, timeout: Duration) -> Self {
         let config = ureq::Agent::config_builder().timeout_global(Some(timeout)).http_status_as_error(false);
         // Do not follow redirects. After a redirect, the client would send a GET without the spans. If that GET
         // succeeded, the exporter would wrongly assume that the spans were delivered. Do not use a proxy either,
         // because the collector's address is configured explicitly, and may be on this machine.
         let config = config.max_redirects(0);
-        Self(config.proxy(None).tls_config(https::tls().build()).build().into())
+        Self { agent: config.proxy(None).tls_config(https::tls().build()).build().into(), endpoint }
     }
 }
 
 #[async_trait]
 impl HttpClient for Sender {
-    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let (parts, mut body) = self.0.run(request.map(|body| body.to_vec()))?.into_parts();
+    async fn send_bytes(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        *request.uri_mut() = self.endpoint.expose().parse()?;
+        let (parts, mut body) = self.agent.run(request.map(|body| body.to_vec()))?.into_parts();
         let body = body.with_config().limit(MAX_ANSWER_BYTES).read_to_vec()?;
-        Ok(Response::from_parts(parts, body.into()))
+        // The exporter logs the body of a refusal, which may repeat the credentials.
+        let body = if parts.status.is_success() { body.into() } else { Bytes::new() };
+        Ok(Response::from_parts(parts, body))
     }
 }
 
@@ -185,6 +207,10 @@ mod tests {
             [wants("otlp"), wants("console, OTLP"), wants("none"), wants("zipkin")],
             [Some(true), Some(true), Some(false), None]
         );
+        let url = |given: &str, path| endpoint(&Location::new(given), path).map(|url| url.expose().to_owned());
+        assert_eq!(url("http://a:b@h/otlp/", "/v1/traces").as_deref(), Some("http://a:b@h/otlp/v1/traces"));
+        assert_eq!(url("https://h/spans/", "").as_deref(), Some("https://h/spans/"));
+        assert_eq!(url("h:4318", ""), None);
         assert!(wants_otlp(None).is_ok_and(|wants| wants));
         assert_eq!(timeout(Some("2500".into())), Duration::from_millis(2_500));
         for wrong in [None, Some("0"), Some("soon")] {
@@ -205,8 +231,9 @@ mod tests {
                 connection.write_all(head.as_bytes()).unwrap();
             }
         });
-        let request = Request::post(url).body(Bytes::new()).unwrap();
-        let response = Sender::new(DEFAULT_TIMEOUT).send_bytes(request).now_or_never().unwrap().unwrap();
+        let request = Request::post(SHOWN_ENDPOINT).body(Bytes::new()).unwrap();
+        let response =
+            Sender::new(Location::new(url), DEFAULT_TIMEOUT).send_bytes(request).now_or_never().unwrap().unwrap();
         assert_eq!(response.status(), 302);
     }
 }

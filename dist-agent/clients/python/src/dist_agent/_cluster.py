@@ -178,7 +178,7 @@ class Cluster(Generic[H]):
         if not given:
             raise ValueError("no nodes given: pass at least one, such as http://127.0.0.1:8101")
         # Shuffle the nodes, so that the clients of a failed node do not all fail over to the same node.
-        self._nodes = [_address(node) for node in random.sample(given, len(given))]
+        addresses = random.sample(given, len(given))
         if callable(token):
             raise TypeError("`token` is a function, but must be a string: only the TypeScript client renews tokens")
         if token is not None and not (token.isascii() and token.isprintable()):
@@ -186,7 +186,8 @@ class Cluster(Generic[H]):
         headers = {"Accept-Encoding": "identity"}
         if token is not None:
             headers["Authorization"] = f"Bearer {token}"
-        self._origins = [Origin(node, headers) for node in self._nodes]
+        self._origins = [Origin(address, headers) for address in addresses]
+        self._nodes = [origin.address for origin in self._origins]
         self._tls = _tls(ca) if any(node.startswith("https:") for node in self._nodes) else _no_tls()
         if certificate is not None:
             self._tls.load_cert_chain(*certificate)
@@ -307,11 +308,3 @@ def _checked(timeout: float) -> float:
     if not 0 < timeout <= MAX_TIMEOUT:
         raise ValueError(f"the timeout {timeout!r} must be greater than 0 and at most {MAX_TIMEOUT:.0f} seconds")
     return timeout
-
-
-def _address(node: str) -> str:
-    url = httpx2.URL(node)
-    if url.scheme not in ("http", "https") or not url.host:
-        raise ValueError(f"{node!r} is not a node address: use a URL such as http://127.0.0.1:8101")
-    # Return the normalized URL, whose scheme and host are in lowercase.
-    return str(url).rstrip("/")

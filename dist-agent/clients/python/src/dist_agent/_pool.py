@@ -34,17 +34,26 @@ MAX_HEAD_BYTES = 128 * 1024
 
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e]")
 
+_WITHOUT_SECRET = re.compile(r"(\w+://)?[\w.-]*(:\d+)?/?")
+"""Matches an invalid address that an error may quote."""
+
 
 class Origin:
-    """The address of a node, with the parts of a request that never change."""
+    """The address of a node, with the parts of a request that never change. Only `headers` has the password."""
 
     def __init__(self, address: str, headers: Mapping[str, str]) -> None:
-        url = httpx2.URL(address)
+        url = _parse(address)
+        self.address = str(url.copy_with(userinfo=b"")).rstrip("/")
         self.is_secure = url.scheme == "https"
         self.host, self.port = url.raw_host.decode(), url.port or (443 if self.is_secure else 80)
         self._prefix = url.raw_path.decode().rstrip("/")
         self.headers = {"Host": url.netloc.decode(), "User-Agent": "dist-agent-python", **headers}
         if url.username or url.password:
+            if "Authorization" in headers:
+                raise ValueError(
+                    f"the address {self.address} has a user or a password, but `token` needs the same header: "
+                    "remove one of them"
+                )
             credentials = base64.b64encode(f"{url.username}:{url.password}".encode())
             self.headers["Authorization"] = f"Basic {credentials.decode()}"
         self._lines = _lines(self.headers)
@@ -54,6 +63,19 @@ class Origin:
         length = "" if body is None and method == "GET" else f"Content-Length: {len(body or b'')}\r\n"
         head = f"{method} {self._prefix}{path} HTTP/1.1\r\n{self._lines}{_lines(headers)}{length}\r\n"
         return head.encode() + (body or b"")
+
+
+def _parse(address: str) -> httpx2.URL:
+    # The parser's error may quote a part of the password.
+    with contextlib.suppress(httpx2.InvalidURL):
+        url = httpx2.URL(address)
+        if url.scheme in ("http", "https") and url.host and not url.query and not url.fragment and "@" not in url.path:
+            return url
+    shown = repr(address) if _WITHOUT_SECRET.fullmatch(address) else "[hidden]"
+    raise ValueError(
+        f"{shown} is not a node address: use a URL without a query, such as http://127.0.0.1:8101, "
+        "and percent-encode its password"
+    )
 
 
 def _lines(headers: Mapping[str, str]) -> str:

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::http::Uri;
+use dist_agent_api::Location;
 use dist_agent_client::https;
 use dist_agent_core::node_support::text_file;
 use jsonwebtoken::Algorithm;
@@ -35,7 +36,7 @@ const MIN_REPORTED_FAILURES: u32 = 3;
 /// The settings of a download.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Source {
-    pub(super) uri: String,
+    pub(super) uri: Location,
     /// A file with the authorities that replace the public ones.
     pub(super) ca_file: Option<PathBuf>,
     pub(super) only: Option<Algorithm>,
@@ -70,7 +71,7 @@ pub(super) struct Failing {
 
 impl Source {
     fn check(&self) -> Result<(), String> {
-        let uri = self.uri.parse::<Uri>().unwrap_or_default();
+        let uri = self.uri.expose().parse::<Uri>().unwrap_or_default();
         let is_allowed = match uri.scheme_str() {
             Some("https") => true,
             Some("http") => is_loopback(&uri),
@@ -89,9 +90,9 @@ impl Source {
         // A redirect could lead to a server without TLS.
         let config = ureq::Agent::config_builder().max_redirects(0).http_status_as_error(false);
         let config = config.tls_config(https::tls().root_certs(roots).build()).timeout_global(Some(FETCH_TIMEOUT));
-        let is_local = self.uri.parse().is_ok_and(|uri| is_loopback(&uri));
+        let is_local = self.uri.expose().parse().is_ok_and(|uri| is_loopback(&uri));
         let client = ureq::Agent::from(if is_local { config.proxy(None) } else { config }.build());
-        let response = client.get(&self.uri).call().map_err(|error| error.to_string())?;
+        let response = client.get(self.uri.expose()).call().map_err(|error| error.to_string())?;
         match response.status() {
             status if status.is_redirection() => return Err(format!("it answers {status}: give the final address")),
             status if !status.is_success() => return Err(format!("it answers {status}")),
@@ -110,7 +111,8 @@ impl Download {
     /// Begins with the copy in `folder`, if there is one. Call this within the node's runtime.
     pub(super) fn start(source: &Source, folder: Option<&Path>) -> Result<Self, String> {
         source.check()?;
-        let name = String::from_iter(hash(source.uri.as_bytes())[..16].iter().map(|byte| format!("{byte:02x}")));
+        let name =
+            String::from_iter(hash(source.uri.expose().as_bytes())[..16].iter().map(|byte| format!("{byte:02x}")));
         let (copy, fetched) = (folder.map(|folder| folder.join(format!("jwks-{name}.json"))), source.clone());
         Ok(Self::with(source.clone(), copy, move || fetched.fetch()))
     }
@@ -194,11 +196,11 @@ impl Fetcher {
 
     /// Returns the number of failures in a row.
     fn record(&self, began: Instant, keys: Result<Keys, String>) -> u32 {
-        let uri = self.source.uri.as_str();
+        let uri = &self.source.uri;
         self.status.send_modify(|status| {
             status.latest = Some((began, false));
             if let Some(keys) = keys.as_ref().ok().filter(|keys| **keys != status.keys) {
-                tracing::info!(uri, keys = keys.len(), "fetched new keys of an identity provider");
+                tracing::info!(%uri, keys = keys.len(), "fetched new keys of an identity provider");
                 (status.keys, status.changes) = (keys.clone(), status.changes + 1);
             }
             let (before, has_set) = (status.failing.take(), keys.is_ok());
@@ -208,7 +210,7 @@ impl Fetcher {
                 Err(reason) => reason,
             };
             if before.is_none() {
-                tracing::warn!(uri, reason, keys_in_use = status.keys.len(), "cannot fetch a provider's keys");
+                tracing::warn!(%uri, reason, keys_in_use = status.keys.len(), "cannot fetch a provider's keys");
             }
             let (since, count) = before.map_or((SystemTime::now(), 0), |before| (before.since, before.count));
             status.failing = Some(Failing { since, reason, count: count.saturating_add(1), has_set });
@@ -266,7 +268,7 @@ mod tests {
 
     impl Provider {
         fn download(&self, copy: Option<PathBuf>) -> Download {
-            let (this, source) = (self.clone(), Source { uri: String::new(), ca_file: None, only: None });
+            let (this, source) = (self.clone(), Source { uri: Location::new(""), ca_file: None, only: None });
             Download::with(source, copy, move || {
                 let (id, fetches) = &mut *this.0.lock();
                 *fetches += 1;
@@ -350,7 +352,7 @@ mod tests {
 
     #[test]
     fn keys_never_cross_the_network_without_tls() {
-        let check = |uri: &str| Source { uri: uri.to_owned(), ca_file: None, only: None }.check().is_ok();
+        let check = |uri: &str| Source { uri: Location::new(uri), ca_file: None, only: None }.check().is_ok();
         let allowed = ["https://id.test/keys?a=b", "http://localhost:1/", "http://127.0.0.1/k", "http://[::1]:80/k"];
         assert!(allowed.into_iter().all(check));
         let refused = ["http://id.test/", "http://localhost.id.test/", "http://localhost@id.test/", "keys.json", ""];

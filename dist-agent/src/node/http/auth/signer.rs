@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use dist_agent_api::Location;
 use dist_agent_core::id::check_name;
 use dist_agent_core::node_support::rate;
 use jsonwebtoken::errors::ErrorKind;
@@ -305,7 +306,7 @@ impl SignerEntry {
             (Some(algorithm), None, Some(Secret(pem)), None, None) => Key::from_pem(algorithm, &pem)?,
             (only, None, None, Some(path), None) => return key_sets.read(path, only).map(KeySource::Given),
             (only, None, None, None, Some(uri)) => {
-                let source = Source { uri: uri.trim().to_owned(), ca_file: self.jwks_ca_file.take(), only };
+                let source = Source { uri: Location::new(uri.trim()), ca_file: self.jwks_ca_file.take(), only };
                 return key_sets.download(source).map(KeySource::Fetched);
             }
             _ => return Err(CHOICES.into()),

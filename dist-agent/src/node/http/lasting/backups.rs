@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dist_agent_api::Location;
 use dist_agent_api::bodies::{BackupSchedule, BackupStatus, LastBackup, Problem, Severity};
 use dist_agent_api::rfc3339;
 use dist_agent_core::quotas::state::{Backups, Schedule, StoredBackup};
@@ -15,13 +16,13 @@ const ALLOWED_FAILED_REMOVALS: u64 = 2;
 
 pub(super) fn status(backups: &Backups, now: u64) -> BackupStatus {
     let shown = |backup: &StoredBackup| LastBackup {
-        target: backup.target.clone(),
+        target: Location::new(&backup.target).to_string(),
         moment: time_text(backup.moment),
         age_ms: now.saturating_sub(backup.moment),
         unsaved_agents: backup.unsaved_agents,
     };
     let schedules = backups.schedules.iter().map(|schedule| BackupSchedule {
-        target: schedule.target.clone(),
+        target: Location::new(&schedule.target).to_string(),
         every_ms: schedule.every_ms,
         last: schedule.last.as_ref().map(shown),
         deadline: time_text(schedule.deadline()),
@@ -36,7 +37,8 @@ pub(super) fn problems(backups: &Backups, now: u64) -> Vec<Problem> {
 }
 
 fn overdue(schedule: &Schedule) -> Problem {
-    let (target, every) = (&schedule.target, uptime(Duration::from_millis(schedule.every_ms)));
+    let (target, every) =
+        (&Location::new(&schedule.target).to_string(), uptime(Duration::from_millis(schedule.every_ms)));
     let found = match &schedule.last {
         Some(last) => format!("the last recorded one is of {}", time_text(last.moment)),
         None => format!("none was recorded since the schedule began at {}", time_text(schedule.waits_since)),
@@ -51,6 +53,7 @@ fn overdue(schedule: &Schedule) -> Problem {
 
 fn incomplete(schedule: &Schedule) -> Option<Problem> {
     let StoredBackup { target, unsaved_agents, .. } = schedule.last.as_ref().filter(|last| last.unsaved_agents > 0)?;
+    let target = &Location::new(target).to_string();
     let message = format!(
         "the last backup in {target} cannot restore {unsaved_agents} of the agents. The log of `ctl backups run` names \
          them: shrink their states, or drop their dead letters"
@@ -60,6 +63,7 @@ fn incomplete(schedule: &Schedule) -> Option<Problem> {
 
 fn not_removed(schedule: &Schedule) -> Problem {
     let Schedule { target, failed_removals, .. } = schedule;
+    let target = &Location::new(target).to_string();
     let message = format!(
         "the removal of old backups has failed {failed_removals} times in a row, so {target} grows, and keeps erased \
          data. The log of `ctl backups run` has the cause, such as a missing permission, or a time that could mean \
