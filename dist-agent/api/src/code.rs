@@ -53,7 +53,7 @@ codes! {
     MethodNotAllowed = 405 "method_not_allowed",
     /// The name is taken.
     AlreadyExists = 409 "already_exists",
-    /// The idempotency key was used for another request.
+    /// The idempotency key was used for another request, or by another client.
     IdempotencyConflict = 409 "idempotency_conflict",
     /// The idempotency key is too old. The request may have run earlier.
     SerialTooOld = 409 "serial_too_old",

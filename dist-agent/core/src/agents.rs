@@ -48,7 +48,7 @@ mod failures;
 pub mod keys;
 mod querying;
 pub(crate) mod command_execution;
-mod remembered_keys;
+mod sent_keys;
 pub(crate) mod retiring;
 pub mod nodes;
 pub mod app_classes;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dist_agent_api::Code;
 use raft_kv::limits::{MAX_KEPT_FOR, MAX_REQUEST_NAME_BYTES, MIN_KEPT_FOR, REPLIES_KEPT_FOR};
-use raft_kv::request::{CommandRequest, Request};
+use raft_kv::request::Request;
 use raft_kv::{KeyedValue, Keyspace, TEXT, is_request_name};
 
 use self::cause::Cause;
@@ -106,8 +106,11 @@ pub enum AgentError {
         /// A message with the size of the request and the maximum size.
         reason: String,
     },
-    /// The idempotency key was used for another request.
-    #[error("the idempotency key {key} was used for another request: use a new one for each request")]
+    /// The idempotency key was used for another request, or by another caller.
+    #[error(
+        "the idempotency key {key} was used for another request, or by another caller: use a new one for each \
+         request, and retry as the same client"
+    )]
     IdempotencyConflict {
         /// The key.
         key: IdempotencyKey,
@@ -192,15 +195,22 @@ impl AgentError {
 /// A key is any text, such as `payment:4711`. `NAME:0` is the same key as `NAME`. A key `CLIENT:SERIAL` that begins
 /// with `_`, such as `_web-1:17`, is *numbered*: an agent remembers only the client's 64 highest serials, which needs
 /// less space. `CLIENT` is 1 to 64 ASCII letters, digits, `_` or `-`.
+///
+/// A key belongs to its [`Caller`](crate::Caller), and ends with its tenant. Each end user has separate keys. Any other
+/// caller gets [`AgentError::IdempotencyConflict`] for a key that is not its own.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey {
     /// The name under which the receiver remembers the request. This is the client name if the key has the form
     /// `CLIENT:SERIAL` or `CLIENT`. For any other key, it is the prefix [`TEXT`] followed by the whole key.
-    name: String,
-    serial: u64,
-    keep: Duration,
+    pub(crate) name: String,
+    pub(crate) serial: u64,
+    pub(crate) keep: Duration,
     /// Whether a refusal or a failure is remembered under this key, like any other reply.
     pub(crate) keeps_refusals: bool,
+    /// Whether `name` is derived from an end user's subject.
+    pub(crate) is_of_user: bool,
+    /// A hash of the caller, for requests that name none. It is 0 for the program.
+    pub(crate) owner: u64,
 }
 
 /// The error for a text that is not a valid idempotency key.
@@ -226,7 +236,11 @@ impl IdempotencyKey {
         if client.is_empty() || client.len() > MAX_CLIENT_BYTES || !client.bytes().all(allowed) {
             return Err(IdempotencyKeyError::of(&format!("{client}:{serial}")));
         }
-        Ok(Self { name: client.to_owned(), serial, keep: REPLIES_KEPT_FOR, keeps_refusals: true })
+        Ok(Self::named(client.to_owned(), serial))
+    }
+
+    fn named(name: String, serial: u64) -> Self {
+        Self { name, serial, keep: REPLIES_KEPT_FOR, keeps_refusals: true, is_of_user: false, owner: 0 }
     }
 
     /// Sets how long an agent remembers the request: 1 minute to 90 days, measured on the cluster's clock (log time).
@@ -266,13 +280,6 @@ impl IdempotencyKey {
         self.keep > REPLIES_KEPT_FOR
     }
 
-    /// Attaches this idempotency key to a command for an agent or for a value in a keyspace.
-    #[doc(hidden)]
-    pub fn name<K: KeyedValue>(&self, request: CommandRequest<K>, fingerprint: u64) -> CommandRequest<K> {
-        let key = raft_kv::request::IdempotencyKey::numbered(&self.name, self.serial);
-        request.run_once(key.with_fingerprint(fingerprint)).keep_for(self.keep)
-    }
-
     /// Builds a request that asks when an agent or value will have room to remember this idempotency key. `key` is the
     /// address of that agent or value in `keyspace`. See [`Keyspace::time_until_room`].
     pub(crate) fn ask_for_room<K: KeyedValue>(&self, keyspace: &Keyspace<K>, key: &str) -> Request<Option<Duration>> {
@@ -289,7 +296,7 @@ impl std::str::FromStr for IdempotencyKey {
         let numbered = numbered.and_then(|(client, serial)| Self::new(client, serial.parse().ok()?).ok());
         // Stored keys, and the clients of forms 6, spell `order-4711` as `order-4711:0`.
         let numbered = numbered.or_else(|| Self::new(given, 0).ok());
-        let text = || Self { name: format!("{TEXT}{given}"), serial: 0, keep: REPLIES_KEPT_FOR, keeps_refusals: true };
+        let text = || Self::named(format!("{TEXT}{given}"), 0);
         numbered.or_else(|| is_request_name(given).then(text)).ok_or_else(|| IdempotencyKeyError::of(given))
     }
 }

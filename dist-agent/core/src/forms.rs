@@ -25,6 +25,8 @@ pub(crate) const RESTORES_SINCE: u32 = QUOTAS.at(5);
 pub(crate) const BACKUPS_SINCE: u32 = QUOTAS.at(5);
 /// The quota group records a drill.
 pub(crate) const DRILLS_SINCE: u32 = QUOTAS.at(7);
+/// The deletion of a quota ends its idempotency keys.
+pub(crate) const KEY_SCOPES_SINCE: u32 = QUOTAS.at(7);
 
 #[cfg(test)]
 mod tests {

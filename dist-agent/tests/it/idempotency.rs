@@ -1,5 +1,7 @@
 //! Tests that an idempotency key has one true answer, also after a refusal, a failure or an erasure.
 
+mod owners;
+
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 

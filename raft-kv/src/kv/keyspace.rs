@@ -385,7 +385,7 @@ impl<K: KeyedValue> CheckedRun<K> {
         check_key(&run.key)?;
         let once = run.once.take();
         if let Some(once) = &once {
-            check_client(&once.client)?;
+            check_client(once.own_client())?;
             if !(MIN_KEPT_FOR..=MAX_KEPT_FOR).contains(&keep) {
                 let allowed = format!("{MIN_KEPT_FOR:?} to {MAX_KEPT_FOR:?} are allowed");
                 let reason = format!("a request cannot be remembered for {keep:?}: only {allowed}");

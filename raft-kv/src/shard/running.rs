@@ -28,7 +28,8 @@ struct Call<'a, K: KeyedValue> {
     key: &'a str,
     hash: KeyHash,
     precondition: Precondition,
-    named: Option<(Named, Rules)>,
+    /// The request's name, another name under which it may have run, and its rules.
+    named: Option<(Named, Option<Named>, Rules)>,
     command: K::Command,
 }
 
@@ -39,7 +40,9 @@ impl<K: KeyedValue> Shard<K> {
         self.moves.serves(call.hash)?;
         let named = match once.map(RequestId::from) {
             None => None,
-            Some(RequestId::Named(named, retention)) => Some((named, self.receipts.rules::<K>(context, retention))),
+            Some(RequestId::Named(named, retention, other)) => {
+                Some((named, other, self.receipts.rules::<K>(context, retention)))
+            }
             Some(RequestId::InSequence(at, sender)) => return self.run_in_sequence(context, call, at, &sender),
             Some(RequestId::Malformed) => return Ok(ShardReply::Refused(Refused::IdempotencyConflict)),
         };
@@ -55,7 +58,7 @@ impl<K: KeyedValue> Shard<K> {
                 || self.indexes.covers::<K>(key)
                 || named
                     .as_ref()
-                    .is_some_and(|(named, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))
+                    .is_some_and(|(named, _, rules)| rules.gives_receipt(named) || rules.gives_window_rows(named))
                 || self.cells.get(hash, key).is_none_or(|record| record.has_rows()));
         if must_wait || self.is_being_erased(key) {
             return (Moved::WAIT.into(), false);
@@ -63,10 +66,10 @@ impl<K: KeyedValue> Shard<K> {
         self.cells.forget_idle(now, FORGOTTEN_PER_COMMAND);
         // If a removal moves the key's records, it must happen before they are read.
         let has_expired = Self::hides_deleted_keys(context) && self.remove_if_expired(context, hash, key);
-        if let Some((named, rules)) = named {
+        if let Some((named, other, rules)) = named {
             self.parker().wake_clients(hash, key);
             let records = KeyRequests::of(key, self.cells.requests(hash), &self.receipts, self.table());
-            match records.admit::<K>(named, rules, now) {
+            match records.admit::<K>((named, other), rules, now) {
                 Ok(request) => change.request = Some(request),
                 Err(reply) => return (reply, false),
             }

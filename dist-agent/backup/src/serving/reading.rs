@@ -27,7 +27,7 @@ use dist_agent_core::agents::{CELL_VERSION, SavedAt};
 use dist_agent_core::blob::Blob;
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::quota_limits::{limits_of, read_all};
+use dist_agent_core::node_support::quota_limits::{SavedQuota, read_all};
 use dist_agent_core::quotas::state::QuotaMoment;
 use dist_agent_core::state_machine::registry::SavedTypes;
 use dist_agent_core::stored::message::AGENTS_KEYSPACE;
@@ -382,7 +382,7 @@ async fn quotas(
         Some(last) => NextBlock::Quotas { after: Some(last.clone()) },
         None => NextBlock::Keyspace { after: None },
     };
-    let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&limits_of(&quota))?)));
+    let limits = found.into_iter().map(|quota| Ok((quota.name.clone(), to_json(&SavedQuota::of(&quota))?)));
     Ok(Some((Block::Quotas(limits.collect::<Result<_, ApiError>>()?), next)))
 }
 

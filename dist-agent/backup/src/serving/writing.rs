@@ -11,7 +11,7 @@ use dist_agent_core::error::AgentError;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::{Block, SavedKey};
 use dist_agent_core::node_support::http_error::ApiError;
-use dist_agent_core::node_support::quota_limits::read_limits;
+use dist_agent_core::node_support::quota_limits::SavedQuota;
 use dist_agent_core::quotas::client::{MaxBytes, QUOTAS_AT_ONCE, Quota, QuotaLimits};
 use dist_agent_core::quotas::state::DEFAULT_QUOTA;
 use dist_agent_core::state_machine::registry::SavedTypes;
@@ -147,7 +147,7 @@ fn of_agent(error: AgentError) -> ApiError {
 
 async fn restore_quotas(node: &Node, given: Vec<(String, Vec<u8>)>, replace: bool) -> Result<RestoreCounts, ApiError> {
     let mut done = RestoreCounts::default();
-    let given = given.into_iter().map(|(name, limits)| Ok((name, read_limits(from_json(&limits)?)?)));
+    let given = given.into_iter().map(|(name, limits)| Ok((name, SavedQuota::read(&limits)?)));
     let given: Vec<_> = given.collect::<Result<_, ApiError>>()?;
     for some in given.chunks(QUOTAS_AT_ONCE) {
         let restoring = some.iter().map(|(name, limits)| restore_quota(node, name, *limits, replace));
@@ -169,7 +169,12 @@ async fn restore_quotas(node: &Node, given: Vec<(String, Vec<u8>)>, replace: boo
 }
 
 /// Returns `false` if an existing quota was kept.
-async fn restore_quota(node: &Node, name: &str, mut limits: QuotaLimits, replace: bool) -> Result<bool, AgentError> {
+async fn restore_quota(
+    node: &Node,
+    name: &str,
+    (mut limits, key_scope): (QuotaLimits, u64),
+    replace: bool,
+) -> Result<bool, AgentError> {
     let quotas = node.agents.quotas();
     match quotas.get(name, node.timeout()).await {
         Ok(found) if !replace && (found.max_bytes.is_some() || !is_untouched(&found)) => return Ok(false),
@@ -180,6 +185,7 @@ async fn restore_quota(node: &Node, name: &str, mut limits: QuotaLimits, replace
     if limits.max_bytes == MaxBytes::Unchanged {
         limits.max_bytes = MaxBytes::Unlimited;
     }
+    node.agents.restore_key_scope(name, key_scope, node.timeout()).await?;
     quotas.put(name, limits, node.timeout()).await.map(|()| true)
 }
 

@@ -20,6 +20,7 @@ use self::former_hashes::FormerHashes;
 pub use self::turn::CommandDetails;
 use self::turn::Pacing;
 use super::replies::replied;
+use super::sent_keys::{SentKey, send_once};
 use super::{Inner, as_not_happened};
 use crate::agent::module::Module;
 use crate::agents::request_counts::RequestKind;
@@ -264,10 +265,10 @@ impl<'a> CommandExecution<'a> {
         // The first attempt gets the full timeout, which saves reading the clock.
         let mut left = self.timeout;
         while !left.is_zero() {
-            let (incarnation, mut slots) = {
+            let (incarnation, key_scope, mut slots) = {
                 let terms = self.agents.quotas.terms(self.id.quota(), left).await.map_err(as_not_happened)?;
                 self.check_quota(&terms);
-                (terms.incarnation, terms.slots)
+                (terms.incarnation, terms.key_scope, terms.slots)
             };
             if self.full.is_some() && !self.lacks_disk {
                 Box::pin(self.check_lasting_key()).await?;
@@ -290,7 +291,7 @@ impl<'a> CommandExecution<'a> {
                 }
                 _ => (self.slot(incarnation, range, given.take()), None),
             };
-            let attempt = match self.send(incarnation, (slot, own), permit).await {
+            let attempt = match self.send((incarnation, key_scope), (slot, own), permit).await {
                 Err(error) if error.code() == Code::IdempotencyConflict && self.try_next_hash(&mut hashed_from) => {
                     continue;
                 }
@@ -373,10 +374,18 @@ impl<'a> CommandExecution<'a> {
             return Ok(());
         }
         // If an earlier attempt has already run, let this retry pass, so that it gets that attempt's reply.
-        match &self.key {
-            Some(key) if key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await => Ok(()),
-            _ => Err(full),
-        }
+        if self.is_retry().await { Ok(()) } else { Err(full) }
+    }
+
+    /// Whether the agent remembers the command's idempotency key.
+    async fn is_retry(&self) -> bool {
+        let Ok(terms) = self.agents.quotas.terms(self.id.quota(), self.left()).await else { return false };
+        let Some(key) = self.sent_key(terms.key_scope) else { return false };
+        key.stored().is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await
+    }
+
+    fn sent_key(&self, key_scope: u64) -> Option<SentKey<'_>> {
+        self.key.as_ref().map(|key| SentKey::new(key, Some(&self.caller), key_scope, &self.agents.nodes))
     }
 
     /// If the quota has reached its byte limit, prevents the command from adding data.
@@ -392,9 +401,8 @@ impl<'a> CommandExecution<'a> {
 
     /// An idempotency key that lasts longer than a day counts as new data, unless the command is a retry.
     async fn check_lasting_key(&mut self) -> Result<(), AgentError> {
-        let Some(key) = self.key.as_ref().filter(|key| key.is_kept_long()) else { return Ok(()) };
-        let is_retry = key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await;
-        self.full.take_if(|_| !is_retry).map_or(Ok(()), |full| Err(*full))
+        let is_new = self.key.as_ref().is_some_and(IdempotencyKey::is_kept_long) && !self.is_retry().await;
+        self.full.take_if(|_| is_new).map_or(Ok(()), |full| Err(*full))
     }
 
     /// Whether the command may add data even while a node or its quota is full. An effect (a command from another
@@ -406,16 +414,18 @@ impl<'a> CommandExecution<'a> {
 
     async fn send(
         &mut self,
-        incarnation: u64,
+        (incarnation, key_scope): (u64, u64),
         (slot, own): (Option<Box<Slot>>, Option<SlotGrant>),
-        permit: Option<Box<Permit>>,
+        mut permit: Option<Box<Permit>>,
     ) -> Result<Attempt, AgentError> {
         let grant = slot.as_deref().map(Slot::grant).copied().or(own);
-        let ran = match self.request(incarnation, grant, permit).versioned().await {
+        // The fingerprint leaves out the slot, because a retry that adds a slot must still count as the same request.
+        let request = || self.request(incarnation, grant, permit.take());
+        let ran = match send_once(self.sent_key(key_scope), self.fingerprint, request).await {
             Ok(ran) => ran,
             // The lost attempt may have used its slot, so the slot is not put back.
             Err(KvError::Unknown(UnknownOutcome::ReplyGone)) if !self.is_from_effect() => {
-                return Box::pin(self.ask_after_lost_reply(incarnation)).await;
+                return Box::pin(self.ask_after_lost_reply(incarnation, key_scope)).await;
             }
             Err(error) => {
                 if !error.is_unknown() {
@@ -439,10 +449,12 @@ impl<'a> CommandExecution<'a> {
 
     /// The shard has applied an attempt, but cannot send its reply, which may have been a refusal. The record of the
     /// idempotency key has the outcome, so send the command again.
-    async fn ask_after_lost_reply(&mut self, incarnation: u64) -> Result<Attempt, AgentError> {
+    async fn ask_after_lost_reply(&mut self, incarnation: u64, key_scope: u64) -> Result<Attempt, AgentError> {
         let lost = || AgentError::unknown(LOST_REPLY.to_owned());
         let key = self.key.clone().ok_or_else(lost)?;
-        match self.request(incarnation, None, None).versioned().await {
+        let request = || self.request(incarnation, None, None);
+        let sent = send_once(self.sent_key(key_scope), self.fingerprint, request).await;
+        match sent {
             Ok(ran) => self.interpret_reply(ran),
             Err(KvError::AlreadyDone { .. }) => Err(AgentError::AlreadyDone { key }),
             Err(_) => Err(lost()),
@@ -472,11 +484,6 @@ impl<'a> CommandExecution<'a> {
         let mut request = self.agents.keyspace.command(self.id.as_stored(), command).timeout(self.left());
         if let Some(permit) = permit {
             request = request.admitted(permit);
-        }
-        if let Some(key) = &self.key {
-            // The fingerprint (the command's hash) leaves out the slot, because a retry that adds a slot must still
-            // count as the same request.
-            request = key.name(request, self.fingerprint);
         }
         if let (Some(SentEffect { id, sequence, .. }), Caller::Agent(sender)) = (self.effect.as_deref(), &self.caller) {
             let sender = sender.as_stored();

@@ -14,9 +14,11 @@ use tokio::time::Instant;
 use super::command_execution::refused;
 use super::request_counts::RequestKind;
 use super::{Agents, as_not_happened, left, not_found, unexpected_answer};
+use crate::agents::sent_keys::{SentKey, send_once};
 use crate::draining::Drain;
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
+use crate::quotas::cache::Terms;
 use crate::stored::command::Command;
 use crate::stored::message::{AgentAnswer, AgentQuery, AgentReply, Refusal};
 
@@ -94,15 +96,16 @@ impl Agents {
         force: bool,
         deadline: Instant,
     ) -> Result<(), AgentError> {
-        let incarnation = self.inner.quotas.incarnation(id.quota(), left(deadline)).await.map_err(as_not_happened);
-        let incarnation = self.inner.quotas.unless_blocked(incarnation)?;
+        let terms = self.inner.quotas.terms(id.quota(), left(deadline)).await.map_err(as_not_happened);
+        let Terms { incarnation, key_scope, .. } = self.inner.quotas.unless_blocked(terms)?;
+        let sent_key = || key.as_ref().map(|key| SentKey::new(key, None, key_scope, &self.inner.nodes));
         let (keyspace, drain) = (&self.inner.keyspace, Drain::new(&self.inner.keyspace, incarnation, deadline));
         let command = if force { Command::Drop { incarnation } } else { Command::End { incarnation } };
         loop {
             let obstacle = match self.is_stored(id, incarnation, deadline).await.map_err(as_not_happened)? {
                 false => Some(not_found(id)),
                 true if force => None,
-                true => match (drain.agent(id.as_stored()).await, &key) {
+                true => match (drain.agent(id.as_stored()).await, sent_key().map(|key| key.stored().clone())) {
                     (Ok(()), _) => None,
                     (Err(error), Some(key)) if key.is_remembered(keyspace, id.as_stored(), left(deadline)).await => {
                         Some(error)
@@ -118,12 +121,10 @@ impl Agents {
                 (Some(_), Some(_)) => NEVER,
                 (Some(error), None) => return Err(error.clone()),
             };
-            let request = keyspace.command(id.as_stored(), command.clone().into());
-            let mut request = request.require(precondition).timeout(left(deadline));
-            if let Some(key) = &key {
-                request = key.name(request, fingerprint(FINGERPRINT_INPUT));
-            }
-            return match request.versioned().await {
+            let request = || {
+                keyspace.command(id.as_stored(), command.clone().into()).require(precondition).timeout(left(deadline))
+            };
+            return match send_once(sent_key(), fingerprint(FINGERPRINT_INPUT), request).await {
                 // The agent has got new effects since the check.
                 Ok(ran) if ran.reply == AgentReply::Refused(Refusal::TooManyEffects) => continue,
                 Ok(ran) if ran.version.is_none() => {

@@ -74,6 +74,15 @@ const FIRST_RELEASE_POLL: Duration = Duration::from_millis(25);
 pub struct Nodes {
     source: Source,
     cache: Mutex<Option<(Instant, Arc<ClusterModules>)>>,
+    upgrade: Mutex<SeenUpgrade>,
+}
+
+/// The upgrade to the newest data formats, as this process has seen it.
+#[derive(Debug, Clone, Copy)]
+enum SeenUpgrade {
+    None,
+    Pending,
+    Finalized(Instant),
 }
 
 /// The source from which this process gets the attributes of nodes.
@@ -100,7 +109,7 @@ pub struct ClusterModules {
     /// The version of the data formats that the cluster writes.
     forms: u32,
     /// Whether the cluster is new, and is about to switch to the newest data formats.
-    awaits_first_release: bool,
+    pub(super) awaits_first_release: bool,
     pub(crate) room: Room,
     retirements: Entries,
     pub(super) indexes: PublishedIndexes,
@@ -202,7 +211,7 @@ impl Nodes {
 
 impl Nodes {
     pub(crate) fn new(source: Source) -> Self {
-        Self { source, cache: Mutex::default() }
+        Self { source, cache: Mutex::default(), upgrade: Mutex::new(SeenUpgrade::None) }
     }
 
     /// The modules that the nodes publish.
@@ -213,8 +222,27 @@ impl Nodes {
             _ => {
                 let now = Arc::new(self.read_attributes());
                 *cache = Some((Instant::now(), now.clone()));
+                let mut upgrade = self.upgrade.lock();
+                if matches!(*upgrade, SeenUpgrade::Pending) && now.forms >= rafted_value::Forms::NEWEST {
+                    *upgrade = SeenUpgrade::Finalized(Instant::now());
+                }
                 now
             }
+        }
+    }
+
+    /// Notes that this process serves requests in older data formats. The attributes alone do not show that, because a
+    /// node that is still joining sees old formats, too.
+    pub(super) fn note_pending_upgrade(&self) {
+        *self.upgrade.lock() = SeenUpgrade::Pending;
+    }
+
+    /// Whether an upgrade that this process has noted is pending, or was finalized within this `time`.
+    pub(super) fn was_upgrading_within(&self, time: Duration) -> bool {
+        match *self.upgrade.lock() {
+            SeenUpgrade::None => false,
+            SeenUpgrade::Pending => true,
+            SeenUpgrade::Finalized(at) => at.elapsed() < time,
         }
     }
 

@@ -169,7 +169,8 @@ impl<A: Agent, R> AgentCommandRequest<A, R> {
     }
 
     /// Sets the caller that the handler sees. The default is [`Caller::Program`]. Use this if your code passes on the
-    /// request of a client that it has authenticated.
+    /// request of a client that it has authenticated. The key of [`run_once`](Self::run_once) then belongs to that
+    /// caller.
     pub fn on_behalf_of(mut self, caller: Caller) -> Self {
         self.caller = caller;
         self

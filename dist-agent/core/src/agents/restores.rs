@@ -36,6 +36,18 @@ impl Agents {
         self.inner.nodes.require(DRILLS, "a drill", timeout).await
     }
 
+    /// Gives a quota its key scope from a backup, so that its restored idempotency keys match. Call this before you
+    /// create the quota: a repeated restore keeps an existing one.
+    #[doc(hidden)]
+    pub async fn restore_key_scope(&self, quota: &str, scope: u64, timeout: Duration) -> Result<(), AgentError> {
+        const KEY_SCOPES: Gate = Gate::new(7);
+        if scope == 0 && !self.inner.nodes.published().is_open(KEY_SCOPES) {
+            return Ok(());
+        }
+        self.inner.nodes.require(KEY_SCOPES, "a tenant whose name was used before", timeout).await?;
+        self.inner.quotas.restore_key_scope(quota, scope, timeout).await
+    }
+
     /// Returns any agent that a restore would not overwrite by default.
     #[doc(hidden)]
     pub async fn any_used_agent(&self, timeout: Duration) -> Result<Option<AgentId>, AgentError> {

@@ -250,7 +250,9 @@ impl From<KvError> for ApiError {
             KvError::PreconditionFailed { .. } => Code::PreconditionFailed,
             KvError::SerialTooOld { .. } => Code::SerialTooOld,
             KvError::AlreadyDone { .. } => Code::AlreadyDone,
-            KvError::IdempotencyConflict { .. } => Code::IdempotencyConflict,
+            KvError::IdempotencyConflict { .. } => {
+                return Self::new(Code::IdempotencyConflict, format!("{message}, and retry only as the same client"));
+            }
             KvError::TooManyClients => return Self::refusing(RefusalReason::IdempotencyKeys, message),
             KvError::TooManyKeyspaces => return Self::refusing(RefusalReason::Keyspaces, message),
             KvError::WrongType { .. }

@@ -19,6 +19,29 @@ pub fn limits_of(quota: &Quota) -> Limits {
     }
 }
 
+/// A quota in a backup. The member `key_scope` is left out if it is 0, so that forms 6 can read it.
+#[derive(serde::Serialize)]
+pub struct SavedQuota {
+    #[serde(flatten)]
+    limits: Limits,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_scope: Option<u64>,
+}
+
+impl SavedQuota {
+    pub fn of(quota: &Quota) -> Self {
+        Self { limits: limits_of(quota), key_scope: Some(quota.key_scope).filter(|scope| *scope != 0) }
+    }
+
+    /// Returns the limits and the key scope.
+    pub fn read(json: &[u8]) -> Result<(QuotaLimits, u64), ApiError> {
+        let invalid = |error: serde_json::Error| ApiError::invalid(format!("a saved quota is not valid: {error}"));
+        let mut members: serde_json::Map<_, _> = serde_json::from_slice(json).map_err(invalid)?;
+        let key_scope = members.remove("key_scope").map_or(Ok(0), serde_json::from_value::<u64>).map_err(invalid)?;
+        Ok((read_limits(serde_json::from_value(members.into()).map_err(invalid)?)?, key_scope))
+    }
+}
+
 pub fn read_limits(given: Limits) -> Result<QuotaLimits, ApiError> {
     let rate = given.rate_limit.flatten().map(|given| rate::read(&given)).transpose();
     let rate = rate.map_err(|error| ApiError::invalid(format!("rate_limit {error}")))?;

@@ -98,6 +98,7 @@ impl Writer<'_> {
                 count: 0,
                 bytes: 0,
                 max_bytes: None,
+                key_scope: 0,
             }])?;
             self.incarnations.insert(name.to_owned(), 0);
         }

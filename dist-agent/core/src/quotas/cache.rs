@@ -70,6 +70,8 @@ struct CacheEntry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Terms {
     pub(crate) incarnation: u64,
+    /// See `state/key_scopes.rs`.
+    pub(crate) key_scope: u64,
     /// The default rate limit, for requests that do not set their own.
     pub(crate) rate: Option<Rate>,
     pub(crate) room: Room,
@@ -208,7 +210,8 @@ mod tests {
 
     use super::*;
 
-    const TERMS: Terms = Terms { incarnation: 7, rate: None, room: Room::Left, slots: Slots::Unconfirmed };
+    const TERMS: Terms =
+        Terms { incarnation: 7, key_scope: 0, rate: None, room: Room::Left, slots: Slots::Unconfirmed };
 
     /// A cache whose times are given in ms.
     struct Timed(QuotaCache, Instant);

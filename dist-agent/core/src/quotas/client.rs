@@ -139,6 +139,8 @@ pub struct Quota {
     pub bytes: u64,
     /// The limit on `bytes`; `None` means unlimited.
     pub max_bytes: Option<u64>,
+    /// See `state/key_scopes.rs`.
+    pub(crate) key_scope: u64,
 }
 
 /// The answer to a request for a slot.
@@ -181,6 +183,14 @@ impl Quotas {
             QuotaGroupReply::Done => Ok(()),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Sets the key scope of a quota, which need not exist yet.
+    pub(crate) async fn restore_key_scope(&self, quota: &str, scope: u64, timeout: Duration) -> Result<(), AgentError> {
+        let reply =
+            self.command(QuotaGroupCommand::RestoreKeyScope(Box::new((quota.to_owned(), scope))), timeout).await;
+        self.forget(quota);
+        reply.map(drop)
     }
 
     /// Reads one quota.
@@ -502,9 +512,17 @@ pub(crate) fn all_in(group: &QuotaGroup) -> impl Iterator<Item = (u64, Quota)> {
     group.sized_entries().map(|(name, sized)| (sized.entry.incarnation, quota_of(name, &sized)))
 }
 
-fn quota_of(name: &str, &SizedEntry { entry, bytes, max_bytes, .. }: &SizedEntry) -> Quota {
+fn quota_of(name: &str, &SizedEntry { entry, bytes, max_bytes, key_scope }: &SizedEntry) -> Quota {
     let QuotaEntry { limit, used, rate, .. } = entry;
-    Quota { name: name.to_owned(), limit, rate: rate.and_then(RateLimit::rate), count: used, bytes, max_bytes }
+    Quota {
+        name: name.to_owned(),
+        limit,
+        rate: rate.and_then(RateLimit::rate),
+        count: used,
+        bytes,
+        max_bytes,
+        key_scope,
+    }
 }
 
 fn entry_query(quota: &str) -> QuotaGroupQuery {
@@ -514,14 +532,15 @@ fn entry_query(quota: &str) -> QuotaGroupQuery {
 fn entry_in(answer: QuotaGroupAnswer) -> Result<Option<SizedEntry>, AgentError> {
     match answer {
         QuotaGroupAnswer::Sized(sized) | QuotaGroupAnswer::Blocked(sized) => Ok(sized.map(|sized| *sized)),
+        QuotaGroupAnswer::Scoped(scoped) => Ok(Some(SizedEntry { key_scope: scoped.1, ..scoped.0 })),
         other => Err(unexpected(&other)),
     }
 }
 
-fn terms_of(&SizedEntry { entry, bytes, max_bytes, .. }: &SizedEntry) -> Terms {
+fn terms_of(&SizedEntry { entry, bytes, max_bytes, key_scope }: &SizedEntry) -> Terms {
     let room = max_bytes.filter(|max| bytes >= *max).map_or(Room::Left, |max_bytes| Room::Full { bytes, max_bytes });
     let slots = if entry.limit.is_some() { Slots::Limited } else { Slots::Unconfirmed };
-    Terms { incarnation: entry.incarnation, rate: entry.rate.and_then(RateLimit::rate), room, slots }
+    Terms { incarnation: entry.incarnation, key_scope, rate: entry.rate.and_then(RateLimit::rate), room, slots }
 }
 
 impl QuotasInner {

@@ -32,6 +32,7 @@ mod snapshots;
 mod past;
 mod backups;
 mod own_slots;
+mod key_scopes;
 mod tombstones;
 mod restores;
 mod byte_limits;
@@ -52,6 +53,7 @@ use rafted_value::{Context, LogTime, PieceError, PieceReader, PieceWriter, Upgra
 use self::byte_limits::ByteLimit;
 use self::hash_set::Hashes;
 use self::holders::{holder, range_of};
+use self::key_scopes::KeyScopes;
 use self::past::Past;
 use self::report_pages::{Collected, PartialReports};
 use self::term_changes::TermChanges;
@@ -121,9 +123,11 @@ rafted_value::messages! {
         /// Snapshots store the record of backups in a fifth piece.
         #[rkyv(with = Skip)]
         backups: Backups,
-        /// See [`Restores::drill_since`]. Snapshots store it in their last piece.
+        /// See [`Restores::drill_since`]. Snapshots store it in a sixth piece, and `key_scopes` in a seventh.
         #[rkyv(with = Skip)]
         drill_since: Option<u64>,
+        #[rkyv(with = Skip)]
+        key_scopes: KeyScopes,
         /// The quotas that have reservations. This index is rebuilt when a snapshot is read.
         #[rkyv(with = Skip)]
         reserving: BTreeSet<String>,
@@ -174,6 +178,7 @@ rafted_value::messages! {
         PutAll(Box<AllLimits>),
         Restore(Box<RestoreStep>),
         Backup(Box<BackupStep>),
+        RestoreKeyScope(Box<(String, u64)>),
     }
 
     /// The number of agents per quota in one shard, as of one entry of the shard's log.
@@ -274,6 +279,8 @@ rafted_value::messages! {
         Past(Option<Box<PastQuotas>>),
         /// Replaces `Restores` during a drill, and adds the time at which it began.
         Drill(Box<(Restores, u64)>),
+        /// Replaces `Sized` and `Blocked` for a quota with a key scope. Adds that, and whether clients are blocked.
+        Scoped(Box<(SizedEntry, u64, bool)>),
     }
 
     /// One quota.
@@ -292,7 +299,7 @@ impl Value for QuotaGroup {
     /// Since version 2, usage is stored by hash range instead of by shard. Since version 3, quotas have rate limits.
     /// Since version 4, reports have pages, and may list only changes. Quotas also count and limit bytes. Since
     /// version 5, restores and backups are recorded. Since version 6, a tombstone waits for own slots.
-    /// Since version 7, a drill is recorded.
+    /// Since version 7, a drill and key scopes are recorded.
     const VERSION: u32 = QUOTAS.newest();
 
     type Command = QuotaGroupCommand;
@@ -313,6 +320,7 @@ impl Value for QuotaGroup {
         self.term_changes.advance(context);
         let deleted = if let QuotaGroupCommand::Delete { quota } = &command { self.incarnation(quota) } else { None };
         let before = self.affected_by(&command);
+        before.iter().filter(|_| deleted.is_some()).for_each(|(quota, _)| self.key_scopes.retire(quota, context));
         let reply = self.run(Duration::from_millis(context.log_time().as_millis()), command);
         self.remember(context, before);
         deleted.inspect(|incarnation| self.await_own_slots(incarnation.0, context));
@@ -329,6 +337,7 @@ impl Value for QuotaGroup {
 
     fn query_in(&self, context: &Context<'_>, query: QuotaGroupQuery) -> QuotaGroupAnswer {
         match query {
+            QuotaGroupQuery::GetSized { quota } if self.key_scopes.of(&quota) != 0 => self.scoped_answer(&quota),
             QuotaGroupQuery::Get { quota } | QuotaGroupQuery::GetSized { quota }
                 if self.restores().blocks_clients() =>
             {
@@ -365,6 +374,7 @@ impl Value for QuotaGroup {
         const _: rafted_value::Gate = rafted_value::Gate::new(7);
         let since = match command {
             QuotaGroupCommand::Restore(step) if step.is_of_drill() => DRILLS_SINCE,
+            QuotaGroupCommand::RestoreKeyScope(_) => crate::forms::KEY_SCOPES_SINCE,
             QuotaGroupCommand::Restore(_) => RESTORES_SINCE,
             QuotaGroupCommand::Backup(_) => BACKUPS_SINCE,
             QuotaGroupCommand::ReportPage(_) | QuotaGroupCommand::PutAll(_) => UNPAGED_VERSION + 1,
@@ -402,6 +412,7 @@ impl QuotaGroup {
                     self.term_changes.record(&quota);
                 }
                 self.ledger.put(&quota, limit);
+                self.key_scopes.assign(&quota);
                 match rate {
                     Some(rate) => drop(self.rates.insert(quota, rate)),
                     None => drop(self.rates.remove(&quota)),
@@ -418,6 +429,7 @@ impl QuotaGroup {
                 QuotaGroupReply::Restores(Box::new(self.change_restores(*step, millis(now))))
             }
             QuotaGroupCommand::Backup(step) => self.backups.change(*step, millis(now)),
+            QuotaGroupCommand::RestoreKeyScope(saved) => self.restore_key_scope(&saved.0, saved.1),
             QuotaGroupCommand::Delete { quota } => self.delete(&quota),
             QuotaGroupCommand::Grant { quota, range, wanted, holder_time } => {
                 let since = now.max(Duration::from_millis(holder_time));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dist_agent_core::node_support::backup::{BLOCK_HEAD_BYTES, Block, Sealer};
 use dist_agent_core::node_support::own_name::own_name;
-use dist_agent_core::node_support::quota_limits::limits_of;
+use dist_agent_core::node_support::quota_limits::SavedQuota;
 use dist_agent_core::node_support::salvage::{Output, Totals, save};
 use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::quotas::client::Quota;
@@ -108,7 +108,7 @@ impl BackupFile {
 
 impl Output for BackupFile {
     fn quotas(&mut self, quotas: &[Quota]) -> io::Result<()> {
-        let limits = quotas.iter().map(|quota| Ok((quota.name.clone(), serde_json::to_vec(&limits_of(quota))?)));
+        let limits = quotas.iter().map(|quota| Ok((quota.name.clone(), serde_json::to_vec(&SavedQuota::of(quota))?)));
         self.block(&Block::Quotas(limits.collect::<io::Result<_>>()?))
     }
 

@@ -14,7 +14,7 @@ mod download;
 mod keys;
 mod ring_provider;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -102,15 +102,20 @@ impl Clients {
             return Err(FileError::new(path, "it has 0 [[client]] entries, but must have at least 1"));
         }
         let mut clients = Self { key_sets, ..Self::default() };
-        let mut names = HashSet::new();
+        let mut rights_by_name = HashMap::new();
         for entry in file.client {
             let start = entry.span().start;
             let entry = entry.into_inner();
             let name = entry.name.clone();
-            let added =
-                if names.contains(&name) { Err("an earlier client has this name".into()) } else { clients.add(entry) };
+            // A client that replaces its token needs both under one name, to which its idempotency keys belong.
+            let rights = (entry.role, entry.quotas.clone());
+            let added = match *rights_by_name.entry(name.clone()).or_insert_with(|| rights.clone()) == rights {
+                true => clients.add(entry),
+                false => {
+                    Err("an earlier client has this name: give both the same `role` and `quotas`, or rename one".into())
+                }
+            };
             added.map_err(|reason| FileError::at(path, text, start, format!("client {name:?}: {reason}")))?;
-            names.insert(name);
         }
         let places = Vec::from_iter(file.signer.iter().map(|entry| (entry.span().start, entry.get_ref().name.clone())));
         let wrong = |(start, name): &(usize, String), reason: String| {
@@ -325,7 +330,7 @@ mod tests {
             (client("a", &format!("{token}\nquotas = [\"a/b\"]")), "a/b"),
             (client("a", &format!("{token}\nquota = \"a\"")), "line 5: unknown field `quota`"),
             (format!("[[client]]\nname = \"a\"\nrole = \"root\"\n{token}"), "`read`, `write`, `admin`"),
-            (format!("{good}{good}"), "line 5: client \"a\": an earlier client has this name"),
+            (good.clone() + &good.replace("read", "admin"), "line 5: client \"a\": an earlier client has this name"),
             (format!("{good}{}", client("b", &token)), "client \"a\" already has this token"),
             (client("a", "certificate = \"n1\"") + &client("b", "certificate = \"n1\""), "\"a\" already has this cert"),
         ];

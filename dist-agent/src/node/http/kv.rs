@@ -98,12 +98,13 @@ async fn write(
         Condition::One(precondition) => precondition,
         Condition::AnyOf(first, others) => one_of(&keyspace, key, first, &others, options).await?,
     };
-    let mut request = keyspace.command(key, command).require(precondition).timeout(options.timeout());
-    if let Some((key, fingerprint)) = named {
-        request = key.name(request, fingerprint);
-    }
+    let request =
+        |command: BlobCommand| keyspace.command(key, command).require(precondition).timeout(options.timeout());
+    let written = match named {
+        Some((name, hash)) => name.send(serving.agents.nodes(), hash, || request(command.clone())).await,
+        None => request(command).versioned().await,
+    };
     let mut response = StatusCode::NO_CONTENT.into_response();
-    let written = request.versioned().await;
     if let (Err(KvError::TooManyClients), Some((name, _))) = (&written, named) {
         return Err(name.no_room(&keyspace, key, options.timeout()).await.into());
     }

@@ -141,7 +141,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Options {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Self::read_for(parts.extensions.get().cloned(), &parts.headers, Instant::now())
+        let mut options = Self::read_for(parts.extensions.get().cloned(), &parts.headers, Instant::now())?;
+        if let Some(caller) = parts.extensions.get::<Caller>() {
+            options.idempotency = options.idempotency.map(|key| key.owned_by(caller));
+        }
+        Ok(options)
     }
 }
 
@@ -248,7 +252,7 @@ pub(super) fn idempotency(
 ) -> Result<Option<IdempotencyKey>, ApiError> {
     let Some(mut key) = key.map(read_key).transpose()? else { return Ok(None) };
     if let Some(user) = user {
-        key = user.scoped(&key)?;
+        key = key.of_user(&user.subject);
         let most = REPLIES_KEPT_FOR.as_millis();
         if let Some(given) = keep.filter(|given| given.parse().is_ok_and(|millis: u128| millis > most)) {
             return Err(user.forbidden(&format!("Idempotency-Keep-Ms is {given}, and may be at most {most} (a day)")));

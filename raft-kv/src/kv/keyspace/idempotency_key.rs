@@ -20,6 +20,14 @@ impl IdempotencyKey {
     pub fn with_fingerprint(self, fingerprint: u64) -> Self {
         Self(Once { fingerprint, ..self.0 })
     }
+
+    /// The request also counts as run if the shard has a record with the name and the fingerprint of `other`. So a
+    /// sender can rename its requests. Call this last, and only once the cluster writes forms 7.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self(self.0.or(other.0))
+    }
 }
 
 impl<T: AsRef<str> + ?Sized> From<&T> for IdempotencyKey {

@@ -46,23 +46,31 @@ impl<'a> KeyRequests<'a> {
         Self { key, in_cell, rows, table }
     }
 
-    /// If the request must not run, returns its reply as the error.
+    /// If the request must not run, returns its reply as the error. A record under the name `other` counts, too,
+    /// unless it belongs to a request with another fingerprint.
     pub(crate) fn admit<K: KeyedValue>(
         &self,
-        named: Named,
+        (named, other): (Named, Option<Named>),
         rules: Rules,
         now: LogTime,
     ) -> Result<Admitted, ShardReply<K::Reply>> {
-        match self.check_all(named, rules, now) {
-            (Verdict::Run, request) => Ok(request),
-            (Verdict::Ran(kept), _) => Err(kept.repeat::<K>()),
-            (Verdict::Refused(refused), _) => Err(ShardReply::Refused(refused)),
+        let (mut verdict, request) = self.check_all(named, rules, now);
+        if let (Verdict::Run, Some(other)) = (&verdict, other) {
+            verdict = match self.check_all(other, rules, now).0 {
+                Verdict::Refused(Refused::IdempotencyConflict | Refused::TooManyClients) => Verdict::Run,
+                verdict => verdict,
+            };
+        }
+        match verdict {
+            Verdict::Run => Ok(request),
+            Verdict::Ran(kept) => Err(kept.repeat::<K>()),
+            Verdict::Refused(refused) => Err(ShardReply::Refused(refused)),
         }
     }
 
     /// Returns the time until the key has room for a request's record, or `None` if it remembers the request.
     pub(crate) fn time_until_room(&self, id: RequestId, rules: Rules, now: LogTime) -> Option<Duration> {
-        let RequestId::Named(named, _) = id else { return Some(Duration::ZERO) };
+        let RequestId::Named(named, ..) = id else { return Some(Duration::ZERO) };
         let (verdict, Admitted { named, .. }) = self.check_all(named, rules, now);
         match verdict {
             Verdict::Run => Some(Duration::ZERO),
@@ -77,7 +85,7 @@ impl<'a> KeyRequests<'a> {
     pub(crate) fn remembered<R: Wire>(&self, id: RequestId, now: LogTime) -> Remembered {
         let rules = Rules { has_rows: true, ..Rules::new(Retention::Requested(KEPT_FOR), true) };
         match id {
-            RequestId::Named(named, _) => match self.check(&named, rules, now).0 {
+            RequestId::Named(named, ..) => match self.check(&named, rules, now).0 {
                 Verdict::Run | Verdict::Refused(Refused::TooManyClients) => Remembered::No,
                 Verdict::Ran(KeptReply::Reply { bytes, .. }) => Remembered::Reply(bytes.to_vec()),
                 Verdict::Ran(_) | Verdict::Refused(_) => Remembered::WithoutReply,

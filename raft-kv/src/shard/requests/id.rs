@@ -2,7 +2,8 @@
 //! beginning of the client's name says what the fields mean:
 //!
 //! ```text
-//!   \1 millis \1 name      the key keeps the request for that time; the name may begin with one of the next two
+//!   \1 millis \1 name      the key keeps the request for that time; the name may begin with one of the next three
+//!   \2 other \2 name        the request may have run under another name: `SERIAL FINGERPRINT NAME` (from forms 7 on)
 //!   ~name                  a client that asks the key to forget it when it is done
 //!   =text                  a single request with a free-form name
 //!   >epoch epoch sender    a request of a sequence; `fingerprint` is a time
@@ -23,9 +24,10 @@ pub const PROGRAM: char = '~';
 /// The name prefix of a client that stands for a single request. The request's free-form name follows the prefix.
 pub const TEXT: char = '=';
 
-/// No client's name contains one of these two characters.
+/// No client's name contains one of these three characters.
 const SEQUENCE: char = '>';
 const RETENTION_DELIMITER: char = '\u{1}';
+const OTHER_DELIMITER: char = '\u{2}';
 
 /// The name prefix of the clients that the libraries generate. It is valid in all releases, and no user would choose it.
 /// Their serial is `100 * NUMBER + OPEN`: the client will retry no request with a number below `NUMBER - OPEN`.
@@ -34,7 +36,8 @@ const SERIALS_PER_NUMBER: u64 = 100;
 
 /// The meaning of a [`Once`].
 pub(crate) enum RequestId {
-    Named(Named, Retention),
+    /// The last field is another name under which the request may have run.
+    Named(Named, Retention, Option<Named>),
     /// The request's position, and the name of its sender's mark (`sequences.rs`).
     InSequence(Position, String),
     /// A request of a sequence whose position cannot be read.
@@ -81,7 +84,9 @@ impl From<Once> for RequestId {
             return once.in_sequence().unwrap_or(Self::Malformed);
         }
         let retention = once.take_retention();
-        Self::Named(Named { client: once.client, serial: once.serial, fingerprint: once.fingerprint }, retention)
+        let other = once.take_other();
+        let named = Named { client: once.client, serial: once.serial, fingerprint: once.fingerprint };
+        Self::Named(named, retention, other)
     }
 }
 
@@ -113,6 +118,30 @@ impl Once {
         let Some((time, name)) = self.retention_and_name() else { return Retention::FirstRelease };
         self.client.drain(..self.client.len() - name.len());
         Retention::Requested(time)
+    }
+
+    /// Adds another name under which the request may have run. Call this before [`Once::kept_for`].
+    pub(crate) fn or(self, Self { client, serial, fingerprint }: Self) -> Self {
+        let client = format!("{OTHER_DELIMITER}{serial} {fingerprint} {client}{OTHER_DELIMITER}{}", self.client);
+        Self { client, ..self }
+    }
+
+    /// Returns the client's name without the prefix of [`Once::or`].
+    pub(crate) fn own_client(&self) -> &str {
+        self.other_and_name().map_or(&self.client, |(_, name)| name)
+    }
+
+    fn take_other(&mut self) -> Option<Named> {
+        let (other, name) = self.other_and_name()?;
+        self.client = name.to_owned();
+        Some(other)
+    }
+
+    fn other_and_name(&self) -> Option<(Named, &str)> {
+        let (other, name) = self.client.strip_prefix(OTHER_DELIMITER)?.split_once(OTHER_DELIMITER)?;
+        let mut parts = other.splitn(3, ' ');
+        let (serial, fingerprint) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        Some((Named { client: parts.next()?.to_owned(), serial, fingerprint }, name))
     }
 
     fn retention_and_name(&self) -> Option<(Duration, &str)> {

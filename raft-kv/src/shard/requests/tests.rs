@@ -53,6 +53,26 @@ fn request((key, client, serial): Name, keep: u64, command: String) -> ShardComm
     ShardCommand::Run(Run { key, precondition: Precondition::None, once, command })
 }
 
+#[test]
+fn a_renamed_request_finds_its_record_under_the_other_name() {
+    let mut world = World::new(0, 7);
+    let once = |client: &str, serial, fingerprint| Once { client: client.into(), serial, fingerprint };
+    let mut run = |once: Once, text: &str| {
+        let once = Some(once.kept_for(Duration::from_millis(DAY)));
+        let run = Run { key: "k".into(), precondition: Precondition::None, once, command: text.to_owned() };
+        let ShardReply::Ran(ran) = world.send(0, ShardCommand::Run(run)) else { panic!("{text}") };
+        ran.reply
+    };
+    for (client, serial) in [("=order 1", 0), ("web", 7)] {
+        let [ann, bob] = ["ann", "bob"].map(|user| once(&format!("{user}{serial}"), 0, 9));
+        assert_eq!(run(once(client, serial, 1), "old"), "old");
+        assert_eq!(run(ann.or(once(client, serial, 1)), "retry"), "old");
+        assert_eq!(run(bob.clone().or(once(client, serial, 2)), "other"), "other");
+        assert_eq!(run(bob.clone(), "retry"), "other");
+        assert_eq!(run(once("unused", serial, 1).or(bob), "retry"), "other");
+    }
+}
+
 /// Two shards with two replicas each. The second replica parks its keys, and restarts from snapshots.
 struct World {
     shards: [[Shard<Echo>; 2]; 2],

@@ -9,6 +9,7 @@ use rafted_value::LogTime;
 use tokio::time::Instant;
 
 use crate::agents::command_execution::refused;
+use crate::agents::sent_keys::{SentKey, send_once};
 use crate::agents::{Agents, as_not_happened, unexpected_answer};
 use crate::error::{AgentError, IdempotencyKey};
 use crate::id::AgentId;
@@ -135,16 +136,15 @@ impl Agents {
         deadline: Instant,
     ) -> Result<AgentReply, AgentError> {
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let (incarnation, left) = self.incarnation(id.quota(), left).await.map_err(as_not_happened)?;
-            let mut sent = self.inner.keyspace.command(id.as_stored(), command(incarnation).into()).timeout(left);
-            if let Some(key) = &key {
-                sent = key.name(sent, fingerprint(request.as_bytes()));
-            }
-            match sent.await {
+            let left = || deadline.saturating_duration_since(Instant::now());
+            let terms = self.inner.quotas.terms(id.quota(), left()).await.map_err(as_not_happened)?;
+            let sent_key = key.as_ref().map(|key| SentKey::new(key, None, terms.key_scope, &self.inner.nodes));
+            let sent =
+                || self.inner.keyspace.command(id.as_stored(), command(terms.incarnation).into()).timeout(left());
+            match send_once(sent_key, fingerprint(request.as_bytes()), sent).await.map(|ran| ran.reply) {
                 Ok(AgentReply::Refused(Refusal::OldIncarnation)) => self.inner.quotas.forget(id.quota()),
                 Ok(reply) => return Ok(reply),
-                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left).await),
+                Err(error) => return Err(refused(error, key.as_ref(), (&self.inner, id), left()).await),
             }
         }
     }

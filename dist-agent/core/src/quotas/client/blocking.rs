@@ -34,7 +34,11 @@ impl ClientBlock {
         let mut newest = self.asked.lock();
         if *newest <= Some(asked) {
             *newest = Some(asked);
-            self.is_blocked.store(matches!(answer, QuotaGroupAnswer::Blocked(_)), Ordering::SeqCst);
+            let is_blocked = match answer {
+                QuotaGroupAnswer::Scoped(scoped) => scoped.2,
+                answer => matches!(answer, QuotaGroupAnswer::Blocked(_)),
+            };
+            self.is_blocked.store(is_blocked, Ordering::SeqCst);
             self.is_failing.store(false, Ordering::SeqCst);
         }
     }

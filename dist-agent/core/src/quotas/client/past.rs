@@ -25,7 +25,10 @@ impl Quotas {
         timeout: Duration,
     ) -> Result<Option<Vec<Quota>>, AgentError> {
         let past = self.past(PastQuery::Page { at, after: after.unwrap_or_default(), limit }, timeout).await?;
-        Ok(past.map(|past| past.quotas.iter().map(|(name, entry)| quota_of(name, entry)).collect()))
+        Ok(past.map(|past| {
+            let quotas = past.quotas.iter().zip(past.key_scopes);
+            quotas.map(|((name, entry), key_scope)| Quota { key_scope, ..quota_of(name, entry) }).collect()
+        }))
     }
 
     /// The incarnations of those `quotas` that existed at a moment, or that exist now. `None` if the moment is lost.

@@ -21,6 +21,9 @@ rafted_value::messages! {
         pub(crate) entry: QuotaEntry,
         pub(crate) bytes: u64,
         pub(crate) max_bytes: Option<u64>,
+        /// See `key_scopes.rs`. The layout of this struct is released, so answers have the scope beside it.
+        #[rkyv(with = rafted_value::rkyv::with::Skip)]
+        pub(crate) key_scope: u64,
     }
 
     /// The byte limit of one quota.
@@ -41,7 +44,8 @@ rafted_value::messages! {
 impl QuotaGroup {
     pub(super) fn sized_entry(&self, quota: &str) -> Option<SizedEntry> {
         let (entry, max_bytes) = (self.entry(quota)?, self.byte_limits.get(quota).map(|limit| limit.max_bytes));
-        Some(SizedEntry { entry, bytes: self.coverage.bytes_of(quota, entry.incarnation), max_bytes })
+        let bytes = self.coverage.bytes_of(quota, entry.incarnation);
+        Some(SizedEntry { entry, bytes, max_bytes, key_scope: self.key_scopes.of(quota) })
     }
 
     #[cfg(feature = "node")]

@@ -51,6 +51,8 @@ rafted_value::messages! {
         pub(crate) at: QuotaMoment,
         /// The incarnations and the limits are those of the moment. The usage may be newer.
         pub(crate) quotas: Vec<(String, SizedEntry)>,
+        /// The key scope of each quota.
+        pub(crate) key_scopes: Vec<u64>,
     }
 }
 
@@ -60,6 +62,7 @@ impl QuotaGroup {
         let quota = match command {
             QuotaGroupCommand::Put { quota, .. } | QuotaGroupCommand::Delete { quota } => quota,
             QuotaGroupCommand::PutAll(limits) => &limits.quota,
+            QuotaGroupCommand::RestoreKeyScope(saved) => &saved.0,
             _ => return None,
         };
         Some((quota.clone(), self.sized_entry(quota)?))
@@ -97,7 +100,7 @@ impl QuotaGroup {
             let then = changed.get(quota).map_or_else(|| self.sized_entry(quota), |before| Some((*before).clone()))?;
             (then.entry.incarnation <= at.last_number).then(|| (quota.to_owned(), then))
         };
-        let quotas = match &query {
+        let quotas: Vec<(String, SizedEntry)> = match &query {
             PastQuery::Now => Vec::new(),
             PastQuery::Named { names, .. } => names.iter().filter_map(|quota| read(quota)).collect(),
             PastQuery::Page { after, limit, .. } => {
@@ -109,7 +112,8 @@ impl QuotaGroup {
                 page.into_iter().take(limit).collect()
             }
         };
-        Some(PastQuotas { at, quotas })
+        let key_scopes = quotas.iter().map(|(_, then)| then.key_scope).collect();
+        Some(PastQuotas { at, quotas, key_scopes })
     }
 }
 

@@ -3,13 +3,13 @@
 use rafted_value::{Forms, PieceError, PieceReader, PieceWriter, UpgradeError, Value as _};
 
 use super::{QuotaGroup, check_version};
-use crate::forms::{BACKUPS_SINCE, DRILLS_SINCE, QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
+use crate::forms::{BACKUPS_SINCE, DRILLS_SINCE, KEY_SCOPES_SINCE, QUOTAS, RESTORES_SINCE, UNPAGED_VERSION};
 
 impl QuotaGroup {
     /// Returns `false` if this version cannot be written.
     pub(super) fn write_snapshot(&self, version: u32, pieces: &mut PieceWriter<'_>) -> Result<bool, PieceError> {
         let oldest = if self.drill_since.is_some() { DRILLS_SINCE } else { QUOTAS.at(Forms::OLDEST) };
-        if !(oldest..=Self::VERSION).contains(&version) {
+        if !(oldest..=Self::VERSION).contains(&version) || (version < KEY_SCOPES_SINCE && !self.key_scopes.is_empty()) {
             return Ok(false);
         }
         pieces.write(self)?;
@@ -19,6 +19,9 @@ impl QuotaGroup {
         pieces.write(&self.backups)?;
         if version >= DRILLS_SINCE {
             pieces.write(&self.drill_since)?;
+        }
+        if version >= KEY_SCOPES_SINCE {
+            pieces.write(&self.key_scopes)?;
         }
         Ok(true)
     }
@@ -38,6 +41,9 @@ impl QuotaGroup {
         }
         if version >= DRILLS_SINCE {
             group.drill_since = pieces.read()?.ok_or(PieceError::Missing)?;
+        }
+        if version >= KEY_SCOPES_SINCE {
+            group.key_scopes = pieces.read()?.ok_or(PieceError::Missing)?;
         }
         group.reserving = group.ledger.quotas().filter(|quota| group.is_reserving(quota)).map(str::to_owned).collect();
         Ok(group)

@@ -5,11 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
 use dist_agent_api::bodies::Detail;
-use dist_agent_core::error::IdempotencyKey;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
 use futures_util::future::join_all;
@@ -19,7 +16,7 @@ use super::grants::{Grant, grants_of};
 use super::signer::{Claims, Rules, Signer, UsedKey};
 use super::subjects::subject_of;
 use super::user_rates::UserRates;
-use super::{Clients, hash, quoted};
+use super::{Clients, quoted};
 use crate::node::json::command_names::name_in;
 
 /// Entra lists up to 200 groups in a token.
@@ -187,15 +184,6 @@ impl User {
         Err(self.forbidden(&format!("the operator must add {name:?} to the `{field}` of the signer {signer:?}")))
     }
 
-    /// Returns the key under which agents remember this user's request. So no user can read another one's reply, or
-    /// use up another one's key. Agents store the result, so it must never change.
-    pub(crate) fn scoped(&self, key: &IdempotencyKey) -> Result<IdempotencyKey, ApiError> {
-        // A key contains no line break, so different pairs give different texts.
-        let hash = BASE64_URL_SAFE_NO_PAD.encode(hash(format!("{key}\n{}", self.subject).as_bytes()));
-        // An agent remembers a limited number of clients with serial numbers. Users must not take their places.
-        Ok(IdempotencyKey::new(&format!("user-{hash}"), 0)?)
-    }
-
     pub(crate) fn forbidden(&self, reason: &str) -> ApiError {
         ApiError::new(Code::Forbidden, format!("access is denied to the user {:?}: {reason}", self.subject))
     }
@@ -295,23 +283,5 @@ mod tests {
         for prefix in ["ann", "user/7", "zoë"] {
             assert!(read(prefix).unwrap_err().contains("must end in a separator"), "{prefix}");
         }
-    }
-
-    #[test]
-    fn a_scoped_key_keeps_its_stored_form_and_has_no_serial() {
-        let entry = format!("name = 'web'\nalgorithm = 'HS256'\nmodules = ['a']\nsecret = '{:032}'", 0);
-        let signer = Arc::new(Signer::new(toml::from_str(&entry).unwrap(), &mut KeySets::default()).unwrap());
-        let user = User {
-            subject: "ann".into(),
-            valid_for: Duration::ZERO,
-            token_grants: Vec::new(),
-            signer_grants: Vec::new(),
-            signer,
-            key: Default::default(),
-            rates: None,
-            has_begun_batch: AtomicBool::new(false),
-        };
-        let scoped = user.scoped(&"web:7".parse().unwrap()).unwrap();
-        assert_eq!(scoped.to_string(), "user-Fh7MyHZ4zDIN2875Wm0Ndmtw-7ZsRYnU977auCPT5ps:0");
     }
 }

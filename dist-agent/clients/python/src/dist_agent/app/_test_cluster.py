@@ -86,10 +86,11 @@ class Node:
         request = {"command": [agent, self._caller, body]}
         if key is None:
             return self._ask(request, '{"reply":%s}')
-        now, command = self._shard.request("now"), json.dumps(json.loads(body))
+        now, command = self._shard.request("now"), json.dumps([self._caller, json.loads(body)])
         if (receipt := self._receipts.get((agent, key))) is not None and now < receipt.expires_ms:
             if receipt.command != command:
-                return _error(409, "idempotency_conflict", f"{key!r} was the key of another command: use a new one")
+                message = f"{key!r} was the key of another command or caller: use a new one"
+                return _error(409, "idempotency_conflict", message)
             is_lost = len(receipt.reply.encode()) > _MAX_KEPT_REPLY_BYTES
             if receipt.status != 200:
                 error = json.loads(receipt.reply) | {"remembered": True}
