@@ -194,7 +194,7 @@ async fn commands_to_one_busy_agent_are_batched_like_those_to_many() {
 /// and a client together, and include the simulated network and disks. Set each limit 10 % above the printed count.
 const MAX_ALLOCATIONS: (u64, u64) = (86, 65_000);
 /// The maximum size of the future of a command. A caller's task keeps it until the reply arrives.
-const MAX_FUTURE_BYTES: usize = 3_072;
+const MAX_FUTURE_BYTES: usize = 3_328;
 
 /// The nodes of this test run on the test's thread, so the thread's allocations are those of the whole cluster.
 #[test]

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use dist_agent::requests::IdempotencyKey;
-use dist_agent::{AgentHandle, Caller};
+use dist_agent::{AgentHandle, Agents, Caller};
 use rafted_value::Gate;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::{Account, Command, TIMEOUT, key, keys, send};
-use crate::in_process::{cluster, stop_all};
+use crate::in_process::{Site, cluster, registry, stop_all};
 use crate::support::{Cluster, START, until};
 
 const NEWEST_FORMS: Gate = Gate::new(7);
@@ -37,6 +37,39 @@ async fn users_have_separate_keys_also_if_the_program_calls_for_them() {
     // A user cannot reach another one's record by its stored name.
     let stolen = key("own-1").of_user("bob").to_string();
     assert_eq!(deposit(&user("eve"), 1, &key(&stolen)).await, Ok("13".to_owned()));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_on_behalf_of_a_user_runs_once_across_finalizing() {
+    let nodes = Site::new(2, 1).upgraded().start_all(|_| registry::<Account>()).await;
+    let deposit = async |agents: &Agents, subject: &str, key: &str| {
+        let (account, user) =
+            (agents.agent::<Account>("default", "a").unwrap(), Caller::User { subject: subject.into() });
+        account.command(Command::Deposit(1)).on_behalf_of(user).run_once(key).timeout(TIMEOUT).await.unwrap()
+    };
+    // Only the first node serves before the finalization, so it keeps the former names for a while.
+    let [busy, idle] = [0, 1].map(|at| &nodes[at].agents);
+    let repeat = async |keys: &[&str]| {
+        for agents in [busy, idle] {
+            for (number, key) in (1..).zip(keys) {
+                assert_eq!(deposit(agents, "ann", key).await, number.to_string(), "{key}");
+            }
+        }
+    };
+    let keys = ["before", "payment:7", "_web:7", "busy", "idle", "later"];
+    for key in &keys[..3] {
+        deposit(busy, "ann", key).await;
+    }
+    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    deposit(busy, "ann", "busy").await;
+    deposit(idle, "ann", "idle").await;
+    repeat(&keys[..5]).await;
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    deposit(busy, "ann", "later").await;
+    repeat(&keys).await;
+    assert_eq!([deposit(busy, "bob", "later").await, deposit(busy, "bob", "idle").await], ["7", "8"]);
     stop_all(nodes).await;
 }
 
@@ -82,7 +115,9 @@ fn a_key_belongs_to_the_name_of_its_client_whatever_its_token() {
         let body = Some(body.as_bytes()).filter(|body| !body.is_empty());
         cluster.client(0).send(method, path, &headers[..if key.is_empty() { 1 } else { 3 }], body)
     };
-    until(START, "the keyspace exists", || (send("old", "PUT /v1/keyspaces/k", "", "{}").status < 300).then_some(()));
+    until(START, "the keyspace exists", || {
+        (send("old", "PUT /v1/keyspaces/k", "", r#"{"max_shards": 1}"#).status < 300).then_some(())
+    });
     let requests = [
         ("POST /v1/agents/default/counter/a/command", r#"{"add": 1}"#),
         ("POST /v1/agents/default/budget/a/command", r#"{"set": {"cents": {"units": 100}}}"#),

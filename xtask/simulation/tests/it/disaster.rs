@@ -220,6 +220,7 @@ pub fn run(seed: u64, mut random: Random, bug: Option<Bug>) {
     };
     let (survivor, before, age) = with_cluster(plan, (random.number(), Duration::ZERO), &program, async |cluster| {
         let (began, requests) = (Instant::now(), &mut Requests { cluster, random: Random(random.number()) });
+        tenants::reuse_keys(requests).await;
         open_purses(requests).await;
         let point = amid_faults(cluster, &mut random, take_points(requests, &repository, &network)).await;
         let survivor = if seed % 4 == 3 { save_file(requests, &repository).await } else { Survivor::Point(point) };
@@ -238,6 +239,7 @@ pub fn run(seed: u64, mut random: Random, bug: Option<Bug>) {
             drill(requests, &mut random, &before, &runs).await;
         }
         check(requests, &before, &runs).await;
+        tenants::add_once(requests).await;
         amid_faults(cluster, &mut random, tenants::check(requests, &network)).await;
     });
 }

@@ -1,11 +1,13 @@
 //! Tenants are deleted, created again and added while a backup is read. The backup must show them as of its moment.
+//!
+//! Another tenant uses the idempotency keys of a deleted one. They must run again, and then outlive the restore.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
 use dist_agent::node_support::backup::Block;
-use dist_agent::{AgentError, AgentId, Agents};
+use dist_agent::{AgentError, AgentId, Agents, Caller};
 use dist_agent_backup::file::{BackupFile, SILENT};
 use dist_agent_backup::nodes::Request;
 use dist_agent_backup::saving::{self, Wanted};
@@ -21,6 +23,30 @@ const AGENTS: u64 = 4;
 
 /// The tenants change within this many calls after the backup's moment.
 const MAX_CALLS: usize = 3;
+
+/// The tenant whose name is used twice.
+const REUSED: &str = "reused";
+
+pub(super) async fn reuse_keys(requests: &mut Requests<'_>) {
+    for is_first in [true, false] {
+        requests.operate("a tenant", async |agents| agents.quotas().put(REUSED, None, TIMEOUT).await).await;
+        add_once(requests).await;
+        if is_first {
+            delete(requests, REUSED).await;
+        }
+    }
+}
+
+/// The program and two users send the same command with the same key.
+pub(super) async fn add_once(requests: &mut Requests<'_>) {
+    let (shared, user) = (id(REUSED, 0), |subject: &str| Caller::User { subject: subject.to_owned() });
+    for caller in [user("ann"), Caller::Program, user("bob")] {
+        let add = |agents| purse(&agents, &shared).add(1).on_behalf_of(caller.clone()).run_once("_web:1").into_future();
+        requests.operate("a command with a shared key", add).await;
+    }
+    let statement = requests.retried("a statement", |agents| purse(&agents, &shared).statement().into_future()).await;
+    assert_eq!(statement.cents, 3, "the key must count once for each caller");
+}
 
 /// Checks a file and a point.
 pub(super) async fn check(requests: &mut Requests<'_>, network: &Rc<Network>) {
