@@ -115,7 +115,7 @@ impl NodeBuilder {
         name: &str,
         (quota, key): (&str, &str),
         (cron, zone): (&str, &str),
-        call: impl FnOnce(A::Handle<Unsent>) -> A::Command,
+        call: impl FnOnce(A::Internal<Unsent>) -> A::Command,
     ) -> Self {
         self.modules.add(|registry| {
             registry.job::<A>(name, (quota, key), (cron, zone), call);

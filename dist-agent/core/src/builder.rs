@@ -191,7 +191,7 @@ impl AgentsBuilder {
         self
     }
 
-    /// Declares a job, which calls a method of one agent at the times of a cron expression:
+    /// Declares a job, which calls an internal method of one agent at the times of a cron expression:
     /// `.job::<Report>("nightly", ("default", "all"), ("0 3 * * *", "Europe/Berlin"), |report| report.close_day())`.
     ///
     /// The job is the agent's timer `name`, so it runs once in the cluster, and missed runs become one run. The node
@@ -204,7 +204,7 @@ impl AgentsBuilder {
         name: &str,
         (quota, key): (&str, &str),
         (cron, zone): (&str, &str),
-        call: impl FnOnce(A::Handle<Unsent>) -> A::Command,
+        call: impl FnOnce(A::Internal<Unsent>) -> A::Command,
     ) -> Self {
         self.modules.add(|registry| {
             registry.job::<A>(name, (quota, key), (cron, zone), call);

@@ -121,7 +121,7 @@ impl TestAgents {
         name: &str,
         (quota, key): (&str, &str),
         (cron, zone): (&str, &str),
-        call: impl FnOnce(A::Handle<Unsent>) -> A::Command,
+        call: impl FnOnce(A::Internal<Unsent>) -> A::Command,
     ) -> Self {
         let id = self.agent::<A>(quota, key).id;
         let add = |registry: &mut Registry| registry.job::<A>(name, (quota, key), (cron, zone), call);

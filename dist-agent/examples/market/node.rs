@@ -15,7 +15,7 @@ pub fn builder() -> NodeBuilder {
         .show_state::<Event>()
         .agent::<Order>()
         .agent::<Office>()
-        .job::<Office>("report", (SHOP, "main"), EACH_NIGHT, |office| office.close_day())
+        .job::<Office>("report", (SHOP, "main"), EACH_NIGHT, |office| office.nightly())
         .router(|node| routes::for_operators().with_state(node))
         .public_router(|node| routes::router().merge(login::router()).with_state(node));
     sinks::add_to(node)

@@ -23,7 +23,13 @@ pub mod agent {
     }
 
     impl Office {
-        /// Orders a report on the time since the last one. The nightly job calls this, and an operator may, too.
+        /// The method of the nightly job.
+        #[internal]
+        pub fn nightly(&mut self, cx: &mut Context<Self>) {
+            self.close_day(cx);
+        }
+
+        /// Orders a report on the time since the last one. An operator may do that at any time.
         pub fn close_day(&mut self, cx: &mut Context<Self>) {
             let period = self.closed_until..cx.now() - REPORT_DELAY;
             cx.deliver("revenue", json!(period).to_string());

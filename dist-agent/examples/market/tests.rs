@@ -140,7 +140,7 @@ fn a_hold_belongs_to_its_customer_and_expires_on_time_while_analytics_is_down() 
 #[test]
 fn each_nightly_report_begins_where_the_last_one_ended() {
     let agents = TestAgents::new().with::<Office>();
-    let agents = agents.job::<Office>("report", (SHOP, "main"), EACH_NIGHT, |office| office.close_day());
+    let agents = agents.job::<Office>("report", (SHOP, "main"), EACH_NIGHT, |office| office.nightly());
     agents.pass(2 * 86_400 * SECOND);
     let periods = take_deliveries(&agents, "revenue");
     assert_eq!(periods.len(), 2);

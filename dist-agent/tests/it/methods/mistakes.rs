@@ -140,6 +140,7 @@ fn a_timer_or_callback_needs_an_internal_method() {
         r#"cx.to::<Room>("b").done().or_else(|me| me.CALL)"#,
         r#"cx.timer("t").after(std::time::Duration::ZERO).CALL"#,
         "dist_agent::SinkAnswer::call::<Room>(|me| me.CALL)",
+        r#"dist_agent::Node::builder().job::<Room>("j", ("q", "k"), ("@daily", "UTC"), |me| me.CALL)"#,
     ] {
         assert_eq!(error_of(&place.replace("CALL", "done()")), "");
         for call in ["say(String::new())", "hidden(1)"] {

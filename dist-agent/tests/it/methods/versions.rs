@@ -414,8 +414,8 @@ async fn every_node_accepts_a_new_method_as_soon_as_the_hold_has_ended() {
 #[ignore = "long"]
 async fn a_job_continues_during_a_hold_until_its_successor_is_declared() {
     let (site, agent, times) = (Site::new(1, 1).on_disk(), ("default", "t"), ("* * * * *", "UTC"));
-    let (mut old, mut new) = (registry::<first::Ticket>(), registry::<new_method::Ticket>());
-    old.job::<first::Ticket>("old", agent, times, |ticket| ticket.say());
+    let (mut old, mut new) = (registry::<internal_method::Ticket>(), registry::<new_method::Ticket>());
+    old.job::<internal_method::Ticket>("old", agent, times, |ticket| ticket.say());
     new.job::<new_method::Ticket>("new", agent, times, |ticket| ticket.echo());
     let pass_minutes = |minutes: u64| tokio::time::sleep(Duration::from_secs(60 * minutes + 5));
     let node = site.start(0, old).await.unwrap();

@@ -35,9 +35,9 @@ impl Registry {
         name: &str,
         (quota, key): (&str, &str),
         calendar: (&str, &str),
-        call: impl FnOnce(A::Handle<Unsent>) -> A::Command,
+        call: impl FnOnce(A::Internal<Unsent>) -> A::Command,
     ) {
-        let bytes = encode_to_vec(&call(A::handle(Unsent))).map_err(|error| error.to_string());
+        let bytes = encode_to_vec(&call(A::internal(Unsent))).map_err(|error| error.to_string());
         let added = bytes.and_then(|bytes| {
             let id = AgentId::of(quota, A::MODULE, key).map_err(|error| error.to_string())?;
             self.jobs.add(name, id, calendar, VersionedCommand { version: A::VERSION, bytes }, create_default::<A>)
