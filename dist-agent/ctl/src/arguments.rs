@@ -18,7 +18,7 @@ use dist_agent_api::headers::HIGHEST_MAX_AGE;
 use dist_agent_core::blob::LIFETIMES;
 use dist_agent_core::node_support::duration::duration;
 
-pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, Location};
+pub(crate) use self::backups::{AddArgs, BackupsCommand, Keep, RepositoryArgs};
 pub(crate) use self::export::ExportArgs;
 pub(crate) use self::history::{HistoryCommand, RewindArgs, ShowArgs};
 pub(crate) use self::indexes::{FindArgs, IndexCommand};

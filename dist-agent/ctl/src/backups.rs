@@ -15,7 +15,7 @@ use dist_agent_dev::signals;
 use dist_agent_dev::table::for_terminal;
 use serde_json::{Value, json};
 
-use crate::arguments::{AddArgs, BackupsCommand, Keep, Location, Output};
+use crate::arguments::{AddArgs, BackupsCommand, Keep, Output, RepositoryArgs};
 use crate::backup::report::{self, Stored};
 use crate::{Answer, Client, CtlError, print_item, table};
 
@@ -31,7 +31,7 @@ const MAX_LIKELY_MONTHS: u64 = 12;
 const MAX_DAILY_MONTHS: u64 = 1_200;
 
 pub(super) fn run(client: &Client, command: &BackupsCommand, output: Output) -> Result<Answer, CtlError> {
-    let open = |location: &Location| store::open(location.repository.expose()).map_err(failed);
+    let open = |location: &RepositoryArgs| store::open(location.repository.expose()).map_err(failed);
     match command {
         BackupsCommand::Run { point, every, keep_all, keep_daily } => {
             let store = open(&point.location)?;

@@ -120,7 +120,7 @@ def test_the_address_of_a_proxy_may_have_a_path_and_a_password() -> None:
 def test_errors_and_logs_show_no_password(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     with (
-        server(OK + b"Content-Length: 6\r\n\r\n<html>", closes=False) as seen,
+        server(OK + b"Connection: close\r\n\r\n<html>", closes=True) as seen,
         Client(f"http://ann:MARK@{seen.address}", timeout=1) as client,
     ):
         agent = client.agent("q", "m", "k")

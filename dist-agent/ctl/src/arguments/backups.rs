@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use dist_agent_api::Location;
 use dist_agent_core::node_support::duration::duration;
 
 /// The subcommands of `ctl backups`.
@@ -37,31 +38,31 @@ pub(crate) enum BackupsCommand {
         force: bool,
     },
     /// Lists the points, the oldest first. Notices missing objects, but only `verify` reads the data. Contacts no node
-    List(Location),
+    List(RepositoryArgs),
     /// Reads all objects, and names those that are missing or damaged. Contacts no node
     Verify {
         #[command(flatten)]
-        location: Location,
+        location: RepositoryArgs,
         /// Verify only this point, and the points that it builds on
         point: Option<String>,
     },
     /// Makes the cluster stop expecting points in this repository. Stop its job first
-    EndSchedule(Location),
+    EndSchedule(RepositoryArgs),
 }
 
 /// The location of a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub(crate) struct Location {
+pub(crate) struct RepositoryArgs {
     /// A folder, or s3://BUCKET/PREFIX
     #[arg(env = "DIST_AGENT_BACKUP_REPOSITORY")]
-    pub(crate) repository: dist_agent_api::Location,
+    pub(crate) repository: Location,
 }
 
 /// The arguments of the commands that add points.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(crate) struct AddArgs {
     #[command(flatten)]
-    pub(crate) location: Location,
+    pub(crate) location: RepositoryArgs,
     /// Store all data again when the last full point is this old
     #[arg(long, value_name = "TIME", default_value = "1d", value_parser = period)]
     pub(crate) full_every: Duration,
