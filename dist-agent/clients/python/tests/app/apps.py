@@ -216,7 +216,10 @@ class AppNode:
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=timeout)) as connection:
             connection.request(method, path, content, {"X-Timeout-Ms": str(TIMEOUT * 1000), **(headers or {})})
             response = connection.getresponse()
-            return Response(response.status, response.read().decode(errors="replace"), response.headers)
+            # A stream never ends, so return its beginning.
+            is_stream = response.headers.get_content_type() == "text/event-stream"
+            content = response.read1() if is_stream else response.read()
+            return Response(response.status, content.decode(errors="replace"), response.headers)
 
     def command(self, module: str, key: str, body: object) -> Response:
         return self.request("POST", f"/v1/agents/default/{module}/{key}/command", body)
