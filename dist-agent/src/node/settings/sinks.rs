@@ -221,7 +221,8 @@ mod tests {
     #[test]
     fn a_comma_separates_sinks_only_before_a_name_and_a_url() {
         let sinks = urls(" a = http://u:1,2@h/x?ids=1,2,k=v, b=https://i,").unwrap();
-        let parsed: Vec<_> = sinks.iter().map(|(name, url)| format!("{name} {url}{}", url.path_and_query)).collect();
+        let parts = |(name, url): &(String, SinkUrl)| format!("{name} {}{}", url.host.to_str(), url.path_and_query);
+        let parsed: Vec<_> = sinks.iter().map(parts).collect();
         assert_eq!(parsed, ["a h/x?ids=1,2,k=v", "b i/"]);
         assert!(urls("a=http://h/,b=htp://i").unwrap_err().contains(r#""b" does not begin with http://"#));
     }
