@@ -2,13 +2,16 @@
 
 import contextlib
 from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import pytest
-from apps import run_app, wait_for
+from apps import Cluster, Response, run_app, wait_for
 from nodes import free_port
 
-from dist_agent import sign_token
+from dist_agent import Grant, sign_token
 
 STATE, SECRET, EXCEPTION, PASSWORD = MARKERS = "marked-state", "marked-secret", "marked-exception", "marked-password"
 MASK = "*" * 10
@@ -79,7 +82,7 @@ QUERIES = {
     "end_agent": ["?force=true"],
     "erase": ["?force=true"],
 }
-BODIES = {
+BODIES: dict[str, list[object]] = {
     "command": ["fail"],
     "commands": [{"commands": [{"module": "patient", "key": "ann", "command": "fail"}]}],
     "query": ["ask"],
@@ -96,28 +99,35 @@ FOR_ADMINS = {"end_agents", "give_up", "send_letters", "drop_letters", "send_let
 
 
 class Site:
-    def __init__(self, cluster):
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster, [self.node] = cluster, cluster.nodes
-        rights = {"quota": "default", "key": "ann", "commands": ["*"], "queries": ["*"], "listen": True}
-        grants = [rights | {"module": module} for module in ("patient", "shop")]
+        grants = [
+            Grant(quota="default", module=module, key="ann", commands=["*"], queries=["*"], listen=True)
+            for module in ("patient", "shop")
+        ]
         self.tokens = {"user": sign_token(signer="web", secret=SIGNING_KEY, subject="ann", agents=grants)}
         self.tokens |= {role: f"{role}-{PASSWORD}" for role in ROLES}
 
-    def send(self, caller, method, path, body=None, headers=None):
+    def send(
+        self, caller: str, method: str, path: str, body: object = None, headers: dict[str, str] | None = None
+    ) -> Response:
         return self.node.request(
             method, path, body, {"Authorization": f"Bearer {self.tokens[caller]}"} | (headers or {})
         )
 
-    def get(self, path):
+    def get(self, path: str) -> Response:
         return self.send("admin", "GET", path)
 
-    def command(self, agent, body):
+    def command(self, agent: str, body: object) -> None:
         response = self.send("write", "POST", f"/v1/agents/default/{agent}/command", body)
         assert response.status == 200, response.text
 
+    def wait_for_text(self, path: str, text: str) -> None:
+        wait_for(lambda: text in self.get(path).text, f"{text} in {path}")
+
 
 @contextlib.contextmanager
-def marked_site(folder):
+def marked_site(folder: Path) -> Iterator[Site]:
     clients = folder / "clients.toml"
     clients.touch(0o600)
     clients.write_text(CLIENTS)
@@ -130,11 +140,11 @@ def marked_site(folder):
         site.command("shop/ann", {"connect": {"login": {"user": "ann", "key": SECRET}}})
         site.command("patient/ann", {"save": {"note": STATE}})
         for agent in ("shop/ann", "patient/ann"):
-            wait_for(lambda a=agent: site.get(f"/v1/agents/default/{a}").json()["dead_letters"], "a dead letter")
+            site.wait_for_text(f"/v1/agents/default/{agent}/dead_letters", "reason")
         yield site
 
 
-def requests_of(site):
+def requests_of(site: Site) -> Iterator[tuple[str, tuple[Any, ...]]]:
     """Yields the requests for each route of the table. Those that may change something come last."""
     paths = site.get("/v1/openapi.json").json()["paths"]
     routes = [
@@ -153,10 +163,10 @@ def requests_of(site):
                     yield name, (method, target + query.replace("START", start), body, headers)
 
 
-def test_markers_appear_only_where_they_are_granted(tmp_path):
+def test_markers_appear_only_where_they_are_granted(tmp_path: Path) -> None:
     with marked_site(tmp_path) as site:
         for code in ("timeouts_fail", "dead_letters"):
-            wait_for(lambda code=code: f'"{code}"' in site.get("/v1/health").text, code)
+            site.wait_for_text("/v1/health", f'"{code}"')
         (site.cluster.folder / "broken").touch()
         found, statuses = defaultdict(set), defaultdict(set)
         for name, request in requests_of(site):
@@ -179,12 +189,12 @@ def test_markers_appear_only_where_they_are_granted(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory):
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with marked_site(tmp_path_factory.mktemp("markers")) as site:
         yield site
 
 
-def test_secrets_are_masked_and_their_neighbours_are_shown(site):
+def test_secrets_are_masked_and_their_neighbours_are_shown(site: Site) -> None:
     login = {"user": "ann", "key": MASK}
     state = {"password": MASK, "pair": MASK, "logins": {"main": login}}
     assert site.get("/v1/agents/default/shop/ann").json()["state"] == state
@@ -196,7 +206,7 @@ def test_secrets_are_masked_and_their_neighbours_are_shown(site):
     assert set(site.get("/v1/openapi.json").json()["x-states"]["shop"]["fields"]) == {"logins"}
 
 
-def test_an_export_has_no_marker(site):
+def test_an_export_has_no_marker(site: Site) -> None:
     site.cluster.ctl("export", "out", "--app", site.node.app, token=site.tokens["admin"])
     files = {path.name: path.read_text() for path in (site.cluster.folder / "out").iterdir()}
     assert MASK in files["shop.jsonl"]
@@ -205,8 +215,12 @@ def test_an_export_has_no_marker(site):
 
 
 @pytest.mark.parametrize("field", ["password", "pair", "logins.main.key"])
-def test_a_search_cannot_name_a_secret(site, field):
-    searches = [("", {"where": [[field, "==", SECRET]]}), ("", {"fields": [field]}), ("", {"order": field})]
+def test_a_search_cannot_name_a_secret(site: Site, field: str) -> None:
+    searches: list[tuple[str, object]] = [
+        ("", {"where": [[field, "==", SECRET]]}),
+        ("", {"fields": [field]}),
+        ("", {"order": field}),
+    ]
     for route, body in [*searches, ("/count", {"by": [field]}), ("/count", {"of": [field]})]:
         response = site.send("admin", "POST", f"/v1/find/default/shop/-{route}", body)
         assert response.status == 400, body
