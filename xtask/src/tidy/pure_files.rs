@@ -206,6 +206,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "quotas/state/report_pages.rs",
             "quotas/state/term_changes.rs",
             "quotas/state/past.rs",
+            "quotas/state/key_scopes.rs",
             "agents/usage_reporter/shard_usage.rs",
             "agent.rs",
             "agents/request_counts.rs",

@@ -176,16 +176,22 @@ async fn restore_quota(
     replace: bool,
 ) -> Result<bool, AgentError> {
     let quotas = node.agents.quotas();
-    match quotas.get(name, node.timeout()).await {
-        Ok(found) if !replace && (found.max_bytes.is_some() || !is_untouched(&found)) => return Ok(false),
-        Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
+    let kept = match quotas.get(name, node.timeout()).await {
+        Ok(found) => Some(found).filter(|found| !replace && (found.max_bytes.is_some() || !is_untouched(found))),
+        Err(AgentError::QuotaNotFound { .. }) => None,
         Err(error) => return Err(error),
+    };
+    // An empty quota was probably created for this restore, so it takes over the idempotency keys.
+    if kept.as_ref().is_none_or(|kept| kept.count == 0) {
+        node.agents.restore_key_scope(name, key_scope, node.timeout()).await?;
+    }
+    if kept.is_some() {
+        return Ok(false);
     }
     // If the backup has no byte limit, remove the existing one.
     if limits.max_bytes == MaxBytes::Unchanged {
         limits.max_bytes = MaxBytes::Unlimited;
     }
-    node.agents.restore_key_scope(name, key_scope, node.timeout()).await?;
     quotas.put(name, limits, node.timeout()).await.map(|()| true)
 }
 
