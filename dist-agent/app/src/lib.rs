@@ -15,10 +15,10 @@ pub mod process;
 mod vitals;
 mod system;
 pub mod manifest;
-pub mod fields;
 pub mod protocol;
 pub mod task_api;
 // The stored formats.
 pub mod task_call;
+pub mod fields;
 pub mod stored;
 pub mod keys;

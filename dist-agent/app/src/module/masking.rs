@@ -1,5 +1,7 @@
 //! Shows stored commands and calls of tasks without the secrets in their arguments.
 
+use serde_json::value::RawValue;
+
 use super::AppModule;
 use crate::fields::{ShapeManifest, masked};
 use crate::stored::{self, Invocation};
@@ -14,7 +16,7 @@ impl AppModule {
                 let (name, arguments) = (stored::quoted(&call.method), call.arguments_json());
                 Some(format!("{{{name}:{}}}", masked(shapes, &arguments, version)))
             }
-            _ => serde_json::from_slice::<&serde_json::value::RawValue>(command).ok().map(|json| json.get().to_owned()),
+            _ => serde_json::from_slice::<&RawValue>(command).ok().map(|json| json.get().to_owned()),
         }
     }
 

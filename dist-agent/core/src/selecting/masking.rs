@@ -1,7 +1,7 @@
 //! Replaces the secrets in stored JSON with asterisks, before anything shows or searches that JSON.
 //!
-//! If a type has a secret anywhere, its parts that no shape describes are masked, too. A removed field, or a value of an
-//! earlier version, may have been a secret.
+//! If a type has a secret anywhere, its parts that no shape describes are masked, too. A removed field, or a value of
+//! an earlier version, may have been a secret.
 
 use std::borrow::Cow;
 
