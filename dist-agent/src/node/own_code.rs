@@ -156,8 +156,10 @@ impl NodeBuilder {
     ///     Node::builder().router(|node| Router::new().route("/hello", get(hello)).with_state(node)).main()
     /// }
     /// ```
-    pub fn router(self, routes: impl FnOnce(NodeHandle) -> Router + Send + 'static) -> Self {
-        self.public_router(|node| own_routes::for_clients(routes(node)))
+    pub fn router(mut self, routes: impl FnOnce(NodeHandle) -> Router + Send + 'static) -> Self {
+        // The last router answers unknown paths, unless one has a fallback. Visitors must get 404 there, not 401.
+        self.own.get_mut().routers.insert(0, Box::new(|node| own_routes::for_clients(routes(node))));
+        self
     }
 
     /// Like [`router`](Self::router), but **everybody can call these routes**, even with `--tokens`. To admit only end

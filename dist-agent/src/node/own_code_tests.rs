@@ -317,6 +317,7 @@ async fn own_routes_serve_the_home_page_and_sign_and_accept_user_tokens() {
     node.expect(&format!("GET /\n{ann}A"), "", 401, "signature").await;
     node.expect(&format!("GET /office\n{ann}"), "", 401, "listed clients").await;
     node.expect(&format!("GET /closed\n{ann}"), "", 401, "NodeBuilder::public_router").await;
+    node.expect("GET /favicon.ico", "", 404, "").await;
 
     // These four requests use up the user's rate, and a new token does not restore it.
     node.expect(&format!("GET /me\n{ann}"), "", 200, "the user \"ann\"").await;
