@@ -17,6 +17,7 @@ mod idle_timer;
 mod socket;
 mod intake;
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -37,11 +38,13 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use self::idle_timer::IdleTimer;
 pub(super) use self::intake::Delayed;
@@ -98,6 +101,21 @@ const BACKLOG: i32 = 16_384;
 /// The names in a client's certificate. They are attached to each of the client's requests as an extension.
 #[derive(Debug, Clone)]
 pub(crate) struct CertifiedNames(pub(crate) Arc<[NodeName]>);
+
+impl CertifiedNames {
+    /// A node's name counts, too, because releases before forms 7 gave clients the same kind of certificate as nodes.
+    fn of(certificate: &CertificateDer<'_>) -> Self {
+        static REPORTED: Mutex<BTreeSet<NodeName>> = Mutex::new(BTreeSet::new());
+        let of_nodes = names_in(certificate);
+        for name in of_nodes.iter().filter(|&name| REPORTED.lock().insert(name.clone())) {
+            tracing::warn!(
+                "the HTTP client {name} has a node's certificate, which can start a node unless the client is in \
+                 --tokens: keep it listed until you have replaced the CA, and issue certificates with --client"
+            );
+        }
+        Self([client_names_in(certificate), of_nodes].concat().into())
+    }
+}
 
 /// Answers certain requests without the router.
 pub(crate) trait Shortcut: Send + Sync {
@@ -246,8 +264,7 @@ async fn encrypt(
     match handshake {
         Ok(Ok(stream)) => {
             let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            // Releases before forms 7 gave clients the same kind of certificate as nodes.
-            let names = certificate.map(|one| CertifiedNames([client_names_in(one), names_in(one)].concat().into()));
+            let names = certificate.map(CertifiedNames::of);
             if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
                 http2::serve((stream, watch), names, routes, slots, stopping).boxed().await;
             } else {

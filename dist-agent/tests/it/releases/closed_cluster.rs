@@ -49,6 +49,7 @@ fn a_cluster_with_tokens_and_certificates_upgrades_node_by_node_by_the_steps_of_
     let outsider = cluster.start(&previous, &line, "ann.log");
     let log = cluster.directory.path().join("n1.log");
     until(START, "the node is refused", || fs::read_to_string(&log).unwrap().contains("ann is listed as a client"));
+    assert!(fs::read_to_string(&log).unwrap().contains("the HTTP client ann has a node's certificate"));
     assert_eq!(cluster.ctl(today(), 0, &format!("{AS_ANN} nodes"))["nodes"].as_array().unwrap().len(), NODES);
     drop(outsider);
 
