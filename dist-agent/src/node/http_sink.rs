@@ -25,6 +25,7 @@ use dist_agent_core::agents::Agents;
 use dist_agent_core::state_machine::registry::RegistryBuilder;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
+use rafted_value::Gate;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
@@ -38,6 +39,9 @@ use super::settings::{SinkArgs, SinkUrl};
 
 /// The default time limit for one call.
 const DEFAULT_PATIENCE: Duration = Duration::from_secs(30);
+
+/// From these forms on, a dead letter keeps the id of its delivery.
+const LETTERS_KEEP_IDS: Gate = Gate::new(7);
 
 /// The maximum size of a sink's answer. It equals the maximum size of a command that a client sends.
 const MAX_ANSWER_BYTES: usize = MAX_BODY_BYTES;
@@ -106,7 +110,7 @@ impl Call {
         let module = delivery.sender.module().to_owned();
         let answer = self.post(&agents, delivery).await?;
         if answer.status.is_success() && self.options.reads_answers() {
-            return match self.command_in(&answer, &module) {
+            return match self.command_in(&agents, &answer, &module) {
                 Err(NotDelivered::Never(reason)) => Ok(SinkAnswer::failed(reason)),
                 result => result,
             };
@@ -173,17 +177,18 @@ impl Call {
 
     /// Reads the command in a successful answer. Only a JSON object can contain a command, so any other body is
     /// ignored. An object that cannot be read is an error, because ignoring it could lose a command.
-    fn command_in(&self, answer: &Answer, module: &str) -> Result<SinkAnswer, NotDelivered> {
+    fn command_in(&self, agents: &Agents, answer: &Answer, module: &str) -> Result<SinkAnswer, NotDelivered> {
         #[derive(Deserialize)]
         struct Object<'a> {
             #[serde(borrow)]
             command: Option<&'a RawValue>,
         }
-        let unusable = |fault: &str| {
+        let explain = |fault: &str| {
             let (status, quote) = (answer.status, self.quote(&answer.body));
             let hint = "if this sink sends no commands, set `commands = []` in --sink-options";
-            NotDelivered::Never(format!("the sink answered {status}, but {fault}{quote}; {hint}"))
+            format!("the sink answered {status}, but {fault}{quote}; {hint}")
         };
+        let unusable = |fault: &str| NotDelivered::Never(explain(fault));
         if let BodyEnd::Broken(error) = &answer.end {
             return Err(NotDelivered::Later(error.clone()));
         }
@@ -213,10 +218,10 @@ impl Call {
         })?;
         let name = command_name(&*codec, module, json);
         if !self.options.allows(&name) {
-            return Err(unusable(&format!(
-                "its command {name:?} has not run, because the sink's option `commands` does not list it (to run it, \
-                 add it there, and send this letter again)"
-            )));
+            let fault = format!("its command {name:?} has not run (to allow it, add it to the sink's `commands`)");
+            // The sink has acted. A letter that is sent again under a new id would make it act twice.
+            let keeps_id = agents.nodes().published().is_open(LETTERS_KEEP_IDS);
+            return Err(if keeps_id { unusable(&fault) } else { NotDelivered::Later(explain(&fault)) });
         }
         Ok(SinkAnswer::encoded(module, codec.version(), command))
     }

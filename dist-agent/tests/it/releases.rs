@@ -8,7 +8,7 @@ mod ledger;
 mod old_programs;
 mod rolling;
 
-mod recorded;
+pub mod recorded;
 
 use self::recorded::{PREVIOUS_FORMS, Recorded, today};
 

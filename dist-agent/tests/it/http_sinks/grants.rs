@@ -1,8 +1,14 @@
 //! Tests what the options of a sink grant: commands to its answers, and the sink itself to clients.
 
 use super::*;
+use crate::releases::recorded::{Recorded, today};
 
 const COMMAND: &str = r#"{"city": "Oslo", "command": {"after": {"ticks": 1, "note": "an echo"}}}"#;
+
+/// Returns a note that makes the sink answer each attempt with [`COMMAND`].
+fn echoes() -> Value {
+    json!(vec![(201, COMMAND); 50])
+}
 
 #[test]
 fn an_answer_runs_only_a_listed_command() {
@@ -12,7 +18,7 @@ fn an_answer_runs_only_a_listed_command() {
     let cluster = start_node(&["--sink", &format!("unlisted=http://{0},other=http://{0}", sink.address), &options]);
     let fired = |key| cluster.client(0).query(&format!("timer/{key}"), r#""fired""#).json()["answer"].take();
     for name in ["unlisted", "other"] {
-        send(&cluster, name, name, &json!([[201, COMMAND], [201, COMMAND]]));
+        send(&cluster, name, name, &echoes());
         let reason = dead_letter(&cluster, name);
         assert!(reason.contains(r#"command "after" has not run"#) && reason.contains("`commands = []`"), "{reason}");
         assert_eq!(fired(name), json!([]));
@@ -23,7 +29,28 @@ fn an_answer_runs_only_a_listed_command() {
     assert_eq!(ctl(cluster.client(0), "dead-letters q timer other --send").0, 0);
     until(START, "the listed command has run", || fired("other") == json!(["an echo"]));
     let calls = sink.calls("other", 2);
-    assert_eq!(calls[0].head["Idempotency-Key"], calls[1].head["Idempotency-Key"]);
+    assert!(calls.iter().all(|call| call.head == calls[0].head), "{calls:?}");
+}
+
+#[test]
+fn until_the_upgrade_is_finalized_an_unlisted_command_is_retried_under_its_id() {
+    let (sink, mut cluster) = (Sink::start(None), Recorded::unpack("fc660eca"));
+    let (file, options) = sink_options("s.open-to-clients = true");
+    cluster.flags = vec![format!("--sink=s=http://{}", sink.address), options];
+    cluster.start(today(), &[0, 1, 2]);
+    let post = |verb: &str, body: &Value| {
+        let (path, body) = (format!("/v1/agents/free/timer/echo/{verb}"), body.to_string());
+        cluster.client(0).send("POST", &path, &[("Idempotency-Key", "echo")], Some(body.as_bytes()))
+    };
+    let set = json!({"after": {"ticks": 1, "note": echoes(), "sink": "s"}});
+    until(START, "the timer is set", || post("command", &set).status == 200);
+    sink.calls("echo", 2);
+
+    std::fs::write(&file, "s.commands = ['after']").unwrap();
+    let fired = || post("query", &json!("fired")).json()["answer"] == json!(["an echo"]);
+    until(START, "the listed command has run", fired);
+    let calls = sink.calls("echo", 3);
+    assert!(calls.iter().all(|call| call.head == calls[0].head), "{calls:?}");
 }
 
 #[test]

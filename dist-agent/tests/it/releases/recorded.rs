@@ -57,6 +57,8 @@ pub struct Recorded {
     /// The number of calls of [`Self::write`].
     writes: u32,
     sink: Sink,
+    /// Further flags for the next starts.
+    pub flags: Vec<String>,
     directory: TempDir,
 }
 
@@ -74,7 +76,14 @@ impl Recorded {
         assert!(Command::new("tar").args(["-xJf", &archive, "-C"]).arg(directory.path()).status().unwrap().success());
         let answers = serde_json::from_slice(&std::fs::read(directory.path().join("answers.json")).unwrap()).unwrap();
         let node = |_| Node { listen: free_udp(), client: Client::new(free_tcp()), process: None };
-        Self { nodes: (0..=NODES).map(node).collect(), answers, writes: 0, sink: Sink::start(), directory }
+        Self {
+            nodes: (0..=NODES).map(node).collect(),
+            answers,
+            writes: 0,
+            sink: Sink::start(),
+            flags: Vec::new(),
+            directory,
+        }
     }
 
     pub fn data_directory(&self, at: usize) -> PathBuf {
@@ -103,7 +112,7 @@ impl Recorded {
         if self.answers["pending"] != json!({}) {
             command.args(["down", "rejecting"].map(|name| format!("--sink={name}=http://{}/", self.sink.address)));
         }
-        command.stderr(File::create(data.with_extension("log")).unwrap());
+        command.args(&self.flags).stderr(File::create(data.with_extension("log")).unwrap());
         self.nodes[at].process = Some(Process::spawn(&mut command));
     }
 
