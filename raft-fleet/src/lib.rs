@@ -98,5 +98,5 @@ pub use crate::{
     forms::CLUSTER as CLUSTER_VERSIONS,
     messages::balancing::{BalanceReport, NodeUsage, ReplicaMove},
     replicas::stored_type_name,
-    upgrade::{awaits_first_release, held_note, released_forms},
+    upgrade::{awaits_first_release, held_note, is_upgrading, released_forms},
 };

@@ -243,6 +243,14 @@ pub fn released_forms(nodes: &[NodeInfo]) -> u32 {
     states.map(|text| UpgradeState::read(text).agreed.released).fold(Forms::OLDEST, u32::max)
 }
 
+/// Whether `nodes` have run an older program, and still write its data formats.
+#[doc(hidden)]
+pub fn is_upgrading(nodes: &[NodeInfo]) -> bool {
+    let states = nodes.iter().filter_map(|node| node.attributes.get(ATTRIBUTE));
+    let agreed = states.map(|text| UpgradeState::read(text).agreed).reduce(Agreed::with);
+    agreed.is_some_and(|agreed| agreed.released < Forms::NEWEST && agreed.complete_since() != Some(0))
+}
+
 /// Whether `nodes` form a new cluster that has yet to release its data formats. Such a cluster releases them without a
 /// countdown, as soon as all its initial nodes have joined.
 #[doc(hidden)]

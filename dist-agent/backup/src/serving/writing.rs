@@ -176,17 +176,11 @@ async fn restore_quota(
     replace: bool,
 ) -> Result<bool, AgentError> {
     let quotas = node.agents.quotas();
-    let kept = match quotas.get(name, node.timeout()).await {
-        Ok(found) => Some(found).filter(|found| !replace && (found.max_bytes.is_some() || !is_untouched(found))),
-        Err(AgentError::QuotaNotFound { .. }) => None,
+    node.agents.restore_key_scope(name, key_scope, node.timeout()).await?;
+    match quotas.get(name, node.timeout()).await {
+        Ok(found) if !replace && (found.max_bytes.is_some() || !is_untouched(&found)) => return Ok(false),
+        Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
         Err(error) => return Err(error),
-    };
-    // An empty quota was probably created for this restore, so it takes over the idempotency keys.
-    if kept.as_ref().is_none_or(|kept| kept.count == 0) {
-        node.agents.restore_key_scope(name, key_scope, node.timeout()).await?;
-    }
-    if kept.is_some() {
-        return Ok(false);
     }
     // If the backup has no byte limit, remove the existing one.
     if limits.max_bytes == MaxBytes::Unchanged {

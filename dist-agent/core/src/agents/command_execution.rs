@@ -381,7 +381,9 @@ impl<'a> CommandExecution<'a> {
     async fn is_retry(&self) -> bool {
         let Ok(terms) = self.agents.quotas.terms(self.id.quota(), self.left()).await else { return false };
         let Some(key) = self.sent_key(terms.key_scope) else { return false };
-        key.stored().is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left()).await
+        let ask = |key: &IdempotencyKey| key.is_remembered(&self.agents.keyspace, self.id.as_stored(), self.left());
+        let Some(other) = key.other() else { return ask(key.stored()).await };
+        ask(key.stored()).await || ask(other).await
     }
 
     fn sent_key(&self, key_scope: u64) -> Option<SentKey<'_>> {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_fleet::info::{NodeInfo, NodeState};
-use raft_fleet::{Fleet, FleetBuilder, UpgradeRefused, awaits_first_release, held_note, released_forms};
+use raft_fleet::{Fleet, FleetBuilder, UpgradeRefused, awaits_first_release, held_note, is_upgrading, released_forms};
 use rafted_value::Gate;
 use tokio::time::Instant;
 
@@ -110,6 +110,8 @@ pub struct ClusterModules {
     forms: u32,
     /// Whether the cluster is new, and is about to switch to the newest data formats.
     pub(super) awaits_first_release: bool,
+    /// Whether the cluster has run an older program, and still writes its data formats.
+    is_upgrading: bool,
     pub(crate) room: Room,
     retirements: Entries,
     pub(super) indexes: PublishedIndexes,
@@ -211,7 +213,9 @@ impl Nodes {
 
 impl Nodes {
     pub(crate) fn new(source: Source) -> Self {
-        Self { source, cache: Mutex::default(), upgrade: Mutex::new(SeenUpgrade::None) }
+        let nodes = Self { source, cache: Mutex::default(), upgrade: Mutex::new(SeenUpgrade::None) };
+        nodes.note_upgrade(&nodes.read_attributes());
+        nodes
     }
 
     /// The modules that the nodes publish.
@@ -222,22 +226,22 @@ impl Nodes {
             _ => {
                 let now = Arc::new(self.read_attributes());
                 *cache = Some((Instant::now(), now.clone()));
-                let mut upgrade = self.upgrade.lock();
-                if matches!(*upgrade, SeenUpgrade::Pending) && now.forms >= rafted_value::Forms::NEWEST {
-                    *upgrade = SeenUpgrade::Finalized(Instant::now());
-                }
+                self.note_upgrade(&now);
                 now
             }
         }
     }
 
-    /// Notes that this process serves requests in older data formats. The attributes alone do not show that, because a
-    /// node that is still joining sees old formats, too.
-    pub(super) fn note_pending_upgrade(&self) {
-        *self.upgrade.lock() = SeenUpgrade::Pending;
+    fn note_upgrade(&self, published: &ClusterModules) {
+        let mut upgrade = self.upgrade.lock();
+        *upgrade = match *upgrade {
+            _ if published.is_upgrading => SeenUpgrade::Pending,
+            SeenUpgrade::Pending => SeenUpgrade::Finalized(Instant::now()),
+            seen => seen,
+        };
     }
 
-    /// Whether an upgrade that this process has noted is pending, or was finalized within this `time`.
+    /// Whether an upgrade is pending, or this process has seen its end within this `time`.
     pub(super) fn was_upgrading_within(&self, time: Duration) -> bool {
         match *self.upgrade.lock() {
             SeenUpgrade::None => false,
@@ -278,7 +282,7 @@ impl ClusterModules {
         // To find the released formats, include dead nodes. A release cannot be undone, so the value that a dead node
         // has published is still valid.
         let (forms, awaits_first_release) = (released_forms(&nodes), awaits_first_release(&nodes));
-        let retirements = retirements_of(&nodes);
+        let (retirements, is_upgrading) = (retirements_of(&nodes), is_upgrading(&nodes));
         let counts =
             |node: &NodeInfo| node.state != NodeState::Dead && !node.attributes.contains_key(UNCHECKED_ATTRIBUTE);
         let nodes: Vec<NodeInfo> = nodes.into_iter().filter(counts).collect();
@@ -304,6 +308,7 @@ impl ClusterModules {
             is_held: note.is_some(),
             forms,
             awaits_first_release,
+            is_upgrading,
             room,
             retirements,
             indexes: PublishedIndexes::new(&nodes),

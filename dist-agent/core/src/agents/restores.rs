@@ -36,11 +36,23 @@ impl Agents {
         self.inner.nodes.require(DRILLS, "a drill", timeout).await
     }
 
-    /// Gives a quota its key scope from a backup, so that its restored idempotency keys match. Call this before you
-    /// create the quota: a repeated restore keeps an existing one.
+    /// Gives a quota its key scope from a backup, so that its restored idempotency keys match. A quota that has
+    /// agents keeps its scope, because their callers may retry. Call this before you create the quota.
     #[doc(hidden)]
     pub async fn restore_key_scope(&self, quota: &str, scope: u64, timeout: Duration) -> Result<(), AgentError> {
         const KEY_SCOPES: Gate = Gate::new(7);
+        match self.inner.quotas.get(quota, timeout).await {
+            Ok(found) if found.key_scope == scope => return Ok(()),
+            Ok(_) if !self.list(quota, None, None, 1, timeout).await?.agents.is_empty() => {
+                tracing::warn!(
+                    quota,
+                    "the backup has another tenant with this name; its idempotency keys do not apply"
+                );
+                return Ok(());
+            }
+            Ok(_) | Err(AgentError::QuotaNotFound { .. }) => {}
+            Err(error) => return Err(error),
+        }
         if scope == 0 && !self.inner.nodes.published().is_open(KEY_SCOPES) {
             return Ok(());
         }

@@ -55,9 +55,6 @@ impl<'a> SentKey<'a> {
         let (published, salt) = (nodes.published(), caller.map_or(given.owner, owner_of) ^ OWNED);
         let is_open = published.is_open(OWNERS);
         let (mut renamed, mut other, mut is_owned) = (None, None, is_open || published.awaits_first_release);
-        if !is_owned {
-            nodes.note_pending_upgrade();
-        }
         if let Some(subject) = caller.and_then(Caller::subject).filter(|_| !given.is_of_user) {
             is_owned = is_open && !nodes.was_upgrading_within(LATE_ATTEMPTS);
             if is_owned {
@@ -77,6 +74,11 @@ impl<'a> SentKey<'a> {
     /// The key under which a new record is stored.
     pub(crate) fn stored(&self) -> &IdempotencyKey {
         self.renamed.as_deref().unwrap_or(self.given)
+    }
+
+    /// The other key under which the request may have run.
+    pub(crate) fn other(&self) -> Option<&IdempotencyKey> {
+        self.other.as_deref().map(|(other, _)| other)
     }
 
     fn attach<K: KeyedValue>(&self, request: CommandRequest<K>, hash: u64, is_second: bool) -> CommandRequest<K> {

@@ -42,34 +42,36 @@ async fn users_have_separate_keys_also_if_the_program_calls_for_them() {
 
 #[tokio::test(start_paused = true)]
 async fn a_retry_on_behalf_of_a_user_runs_once_across_finalizing() {
-    let nodes = Site::new(2, 1).upgraded().start_all(|_| registry::<Account>()).await;
+    let site = Site::new(1, 1).upgraded();
+    let nodes = site.start_all(|_| registry::<Account>()).await;
     let deposit = async |agents: &Agents, subject: &str, key: &str| {
         let (account, user) =
             (agents.agent::<Account>("default", "a").unwrap(), Caller::User { subject: subject.into() });
         account.command(Command::Deposit(1)).on_behalf_of(user).run_once(key).timeout(TIMEOUT).await.unwrap()
     };
-    // Only the first node serves before the finalization, so it keeps the former names for a while.
-    let [busy, idle] = [0, 1].map(|at| &nodes[at].agents);
+    let (node, keys) = (&nodes[0].agents, ["before", "payment:7", "_web:7", "node", "client", "later"]);
+    for key in &keys[..3] {
+        deposit(node, "ann", key).await;
+    }
+    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    // The node keeps the former names for a while. A process that starts now does not.
+    let client = &site.client("late").await;
     let repeat = async |keys: &[&str]| {
-        for agents in [busy, idle] {
+        for agents in [node, client] {
             for (number, key) in (1..).zip(keys) {
                 assert_eq!(deposit(agents, "ann", key).await, number.to_string(), "{key}");
             }
         }
     };
-    let keys = ["before", "payment:7", "_web:7", "busy", "idle", "later"];
-    for key in &keys[..3] {
-        deposit(busy, "ann", key).await;
-    }
-    nodes[0].kv.fleet().release_upgrade(TIMEOUT).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    deposit(busy, "ann", "busy").await;
-    deposit(idle, "ann", "idle").await;
+    deposit(node, "ann", "node").await;
+    assert_eq!(deposit(client, "bob", "node").await, "4", "a late attempt must find the former name");
+    deposit(client, "ann", "client").await;
     repeat(&keys[..5]).await;
     tokio::time::sleep(Duration::from_secs(120)).await;
-    deposit(busy, "ann", "later").await;
+    deposit(node, "ann", "later").await;
     repeat(&keys).await;
-    assert_eq!([deposit(busy, "bob", "later").await, deposit(busy, "bob", "idle").await], ["7", "8"]);
+    assert_eq!([deposit(node, "bob", "later").await, deposit(node, "bob", "client").await], ["7", "8"]);
     stop_all(nodes).await;
 }
 
@@ -92,6 +94,9 @@ async fn the_keys_of_a_deleted_tenant_end_with_it() {
             account.command(Command::Deposit(100 * life)).await.unwrap();
             deposit_twice(account, life).await;
         }
+        // This stands for the restore of another tenant with this name.
+        agents.restore_key_scope("acme", 7, TIMEOUT).await.unwrap();
+        deposit_twice(&account, life).await;
         for _ in 0..2 {
             ended.end().run_once("ending").await.unwrap();
             assert!(ended.query(()).await.is_err_and(|error| error.is_not_found()));
