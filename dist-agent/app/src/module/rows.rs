@@ -99,7 +99,8 @@ impl<'a> JsonRows<'a> {
         } else {
             keys::encode(json)
         };
-        encoded.map_err(|reason| HandlerError::Malformed(format!("{json:.100} is no key of `{name}`: {reason}")))
+        // The caller gets this error, and the key may be from a hidden state.
+        encoded.map_err(|reason| HandlerError::Malformed(format!("a key of `{name}` is invalid: {reason}")))
     }
 
     fn bound(&self, bound: JsonBound) -> Result<Bound<Vec<u8>>, HandlerError> {

@@ -61,26 +61,28 @@ impl Calendar {
         self.next_after(PROBE_FROM).map(drop)
     }
 
-    /// Returns the earliest matching time that is later than `now`.
+    /// Returns the earliest matching time that is later than `now`. An error reaches the agent's caller, so it omits
+    /// the expression and the zone, which may be from a hidden state.
     pub(crate) fn next_after(&self, now: LogTime) -> Result<LogTime, String> {
         let Self { expression, zone, .. } = self;
         // Other systems disagree on the meaning of a sixth field, so it would be misread.
         let parser = CronParser::builder().seconds(Seconds::Disallowed).sloppy_ranges(true);
         let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(expression).map_err(|error| {
             format!(
-                "the cron expression {expression:?} is invalid ({error}): give minute (0-59), hour (0-23), day \
+                "the cron expression is invalid ({error}): give minute (0-59), hour (0-23), day \
                  (1-31), month (1-12 or JAN-DEC) and weekday (0-7 or SUN-SAT), with each range from low to high, \
                  such as \"30 3 * * MON-FRI\""
             )
         })?;
-        let rules =
-            TimeZoneDatabase::bundled().get(zone).ok().filter(|rules| !rules.is_unknown()).ok_or_else(|| {
-                format!("the time zone {zone:?} is unknown: use \"UTC\", or an IANA name such as \"Europe/Berlin\"")
-            })?;
+        let rules = TimeZoneDatabase::bundled()
+            .get(zone)
+            .ok()
+            .filter(|rules| !rules.is_unknown())
+            .ok_or("the time zone is unknown: use \"UTC\", or an IANA name such as \"Europe/Berlin\"")?;
         let now = Timestamp::from_second((now.as_millis() / 1_000) as i64).map_err(|error| error.to_string())?;
-        let next = cron.find_next_occurrence(&now.to_zoned_datetime(rules), false).map_err(|_| {
-            format!("the cron expression {expression:?} never matches: use a day that exists, or L for the last day")
-        })?;
+        let next = cron
+            .find_next_occurrence(&now.to_zoned_datetime(rules), false)
+            .map_err(|_| "the cron expression never matches: use a day that exists, or L for the last day")?;
         Ok(LogTime::from_millis(next.timestamp().as_millisecond().unsigned_abs()))
     }
 

@@ -119,7 +119,7 @@ impl NamedTimers {
         let stored = self.0.put_new(&by_name(name), &encode(timer).map_err(failed)?);
         let stored = stored.and_then(|()| self.0.put_new(&by_time(timer.due, name), &timer.mark()));
         self.1.now = (stored.is_ok() && self.0.len() == ROWS_PER_TIMER).then_some(timer.due);
-        stored.map_err(|error| HandlerError::Malformed(format!("the timer {name:?} cannot be stored: {error}")))
+        stored.map_err(|error| HandlerError::Malformed(format!("a timer cannot be stored: {error}")))
     }
 
     /// Sets a timer. If it repeats or is declared, it keeps the times of an equal one. A *relative* timer counts from

@@ -20,7 +20,7 @@ PROGRAM = f"""
 from pathlib import Path
 from typing import Annotated
 from pydantic import BaseModel, SecretStr
-from dist_agent.app import Agent, List, Task, Was, index, internal, query, serve
+from dist_agent.app import Agent, List, Map, Task, Was, index, internal, query, serve
 
 TEXT = {EXCEPTION!r}
 
@@ -32,6 +32,13 @@ class Failing(Agent):
 class Patient(Failing, name="patient"):
     note: str = ""
     notes: List[str]
+    doses: Map[tuple[str, int], int]
+    def misuse(self, place: str) -> None:
+        if place == "key": self.doses[self.note, 2**200] = 1
+        if place == "timer": self.cx.timer(self.note).after(hours=1).remind("x" * (1 << 20))
+        if place == "cron": self.cx.timer("t").cron(self.note, "UTC").remind()
+        if place == "zone": self.cx.timer("t").cron("0 3 * * *", self.note).remind()
+        if place == "address": self.cx.send("patient", "bob", "fail", quota=self.note + "!")
     def save(self, note: str) -> None:
         self.note = note
         self.notes.push(note)
@@ -39,7 +46,7 @@ class Patient(Failing, name="patient"):
         self.cx.call(Patient.fail, "bob", note)
         self.cx.deliver("mail", note)
     @internal
-    def remind(self) -> None: raise ValueError(TEXT)
+    def remind(self, text: str = "") -> None: raise ValueError(TEXT)
 
 class Login(BaseModel):
     user: str
@@ -204,6 +211,13 @@ def test_secrets_are_masked_and_their_neighbours_are_shown(site: Site) -> None:
     assert {"connect": {"login": login}} in [change.get("command") for change in changes]
     assert site.send("read", "POST", "/v1/agents/default/shop/ann/query", "reveal").json() == {"answer": SECRET}
     assert set(site.get("/v1/openapi.json").json()["x-states"]["shop"]["fields"]) == {"logins"}
+
+
+@pytest.mark.parametrize("place", ["key", "timer", "cron", "zone", "address"])
+def test_an_invalid_value_from_a_hidden_state_is_not_quoted(site: Site, place: str) -> None:
+    response = site.send("user", "POST", "/v1/agents/default/patient/ann/command", {"misuse": {"place": place}})
+    assert response.status in (400, 500)
+    assert STATE not in response.text
 
 
 def test_an_export_has_no_marker(site: Site) -> None:

@@ -13,7 +13,7 @@ use crate::agent::listeners::{self, Tells};
 use crate::agent::versions::conversions::write_oldest_command;
 use crate::agent::{Agent, Outcome};
 use crate::caller::Caller;
-use crate::id::AgentId;
+use crate::id::{AgentId, IdError};
 use crate::stored::calendar::Calendar;
 use crate::stored::effects::{EffectKind, FollowUps, VersionedCommand};
 use crate::stored::listeners::feed::Told;
@@ -109,10 +109,14 @@ impl Actions {
     }
 }
 
-/// Checks the address of an agent that a method calls.
+/// Checks the address of an agent that a method calls. The error omits the address, which may be from a hidden state.
 pub fn target(quota: &str, module: &str, key: &str) -> Result<AgentId, HandlerError> {
-    AgentId::of(quota, module, key)
-        .map_err(|error| HandlerError::Malformed(format!("it calls an agent with an invalid address: {error}")))
+    AgentId::of(quota, module, key).map_err(|mut error| {
+        if let IdError::Name { given, .. } = &mut error {
+            *given = "(hidden)".to_owned();
+        }
+        HandlerError::Malformed(format!("it calls an agent with an invalid address: {error}"))
+    })
 }
 
 impl<'a, A: Agent> Context<'a, A> {

@@ -71,7 +71,8 @@ impl Jobs {
         if self.contains(&id, name) {
             return Err(format!("agent {id} has two jobs of this name: rename one"));
         }
-        let mut calendar = Calendar::new(expression, zone)?;
+        let mut calendar =
+            Calendar::new(expression, zone).map_err(|error| format!("for {expression:?} in {zone:?}, {error}"))?;
         calendar.is_job = true;
         let jobs = self.by_agent.entry(id).or_insert(AgentJobs { create, by_name: BTreeMap::new() });
         jobs.by_name.insert(name.to_owned(), (calendar, command));
