@@ -32,7 +32,7 @@ use crate::failing::FailedCall;
 use crate::health::{Problem, SLOW_CALL};
 use crate::manifest::Manifest;
 use crate::pipes::Pipes;
-use crate::process::{Process, shown_command};
+use crate::process::Process;
 use crate::protocol::{Call, CallKind, Ending, Finished, Host};
 use crate::runner::{Fault, MethodRunner, Runner, Starting};
 use crate::task_api::TaskApi;
@@ -119,8 +119,8 @@ impl Pool {
         if cfg!(not(unix)) {
             return Err("--app needs Linux or macOS: run the node in WSL or in a container".to_owned());
         }
-        let command = shown_command(&config.command);
-        Self::start_runners(config).map_err(|cause| format!("the app `{command}` cannot start: {cause}"))
+        // The command is not quoted, because any of its words may be a secret.
+        Self::start_runners(config).map_err(|cause| format!("the app cannot start: {cause}"))
     }
 
     fn start_runners(config: PoolConfig) -> Result<Arc<Self>, String> {

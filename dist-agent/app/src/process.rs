@@ -7,7 +7,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use dist_agent_core::node_support::location::Location;
 use parking_lot::Mutex;
 
 use crate::system;
@@ -110,14 +109,4 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
     }
-}
-
-/// Returns a shell command without the values of the variables that it sets, and without the secrets of its URLs.
-pub(crate) fn shown_command(command: &str) -> String {
-    let is_variable = |name: &str| name.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
-    let shown = |word: &str| match word.split_once('=') {
-        Some((name, _)) if is_variable(name) => format!("{name}={}", Location::HIDDEN),
-        _ => Location::new(word).to_string(),
-    };
-    Vec::from_iter(command.split_whitespace().map(shown)).join(" ")
 }

@@ -94,9 +94,8 @@ fn help_and_errors_of_flags_show_no_secret() {
         ("node --allowed-origins http://h:1,http://ann:*\"@h/*", "is not an origin"),
     ];
     rows.into_iter().for_each(|(line, expected)| expect_hidden(line, expected));
-    let app = format!("KEY={MARKER} false --db=postgres://ann:{MARKER}@h/db");
-    let shown = "`KEY=[hidden] false --db=postgres://[hidden]@h/db` cannot start";
-    expect_output(program().args(NODE.split(' ')).args(["--insecure-http", "--app", &app]), shown);
+    let app = format!("key='a {MARKER}' false --api-key {MARKER}");
+    expect_output(program().args(NODE.split(' ')).args(["--insecure-http", "--app", &app]), "the app cannot start");
 }
 
 #[test]
