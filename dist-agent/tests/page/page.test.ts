@@ -480,6 +480,8 @@ void describe("the page", () => {
     const closed = await Nodes.start(program, "--secure", "--browsers");
     try {
       const context = (await open("", "about:blank")).context();
+      // All tabs take each step at the same time.
+      context.setDefaultTimeout(4 * PATIENCE);
       const place = `${closed.known.nodes[0]}/#/agents/acme/topic/news`;
       const tabs = await Promise.all(Array.from({ length: 20 }, () => context.newPage()));
       await Promise.all(tabs.map(async (tab) => {
