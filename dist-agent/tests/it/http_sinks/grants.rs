@@ -16,18 +16,19 @@ fn an_answer_runs_only_a_listed_command() {
     let open = "unlisted.open-to-clients = true\n[other]\nopen-to-clients = true\n";
     let (file, options) = sink_options(&format!("{open}commands = ['timer', 'before']"));
     let cluster = start_node(&["--sink", &format!("unlisted=http://{0},other=http://{0}", sink.address), &options]);
-    let fired = |key| cluster.client(0).query(&format!("timer/{key}"), r#""fired""#).json()["answer"].take();
+    let fired = || cluster.client(0).query("timer/other", r#""fired""#).json()["answer"].take();
     for name in ["unlisted", "other"] {
         send(&cluster, name, name, &echoes());
         let reason = dead_letter(&cluster, name);
         assert!(reason.contains(r#"command "after" has not run"#) && reason.contains("`commands = []`"), "{reason}");
-        assert_eq!(fired(name), json!([]));
+        // The command would have given the timer a note, and thereby a state.
+        cluster.client(0).query(&format!("timer/{name}"), r#""fired""#).expect_error(404, "agent_not_found");
     }
 
     std::fs::write(&file, format!("{open}commands = ['after']")).unwrap();
     cluster.nodes[0].wait_until_logged("reloaded the options");
     assert_eq!(ctl(cluster.client(0), "dead-letters q timer other --send").0, 0);
-    until(START, "the listed command has run", || fired("other") == json!(["an echo"]));
+    until(START, "the listed command has run", || fired() == json!(["an echo"]));
     let calls = sink.calls("other", 2);
     assert!(calls.iter().all(|call| call.head == calls[0].head), "{calls:?}");
 }
