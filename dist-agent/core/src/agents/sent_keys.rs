@@ -219,7 +219,11 @@ mod tests {
         for text in ["a", "_auto7:1", "a b", &"x".repeat(64), &"x".repeat(255)] {
             let scoped = key(text).in_scope(5);
             assert!(scoped != key(text).in_scope(6) && !scoped.name.starts_with("_auto7_"), "{text}");
-            assert_eq!(key(&scoped.to_string()), scoped, "the name must be valid");
+            let is_valid = match scoped.name.strip_prefix(raft_kv::TEXT) {
+                Some(text) => raft_kv::is_request_name(text),
+                None => IdempotencyKey::new(&scoped.name, 0).is_ok(),
+            };
+            assert!(is_valid, "{scoped}");
         }
     }
 

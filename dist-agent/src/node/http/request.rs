@@ -93,7 +93,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ApiCaller {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
         // An admitted request has no caller only if the node has no list of clients. Every client is then an admin.
-        Ok(Self(parts.extensions.remove().unwrap_or(Caller::Client { name: None, role: Role::Admin })))
+        // The caller stays in the request, because `Options` needs the owner of the idempotency key.
+        Ok(Self(parts.extensions.get::<Caller>().cloned().unwrap_or(Caller::Client { name: None, role: Role::Admin })))
     }
 }
 
