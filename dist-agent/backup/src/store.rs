@@ -79,7 +79,7 @@ pub fn open(given: &str) -> io::Result<Arc<dyn Store>> {
         // A mistyped URL must not put the backups on the local disk.
         _ if location.is_empty() || is_url(location) => Err(io::Error::other(format!(
             "`{}` is neither the path of a folder nor s3://BUCKET/PREFIX; the address of an S3 server belongs in \
-             AWS_ENDPOINT_URL, and its keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+             AWS_ENDPOINT_URL, and its keys in the variables or the profile of AWS",
             Location::new(location)
         ))),
         _ => match slip(Path::new(location)).filter(|_| !is_folder(location)) {

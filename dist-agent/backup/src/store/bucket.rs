@@ -57,7 +57,7 @@ impl Bucket {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
             return Err(io::Error::other(format!(
                 "`{}` is not s3://BUCKET/PREFIX with a bucket of letters, digits, `.`, `_` and `-`; the address of the \
-                 server belongs in AWS_ENDPOINT_URL, and its keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+                 server belongs in AWS_ENDPOINT_URL, and its keys in the variables or the profile of AWS",
                 Location::new(format!("s3://{path}"))
             )));
         }
