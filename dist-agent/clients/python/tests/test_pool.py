@@ -6,7 +6,7 @@ import logging
 import socket
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -124,7 +124,8 @@ def test_errors_and_logs_show_no_password(caplog: pytest.LogCaptureFixture) -> N
         Client(f"http://ann:MARK@{seen.address}", timeout=1) as client,
     ):
         agent = client.agent("q", "m", "k")
-        for call in [lambda: agent.query(1), lambda: next(iter(agent.watch(1)))]:
+        calls: list[Callable[[], object]] = [lambda: agent.query(1), lambda: next(iter(agent.watch(1)))]
+        for call in calls:
             with pytest.raises(DistAgentError) as raised:
                 call()
             assert "MARK" not in f"{raised.value!r}{raised.value}{caplog.text}{client!r}"
