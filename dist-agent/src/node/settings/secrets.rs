@@ -1,12 +1,16 @@
 //! Keeps secrets out of the texts that clap writes.
 
 use clap::error::ContextValue;
-use clap::{Command, Error};
+use clap::{Arg, Command, Error};
 use dist_agent_api::{Location, without_secrets};
 
-/// Makes `--help` name each variable without its value.
+/// Makes `--help` omit the values of variables. An unset variable stays `[env: NAME=]`, which scripts look for.
 pub(super) fn hide_in_help(command: Command) -> Command {
-    command.mut_args(|arg| arg.hide_env_values(true)).mut_subcommands(hide_in_help)
+    let hide = |arg: Arg| {
+        let is_set = arg.get_env().and_then(std::env::var_os).is_some();
+        arg.hide_env_values(is_set)
+    };
+    command.mut_args(hide).mut_subcommands(hide_in_help)
 }
 
 /// Hides the secrets of the words that an error quotes. A URL may be given to any flag, or to none.
