@@ -192,7 +192,7 @@ void describe("the page", () => {
     }
     await send("POST", "agents/acme/timer/ann/erase?force=true");
     await page.getByText("No change is recorded").waitFor();
-    await send("PUT", "history/*", { keep: "off" });
+    await send("PUT", "history/*?shorten=true", { keep: "off" });
     await page.context().close();
   });
 
