@@ -443,8 +443,9 @@ def test_a_refused_caller_is_admitted_after_the_reported_delay(nodes: Nodes) -> 
             assert reached.retry_after is not None
             assert 0 < reached.retry_after <= 0.5
             await asyncio.sleep(reached.retry_after)
-            # The agent has not remembered the refusal, so the same key is admitted now.
-            assert await budget.take({"requests": 1}, key=f"call-{number}") == {"requests": 0}
+            with pytest.raises(LimitReached, match="This `key` stays refused, so use a new one"):
+                await budget.take({"requests": 1}, key=f"call-{number}")
+            assert await budget.take({"requests": 1}, key="next-call") == {"requests": 0}
 
     asyncio.run(main())
 

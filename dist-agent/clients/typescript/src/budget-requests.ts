@@ -203,7 +203,7 @@ function command(path: string, body: unknown, success: string, own: OwnKey): Req
     const [kind, { left, limit, retry_after_ms: delay }] = variant(reply);
     if (kind === success) return mapValues(object(left), integer);
     if (kind !== "refused" || typeof limit !== "string") throw unexpected(reply);
-    throw new LimitReached(limit, delay === null ? undefined : integer(delay));
+    throw new LimitReached(limit, delay === null ? undefined : integer(delay), own.key !== undefined);
   });
 }
 

@@ -117,8 +117,7 @@ export class UnknownOutcome extends DistAgentError {
 /**
  * A limit of the budget has too few units left. Nothing was taken or reserved.
  *
- * If you passed your own `key`, a delayed earlier attempt of the same call may still run. If you then send the request
- * again with that key, you get the result of that attempt.
+ * If you passed your own `key`, the budget remembers this refusal under it. So try again with a new key.
  */
 export class LimitReached extends DistAgentError {
   override readonly name = "LimitReached";
@@ -128,8 +127,9 @@ export class LimitReached extends DistAgentError {
   readonly retryAfter: number | undefined;
 
   /** @internal */
-  constructor(limit: string, retryAfter: number | undefined) {
-    const advice = retryAfter === undefined ? "waiting does not help" : `try again in ${retryAfter} milliseconds`;
+  constructor(limit: string, retryAfter: number | undefined, hasKey: boolean) {
+    const wait = retryAfter === undefined ? "waiting does not help" : `try again in ${retryAfter} milliseconds`;
+    const advice = hasKey ? `${wait}. This \`key\` stays refused, so use a new one` : wait;
     const message = `the limit ${JSON.stringify(limit)} has too few units left: ${advice}`;
     super({ code: "limit_reached", message, status: 200 });
     [this.limit, this.retryAfter] = [limit, retryAfter];

@@ -193,7 +193,7 @@ def _command(path: str, command: Any, success: str, key: str | None, keep: float
             case {"left": dict(left)} if kind == success:
                 return {name: _integer(units) for name, units in left.items()}
             case {"limit": str(limit), "retry_after_ms": delay} if kind == "refused":
-                raise LimitReached(limit, None if delay is None else _integer(delay) / 1000)
+                raise LimitReached(limit, None if delay is None else _integer(delay) / 1000, has_key=key is not None)
         raise _unexpected(reply)
 
     return then(requests.command(path, command, key, keep), read)

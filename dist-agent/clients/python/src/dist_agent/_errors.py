@@ -122,8 +122,7 @@ class UnknownOutcome(DistAgentError):
 class LimitReached(DistAgentError):
     """A limit of the budget has too few units left. Nothing was taken or reserved.
 
-    If you passed your own `key`, a delayed earlier attempt of the same call may still run. If you then send the request
-    again with that key, you get the result of that attempt.
+    If you passed your own `key`, the budget remembers this refusal under it. So try again with a new key.
     """
 
     limit: str
@@ -131,8 +130,9 @@ class LimitReached(DistAgentError):
     retry_after: float | None
     """How long to wait before you try again, in seconds, or `None` if waiting does not help."""
 
-    def __init__(self, limit: str, retry_after: float | None) -> None:
+    def __init__(self, limit: str, retry_after: float | None, *, has_key: bool = False) -> None:
         advice = "waiting does not help" if retry_after is None else f"try again in {retry_after} seconds"
+        advice += ". This `key` stays refused, so use a new one" if has_key else ""
         super().__init__(_Report("limit_reached", f"the limit {limit!r} has too few units left: {advice}", 200))
         self.limit, self.retry_after = limit, retry_after
 
