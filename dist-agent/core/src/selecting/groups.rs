@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use super::number::Sum;
+use super::number::{MAX_SUMMED_DIGITS, Sum};
 use super::plan::{Planner, is_composite};
 use super::reading::quoted;
 use super::scalar::{EPOCH, Scalar};
@@ -44,7 +44,7 @@ pub struct Totals {
     pub min: FieldValue,
     /// The highest value.
     pub max: FieldValue,
-    /// The mean, as a float or a time.
+    /// The mean, as a number or a time. For integers and decimals, it is exact to at least 28 digits.
     pub mean: FieldValue,
 }
 
@@ -90,10 +90,7 @@ pub(crate) struct Grouping<'a> {
 #[derive(Default, Clone)]
 struct Running {
     count: u64,
-    exact: Sum,
-    float: f64,
-    /// Whether `exact` lacks some values.
-    has_floats: bool,
+    sum: Sum,
     nanos: i128,
     /// The lowest and the highest value, each with its JSON.
     ends: Option<[(Scalar, String); 2]>,
@@ -154,10 +151,19 @@ impl<'a> Grouping<'a> {
         };
         let [by, of] = [&self.by, &self.of].map(|inputs| inputs.iter().map(read).collect::<Result<Vec<_>, _>>());
         let (by, of) = (by?, of?);
-        match of.iter().position(|(value, _)| !matches!(value, Scalar::Number(_) | Scalar::Time(..) | Scalar::Null)) {
-            Some(at) => Err(format!("its field {} has {:.100}, which is no number", self.of[at].name, of[at].1)),
-            None => Ok([by, of]),
+        for (input, (value, json)) in self.of.iter().zip(&of) {
+            let problem = match value {
+                Scalar::Number(number) if !number.is_summable() => {
+                    format!(
+                        "is too long for a sum: at most {MAX_SUMMED_DIGITS} digits are allowed on each side of the point"
+                    )
+                }
+                Scalar::Number(_) | Scalar::Time(..) | Scalar::Null => continue,
+                _ => "is no number".to_owned(),
+            };
+            return Err(format!("its field {} has {json:.100}, which {problem}", input.name));
         }
+        Ok([by, of])
     }
 
     /// Adds the result of [`Grouping::read`].
@@ -175,10 +181,7 @@ impl<'a> Grouping<'a> {
         }
         let Some((group, totals)) = self.groups.get_mut(&key) else { return Ok(()) };
         group.count += 1;
-        for ((input, running), value) in self.of.iter().zip(totals).zip(of) {
-            let overflow = || format!("the sum of {} has too many digits: at most 38 are allowed", input.name);
-            running.add(input.shape, value).ok_or_else(overflow)?;
-        }
+        totals.iter_mut().zip(of).for_each(|(running, value)| running.add(value));
         Ok(())
     }
 
@@ -194,18 +197,11 @@ impl<'a> Grouping<'a> {
 }
 
 impl Running {
-    fn add(&mut self, shape: &Shape, value: (Scalar, String)) -> Option<()> {
+    fn add(&mut self, value: (Scalar, String)) {
         match &value.0 {
-            Scalar::Number(number) => {
-                self.float = Some(self.float + number.to_float()).filter(|sum| sum.is_finite())?;
-                self.has_floats |=
-                    *shape == Shape::Float || (*shape == Shape::Any && value.1.contains(['.', 'e', 'E']));
-                if !self.has_floats {
-                    self.exact = self.exact.plus(number)?;
-                }
-            }
+            Scalar::Number(number) => self.sum.add(number),
             Scalar::Time(seconds, nanos) => self.nanos += SignedDuration::new(*seconds, *nanos).as_nanos(),
-            _ => return Some(()),
+            _ => return,
         }
         self.count += 1;
         let [lowest, highest] = self.ends.get_or_insert_with(|| [value.clone(), value.clone()]);
@@ -214,18 +210,28 @@ impl Running {
         } else if value.0 > highest.0 {
             *highest = value;
         }
-        Some(())
     }
 
     fn finish(self, shape: &Shape) -> Totals {
-        let Self { count, exact, float, has_floats, nanos, ends } = self;
-        let number = |number: f64| serde_json::Number::from_f64(number).map(|number| number.to_string());
-        let micros = nanos.checked_div(i128::from(count) * 1_000).and_then(|micros| micros.try_into().ok());
+        let Self { count, sum, nanos, ends } = self;
+        // Floats are rounded only here, so their order does not matter. A sum beyond their range keeps its digits.
+        let rounded = |exact: String| {
+            exact.parse().ok().and_then(serde_json::Number::from_f64).map_or(exact, |float| float.to_string())
+        };
         let (sum, mean) = match shape {
-            Shape::Time | Shape::Date => (None, micros.map(SignedDuration::from_micros).and_then(in_utc)),
-            Shape::Integer | Shape::Any if !has_floats => (Some(exact.to_string()), number(float / count as f64)),
-            Shape::Decimal => (Some(quoted(&exact.to_string())), number(float / count as f64)),
-            _ => (number(float), number(float / count as f64)),
+            Shape::Time | Shape::Date => (
+                None,
+                ends.as_ref().and_then(|[(lowest, _), (highest, _)]| {
+                    let mean = SignedDuration::from_micros((nanos / (i128::from(count) * 1_000)).try_into().ok()?);
+                    match Scalar::Time(mean.as_secs(), mean.subsec_nanos()).clamp(lowest.clone(), highest.clone()) {
+                        Scalar::Time(seconds, nanos) => in_utc(SignedDuration::new(seconds, nanos)),
+                        _ => None,
+                    }
+                }),
+            ),
+            Shape::Float => (Some(rounded(sum.to_string())), sum.mean(count).map(rounded)),
+            Shape::Decimal => (Some(quoted(&sum.to_string())), sum.mean(count)),
+            _ => (Some(sum.to_string()), sum.mean(count)),
         };
         let shown = |(value, json): (Scalar, String)| match value {
             Scalar::Time(seconds, nanos) if *shape == Shape::Time => in_utc(SignedDuration::new(seconds, nanos)),

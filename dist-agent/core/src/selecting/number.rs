@@ -3,6 +3,12 @@
 use std::cmp::Ordering;
 use std::fmt;
 
+use num_bigint::{BigInt, Sign};
+
+/// This bounds the size of a sum, because the short text `1e999999` has a million digits. Every float has fewer.
+pub(super) const MAX_SUMMED_DIGITS: i64 = 1_000;
+/// The precision of Python's decimals.
+const MEAN_DIGITS: i64 = 28;
 /// No type has numbers with a larger exponent, and arithmetic on it cannot overflow.
 const MAX_EXPONENT: i64 = 1 << 40;
 
@@ -34,9 +40,14 @@ impl Number {
         Some(if digits.is_empty() { Self::default() } else { Self { is_negative, exponent, digits } })
     }
 
-    pub(super) fn to_float(&self) -> f64 {
-        let magnitude: f64 = format!("0.{}0e{}", self.digits, self.exponent).parse().unwrap_or(f64::NAN);
-        if self.is_negative { -magnitude } else { magnitude }
+    /// Whether the number has at most [`MAX_SUMMED_DIGITS`] on each side of its point.
+    pub(super) fn is_summable(&self) -> bool {
+        self.exponent.max(self.scale()) <= MAX_SUMMED_DIGITS
+    }
+
+    /// The number of decimal places. It is negative for a multiple of ten.
+    fn scale(&self) -> i64 {
+        self.digits.len() as i64 - self.exponent
     }
 
     fn sign(&self) -> i8 {
@@ -57,35 +68,49 @@ impl PartialOrd for Number {
     }
 }
 
-/// An exact sum of up to 38 digits: `units` divided by ten to the power of `scale`.
-#[derive(Debug, Clone, Copy, Default)]
+/// An exact sum: `units` divided by ten to the power of `scale`.
+#[derive(Debug, Clone, Default)]
 pub(super) struct Sum {
-    units: i128,
+    units: BigInt,
     scale: u32,
 }
 
 impl Sum {
-    /// Returns `None` if the result has too many digits.
-    pub(super) fn plus(self, number: &Number) -> Option<Self> {
-        if number.digits.is_empty() {
-            return Some(self);
+    /// The number must be [summable](Number::is_summable).
+    pub(super) fn add(&mut self, number: &Number) {
+        let Ok(digits) = number.digits.parse::<BigInt>() else { return };
+        let scale = number.scale().max(self.scale.into());
+        if scale > i64::from(self.scale) {
+            self.units *= power_of_ten(scale - i64::from(self.scale));
+            self.scale = scale as u32;
         }
-        let power = |exponent: i64| 10_i128.checked_pow(exponent.try_into().ok()?);
-        let own_scale = number.digits.len() as i64 - number.exponent;
-        let scale = own_scale.max(self.scale.into());
-        let added = number.digits.parse::<i128>().ok()?.checked_mul(power(scale - own_scale)?)?;
-        let units = self.units.checked_mul(power(scale - i64::from(self.scale))?)?;
-        Some(Self { units: units.checked_add(added * i128::from(number.sign()))?, scale: scale.try_into().ok()? })
+        self.units += digits * power_of_ten(scale - number.scale()) * number.sign();
+    }
+
+    /// Returns the mean as a number of JSON, always with a point. It has more decimal places than any of the values,
+    /// and at least [`MEAN_DIGITS`] digits, unless fewer are exact. So rounding never takes it out of their range.
+    pub(super) fn mean(&self, count: u64) -> Option<String> {
+        let whole = self.units.magnitude().to_string().len() as i64 - i64::from(count.checked_ilog10()?) - 1;
+        let places = (MEAN_DIGITS - whole).max(1);
+        let twice = self.units.magnitude() * power_of_ten(places).magnitude() * 2_u8 / count;
+        let units = BigInt::from_biguint(self.units.sign(), (twice + 1_u8) / 2_u8);
+        let text = Self { units, scale: self.scale + places as u32 }.to_string();
+        let text = text.trim_end_matches('0');
+        Some(if text.ends_with('.') { format!("{text}0") } else { text.to_owned() })
     }
 }
 
 impl fmt::Display for Sum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (sign, scale) = (if self.units < 0 { "-" } else { "" }, self.scale as usize);
-        let digits = format!("{:0>width$}", self.units.unsigned_abs(), width = scale + 1);
+        let (sign, scale) = (if self.units.sign() == Sign::Minus { "-" } else { "" }, self.scale as usize);
+        let digits = format!("{:0>width$}", self.units.magnitude().to_string(), width = scale + 1);
         let (whole, fraction) = digits.split_at(digits.len() - scale);
         write!(f, "{sign}{whole}{}{fraction}", if scale > 0 { "." } else { "" })
     }
+}
+
+fn power_of_ten(exponent: i64) -> BigInt {
+    BigInt::from(10).pow(exponent as u32)
 }
 
 #[cfg(test)]
@@ -108,12 +133,35 @@ mod tests {
         assert_eq!(["", "-", ".", "NaN", "1e", "1 ", "1e99999999999999", "١"].map(Number::parse), [const { None }; 8]);
     }
 
+    fn sum(all: &[&str]) -> Sum {
+        let mut sum = Sum::default();
+        all.iter().for_each(|one| sum.add(&number(one)));
+        sum
+    }
+
     #[test]
-    fn a_sum_is_exact_or_fails() {
-        let sum = |all: &[&str]| all.iter().try_fold(Sum::default(), |sum, one| sum.plus(&number(one)));
-        let text = |all: &[&str]| sum(all).unwrap().to_string();
+    fn a_sum_has_all_digits() {
+        let text = |all: &[&str]| sum(all).to_string();
         assert_eq!([text(&["0.1", "0.2"]), text(&["-0.05", "0.01"]), text(&["1E+3", "0"])], ["0.3", "-0.04", "1000"]);
         assert_eq!(text(&["9007199254740993", "18446744073709551615"]), "18455751272964292608");
-        assert!(sum(&["1e38", "1e38"]).is_none() && sum(&["1e-50"]).is_none() && sum(&["1e30", "1e-30"]).is_none());
+        let third = "0.000003333333333333333333333333333";
+        assert_eq!(text(&["250000.00", third]), "250000.000003333333333333333333333333333");
+        assert_eq!(text(&["1e999", "1e-1000"]), format!("1{0}.{0}1", "0".repeat(999)));
+        let summable = ["9e999", "1e-1000", "5e-324", "1e1000", "1.5e-1000"].map(|one| number(one).is_summable());
+        assert_eq!(summable, [true, true, true, false, false]);
+    }
+
+    #[test]
+    fn a_mean_lies_between_its_values() {
+        let mean = |all: &[&str]| sum(all).mean(all.len() as u64).unwrap();
+        assert_eq!(
+            [mean(&["0.40"; 70]), mean(&["1", "3"]), mean(&["0"]), mean(&["-1", "0"])],
+            ["0.4", "2.0", "0.0", "-0.5"]
+        );
+        assert_eq!(mean(&["-2", "0", "0"]), "-0.6666666666666666666666666667");
+        assert_eq!(mean(&["25000000000000000001", "25000000000000000002"]), "25000000000000000001.5");
+        let long = "5.0000000000000000000000000000000000000001";
+        assert_eq!(mean(&[long; 3]), long);
+        assert_eq!(Sum::default().mean(0), None);
     }
 }
