@@ -108,6 +108,13 @@ impl<'a> Search<'a> {
         self
     }
 
+    /// Sets the time zone, such as `Europe/Berlin`, for the periods of groups, and for all times without their own zone,
+    /// whether they are stored or given.
+    pub fn zone(mut self, name: &str) -> Self {
+        self.body.zone = Some(name.to_owned());
+        self
+    }
+
     /// Omits the agents that are not indexed yet, or whose fields cannot be read, instead of failing.
     pub fn allow_incomplete(mut self) -> Self {
         self.body.allow_incomplete = Some(true);
@@ -152,9 +159,10 @@ impl<'a> Search<'a> {
     }
 
     /// Groups the agents by the fields in `by`, and computes the totals of those in `of`. A time may have a period, as
-    /// in `closed:week`, which begins in `zone` or in UTC.
+    /// in `closed:week`, which begins in `zone`. `None` keeps the search's [`zone`](Self::zone), by default UTC.
     pub fn groups(&self, by: &[&str], of: &[&str], zone: Option<&str>) -> Result<Vec<CountedGroup>, Problem> {
-        let body = Count { by: Some(texts(by)), of: Some(texts(of)), zone: zone.map(str::to_owned), ..self.counted() };
+        let zone = zone.map(str::to_owned).or_else(|| self.body.zone.clone());
+        let body = Count { by: Some(texts(by)), of: Some(texts(of)), zone, ..self.counted() };
         let page = self.send(&routes::COUNT.at(&self.path).query(&CursorQuery { cursor: None }).json(&body))?;
         let groups = page.groups.and_then(|json| serde_json::from_str(json.get()).ok());
         groups.ok_or_else(|| {
@@ -163,8 +171,8 @@ impl<'a> Search<'a> {
     }
 
     fn counted(&self) -> Count {
-        let Find { prefix, from, after, to, before, allow_incomplete, keys, r#where, .. } = self.body.clone();
-        Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, ..Count::default() }
+        let Find { prefix, from, after, to, before, allow_incomplete, keys, r#where, zone, .. } = self.body.clone();
+        Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, zone, ..Count::default() }
     }
 
     /// Counts the rows. Only a filter reads the agents.

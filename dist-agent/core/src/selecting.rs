@@ -24,6 +24,10 @@ mod masking;
 pub(crate) mod reading;
 #[cfg(feature = "node")]
 mod number;
+#[cfg(feature = "node")]
+pub mod time;
+#[cfg(feature = "node")]
+mod words;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -144,6 +148,7 @@ pub struct Select {
     pub order: Option<String>,
     pub by: Vec<String>,
     pub of: Vec<String>,
+    /// The zone of the periods, and of all times without their own zone.
     pub zone: Option<String>,
     /// An error in building the request, which is reported when it is sent.
     pub mistake: Option<String>,

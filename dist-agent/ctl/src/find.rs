@@ -27,7 +27,7 @@ pub(super) fn run(client: &Client, args: &FindArgs, output: Output) -> Result<()
     client.reach_in_time()?;
     if !args.by.is_empty() || !args.of.is_empty() {
         let [by, of] = [&args.by, &args.of].map(|names| Vec::from_iter(names.iter().map(|name| name.trim())));
-        let groups = search.groups(&by, &of, args.zone.as_deref());
+        let groups = search.groups(&by, &of, None);
         return print_groups(&groups.map_err(|problem| with_hint(failed(problem, None), args))?, (&by, &of), output);
     } else if args.count {
         let count = search.count().map_err(|problem| with_hint(failed(problem, None), args))?;
@@ -61,7 +61,9 @@ fn with_hint(mut error: CtlError, args: &FindArgs) -> CtlError {
     let is_invalid =
         args.query.is_none() && matches!(error, CtlError::Refused { code: Some(Code::InvalidRequest), .. });
     if let CtlError::Refused { message, .. } | CtlError::NoNode { message, .. } = &mut error {
-        *message = message.replace("set `allow_incomplete`", "add --allow-incomplete");
+        *message = message
+            .replace("set `allow_incomplete`", "add --allow-incomplete")
+            .replace("set the search's `zone`", "add --zone");
         let is_no_text = |given: &String| condition(given).is_ok_and(|(.., json)| !json.get().starts_with(['"', '[']));
         if is_invalid && args.conditions.iter().any(is_no_text) {
             message.push_str(r#". A text that looks like other JSON needs quotes: --where 'zip == "42"'"#);
@@ -98,6 +100,9 @@ fn search<'a>(client: &'a Client, args: &'a FindArgs) -> Result<Search<'a>, CtlE
     }
     if let Some(order) = &args.order {
         search = search.order(order);
+    }
+    if let Some(zone) = &args.zone {
+        search = search.zone(zone);
     }
     if args.reverse {
         search = search.reverse();

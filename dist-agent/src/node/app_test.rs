@@ -53,6 +53,7 @@ enum Request {
         index: String,
         prefix: Vec<String>,
         range: [Bound<String>; 2],
+        zone: Option<String>,
     },
     /// Returns the JSON with which a node answers a search or a count over HTTP.
     Search(Search),
@@ -163,11 +164,11 @@ impl Test {
                 Some(state) => json!([state.version, stored::state(state).map_err(failed)?]),
                 None => Value::Null,
             },
-            Request::Find { quota, module, index, prefix, range } => {
+            Request::Find { quota, module, index, prefix, range, zone } => {
                 let index = JsonIndex::named(&*self.codec(&module)?, &module, &index)?;
                 let prefix = Vec::from_iter(prefix.iter().map(String::as_str));
                 let [lower, upper] = range.each_ref().map(|bound| bound.as_ref().map(String::as_str));
-                self.agents.find(&index.selection(&quota, &module, &prefix, lower, upper)?)?.into()
+                self.agents.find(&index.selection(&quota, &module, &prefix, lower, upper, zone.as_deref())?)?.into()
             }
             Request::Search(search) => self.search(search)?.into(),
             Request::Advance(millis) => {

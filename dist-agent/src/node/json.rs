@@ -9,7 +9,6 @@ pub(crate) mod methods;
 pub(crate) mod command_names;
 pub(crate) mod flat;
 mod search_values;
-pub(crate) mod time_units;
 mod message_pack;
 mod losses;
 mod spellings;

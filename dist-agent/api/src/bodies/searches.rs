@@ -32,6 +32,8 @@ requests! {
         fields?: Vec<String>,
         /// Sorts by these fields, with commas between them. A `-` in front reverses a field.
         order?: String,
+        /// The time zone of all times without their own zone, whether they are stored or given: `Europe/Berlin`.
+        zone?: String,
     }
     /// Selects the entries to count. The fields have the same meanings as in a search.
     Count {
@@ -47,7 +49,7 @@ requests! {
         by?: Vec<String>,
         /// The fields for which each group gets totals.
         of?: Vec<String>,
-        /// The time zone of the periods, and of times without a zone in `where`: `Europe/Berlin`. The default is UTC.
+        /// The time zone, as in a search. Periods begin in it, too. The default is UTC.
         zone?: String,
     }
     CursorQuery {

@@ -26,6 +26,8 @@ export interface CountOptions<Bound = unknown> extends CallOptions {
   readonly keys?: readonly string[] | undefined;
   /** Conditions on fields that an agent must all meet, such as `[["status", "==", "open"]]`. */
   readonly where?: readonly (readonly [field: string, operator: Operator, operand: unknown])[] | undefined;
+  /** The zone of periods, and of all stored or given times without their own zone, such as `Europe/Berlin`. */
+  readonly zone?: string | undefined;
 }
 
 type Operator = "==" | "!=" | "<" | "<=" | ">" | ">=" | "in" | "contains" | "words";
@@ -38,11 +40,6 @@ export interface GroupOptions extends CountOptions {
   readonly by?: readonly string[] | undefined;
   /** The fields for which each group gets totals. */
   readonly of?: readonly string[] | undefined;
-  /**
-   * The time zone of the periods, such as `Europe/Berlin`. It also applies to times without a zone in `where`. The
-   * default is UTC.
-   */
-  readonly zone?: string | undefined;
 }
 
 /** The agents that have the same values in the fields by which they were grouped. */

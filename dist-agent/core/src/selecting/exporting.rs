@@ -6,7 +6,8 @@ use jiff::SignedDuration;
 use serde_json::value::RawValue;
 
 use super::reading::{MAX_DEPTH, Members, State, Unread, quoted};
-use super::scalar::{EPOCH, Scalar};
+use super::scalar::Scalar;
+use super::time::EPOCH;
 use super::{Shape, View};
 use crate::stored::state::StoredState;
 

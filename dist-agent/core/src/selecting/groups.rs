@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use jiff::civil::Date;
+use jiff::SignedDuration;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, ToSpan as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -13,12 +12,12 @@ use serde_json::value::RawValue;
 use super::number::{MAX_SUMMED_DIGITS, Sum};
 use super::plan::{Planner, is_composite};
 use super::reading::quoted;
-use super::scalar::{EPOCH, Scalar};
+use super::scalar::Scalar;
+use super::time::{EPOCH, PERIODS, period_of};
 use super::{MAX_GROUPS, Select, Shape};
 
 /// The maximum size of the values that name one group.
 const MAX_GROUP_NAME_BYTES: usize = 1_024;
-const PERIODS: [&str; 5] = ["hour", "day", "week", "month", "year"];
 
 /// The agents that have the same values in the fields by which they were grouped.
 #[derive(Debug, Clone, Serialize)]
@@ -138,10 +137,12 @@ impl<'a> Grouping<'a> {
         let read = |input: &Input<'_>| {
             let json = returned.get(input.position).map_or("", String::as_str);
             let invalid = || format!("its field {} has {json:.100}, which is not {}", input.name, input.shape.name());
-            match (Scalar::read(input.shape, json).ok_or_else(invalid)?, input.period) {
+            match (Scalar::read_in(input.shape, json, &self.zone).ok_or_else(invalid)?, input.period) {
                 (Scalar::Time(seconds, nanos), Some(period)) => {
                     let zone = if *input.shape == Shape::Date { &TimeZone::UTC } else { &self.zone };
-                    start_of(period, SignedDuration::new(seconds, nanos), zone).ok_or_else(invalid)
+                    let (start, name) =
+                        period_of(period, SignedDuration::new(seconds, nanos), zone).ok_or_else(invalid)?;
+                    Ok((Scalar::Time(start, 0), quoted(&name)))
                 }
                 (Scalar::Text(variant), _) if json.starts_with('{') => {
                     Ok((Scalar::Text(variant.clone()), quoted(&variant)))
@@ -234,7 +235,9 @@ impl Running {
             _ => (Some(sum.to_string()), sum.mean(count)),
         };
         let shown = |(value, json): (Scalar, String)| match value {
-            Scalar::Time(seconds, nanos) if *shape == Shape::Time => in_utc(SignedDuration::new(seconds, nanos)),
+            Scalar::Time(seconds, nanos) if *shape == Shape::Time => {
+                in_utc(SignedDuration::new(seconds, nanos)).or(Some(json))
+            }
             _ => Some(json),
         };
         let [min, max] = ends.map(|ends| ends.map(shown)).unwrap_or_default();
@@ -245,42 +248,4 @@ impl Running {
 
 fn in_utc(since_epoch: SignedDuration) -> Option<String> {
     Some(format!("\"{}Z\"", EPOCH.checked_add(since_epoch).ok()?))
-}
-
-/// Returns the period that contains a time, for sorting and as JSON.
-fn start_of(period: &str, since_epoch: SignedDuration, zone: &TimeZone) -> Option<(Scalar, String)> {
-    let offset = zone.to_offset(Timestamp::from_duration(since_epoch).unwrap_or(Timestamp::MAX));
-    let ahead = SignedDuration::from_secs(offset.seconds().into());
-    let local = EPOCH.checked_add(since_epoch.checked_add(ahead)?).ok()?;
-    let day: Date = match period {
-        "hour" => {
-            let start = local.date().at(local.hour(), 0, 0, 0);
-            let seconds = (start.duration_since(EPOCH) - ahead).as_secs();
-            let text = Timestamp::from_second(seconds).ok()?.display_with_offset(offset).to_string();
-            return Some((Scalar::Time(seconds, 0), quoted(&text)));
-        }
-        "week" => local.date().checked_sub(i64::from(local.weekday().to_monday_zero_offset()).days()).ok()?,
-        "month" => local.date().first_of_month(),
-        "year" => local.date().first_of_year(),
-        _ => local.date(),
-    };
-    Some((Scalar::Time(day.duration_since(EPOCH.date()).as_secs(), 0), quoted(&day.to_string())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn periods_begin_in_their_zone() {
-        let zone = TimeZone::get("Europe/Berlin").unwrap();
-        let start = |period, time: &str| {
-            start_of(period, time.parse::<Timestamp>().unwrap().as_duration(), &zone).unwrap().1.replace('"', "")
-        };
-        let expected = ["2026-01-01T00:00:00+01:00", "2026-01-01", "2025-12-29", "2026-01-01", "2026-01-01"];
-        assert_eq!(PERIODS.map(|period| start(period, "2025-12-31T23:30:00Z")), expected);
-        // The clocks go back, so the hour after 2 occurs twice.
-        let twice = ["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z"].map(|time| start("hour", time));
-        assert_eq!(twice, ["2026-10-25T02:00:00+02:00", "2026-10-25T02:00:00+01:00"]);
-    }
 }

@@ -4,15 +4,13 @@ use std::cmp::Ordering;
 use std::mem::discriminant;
 
 use jiff::SignedDuration;
-use jiff::civil::{DateTime, Time};
-use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 
 use super::Shape;
 use super::number::Number;
 use super::reading::Members;
+use super::time::instant;
 
-pub(super) const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const UUID_CHARS: usize = 36;
 
 rafted_value::messages! {
@@ -31,8 +29,14 @@ rafted_value::messages! {
 }
 
 impl Scalar {
-    /// Returns `None` if the JSON does not fit the shape, which must not be optional. Null fits every shape.
+    /// Like [`Self::read_in`], in UTC.
     pub(crate) fn read(shape: &Shape, json: &str) -> Option<Self> {
+        Self::read_in(shape, json, &TimeZone::UTC)
+    }
+
+    /// Returns `None` if the JSON does not fit the shape, which must not be optional. Null fits every shape. A date is
+    /// the same in each zone.
+    pub(crate) fn read_in(shape: &Shape, json: &str, zone: &TimeZone) -> Option<Self> {
         let plain = match json.as_bytes().first()? {
             b'n' => return Some(Self::Null),
             b't' | b'f' => Self::Bool(json == "true"),
@@ -47,10 +51,12 @@ impl Scalar {
             | (Shape::List(_) | Shape::Map(_) | Shape::Record(_), plain @ Self::Composite(_)) => Some(plain),
             (Shape::Decimal, Self::Text(text)) => Number::parse(&text).map(Self::Number),
             (Shape::Uuid, Self::Text(text)) => (text.len() == UUID_CHARS).then(|| Self::Text(text.to_lowercase())),
-            (Shape::Time, Self::Text(text)) => instant(&text).map(Self::time),
+            (Shape::Time, Self::Text(text)) => instant(&text, Some(zone)).map(Self::time),
             (Shape::Time, Self::Number(_)) => json.parse().ok().map(SignedDuration::from_millis).map(Self::time),
             (Shape::Time, Self::Composite(_)) => system_time(json).map(Self::time),
-            (Shape::Date, Self::Text(text)) => instant(&text).filter(|_| !text.contains([':', 'T'])).map(Self::time),
+            (Shape::Date, Self::Text(text)) if !text.contains([':', 'T', 't', ' ', '[']) => {
+                instant(&text, Some(&TimeZone::UTC)).map(Self::time)
+            }
             // A Rust variant with fields counts as its name.
             (Shape::Enum(_), Self::Composite(_)) => Some(Self::Text(Members::parse(json)?.only_name()?.to_owned())),
             (Shape::Any | Shape::Unordered | Shape::Enum(_), plain) => Some(plain),
@@ -69,34 +75,10 @@ impl Scalar {
     }
 }
 
-/// Parses RFC 3339. A time without an offset is in UTC, and a date stands for its beginning.
-fn instant(text: &str) -> Option<SignedDuration> {
-    let pieces = Pieces::parse(text).ok()?;
-    let offset = pieces.to_numeric_offset();
-    if offset.is_none() && pieces.time_zone_annotation().is_some() {
-        return None;
-    }
-    let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight())).duration_since(EPOCH);
-    Some(local - SignedDuration::from_secs(offset.map_or(0, |offset| offset.seconds().into())))
-}
-
-/// Reads the JSON of a date, or of a time without an offset, as a time in this zone.
-pub(super) fn local_time(json: &str, zone: &TimeZone) -> Option<Scalar> {
-    let text: String = serde_json::from_str(json).ok()?;
-    let pieces = Pieces::parse(&text).ok().filter(|it| it.offset().is_none() && it.time_zone_annotation().is_none())?;
-    let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
-    Some(Scalar::time(zone.to_timestamp(local).ok()?.as_duration()))
-}
-
 /// Reads serde's form of a `SystemTime`.
 fn system_time(json: &str) -> Option<SignedDuration> {
     let time: std::time::SystemTime = serde_json::from_str(json).ok()?;
     time.duration_since(std::time::UNIX_EPOCH).ok()?.try_into().ok()
-}
-
-/// Returns the runs of letters and digits, in lower case.
-pub(super) fn words(text: &str) -> impl Iterator<Item = String> {
-    text.split(|next: char| !next.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase)
 }
 
 #[cfg(test)]
@@ -109,6 +91,7 @@ mod tests {
             r#""2026-01-05T14:30:00.5Z""#,
             r#""2026-01-05T15:30:00.500000+01:00""#,
             r#""2026-01-05T15:30:00.5+01:00[Europe/Berlin]""#,
+            r#""2026-01-05T15:30:00.5[Europe/Berlin]""#,
             r#""2026-01-05 14:30:00.5""#,
             "1767623400500",
             r#"{"secs_since_epoch":1767623400,"nanos_since_epoch":500000000}"#,
@@ -118,13 +101,8 @@ mod tests {
         }
         let time = |json| Scalar::read(&Shape::Time, json).unwrap();
         assert!(["\"0001-01-01\"", "-1001", "-999", "0", "\"9999-12-31T23:59:59.999999Z\""].map(time).is_sorted());
-        for wrong in [r#""yesterday""#, "1.5", "true", r#""2026-01-05T15:30[Europe/Berlin]""#] {
+        for wrong in [r#""yesterday""#, "1.5", "true", r#""1767623400500""#] {
             assert_eq!(Scalar::read(&Shape::Time, wrong), None, "{wrong}");
         }
-    }
-
-    #[test]
-    fn words_ignore_case_and_punctuation() {
-        assert_eq!(Vec::from_iter(words("Drucker-STÖRUNG, 2x!")), ["drucker", "störung", "2x"]);
     }
 }

@@ -62,8 +62,9 @@ pub(crate) struct FindArgs {
     /// Print the sum, the lowest and highest value, and the mean of these fields, for each group
     #[arg(long, value_name = "FIELDS", value_delimiter = ',', conflicts_with_all = ROW_FLAGS)]
     pub(crate) of: Vec<String>,
-    /// The time zone of the periods and of times without a zone, such as Europe/Berlin. The default is UTC
-    #[arg(long, value_name = "NAME", requires = "by")]
+    /// The time zone of the periods and of all stored or given times without their own zone, such as Europe/Berlin.
+    /// The default is UTC
+    #[arg(long, value_name = "NAME")]
     pub(crate) zone: Option<String>,
     /// Print a plan for `ctl load` that sends this command to each found agent. Nothing is sent
     #[arg(long, value_name = "JSON", conflicts_with_all = ["query", "fields"])]

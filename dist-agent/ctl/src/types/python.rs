@@ -241,7 +241,7 @@ impl File {
                 text += &format!(", {bound}: {kind} = ...");
             }
         }
-        text + ", reverse: _b.bool = False, allow_incomplete: _b.bool = False"
+        text + ", reverse: _b.bool = False, allow_incomplete: _b.bool = False, zone: _t.Optional[_b.str] = None"
     }
 
     /// Writes the type that a search accepts for a member.

@@ -9,6 +9,8 @@ use dist_agent_core::agent::methods::description::{DescribedIndex, Description, 
 use dist_agent_core::agents::finding::{Selection, unknown_value};
 use dist_agent_core::generated::schemars::generate::SchemaSettings;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::selecting::time::zone_named;
+use jiff::tz::TimeZone;
 
 use super::codec::{Codec, plain};
 use super::search_values::{Format, Place};
@@ -40,12 +42,15 @@ impl JsonIndex {
         prefix: &[&str],
         lower: Bound<&str>,
         upper: Bound<&str>,
+        zone: Option<&str>,
     ) -> Result<Selection, ApiError> {
         let index = Index::new(self.0.name, &(self.0.value_type)(), self.0.revision);
         let mut selection = Selection::new(quota, module, index);
+        let zone = zone.map(zone_named).transpose().map_err(ApiError::invalid)?;
         let formats = Format::of_members(self.0);
-        let member =
-            |place, position: usize, json| self.member(place, position, formats.get(position).copied().flatten(), json);
+        let member = |place, position: usize, json| {
+            self.member(place, position, formats.get(position).copied().flatten(), json, zone.as_ref())
+        };
         for (position, json) in prefix.iter().enumerate() {
             selection.prefix.extend(member(Place::Prefix, position, *json)?);
         }
@@ -72,7 +77,14 @@ impl JsonIndex {
         Ok(())
     }
 
-    fn member(self, place: Place, position: usize, format: Option<Format>, json: &str) -> Result<Vec<u8>, ApiError> {
+    fn member(
+        self,
+        place: Place,
+        position: usize,
+        format: Option<Format>,
+        json: &str,
+        zone: Option<&TimeZone>,
+    ) -> Result<Vec<u8>, ApiError> {
         let DescribedIndex { name, members, .. } = self.0;
         let wrong = |reason: &str| {
             let types = Vec::from_iter(members.iter().map(|member| member.type_name)).join(", ");
@@ -84,7 +96,7 @@ impl JsonIndex {
         };
         let member = members.get(position).ok_or_else(|| wrong("shorten the prefix"))?;
         let rewritten =
-            format.map_or(Ok(None), |format| format.rewrite(json, place)).map_err(|reason| wrong(&reason))?;
+            format.map_or(Ok(None), |format| format.rewrite(json, place, zone)).map_err(|reason| wrong(&reason))?;
         (member.parse)(rewritten.map(|value| value.to_string()).as_deref().unwrap_or(json)).map_err(|error| {
             // serde reads a whole number that does not fit into 64 bits as a floating-point number.
             let is_whole = json != "-0" && !json.contains(['.', 'e', 'E']);
@@ -161,7 +173,7 @@ mod tests {
     #[test]
     fn times_may_be_in_rfc_3339_but_not_in_seconds() {
         let index = JsonIndex(&Parcel::METHODS_DESCRIBED.unwrap().indexes[1]);
-        let select = |prefix: &[&str], lower| index.selection("q", "parcel", prefix, lower, Unbounded);
+        let select = |prefix: &[&str], lower| index.selection("q", "parcel", prefix, lower, Unbounded, None);
         let (stage, time) = (r#""packed""#, r#""2027-01-01T01:00:00.0015+01:00""#);
         let exact = [stage, "1798761600001", r#"{"secs_since_epoch":1798761600,"nanos_since_epoch":1500000}"#, "1.1"];
         let spelled = [stage, time, time, r#""1.10""#];
@@ -172,6 +184,10 @@ mod tests {
         assert_eq!(from("null"), Ok(Included(vec![0])));
         assert!(from("1798761600").unwrap_err().contains("a time in seconds"));
         assert!(from(r#""2027-01-01T00:00:00""#).unwrap_err().contains("with a zone"));
+
+        let in_zone = |json, zone| index.selection("q", "parcel", &[stage], Included(json), Unbounded, Some(zone));
+        assert_eq!(in_zone(r#""2027-01-01""#, "Europe/Berlin").unwrap().lower, from("1798758000000").unwrap());
+        assert!(in_zone("0", "Berlin").unwrap_err().message.contains("the zone Berlin is not known"));
     }
 
     #[test]
@@ -184,7 +200,7 @@ mod tests {
 
         let (index, largest) = (JsonIndex(&description.indexes[0]), u128::MAX.to_string());
         let whole = ["\"in_transit\"", "null", largest.as_str()];
-        let selection = index.selection("q", "parcel", &whole, Unbounded, Unbounded).unwrap();
+        let selection = index.selection("q", "parcel", &whole, Unbounded, Unbounded, None).unwrap();
         assert_eq!(selection.index.id, Parcel::declared_indexes()[0].id);
         let mut json = Vec::new();
         index.write_value(&selection.prefix, &mut json).unwrap();
@@ -192,7 +208,8 @@ mod tests {
         assert_eq!(index.write_value(&[2], &mut json).unwrap_err().code, Code::OtherVersion);
 
         for (prefix, advice) in [(&whole[..0], "`packed` or `in_transit`"), (&whole[..], "shorten the prefix")] {
-            let message = index.selection("q", "parcel", prefix, Included("\"lost\""), Unbounded).unwrap_err().message;
+            let message =
+                index.selection("q", "parcel", prefix, Included("\"lost\""), Unbounded, None).unwrap_err().message;
             assert!(message.contains("(Stage, Option<String>, u128)") && message.ends_with(advice), "{message}");
         }
     }

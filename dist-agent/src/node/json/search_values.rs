@@ -3,17 +3,15 @@
 
 use dist_agent_core::agent::methods::description::{DescribedIndex, Member};
 use dist_agent_core::generated::schemars::SchemaGenerator;
-use jiff::civil::{DateTime, Time};
+use dist_agent_core::selecting::time::{TIME_EXAMPLE, check_unit, instant};
+use jiff::civil::Time;
 use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::time_units::wrong_unit;
-
 /// The description by which the SDK marks an integer as a `datetime`. Released SDKs send no other mark.
 const APP_TIME_DESCRIPTION: &str = "Milliseconds since 1970.";
-const TIME_EXAMPLE: &str = r#""2026-01-05T14:30:00Z""#;
-const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const NANOS_PER_MILLI: i128 = 1_000_000;
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -86,14 +84,14 @@ impl Format {
     }
 
     /// Returns `None` if the member's own parser should get the JSON unchanged.
-    pub(super) fn rewrite(self, json: &str, place: Place) -> Result<Option<Value>, String> {
+    pub(super) fn rewrite(self, json: &str, place: Place, zone: Option<&TimeZone>) -> Result<Option<Value>, String> {
         let Ok(text) = serde_json::from_str::<String>(json) else { return self.rewrite_other(json.trim()) };
         let millis = |nanos: i128| json!(nanos.div_euclid(NANOS_PER_MILLI) as i64);
         Ok(match self {
-            Self::AppTime => Some(millis(nanos_of(&text)?)),
-            Self::LogTime => Some(millis(since_1970(&text, place)?)),
+            Self::AppTime => Some(millis(nanos_of(&text, zone)?)),
+            Self::LogTime => Some(millis(since_1970(&text, place, zone)?)),
             Self::SystemTime => {
-                let nanos = since_1970(&text, place)?;
+                let nanos = since_1970(&text, place, zone)?;
                 let [seconds, rest] = [nanos / NANOS_PER_SECOND, nanos % NANOS_PER_SECOND].map(|part| part as u64);
                 Some(json!({"secs_since_epoch": seconds, "nanos_since_epoch": rest}))
             }
@@ -118,34 +116,20 @@ impl Format {
     }
 }
 
-fn check_unit(millis: f64) -> Result<(), String> {
-    let whole = millis as u64;
-    // Programs write 10^15 or 2^60 for "no end", which selects the right rows.
-    let is_round = |number: u64| number.is_power_of_two() || number.to_string().trim_end_matches('0').len() == 1;
-    let is_open_end = whole > u64::from(u32::MAX) && (is_round(whole) || is_round(whole.saturating_add(1)));
-    wrong_unit(whole).filter(|_| !is_open_end).map_or(Ok(()), |(unit, remedy)| {
-        Err(format!(
-            "this looks like a time in {unit}, and the index has milliseconds since 1970: {remedy}, or send a time \
-             such as {TIME_EXAMPLE}"
-        ))
+/// Returns the nanoseconds since 1970. An index holds only instants, so a local time is a slip unless `zone` is set.
+fn nanos_of(text: &str, zone: Option<&TimeZone>) -> Result<i128, String> {
+    instant(text, zone).map(|time| time.as_nanos()).ok_or_else(|| match instant(text, Some(&TimeZone::UTC)) {
+        Some(_) => format!(
+            "expected a time of day with a zone, as in {TIME_EXAMPLE}: add an offset, or set the search's `zone`; in \
+             Python, you can also pass a `datetime` with `tzinfo`"
+        ),
+        None => format!("expected a time in RFC 3339, such as {TIME_EXAMPLE}"),
     })
 }
 
-/// Returns the nanoseconds since 1970. jiff's `Timestamp` would refuse Python's `datetime.max`.
-fn nanos_of(text: &str) -> Result<i128, String> {
-    let pieces = Pieces::parse(text).map_err(|_| format!("expected a time in RFC 3339, such as {TIME_EXAMPLE}"))?;
-    let Some((time, offset)) = pieces.time().zip(pieces.to_numeric_offset()) else {
-        return Err(format!(
-            "expected a time of day with a zone, as in {TIME_EXAMPLE}; in Python, pass a `datetime` with `tzinfo`"
-        ));
-    };
-    let local = pieces.date().to_datetime(time).duration_since(EPOCH);
-    Ok(local.as_nanos() - i128::from(offset.seconds()) * NANOS_PER_SECOND)
-}
-
 /// Like [`nanos_of`], for a type whose JSON cannot express an earlier time.
-fn since_1970(text: &str, place: Place) -> Result<i128, String> {
-    match nanos_of(text)? {
+fn since_1970(text: &str, place: Place, zone: Option<&TimeZone>) -> Result<i128, String> {
+    match nanos_of(text, zone)? {
         ..0 if place != Place::Below => Err("this type begins in 1970: send a later time, or omit the bound".into()),
         nanos => Ok(nanos.max(0)),
     }
@@ -238,16 +222,6 @@ mod tests {
         }
         for text in ["", "-", "{", "{}", "A0EEBC99.", "a0eebc99{", "a0eebc99-~"] {
             assert_eq!(uuid(text), text.to_ascii_lowercase());
-        }
-    }
-
-    #[test]
-    fn only_likely_times_in_another_unit_are_refused() {
-        for millis in [0.0, -1.8e9, 7.0, 1.8e12, 1e15, 1e18, 2_f64.powi(50) - 1.0, 2_f64.powi(53), 1e300] {
-            assert_eq!(check_unit(millis), Ok(()));
-        }
-        for other in [1_798_761_600.5, 2e9, f64::from(i32::MAX), 1.8e15, 1.8e18] {
-            assert!(check_unit(other).is_err(), "{other}");
         }
     }
 }

@@ -44,9 +44,23 @@ impl Searched<'_> {
 
     /// Returns the selection of a search, and its encoded query.
     pub(crate) fn find(&self, body: Find, integers: Integers) -> Result<(Selection, Option<Vec<u8>>), ApiError> {
-        let Find { prefix, from, after, to, before, reverse, query, allow_incomplete, keys, r#where, fields, order } =
-            body;
-        let entries = Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, ..Count::default() };
+        let Find {
+            prefix,
+            from,
+            after,
+            to,
+            before,
+            reverse,
+            query,
+            allow_incomplete,
+            keys,
+            r#where,
+            fields,
+            order,
+            zone,
+        } = body;
+        let entries =
+            Count { prefix, from, after, to, before, allow_incomplete, keys, r#where, zone, ..Count::default() };
         let mut selection =
             self.select(entries, Select { fields: fields.unwrap_or_default(), order, ..Select::default() })?;
         selection.is_reverse = reverse.unwrap_or_default();
@@ -60,8 +74,7 @@ impl Searched<'_> {
     pub(crate) fn count(&self, mut body: Count) -> Result<(Selection, bool), ApiError> {
         let has_groups = body.by.is_some() || body.of.is_some();
         let (by, of) = (body.by.take().unwrap_or_default(), body.of.take().unwrap_or_default());
-        let select = Select { by, of, zone: body.zone.take(), ..Select::default() };
-        Ok((self.select(body, select)?, has_groups))
+        Ok((self.select(body, Select { by, of, ..Select::default() })?, has_groups))
     }
 
     fn select(&self, entries: Count, mut select: Select) -> Result<Selection, ApiError> {
@@ -69,7 +82,9 @@ impl Searched<'_> {
         let lower = bound("`from` and `after`", entries.from.as_deref(), entries.after.as_deref())?;
         let upper = bound("`to` and `before`", entries.to.as_deref(), entries.before.as_deref())?;
         let mut selection = match (self.index()?, entries.keys) {
-            (Some(index), None) => index.selection(self.quota, self.module, &prefix, lower, upper)?,
+            (Some(index), None) => {
+                index.selection(self.quota, self.module, &prefix, lower, upper, entries.zone.as_deref())?
+            }
             (Some(_), Some(_)) => return Err(ApiError::invalid("`keys` replaces an index: search the index `-`")),
             (None, keys) if prefix.is_empty() && (lower, upper) == (Bound::Unbounded, Bound::Unbounded) => {
                 select.source = keys.map_or(Source::All, Source::Keys);
@@ -86,7 +101,7 @@ impl Searched<'_> {
                 format!("a search names a field, but {}", not_shown(self.module)),
             ));
         }
-        selection.select = Select { view: self.view.cloned(), ..select };
+        selection.select = Select { view: self.view.cloned(), zone: entries.zone, ..select };
         selection.allows_incomplete = entries.allow_incomplete.unwrap_or_default();
         Ok(selection)
     }

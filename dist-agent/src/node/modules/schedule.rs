@@ -133,7 +133,7 @@ mod timers {
     }
 
     fn check_unit(at_ms: u64) -> Result<(), String> {
-        crate::node::json::time_units::wrong_unit(at_ms).map_or(Ok(()), |(unit, remedy)| {
+        dist_agent_core::selecting::time::wrong_unit(at_ms).map_or(Ok(()), |(unit, remedy)| {
             Err(format!(
                 "at_ms is {at_ms}, which is a time in {unit}, but must be in milliseconds since 1970: {remedy}"
             ))

@@ -168,6 +168,7 @@ class AsyncClient(AsyncSender):
           because `None` is a value: the lowest one of an `Option`.
         - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
         - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
+        - `zone`, such as `"Europe/Berlin"`, applies to each date or time without its own zone, stored or given.
         - `fields` has the names of those that each row gets, or is a model with these fields.
         - `order` sorts by fields, as in `"-priority,created"`.
         - With `reverse`, the highest value comes first.
@@ -225,7 +226,6 @@ class AsyncClient(AsyncSender):
         *,
         by: Sequence[str] = (),
         of: Sequence[str] = (),
-        zone: str | None = None,
         timeout: float | None = None,
         **search: Unpack[CountOptions],
     ) -> list[Group]:
@@ -234,7 +234,7 @@ class AsyncClient(AsyncSender):
         A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
         such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
         """
-        return await self._run(search_of(quota, module, index, search).groups(by, of, zone), timeout)
+        return await self._run(search_of(quota, module, index, search).groups(by, of), timeout)
 
     async def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

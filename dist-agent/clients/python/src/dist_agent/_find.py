@@ -43,6 +43,7 @@ class CountOptions(TypedDict, total=False):
     allow_incomplete: bool
     keys: Collection[str]
     where: Sequence[tuple[str, Operator, Any]]
+    zone: str | None
 
 
 class FindOptions(CountOptions, total=False):
@@ -133,9 +134,9 @@ class Search:
         """Builds the request for one part of a count. Its result also has the cursor of the next part, if any."""
         return _request([*self.names, "count"], self.options, _count, cursor=cursor)
 
-    def groups(self, by: Sequence[str], of: Sequence[str], zone: str | None) -> Request[list[Group]]:
+    def groups(self, by: Sequence[str], of: Sequence[str]) -> Request[list[Group]]:
         """Builds the request for all groups."""
-        return _request([*self.names, "count"], {**self.options, "by": by, "of": of, "zone": zone}, _groups)
+        return _request([*self.names, "count"], {**self.options, "by": by, "of": of}, _groups)
 
 
 def searched(value: object) -> object:

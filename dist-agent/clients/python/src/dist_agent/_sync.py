@@ -163,6 +163,7 @@ class Client(Sender):
         - Pass the index's own types, such as a `datetime` with a zone, a `date`, `Decimal`, `UUID` or `bytes`.
         - Without an index, the search covers all agents in no particular order, or the existing ones among `keys`.
         - `where` has conditions on fields, such as `[("status", "==", "open"), ("tags", "contains", "vip")]`.
+        - `zone`, such as `"Europe/Berlin"`, applies to each date or time without its own zone, stored or given.
         - `fields` has the names of those that each row gets, or is a model with these fields.
         - `order` sorts by fields, as in `"-priority,created"`.
         - With `reverse`, the highest value comes first.
@@ -219,7 +220,6 @@ class Client(Sender):
         *,
         by: Sequence[str] = (),
         of: Sequence[str] = (),
-        zone: str | None = None,
         timeout: float | None = None,
         **search: Unpack[CountOptions],
     ) -> list[Group]:
@@ -228,7 +228,7 @@ class Client(Sender):
         A time can be grouped by a period: `"closed:hour"`, `day`, `week`, `month` or `year`. Periods begin in `zone`,
         such as `"Europe/Berlin"`, or in UTC. Without `by`, there is one group.
         """
-        return self._run(search_of(quota, module, index, search).groups(by, of, zone), timeout)
+        return self._run(search_of(quota, module, index, search).groups(by, of), timeout)
 
     def agents_with_dead_letters(
         self, quota: str, module: str | None = None, *, timeout: float | None = None

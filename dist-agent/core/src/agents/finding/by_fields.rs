@@ -12,6 +12,7 @@ use crate::agents::query_all::unreadable;
 use crate::agents::unexpected_answer;
 use crate::error::AgentError;
 use crate::selecting::groups::Group;
+use crate::selecting::time::zone_named;
 use crate::selecting::{Select, Source, WHOLE_STATE};
 
 impl<D: Clone> Finder<D> {
@@ -49,10 +50,12 @@ impl<A: Methods, V, M, D> Search<A, V, M, D> {
         self
     }
 
-    /// Sets the time zone, such as `Europe/Berlin`, for the periods of `groups` and for operands without a zone. The
-    /// default is UTC.
+    /// Sets the time zone, such as `Europe/Berlin`, for the periods of `groups`, and for all times without their own
+    /// zone, whether they are stored or given. The default is UTC.
     pub fn zone(mut self, name: &str) -> Self {
-        self.select().zone = Some(name.to_owned());
+        let select = self.select();
+        select.mistake = select.mistake.take().or(zone_named(name).err());
+        select.zone = Some(name.to_owned());
         self
     }
 

@@ -203,7 +203,9 @@ impl<'a, S: Shards> Run<'a, S> {
         loop {
             let (found, next) = self.round_of_all(after.as_deref()).await?;
             for row in found {
-                let values = keys.iter().map(|(at, shape, _)| Scalar::read(shape, row.fields.get(*at)?).map(shortened));
+                let values = keys.iter().map(|(at, shape, _)| {
+                    Scalar::read_in(shape, row.fields.get(*at)?, &self.planner.zone).map(shortened)
+                });
                 let Some(values) = values.collect() else {
                     self.skip(&row.id, "a field of its order does not fit its type")?;
                     continue;
@@ -304,13 +306,14 @@ impl<'a, S: Shards> Run<'a, S> {
         Ok(AgentQuery::Select(Box::new(SelectQuery { incarnation, plan, asked, needs_code, is_for_page })))
     }
 
-    /// Returns `None` if the agents must be asked again, because the user's query has been converted for a leader.
+    /// Returns `None` if the agents must be asked again, because the request has been adapted to an older leader.
     fn matches(&mut self, examined: Vec<Examined>) -> Result<Option<Vec<Match>>, AgentError> {
         let mut found = Vec::new();
         for Examined { id, position, value, answer } in examined {
-            let Selected { fields, answer, omitted_bytes } = match answer {
+            let Selected { mut fields, answer, omitted_bytes } = match answer {
                 Ok(AgentAnswer::NotFound { .. }) => continue,
                 Ok(AgentAnswer::Answer(bytes)) => decode(&bytes).map_err(|_| unexpected_answer())?,
+                Ok(AgentAnswer::Malformed(_)) if self.planner.keep_tests_with_rules() => return Ok(None),
                 Ok(AgentAnswer::Malformed(field)) => return Err(differs(&format!("the field {field:.100}"))),
                 Ok(AgentAnswer::UnknownModule) => return Err(differs(&format!("the module {}", id.module()))),
                 Ok(AgentAnswer::Failed(reason)) => {
@@ -323,6 +326,9 @@ impl<'a, S: Shards> Run<'a, S> {
                     continue;
                 }
             };
+            if !self.planner.passes(&mut fields).or_else(|reason| self.skip(&id, &reason).map(|()| false))? {
+                continue;
+            }
             let answer = answer.map(|bytes| decode(&bytes).map_err(|_| unexpected_answer())).transpose()?;
             let answer = match self.query.as_mut().zip(answer) {
                 Some((((module, query), _, sent), AgentAnswer::OtherVersion { known })) => {

@@ -19,7 +19,7 @@ use crate::id::AgentId;
 use crate::selecting::{Select, Source};
 
 const WRONG_CURSOR: &str = "the cursor is not valid for this search: pass `next` from the previous page unchanged, \
-    with the same quota, index, prefix, order and direction. If the index has changed since, begin without a cursor";
+    with the same quota, index, prefix, order, zone and direction. If the index has changed since, begin without a cursor";
 
 /// A query in the newest format of its module.
 pub type EncodedQuery<'a> = (&'a dyn Module, &'a [u8]);
@@ -154,6 +154,8 @@ impl Selection {
         let Self { quota, module, index, prefix, is_reverse, .. } = self;
         let mut search = format!("{quota}/{module}/{incarnation}/{}/{is_reverse}/{}/", index.id, prefix.len());
         search.extend(self.select.order.iter().flat_map(|order| ["by ", order]));
+        // The zone decides where a time without an offset is in an order.
+        search.extend(self.select.order.as_ref().and(self.select.zone.as_deref()));
         search.extend(matches!(self.select.source, Source::Keys(_)).then_some("keys"));
         let checksum = raft_kv::fingerprint(&[search.as_bytes(), prefix.as_slice(), position].concat()).to_be_bytes();
         let digits = checksum.iter().chain(position).flat_map(|&byte| [byte >> 4, byte & 15]);

@@ -212,11 +212,12 @@ class TestAgents:
         after: object = ...,
         before: object = ...,
         to: object = ...,
+        zone: str | None = None,
     ) -> list[str]:
         """Returns the keys of the agents whose value in an index begins with `prefix`, sorted by value.
 
         `from_` (>=), `after` (>), `before` (<) and `to` (<=) bound the member after the prefix. They take the same
-        values as in `Client.find`.
+        values as in `Client.find`, and so does `zone`.
         """
 
         def write(value: object) -> str:
@@ -235,6 +236,7 @@ class TestAgents:
             "index": index,
             "prefix": [write(value) for value in prefix],
             "range": [bound("`from_` and `after`", from_, after), bound("`to` and `before`", to, before)],
+            "zone": zone,
         }
         return list(self._shard.request({"find": search}))
 

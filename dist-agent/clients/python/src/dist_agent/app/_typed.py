@@ -193,12 +193,12 @@ class TypedSearch(Search):
 
         return _converted(super().page(cursor, limit), "a row", convert)
 
-    def groups(self, by: Sequence[str], of: Sequence[str], zone: str | None) -> Request[list[Group]]:
+    def groups(self, by: Sequence[str], of: Sequence[str]) -> Request[list[Group]]:
         def convert(group: Group) -> Group:
             totals = {name: self._totals(name, one) for name, one in group.of.items()}
             return Group(tuple(map(self._group_name, by, group.by)), group.count, totals)
 
-        return _converted(super().groups(by, of, zone), "a group", lambda groups: list(map(convert, groups)))
+        return _converted(super().groups(by, of), "a group", lambda groups: list(map(convert, groups)))
 
     def _row(self, row: Found) -> Found:
         value = row.value if self.index is None else self.index.read(row.value)
