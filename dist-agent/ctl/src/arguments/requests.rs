@@ -95,7 +95,7 @@ pub(crate) struct DeadLetterArgs {
     #[arg(long, conflicts_with = "id")]
     pub(crate) restored: bool,
     /// Only those of one restore. `ctl restore` prints this number
-    #[arg(long, value_name = "NUMBER", requires = "restored")]
+    #[arg(long, value_name = "NUMBER", requires = "restored", conflicts_with = "id")]
     pub(crate) restore_id: Option<u32>,
     /// Send the letters again. A delivery keeps its idempotency key, unless its sink has rejected it
     #[arg(long, group = "change")]
