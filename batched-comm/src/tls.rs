@@ -21,6 +21,7 @@
 mod from_pem;
 mod rotation;
 mod over_tcp;
+mod key_pair;
 mod issue;
 
 use std::collections::BTreeSet;
@@ -43,8 +44,10 @@ use issue::{
     NodeFiles, Owner, ca_certificate, ca_key_path, ca_path, create_dir, invalid_certificate, issue_error, make_ca,
     make_certificate, read_certificates, read_key_der, signed_certificate,
 };
+use key_pair::{check_match, checked_pair};
 
 pub use issue::{init_ca, issue, issue_client, valid_until};
+pub use key_pair::check_key_pair;
 pub use over_tcp::{server_for_browsers, server_over_tcp};
 pub use rotation::{distrust, trust};
 
@@ -110,7 +113,7 @@ impl Identity {
         let roots = read_certificates(&ca_path(dir), hint)?;
         let chain = read_certificates(&files.certificate, hint)?;
         let key = read_key_der(&files.key, hint)?;
-        Self::new(files.name, chain, key, roots, &files.certificate)
+        Self::new(files.name, chain, key, roots, &files.certificate, &files.key)
     }
 
     /// Creates an in-memory CA, with which tests can issue identities.
@@ -141,7 +144,9 @@ impl Identity {
         key: PrivateKeyDer<'static>,
         certificates: Vec<CertificateDer<'static>>,
         path: &Path,
+        key_path: &Path,
     ) -> Result<Identity, IdentityError> {
+        let pair = checked_pair(&chain, path, &key, key_path)?;
         let content = |reason: String| invalid_certificate(path, reason);
         let mut roots = RootCertStore::empty();
         for certificate in certificates {
@@ -160,12 +165,7 @@ impl Identity {
         }
         verify_chain(first, rest, &roots, UnixTime::now())
             .map_err(|error| IdentityError::NotIssued { name: name.clone(), reason: error.to_string() })?;
-        rustls::sign::CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider()).map_err(|error| {
-            content(format!(
-                "the certificate does not match the private key: {error}; give the key for which it was issued \
-                 (ECDSA P-256 or P-384, Ed25519, or RSA with 2,048 to 4,096 bits)"
-            ))
-        })?;
+        check_match(&pair, path)?;
         let inner = Inner { name, chain, key, roots: Arc::new(roots) };
         Ok(Identity { inner: Arc::new(inner), refused: Arc::default() })
     }
@@ -278,7 +278,7 @@ impl MemoryCa {
         let certificate = signed_certificate(&name, Owner::Node { hosts: &[] }, &key, &self.key)?;
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let roots = vec![self.certificate.clone()];
-        Identity::new(name, vec![certificate.der().clone()], key, roots, Path::new("memory"))
+        Identity::new(name, vec![certificate.der().clone()], key, roots, Path::new("memory"), Path::new("memory"))
     }
 }
 

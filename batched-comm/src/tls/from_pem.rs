@@ -25,11 +25,11 @@ impl Identity {
         key: impl AsRef<[u8]>,
         ca: impl AsRef<[u8]>,
     ) -> Result<Identity, IdentityError> {
-        let origin = Path::new("the argument `certificate`");
+        let (origin, key_origin) = (Path::new("the argument `certificate`"), Path::new("the argument `key`"));
         let chain = parse_certificates(&normalized(certificate.as_ref()), origin)?;
-        let key = parse_key(&normalized(key.as_ref()), Path::new("the argument `key`"))?;
+        let key = parse_key(&normalized(key.as_ref()), key_origin)?;
         let roots = parse_certificates(&normalized(ca.as_ref()), Path::new("the argument `ca`"))?;
-        let identity = Identity::new(name.parse()?, chain, key, roots, origin)?;
+        let identity = Identity::new(name.parse()?, chain, key, roots, origin, key_origin)?;
         let refused = |error: Box<dyn Error>| IdentityError::NotIssued {
             name: identity.name().clone(),
             reason: error.to_string(),

@@ -360,7 +360,7 @@ pub(super) fn invalid_certificate(path: &Path, reason: impl ToString) -> Identit
     IdentityError::Content { path: path.to_owned(), what: "certificate", reason: reason.to_string() }
 }
 
-fn invalid_key(path: &Path, reason: impl ToString) -> IdentityError {
+pub(super) fn invalid_key(path: &Path, reason: impl ToString) -> IdentityError {
     IdentityError::Content { path: path.to_owned(), what: "private key", reason: reason.to_string() }
 }
 

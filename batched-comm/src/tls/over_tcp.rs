@@ -8,6 +8,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 
 use super::issue::{NodeFiles, ca_path, invalid_certificate, read_certificates, read_key_der};
+use super::key_pair::{check_match, checked_pair};
 use super::provider;
 use crate::error::IdentityError;
 
@@ -55,6 +56,7 @@ fn server(
     let files = NodeFiles::new(dir, &name.parse()?)?;
     let chain = read_certificates(&files.certificate, HINT)?;
     let key = read_key_der(&files.key, HINT)?;
+    check_match(&checked_pair(&chain, &files.certificate, &key, &files.key)?, &files.certificate)?;
     let unusable = |error: rustls::Error| invalid_certificate(&files.certificate, error);
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(rustls::DEFAULT_VERSIONS)

@@ -48,9 +48,13 @@ pub(super) fn add(
     }
     if let Some(path) = &args.certificate {
         let key_path = path.with_extension("key");
-        let key = PrivateKey::from_pem(text_file::read(&key_path)?.as_bytes());
-        let key = key.map_err(|error| FileError::new(&key_path, error))?;
-        tls = tls.client_cert(Some(ClientCert::new_with_certs(&certificates(path)?, key)));
+        let key_text = text_file::read(&key_path)?;
+        let key = PrivateKey::from_pem(key_text.as_bytes()).map_err(|error| FileError::new(&key_path, error))?;
+        let chain = certificates(path)?;
+        // ureq would panic at the first request.
+        batched_comm::tls::check_key_pair(text_file::read(path)?.as_bytes(), path, key_text.as_bytes(), &key_path)
+            .map_err(|error| FileError::new(Path::new("--certificate"), error))?;
+        tls = tls.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
     }
     Ok(config.tls_config(tls.build()))
 }
@@ -92,5 +96,16 @@ mod tests {
             let error = refused(&CredentialArgs { certificate: Some(path.clone()), ..CredentialArgs::default() });
             assert!(error.contains("given.key"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_certificate_with_another_key_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        batched_comm::tls::Identity::dev(directory.path(), "ann").unwrap();
+        let args = CredentialArgs { certificate: Some(directory.path().join("ann.pem")), ..CredentialArgs::default() };
+        assert!(add(&args, ureq::Agent::config_builder()).is_ok());
+        std::fs::copy(directory.path().join("ca.key"), directory.path().join("ann.key")).unwrap();
+        let error = add(&args, ureq::Agent::config_builder()).err().unwrap().to_string();
+        assert!(error.contains("give the key for which"), "{error}");
     }
 }
