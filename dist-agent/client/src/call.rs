@@ -438,6 +438,11 @@ impl Problem {
         }
     }
 
+    /// Whether the last attempt on this node has failed for a reason that may be temporary.
+    pub(crate) fn has_failed_on(&self, node: &str) -> bool {
+        self.by_node.iter().any(|one| one.node == node && matches!(one.kind, Kind::NotHappened | Kind::Unknown))
+    }
+
     fn is_foreign_success(&self) -> bool {
         self.status.is_some_and(|status| status < 300)
     }

@@ -3,6 +3,7 @@
 
 mod search;
 mod waiting;
+mod losses;
 mod call;
 mod resolver;
 mod events;
@@ -40,6 +41,7 @@ use ureq::{
 use self::{
     call::{Attempt, Call, FIRST_ATTEMPT_TIMEOUT, Outcome, Rules, Step, defect, node_timeout},
     leader::LeaderSearch,
+    losses::Losses,
     pages::elements,
     proof::Proof,
     resolver::Cached,
@@ -92,6 +94,7 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// An HTTP client for the nodes of one cluster. Any number of threads can share it.
 pub struct Client {
     agent: ureq::Agent,
+    losses: Losses,
     targets: RwLock<Vec<Target>>,
     first: FirstNode,
     leader: Mutex<LeaderSearch>,
@@ -108,7 +111,7 @@ pub struct Client {
 /// How to choose the node for the first attempt of a call.
 enum FirstNode {
     Random,
-    /// The index of the node that answered the last successful call.
+    /// The index of the node that answered the last successful call, or of the next one if that node has failed since.
     LastSuccessful(AtomicUsize),
 }
 
@@ -328,6 +331,7 @@ impl Client {
         let (targets, has_short_deadline) = (RwLock::new(targets), AtomicBool::new(false));
         Client {
             agent: ureq::Agent::with_parts(config, DefaultConnector::new(), Cached::<DefaultResolver>::default()),
+            losses: Losses::default(),
             targets,
             first,
             leader: Mutex::default(),
@@ -390,8 +394,14 @@ impl Client {
         let trial = trial.filter(|node| *node < targets.len() && self.suits_trial(request));
         let first = self.first(targets.len());
         let (sent, node) = self.call(&targets, first, trial, request, should_cancel);
-        if let (Ok(_), FirstNode::LastSuccessful(last_successful)) = (&sent, &self.first) {
-            last_successful.store(node, Ordering::Relaxed);
+        if let FirstNode::LastSuccessful(index) = &self.first {
+            match &sent {
+                Ok(_) => index.store(node, Ordering::Relaxed),
+                Err(problem) if targets.get(first).is_some_and(|one| problem.has_failed_on(&one.base.to_string())) => {
+                    index.store((first + 1) % targets.len(), Ordering::Relaxed);
+                }
+                Err(_) => {}
+            }
         }
         if seeks_leader {
             let (mut search, nodes, now) = (self.leader.lock(), targets.len(), Instant::now());
@@ -450,6 +460,7 @@ impl Client {
             } else {
                 Outcome::Lost { reason: "the node is not running".to_owned(), was_sent: false }
             };
+            self.losses.record(&outcome);
             let now = if is_cancelled() { Duration::MAX } else { start.elapsed() };
             match call.after(now, outcome) {
                 Step::Attempt(again) => next = again,
@@ -507,6 +518,7 @@ impl Client {
                     }
                 }
             }
+            self.losses.record(&outcome);
             match call.after(start.elapsed(), outcome) {
                 Step::Attempt(again) => next = again,
                 Step::End(Err(problem)) => return Err(problem),
@@ -592,13 +604,23 @@ impl Client {
     fn with_timeouts<B: ureq::AsSendBody>(&self, message: http::Request<B>, timeout: Duration) -> http::Request<B> {
         let before = Some(node_timeout(timeout));
         let message = self.agent.configure_request(message).timeout_global(Some(timeout));
-        message.timeout_resolve(before).timeout_connect(before).build()
+        message
+            .timeout_resolve(before)
+            .timeout_connect(before)
+            .max_idle_age(self.losses.max_idle_age(&self.agent))
+            .build()
     }
 
     /// Reads the whole response, and records it in `defects` if it indicates a bug in the node.
     fn read(&self, node: &str, response: http::Response<ureq::Body>) -> Result<Response, ureq::Error> {
         let (head, mut body) = response.into_parts();
         let body = body.with_config().limit(MAX_ANSWER_BYTES).read_to_vec()?;
+        // If ureq has decoded the body, it has also removed this header.
+        let encoding = head.headers.get(http::header::CONTENT_ENCODING);
+        if let Some(encoding) = encoding.filter(|encoding| *encoding != "identity" && !body.is_empty()) {
+            let message = format!("a proxy has encoded the response as {encoding:?}: switch its compression off");
+            return Err(io::Error::other(message).into());
+        }
         let answer = Response { status: head.status.as_u16(), headers: head.headers, body };
         if let Some(defect) = defect(node, &answer) {
             let mut defects = self.defects.lock();
@@ -624,6 +646,7 @@ impl Client {
         }
         let message = self.agent.configure_request(head.body(())?).timeout_global(request.time_left());
         let message = message.timeout_connect(Some(this.timeout)).timeout_recv_response(Some(this.timeout));
+        let message = message.max_idle_age(self.losses.max_idle_age(&self.agent));
         self.agent.run(message.timeout_per_read(Some(STREAM_IDLE_TIMEOUT)).build())
     }
 }

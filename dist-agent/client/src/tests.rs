@@ -90,7 +90,8 @@ fn answer(mut connection: TcpStream, server: usize, shared: &Shared) -> io::Resu
     };
     let etag = answer["etag"].as_str().map(|etag| format!("ETag: {etag}\r\n")).unwrap_or_default();
     let leader = answer["leader"].as_str().map(|name| format!("X-Leader: {name}\r\n")).unwrap_or_default();
-    let length = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
+    let encoding = answer["encoding"].as_str().map(|name| format!("Content-Encoding: {name}\r\n")).unwrap_or_default();
+    let length = format!("{encoding}Content-Length: {}\r\nConnection: close\r\n", body.len());
     write!(connection, "HTTP/1.1 {status} X\r\nContent-Type: {kind}\r\n{etag}{leader}{length}\r\n{body}")
 }
 
@@ -326,6 +327,49 @@ fn a_connect_timeout_means_that_nothing_was_sent() {
     let request = Request::post(COMMAND, b"1").within(Duration::from_millis(300));
     let problem = client.send(&request, || false).unwrap_err();
     assert_eq!((problem.kind, &*problem.code), (Kind::NotHappened, "unreachable"), "{problem}");
+}
+
+#[test]
+fn later_calls_begin_after_a_node_that_has_hung() {
+    let (client, shared) = serve(&json!(["hang", [404, "agent_not_found"], {"reply": 1}]), &Value::Null);
+    let request = Request::post(COMMAND, b"1");
+    client.send(&request.clone().within(Duration::from_secs(1)), || false).unwrap_err();
+    client.send(&request, || false).unwrap_err();
+    client.send(&request, || false).unwrap();
+    assert_eq!(shared.asked.lock().unwrap().iter().map(|one| one.server).collect::<Vec<_>>(), [0, 1, 1]);
+}
+
+#[test]
+fn a_retry_uses_no_connection_from_before_the_loss() {
+    const IDLE: usize = 4;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = Client::at([format!("http://{}", listener.local_addr().unwrap())], ureq::Agent::config_builder());
+    let request = Request::get("/v1/kv/orders/a").waits(Waits::Never);
+    let respond = |mut connection: TcpStream| {
+        BufReader::new(&connection).lines().map_while(io::Result::ok).find(String::is_empty);
+        connection.write_all(b"HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: 0\r\n\r\n").unwrap();
+        connection
+    };
+    thread::scope(|scope| {
+        let callers = [(); IDLE].map(|()| scope.spawn(|| client.send(&request, || false).unwrap()));
+        // These connections stay open, but answer nothing more.
+        let _forgotten = [(); IDLE].map(|()| listener.accept().unwrap().0).map(respond);
+        for caller in callers {
+            caller.join().unwrap();
+        }
+        client.send(&request.clone().patience(Duration::from_millis(100)), || false).unwrap_err();
+        let accepting = listener.try_clone().unwrap();
+        // Without `scope`, so that a failure does not wait for this thread.
+        thread::spawn(move || respond(accepting.accept().unwrap().0));
+        client.send(&request, || false).unwrap();
+    });
+}
+
+#[test]
+fn a_compressed_response_is_not_taken_for_the_value() {
+    let answer = json!({"bytes": "x", "etag": "\"1\"", "encoding": "zstd"});
+    let (result, _) = sent(Request::get("/v1/kv/orders/a").waits(Waits::Never), json!([answer, answer, answer]));
+    assert!(result.unwrap_err().message.contains("zstd"));
 }
 
 #[test]

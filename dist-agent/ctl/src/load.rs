@@ -213,7 +213,6 @@ impl Load<'_> {
                 if problem.kind != Kind::Unknown {
                     rows.iter().zip(are_new).filter(|(_, is_new)| *is_new).for_each(|(row, _)| chunk.mark_unsent(*row));
                 }
-                self.client.http.prefer_next_node();
                 return match problem.kind {
                     Kind::Refused => Err(self.stopped(&failed(problem, None).to_string())),
                     _ => Ok(Some(failed(problem, None).to_string())),

@@ -1,0 +1,25 @@
+//! Keeps requests off connections that may have died unnoticed. A NAT or a load balancer that fails over forgets all
+//! its connections at the same time, so one lost request casts doubt on the idle connections to every node.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::call::Outcome;
+
+/// When a request was last lost after it had been sent.
+#[derive(Debug, Default)]
+pub(crate) struct Losses(Mutex<Option<Instant>>);
+
+impl Losses {
+    pub(crate) fn record(&self, outcome: &Outcome) {
+        if matches!(outcome, Outcome::Lost { was_sent: true, .. }) {
+            *self.0.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Returns a limit for the idle time that excludes the connections from before the last loss.
+    pub(crate) fn max_idle_age(&self, agent: &ureq::Agent) -> Duration {
+        self.0.lock().map_or(Duration::MAX, |at| at.elapsed()).min(agent.config().max_idle_age())
+    }
+}
