@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use dist_agent_core::selecting::{Field, Missing, Shape, ShowState, View};
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::{keys, stored};
 
@@ -22,6 +23,7 @@ pub enum ShapeManifest {
     Uuid,
     Time,
     Date,
+    Duration,
     Enum {
         variants: Vec<String>,
     },
@@ -68,8 +70,8 @@ pub(crate) fn view(shapes: &[ShapeManifest]) -> Option<View> {
     (!shapes.is_empty()).then_some(view)
 }
 
-/// Returns the views of the keys and of the values in a collection.
-pub(crate) fn row_views(shapes: &[ShapeManifest], is_list: bool) -> (View, View) {
+/// Returns the views of the keys and of the values in a collection. `key` is the schema of a map's keys.
+pub(crate) fn row_views(shapes: &[ShapeManifest], key: &Value, is_list: bool) -> (View, View) {
     let of_list: ShowState = |key| {
         stored::item_number(key.bytes).map(|number| Some(number.to_string().into())).map_err(|error| error.to_string())
     };
@@ -82,8 +84,21 @@ pub(crate) fn row_views(shapes: &[ShapeManifest], is_list: bool) -> (View, View)
         let (version, json) = stored::row(row.bytes).ok_or_else(|| stored::other_row().to_string())?;
         Ok((version == row.version).then_some(json.into()))
     };
-    let key = View { shapes: Vec::new(), show: if is_list { of_list } else { of_map }, is_stored: false };
+    let (of_key, show_key) = if is_list { (Shape::Integer, of_list) } else { (key_shape(key), of_map) };
+    let key = View { shapes: vec![of_key], show: show_key, is_stored: false };
     (key, View { shapes: shapes.iter().cloned().map(shape).collect(), show, is_stored: true })
+}
+
+fn key_shape(schema: &Value) -> Shape {
+    let required = schema["anyOf"].get(0).unwrap_or(schema);
+    match (required["type"].as_str(), required["format"].as_str()) {
+        (Some("boolean"), _) => Shape::Bool,
+        (Some("integer"), _) => Shape::Integer,
+        (Some("string"), Some("date-time")) => Shape::Time,
+        (Some("string"), Some("date")) => Shape::Date,
+        (Some("string"), _) => Shape::Text,
+        _ => Shape::Any,
+    }
 }
 
 fn shape(described: ShapeManifest) -> Shape {
@@ -98,6 +113,7 @@ fn shape(described: ShapeManifest) -> Shape {
         ShapeManifest::Uuid => Shape::Uuid,
         ShapeManifest::Time => Shape::Time,
         ShapeManifest::Date => Shape::Date,
+        ShapeManifest::Duration => Shape::Duration,
         ShapeManifest::Enum { variants } => Shape::Enum(variants),
         ShapeManifest::Optional { of } => Shape::Optional(of),
         ShapeManifest::List { of } => Shape::List(of),

@@ -340,7 +340,8 @@ impl Module for AppModule {
 
     fn row_views(&self) -> Vec<RowView> {
         let view = |declared: &'static CollectionManifest| {
-            let (key, value) = crate::fields::row_views(&declared.fields, declared.kind == CollectionKind::List);
+            let is_list = declared.kind == CollectionKind::List;
+            let (key, value) = crate::fields::row_views(&declared.fields, &declared.key, is_list);
             RowView { name: &declared.name, stored_name: &declared.stored_name, key, value }
         };
         let is_kept = |one: &&CollectionManifest| !self.class.versions.is_removed_collection(&one.stored_name);

@@ -14,6 +14,7 @@ use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::backup::Block;
 use dist_agent_core::state_machine::registry::{Registry, SavedTypes};
 
+pub use self::tables::Content;
 use self::tables::Tables;
 use crate::Error;
 use crate::file::{BackupFile, Meter};
@@ -34,8 +35,8 @@ pub struct Program<'a> {
 pub struct Exported {
     /// The time of the backup in ms since 1970, if all shards were saved as of the same moment.
     pub moment: Option<u64>,
-    /// The number of lines in each file.
-    pub files: BTreeMap<String, u64>,
+    /// The files, by their names.
+    pub files: BTreeMap<String, Content>,
     /// The modules that were skipped, because they do not show their states.
     pub hidden: BTreeSet<String>,
     /// The modules that were skipped, because this program does not have them.
@@ -137,7 +138,8 @@ impl<'a> Export<'a> {
                 )));
             }
             let collections = exporter.collections().map(|collection| format!("{name}.{collection}.jsonl"));
-            let tables = Tables::create(self.folder, [format!("{name}.jsonl")].into_iter().chain(collections))?;
+            let names = [format!("{name}.jsonl")].into_iter().chain(collections);
+            let tables = Tables::create(self.folder, names.zip(exporter.columns()))?;
             self.modules.insert(name.to_owned(), (exporter, tables));
         }
         Ok(self.modules.get_mut(name))

@@ -11,6 +11,8 @@
 #[cfg(feature = "node")]
 pub(crate) mod exporting;
 #[cfg(feature = "node")]
+pub mod columns;
+#[cfg(feature = "node")]
 pub mod groups;
 #[cfg(feature = "node")]
 pub(crate) mod plan;
@@ -93,6 +95,8 @@ pub enum Shape {
     Uuid,
     Time,
     Date,
+    /// A `timedelta` of Python. Searches treat it as [`Shape::Unordered`].
+    Duration,
     /// The JSON of each variant.
     Enum(Vec<String>),
     Optional(usize),
@@ -170,7 +174,7 @@ impl Shape {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Any => "any JSON",
-            Self::Unordered => "an unordered type",
+            Self::Unordered | Self::Duration => "an unordered type",
             Self::Secret => "a secret",
             Self::Bool => "a boolean",
             Self::Integer => "an integer",

@@ -1,12 +1,15 @@
 //! `ctl export`: reads a cluster or a backup, and replaces the export in a folder.
 
+mod types;
+mod views;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
 use dist_agent_api::routes;
-use dist_agent_backup::export::{self, Exported, Program};
+use dist_agent_backup::export::{self, Content, Exported, Program};
 use dist_agent_backup::file::BackupFile;
 use dist_agent_backup::restore::Only;
 use dist_agent_backup::restore::point::Selection;
@@ -23,6 +26,8 @@ use super::{Answer, Client, CtlError, restore};
 
 /// The file that describes an export. It is written last.
 const SUMMARY: &str = "export.json";
+/// The files with the types of the columns: for programs, and for DuckDB.
+const TYPES: [&str; 2] = ["types.json", "views.sql"];
 /// The folder in which an export is written.
 const PARTIAL: &str = ".partial-export";
 
@@ -30,6 +35,8 @@ const PARTIAL: &str = ".partial-export";
 #[derive(Default, Deserialize)]
 struct Earlier {
     files: BTreeMap<String, u64>,
+    #[serde(default)]
+    types: Vec<String>,
 }
 
 pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> Result<Answer, CtlError> {
@@ -61,6 +68,7 @@ pub(super) fn run(client: &Client, program: Program<'_>, args: &ExportArgs) -> R
     if exported.unknown.iter().any(|module| exported.files.is_empty() || was_exported(module)) {
         return Err(CtlError::Input(format!("nothing is written, because {}", lacks(&exported.unknown))));
     }
+    write_types(partial.path(), &exported.files).map_err(failed)?;
     let answer = summary(exported, args);
     publish(partial.path(), folder, &earlier, &answer.json)?;
     Ok(answer)
@@ -92,12 +100,24 @@ fn earlier_files(folder: &Path) -> Result<BTreeSet<String>, Error> {
         Err(error) => return Err(file_error(&path, &error)),
     };
     let is_own = |name: &String| name.ends_with(".jsonl") && !name.contains(std::path::is_separator);
-    Ok(earlier.files.into_keys().filter(is_own).collect())
+    let types = earlier.types.into_iter().filter(|name| TYPES.contains(&name.as_str()));
+    Ok(earlier.files.into_keys().filter(is_own).chain(types).collect())
+}
+
+/// The names of fields can be data. So on Unix, only the owner can read these files, like all temporary ones.
+fn write_types(folder: &Path, files: &BTreeMap<String, Content>) -> io::Result<()> {
+    for (name, text) in TYPES.into_iter().zip([types::json(files), views::sql(files)]) {
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        file.write_all(text.as_bytes())?;
+        file.persist(folder.join(name))?;
+    }
+    Ok(())
 }
 
 /// Moves the files into the folder. Without its summary, a reader knows that an export is incomplete.
 fn publish(partial: &Path, folder: &Path, earlier: &BTreeSet<String>, summary: &Value) -> Result<(), Error> {
-    let names = Vec::from_iter(summary["files"].as_object().into_iter().flat_map(|files| files.keys()));
+    let files = summary["files"].as_object().into_iter().flat_map(|files| files.keys());
+    let names = Vec::from_iter(files.map(String::as_str).chain(TYPES));
     if let Some(name) = names.iter().find(|name| !earlier.contains(**name) && folder.join(name).exists()) {
         let reason = "this file belongs to no finished export, so it is not replaced: remove it, or use another folder";
         return Err(file_error(&folder.join(name), &reason));
@@ -108,7 +128,7 @@ fn publish(partial: &Path, folder: &Path, earlier: &BTreeSet<String>, summary: &
         let removed = fs::remove_file(folder.join(name));
         at(name, removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }))?;
     }
-    let mut names = names.into_iter().map(String::as_str).chain([SUMMARY]);
+    let mut names = names.into_iter().chain([SUMMARY]);
     names.try_for_each(|name| at(name, fs::rename(partial.join(name), folder.join(name))))
 }
 
@@ -118,7 +138,14 @@ fn summary(Exported { moment, files, hidden, unknown, failed }: Exported, args: 
         Some(time) => format!("{folder} has the agents as they were at {time}\n"),
         None => format!("{folder} has the agents, but their shards were read at different moments\n"),
     };
-    text.extend(files.iter().map(|(name, lines)| format!("{name}: {lines} lines\n")));
+    for (name, Content { lines, columns, .. }) in &files {
+        text += &format!("{name}: {lines} lines\n");
+        for (column, _) in columns.named.iter().filter(|(_, kind)| views::has_long_decimals(kind)) {
+            let digits = views::MAX_DIGITS;
+            text += &format!("    DuckDB reads the decimals in {column:?} as texts: they need over {digits} digits\n");
+        }
+    }
+    let files = BTreeMap::from_iter(files.into_iter().map(|(name, content)| (name, content.lines)));
     if !hidden.is_empty() {
         text += &format!("left out, because they do not show their states (`show_state`): {}\n", list(&hidden));
     }
@@ -127,7 +154,7 @@ fn summary(Exported { moment, files, hidden, unknown, failed }: Exported, args: 
     problems.extend(failed.first().map(|first| format!("{count} agents cannot be read, such as {first}")));
     let json = json!({
         "moment": moment, "only": args.only, "files": files, "hidden": hidden, "unknown": unknown, "failed": failed,
-        "complete": problems.is_empty(),
+        "types": TYPES, "complete": problems.is_empty(),
     });
     Answer { json, text, failure: (!problems.is_empty()).then(|| CtlError::NotExported(problems.join("; "))) }
 }

@@ -9,6 +9,7 @@ use super::backup::too_large;
 use super::saved_versions::check_row;
 use crate::agent::module::{Inputs, Module, catch_panic};
 use crate::id::AgentId;
+use crate::selecting::columns::{Columns, Kind};
 use crate::selecting::reading::{Unread, quoted};
 use crate::selecting::{RowView, View};
 use crate::state_machine::registry::Registry;
@@ -55,6 +56,22 @@ impl<'a> Exporter<'a> {
     /// The names of the collections.
     pub fn collections(&self) -> impl Iterator<Item = &str> {
         self.collections.iter().map(|collection| collection.name)
+    }
+
+    /// Returns the declared columns of each table.
+    pub fn columns(&self) -> Vec<Columns> {
+        let table = |key: Option<&View>, value: &View| {
+            let mut columns = Columns::default();
+            columns.push("_quota", Kind::Text);
+            columns.push("_key", Kind::Text);
+            if let Some(key) = key {
+                columns.push("_row", key.kind());
+            }
+            value.declare_columns(&mut columns, key.is_none());
+            columns
+        };
+        let collections = self.collections.iter().map(|rows| table(Some(&rows.key), &rows.value));
+        std::iter::once(table(None, self.view)).chain(collections).collect()
     }
 
     /// Writes nothing for an agent that has ended. After an error, discard the agent's lines.

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use jiff::SignedDuration;
 use serde_json::value::RawValue;
 
+use super::columns::{Columns, Kind};
 use super::reading::{MAX_DEPTH, Members, State, Unread, quoted};
 use super::scalar::Scalar;
 use super::time::EPOCH;
@@ -42,6 +43,18 @@ impl View {
                 self.write_exported(to, json, shape, 0);
             }
         })
+    }
+
+    /// Adds the columns that [`Self::export_columns`] writes, as far as they are declared.
+    pub(crate) fn declare_columns(&self, to: &mut Columns, is_record: bool) {
+        match self.kind() {
+            Kind::Record(fields) if fields.named.iter().all(|(name, _)| !OWN_COLUMNS.contains(&name.as_str())) => {
+                to.named.extend(fields.named);
+                to.has_more |= fields.has_more;
+            }
+            Kind::Unknown if is_record => {}
+            kind => to.push("_value", kind),
+        }
     }
 
     fn with_json(&self, stored: StoredState<'_>, write: impl FnOnce(&str)) -> Result<(), Unread> {

@@ -45,6 +45,11 @@ impl Number {
         self.exponent.max(self.scale()) <= MAX_SUMMED_DIGITS
     }
 
+    /// Returns the digits that the number needs before and after its point.
+    pub(super) fn widths(&self) -> (i64, i64) {
+        (self.exponent.max(0), self.scale().max(0))
+    }
+
     /// The number of decimal places. It is negative for a multiple of ten.
     fn scale(&self) -> i64 {
         self.digits.len() as i64 - self.exponent

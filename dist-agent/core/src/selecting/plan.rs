@@ -200,7 +200,7 @@ impl Column {
 
 /// Whether the values of a shape can be sorted.
 pub(crate) fn is_ordered(shape: &Shape) -> bool {
-    !is_composite(shape) && !matches!(shape, Shape::Unordered | Shape::Enum(_))
+    !is_composite(shape) && !matches!(shape, Shape::Unordered | Shape::Duration | Shape::Enum(_))
 }
 
 pub(super) fn is_composite(shape: &Shape) -> bool {

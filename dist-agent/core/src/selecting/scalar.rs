@@ -59,7 +59,7 @@ impl Scalar {
             }
             // A Rust variant with fields counts as its name.
             (Shape::Enum(_), Self::Composite(_)) => Some(Self::Text(Members::parse(json)?.only_name()?.to_owned())),
-            (Shape::Any | Shape::Unordered | Shape::Enum(_), plain) => Some(plain),
+            (Shape::Any | Shape::Unordered | Shape::Duration | Shape::Enum(_), plain) => Some(plain),
             _ => None,
         }
     }

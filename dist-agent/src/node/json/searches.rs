@@ -120,7 +120,7 @@ fn describe_shape(view: &View, position: usize, levels: usize) -> Value {
     };
     let kind = match shape {
         Shape::Any | Shape::Optional(_) => "any",
-        Shape::Unordered => "unordered",
+        Shape::Unordered | Shape::Duration => "unordered",
         Shape::Secret => "secret",
         Shape::Bool => "boolean",
         Shape::Integer | Shape::Float => "number",

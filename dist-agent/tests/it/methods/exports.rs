@@ -2,6 +2,7 @@
 
 use dist_agent::{AgentId, Agents, LogTime, Registry};
 use dist_agent_core::agents::saved_json::Exporter;
+use dist_agent_core::selecting::columns::Kind;
 
 use super::retiring::save_large;
 use super::versions::{counted, diary};
@@ -61,6 +62,20 @@ async fn rows_keep_wide_numbers_and_a_missing_page_is_noticed() {
     assert_eq!(totals, [format!(r#"{head},"_row":["a",1],"_value":{wide}}}"#)]);
     assert!(export(agents, program(), meter.id(), 1).await.unwrap_err().contains("use another backup"));
     stop_all(nodes).await;
+}
+
+#[test]
+fn the_columns_have_their_declared_types() {
+    let program = registry::<meter::Meter>();
+    let tables = Exporter::new(&program, "meter").unwrap().columns();
+    let (time, integer) = (Kind::Time { has_nanos: false, is_far: false }, Kind::Integer { bits: 0 });
+    let expected = [
+        vec![("since", time.clone())],
+        vec![("_row", integer.clone()), ("at", time), ("units", integer.clone())],
+        vec![("_row", Kind::List(Kind::Unknown.into())), ("_value", integer)],
+    ];
+    let own = tables.iter().map(|table| table.named[2..].iter().map(|(name, kind)| (name.as_str(), kind.clone())));
+    assert_eq!(Vec::from_iter(own.map(Vec::from_iter)), expected);
 }
 
 #[tokio::test(start_paused = true)]

@@ -58,7 +58,7 @@ serve(Sample)
 """
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-MILLISECOND = timedelta(milliseconds=1)
+MILLISECOND, MICROSECOND = timedelta(milliseconds=1), timedelta(microseconds=1)
 CLOCK_CHANGES = {
     "Europe/Berlin": ["2026-03-29T01:00Z", "2026-10-25T01:00Z"],
     "America/Los_Angeles": ["2026-11-01T09:00Z"],
@@ -87,8 +87,8 @@ def random_values(chance: random.Random) -> Values:
     return {
         "amount": Decimal(f"{digits}{chance.randrange(3)}"),
         "wide": chance.choice([0, 2**53, 2**63, -(2**63), 2**64, -(2**100)]) + chance.randrange(-1, 2),
-        "at": time(MILLISECOND),
-        "local": time(timedelta(microseconds=1)).replace(tzinfo=None),
+        "at": time(chance.choice([MILLISECOND, MICROSECOND])),
+        "local": time(MICROSECOND).replace(tzinfo=None),
         "text": " ".join(words),
     }
 
@@ -199,10 +199,11 @@ def site() -> Iterator[Site]:
 def test_a_number_in_an_argument_arrives_exactly_or_is_refused(site: Site, field: str, chance: random.Random) -> None:
     for values in chance.sample(list(site.stored.values()), 20):
         number = (values[field] - EPOCH) // MILLISECOND if field == "at" else values[field]
+        expected = EPOCH + number * MILLISECOND if field == "at" else number
         response = site.cluster.nodes[0].query("sample", "k00", f'{{"echo": {{"{field}": {number}}}}}'.encode())
         if response.status != 400 or field == "wide":
             amount, wide, at = response.json()["answer"]
-            assert parsed(field, {"amount": amount, "wide": int(wide), "at": at}[field]) == values[field], number
+            assert parsed(field, {"amount": amount, "wide": int(wide), "at": at}[field]) == expected, number
 
 
 def test_lists_and_histories_show_what_commands_have_stored(site: Site) -> None:

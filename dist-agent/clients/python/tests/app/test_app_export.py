@@ -75,7 +75,7 @@ def read(folder: Path) -> dict[str, Any]:
     """Returns the summary, and the sorted lines of each file."""
     found = {path.name: sorted(path.read_text().splitlines()) for path in folder.glob("*.jsonl")}
     summary = json.loads((folder / "export.json").read_text())
-    assert {path.name for path in folder.iterdir()} == {*summary["files"], "export.json"}
+    assert {path.name for path in folder.iterdir()} == {*summary["files"], "export.json", "types.json", "views.sql"}
     assert summary["files"] == {name: len(lines) for name, lines in found.items()}
     return {name: list(map(json.loads, lines)) for name, lines in found.items()} | {"summary": summary}
 
@@ -148,6 +148,9 @@ def test_a_failed_export_keeps_the_earlier_one(desk: Cluster) -> None:
     (desk.folder / "ticket.jsonl").write_text("mine")
     assert "is not replaced" in desk.ctl("export", ".", "--app", desk.nodes[0].app, check=False).stderr
     assert (desk.folder / "ticket.jsonl").read_text() == "mine"
+    (desk.folder / "ticket.jsonl").rename(desk.folder / "views.sql")
+    assert "is not replaced" in desk.ctl("export", ".", "--app", desk.nodes[0].app, check=False).stderr
+    assert (desk.folder / "views.sql").read_text() == "mine"
 
 
 def test_an_export_during_transfers_is_one_moment_and_equals_that_of_a_backup() -> None:

@@ -27,6 +27,7 @@ BLOCK = re.compile(r"(?:`(\w+\.py)`:\n\n)?```(\w+)\n(.*?)```", re.DOTALL)
 PAGES = [
     page for page in [MANUAL / "../README.md", *sorted(MANUAL.glob("build/*.md"))] if "```python" in page.read_text()
 ]
+PAGES.remove(MANUAL / "build/exports.md")  # `test_app_export_types.py` runs this page.
 
 PRELUDE = """
 import dist_agent, dist_agent.app

@@ -136,7 +136,9 @@ class _Types:
             if shape.kind == "tuple":
                 return {"kind": "any"}
             return {"kind": "map" if shape.kind == "dict" else "list", "of": self.add(shape.parts[-1])}
-        return {"kind": "unordered" if isinstance(shape, Opaque) else _KINDS.get(shape.kind, "unordered")}
+        # Only exports tell a duration from other unordered types.
+        other = "duration" if shape.kind == "timedelta" else "unordered"
+        return {"kind": "unordered" if isinstance(shape, Opaque) else _KINDS.get(shape.kind, other)}
 
     def _field(self, member: Member) -> dict[str, Any]:
         # The node does not look into unions and tuples, so their changes count for the whole field.
