@@ -243,13 +243,18 @@ def test_a_fix_reaches_the_agents_of_its_condition(site: Site, field: str, chanc
 
 @pytest.mark.parametrize("field", ["amount", "wide", "at", "text"])
 def test_an_index_has_the_order_of_its_values(site: Site, field: str, chance: random.Random) -> None:
-    ordered = sorted(site.stored, key=lambda key: site.stored[key][field])
+    def indexed(value: Any) -> Any:
+        """An index rounds its times, and the bounds of a search, down to milliseconds."""
+        return (value - EPOCH) // MILLISECOND if field == "at" else value
+
+    entries = {key: indexed(values[field]) for key, values in site.stored.items()}
+    ordered = sorted(entries, key=entries.__getitem__)
     assert [row["key"] for row in site.find("", f"by_{field}")] == ordered
     for _ in range(10 * ROUNDS):
         bound, value = chance.choice([*BOUNDS, "prefix"]), site.stored[chance.choice(ordered)][field]
         given = spelled(value, chance)
         members = f'"prefix": [{given}]' if bound == "prefix" else f'"{bound}": {given}'
-        expected = [key for key in ordered if BOUNDS.get(bound, operator.eq)(site.stored[key][field], value)]
+        expected = [key for key in ordered if BOUNDS.get(bound, operator.eq)(entries[key], indexed(value))]
         assert [row["key"] for row in site.find(members, f"by_{field}")] == expected, members
         assert site.count(members, f"by_{field}")["count"] == len(expected), members
 
