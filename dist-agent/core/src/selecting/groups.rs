@@ -134,7 +134,7 @@ impl<'a> Grouping<'a> {
 
     /// Reads the fields of one agent. This changes nothing, so a caller may skip an agent that fails here.
     pub(crate) fn read(&self, returned: &[String]) -> Result<[Vec<(Scalar, String)>; 2], String> {
-        let read = |input: &Input<'_>| {
+        let read = |input: &Input<'_>| -> Result<_, String> {
             let json = returned.get(input.position).map_or("", String::as_str);
             let invalid = || format!("its field {} has {json:.100}, which is not {}", input.name, input.shape.name());
             match (Scalar::read_in(input.shape, json, &self.zone).ok_or_else(invalid)?, input.period) {
