@@ -8,6 +8,8 @@ use super::plan::{Group, Host, Scale, keeps_zones};
 
 /// A node is too full from this multiple of the mean on.
 const TOO_FULL: f64 = 1.25;
+/// A node with fewer bytes above the mean needs no operator, unless it has [`NOTABLE_FILL`].
+const NOTABLE_EXCESS_BYTES: f64 = 64e6;
 /// An imbalance is reported once it has lasted this long.
 const LASTING: Duration = Duration::from_secs(60);
 /// Large or pinned groups matter only on a node that has used this part of its room.
@@ -41,6 +43,10 @@ fn find(
 ) -> Option<(String, String)> {
     let scale = Scale::of_bytes(hosts, groups);
     let fullest = *scale.highest_first().first().filter(|&&host| scale.level[host] > TOO_FULL * scale.mean)?;
+    let excess_bytes = (scale.level[fullest] - scale.mean) * hosts[fullest].room;
+    if excess_bytes < NOTABLE_EXCESS_BYTES && scale.level[fullest] < NOTABLE_FILL {
+        return None;
+    }
     // Any other group must be on every node.
     let held = Vec::from_iter(scale.held[fullest].iter().copied().filter(|&at| groups[at].nodes.len() < hosts.len()));
     let largest = *held.iter().max_by(|a, b| groups[**a].bytes.total_cmp(&groups[**b].bytes))?;

@@ -103,10 +103,19 @@ async fn busy_groups_get_different_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_names_a_lone_node_in_its_zone() {
+async fn health_names_a_lone_node_in_its_zone_once_it_has_much_data() {
     let world = simulated(5, 5).sleepy().zones(3);
-    let fleets = start(&world, 0..5).await;
+    let (fleets, began) = (world.start_all(0..5).await, Instant::now());
+    for fleet in &fleets {
+        fleet.balance(move |_| {
+            let mut weight = Weight::default();
+            weight.bytes = if began.elapsed() < PATIENT.timeout { 100 << 10 } else { 100 << 20 };
+            Some(weight)
+        });
+    }
     add_groups(&fleets[0]).await;
+    sleep(PATIENT.timeout).await;
+    assert_eq!(fleets[4].health().await.problems, []);
     let problem = PATIENT.until("a problem", async || fleets[4].health().await.problems.pop()).await;
     assert_eq!((problem.code, &*problem.subject, problem.is_critical), ("unbalanced", "n2", false));
     assert!(problem.message.contains("its zone \"z2\" has only one node"), "{}", problem.message);
