@@ -5,6 +5,7 @@
 mod balancing;
 mod leaving;
 mod health;
+mod outages;
 mod import;
 mod membership;
 pub(crate) mod purging;

@@ -87,17 +87,21 @@ fn whole_status(client: &Client) -> Result<Answer, CtlError> {
     let keyspaces = client.list(&routes::KEYSPACES.at(&[]))?;
     let stale = nodes.body.stale || groups.body.stale;
     let ((redundancy, line), (health, problems_text)) = (redundancy::check(client), top::health(client));
+    let failures = health.as_ref().map(|health| health.failures);
     let (problems, backups) = health.map_or((None, None), |health| (Some(health.problems), health.backups));
     let (safe, may_fail) = redundancy.map(|found| (found.safe, found.may_fail)).unzip();
     let (resources, resources_text) = top::resources(client);
     let json = json!({
         "nodes": nodes.rows(), "groups": groups.rows(), "keyspaces": keyspaces.rows(), "stale": stale, "safe": safe,
-        "may_fail": may_fail, "problems": problems, "resources": resources, "backups": backups
+        "may_fail": may_fail, "problems": problems, "resources": resources, "backups": backups, "failures": failures
     });
     let summary = summary(&nodes.body.nodes, &groups.body.groups, keyspaces.body.keyspaces.len());
     let backups = report::status_text(backups.as_ref());
-    let text =
-        format!("{summary}\n{}\n{resources_text}{backups}{line}\n{problems_text}", node_table(&nodes.body.nodes));
+    let (gap, table) = (if problems_text.is_empty() { "" } else { "\n" }, node_table(&nodes.body.nodes));
+    let mut text = format!("{problems_text}{gap}{summary}\n{table}\n{resources_text}{backups}{line}\n");
+    if let Some(count @ 1..) = failures {
+        text += &format!("Failures of agents in the last hour: {count}. `ctl failures` shows the causes.\n");
+    }
     Ok(Answer::new(text + stale_note(stale), json))
 }
 

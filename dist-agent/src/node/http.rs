@@ -374,7 +374,7 @@ async fn page(State(shared): State<Shared>, headers: HeaderMap) -> Response {
     }
     match shared.serving() {
         Ok(serving) => Html(plain_page::page(&serving).await).into_response(),
-        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, Html(plain_page::starting())).into_response(),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, Html(plain_page::starting(&shared.not_serving()))).into_response(),
     }
 }
 

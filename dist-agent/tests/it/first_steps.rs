@@ -132,7 +132,8 @@ fn the_status_lists_problems_without_a_majority_and_addresses_without_an_answer(
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let status = |at| ctl(cluster.client(at), &["status"], b"");
-    let reported = || Some(status(2)).filter(|(_, output, _)| output.starts_with(b"Problem: "));
+    let is_named = |output: &[u8]| output.starts_with(b"Problem: n1 and n2 do not answer");
+    let reported = || Some(status(2)).filter(|(_, output, _)| is_named(output));
     let (code, _, error) = until(Duration::from_secs(40), "`status` reports a problem", reported);
     assert!(code == 1 && error.contains("no node can do that now"), "{code}: {error}");
     let (code, output, error) = status(0);

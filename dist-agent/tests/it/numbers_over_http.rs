@@ -82,10 +82,10 @@ fn monitoring_shows_each_command_once_the_busiest_key_an_agent_and_a_lost_node()
         let problems = health["problems"].as_array().unwrap().clone();
         problems.into_iter().find(|problem| problem["code"] == "node_unreachable")
     });
-    assert_eq!((&problem["subject"], &problem["command"]), (&json!("n3"), &json!("dist-agent ctl remove n3")));
+    assert_eq!((&problem["subject"], &problem["command"]), (&json!("n3"), &Value::Null));
     assert_eq!(client.get("/v1/stats").expect(200).json()["missing"], json!(["n3"]));
     let (code, status) = run(&["ctl", "--http", &client.address.to_string(), "status"]);
-    assert!(code == 0 && status.contains("dist-agent ctl remove n3"), "{status}");
+    assert!(code == 0 && status.contains("Problem: n3 does not answer") && !status.contains("ctl remove"), "{status}");
     let events = client.get("/v1/events?last=1000").expect(200).json();
     let gone = |event: &Value| event["event"] == "node_unreachable" && event["node"] == "n3";
     assert!(events["events"].as_array().unwrap().iter().any(gone), "{events}");

@@ -9,6 +9,8 @@ use futures_util::FutureExt;
 use rafted_value::{Health, LogTime, Problem};
 
 use super::Fleet;
+use super::outages::{Majority, Members, Outages, majority};
+use crate::cluster::CLUSTER_GROUP;
 use crate::info::{DamagedReplica, DiskFault, DrainProgress, GroupInfo, GroupState, ListedNode, NodeState};
 use crate::supervise::supervise;
 
@@ -42,36 +44,83 @@ impl Fleet {
 
     fn known_health(&self, is_current: bool) -> Health {
         let mut health = self.replica_health();
-        health.problems.extend(self.cluster_problems(is_current));
-        health.problems.sort_by(|one, other| {
-            (other.is_critical, one.code, &one.subject).cmp(&(one.is_critical, other.code, &other.subject))
-        });
+        health.problems.sort_by(|one, other| (one.code, &one.subject).cmp(&(other.code, &other.subject)));
+        // Silent nodes cause other problems, so they come first. The sort is stable.
+        health.problems.splice(..0, self.cluster_problems(is_current));
+        health.problems.sort_by_key(|problem| !problem.is_critical);
         health
+    }
+
+    /// Returns the nodes. Only a majority can record that a node is unreachable or back. So unless `is_current`, the
+    /// states come from this node's own connections.
+    #[doc(hidden)]
+    pub fn observed_nodes(&self, is_current: bool) -> Vec<ListedNode> {
+        let mut nodes = self.watch_nodes().borrow().nodes.clone();
+        let (peers, now) = (&self.node().peers, self.store().clock().wall().as_millis());
+        for ListedNode { info, unreachable_since, .. } in nodes.iter_mut().filter(|_| !is_current) {
+            if let Some(silent_for) = peers.silent_for(&info.name) {
+                let began = LogTime::from_millis(now.saturating_sub(silent_for.as_millis() as u64));
+                let since = *unreachable_since.get_or_insert(began);
+                if info.state == NodeState::Active {
+                    (info.state, info.since) = (NodeState::Unreachable, since);
+                }
+            } else if self.node().is_here(&info.name) || peers.was_connected(&info.name) {
+                *unreachable_since = None;
+                if info.state != NodeState::Draining {
+                    info.state = NodeState::Active;
+                }
+            }
+        }
+        nodes
+    }
+
+    /// Returns the groups. A group whose majority is silent counts as leaderless, even if its idle leader has not
+    /// noticed that yet. `is_current` is as in [`Fleet::observed_nodes`].
+    #[doc(hidden)]
+    pub fn observed_groups(&self, is_current: bool) -> Vec<GroupInfo> {
+        let (nodes, mut groups) = (self.observed_nodes(is_current), self.groups());
+        for group in &mut groups {
+            if group.leader.is_some() && majority(&group.members, &nodes) == Majority::Silent {
+                (group.leader, group.state) = (None, GroupState::Leaderless);
+            }
+        }
+        groups
+    }
+
+    /// Returns the voters of the cluster group. Until its leader has reported them, returns the intended ones.
+    fn cluster_voters(&self) -> Vec<String> {
+        let node = self.node();
+        let reported = node.leaders.get(CLUSTER_GROUP).map(|cached| cached.members).filter(|names| !names.is_empty());
+        let view = node.view.get();
+        reported.unwrap_or_else(|| view.voters(node.config.cluster_voters()).into_iter().map(str::to_owned).collect())
     }
 
     /// Returns the problems of the cluster. `is_current` says whether the node has just caught up with the cluster
     /// group.
     #[doc(hidden)]
     pub fn cluster_problems(&self, is_current: bool) -> Vec<Problem> {
-        let nodes = self.watch_nodes().borrow().clone();
-        let groups = self.groups();
-        let mut problems = Vec::from_iter((!is_current).then(|| cut_off(self.name().as_str())));
-        let leaderless = self.known_leaderless();
-        problems.extend(groups.iter().filter_map(|group| {
-            let since = *leaderless.get(&group.name)?;
+        let (nodes, groups, leaderless) = (self.observed_nodes(is_current), self.groups(), self.known_leaderless());
+        let all = Vec::from_iter(nodes.iter().map(|node| node.info.name.clone()));
+        let members = groups.iter().filter_map(|group| {
+            let leaderless_since = leaderless.get(&group.name).copied();
             // Until a leader has reported the group's members, assume that any node may be a member.
-            let is_member = |node: &&ListedNode| group.members.is_empty() || group.members.contains(&node.info.name);
-            let members: Vec<&ListedNode> = nodes.nodes.iter().filter(is_member).collect();
-            let answers = |node: &&&ListedNode| node.unreachable_since.is_none() && node.info.state != NodeState::Dead;
-            let names: Vec<&str> = members.iter().map(|node| node.info.name.as_str()).collect();
-            Some(leaderless_group(&group.name, &names, members.iter().filter(answers).count()).since(since))
-        }));
-        let now = self.store().clock().wall();
-        problems.extend(nodes.nodes.iter().filter_map(|node| unreachable_node(node, &groups)));
-        let draining = nodes.nodes.iter().map(|node| &node.info).filter(|node| node.state == NodeState::Draining);
+            let voters = if group.members.is_empty() { leaderless_since.and(Some(&all))? } else { &group.members };
+            Some(Members { group: &group.name, voters, leaderless_since })
+        });
+        let (voters, now) = (self.cluster_voters(), self.store().clock().wall());
+        let outages = Outages {
+            here: self.name().as_str(),
+            nodes: &nodes,
+            groups: members.collect(),
+            cut_off_from: (!is_current).then_some(&voters[..]),
+            now,
+            lost_after: self.config().purge_after(),
+        };
+        let mut problems = outages.problems();
+        let draining = nodes.iter().map(|node| &node.info).filter(|node| node.state == NodeState::Draining);
         problems.extend(draining.filter_map(|node| stalled_drain(&node.name, node.drain?, now)));
         problems.extend(self.disk_faults().iter().map(DiskFault::problem));
-        let imbalance = self.balance_report().imbalance.clone();
+        let imbalance = self.balance_report().imbalance.clone().filter(|_| is_current);
         problems.extend(imbalance.map(|(node, message)| Problem::warning("unbalanced", &node, message)));
         problems
     }
@@ -125,12 +174,13 @@ impl Fleet {
                 metrics::gauge!(name, label => state).set(found.iter().filter(|found| **found == state).count() as f64);
             }
         };
-        let nodes = self.nodes().iter().map(|node| node.state.label()).collect();
+        let is_current = majority(&self.cluster_voters(), &self.observed_nodes(false)) != Majority::Silent;
+        let nodes = self.observed_nodes(is_current).iter().map(|node| node.info.state.label()).collect();
         record("raft_fleet_nodes", "state", &["active", "unreachable", "draining", "dead"], nodes);
-        let groups = self.groups().iter().map(|group| group.state.label()).collect();
+        let groups = self.observed_groups(is_current).iter().map(|group| group.state.label()).collect();
         record("raft_fleet_groups", "state", &["active", "hibernating", "leaderless"], groups);
         let severity = |problem: &Problem| if problem.is_critical { "critical" } else { "warning" };
-        let problems = self.known_health(true).problems.iter().map(severity).collect();
+        let problems = self.known_health(is_current).problems.iter().map(severity).collect();
         record("raft_fleet_problems", "severity", &["critical", "warning"], problems);
     }
 }
@@ -193,53 +243,6 @@ impl DiskFault {
     }
 }
 
-fn cut_off(node: &str) -> Problem {
-    let message = format!(
-        "{node} cannot reach the cluster group, which lists all nodes and groups: either {node} is cut off, or that \
-         group has no majority. The node's answers may be outdated. If a majority of the nodes is lost for good, \
-         recover the cluster"
-    );
-    Problem::critical("cut_off", node, message).remedy("recover_cluster")
-}
-
-/// `answering` is the number of members whose nodes are reachable. A recovery can lose data, so it is suggested only if
-/// these are too few for a majority.
-fn leaderless_group(name: &str, members: &[&str], answering: usize) -> Problem {
-    let (nodes, problem) = (members.join(", "), |message| Problem::critical("group_leaderless", name, message));
-    if answering * 2 > members.len() {
-        return problem(format!(
-            "{name} has no leader, and answers no requests, although a majority of {nodes} is reachable: its \
-             replicas on these nodes are stopped, or are electing a leader. See the other problems, and the logs of \
-             these nodes. Unless replicas are damaged, do not recover the group: its data is not lost"
-        ));
-    }
-    let message = format!(
-        "{name} has no leader, and answers no requests. It continues when a majority of {nodes} is back; recover \
-         it if they are lost for good"
-    );
-    problem(message).remedy("recovery_plan")
-}
-
-fn unreachable_node(node: &ListedNode, groups: &[GroupInfo]) -> Option<Problem> {
-    let (name, is_dead) = (&node.info.name, node.info.state == NodeState::Dead);
-    let since = if is_dead { node.info.since } else { node.unreachable_since? };
-    let (code, message) = if is_dead {
-        let message = format!(
-            "{name} has been unreachable for a long time, so other nodes replace its replicas. If it comes back, it \
-             gets new replicas. Otherwise, remove it"
-        );
-        ("node_dead", message)
-    } else {
-        let waiting = groups.iter().filter(|group| group.members.contains(name)).count();
-        let message = format!(
-            "{name} does not answer, and {waiting} replicas wait for it. Start it again; if its disk is lost, \
-             remove it first"
-        );
-        ("node_unreachable", message)
-    };
-    Some(Problem::warning(code, name, message).since(since).remedy("remove_node"))
-}
-
 fn stalled_drain(name: &str, drain: DrainProgress, now: LogTime) -> Option<Problem> {
     let stalled = Duration::from_millis(now.as_millis().saturating_sub(drain.since.as_millis()));
     let message = format!(
@@ -263,12 +266,6 @@ fn damaged_replica(node: &str, DamagedReplica { group, reason, is_deleted, .. }:
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_recovery_is_advised_only_if_a_majority_is_unreachable() {
-        let is_advised = |answering| leaderless_group("g", &["n1", "n2", "n3"], answering).remedy.is_some();
-        assert_eq!([0, 1, 2, 3].map(is_advised), [true, true, false, false]);
-    }
 
     #[test]
     fn a_drain_without_progress_is_reported_as_stalled() {

@@ -28,8 +28,9 @@ impl<V: Value> Replica<V> {
             problems.push(Problem::critical("group_leaderless", group, message));
         }
         for member in status.unresponsive.keys().filter_map(|id| status.members.replicas.get(id)) {
-            let message = format!("{} does not answer: start it again, or remove it from {group}", member.name);
-            problems.push(Problem::warning("node_unreachable", &member.name, message).remedy("remove_member"));
+            let name = &member.name;
+            let message = format!("{name} does not answer: start it again. Remove it from {group} only if it is lost");
+            problems.push(Problem::warning("node_unreachable", name, message));
         }
         if let Some(reason) = replica.store_failure() {
             problems.push(Problem::critical("disk_failed", group, format!("the disk has failed: {reason}")));

@@ -53,6 +53,7 @@ pub const PURE_FILES: &[(&str, &[&str])] = &[
             "discovery/dns/message.rs",
             "cluster.rs",
             "recovery/redundancy.rs",
+            "fleet/outages.rs",
             "groups/membership_plan.rs",
             "cluster/placement.rs",
             "config.rs",

@@ -116,6 +116,8 @@ answers! {
         #[schemars(extend("enum" = ["command", "query"]))]
         kind: String,
         description: String,
+        /// Present for a constructor, which is refused if the agent exists.
+        creates?: bool,
         /// A request with blank arguments.
         body: serde_json::Value,
     }

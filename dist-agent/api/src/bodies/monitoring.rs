@@ -23,6 +23,8 @@ answers! {
         omitted: usize,
         /// The nodes that did not answer within a second.
         missing: Vec<String>,
+        /// How often agents' code has failed in the last hour, on the nodes that answer. It does not affect `status`.
+        failures: u64,
         /// The last backup and the schedules. The field is missing if the node has been unable to read them since its
         /// start.
         backups?: BackupStatus,

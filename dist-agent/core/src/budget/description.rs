@@ -31,11 +31,11 @@ pub(super) const BUDGET: Description = Description {
 };
 
 const fn command(name: &'static str, result: SchemaOf) -> Method {
-    Method { name, is_query: false, result, refusal: None }
+    Method { name, is_query: false, is_constructor: false, result, refusal: None }
 }
 
 const fn query(name: &'static str, result: SchemaOf) -> Method {
-    Method { name, is_query: true, result, refusal: None }
+    Method { name, is_query: true, is_constructor: false, result, refusal: None }
 }
 
 /// Each command has an example, because a blank map would not show what to write.

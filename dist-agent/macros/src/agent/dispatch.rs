@@ -251,8 +251,10 @@ impl Agent {
         let optional = |ty: &Option<syn::Type>| ty.as_ref().map(schema).map_or(quote!(None), |of| quote!(Some(#of)));
         let methods = self.methods.iter().filter(|method| !method.is_internal && !method.is_removed()).map(|method| {
             let (name, is_query, result) = (method.name(), method.kind == Kind::Query, schema(&method.result));
-            let refusal = optional(&method.error);
-            quote!(__generated::Method { name: #name, is_query: #is_query, result: #result, refusal: #refusal })
+            let (is_constructor, refusal) = (method.kind == Kind::Constructor, optional(&method.error));
+            quote!(__generated::Method {
+                name: #name, is_query: #is_query, is_constructor: #is_constructor, result: #result, refusal: #refusal
+            })
         });
         let collections = self.state.collections.iter().filter(|one| one.until.is_none()).map(|collection| {
             let (Collection { stored_name, key, value, .. }, name, format) = (collection, collection.field.to_string(), collection.format());

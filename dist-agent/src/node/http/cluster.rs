@@ -41,7 +41,7 @@ pub(super) async fn nodes(
 ) -> Result<Answer<NodeList>, ApiError> {
     let serving = shared.serving()?;
     let stale = !serving.fleet().catch_up(CATCH_UP_TIMEOUT.min(options.timeout())).await;
-    let (nodes, next) = page.of(serving.nodes(), |node| &node.name)?;
+    let (nodes, next) = page.of(serving.nodes(!stale), |node| &node.name)?;
     let balancing_paused = serving.fleet().is_balancing_paused().then_some(true);
     Answer::json(&NodeList { nodes, stale, next, balancing_paused })
 }
@@ -53,7 +53,7 @@ pub(super) async fn groups(
 ) -> Result<Answer<GroupList>, ApiError> {
     let serving = shared.serving()?;
     let stale = !serving.fleet().catch_up(CATCH_UP_TIMEOUT.min(options.timeout())).await;
-    let (groups, next) = page.of(serving.groups(), |group| &group.name)?;
+    let (groups, next) = page.of(serving.groups(!stale), |group| &group.name)?;
     Answer::json(&GroupList { groups, stale, next })
 }
 

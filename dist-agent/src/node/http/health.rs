@@ -21,16 +21,18 @@ pub(super) async fn health(
 ) -> Result<Answer<Health>, ApiError> {
     let serving = shared.serving()?;
     let fleet = serving.fleet();
-    let (common, (answers, missing)) = tokio::join!(
+    let (common, (answers, missing), (counts, _)) = tokio::join!(
         cluster_wide(&shared, &serving, ANSWER_TIMEOUT.min(options.timeout())),
-        ask_all::<Vec<Problem>>(&shared, fleet, options.timeout(), |_| NodeQuery::Problems)
+        ask_all::<Vec<Problem>>(&shared, fleet, options.timeout(), |_| NodeQuery::Problems),
+        ask_all::<u64>(&shared, fleet, options.timeout(), |_| NodeQuery::FailureCount)
     );
     let own = answers.into_iter().flat_map(|reply| reply.answer);
     let (problems, omitted) =
         selected(common.into_iter().chain(own).map(|problem| shown_to(&caller, problem)).collect());
     let status = problems.iter().map(|problem| problem.severity).max().unwrap_or_default();
-    let node = fleet.name().to_string();
-    Answer::json(&Health { node, status, problems, omitted, missing, backups: shared.lasting.backup_status(fleet) })
+    let (node, backups) = (fleet.name().to_string(), shared.lasting.backup_status(fleet));
+    let failures = counts.iter().map(|reply| reply.answer).sum();
+    Answer::json(&Health { node, status, problems, omitted, missing, failures, backups })
 }
 
 /// Returns the cluster-wide problems, and this node's own. The results of all nodes together cover [`health`].

@@ -73,6 +73,8 @@ pub(super) enum NodeQuery {
     Problems,
     /// Asks for the failures that the node keeps, of one agent or of all.
     Failures { agent: Option<String> },
+    /// Asks for the number of failures that the node keeps.
+    FailureCount,
 }
 
 /// The answer to [`NodeQuery::Samples`].
@@ -233,6 +235,11 @@ async fn answer(shared: &Shared, query: NodeQuery) -> Option<Vec<u8>> {
             let agents = shared.serving().ok()?.agents.clone();
             let groups = run_blocking(move || agents.local_failures(agent.as_deref(), MAX_FAILED_AGENTS)).await;
             json(&Vec::from_iter(groups.into_iter().filter_map(failure_group)))
+        }
+        NodeQuery::FailureCount => {
+            let agents = shared.serving().ok()?.agents.clone();
+            let groups = run_blocking(move || agents.local_failures(None, 0)).await;
+            json(&groups.iter().map(|group| group.count).sum::<u64>())
         }
     }
 }

@@ -18,7 +18,7 @@ use super::state::Serving;
 /// How often the page reloads itself.
 const REFRESH_SECONDS: u32 = 2;
 
-/// The timeout for reading the shards, and for reading the quotas.
+/// The timeout for reaching the cluster group, and for reading the shards and the quotas.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of quotas on the page.
@@ -34,13 +34,17 @@ const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;margin:2rem;color:#
 /// Returns the page for a node that serves requests. Parts that cannot be read in time are left out, and the page says
 /// so.
 pub(super) async fn page(serving: &Serving) -> String {
-    let (shards, quotas) = tokio::join!(in_time("shards", shards(serving)), in_time("quotas", first_quotas(serving)));
+    let (is_current, shards, quotas) = tokio::join!(
+        serving.fleet().catch_up(TIMEOUT),
+        in_time("shards", shards(serving)),
+        in_time("quotas", first_quotas(serving))
+    );
     let gaps: Vec<String> = [&shards, &quotas].into_iter().filter_map(|rows| rows.clone().err()).collect();
     let lists = json!({
-        "nodes": serving.nodes(),
-        "groups": serving.groups(),
-        "shards": shards.unwrap_or_default(),
-        "quotas": quotas.unwrap_or_default(),
+        "nodes": serving.nodes(is_current),
+        "groups": serving.groups(is_current),
+        "shards": shards.ok(),
+        "quotas": quotas.ok(),
     });
     render(serving.fleet().name().as_str(), &lists, &gaps)
 }
@@ -79,6 +83,7 @@ fn render(node: &str, lists: &Value, gaps: &[String]) -> String {
     let active = nodes.iter().filter(|node| node["state"] == "active").count();
     let leaderless = groups.iter().filter(|group| group["leader"].is_null()).count();
     let agents: u64 = rows("quotas").iter().filter_map(|quota| quota["count"].as_u64()).sum();
+    let agents = if lists["quotas"].is_null() { "an unknown number of".to_owned() } else { agents.to_string() };
     let summary = format!(
         "{active} of {} nodes active, {} groups, {leaderless} without a leader, {agents} agents",
         nodes.len(),
@@ -103,7 +108,7 @@ fn render(node: &str, lists: &Value, gaps: &[String]) -> String {
         // Writing to a string cannot fail.
         let _ = write!(body, "<h2>{title}</h2><pre>{}</pre>", escape(&table::of_json(&first.into(), fields)));
         if rows.is_empty() {
-            paragraph(&mut body, "note", "none");
+            paragraph(&mut body, "note", if lists[list].is_null() { "unknown" } else { "none" });
         } else if rows.len() > MAX_ROWS {
             paragraph(&mut body, "note", &format!("and {} more", rows.len() - MAX_ROWS));
         }
@@ -112,8 +117,8 @@ fn render(node: &str, lists: &Value, gaps: &[String]) -> String {
 }
 
 /// Returns the page for a node that is starting or stopping.
-pub(super) fn starting() -> String {
-    document("This node does not serve requests", "<p class=\"bad\">It is joining its cluster, or stopping.</p>")
+pub(super) fn starting(reason: &str) -> String {
+    document("This node does not serve requests", &format!("<p class=\"bad\">{}</p>", escape(reason)))
 }
 
 fn document(title: &str, body: &str) -> String {
@@ -159,6 +164,14 @@ mod tests {
         assert!(page.contains("what &lt;b&gt;"));
         assert!(page.contains("http-equiv=\"refresh\""));
         assert!(!page.contains("http://") && !page.contains("https://"), "no external assets");
+    }
+
+    #[test]
+    fn a_list_that_could_not_be_read_is_not_shown_as_empty() {
+        let mut lists = lists();
+        lists["quotas"] = Value::Null;
+        let page = render("n1", &lists, &[]);
+        assert!(page.contains("an unknown number of agents") && !page.contains(">none<"), "{page}");
     }
 
     #[test]

@@ -108,7 +108,11 @@ pub(super) fn shown_to(caller: &Caller, mut problem: Problem) -> Problem {
 /// Sorts the problems, worst first, and keeps at most [`MAX_OF_CODE`] per code. Also returns how many were left out.
 pub(super) fn selected(mut problems: Vec<Problem>) -> (Vec<Problem>, usize) {
     problems.sort_by(|one, other| {
-        let sort_key = |problem: &Problem| (problem.code.clone(), problem.since.clone(), problem.subject.clone());
+        // Silent nodes cause other problems, so these codes come first, in the fleet's order.
+        let sort_key = |Problem { code, since, subject, .. }: &Problem| {
+            let is_outage = matches!(code.as_str(), "cut_off" | "group_leaderless");
+            (!is_outage).then(|| (code.clone(), since.clone(), subject.clone()))
+        };
         other.severity.cmp(&one.severity).then_with(|| sort_key(one).cmp(&sort_key(other)))
     });
     let (all, mut of_code) = (problems.len(), BTreeMap::<String, usize>::new());
@@ -432,6 +436,8 @@ mod tests {
         let (shown, omitted) = selected(all);
         assert_eq!((shown.len(), omitted), (MAX_OF_CODE + 1, 3));
         assert_eq!((shown[0].code.as_str(), shown[MAX_OF_CODE].code.as_str()), ("z", "a"));
+        let (shown, _) = selected(["app_down", "cut_off"].map(|code| problem(Severity::Critical, code, 0)).into());
+        assert_eq!(shown[0].code, "cut_off");
     }
 
     #[test]

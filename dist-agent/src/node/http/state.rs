@@ -51,8 +51,11 @@ impl Serving {
         Some(groups.into_iter().map(|group| (group.name.clone(), group.lack_on(name))).collect())
     }
 
-    pub(crate) fn nodes(&self) -> Vec<NodeRow> {
-        let (groups, balance) = (self.fleet().groups(), self.fleet().balance_report());
+    /// `is_current` says whether this node has just caught up with the cluster group. Otherwise, the rows have this
+    /// node's own observations, and omit the figures that the leader of that group measures.
+    pub(crate) fn nodes(&self, is_current: bool) -> Vec<NodeRow> {
+        let groups = self.fleet().observed_groups(is_current);
+        let balance = if is_current { self.fleet().balance_report() } else { Default::default() };
         let count = |is_there: &dyn Fn(&GroupInfo) -> bool| groups.iter().filter(|group| is_there(group)).count();
         let row = |node: NodeInfo| {
             let started: Option<u64> = node.attributes.get(STARTED_ATTRIBUTE).and_then(|millis| millis.parse().ok());
@@ -88,12 +91,12 @@ impl Serving {
                 address: node.address,
             }
         };
-        self.fleet().nodes().into_iter().map(row).collect()
+        self.fleet().observed_nodes(is_current).into_iter().map(|node| row(node.info)).collect()
     }
 
     /// Returns the groups with their assigned nodes. Computing the assigned nodes is slow, so use `Fleet::groups` if
     /// you do not need them.
-    pub(crate) fn groups(&self) -> Vec<GroupRow> {
+    pub(crate) fn groups(&self, is_current: bool) -> Vec<GroupRow> {
         let row = |group: raft_fleet::info::GroupInfo| GroupRow {
             places: self.fleet().places(&group.name, group.replicas),
             name: group.name,
@@ -103,7 +106,7 @@ impl Serving {
             term: group.term,
             state: group.state.label().into(),
         };
-        self.fleet().groups().into_iter().map(row).collect()
+        self.fleet().observed_groups(is_current).into_iter().map(row).collect()
     }
 
     /// Lists, in hash order, the shards that own a hash greater than `after`.

@@ -33,6 +33,7 @@ pub(super) fn describe(module: &'static AppModule, has_tasks: bool) -> Descripti
     let methods = public.iter().copied().map(|method| Method {
         name: method.name.as_str(),
         is_query: method.kind == MethodKind::Query,
+        is_constructor: method.kind == MethodKind::Constructor,
         result: schema_of(method.result.clone(), definitions),
         refusal: method.refusal.clone().map(|schema| schema_of(schema, definitions)),
     });

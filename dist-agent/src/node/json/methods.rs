@@ -26,7 +26,7 @@ pub(crate) const fn described<C: JsonSchema + 'static, Q: JsonSchema + 'static>(
 
 /// Describes a command whose reply is an `R`.
 pub(crate) const fn command<R: JsonSchema + 'static>(name: &'static str) -> Method {
-    Method { name, is_query: false, result: &SchemaGenerator::subschema_for::<R>, refusal: None }
+    Method { name, is_query: false, is_constructor: false, result: &SchemaGenerator::subschema_for::<R>, refusal: None }
 }
 
 /// Describes a query whose answer is an `A`.
@@ -134,6 +134,7 @@ pub(crate) fn rows(description: &Description) -> Vec<MethodRow> {
         name: method.name.to_owned(),
         kind: if method.is_query { "query" } else { "command" }.to_owned(),
         description: schema["description"].as_str().unwrap_or_default().to_owned(),
+        creates: method.is_constructor.then_some(true),
         body: blank(&schema),
     };
     [false, true].into_iter().flat_map(|is_query| bodies(description, is_query, &mut generator)).map(row).collect()

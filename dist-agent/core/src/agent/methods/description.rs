@@ -48,6 +48,8 @@ pub struct Method {
     pub name: &'static str,
     /// Whether the method has `&self`.
     pub is_query: bool,
+    /// Whether the method creates the agent, and is refused if the agent exists.
+    pub is_constructor: bool,
     /// The type of a successful result.
     pub result: SchemaOf,
     /// The type of the error, if the method returns a `Result`.
