@@ -1,6 +1,7 @@
-/** Tests the list of failures, and the grouping of warnings, in the browser that `CHROMIUM` names. */
+/** Tests the list of failures, the grouping of warnings, and an outage, in the browser that `CHROMIUM` names. */
 
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { join } from "node:path";
 import { after, before, describe, test, type TestContext } from "node:test";
 import axe from "axe-core";
@@ -58,7 +59,8 @@ void describe("failures and warnings", () => {
   test("two clicks lead to a failure, whose text is never parsed as HTML, and a third to its agent", async (t) => {
     const page = await open(t);
     await page.goto(`${nodes?.known.nodes[1]}/`);
-    await page.getByRole("link", { name: "Failures" }).click();
+    await page.getByRole("link", { name: "Failures (3)" }).waitFor();
+    await page.getByRole("heading").getByRole("link", { name: "3 failures in the last hour" }).click();
     await page.locator("summary", { hasText: HTML }).click();
     assert.ok((await page.locator("details[open] pre").innerText()).includes(HTML));
     assert.match(await page.locator("details[open] summary").innerText(), /^command 2 times/);
@@ -87,5 +89,40 @@ void describe("failures and warnings", () => {
     await folded.click();
     await page.getByText("warning 3").waitFor();
     await assertAccessible(page);
+  });
+
+  test("without a majority, the silent nodes are named, unknown figures are unknown, and errors end with the outage", async (t) => {
+    const [page, table, address = ""] = [await open(t), await open(t), nodes?.known.nodes[0]];
+    // Otherwise each request of the table would wait for 5 s.
+    await table.setExtraHTTPHeaders({ "X-Timeout-Ms": "1000" });
+    await page.goto(`${address}/`);
+    await nodes?.tell("kill 2");
+    await nodes?.tell("kill 3");
+    const headers = { "X-Timeout-Ms": "100" };
+    const failed = page.locator("tr", { hasText: "counter" }).locator("td").last();
+    assert.ok(!(await fetch(`${address}/v1/agents/acme/counter/c/command`, { method: "POST", headers, body: '{"add": 1}' })).ok);
+    await table.goto(`${address}/#/browse/acme/note`);
+    const share = failed.filter({ hasText: "%" }).innerText();
+
+    const problems = page.locator(".problems li");
+    await problems.getByText(/^n2 and n3 do not answer/).waitFor();
+    const status = new Promise<string>((done) =>
+      execFile(process.env["DIST_AGENT_PROGRAM"] ?? "", ["ctl", "--http", address, "status"], (_, output) => done(output)));
+    await page.locator(".spaces li", { hasText: "agents" }).getByText("keys, size and load unknown").waitFor();
+    await page.getByText("Incomplete: n2, n3 did not answer").first().waitFor();
+    assert.equal(await share, "100 %");
+    assert.deepEqual([await problems.count(), await problems.locator("code").count()], [1, 0]);
+    assert.deepEqual(await page.getByRole("region", { name: "Nodes" }).locator(".sign").allInnerTexts(),
+      ["active", "unreachable", "unreachable"]);
+    await assertAccessible(page);
+    const path = process.env["OUTAGE_SCREENSHOT"];
+    if (path) await page.screenshot({ path, fullPage: true, caret: "initial" });
+    assert.match(await status, /^Problem: n2 and n3 do not answer/);
+
+    await table.locator("[role=status] .critical").waitFor();
+    await nodes?.tell("start 2");
+    await table.getByRole("status").getByText("3 rows").waitFor();
+    await nodes?.tell("kill 1");
+    await page.getByRole("heading", { name: "n1 does not answer" }).waitFor();
   });
 });

@@ -298,6 +298,101 @@ void describe("the page", () => {
     await page.context().close();
   });
 
+  test("a double click, a held key and a slow answer send a command only once", async () => {
+    const page = await open("#/agents/acme/counter/double");
+    const [send, reply] = [page.getByRole("button", { name: "Send" }), page.locator("[role=status] pre")];
+    let sent = 0;
+    page.on("request", (request) => (sent += Number(request.url().endsWith("/command"))));
+    await send.dblclick({ delay: 100 });
+    await reply.getByText("1", { exact: true }).waitFor();
+    await send.click({ trial: true });
+    await page.keyboard.down("Enter");
+    await reply.getByText("2", { exact: true }).waitFor();
+    // The key repeats, and the second click of a slow double click comes, while the button is ready again.
+    await send.hover();
+    await send.click({ trial: true });
+    await page.keyboard.down("Enter");
+    await page.keyboard.up("Enter");
+    await page.mouse.down({ clickCount: 2 });
+    await page.mouse.up({ clickCount: 2 });
+    await page.route("**/command", async (route) => {
+      await send.evaluate((button: HTMLElement) => button.click());
+      await route.continue();
+    }, { times: 1 });
+    await send.click();
+    await reply.getByText("3", { exact: true }).waitFor();
+    assert.equal(sent, 3);
+    await page.context().close();
+  });
+
+  test("a new quota replaces no other, and dialogs send all digits of what was changed, once", async () => {
+    const put = (path: string, body: string) => fetch(`${proxy?.page}v1/${path}`, { method: "PUT", body });
+    assert.ok((await put("quotas/capped", '{"limit": 7}')).ok);
+    const page = await open("#/agents");
+    const bodies: unknown[] = [];
+    page.on("request", (request) => request.method() === "PUT" && bodies.push(request.postData()?.replace(/\s/g, "")));
+    const row = page.locator("tr", { hasText: "capped" });
+    await row.waitFor();
+    assert.ok((await put("quotas/capped", '{"limit": 5000}')).ok);
+    await page.getByRole("button", { name: "New quota" }).click();
+    await page.getByLabel("Name (the first").fill("capped");
+    await page.getByRole("button", { name: "Create it" }).click();
+    await page.getByText("The quota capped already exists").waitFor();
+    await page.getByRole("button", { name: "Cancel" }).click();
+    await row.getByRole("button", { name: "Change" }).click();
+    await page.getByRole("heading", { name: "Limits of capped" }).waitFor();
+    assert.equal(await page.getByLabel("Maximum agents").inputValue(), "5000");
+    await page.getByLabel("Maximum agents").fill("9007199254740993");
+    await page.getByRole("button", { name: "Change it" }).dblclick();
+    await row.getByText("9,007,199,254,740,993").waitFor();
+    await page.goto(`${proxy?.page}#/keyspaces/orders`);
+    await page.getByRole("button", { name: "Change", exact: true }).click();
+    await page.getByLabel("max_bytes_per_shard").fill("9007199254740993");
+    await page.getByRole("button", { name: "Change it" }).click();
+    await page.locator("dd", { hasText: "9,007,199,254,740,993" }).waitFor();
+    assert.deepEqual(bodies, ['{"limit":9007199254740993}', '{"max_bytes_per_shard":9007199254740993}']);
+    await page.context().close();
+  });
+
+  test("states, replies, histories and answers have every digit, and a text stays a text", async () => {
+    const [old, now] = ["25000000000000000001", "25000000000000000002"].map((big, place) =>
+      `{"big":${big},"long":0.1234567890123456789${place},"price":1.50,"text":"\\u00001234567890123456789"}`);
+    const page = await open("", "about:blank");
+    const lists = '"collections":[],"rows":[],"timers":[],"effects":[],"missing":[]';
+    const change = `{"id":1,"time":"2026-01-05T14:30:00Z","cause":"command","existed":true,"exists":true,${lists}`;
+    for (const [url, body] of [
+      ["**/register/wide", `{"active":true,"state":${now}}`],
+      ["**/wide/command", `{"reply":${now}}`],
+      ["**/wide/history?*", `{"earliest":"2026-01-05T14:30:00Z","changes":[${change},"before":${old},"after":${now}}]}`],
+      ["**/query_all/**", `{"agents":[{"key":"wide","answer":${now}}]}`],
+    ] as const) await page.route(url, (route) => route.fulfill({ body }));
+    await page.goto(`${proxy?.page}#/agents/acme/register/wide`);
+    await page.getByLabel("The command").fill(`{"set": ${now}}`);
+    const [request] = await Promise.all([page.waitForRequest("**/command"), page.getByRole("button", { name: "Send" }).click()]);
+    assert.equal(request.postData(), `{"set": ${now}}`);
+    await page.getByText("Answered after").waitFor();
+    assert.deepEqual((await page.locator("pre").allInnerTexts()).map((text) => text.replace(/\s/g, "")), [now, now]);
+    await page.locator("ins").first().waitFor();
+    assert.deepEqual(await page.locator("del, ins").allInnerTexts(),
+      ["25000000000000000001", "25000000000000000002", "0.12345678901234567890", "0.12345678901234567891"]);
+    await page.goto(`${proxy?.page}#/agents/acme/register`);
+    await page.getByRole("button", { name: "Ask" }).click();
+    const numbers = page.getByRole("region", { name: "Answers" }).locator("td.number");
+    await numbers.first().waitFor();
+    assert.deepEqual(await numbers.allInnerTexts(), ["25,000,000,000,000,000,002", "0.12345678901234567891", "1.50"]);
+    await page.context().close();
+  });
+
+  test("a key keeps its spaces, and a value that is no text is shown as bytes", async () => {
+    assert.ok((await fetch(`${proxy?.page}v1/kv/orders/a%20%20b`, { method: "PUT", body: new Uint8Array([255, 0, 65]) })).ok);
+    const page = await open("#/keyspaces/orders");
+    const key = page.getByRole("region", { name: "Keys" }).getByRole("link");
+    assert.equal(await key.innerText(), "a  b");
+    await key.click();
+    await page.getByText("ff 00 41").waitFor();
+    await page.context().close();
+  });
+
   test("5,000 rows are searched and sorted", async () => {
     const page = await open();
     await page.route("**/v1/agents/acme*", async (route) => {
@@ -553,16 +648,20 @@ void describe("the page", () => {
     await page.context().close();
   });
 
-  test("a killed node is reported within five seconds, with a suggested command", async () => {
+  test("a killed node is reported within five seconds, and only its own page offers to remove it", async () => {
     const page = await open();
     await page.getByText(SEEN).waitFor();
     const problem = page.locator(".problems li", { hasText: "n3" }).first();
     const killed = nodes?.tell("kill 3");
     await problem.waitFor({ timeout: 5000 });
     await killed;
-    await page.getByText("dist-agent ctl remove n3").first().waitFor();
+    await page.goto(`${proxy?.page}#/nodes`);
+    await page.getByText("n3 does not answer, and").waitFor();
+    await page.locator("tr", { hasText: "unreachable" }).waitFor();
+    assert.equal(await page.getByText(/ctl remove|^Remove$/).count(), 0);
     await page.goto(`${proxy?.page}#/nodes/n3`);
     await page.getByRole("button", { name: "Remove", exact: true }).click();
+    await page.getByText("Start it again, unless its disk is lost").waitFor();
     await page.getByText("keep a majority without it").waitFor();
     assert.ok(await page.getByRole("button", { name: "Remove it" }).isDisabled());
     await page.keyboard.press("Enter");

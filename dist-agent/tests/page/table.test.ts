@@ -153,6 +153,8 @@ void describe("the table of agents", () => {
       ["tags", "contains", "vip", "6 rows"],
       ["address.city", "is not", "Oslo", "30 rows"],
       ["assignee", "is null", null, "12 rows"],
+      ["opened", "is", "2026-01-05 15:30:00", "1 row"],
+      ["opened", "is at or after", "2026-01-05 15:30:00.001", "59 rows"],
       ["opened", "is before", "2026-01-05T17:30", "2 rows"],
     ] as const;
     for (const [field, operator, value, shown] of cases) {
@@ -170,7 +172,7 @@ void describe("the table of agents", () => {
     assert.match(page.url(), /2026-01-05T16%3A30/);
     await page.reload();
     await sees(page, "2 rows");
-    assert.equal(await page.getByLabel("Value").inputValue(), "2026-01-05T17:30");
+    assert.equal(await page.getByLabel("Value").inputValue(), "2026-01-05 17:30:00");
     await (await addCondition(page, "is_urgent", "is")).selectOption("true");
     await click(page, "Search");
     await sees(page, "0 rows");
@@ -235,6 +237,87 @@ void describe("the table of agents", () => {
     await page.waitForResponse("**/v1/health");
     assert.deepEqual(await page.locator("[aria-sort]").allTextContents(), ["cents"]);
     assert.deepEqual(await rows(page).locator("th").allInnerTexts().then((keys) => keys.slice(0, 2)), ["t0", "t13"]);
+  });
+
+  /** Imports tickets into the quota `default`, which the other tests do not use. */
+  async function add(key: string, fields: object): Promise<void> {
+    const body = JSON.stringify({ import: { ticket: { ...ticket(1), ...fields } } });
+    const answer = await fetch(`${nodes?.known.nodes[0]}/v1/agents/default/ticket/${key}/command`, { method: "POST", body });
+    assert.ok(answer.ok, await answer.text());
+  }
+
+  test("texts and times are shown as stored, and a condition with the shown value finds them", async (t) => {
+    const [subject, city] = [" two  spaces\nand a line", "2026-01-05T14:30:00.123456+09:00"];
+    await add("odd", { subject, address: { city }, opened: FIRST_OPENED + 15_250 });
+    const page = await open(t, "/default/ticket?columns=subject,opened,address");
+    await beginsWith(page, "odd");
+    const shown = await rows(page).locator("td").allInnerTexts();
+    assert.deepEqual(shown, [subject, "2026-01-05 15:30:15.25", `city: ${city}`]);
+    await (await addCondition(page, "subject", "is")).fill(subject);
+    await (await addCondition(page, "opened", "is")).fill("2026-01-05 15:30:15.25");
+    await Promise.all([page.waitForResponse(/\?limit=25/), click(page, "Search")]);
+    await sees(page, /^1 row$/);
+    // Without a description, a text that looks like a time is still a text.
+    await page.route("**/v1/openapi.json", (route) => route.fulfill({ json: {} }));
+    await page.goto(`${nodes?.known.nodes[0]}/#/browse/default/ticket?columns=address`);
+    await page.reload();
+    assert.equal(await rows(page).locator("td").innerText(), `city: ${city}`);
+  });
+
+  test("a new view begins at the top, and going back restores the position and the focus, but counts again", async (t) => {
+    const page = await open(t, "/acme/ticket?order=opened");
+    const focused = () => page.evaluate(() => document.activeElement?.textContent);
+    await page.setViewportSize({ width: 1440, height: 400 });
+    for (const first of ["t25", "t50"]) {
+      await sees(page, "60 rows");
+      await click(page, "Next");
+      await beginsWith(page, first);
+      assert.equal(await focused(), "Next");
+      assert.ok(((await rows(page).first().boundingBox())?.y ?? 0) > 0, "the first row is on the screen");
+    }
+    await rows(page).getByRole("link", { name: "t57" }).click();
+    await page.getByRole("heading", { name: "History" }).waitFor();
+    assert.equal(await page.evaluate(() => scrollY), 0);
+    const url = `${nodes?.known.nodes[0]}/v1/agents/acme/ticket/t51`;
+    assert.ok((await fetch(url, { method: "DELETE" })).ok);
+    t.after(() => fetch(`${url}/command`, { method: "POST", body: JSON.stringify({ import: { ticket: ticket(51) } }) }));
+    await page.goBack();
+    await sees(page, "59 rows");
+    assert.deepEqual([await focused(), await page.evaluate(() => scrollY > 0)], ["t57", true]);
+  });
+
+  test("a type is chosen by typing its name", async (t) => {
+    const page = await open(t, "/acme/ticket?field=cents&value=0");
+    await sees(page, "1 row");
+    const types = page.getByRole("combobox", { name: /^Type/ });
+    // The first key chooses `lease`.
+    await types.pressSequentially("log", { delay: 100 });
+    await page.getByRole("heading", { name: "acme/log" }).waitFor();
+    assert.deepEqual(await types.evaluate((list: HTMLSelectElement) => [list.value, list.matches(":focus")]), ["log", true]);
+  });
+
+  test("the search box finds types and keys without their quotas", async (t) => {
+    const page = await open(t, "");
+    const find = async (name: string): Promise<void> => {
+      await page.getByLabel("Find by name").fill(name);
+      await page.keyboard.press("Enter");
+    };
+    for (const [name, found] of [["t17", "t17"], ["ticket/t18", "t18"], ["acme/t19", "t19"]] as const) {
+      await find(name);
+      await page.getByRole("heading", { name: `acme/ticket/${found}` }).waitFor();
+    }
+    await find("ticket");
+    await page.getByRole("link", { name: "default/ticket" }).waitFor();
+    await find("nobody");
+    await sees(page, "No node, keyspace, quota, type or agent has this name");
+  });
+
+  test("only the form of a missing agent begins with the constructor", async (t) => {
+    const page = await open(t, "");
+    for (const [key, method] of [["c0", "crash"], ["missing", "create"]] as const) {
+      await page.goto(`${nodes?.known.nodes[0]}/#/agents/acme/note/${key}`);
+      await page.getByRole("button", { name: method, pressed: true }).waitFor();
+    }
   });
 
   test("a hidden state, an unknown field and an unfinished index are explained", async (t) => {

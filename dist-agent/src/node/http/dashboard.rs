@@ -19,7 +19,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The files of the page, each with its name, content type and content. The page refers to them by relative URLs, so
 /// that it works behind a proxy with any path prefix.
-const FILES: [(&str, &str, &str); 17] = [
+const FILES: [(&str, &str, &str); 20] = [
     ("icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
     ("style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),
     ("app.js", SCRIPT, include_str!("dashboard/app.js")),
@@ -27,6 +27,7 @@ const FILES: [(&str, &str, &str); 17] = [
     ("actions.js", SCRIPT, include_str!("dashboard/actions.js")),
     ("browse.js", SCRIPT, include_str!("dashboard/browse.js")),
     ("failures.js", SCRIPT, include_str!("dashboard/failures.js")),
+    ("find.js", SCRIPT, include_str!("dashboard/find.js")),
     ("fields.js", SCRIPT, include_str!("dashboard/fields.js")),
     ("indexes.js", SCRIPT, include_str!("dashboard/indexes.js")),
     ("timeline.js", SCRIPT, include_str!("dashboard/timeline.js")),
@@ -36,6 +37,8 @@ const FILES: [(&str, &str, &str); 17] = [
     ("parts.js", SCRIPT, include_str!("dashboard/parts.js")),
     ("state.js", SCRIPT, include_str!("dashboard/state.js")),
     ("numbers.js", SCRIPT, include_str!("dashboard/numbers.js")),
+    ("values.js", SCRIPT, include_str!("dashboard/values.js")),
+    ("position.js", SCRIPT, include_str!("dashboard/position.js")),
     ("dom.js", SCRIPT, include_str!("dashboard/dom.js")),
 ];
 
@@ -91,7 +94,7 @@ mod tests {
     use super::*;
 
     /// The limit on the total size of the files. Each node keeps them in memory, and each visitor downloads them.
-    const MAX_BYTES: usize = 124_000;
+    const MAX_BYTES: usize = 142_000;
 
     #[test]
     fn the_page_is_small_and_names_its_files_relative_to_itself() {

@@ -1,15 +1,16 @@
 /** The dialogs for admins, and the forms that send requests to agents. */
 
 import { fill, h } from "./dom.js";
-import { foresee, oneLine, plural, pretty, python, without, word } from "./numbers.js";
+import { clock, count, cut, foresee, plural, without, word } from "./numbers.js";
 import { button, code, copy, link, note, number, sign, table, text as textColumn, told } from "./parts.js";
-import { ask, ctl, list, may, path, state, token } from "./state.js";
+import { ask, ctl, list, may, path, since, state, token } from "./state.js";
+import { isNested, isNumber, oneLine, parse, pretty, python, typescript } from "./values.js";
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
 
 /** A button for admins that opens a dialog. */
 const action = (text, question) =>
-	may("admin") && button(text, () => void question().then(confirm, ({ message }) => state.say(message)));
+	may("admin") && button(text, () => void question().then(confirm, ({ message }) => state.say(message)), { "aria-haspopup": "dialog" });
 
 /** The id of the newest dialog. */
 let asked = 0;
@@ -21,6 +22,7 @@ function confirm({ title, verb, fields = [], tell, act }) {
 	let [error, isBusy] = ["", false];
 	const onsubmit = async (event) => {
 		event.preventDefault();
+		if (isBusy) return;
 		[error, isBusy] = ["", true];
 		draw();
 		try {
@@ -29,6 +31,7 @@ function confirm({ title, verb, fields = [], tell, act }) {
 			state.look();
 		} catch (refusal) {
 			error = refusal.message;
+			if (asked !== key || !dialog.open) state.say(error);
 		}
 		isBusy = false;
 		draw();
@@ -51,7 +54,7 @@ function confirm({ title, verb, fields = [], tell, act }) {
 			h("p", { role: "alert" }, error && sign("critical", error)),
 			h("footer", [
 				button("Cancel", () => dialog.close(), { autofocus: true }),
-				h("button.act", { disabled: !isReady || isBusy }, verb),
+				h("button.act", { disabled: !isReady, "aria-disabled": isBusy && "true" }, verb),
 			]),
 		]));
 	}
@@ -67,11 +70,11 @@ export function balancingAction(isPaused) {
 		title: `${verb} balancing?`,
 		verb,
 		tell: () => ({ lines: [line], same: ctl(`balancing ${verb.toLowerCase()}`) }),
-		act: () => put("v1/balancing", { paused: !isPaused }).then(() => line),
+		act: () => put("v1/balancing", pretty({ paused: !isPaused })).then(() => line),
 	}));
 }
 
-export function nodeAction({ name, state: its, replicas, leads }, nodes) {
+export function nodeAction({ name, state: its, since: begun, replicas, leads }, nodes) {
 	const what = `v1/nodes/${path(name)}`;
 	const same = ctl(`drain ${name}`);
 	if (its === "draining") {
@@ -98,6 +101,7 @@ export function nodeAction({ name, state: its, replicas, leads }, nodes) {
 	return action("Remove", async () => {
 		const [held, lost] = without(name, (await list("v1/groups")).groups, nodes);
 		const lines = [
+			its !== "dead" && sign("warning", `${name} stopped answering only ${since(begun)} ago. Start it again, unless its disk is lost.`),
 			`Other nodes replace its ${plural(held.length, "replica")}. It cannot rejoin with its old data.`,
 			`${plural(held.length - lost.length, "group keeps", "groups keep")} a majority without it.`,
 			lost.length > 0 && sign("critical", `${plural(lost.length, "group")} will not, such as ${lost[0].name}.`),
@@ -112,46 +116,62 @@ export function nodeAction({ name, state: its, replicas, leads }, nodes) {
 	});
 }
 
-export const policyAction = ({ name, policy }, shards) => action("Change", async () => ({
-	title: `Shard policy of ${name}`,
-	verb: "Change it",
-	fields: Object.entries(policy).map(([field, value]) => [field, field, value]),
-	tell: (values) => {
-		const wanted = numbers(values);
-		const changed = Object.keys(values).filter((field) => wanted[field] !== policy[field]);
-		const isReady = changed.length > 0 && changed.every((field) => values[field] && wanted[field] >= 0);
-		const changes = changed.map((field) => `${field}: ${policy[field]} → ${values[field]}`);
-		const lines = isReady ? [changes.join(", "), foresee(wanted, shards)] : ["Change a number to see the effect."];
-		return { lines, same: ctl(`keyspace put ${name} ${word(JSON.stringify(wanted))}`), isReady };
-	},
-	act: (values) => put(`v1/keyspaces/${path(name)}`, numbers(values)).then(() => `${name} has a new policy`),
-}));
+const isNumeral = (text) => /^(0|[1-9]\d*)(\.\d+)?$/.test(text);
 
-const put = (what, body) => ask(what, { method: "PUT", body: JSON.stringify(body) });
-const numbers = (values) => Object.fromEntries(Object.entries(values).map(([field, value]) => [field, Number(value)]));
+export const policyAction = ({ name, policy }, shards) => action("Change", async () => {
+	// Only changed fields are sent, so that another admin's change stays.
+	const changed = (values) => Object.entries(values).filter(([field, value]) => value !== `${policy[field]}`);
+	const body = (values) => `{${changed(values).map(([field, value]) => `"${field}":${value}`).join()}}`;
+	return {
+		title: `Shard policy of ${name}`,
+		verb: "Change it",
+		fields: Object.entries(policy).map(([field, value]) => [field, field, `${value}`]),
+		tell: (values) => {
+			const isReady = changed(values).length > 0 && changed(values).every(([, value]) => isNumeral(value));
+			const changes = changed(values).map(([field, value]) => `${field}: ${policy[field]} → ${value}`);
+			const effect = isReady && foresee({ ...policy, ...parse(body(values)) }, shards);
+			const lines = isReady ? [changes.join(", "), effect] : ["Change a number to see the effect."];
+			return { lines, same: ctl(`keyspace put ${name} ${word(body(values))}`), isReady };
+		},
+		act: (values) => put(`v1/keyspaces/${path(name)}`, body(values)).then(() => `${name} has a new policy`),
+	};
+});
+
+const put = (what, body) => ask(what, { method: "PUT", body });
+
+async function refuseExisting(quota) {
+	const found = await ask(`v1/quotas/${path(quota)}`).catch((error) => {
+		if (error.status !== 404) throw error;
+	});
+	if (found) throw new Error(`The quota ${quota} already exists. To change its limits, choose "Change" in its row.`);
+}
 
 /** Changes a quota, or creates one if none is given. */
-export const quotaAction = ({ quota = "", limit: old = "", rate_limit: most = "", count = 0 } = {}) =>
-	action(quota ? "Change" : "New quota", async () => ({
+export const quotaAction = ({ quota = "" } = {}) => action(quota ? "Change" : "New quota", async () => {
+	// The list of quotas is not polled, so its row may be old.
+	const { limit: old, rate_limit: most, count: agents } = quota && await ask(`v1/quotas/${path(quota)}`);
+	return {
 		title: quota ? `Limits of ${quota}` : "New quota",
 		verb: quota ? "Change it" : "Create it",
 		fields: [
 			...(quota ? [] : [["name", "Name (the first part of an agent's address)"]]),
-			["limit", "Maximum agents (empty: unlimited)", old ?? ""],
+			["limit", "Maximum agents (empty: unlimited)", `${old ?? ""}`],
 			["rate", "Rate limit per agent (100,30: a token every 100 ms, bursts of 30)", most ?? ""],
 		],
 		tell: ({ name = quota, limit, rate }) => ({
-			lines: [limit && Number(limit) < count && sign("warning", `Its ${count} agents stay, but new agents are refused.`)],
+			lines: [limit && Number(limit) < agents && sign("warning", `Its ${agents} agents stay, but new agents are refused.`)],
 			same: ctl(`quota put ${word(name)} ${limit || "unlimited"}`) +
 				(rate || most ? ` --rate-limit ${word(rate || "unlimited")}` : ""),
 			isReady: name && /^\d*$/.test(limit),
 		}),
 		act: async ({ name = quota, limit, rate }) => {
-			const rateLimit = (rate || most) && { rate_limit: rate || null };
-			await put(`v1/quotas/${path(name)}`, { limit: limit ? Number(limit) : null, ...rateLimit });
+			if (!quota) await refuseExisting(name);
+			const rateLimit = rate !== (most ?? "") && { rate_limit: rate || null };
+			await put(`v1/quotas/${path(name)}`, pretty({ limit: limit ? BigInt(limit) : null, ...rateLimit }));
 			return `${name} may have ${limit || "any number of"} agents`;
 		},
-	}));
+	};
+});
 
 /** For each change to an effect: its HTTP method, its path, its `ctl` command and flags, and its result. */
 const REPAIRS = {
@@ -160,13 +180,14 @@ const REPAIRS = {
 	Drop: ["DELETE", "dead_letters/ID", "dead-letters", "--drop --id", "It is deleted permanently."],
 };
 
-export const effectAction = (verb, names, { id, effect, reason }) => action(verb, async () => {
+export const effectAction = (verb, names, { id, effect, reason, deliveries }) => action(verb, async () => {
 	const [method, route, command, flags, result] = REPAIRS[verb];
 	const headers = { "Idempotency-Key": `page-${Math.random()}` };
+	const backlog = deliveries && sign("warning", `This is a backlog of ${plural(deliveries, "delivery", "deliveries")}.`);
 	return {
 		title: `${verb} ${effect}?`,
 		verb: `${verb} this effect`,
-		tell: () => ({ lines: [reason, result], same: ctl(`${command} ${names.map(word).join(" ")} ${flags} ${id}`) }),
+		tell: () => ({ lines: [reason, backlog, result], same: ctl(`${command} ${names.map(word).join(" ")} ${flags} ${id}`) }),
 		act: () => ask(`v1/agents/${path(...names)}/${route.replace("ID", id)}`, { method, headers }).then(() => result),
 	};
 });
@@ -188,9 +209,28 @@ const EXAMPLES = {
 const methodsOf = (type) =>
 	(!state.me?.quotas && told("v1/modules", true)?.modules.find(({ name }) => name === type)?.methods) || [];
 
-/** The command and the query with which a form begins. */
-const examples = (type) => ["command", "query"].map((kind, index) =>
-	EXAMPLES[type]?.[index] ?? oneLine(methodsOf(type).find((method) => method.kind === kind)?.body ?? [{}, null][index]));
+/** The request with which a form begins; undefined if there is none. Only a missing agent gets a constructor. */
+function example(type, kind, exists = true) {
+	const methods = methodsOf(type).filter((method) => method.kind === kind);
+	const method = methods.find(({ creates = false }) => creates !== exists) ?? (exists ? undefined : methods[0]);
+	return EXAMPLES[type]?.[Number(kind === "query")] ?? (method && oneLine(method.body));
+}
+
+/** A form ignores submissions for at least this many ms after the last one, because they are slips. */
+const MIN_PAUSE = 500;
+
+/** Makes a form's handler, which runs `send` unless `form.isBusy`. */
+const submitOnce = (form, send) => async (event) => {
+	event.preventDefault();
+	if (form.isBusy) return;
+	form.isBusy = true;
+	state.draw();
+	await Promise.all([send(), new Promise((resolve) => setTimeout(resolve, MIN_PAUSE))]);
+	form.isBusy = false;
+	state.draw();
+};
+
+const submitButton = (form, text) => h("button.act", { "aria-disabled": form.isBusy && "true" }, text);
 
 /** The inputs and answers of the form, by agent. */
 const trials = new Map();
@@ -199,60 +239,80 @@ const trials = new Map();
 const sender = `_page-${crypto.getRandomValues(new Uint32Array(1))[0]}`;
 let serial = 0;
 
+const methodOf = (methods, text) => methods.find(({ name }) => name === /^[\s{]*"(.*?)"/.exec(text)?.[1]);
+
+/** Returns an agent's form. Its first requests are chosen once per visit, so that they never change before a click. */
+function trialOf(agent, kinds) {
+	const [id, type] = [path(...agent), agent[1]];
+	const trial = trials.get(id) ?? { kind: kinds[0] };
+	trials.set(id, trial);
+	const needed = [`v1/agents/${id}`, ...(state.me.quotas ? [] : ["v1/modules"])];
+	const methods = methodsOf(type);
+	if (trial.visit === state.options || !needed.every((what) => state.answers.has(what) || state.errors.has(what))) return trial;
+	trial.visit = state.options;
+	const exists = state.answers.get(needed[0])?.active;
+	const [command, query] = ["command", "query"].map((kind) => example(type, kind, exists));
+	const isSpent = !trial.open && exists && methodOf(methods, trial.command)?.creates;
+	if (trial.command === undefined || isSpent) Object.assign(trial, { command: command ?? "{}" }, !command && query && { kind: "query" });
+	trial.query ??= query ?? "null";
+	return trial;
+}
+
 /** The form that sends a command or query to an agent. */
 export function tryIt(agent) {
 	const id = path(...agent);
 	const kinds = may("write") ? ["command", "query"] : ["query"];
-	const [command, query] = examples(agent[1]);
-	const trial = trials.get(id) ?? { kind: kinds[0], command, query, picks: 0 };
+	const trial = trialOf(agent, kinds);
+	if (!trial.visit) return note("Loading …");
 	const { kind } = trial;
 	const change = (other) => {
-		trials.set(id, Object.assign(trial, other));
+		Object.assign(trial, other);
 		state.draw();
 	};
-	const onsubmit = async (event) => {
-		event.preventDefault();
-		const begun = performance.now();
-		// If the last attempt's outcome is unknown, reuse its serial, so that the command runs only once.
-		const number = trial.open ?? (serial += 1);
-		const headers = kind === "command" ? { "Idempotency-Key": `${sender}:${number}` } : {};
+	const onsubmit = submitOnce(trial, async () => {
+		const [begun, { kind }] = [performance.now(), trial];
+		const [body, isCommand] = [trial[kind], kind === "command"];
+		// If the outcome of the same command is unknown, reuse its serial, so that the command runs only once.
+		const isRetry = isCommand && trial.open?.body === body;
+		const attempt = isRetry ? trial.open : { body, number: (serial += 1) };
+		const headers = isCommand ? { "Idempotency-Key": `${sender}:${attempt.number}` } : {};
 		change({ answer: note("Sending …") });
+		let isOpen = false;
 		try {
-			const answer = await ask(`v1/agents/${id}/${kind}`, { method: "POST", body: trial[kind], headers });
+			const answer = await ask(`v1/agents/${id}/${kind}`, { method: "POST", body, headers });
 			const took = `Answered after ${(performance.now() - begun).toFixed(1)} ms`;
-			const shown = h("pre", { tabindex: 0 }, pretty(Object.values(answer)[0]));
-			change({ open: null, answer: [h("p", sign("ok", took)), shown] });
+			const verdict = answer.refused ? sign("warning", `${took}, with a refusal`) : sign("ok", took);
+			change({ answer: [h("p", verdict), h("pre", { tabindex: 0 }, pretty(isCommand ? answer.reply : answer.answer))] });
 		} catch ({ status, message }) {
 			// Even if a retry is refused, the first attempt may have run.
-			const isOpen = trial.open || [0, 502, 504].includes(status);
-			const open = kind === "command" && status !== 409 && isOpen ? number : null;
-			const hint = open && ". The command may have run. You can safely resend it unchanged.";
-			change({ open, answer: h("p", sign("critical", message), hint) });
+			isOpen = isCommand && status !== 409 && (isRetry || [0, 502, 504].includes(status));
+			const hint = isOpen && ". The command may have run. You can safely resend it unchanged.";
+			change({ answer: h("p", sign("critical", message), hint) });
 		}
+		if (isCommand) trial.open = isOpen && attempt;
 		state.look();
-	};
+	});
 	const sample = (name) => button(name, () => {
 		change({ sample: SAMPLES[name](agent, kind, trial[kind]) });
 		copy(trial.sample);
 	});
 	const choice = (name) => {
-		const onchange = () => change({ kind: name, open: null });
+		const onchange = () => change({ kind: name });
 		return h("label", h("input", { type: "radio", name: "kind", checked: name === kind, onchange }), ` ${name} `);
 	};
-	const oninput = (event) => change({ [kind]: event.target.value, open: null });
+	const oninput = (event) => change({ [kind]: event.target.value });
 	const methods = methodsOf(agent[1]).filter((method) => kinds.includes(method.kind));
-	const picked = methods.find(({ name }) => name === /^[\s{]*"(.*?)"/.exec(trial[kind])?.[1]);
+	const picked = methodOf(methods, trial[kind]);
 	const offer = (method) => button(method.name, () => {
-		change({ kind: method.kind, [method.kind]: pretty(method.body), picks: trial.picks + 1, open: null });
+		change({ kind: method.kind, [method.kind]: pretty(method.body) });
 	}, { title: method.description, "aria-pressed": `${method === picked}` });
-	// An edited textarea ignores new content, so each pick needs a new element.
-	const field = { key: kind + trial.picks, rows: Math.min(12, Math.max(4, trial[kind].split("\n").length)), oninput };
+	const field = { key: kind, value: trial[kind], rows: Math.min(12, Math.max(4, trial[kind].split("\n").length)), oninput };
 	return h("form", { onsubmit, key: id }, [
 		methods.length > 0 && h("p.row", h("span.note", "Methods"), methods.map(offer)),
-		picked && note(picked.description),
-		h("p", { key: `kinds ${trial.picks}` }, kinds.map(choice)),
-		h("textarea", { ...field, "aria-label": `The ${kind}, as JSON`, spellcheck: "false" }, trial[kind]),
-		h("p.row", h("button.act", "Send"), h("span.note", "Copy as"), Object.keys(SAMPLES).map(sample)),
+		picked && h("p.note.wrapped", picked.description),
+		h("p", { key: "kinds" }, kinds.map(choice)),
+		h("textarea", { ...field, "aria-label": `The ${kind}, as JSON`, spellcheck: "false" }),
+		h("p.row", submitButton(trial, "Send"), h("span.note", "Copy as"), Object.keys(SAMPLES).map(sample)),
 		trial.sample && h("pre", { key: "sample", tabindex: 0 }, trial.sample),
 		h("div", { key: "answer", role: "status" }, trial.answer),
 	]);
@@ -265,21 +325,20 @@ const [MAX_ROWS, MAX_CHARS, MAX_COLUMNS] = [5000, 200, 12];
 let search = {};
 
 /** Each number in a value, with its path. */
-const numbersIn = (value, at) => ["number", "bigint"].includes(typeof value)
+const numbersIn = (value, at) => isNumber(value)
 	? [[at, value]]
-	: Object.entries(typeof value === "object" ? value ?? {} : {})
+	: Object.entries(isNested(value) ? value : {})
 		.flatMap(([name, its]) => numbersIn(its, `${at}.${name}`));
 
 /** The form that sends a query to all agents of a type. */
 export function queryAll(quota, type) {
 	const id = path(quota, type);
 	if (search.id !== id) search = { id };
-	const [, example] = examples(type);
-	const onsubmit = async (event) => {
-		event.preventDefault();
-		const body = search.query ?? example;
-		search = { id, query: body, rows: [], fields: new Set(), status: "Asking …" };
-		const own = search;
+	const own = search;
+	const first = example(type, "query") ?? "null";
+	const onsubmit = submitOnce(own, async () => {
+		const [body, begun] = [own.query ?? first, clock(Date.now())];
+		Object.assign(own, { query: body, rows: [], fields: new Set(), status: "Asking …" });
 		try {
 			let next;
 			do {
@@ -288,29 +347,29 @@ export function queryAll(quota, type) {
 				for (const { key, answer, message } of page.agents) {
 					const found = numbersIn(answer, "#").slice(0, MAX_COLUMNS);
 					for (const [field] of found) if (own.fields.size < MAX_COLUMNS) own.fields.add(field);
-					const shown = (message ?? oneLine(answer)).slice(0, MAX_CHARS);
+					const shown = cut(message ?? oneLine(answer), MAX_CHARS);
 					own.rows.push({ key, shown, isFailed: !!message, ...Object.fromEntries(found) });
 				}
 				({ next } = page);
 				state.draw();
 			} while (next && own.rows.length < MAX_ROWS);
 			const all = code(ctl(`query-all ${word(quota)} ${word(type)} ${word(body)}`));
-			own.status = next ? ["The list is truncated. Run ", all] : "The agents were read at different moments.";
+			own.status = next ? ["The list is truncated. Run ", all] : `The agents were read at different moments, from ${begun} on.`;
 		} catch ({ message }) {
 			own.status = sign("critical", message);
 		}
 		state.draw();
-	};
-	const { query = example, rows, fields = [], status } = search;
+	});
+	const { query = first, rows, fields = [], status } = search;
 	const columns = [
 		textColumn("key", ({ key }) => link(key, "agents", quota, type, key)),
-		...[...fields].map((at) => number(at.slice(2) || "number", (its) => its?.toLocaleString("en"), at)),
+		...[...fields].map((at) => number(at.slice(2) || "number", count, at)),
 		textColumn("answer", ({ shown, isFailed }) => (isFailed ? sign("critical", shown) : shown), "shown"),
 	];
 	const oninput = (event) => (search.query = event.target.value);
 	const field = { "aria-label": "The query, as JSON", value: query, spellcheck: "false", oninput };
 	return [
-		h("form.row", { onsubmit }, h("input", field), h("button.act", "Ask")),
+		h("form.row", { onsubmit }, h("input", field), submitButton(own, "Ask")),
 		h("p.note", { role: "status" }, status),
 		rows && table("Answers", columns, rows, undefined, ({ key }) => key),
 	];
@@ -333,5 +392,5 @@ with Client(["${here()}"]${token() && ", token=TOKEN"}) as cluster:
 	TypeScript: (agent, kind, text) => `import { Client } from "dist-agent";
 
 const cluster = new Client(["${here()}"]${token() && ", { token }"});
-console.log(await ${called(agent, kind, text)});`,
+console.log(await ${called(agent, kind, typescript(text))});`,
 };

@@ -1,12 +1,14 @@
 /** The main loop: polls the node while the tab is visible, and draws the page. */
 
+import { retrySearch } from "./browse.js";
 import { fill, h } from "./dom.js";
 import { updateStream } from "./messages.js";
-import { clock, plural, remember } from "./numbers.js";
-import { button, note, sign, told } from "./parts.js";
+import { clock, count, plural, remember } from "./numbers.js";
+import { button, link, note, sign, to, told } from "./parts.js";
+import { arrive, keepPosition } from "./position.js";
 import { forgetPreviews, loadPreviews } from "./previews.js";
-import { Refusal, ask, list, send, setToken, since, state, token } from "./state.js";
-import { PLACES, find, problems, view } from "./views.js";
+import { Refusal, ask, here, isPassing, list, loadValue, setToken, since, state, token } from "./state.js";
+import { PLACES, problems, view } from "./views.js";
 
 /** The poll interval, and how long a message is shown, in ms. */
 const [PAUSE, SAID] = [2000, 6000];
@@ -28,13 +30,14 @@ let [wake, isWanted] = [() => {}, false];
 async function read(what) {
 	if (what === "v1/stats") {
 		const { next } = state.numbers;
-		state.numbers = remember(state.numbers, await ask(next === null ? what : `${what}?after=${next}`));
-		return true;
+		const stats = await ask(next === null ? what : `${what}?after=${next}`);
+		state.numbers = remember(state.numbers, stats);
+		return { missing: stats.missing };
 	}
 	const [route, body] = what.split(/ (.*)/s);
 	if (body) return ask(route, { method: "POST", body });
 	// A key's value need not be JSON.
-	if (/^v1\/kv\/.*\//.test(what)) return send(what);
+	if (/^v1\/kv\/.*\//.test(what)) return loadValue(what);
 	// The user turns the pages of a collection or a history.
 	return /&reverse=|\/history\?limit=/.test(what) ? ask(what) : list(what);
 }
@@ -45,6 +48,7 @@ async function learn(what) {
 		if (state.wanted.get(what)) begun.add(what);
 		state.errors.delete(what);
 		heard = Date.now();
+		state.times.set(what, heard);
 	} catch (error) {
 		if (error.status === 401) locked = error.message;
 		// Drop the cached answer of a deleted resource.
@@ -58,6 +62,8 @@ async function look() {
 	await learn("v1/whoami");
 	state.me = state.answers.get("v1/whoami");
 	if (!state.me || locked) return;
+	retrySearch();
+	forgetPreviews(({ error }) => isPassing(error));
 	const asked = new Set();
 	for (;;) {
 		draw();
@@ -68,7 +74,8 @@ async function look() {
 	}
 }
 
-function go() {
+state.go = () => {
+	const before = viewKey();
 	const [place, options] = location.hash.slice(1).split(/\?(.*)/s);
 	state.options = new URLSearchParams(options);
 	try {
@@ -77,15 +84,22 @@ function go() {
 		state.place = [];
 	}
 	// The answers about agents may be large, and a user may visit many agents.
-	for (const what of state.answers.keys()) if (/^v1\/agents\/.*\//.test(what)) state.answers.delete(what);
+	for (const all of [state.answers, state.errors, state.times]) {
+		for (const what of all.keys()) if (/^v1\/agents\/.*\//.test(what)) all.delete(what);
+	}
 	forgetPreviews();
+	arrive(viewKey() !== before);
 	state.look();
 	state.draw();
-}
+};
+
+/** Identifies the view. All tables are one view, so that their form stays while the user chooses a type. */
+const viewKey = () => (state.place[0] === "browse" ? "browse" : state.place.join("/"));
 
 function search(event) {
 	event.preventDefault();
-	location.hash = find(element("find").value.trim());
+	const name = element("find").value.trim();
+	if (name) location.hash = to("find", name);
 }
 
 function forget() {
@@ -95,8 +109,10 @@ function forget() {
 
 function head() {
 	const { me, place } = state;
-	const here = { types: "agents", keys: "keyspaces" }[place[0]] ?? place[0] ?? "";
-	const tab = ([name, title]) => h("a", { href: `#/${name}`, "aria-current": name === here && "page" }, title);
+	const open = { types: "agents", keys: "keyspaces" }[place[0]] ?? place[0] ?? "";
+	const failures = state.answers.get("v1/health")?.failures;
+	const tab = ([name, title]) => h("a", { href: `#/${name}`, "aria-current": name === open && "page" },
+		title, name === "failures" && failures > 0 && ` (${count(failures)})`);
 	const field = { id: "find", type: "search", "aria-label": "Find by name", placeholder: "Find acme/room/lobby" };
 	return [
 		h("a.name", { href: "#/" }, h("img", { src: new URL("icon.svg", import.meta.url).href, alt: "" }), "dist-agent"),
@@ -119,14 +135,18 @@ function verdict() {
 		const path = location.pathname + location.hash;
 		const links = others.map(({ name, http }) => [" ", h("a", { href: `//${http}${path}` }, name)]);
 		const old = heard > 0 && `This data is from ${clock(heard)}. `;
-		return tell("critical", "The node does not answer", old, links.length > 0 && ["Try", links]);
+		return tell("critical", `${here()} does not answer`, old, links.length > 0 && ["Try", links]);
 	}
+	if (error?.status === 503) return tell("critical", `${here()} is not ready`, error.message);
 	if (error || !health) return tell("unknown", error ? "Unknown" : "Loading …", error?.message);
-	const count = health.problems.length + health.omitted;
+	const all = health.problems.length + health.omitted;
 	const last = health.backups?.last;
 	const backup = health.backups && ` · ${last ? `last backup ${since(last.moment)} ago` : "no backup recorded"}`;
 	const source = h("span", `as ${health.node} sees it`);
-	return tell(health.status, count ? plural(count, "problem") : "All is well", source, backup);
+	const failures = health.failures > 0 && link(`${plural(health.failures, "failure")} in the last hour`, "failures");
+	if (all) return tell(health.status, plural(all, "problem"), source, failures && [" · ", failures], backup);
+	if (health.missing.length) return tell("unknown", `No answer from ${health.missing.join(", ")}`, source, backup);
+	return tell(failures ? "warning" : "ok", failures || "All is well", source, backup);
 }
 
 function lock() {
@@ -148,15 +168,15 @@ function lock() {
 function draw() {
 	const { answers, me, place } = state;
 	const health = answers.get("v1/health");
-	const count = health?.problems.length;
+	const listed = !state.errors.has("v1/health") && health?.problems.length;
 	const name = place.slice(1).join("/");
-	document.title = `${count ? `(${count}) ` : ""}${name || (PLACES[place[0]] ?? "Overview")} · dist-agent`;
+	document.title = `${listed ? `(${listed}) ` : ""}${name || (PLACES[place[0]] ?? "Overview")} · dist-agent`;
 	state.wanted.clear();
 	fill(element("head"), head());
-	fill(element("main"), locked ? lock() : [
-		!me?.quotas && [verdict(), count > 0 && problems(health)],
-		h("div.place", { key: place.join("/") }, name && h("h1", name), me && view()),
-	]);
+	keepPosition(() => fill(element("main"), locked ? lock() : [
+		!me?.quotas && [verdict(), listed > 0 && problems(health)],
+		h("div.place", { key: viewKey() }, name && h("h1", name), me && view()),
+	]));
 	updateStream();
 	loadPreviews();
 }
@@ -183,7 +203,17 @@ state.say = (text) => {
 	silence = setTimeout(() => state.say(""), SAID);
 };
 
-addEventListener("hashchange", go);
+// The first answer can come between the two clicks of a double click, or before a held key repeats.
+document.addEventListener("click", (event) => {
+	if (event.detail < 2 || !(/** @type {Element} */ (event.target)).closest(".act, [aria-haspopup]")) return;
+	event.preventDefault();
+	event.stopPropagation();
+}, { capture: true });
+document.addEventListener("keydown", (event) => {
+	if (event.repeat && event.key === "Enter" && /** @type {Element} */ (event.target).matches("input, .act, [aria-haspopup]")) event.preventDefault();
+});
+
+addEventListener("hashchange", state.go);
 addEventListener("scroll", loadPreviews);
 document.addEventListener("visibilitychange", () => {
 	updateStream();
@@ -195,7 +225,7 @@ document.addEventListener("keydown", (event) => {
 	element("find")?.focus();
 });
 
-go();
+state.go();
 for (;;) {
 	isWanted = false;
 	if (!document.hidden && !locked) await look();

@@ -3,9 +3,10 @@
 import { h } from "./dom.js";
 import * as f from "./fields.js";
 import { progress } from "./indexes.js";
-import { count, oneLine, plural } from "./numbers.js";
-import { button, card, link, note, sign, to, told } from "./parts.js";
-import { ask, path, state } from "./state.js";
+import { count, plural } from "./numbers.js";
+import { button, card, link, note, pager, sign, to, told } from "./parts.js";
+import { ask, isPassing, path, state } from "./state.js";
+import { localTime, oneLine, utcTime } from "./values.js";
 
 /** The limits: rows per page, columns before the user chooses, and requests for a page or count without a click. */
 const [PAGE_ROWS, FIRST_COLUMNS, MAX_REQUESTS] = [25, 8, 10];
@@ -23,9 +24,6 @@ let form = {};
  */
 let search = {};
 
-/** The last key that a form or a condition got. An edited input ignores new values, so it must be replaced. */
-let serial = 0;
-
 const conditionsOf = (options) => options.getAll("field").map((field, place) =>
 	({ field, is: options.getAll("is")[place] ?? "==", value: options.getAll("value")[place] ?? "" }));
 
@@ -42,9 +40,9 @@ function change(others, names = state.place.slice(1)) {
 		for (const value of values) options.append(name, value);
 	}
 	const hash = `${to("browse", ...names)}${options.size ? `?${options}` : ""}`;
-	if (hash === location.hash) state.options = options;
-	else location.hash = hash;
-	state.draw();
+	// Unlike `location.hash`, this leaves no moment in which the form is ahead of the view.
+	if (hash !== location.hash) history.pushState(null, "", hash);
+	state.go();
 }
 
 /** Builds a member of the body. The input stays text, because parsing would round large integers. */
@@ -67,15 +65,16 @@ const columnsOf = ({ options, about }) => options.get("columns")?.split(",").fil
 
 /** Continues a count. A node counts for a limited time, so this can take several requests. */
 async function countOn(total) {
-	Object.assign(total, { isBusy: true, error: "" });
+	if (total.isBusy) return;
+	Object.assign(total, { isBusy: true, error: null });
 	state.draw();
 	try {
 		for (let left = MAX_REQUESTS; left && !total.isDone && search.total === total && isShown(search); left -= 1) {
 			const page = await post(total.at, total.members, total.next);
-			Object.assign(total, { sum: total.sum + page.count, next: page.next, isDone: !page.next });
+			Object.assign(total, { sum: total.sum + page.count, next: page.next, isDone: !page.next, isSlow: !!(page.next || total.next) });
 		}
-	} catch ({ message }) {
-		total.error = message;
+	} catch (error) {
+		total.error = error;
 	}
 	total.isBusy = false;
 	state.draw();
@@ -126,27 +125,36 @@ async function load(own, quota, module) {
 	]));
 	own.page = { columns, rows, next, order };
 
-	const id = `${at} ${range.join()}`;
-	if (own.total?.id === id && cursors.length) return;
+	// Only a slow count is not repeated for each page.
+	if (own.isTurn && own.total?.isSlow) return;
 	const isDone = !next && !cursors.length;
-	own.total = { id, at: `${at}/count?`, members: range, sum: isDone ? rows.length : 0, isDone };
+	own.total = { at: `${at}/count?`, members: range, sum: isDone ? rows.length : 0, isDone };
 	void countOn(own.total);
 }
 
 const alignment = (kind) => ["number", "decimal"].includes(kind) && "number";
 
 /** Begins the search of the URL. The last page stays on the screen until the new one arrives. */
-async function begin(quota, module) {
+async function begin(quota, module, lastError = null) {
 	const id = path(quota, module);
-	const own = { ...(search.id === id && search), id, options: state.options, error: null, isBusy: true };
+	const own = { ...(search.id === id && search), id, options: state.options, error: lastError, isBusy: true };
+	own.isTurn = own.turnedTo === state.options;
 	search = own;
 	try {
 		await load(own, quota, module);
+		own.error = null;
 	} catch (error) {
 		Object.assign(own, { error, page: null, total: null });
 	}
 	own.isBusy = false;
 	state.draw();
+}
+
+/** Repeats the search or its count if an outage has stopped it. */
+export function retrySearch() {
+	if (!isShown(search) || search.isBusy) return;
+	if (isPassing(search.error)) void begin(state.place[1], state.place[2], search.error);
+	else if (isPassing(search.total?.error)) void countOn(search.total);
 }
 
 /** A list of `[value, label]`. It also offers a value from the URL that is not in the list. */
@@ -161,8 +169,8 @@ const named = (names) => names.map((name) => [`${name}`, `${name}`]);
 const TYPED = { spellcheck: "false", autocomplete: "off" };
 
 /** Returns a handler that stores an input's value in `target`. */
-const store = (target, name, convert = (value) => value) => ({ target: { type, checked, value } }) => {
-	target[name] = convert(type === "checkbox" && !checked ? "" : value);
+const store = (target, name) => ({ target: { type, checked, value } }) => {
+	target[name] = type === "checkbox" && !checked ? "" : value;
 	state.draw();
 };
 
@@ -171,12 +179,31 @@ function operandInput(its, type) {
 	const props = { key: its.field, "aria-label": "Value", required: kind !== "text", oninput: store(its, "value") };
 	if (its.is === "in") return h("input", { ...props, ...TYPED, value: its.value, placeholder: "a, b, c" });
 	if (variants) return select(props, named(variants), its.value);
-	if (kind !== "time") return h("input", { ...props, ...TYPED, type: kind === "date" && kind, value: its.value });
-	// The URL has the time in UTC, so that it means the same in each zone.
-	const oninput = store(its, "value", (local) => new Date(local).toJSON() ?? "");
-	its.shown ??= f.localTime(its.value) ?? "";
-	return h("input", { ...props, type: "datetime-local", value: its.shown, oninput });
+	if (kind === "time") return timeInput(its, props);
+	if (!["text", "any"].includes(kind)) return h("input", { ...props, ...TYPED, type: kind === "date" && kind, value: its.value });
+	// An `input` would drop the line breaks of a pasted text.
+	const onkeydown = (event) => {
+		if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+		event.preventDefault();
+		if (!event.repeat) event.target.form.requestSubmit();
+	};
+	return h("textarea", { ...props, ...TYPED, rows: 1, value: its.value, onkeydown });
 }
+
+const TIME_HINT = "2026-01-05 14:30:00";
+
+/** A time is typed as the table shows it. The URL has it in UTC, so that it means the same in each zone. */
+function timeInput(its, props) {
+	its.shown ??= localTime(its.value) ?? its.value;
+	const oninput = ({ target }) => {
+		Object.assign(its, { shown: target.value, value: utcTime(target.value) });
+		target.setCustomValidity(its.value ? "" : `"${its.shown}" is no time in your zone. Write it as ${TIME_HINT}.`);
+	};
+	return h("input", { ...props, ...TYPED, value: its.shown, placeholder: TIME_HINT, oninput });
+}
+
+/** The last key that a condition got. */
+let serial = 0;
 
 function conditionRow(its, types, fields) {
 	const type = types.get(its.field) ?? f.ANY;
@@ -237,7 +264,7 @@ function searchForm(types) {
 		submit();
 	};
 	const names = (all) => named((all || []).map(({ name }) => name));
-	return h("form.search", { key: form.key, onsubmit }, [
+	return h("form.search", { onsubmit }, [
 		h("div.fields", [
 			field(form, "quota", "Quota", { list: "quotas", required: true }),
 			choice(form, "module", "Type", names(modules), { required: true, onchange: submit }),
@@ -273,7 +300,7 @@ function summary({ error, total, isBusy, options }) {
 	return [
 		total.isDone ? plural(total.sum, "row") : `At least ${count(total.sum)} rows `,
 		!total.isDone && button("Continue counting", () => countOn(total)),
-		total.error && sign("critical", total.error),
+		total.error && sign("critical", total.error.message),
 		options.get("allow_incomplete") && sign("warning", "Agents that are unreadable or not indexed yet are missing."),
 	];
 }
@@ -303,8 +330,11 @@ function grid({ columns, rows, next, order }, isBusy) {
 function result() {
 	const { about, page, options, isBusy } = search;
 	const cursors = options.getAll("cursor");
-	const turn = (label, cursor, isPossible) =>
-		button(label, () => isBusy || change({ cursor }), { disabled: !isPossible });
+	const turn = (cursor) => {
+		if (search.isBusy || !isShown(search)) return;
+		change({ cursor });
+		search.turnedTo = state.options;
+	};
 	const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
 	return card("Agents", h("p.note", `Times are in ${zone}`), [
 		h("p", { role: "status" }, summary(search)),
@@ -312,21 +342,17 @@ function result() {
 			"Use an index or a query, or have its program set show_state."),
 		about && chooser(search),
 		page && grid(page, isBusy),
-		(page?.next || cursors.length > 0) && h("p.row", [
-			turn("Previous", cursors.slice(0, -1), cursors.length),
-			`Page ${cursors.length + 1}`,
-			turn("Next", [...cursors, page?.next], page?.next),
-			page?.next && page.rows.length < PAGE_ROWS && h("span.note", "The search has paused. Next continues it."),
-		]),
+		pager(cursors, page?.next, turn),
+		page?.next && page.rows.length < PAGE_ROWS && note("The search has paused. Next continues it."),
 	]);
 }
 
 export function browse(quota = state.me.quotas?.[0] ?? "", module = "") {
 	if (module && !isShown(search)) void begin(quota, module);
-	// Sorting and paging keep the inputs that are not submitted yet. Submitting keeps the elements, and so the focus.
+	// Sorting and paging keep the inputs that are not submitted yet.
 	const wanted = { ...formOf(state.options), quota, module };
 	const source = textOf(wanted);
-	if (![form.source, textOf(form)].includes(source)) form = { ...wanted, key: (serial += 1) };
+	if (![form.source, textOf(form)].includes(source)) form = wanted;
 	form.source = source;
 	return [
 		card("Search", "", searchForm((module && search.about?.types) || new Map())),

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, exactSpan } from "./numbers.js";
-import { button, card, extra, known, note, number, sign, table, text, told } from "./parts.js";
+import { card, extra, known, note, number, pager, sign, table, text, told } from "./parts.js";
 import { path, queryPath, state, until } from "./state.js";
 
 /** The open budget: its path, and the cursors that lead to the current page of holds. */
@@ -60,17 +60,12 @@ function holds(names) {
 	const { cursors } = paging;
 	const what = queryPath(names, { holds: { after: cursors.at(-1) ?? null } });
 	const next = told(what)?.answer.holds.next;
-	const turn = (label, others, disabled) => button(label, () => {
+	const pages = pager(cursors, next, (others) => {
 		state.answers.delete(what);
 		paging.cursors = others;
 		state.look();
 		state.draw();
-	}, { disabled });
-	const pages = (next || cursors.length > 0) && h("div.row", [
-		turn("Previous", cursors.slice(0, -1), !cursors.length),
-		`Page ${cursors.length + 1}`,
-		turn("Next", [...cursors, next], !next),
-	]);
+	});
 	const units = (hold) => Object.entries(hold.units).map(([name, held]) => `${name}: ${count(held)}`).join(", ");
 	const columns = [
 		text("hold", ({ hold }) => h("span", { title: hold }, hold)),

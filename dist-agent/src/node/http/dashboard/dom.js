@@ -60,6 +60,9 @@ function set(element, props) {
 		else if (name.startsWith("--")) element.style.setProperty(name, value);
 		else if ((value ?? false) === false) element.removeAttribute(name);
 		else element.setAttribute(name, value === true ? "" : value);
+		// A control that the user has changed ignores these attributes.
+		const isLive = name === "value" ? element.matches("input, textarea") : ["checked", "selected"].includes(name);
+		if (isLive && element[name] !== value) element[name] = value ?? "";
 	}
 	seen.props = props;
 }

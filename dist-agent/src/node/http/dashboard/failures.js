@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { plural } from "./numbers.js";
-import { card, known, link, note, sign } from "./parts.js";
+import { card, known, link, note, without } from "./parts.js";
 import { may, path, since, state } from "./state.js";
 
 function agentLink(id) {
@@ -17,8 +17,8 @@ const cause = ({ id, kind, method, message, traceback, count, first, last, agent
 ]));
 
 const causes = ({ failures: all, missing }) => [
-	all.length ? h("ul.failures", all.map(cause)) : note("None in the last hour"),
-	missing.length > 0 && note(sign("unknown", `These nodes did not answer: ${missing.join(", ")}`)),
+	all.length ? h("ul.failures", all.map(cause)) : note("None in the last hour", missing.length > 0 && " on the nodes that answer"),
+	without(missing),
 ];
 
 /** The failures of the agent with these names, or of all agents. */

@@ -1,9 +1,10 @@
 /** The fields of a module's states: their types, the conditions that fit them, and their values as cells. */
 
 import { h } from "./dom.js";
-import { cut, oneLine } from "./numbers.js";
+import { cut } from "./numbers.js";
 import { link } from "./parts.js";
 import { ask, path, state } from "./state.js";
+import { isNested, localTime, oneLine } from "./values.js";
 
 /** The limits: characters that a cell shows without a click and with one, and states read to find the fields. */
 const [SHORT_CHARS, MAX_CHARS, SAMPLES] = [60, 10_000, 5];
@@ -11,11 +12,9 @@ const [SHORT_CHARS, MAX_CHARS, SAMPLES] = [60, 10_000, 5];
 /** The name of the field that stands for the whole state. */
 export const WHOLE = "*";
 
-const RFC_3339 = /^\d{4}-\d\d-\d\dT[\d:.]{8,}(Z|[+-]\d\d:\d\d)$/;
-
 export const ANY = { kind: "any", optional: true };
 
-const isRecord = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
+const isRecord = (value) => isNested(value) && !Array.isArray(value);
 const member = (value, name) => (isRecord(value) && Object.hasOwn(value, name) ? value[name] : undefined);
 
 /** Returns a field of a whole state. */
@@ -26,7 +25,7 @@ export function guess(types, states) {
 	for (const whole of states) {
 		for (const [name, value] of isRecord(whole) ? Object.entries(whole) : [[WHOLE, whole]]) {
 			const kind = Array.isArray(value) ? "list" : { string: "text", boolean: "boolean" }[typeof value];
-			if (!types.has(name)) types.set(name, { ...ANY, kind: kind ?? "any", isGuessed: true });
+			if (!types.has(name)) types.set(name, { ...ANY, kind: kind ?? "any" });
 		}
 	}
 	return types;
@@ -104,19 +103,6 @@ export function condition({ field, is, value }, type = ANY) {
 	return `[${JSON.stringify(field)},${JSON.stringify(is)},${json}]`;
 }
 
-/** Reads milliseconds, a `SystemTime` or RFC 3339. As in a search, a time without a zone is in UTC. */
-function instant(value) {
-	if (typeof value === "string") return new Date(value.replace(/\[.*/, "").replace(/[T ][\d:.]+$/, "$&Z"));
-	return new Date(isRecord(value) ? Number(value.secs_since_epoch) * 1000 : Number(value));
-}
-
-/** Formats a time in the browser's zone, such as "2026-01-05 14:30:00". Returns nothing for an invalid time. */
-export function localTime(value) {
-	const time = instant(value);
-	const local = new Date(time.getTime() - time.getTimezoneOffset() * 60_000);
-	return local.toJSON()?.slice(0, -5).replace("T", " ");
-}
-
 /** Returns a link if the text is an agent's id. A path or a date has slashes too, so the module must exist. */
 function agentLink(text) {
 	const [, quota, module, key] = /^([\w.-]+)\/([\w.-]+)\/(.+)$/s.exec(text) ?? [];
@@ -130,11 +116,10 @@ const joined = (parts) => parts.map((part, place) => h("span", place > 0 && ", "
 /** A value without the punctuation of JSON. Only inner lists and records have brackets. */
 function readable(value, type, isInner = false) {
 	if (value === null) return h("span.note", "null");
-	const looksLikeTime = (!type || type.isGuessed) && typeof value === "string" && RFC_3339.test(value);
-	const time = (type?.kind === "time" || looksLikeTime) && localTime(value);
+	const time = type?.kind === "time" && localTime(value);
 	if (time) return h("time", { title: oneLine(value) }, time);
 	if (typeof value === "string") return agentLink(value) || value;
-	if (typeof value !== "object") return `${value}`;
+	if (!isNested(value)) return `${value}`;
 	const item = (its, place) => readable(its, type?.members?.[place] ?? type?.items, true);
 	const field = ([name, its]) => [h("span.note", `${name}: `), readable(its, member(type?.fields, name), true)];
 	const [open, close] = Array.isArray(value) ? "[]" : "{}";

@@ -9,7 +9,7 @@ export const KEPT = 300;
 /** Charts do not wait for a node that is this many samples behind. */
 const LATE = 4;
 
-/** Tables show the mean of this many samples. */
+/** Tables sum up this many samples. */
 const RECENT = 5;
 
 export const NOTHING = { step: 2000, bounds: [], next: null, nodes: new Map(), made: new Map() };
@@ -36,32 +36,42 @@ export function end({ nodes }) {
 
 const sum = (values) => values.reduce((all, value) => all + value, 0);
 
-/** Returns the time series for the charts, optionally for one agent type or node. Missing samples are null. */
+/** Sums up the last `length` samples up to `last`, optionally for one agent type or node. Unknown figures are null. */
+function figures({ nodes, bounds, step }, type, node, last, length) {
+	const of = [...nodes].filter(([name]) => !node || name === node);
+	const steps = Array.from({ length }, (_, back) => of.flatMap(([, all]) => all.get(last - back) ?? []));
+	const [samples, seconds] = [steps.flat(), (steps.filter((its) => its.length).length * step) / 1000];
+	const its = samples.flatMap(({ types }) => (type ? (types[type] ?? []) : Object.values(types)));
+	const total = (field) => sum(its.map((one) => one[field] ?? 0));
+	const rate = (count) => (seconds ? count / seconds : null);
+	const [commands, queries, syncs] = [total("commands"), total("queries"), samples.flatMap((one) => one.sync_p99_ms ?? [])];
+	const buckets = [...bounds, Infinity].map((_, bucket) => sum(its.map((one) => one.buckets[bucket])));
+	// The errors include those of other agents' commands.
+	const requests = commands + queries + total("effects");
+	return {
+		all: rate(commands + queries),
+		commands: rate(commands),
+		queries: rate(queries),
+		failed: requests ? sum(its.flatMap(({ errors }) => Object.values(errors))) / requests : null,
+		half: quantile(bounds, buckets, 0.5),
+		most: quantile(bounds, buckets, 0.99),
+		sync: syncs.length ? Math.max(...syncs) : null,
+	};
+}
+
+/** Returns each figure as a time series for the charts. */
 export function series(numbers, type = "", node = "") {
 	const id = `${type} ${node}`;
-	if (numbers.made.has(id)) return numbers.made.get(id);
-	const { bounds, step } = numbers;
-	const row = () => Array(KEPT).fill(null);
-	const made = { all: row(), commands: row(), queries: row(), failed: row(), half: row(), most: row(), sync: row() };
-	const first = end(numbers) - KEPT + 1;
-	for (let place = 0; place < KEPT; place += 1) {
-		const of = [...numbers.nodes].filter(([name]) => !node || name === node);
-		const samples = of.flatMap(([, all]) => all.get(first + place) ?? []);
-		if (!samples.length) continue;
-		const its = samples.flatMap(({ types }) => (type ? (types[type] ?? []) : Object.values(types)));
-		const rate = (count) => (sum(its.map(count)) * 1000) / step;
-		const buckets = [...bounds, Infinity].map((_, bucket) => sum(its.map((one) => one.buckets[bucket])));
-		const [commands, queries] = [rate((one) => one.commands), rate((one) => one.queries)];
-		const failed = rate(({ errors }) => sum(Object.values(errors))) / (commands + queries) || 0;
-		const syncs = samples.flatMap((sample) => sample.sync_p99_ms ?? []);
-		const sync = syncs.length ? Math.max(...syncs) : null;
-		const [half, most] = [quantile(bounds, buckets, 0.5), quantile(bounds, buckets, 0.99)];
-		const now = { all: commands + queries, commands, queries, failed, half, most, sync };
-		for (const [name, value] of Object.entries(now)) made[name][place] = value;
+	if (!numbers.made.has(id)) {
+		const first = end(numbers) - KEPT + 1;
+		const all = Array.from({ length: KEPT }, (_, place) => figures(numbers, type, node, first + place, 1));
+		numbers.made.set(id, Object.fromEntries(Object.keys(all[0]).map((name) => [name, all.map((its) => its[name])])));
 	}
-	numbers.made.set(id, made);
-	return made;
+	return numbers.made.get(id);
 }
+
+/** The figures of an agent type for the tables. Each request has the same weight. */
+export const recent = (numbers, type) => figures(numbers, type, "", end(numbers), RECENT);
 
 /** Estimates a latency quantile from a histogram. `part` is 0.99 for p99. */
 export function quantile(bounds, buckets, part) {
@@ -73,11 +83,6 @@ export function quantile(bounds, buckets, part) {
 		[left, lower] = [left - count, upper];
 	}
 	return lower;
-}
-
-export function recent(row) {
-	const known = row.slice(-RECENT).filter((value) => value !== null);
-	return known.length ? sum(known) / known.length : null;
 }
 
 export const latest = ({ nodes }, node) => [...(nodes.get(node)?.values() ?? [])].at(-1);
@@ -103,9 +108,11 @@ const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignif
 
 export function short(value, unit = "") {
 	const text = value > 0 && value < 0.01 ? "<0.01" : compact.format(value).replace("K", "k");
-	return Number.isFinite(value) ? text + unit : "–";
+	return Number.isFinite(value) || typeof value === "bigint" ? text + unit : "–";
 }
-export const count = (value) => value?.toLocaleString("en") ?? "–";
+/** Formats a number with all its digits. */
+export const count = (value) =>
+	(Number.isSafeInteger(value) || typeof value === "bigint" ? value.toLocaleString("en") : `${value ?? "–"}`);
 export const rate = (value) => short(value, "/s");
 export const duration = (ms) => (ms >= 1000 ? short(ms / 1000, " s") : short(ms, " ms"));
 export const percent = (part) => short(part && part * 100, " %");
@@ -174,33 +181,13 @@ export function foresee(policy, shards) {
 	const have = plural(shards.length, "shard");
 	if (shards.length < policy.min_shards) return `${have} will be split into ${policy.min_shards}.`;
 	if (shards.length > policy.max_shards) return `${have} will be merged into ${policy.max_shards}.`;
-	return `${shards.filter(isFull).length} of ${have} will be split.`;
+	const unknown = shards.filter(({ keys }) => keys === null).length;
+	return `${shards.filter(isFull).length} of ${have} will be split${unknown ? `, and the size of ${unknown} is unknown` : ""}.`;
 }
 
 /** Quotes a text for a shell. */
 export const word = (text) => (/^[\w./:=,@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
-/** Formats indented JSON, with each BigInt as a plain number. */
-export const pretty = (value) =>
-	JSON.stringify(value, (_, its) => (typeof its === "bigint" ? `\0${its}` : its), 2).replace(/"\\u0000(-?\d{16,})"/g, "$1");
-
-export const oneLine = (value) => pretty(value).replace(/\n */g, " ");
-
 /** Shortens a text. The result is a copy, because a slice would keep the whole text in memory. */
 export const cut = (text, most) =>
 	structuredClone(text.length > most ? `${text.slice(0, most)} … (${count(text.length)} characters)` : text);
-
-const WORDS = { true: "True", false: "False", null: "None" };
-
-/** Converts JSON to a Python literal. */
-export const python = (text) => text.replace(/"(\\.|[^"\\])*"|true|false|null/g, (part) => WORDS[part] ?? part);
-
-const isNested = (value) => typeof value === "object" && value !== null;
-
-/** Lists the fields in which two JSON values differ, as `[path, old, new]`. A missing value is undefined. */
-export function differences(old, now, at = "") {
-	if (!isNested(old) || !isNested(now) || Array.isArray(old) !== Array.isArray(now)) return old === now ? [] : [[at, old, now]];
-	const [one, other] = [old, now].map((its) => new Map(Object.entries(its)));
-	const below = (name) => (Array.isArray(old) ? `${at}[${name}]` : `${at}${at && "."}${name}`);
-	return [...new Set([...one.keys(), ...other.keys()])].flatMap((name) => differences(one.get(name), other.get(name), below(name)));
-}

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { KEPT, bytes, clock, count, end, percent, plural, rate } from "./numbers.js";
 import { state } from "./state.js";
+import { isNumber } from "./values.js";
 
 /** A table's initial number of rows. */
 const ROWS = 100;
@@ -27,7 +28,28 @@ export const link = (text, ...names) => h("a", { href: to(...names) }, text);
 export const sign = (level, text) => h(`span.sign.${level}`, h("i"), text);
 
 export const note = (...text) => h("p.note", text);
-export const button = (text, onclick, props = {}) => h("button", { type: "button", key: text, onclick, ...props }, text);
+
+/** A button. A disabled one keeps the focus. */
+export const button = (text, onclick, props = {}, isDisabled = false) =>
+	h("button", { type: "button", key: text, onclick: isDisabled ? null : onclick, "aria-disabled": isDisabled && "true", ...props }, text);
+
+/** The buttons that turn pages. `turn` gets the cursors that lead to the other page. */
+export function pager(cursors, next, turn, [back, forth] = ["Previous", "Next"]) {
+	const to = (label, others, isDisabled) => button(label, (event) => {
+		const card = event.target.closest("section");
+		if (card.getBoundingClientRect().top < 0) card.scrollIntoView();
+		turn(others);
+	}, {}, isDisabled);
+	return (next || cursors.length > 0) && h("p.row", { key: "pager" }, [
+		to(back, cursors.slice(0, -1), !cursors.length),
+		`Page ${cursors.length + 1}`,
+		to(forth, [...cursors, next], !next),
+	]);
+}
+
+/** A note on the nodes whose data is missing. */
+export const without = (nodes = []) =>
+	nodes.length > 0 && note(sign("unknown", `Incomplete: ${nodes.join(", ")} did not answer`));
 
 export const card = (title, aside, ...kids) =>
 	h("section.card", { key: title }, h("header", h("h2", title), h("div", aside)), kids);
@@ -51,12 +73,13 @@ export function told(what, isOnce = false) {
 /** Draws the cached answer for `what`, and the error if the last request failed. */
 export function known(what, draw, isOnce = false) {
 	const [answer, error] = [told(what, isOnce), state.errors.get(what)];
-	const why = error && note(sign("unknown", `${error.status === 404 ? "" : "Request failed: "}${error.message}`));
+	const age = answer !== undefined && `. This data is from ${clock(state.times.get(what))}.`;
+	const why = error && note(sign("unknown", [error.status !== 404 && "Request failed: ", error.message, age]));
 	return [why, answer === undefined ? !error && note("Loading …") : draw(answer)];
 }
 
 export function facts(all) {
-	const text = (value) => (typeof value === "number" ? count(value) : value);
+	const text = (value) => (isNumber(value) ? count(value) : value);
 	return h("dl", Object.entries(all).map(([name, value]) => h("div", { key: name }, h("dt", name), h("dd", text(value)))));
 }
 
@@ -75,7 +98,7 @@ export function table(title, columns, all, empty = note("None"), name = (row) =>
 		looks.set(title, { ...look, ...other });
 		state.draw();
 	};
-	const rows = all.filter((row) => name(row).toLowerCase().includes(look.wanted));
+	const rows = all.filter((row) => name(row).toLowerCase().includes(look.wanted.toLowerCase()));
 	const by = columns[look.by]?.by;
 	if (by) rows.sort((one, other) => (look.isUp ? 1 : -1) * compare(one[by], other[by]));
 	const style = ({ isText, isExtra }) => `${isText ? "" : "number"} ${isExtra ? "extra" : ""}`;
@@ -89,7 +112,7 @@ export function table(title, columns, all, empty = note("None"), name = (row) =>
 	};
 	const body = (row) => h("tr", { key: name(row) }, columns.map((column, index) =>
 		h(index ? "td" : "th", { scope: !index && "row", class: style(column) }, column.cell(row))));
-	const search = (event) => change({ wanted: event.target.value.toLowerCase(), rows: ROWS });
+	const search = (event) => change({ wanted: event.target.value, rows: ROWS });
 	const more = Math.min(rows.length, look.rows * 10);
 	return h("div.table", { key: title }, [
 		(all.length > MANY || look.wanted) && h("label", [
@@ -200,7 +223,9 @@ export function bar(shards) {
 
 /** The total size and load of the shards. */
 export function size(shards) {
-	const sum = (name) => shards.reduce((all, shard) => all + (shard[name] ?? 0), 0);
-	const known = [`${count(sum("keys"))} keys`, bytes(sum("bytes")), rate(sum("load_per_second"))];
-	return [plural(shards.length, "shard"), ...known].join(" · ");
+	const measured = shards.filter(({ keys }) => keys !== null);
+	const sum = (name) => measured.reduce((all, shard) => all + shard[name], 0);
+	const totals = `${plural(sum("keys"), "key")} · ${bytes(sum("bytes"))} · ${rate(sum("load_per_second"))}`;
+	const partial = measured.length ? `${totals} in ${measured.length} of them, the rest unknown` : "keys, size and load unknown";
+	return `${plural(shards.length, "shard")} · ${measured.length < shards.length ? partial : totals}`;
 }

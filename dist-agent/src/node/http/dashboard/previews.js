@@ -2,9 +2,10 @@
 
 import { unitsLeft } from "./budget.js";
 import { h } from "./dom.js";
-import { bytes, cut, oneLine, plural } from "./numbers.js";
+import { bytes, cut, plural } from "./numbers.js";
 import { button, extra, sign, text } from "./parts.js";
 import { ask, path, since, state } from "./state.js";
+import { oneLine } from "./values.js";
 
 /** The limits: open requests, bytes per requested state, and characters per shown state. */
 const [MAX_REQUESTS, MAX_STATE_BYTES, MAX_CHARS] = [3, 16_384, 300];
@@ -31,8 +32,8 @@ async function load(id) {
 		const letters = agent.dead_letters > 0 && [sign("warning", plural(agent.dead_letters, "dead letter")), " "];
 		const size = (agent.collections ?? []).reduce((sum, its) => sum + its.bytes, agent.bytes);
 		Object.assign(preview, { state: [letters, summary(agent)], size, changed: agent.changed_at });
-	} catch ({ message }) {
-		preview.state = sign("unknown", `Request failed: ${message}`);
+	} catch (error) {
+		Object.assign(preview, { error, state: sign("unknown", `Request failed: ${error.message}`) });
 	}
 	requests -= 1;
 	loadPreviews();
@@ -49,7 +50,10 @@ export function loadPreviews() {
 	}
 }
 
-export const forgetPreviews = () => previews.clear();
+/** Makes the page load these previews again. */
+export function forgetPreviews(isOutdated = (_preview) => true) {
+	for (const [id, preview] of previews) if (isOutdated(preview)) previews.delete(id);
+}
 
 export const reloadButton = () => button("Reload", () => {
 	forgetPreviews();

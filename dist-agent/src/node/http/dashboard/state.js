@@ -1,6 +1,7 @@
 /** The page's data, and its requests to the node. */
 
 import { NOTHING, span } from "./numbers.js";
+import { parse } from "./values.js";
 
 /** The request timeout in ms. A node answers within 5 s. */
 const PATIENCE = 8000;
@@ -21,6 +22,8 @@ export const state = {
 	/** By path: the last answer, and the error if the last request failed. */
 	answers: new Map(),
 	errors: new Map(),
+	/** By path: when the last answer came. */
+	times: new Map(),
 	/** The paths that the current view needs. The value is true if a path is loaded only once. */
 	wanted: new Map(),
 	/** The user's `name`, `role` and `quotas`. */
@@ -34,6 +37,8 @@ export const state = {
 	draw: () => {},
 	/** Polls immediately. */
 	look: () => {},
+	/** Reads the URL, and shows its view. */
+	go: () => {},
 	/** Shows a message. */
 	say: (_text) => {},
 };
@@ -45,6 +50,12 @@ export class Refusal extends Error {
 		this.status = status;
 	}
 }
+
+/** Whether a request failed because of an outage, and should be repeated. */
+export const isPassing = (error) => [0, 429, 502, 503, 504].includes(error?.status);
+
+/** The node that serves this page. */
+export const here = () => state.me?.node ?? location.host;
 
 export const token = () => sessionStorage.getItem(TOKEN) ?? "";
 export const setToken = (given) => sessionStorage.setItem(TOKEN, given);
@@ -66,7 +77,7 @@ export const path = (...names) => names.map(encodeURIComponent).join("/");
 export const queryPath = (names, query) => `v1/agents/${path(...names)}/query ${JSON.stringify(query)}`;
 
 const lost = () => {
-	throw new Refusal(0, "the node did not answer");
+	throw new Refusal(0, `${here()} did not answer`);
 };
 
 /** Sends a request with the token, and returns the successful response before its body is read. */
@@ -84,16 +95,23 @@ export async function request(what, how = {}) {
 	throw new Refusal(answer.status, told?.message ?? `a proxy answered with status ${answer.status}`);
 }
 
-export const send = async (what, how) => (await request(what, how)).text().catch(lost);
+/** Loads a key's value, which need not be JSON, or even text. */
+export async function loadValue(what) {
+	const bytes = new Uint8Array(await (await request(what)).arrayBuffer().catch(lost));
+	try {
+		return { text: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes) };
+	} catch {
+		return { text: Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" "), isBinary: true };
+	}
+}
 
-/** Parses an integer as BigInt if a Number would round it. */
-const exact = (_, value, context) =>
-	/^-?\d+$/.test(context?.source) && !Number.isSafeInteger(value) ? BigInt(context.source) : value;
+/** The routes whose answers contain users' values, and no measurements. */
+const OF_USERS = /^v1\/(agents|find|query_all|modules)\b/;
 
 export async function ask(what, how) {
-	const text = await send(what, how);
+	const text = await (await request(what, how)).text().catch(lost);
 	try {
-		return text && JSON.parse(text, /** @type {any} */ (exact));
+		return text && parse(text, OF_USERS.test(what));
 	} catch {
 		throw new Refusal(200, "a proxy answered: reload this page to log in");
 	}

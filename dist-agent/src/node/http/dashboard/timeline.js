@@ -1,9 +1,10 @@
 /** An agent's history, as a timeline that shows what each change altered. */
 
 import { h } from "./dom.js";
-import { differences, oneLine, plural, word } from "./numbers.js";
-import { button, card, code, expandable, known, note, sign } from "./parts.js";
+import { plural, word } from "./numbers.js";
+import { card, code, expandable, known, note, pager, sign } from "./parts.js";
 import { ctl, may, path, since, state } from "./state.js";
+import { differences, oneLine } from "./values.js";
 
 /** The limits: changes per page, fields per value, and timers per change. */
 const [PAGE, MAX_FIELDS, MAX_TIMERS] = [20, 20, 20];
@@ -73,13 +74,12 @@ function changes(names) {
 	if (paging.at !== at) paging = { at, cursors: [] };
 	const { cursors } = paging;
 	const what = cursors.length ? `${at}&cursor=${path(cursors.at(-1))}` : at;
-	const turn = (label, others, disabled) => button(label, (event) => {
-		event.target.closest("section").scrollIntoView();
+	const turn = (others) => {
 		state.answers.delete(what);
 		paging.cursors = others;
 		state.look();
 		state.draw();
-	}, { disabled });
+	};
 	const next = state.answers.get(what)?.next;
 	return [
 		h("div", known(what, (page) => page.earliest ? [
@@ -89,11 +89,7 @@ function changes(names) {
 			note(`History is off for the type ${names[1]}. To record each change from now on, and keep it for 30 days, run:`),
 			code(ctl(`history keep ${word(names[1])} 30d`)),
 		])),
-		(next || cursors.length > 0) && h("p.row", [
-			turn("Newer", cursors.slice(0, -1), !cursors.length),
-			`Page ${cursors.length + 1}`,
-			turn("Older", [...cursors, next], !next),
-		]),
+		pager(cursors, next, turn, ["Newer", "Older"]),
 	];
 }
 

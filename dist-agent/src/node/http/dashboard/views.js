@@ -5,13 +5,15 @@ import { browse } from "./browse.js";
 import { budget } from "./budget.js";
 import { h } from "./dom.js";
 import { failures } from "./failures.js";
+import { find } from "./find.js";
 import { progress } from "./indexes.js";
 import { messages } from "./messages.js";
 import * as n from "./numbers.js";
 import * as p from "./parts.js";
 import { previewColumns, reloadButton } from "./previews.js";
-import { ctl, path, since, state } from "./state.js";
+import { ctl, here, path, since, state } from "./state.js";
 import { timeline } from "./timeline.js";
+import { oneLine, pretty } from "./values.js";
 
 const { card, extra, known, link, note, number, sign, table, text } = p;
 
@@ -20,24 +22,22 @@ const [STATS, NODES, SHARDS, EVENTS] = ["v1/stats", "v1/nodes", "v1/shards", "v1
 /** The maximum number of rows per list in the overview. */
 const FEW = 12;
 
-const charts = (type = "", node = "") => known(STATS, () => {
+const charts = (type = "", node = "") => known(STATS, ({ missing }) => {
 	const { commands, queries, failed, half, most, sync } = n.series(state.numbers, type, node);
 	const events = (p.told(EVENTS)?.events ?? [])
 		.filter(({ event }) => /^node_(un|re|dead|left|joined)/.test(event))
 		.map((event) => ({ at: Date.parse(event.time), text: n.sentence(event) }));
-	return h("div.charts", { key: "charts" }, [
+	const gap = p.without(missing.filter((name) => !node || name === node));
+	return [gap, h("div.charts", { key: "charts" }, [
 		p.chart("Requests to agents", { commands, queries }, n.rate, 10, events),
 		p.chart("Latency", { p99: most, median: half }, n.duration, 1, events),
 		p.chart("Refused or failed", { "of all requests": failed }, n.percent, 0.01, events),
 		!type && p.chart("Log sync latency", { "p99 on the slowest node": sync }, n.duration, 5, events),
-	]);
+	])];
 });
 
-const typeTable = () => card("Agent types", !state.place[0] && link("all agents", "agents"), known(STATS, () => {
-	const rows = n.types(state.numbers).map((type) => {
-		const row = n.series(state.numbers, type);
-		return { type, row, ...Object.fromEntries(Object.entries(row).map(([of, values]) => [of, n.recent(values)])) };
-	});
+const typeTable = () => card("Agent types", !state.place[0] && link("all agents", "agents"), known(STATS, ({ missing }) => {
+	const rows = n.types(state.numbers).map((type) => ({ type, row: n.series(state.numbers, type), ...n.recent(state.numbers, type) }));
 	const columns = [
 		text("type", ({ type }) => link(type, "types", type)),
 		extra(text("10 minutes", ({ row }) => p.spark(row.all), "all")),
@@ -51,7 +51,7 @@ const typeTable = () => card("Agent types", !state.place[0] && link("all agents"
 		h("p", p.code(ctl("command default counter c1 '{\"add\": 1}'"))),
 		h("p", link("or try it here", "agents", "default", "counter", "c1")),
 	]);
-	return table("Agent types", columns, rows, first, ({ type }) => type);
+	return [p.without(missing), table("Agent types", columns, rows, !missing.length && first, ({ type }) => type)];
 }));
 
 function keyLink({ keyspace, key }) {
@@ -60,11 +60,11 @@ function keyLink({ keyspace, key }) {
 	return link(key, "agents", quota, module, rest.join("/"));
 }
 
-const hot = () => card("Hot keys", "", known("v1/hot", ({ keys }) => table("Hot keys", [
+const hot = () => card("Hot keys", "", known("v1/hot", ({ keys, missing }) => [p.without(missing), table("Hot keys", [
 	text("agent or key", keyLink, "key"),
 	text("share", ({ share }) => h("span.meter", { "--part": share }, n.percent(share))),
 	text("leader", ({ leader }) => p.nodeName(leader)),
-], keys, note("No agent or key is unusually busy."), ({ keyspace, key }) => `${keyspace}/${key}`)));
+], keys, !missing.length && note("No agent or key is unusually busy."), ({ keyspace, key }) => `${keyspace}/${key}`)]));
 
 function spaces(most) {
 	const space = ([name, own]) =>
@@ -84,10 +84,12 @@ const nodeState = ({ state: its, since: begun, left }) => [
 ];
 
 const nodeTable = (isWhole = true, only = "") => known(NODES, ({ nodes, stale }) => {
-	p.told(STATS);
+	const missing = p.told(STATS)?.missing ?? [];
 	const rows = nodes.filter(({ name }) => !only || name === only).map((node) => {
-		const last = LEVELS[node.state] === "critical" ? null : n.latest(state.numbers, node.name);
-		return { ...last, ...node, free: last?.disk_size && last.disk_free / last.disk_size, up: last && node.started_at };
+		const isDown = LEVELS[node.state] === "critical";
+		const last = isDown || missing.includes(node.name) ? null : n.latest(state.numbers, node.name);
+		const free = last?.disk_size && last.disk_free / last.disk_size;
+		return { ...last, ...node, free, up: last && node.started_at, leads: isDown && stale ? null : node.leads };
 	});
 	const columns = [
 		text("node", ({ name }) => p.nodeName(name), "name"),
@@ -103,17 +105,20 @@ const nodeTable = (isWhole = true, only = "") => known(NODES, ({ nodes, stale })
 		extra(number("replicas")),
 		extra(number("version", (version) => version ?? "–")),
 		extra(text("address")),
-		{ cell: (row) => nodeAction(row, nodes) },
+		// Removal is permanent, so the list offers it only for a dead node.
+		{ cell: (row) => !stale && (only || row.state !== "unreachable") && nodeAction(row, nodes) },
 	];
 	return [
-		stale && note(sign("warning", "This may be outdated: the node cannot reach a majority of the cluster.")),
+		stale && note(sign("warning", `This may be outdated: ${here()} cannot reach a majority of the cluster.`)),
 		table("Nodes", isWhole ? [...columns, ...more] : columns, rows, note("There is no such node, or it left.")),
 	];
 });
 
 const storage = (only = "") => card("Memory and disk", "", known(NODES, ({ nodes }) => {
 	const shown = nodes.filter((node) => LEVELS[node.state] !== "critical" && (!only || node.name === only));
-	const row = ({ name }) => ({ ...n.latest(state.numbers, name), name, hits: n.cacheHits(state.numbers, name) });
+	const row = ({ name }) => (p.told(STATS)?.missing.includes(name)
+		? { name }
+		: { ...n.latest(state.numbers, name), name, hits: n.cacheHits(state.numbers, name) });
 	return table("Memory and disk", [
 		text("node", ({ name }) => p.nodeName(name), "name"),
 		number("memory", n.bytes),
@@ -124,7 +129,8 @@ const storage = (only = "") => card("Memory and disk", "", known(NODES, ({ nodes
 	], shown.map(row), note("Only reachable nodes report these numbers."));
 }));
 
-const balance = () => known(NODES, ({ nodes, balancing_paused: isPaused = false }) => {
+const balance = () => known(NODES, ({ nodes, stale, balancing_paused: isPaused = false }) => {
+	if (stale) return card("Balance", "", note(sign("unknown", "Unknown without a majority")));
 	const moves = nodes.flatMap(({ name, incoming = [] }) => incoming.map((copy) => ({ ...copy, to: name })));
 	return card("Balance", balancingAction(isPaused), [
 		isPaused && note(sign("warning", "Balancing is paused.")),
@@ -224,32 +230,28 @@ let paging = {};
 const rowsPath = ({ at = "", isReverse = false, cursors = [] }) =>
 	`${at}?limit=25&reverse=${isReverse}${cursors.length ? `&cursor=${cursors.at(-1)}` : ""}`;
 
-const turn = (label, other, props) => p.button(label, () => {
+function turn(other) {
 	state.answers.delete(rowsPath(paging));
 	paging = { ...paging, ...other };
 	state.look();
 	state.draw();
-}, props);
+}
 
 function rowPage(name) {
 	const [{ cursors }, what] = [paging, rowsPath(paging)];
 	const next = p.told(what)?.next;
-	const cell = (value) => h("div.long", { tabindex: 0 }, n.oneLine(value));
+	const cell = (value) => h("div.long", { tabindex: 0 }, oneLine(value));
 	const columns = ["key", "value"].map((field) => text(field, (row) => cell(row[field]), ""));
 	return [
-		h("p.row", [
-			turn("Previous", { cursors: cursors.slice(0, -1) }, { disabled: !cursors.length }),
-			`Page ${cursors.length + 1}`,
-			turn("Next", { cursors: [...cursors, next] }, { disabled: !next }),
-		]),
-		known(what, ({ rows }) => table(`Rows of ${name}`, columns, rows, undefined, ({ key }) => n.pretty(key))),
+		p.pager(cursors, next, (others) => turn({ cursors: others })),
+		known(what, ({ rows }) => table(`Rows of ${name}`, columns, rows, undefined, ({ key }) => pretty(key))),
 	];
 }
 
 const collections = (names) => p.told(`v1/agents/${path(...names)}`)?.collections?.map(({ name, rows, bytes }) => {
 	const at = `v1/agents/${path(...names, "collections", name)}`;
 	const end = (label, isReverse) =>
-		turn(label, { at, isReverse, cursors: [] }, { "aria-pressed": `${paging.at === at && paging.isReverse === isReverse}` });
+		p.button(label, () => turn({ at, isReverse, cursors: [] }), { "aria-pressed": `${paging.at === at && paging.isReverse === isReverse}` });
 	const ends = h("div.row", `${n.plural(rows, "row")}, ${n.bytes(bytes)}`, end("First rows", false), end("Last rows", true));
 	return card(`Collection ${name}`, ends, paging.at === at && rowPage(name));
 });
@@ -265,7 +267,7 @@ const agentState = (names) => h("div.pair", { key: "state" }, stateCard(names), 
 
 const stateCard = (names) => card("State", "", known(`v1/agents/${path(...names)}`, (its) => [
 	its.active
-		? "state" in its ? h("pre", { tabindex: 0 }, n.pretty(its.state)) : note(its.state_missing)
+		? "state" in its ? h("pre", { tabindex: 0 }, pretty(its.state)) : note(its.state_missing)
 		: note(`${its.dead_letters || its.effects_waiting ? "This agent has ended" : "No such agent"}. A command can create it.`),
 	p.facts({
 		...(its.active && { size: n.bytes(its.bytes), changed: `${since(its.changed_at)} ago` }),
@@ -294,18 +296,19 @@ const keyspace = (name) => known(SHARDS, ({ shards: all }) => {
 		card("Shards", p.moving(shards), p.bar(shards), table("Shards", columns, shards, undefined, ({ group }) => group)),
 		h("div.pair",
 			card("Policy", known(own, (its) => policyAction(its, shards)), known(own, ({ policy }) => p.facts(policy))),
-			card("Keys", "", name === "agents" ? link("Browse these agents by quota", "agents") : keys()),
+			card("Keys", name !== "agents" && reloadButton(), name === "agents" ? link("Browse these agents by quota", "agents") : keys()),
 		),
 	];
 });
 
 const oneKey = (space, key) => {
-	const value = known(`v1/kv/${path(space, key)}`, (text) => h("pre", { tabindex: 0 }, text));
+	const value = known(`v1/kv/${path(space, key)}`, ({ text, isBinary }) =>
+		[isBinary && note("The value is not text. These are its bytes, in hexadecimal."), h("pre", { tabindex: 0 }, text)]);
 	return card("Value", link(space, "keyspaces", space), value);
 };
 
 const workers = () => card("Live workers", "", known("v1/workers", ({ workers: rows, unheard }) => [
-	unheard.length > 0 && note(sign("unknown", `Incomplete: ${unheard.join(", ")} did not answer`)),
+	p.without(unheard),
 	table("Live workers", [
 		text("name"),
 		extra(text("kind", ({ type, kind }) => `${type} of ${kind}`)),
@@ -315,18 +318,8 @@ const workers = () => card("Live workers", "", known("v1/workers", ({ workers: r
 		number("waiting"),
 		extra(number("restarts")),
 		text("last failure", ({ failure }) => failure && sign("warning", failure), "failure"),
-	], rows, note("There are no workers."), ({ name, kind, node }) => `${name} ${kind} ${node}`),
+	], rows, !unheard.length && note("There are no workers."), ({ name, kind, node }) => `${name} ${kind} ${node}`),
 ]));
-
-/** The URL of the node, keyspace, key, quota or agent with this name. */
-export function find(name) {
-	const [first, second, ...rest] = name.split("/");
-	const isSpace = first !== "agents" && state.answers.get(SHARDS)?.shards.some((shard) => shard.keyspace === first);
-	const isNode = state.answers.get(NODES)?.nodes.some((node) => node.name === first);
-	const key = name.slice(first.length + 1);
-	if (isSpace) return key ? p.to("keys", first, key) : p.to("keyspaces", first);
-	return isNode ? p.to("nodes", first) : p.to("agents", ...[first, second, rest.join("/")].filter(Boolean));
-}
 
 /** The tabs, by first URL segment. */
 export const PLACES = {
@@ -349,6 +342,7 @@ const VIEWS = {
 	browse0: browse,
 	browse1: browse,
 	browse2: browse,
+	find1: find,
 	types1: charts,
 	keyspaces0: spaces,
 	keyspaces1: keyspace,
