@@ -155,7 +155,7 @@ class App:
 
         method, is_internal = definition.methods[head["method"]], _is_internal(head)
         try:
-            named = method.arguments.load(arguments, is_internal)
+            named = method.arguments.load(arguments, is_internal, needs_units="agent" not in (head.get("caller") or ()))
         except ValueError as error:
             raise _Invalid(f"the arguments of `{method.name}` are invalid: {explain(error)}") from None
         is_only_shown = kind == "query" and not is_internal

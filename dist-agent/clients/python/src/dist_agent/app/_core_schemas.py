@@ -15,12 +15,12 @@ _CLASSES = ("model", "dataclass")
 _VALIDATORS = ("function-before", "function-after", "function-wrap", "function-plain")
 _COMPOUND = (*_CLASSES, "call", "frozenset", "named-tuple", "tuple")
 _PARTS = ("schema", "json_schema", "lax_schema", "items_schema", "keys_schema", "values_schema", "fields", "choices")
-_NO_SCHEMAS = ("default", "expected", "members", "metadata", "serialization")
+NO_SCHEMAS = ("default", "expected", "members", "metadata", "serialization")
 
 
 def has_own_json(adapter: TypeAdapter[Any]) -> bool:
     """Whether a model or dataclass is written as something other than its fields."""
-    return any("serialization" in layer for layer in _layers(adapter.core_schema, _definitions(adapter)))
+    return any("serialization" in layer for layer in layers(adapter.core_schema, definitions_of(adapter)))
 
 
 def skips_serializers(adapter: TypeAdapter[Any]) -> bool:
@@ -39,9 +39,7 @@ def skipped_fields(adapter: TypeAdapter[Any]) -> set[str]:
     names: set[str] = set()
     for owner in schemas:
         if "config" in owner and not owner["config"].get("validate_by_name"):
-            fields: Any = next(
-                (one["fields"] for one in _layers(owner.get("schema", owner), []) if "fields" in one), {}
-            )
+            fields: Any = next((one["fields"] for one in layers(owner.get("schema", owner), []) if "fields" in one), {})
             pairs = fields.items() if isinstance(fields, dict) else ((one["name"], one) for one in fields)
             names.update(name for name, field in pairs if field.get("validation_alias", name) != name)
     return names
@@ -52,7 +50,7 @@ def hopeless_parts(adapter: TypeAdapter[Any]) -> Iterator[tuple[str, str, str]]:
 
     A validator or serializer may cure a problem, so the parts within these are skipped.
     """
-    definitions = _definitions(adapter)
+    definitions = definitions_of(adapter)
     named = {one["ref"]: one for one in definitions}
 
     def visit(part: Any, path: tuple[str, ...]) -> Iterator[tuple[str, str, str]]:
@@ -92,7 +90,7 @@ def _problem_of(schema: Any, definitions: list[Any]) -> tuple[str, str] | None:
     if _loses_all(schema, _constants(schema), definitions):
         return "its constants are no JSON values", "use strings or integers as constants"
     if kind == "dict" and "keys_schema" in schema:
-        key = next(one for one in _layers(schema["keys_schema"], definitions) if one["type"] != "definition-ref")
+        key = next(one for one in layers(schema["keys_schema"], definitions) if one["type"] != "definition-ref")
         is_compound = key["type"] in _COMPOUND and not (_has_own_code(key) or key.get("root_model"))
         samples = [{constant: 0} for constant in _constants(key)]
         if is_compound or _loses_all(core_schema.dict_schema(schema["keys_schema"]), samples, definitions):
@@ -120,10 +118,10 @@ def checker_of(adapter: TypeAdapter[Any]) -> Callable[..., Any]:
 
     pydantic's own takes each value for input. So it would decode the bytes of a `Base64Bytes` a second time.
     """
-    definitions, decoders = _definitions(adapter), []
+    definitions, decoders = definitions_of(adapter), []
 
     def is_decoder(part: Any) -> bool:
-        return part.get("type") in _VALIDATORS and any("serialization" in one for one in _layers(part, definitions))
+        return part.get("type") in _VALIDATORS and any("serialization" in one for one in layers(part, definitions))
 
     def wrap(copy: Any, validate: Callable[[Any, Any], Any]) -> Any:
         decoders.append(copy)
@@ -141,7 +139,7 @@ def checker_of(adapter: TypeAdapter[Any]) -> Callable[..., Any]:
                 return part
             return wrap(dict(part), _revalidating(part, definitions))
         is_schema = isinstance(part.get("type"), str)
-        copy = {key: item if is_schema and key in _NO_SCHEMAS else visit(item) for key, item in part.items()}
+        copy = {key: item if is_schema and key in NO_SCHEMAS else visit(item) for key, item in part.items()}
         return wrap(copy, _unless_decoded(part, definitions)) if is_decoder(part) else copy
 
     schema = visit(adapter.core_schema)
@@ -191,18 +189,18 @@ def _all_schemas(part: Any) -> Iterator[Any]:
     if isinstance(part, dict):
         if is_schema := isinstance(part.get("type"), str):
             yield part
-        part = [item for key, item in part.items() if not (is_schema and key in _NO_SCHEMAS)]
+        part = [item for key, item in part.items() if not (is_schema and key in NO_SCHEMAS)]
     if type(part) in (list, tuple):
         for item in part:
             yield from _all_schemas(item)
 
 
-def _definitions(adapter: TypeAdapter[Any]) -> list[Any]:
+def definitions_of(adapter: TypeAdapter[Any]) -> list[Any]:
     schema: Any = adapter.core_schema
     return list(schema.get("definitions", ()))
 
 
-def _layers(schema: Any, definitions: list[Any]) -> Iterator[Any]:
+def layers(schema: Any, definitions: list[Any]) -> Iterator[Any]:
     """Yields a schema, and those within it that apply to the same value."""
     while schema is not None:
         yield schema

@@ -18,6 +18,7 @@ from pydantic_core import from_json, to_json
 
 from . import _unknown
 from ._core_schemas import checker_of
+from ._guesses import LongNumber, Probe
 from ._marks import MAX_VERSION, Changed, Mark, Removed, Since, former_names, stored_name, version_of
 
 DECLARED = MAX_VERSION + 1
@@ -31,6 +32,7 @@ Finish = Callable[[Any], None]
 """Completes a validated value, for example with its unknown fields."""
 
 _JSON_KINDS = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
+_JSON_KINDS[LongNumber] = "number"
 _UNDECLARED_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 
 
@@ -47,6 +49,10 @@ class Reading:
     is_conversion: bool = False
     takes_aliases: bool = False
     """Whether stored fields may have their aliases. An earlier release has stored a client's JSON under a `TypeVar`."""
+    needs_units: bool = False
+    """Whether a number for a time is refused. Stored arguments may have one, from an earlier release."""
+    long_numbers: frozenset[float] = frozenset()
+    """The numbers in arguments that their floats do not preserve."""
     unknown: list[tuple[Record, str]] = field(default_factory=list)
     renames: list[tuple[str, str]] = field(default_factory=list)
     """An unknown and a missing field of each object that has both."""
@@ -71,8 +77,17 @@ class Shape:
         """Returns pydantic's JSON. It ignores aliases, so that these can change."""
         return self.adapter.serializer.to_json(value, by_alias=False, round_trip=True, warnings=False)
 
+    @cached_property
+    def probe(self) -> Probe:
+        return Probe(self.adapter)
+
     def validate(self, data: object, reading: Reading) -> Any:
-        return self.adapter.validate_json(to_json(data), by_alias=reading.version is None, by_name=True)
+        if reading.long_numbers and self.probe.has_numbers:
+            data = self.probe.keep_digits(data, reading.long_numbers, is_stored=not reading.needs_units)
+        json = to_json(data)
+        if reading.needs_units:
+            self.probe.check_units(json)
+        return self.adapter.validate_json(json, by_alias=reading.version is None, by_name=True)
 
     def decode(self, data: object, reading: Reading) -> Any:
         """Turns stored data into a value."""

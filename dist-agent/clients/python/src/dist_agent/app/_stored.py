@@ -23,6 +23,7 @@ from typing_extensions import TypedDict
 
 from ._comparison import MARSHAL_VERSION, Comparer, Difference
 from ._core_schemas import UPGRADE, hopeless_parts, skipped_fields
+from ._guesses import with_long_numbers
 from ._losses import IS_STRICT, refuse_severe, report, tolerating, warn_once
 from ._marks import Mark, version_of
 from ._shape_builder import ShapeBuilder, annotated
@@ -458,25 +459,29 @@ class Arguments(_Object):
                 member.keys[-1] = member.name
         return codec
 
-    def load(self, json: bytes, internal: bool = True) -> dict[str, Any]:
+    def load(self, json: bytes, internal: bool = True, needs_units: bool = False) -> dict[str, Any]:
         """Unknown fields and unfit values from an agent or a sink are kept. Those from a client are refused."""
         try:
-            return self._parse(json, internal)
+            return self._parse(json, internal, needs_units)
         except ValidationError:
             if not (internal and self.make_twin):
                 raise
         with tolerating(self.title):
             return self._twin.load(json)
 
-    def _parse(self, json: bytes, internal: bool) -> dict[str, Any]:
-        if self._reads_plain == 1:
+    def _parse(self, json: bytes, internal: bool, needs_units: bool) -> dict[str, Any]:
+        probe = self.record.probe
+        data, long_numbers = with_long_numbers(json) if probe.has_numbers or self.newest > 1 else (None, frozenset())
+        if self._reads_plain == 1 and not long_numbers:
+            if needs_units:
+                probe.check_units(json)
             try:
                 plain: dict[str, Any] = self._validate(json, extra="forbid", by_alias=True, by_name=True)
                 return plain
             except ValidationError:
                 pass
-        reading = Reading(None)
-        values: dict[str, Any] = self.record.decode(from_json(json), reading)
+        reading = Reading(None, needs_units=needs_units, long_numbers=long_numbers)
+        values: dict[str, Any] = self.record.decode(data if long_numbers else from_json(json), reading)
         if reading.losses and not internal:
             raise ValueError(reading.losses[0])
         if reading.unknown and not internal:
