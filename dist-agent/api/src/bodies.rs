@@ -55,6 +55,7 @@ mod restores;
 mod last_backup;
 mod maintenance;
 mod error;
+mod exact_json;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
@@ -62,7 +63,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use self::{
     agents::*, cluster::*, error::*, history::*, keys::*, last_backup::*, maintenance::*, monitoring::*, searches::*,
 };
-pub use self::{checkpoints::*, restores::*};
+pub use self::{checkpoints::*, exact_json::ExactJson, restores::*};
 
 /// JSON whose type depends on an agent's module. It stays text, so that its numbers keep all their digits.
 pub type RawJson = Box<serde_json::value::RawValue>;

@@ -20,6 +20,7 @@ use std::fmt;
 
 use dist_agent_core::agent::collections::row::{split_trailer, with_trailer};
 use dist_agent_core::agent::failure::{Failure, MAX_TEXT_CHARS};
+use dist_agent_core::agent::methods::description::ExactJson;
 use dist_agent_core::agent::module::dynamic;
 use dist_agent_core::stored::listeners::feed::Told;
 use dist_agent_core::stored::state::{HandlerError, StoredState};
@@ -246,12 +247,12 @@ pub fn streamed(command: &[u8]) -> Option<&[u8]> {
 }
 
 /// Converts the number and the value of a list's item.
-pub fn show_list_row(key: &[u8], bytes: &[u8]) -> Result<(Value, Value), HandlerError> {
-    Ok((Value::from(item_number(key)?), shown(row(bytes).ok_or_else(other_row)?.1.as_bytes())))
+pub fn show_list_row(key: &[u8], bytes: &[u8]) -> Result<(ExactJson, ExactJson), HandlerError> {
+    Ok((shown(item_number(key)?.to_string().as_bytes()), shown(row(bytes).ok_or_else(other_row)?.1.as_bytes())))
 }
 
 /// Converts the key and the value of a map's entry.
-pub fn show_map_row(mut key: &[u8], bytes: &[u8]) -> Result<(Value, Value), HandlerError> {
+pub fn show_map_row(mut key: &[u8], bytes: &[u8]) -> Result<(ExactJson, ExactJson), HandlerError> {
     let mut json = Vec::new();
     keys::show(&mut key, &mut json).ok_or_else(other_row)?;
     Ok((shown(&json), shown(row(bytes).ok_or_else(other_row)?.1.as_bytes())))
@@ -314,9 +315,9 @@ fn object<'a>(members: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     text
 }
 
-/// A value that is nested too deeply must not hide the other rows.
-fn shown(json: &[u8]) -> Value {
-    serde_json::from_slice(json).unwrap_or_else(|error| Value::from(format!("(this cannot be shown: {error})")))
+/// A damaged value must not hide the other rows.
+fn shown(json: &[u8]) -> ExactJson {
+    serde_json::from_slice(json).unwrap_or_else(|error| ExactJson::text(&format!("(this cannot be shown: {error})")))
 }
 
 /// The arguments of a call: an object or `null`.

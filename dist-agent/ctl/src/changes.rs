@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use dist_agent_api::bodies::{ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, SentEffectRow};
+use dist_agent_api::bodies::{ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, ExactJson, SentEffectRow};
 use dist_agent_dev::table::escape_controls;
-use serde_json::Value;
 
 const MAX_SHOWN_CHARS: usize = 200;
 
@@ -56,8 +55,8 @@ pub(super) fn details(change: &ChangeRow) -> Vec<String> {
 }
 
 /// Compares two states. Each pair says whether the agent exists, and has its state if that is shown.
-pub(super) fn state(before: (bool, Option<&Value>), after: (bool, Option<&Value>)) -> Vec<String> {
-    let with = |state: Option<&Value>| state.map(|state| format!(" with {}", shortened(state))).unwrap_or_default();
+pub(super) fn state(before: (bool, Option<&ExactJson>), after: (bool, Option<&ExactJson>)) -> Vec<String> {
+    let with = |state: Option<&ExactJson>| state.map(|state| format!(" with {}", shortened(state))).unwrap_or_default();
     match (before, after) {
         ((false, _), (true, state)) => vec![format!("the agent is created{}", with(state))],
         ((true, state), (false, _)) => vec![format!("the agent ends{}", with(state))],
@@ -66,7 +65,7 @@ pub(super) fn state(before: (bool, Option<&Value>), after: (bool, Option<&Value>
     }
 }
 
-fn differences(path: &str, before: Option<&Value>, after: Option<&Value>) -> Vec<String> {
+fn differences(path: &str, before: Option<&ExactJson>, after: Option<&ExactJson>) -> Vec<String> {
     let mut lines = Vec::new();
     compare(path, before, after, &mut lines);
     if let Some(last) = lines.get_mut(MAX_DIFFERENCES) {
@@ -75,15 +74,15 @@ fn differences(path: &str, before: Option<&Value>, after: Option<&Value>) -> Vec
     lines
 }
 
-fn compare(path: &str, before: Option<&Value>, after: Option<&Value>, lines: &mut Vec<String>) {
+fn compare(path: &str, before: Option<&ExactJson>, after: Option<&ExactJson>, lines: &mut Vec<String>) {
     match (before, after) {
         _ if lines.len() > MAX_DIFFERENCES || before == after => {}
-        (Some(Value::Object(before)), Some(Value::Object(after))) => {
+        (Some(ExactJson::Object(before)), Some(ExactJson::Object(after))) => {
             for name in BTreeSet::from_iter(before.keys().chain(after.keys())) {
                 compare(&format!("{path}.{}", shortened(name)), before.get(name), after.get(name), lines);
             }
         }
-        (Some(Value::Array(before)), Some(Value::Array(after))) => {
+        (Some(ExactJson::Array(before)), Some(ExactJson::Array(after))) => {
             // Leave out the common end, so that one removed item does not make all later items differ.
             let same = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
             let (before, after) = (&before[..before.len() - same], &after[..after.len() - same]);
@@ -106,7 +105,7 @@ fn shortened(value: impl Display) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -123,11 +122,12 @@ mod tests {
 
     #[test]
     fn only_differences_are_listed_and_data_cannot_forge_a_line() {
-        let before = json!({"same": 1, "list": [1, 2, 3], "a\n\u{1b}": null});
-        let lines = differences("state", Some(&before), Some(&json!({"same": 1, "list": [1, 3]})));
+        let exact = |json: Value| ExactJson::of(&json).unwrap();
+        let before = exact(json!({"same": 1, "list": [1, 2, 3], "a\n\u{1b}": null}));
+        let lines = differences("state", Some(&before), Some(&exact(json!({"same": 1, "list": [1, 3]}))));
         let expected = "k\\r\n    state.a\\n\\u{1b}: null -> (none)\n    state.list[1]: 2 -> (none)\n";
         assert_eq!(block("k\r", &lines), expected);
-        let many = differences("state", Some(&json!([])), Some(&Value::from_iter(0..100)));
+        let many = differences("state", Some(&exact(json!([]))), Some(&exact(Value::from_iter(0..100))));
         assert_eq!(many[MAX_DIFFERENCES..], ["state has more differences: see --output json"]);
     }
 }

@@ -1,18 +1,22 @@
 //! `ctl show`, `rows` and `methods`: show a stored agent, its collections, and the requests that it accepts.
 
-use dist_agent_api::bodies::{MethodRow, ModuleRow, Row, RowPageQuery};
+use dist_agent_api::bodies::{ExactJson, MethodRow, ModuleRow, Row, RowPageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
 use serde_json::json;
 
-use super::{Answer, Client, CtlError, print_text};
+use super::{Answer, Client, CtlError, print_item, print_text};
 use crate::arguments::{AgentName, Output, RowArgs};
 use crate::table::table;
 
 /// The largest page that a node returns.
 const MAX_PAGE_ROWS: u64 = 1_000;
 
-pub(super) fn show(client: &Client, AgentName { quota, module, key }: &AgentName) -> Result<Answer, CtlError> {
+pub(super) fn show(
+    client: &Client,
+    AgentName { quota, module, key }: &AgentName,
+    output: Output,
+) -> Result<(), CtlError> {
     let call = routes::AGENT.at(&[quota, module, key]);
     let answered = client.read(Request::of(&call))?;
     let agent = call.answer(&answered.body)?;
@@ -20,7 +24,8 @@ pub(super) fn show(client: &Client, AgentName { quota, module, key }: &AgentName
     let state = agent.state.map(|state| format!("{state:#}")).or(agent.state_missing);
     let state = state.map(|state| format!("\nState: {state}\n")).unwrap_or_default();
     let collections = agent.collections.map(|all| format!("\nCollections:\n{}", table!(all; name, rows, bytes)));
-    Ok(Answer::new(facts + &state + &collections.unwrap_or_default(), answered.json()?))
+    let json: ExactJson = serde_json::from_slice(&answered.body)?;
+    print_item(output, &json, || facts + &state + &collections.unwrap_or_default())
 }
 
 /// Prints one line for each row. Memory holds only one page.

@@ -266,7 +266,7 @@ fn answer(client: &Client, args: &CtlArgs) -> Result<Option<Answer>, CtlError> {
         }
         CtlCommand::Watch(agent) => match agent_requests::watch(client, agent, args.output)? {},
         CtlCommand::Listen(agent) => match agent_requests::listen(client, agent, args.output)? {},
-        CtlCommand::Show(agent) => inspecting::show(client, agent),
+        CtlCommand::Show(agent) => return inspecting::show(client, agent, args.output).map(|()| None),
         CtlCommand::Rows(rows) => return inspecting::rows(client, rows, args.output).map(|()| None),
         CtlCommand::Methods { module } => inspecting::methods(client, module.as_deref()),
         CtlCommand::Types { language, modules } => types::run(client, *language, modules),

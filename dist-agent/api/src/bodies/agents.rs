@@ -124,7 +124,7 @@ answers! {
     /// counts those that have failed permanently.
     StoredAgent {
         active: bool,
-        state?: serde_json::Value,
+        state?: super::ExactJson,
         /// Why the state of an active agent is not shown.
         state_missing?: String,
         /// The size of the stored state.

@@ -1,6 +1,6 @@
 //! The bodies for the histories of agents, for rewinds, and for erasure.
 
-use super::{RawJson, even_null};
+use super::{ExactJson, RawJson, even_null};
 
 /// The values of [`ChangeRow::cause`].
 pub const CAUSES: [&str; 7] = ["command", "timer", "expiry", "end", "restore", "rewind", "conversion"];
@@ -77,9 +77,9 @@ answers! {
         /// Whether the agent existed after the change.
         exists: bool,
         /// The state before the change.
-        #[serde(deserialize_with = "even_null")] before?: serde_json::Value,
+        #[serde(deserialize_with = "even_null")] before?: ExactJson,
         /// The state after the change.
-        #[serde(deserialize_with = "even_null")] after?: serde_json::Value,
+        #[serde(deserialize_with = "even_null")] after?: ExactJson,
         effects: Vec<SentEffectRow>, timers: Vec<ChangedTimer>, collections: Vec<ChangedCollection>,
         /// The first rows that the change has written or deleted one by one. `more_rows` counts the others.
         rows: Vec<ChangedRow>,
@@ -95,9 +95,9 @@ answers! {
     ChangedCollection { name: String, before: u64, after: u64 }
     /// A new row has no `before`, and a deleted row has no `after`.
     ChangedRow {
-        collection: String, key: serde_json::Value,
-        #[serde(deserialize_with = "even_null")] before?: serde_json::Value,
-        #[serde(deserialize_with = "even_null")] after?: serde_json::Value,
+        collection: String, key: ExactJson,
+        #[serde(deserialize_with = "even_null")] before?: ExactJson,
+        #[serde(deserialize_with = "even_null")] after?: ExactJson,
     }
     ChangedAgents { keys: Vec<String>, next?: String, since: String }
     RewindPlan {
@@ -112,9 +112,9 @@ answers! {
         /// Explains what happens to these timers, and names those that stay fired. It is left out if no timer has fired.
         timer_note?: String,
         /// The current state.
-        #[serde(deserialize_with = "even_null")] before?: serde_json::Value,
+        #[serde(deserialize_with = "even_null")] before?: ExactJson,
         /// The state after the rewind.
-        #[serde(deserialize_with = "even_null")] after?: serde_json::Value,
+        #[serde(deserialize_with = "even_null")] after?: ExactJson,
         /// Sentences that say which states are not shown, and why.
         missing: Vec<String>,
     }

@@ -5,7 +5,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use dist_agent_api::bodies::{
-    ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, RawJson, RewindPlan, SentEffectRow,
+    ChangeRow, ChangedCollection, ChangedRow, ChangedTimer, ExactJson, RawJson, RewindPlan, SentEffectRow,
 };
 use dist_agent_core::agent::methods::description::Collection;
 use dist_agent_core::agents::history::{Change, Plan};
@@ -14,7 +14,6 @@ use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::stored::history::{Cause, Encoded, RowChange, SentEffect, TimerChange};
 use dist_agent_core::stored::state::StoredState;
 use serde::Serialize;
-use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::codec::{Codecs, not_shown};
@@ -23,7 +22,7 @@ use super::command_names::name_in;
 /// Replaces the name of a timer if the module does not show its state.
 const HIDDEN_NAME: &str = "(hidden)";
 
-/// A value with more levels is not shown. Parsers such as that of `ctl` read 127 levels, and an answer adds up to five.
+/// A value with more levels is not shown. Parsers such as serde_json read 127 levels, and an answer adds up to five.
 const MAX_SHOWN_LEVELS: usize = 122;
 
 /// Converts the changes of one module.
@@ -89,7 +88,7 @@ impl<'a> ChangeWriter<'a> {
         (self.codecs.shows(self.module) || codec.command_names().contains(&name.as_str())).then_some(name)
     }
 
-    fn state(&mut self, what: &str, state: Option<&Encoded>) -> Option<Value> {
+    fn state(&mut self, what: &str, state: Option<&Encoded>) -> Option<ExactJson> {
         let (codecs, module) = (self.codecs, self.module);
         self.value(what, state, |version, bytes| codecs.state(module, StoredState { version, form: 0, bytes })?.ok())
     }

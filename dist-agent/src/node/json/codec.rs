@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use dist_agent_api::bodies::RawJson;
+use dist_agent_api::bodies::{ExactJson, RawJson};
 use dist_agent_core::agent::Agent;
 use dist_agent_core::agent::listeners::{self, Tells};
 use dist_agent_core::agent::methods::description::Description;
@@ -22,7 +22,6 @@ use dist_agent_core::stored::state::StoredState;
 use rafted_value::{Wire, decode, encode_to_vec};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::{command_names, losses, spellings};
 
@@ -60,7 +59,7 @@ pub(crate) struct Codecs {
 pub(crate) type ShowMessage = fn(&Told) -> Option<String>;
 
 /// Writes a stored state as JSON.
-type ShowState = Arc<dyn Fn(StoredState<'_>) -> Result<Value, CodecError> + Send + Sync>;
+type ShowState = Arc<dyn Fn(StoredState<'_>) -> Result<ExactJson, CodecError> + Send + Sync>;
 
 /// The error for bytes or JSON that do not fit a module's types.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -104,7 +103,7 @@ impl Codecs {
                 return Err(error("it belongs to the former code, until the next command converts it"));
             }
             let state: A = read(stored).map_err(|error| CodecError(error.to_string()))?;
-            serde_json::to_value(&state).map_err(error)
+            ExactJson::of(&state).map_err(error)
         });
         self.states.insert(A::MODULE, show);
     }
@@ -130,7 +129,7 @@ impl Codecs {
     }
 
     /// Converts a stored state to JSON. Returns `None` if clients may not read the module's states.
-    pub(crate) fn state(&self, module: &str, stored: StoredState<'_>) -> Option<Result<Value, CodecError>> {
+    pub(crate) fn state(&self, module: &str, stored: StoredState<'_>) -> Option<Result<ExactJson, CodecError>> {
         Some(self.states.get(module)?(stored))
     }
 
@@ -222,7 +221,7 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     result
 }
 
-/// Converts stored bytes to JSON text. It does not return a [`Value`], because a `Value` holds only 64-bit numbers.
+/// Converts stored bytes to JSON text. It does not return a `Value`, which holds only 64-bit numbers.
 pub(crate) fn to_json<T: Wire + Serialize>(bytes: &[u8]) -> Result<RawJson, CodecError> {
     let value: T = decode(bytes).map_err(error)?;
     serde_json::value::to_raw_value(&value).map_err(error)

@@ -3,7 +3,6 @@
 use schemars::{Schema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::index_value::IndexValue;
 use crate::agent::collections::key::{self, Key};
@@ -12,6 +11,7 @@ use crate::selecting::{RowView, View};
 use crate::stored::state::HandlerError;
 
 pub use crate::selecting::schema::Formatted;
+pub use dist_agent_api::bodies::ExactJson;
 
 /// Generates the JSON schema of a type. For a module that is defined at run time, this is a closure.
 pub type SchemaOf = &'static (dyn Fn(&mut SchemaGenerator) -> Schema + Sync);
@@ -20,7 +20,7 @@ pub type SchemaOf = &'static (dyn Fn(&mut SchemaGenerator) -> Schema + Sync);
 pub type ParseMember = &'static (dyn Fn(&str) -> Result<Vec<u8>, String> + Sync);
 
 /// Converts the key and the value of a row to JSON.
-pub type ShowRow = &'static (dyn Fn(&[u8], &[u8]) -> Result<(Value, Value), HandlerError> + Sync);
+pub type ShowRow = &'static (dyn Fn(&[u8], &[u8]) -> Result<(ExactJson, ExactJson), HandlerError> + Sync);
 
 /// The interface of an agent with methods.
 pub struct Description {
@@ -108,7 +108,7 @@ pub fn parse_member<M: IndexValue + DeserializeOwned>(json: &str) -> Result<Vec<
     Ok(bytes)
 }
 
-/// Implements [`Member::show`]. A text keeps all digits of a `u128`, unlike a `Value`.
+/// Implements [`Member::show`].
 pub fn show_member<M: IndexValue + Serialize>(bytes: &mut &[u8], json: &mut Vec<u8>) -> Option<()> {
     let (member, start) = (M::read_value(bytes)?, json.len());
     if let Err(error) = serde_json::to_writer(&mut *json, &member) {
@@ -122,15 +122,15 @@ pub fn show_member<M: IndexValue + Serialize>(bytes: &mut &[u8], json: &mut Vec<
 pub fn show_row<K: Key + Serialize, V: Serialize, F: RowFormat<V>>(
     key: &[u8],
     row: &[u8],
-) -> Result<(Value, Value), HandlerError> {
+) -> Result<(ExactJson, ExactJson), HandlerError> {
     Ok((shown(key::decode::<K>(key)?), shown(F::read(row)?)))
 }
 
 /// A value that JSON cannot express, such as a map with tuples as keys, must not hide the other rows.
-fn shown(value: impl Serialize) -> Value {
-    serde_json::to_value(value).unwrap_or_else(not_shown)
+fn shown(value: impl Serialize) -> ExactJson {
+    ExactJson::of(&value).unwrap_or_else(not_shown)
 }
 
-fn not_shown(error: serde_json::Error) -> Value {
-    format!("(JSON cannot show this: {error})").into()
+fn not_shown(error: serde_json::Error) -> ExactJson {
+    ExactJson::text(&format!("(JSON cannot show this: {error})"))
 }

@@ -4,7 +4,7 @@ use axum::extract::State;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use dist_agent_api::Code;
-use dist_agent_api::bodies::{CollectionSize, Row, RowPage, RowPageQuery, StoredAgent, StoredAgentQuery};
+use dist_agent_api::bodies::{CollectionSize, ExactJson, Row, RowPage, RowPageQuery, StoredAgent, StoredAgentQuery};
 use dist_agent_core::agent::methods::description::Collection;
 use dist_agent_core::id::AgentId;
 use dist_agent_core::node_support::http_error::ApiError;
@@ -12,7 +12,6 @@ use dist_agent_core::node_support::time::time_text;
 use dist_agent_core::stored::message::{AGENTS_KEYSPACE, RowsQuery};
 use dist_agent_core::stored::state::StoredState;
 use raft_kv::time_of_version;
-use serde_json::Value;
 
 use super::{Shared, codec};
 use crate::node::http::answer::Answer;
@@ -67,7 +66,7 @@ pub(in crate::node::http) async fn inspect(
 }
 
 /// The state as JSON, or the reason why it is not shown.
-fn state(shared: &Shared, module: &str, stored: StoredState<'_>, max_json: Option<usize>) -> Result<Value, String> {
+fn state(shared: &Shared, module: &str, stored: StoredState<'_>, max_json: Option<usize>) -> Result<ExactJson, String> {
     if stored.bytes.len() > MAX_SHOWN_BYTES {
         return Err(format!("the state has {} bytes; at most {MAX_SHOWN_BYTES} can be shown", stored.bytes.len()));
     }
@@ -109,8 +108,7 @@ pub(in crate::node::http) async fn rows(
     let query = RowsQuery { collection: collection.stored_name.to_owned(), after, limit, is_reverse };
     let (found, more) = serving.agents.stored_rows(&id, query, options.timeout()).await?;
     let next = found.last().filter(|_| more).map(|(key, _)| URL_SAFE_NO_PAD.encode(key));
-    // A `Value` is always valid JSON.
-    let raw = |value: Value| serde_json::value::to_raw_value(&value).unwrap_or_default();
+    let raw = |value: ExactJson| serde_json::value::to_raw_value(&value).unwrap_or_default();
     let row = |(key, value)| Row { key: raw(key), value: raw(value) };
     let rows = found.iter().map(|(key, value)| (collection.show)(key, value).map(row));
     let unreadable = |error| ApiError::new(Code::OtherVersion, format!("this node cannot show the rows: {error}"));
