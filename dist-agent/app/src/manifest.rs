@@ -182,6 +182,20 @@ pub struct MemberManifest {
     pub schema: Value,
 }
 
+impl IndexManifest {
+    /// Whether a member is a decimal.
+    pub fn has_decimals(&self) -> bool {
+        self.members.iter().any(MemberManifest::is_decimal)
+    }
+}
+
+impl MemberManifest {
+    /// The type of a decimal is named `float`, because another name would rebuild its index, and stop its searches.
+    pub fn is_decimal(&self) -> bool {
+        self.schema["anyOf"].get(0).unwrap_or(&self.schema)["x-decimal"] == true
+    }
+}
+
 /// A task.
 #[derive(Debug, Clone, Deserialize)]
 pub struct TaskManifest {

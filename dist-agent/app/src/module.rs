@@ -354,7 +354,8 @@ impl Module for AppModule {
 
     fn indexes(&self) -> Vec<Index> {
         let index = |index: &IndexManifest| {
-            Index::new(&index.name, &value_type(index), index.revision).refreshed(index.refresh).with_code(&index.code)
+            let declared = Index::new(&index.name, &value_type(index), index.revision).refreshed(index.refresh);
+            declared.with_code(&index.code).with_decimals(index.has_decimals())
         };
         self.manifest().indexes.iter().map(index).collect()
     }

@@ -244,6 +244,7 @@ impl Agents {
         }
         let source = Source::Node { fleet: kv.fleet().clone(), registry: registry.clone(), config: config.clone() };
         let nodes = Arc::new(Nodes::new(source));
+        indexing::refreshing::follow_forms(&registry, &nodes);
         let quotas = Quotas::new(kv.fleet().group(state::GROUP_NAME), keyspace.clone());
         let node = kv.fleet().name().as_str();
         let mut tasks = manage_quotas(node, &quotas);

@@ -25,7 +25,7 @@ mod masking;
 #[cfg(feature = "node")]
 pub(crate) mod reading;
 #[cfg(feature = "node")]
-mod number;
+pub mod number;
 #[cfg(feature = "node")]
 pub mod time;
 #[cfg(feature = "node")]

@@ -2,7 +2,7 @@
 //! the answers that contain the largest numbers. Memory holds only two pages and, with `--top`, the
 //! highest-ranking rows so far.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::mpsc;
 use std::time::Instant;
@@ -11,6 +11,7 @@ use dist_agent_api::bodies::{Answers, KeyAnswer, PageQuery};
 use dist_agent_api::routes;
 use dist_agent_client::Request;
 use dist_agent_core::node_support::own_name::own_name;
+use dist_agent_core::selecting::number::Number;
 use serde_json::value::RawValue;
 
 use super::events::{Members, exit_when_pipe_closes};
@@ -143,7 +144,7 @@ impl<'a> Top<'a> {
             return;
         };
         if self.rows.len() == self.ranking.count {
-            if self.rows.peek().is_some_and(|(last, key, _)| (*last, key) < (Reverse(number), &row.key)) {
+            if self.rows.peek().is_some_and(|(Reverse(last), key, _)| (&number, key) < (last, &row.key)) {
                 return;
             }
             self.rows.pop();
@@ -174,33 +175,6 @@ impl<'a> Top<'a> {
     }
 }
 
-/// A JSON number. Large integers may round to the same `f64`, so the exact value breaks ties.
-#[derive(Debug, Clone, Copy)]
-struct Number {
-    rounded: f64,
-    exact: i128,
-}
-
-impl Ord for Number {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.rounded.total_cmp(&other.rounded).then(self.exact.cmp(&other.exact))
-    }
-}
-
-impl PartialOrd for Number {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Number {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Number {}
-
 /// Finds the number at `path` in JSON, and returns it with its text. A name in the path may itself contain dots. If the
 /// whole answer is an object with one member, the path may omit that member's name. A Rust enum variant with data is
 /// such an object in JSON.
@@ -213,8 +187,7 @@ fn number_at<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
 /// Like [`number_at`], but the path must be complete.
 fn follow<'a>(json: &'a str, path: &str) -> Option<(Number, &'a str)> {
     if path.is_empty() {
-        let rounded: f64 = json.parse().ok()?;
-        return Some((Number { rounded, exact: json.parse().unwrap_or(rounded as i128) }, json));
+        return Some((Number::parse(json)?, json));
     }
     if json.starts_with('[') {
         let (index, rest) = path.split_once('.').unwrap_or((path, ""));
@@ -259,7 +232,8 @@ mod tests {
     fn a_ranking_keeps_only_the_largest_numbers() {
         let ranking = "3".parse().unwrap();
         let mut top = Top::new(&ranking);
-        let large = [("a", "18446744073709551614"), ("b", "18446744073709551615")];
+        let large =
+            [("a", "1000000000000000000000000000000000000000.1"), ("b", "1000000000000000000000000000000000000000.2")];
         for (key, answer) in
             [("z", "9.5"), ("e", "-1"), ("c", "9.5"), ("d", "9.5"), ("f", "null")].into_iter().chain(large)
         {

@@ -201,7 +201,7 @@ impl Test {
     fn search(&self, search: Search) -> Result<String, ApiError> {
         let ([quota, module, index], (registry, codecs)) = (&search.names, &self.loaded);
         let (codec, body) = (&*self.codec(module)?, search.body.as_bytes());
-        let searched = Searched { codecs, codec, view: registry.view(module), quota, module, index };
+        let searched = Searched { codecs, codec, registry, quota, module, index };
         let index = searched.index()?;
         if search.is_count {
             let (selection, has_groups) = searched.count(read(body, parse)?)?;

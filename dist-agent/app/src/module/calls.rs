@@ -6,6 +6,7 @@ use dist_agent_core::agent::floors::{floor_of, floors};
 use dist_agent_core::agent::indexes::IndexValues;
 use dist_agent_core::agent::module::dynamic::{self, DynamicCall};
 use dist_agent_core::agent::module::{Converter, Inputs, Ran, Work};
+use dist_agent_core::state_machine::registry::Registry;
 use dist_agent_core::stored::state::{HandlerError, StoredState};
 use dist_agent_core::{Caller, Failure};
 use serde_json::value::RawValue;
@@ -183,7 +184,8 @@ impl<'a> Calls<'a> {
         start: usize,
     ) -> Vec<Result<IndexValues, HandlerError>> {
         let all = self.class.manifest.indexes.iter().zip(results).skip(start);
-        all.map(|(index, result)| encode_values(index, result).map_err(HandlerError::Failed)).collect()
+        let rounds = self.inputs.context.environment::<Registry>().is_some_and(Registry::rounds_decimals);
+        all.map(|(index, result)| encode_values(index, result, rounds).map_err(HandlerError::Failed)).collect()
     }
 
     pub(super) fn convert_state(&self, state: StoredState<'_>) -> Ran {
@@ -326,7 +328,7 @@ fn index_arguments(Range { start, end: count }: Range<usize>) -> String {
     format!(r#"{{"from":{start},"count":{count}}}"#)
 }
 
-fn encode_values(index: &IndexManifest, result: IndexResult) -> Result<IndexValues, String> {
+fn encode_values(index: &IndexManifest, result: IndexResult, rounds_decimals: bool) -> Result<IndexValues, String> {
     let all = match result {
         IndexResult::Values(all) => all,
         IndexResult::Failed(reason) => return Err(reason),
@@ -336,7 +338,13 @@ fn encode_values(index: &IndexManifest, result: IndexResult) -> Result<IndexValu
         if members.len() != expected {
             return Err(format!("a value has {} members, and the index is declared with {expected}", members.len()));
         }
-        let encoded = members.iter().map(|member| keys::encode(member.get())).collect::<Result<Vec<_>, _>>()?;
+        let encoded = members.iter().zip(&index.members).map(|(member, declared)| match member.get() {
+            json if json != "null" && declared.is_decimal() => {
+                keys::encode_decimal(&keys::decimal(json)?, rounds_decimals)
+            }
+            json => keys::encode(json),
+        });
+        let encoded = encoded.collect::<Result<Vec<_>, String>>()?;
         values.add_encoded(encoded.concat());
     }
     Ok(values)

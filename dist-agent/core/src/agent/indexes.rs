@@ -25,6 +25,8 @@ pub struct Index {
     pub refresh: u32,
     /// A hash of the method's body, or 0 if the body is not known.
     pub(crate) code: u64,
+    /// Whether the values have a decimal, which releases before forms 7 have rounded to a float.
+    pub(crate) has_decimals: bool,
     /// A hash of the name, the type and the revision, with a highest bit of 0. **It is a stored form.**
     pub id: u64,
 }
@@ -33,7 +35,15 @@ impl Index {
     /// Declares an index whose type is known only at run time.
     pub fn new(name: &str, key_type: &str, revision: u32) -> Self {
         let id = raft_kv::fingerprint(format!("{name}\n{key_type}\n{revision}").as_bytes()) >> 1;
-        Self { name: name.to_owned(), key_type: key_type.to_owned(), revision, refresh: 1, code: 0, id }
+        Self {
+            name: name.to_owned(),
+            key_type: key_type.to_owned(),
+            revision,
+            refresh: 1,
+            code: 0,
+            has_decimals: false,
+            id,
+        }
     }
 
     /// Takes the place of the index in a search that uses none.
@@ -52,6 +62,13 @@ impl Index {
     #[must_use]
     pub fn with_code(self, body: &str) -> Self {
         Self { code: raft_kv::fingerprint(body.as_bytes()), ..self }
+    }
+
+    /// Records whether the values have a decimal. If so, rounded entries are refreshed once the forms allow exact ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_decimals(self, has_decimals: bool) -> Self {
+        Self { has_decimals, ..self }
     }
 
     /// Returns the ids in the edition of an agent whose entries are up to date. A refresh adds a second id, which has
@@ -87,6 +104,17 @@ impl Index {
         self.id ^ 2
     }
 
+    /// Stands in the edition of an agent whose decimals have all their digits. **It is a stored form.**
+    pub(crate) fn exact_id(&self) -> Option<u64> {
+        self.has_decimals.then_some(self.id ^ 4)
+    }
+
+    /// Whether an agent with this edition has entries that may be rounded, and that a refresh will replace.
+    pub(crate) fn is_rounded_in(&self, edition: &[u64]) -> bool {
+        let lacks_digits = self.exact_id().is_some_and(|id| !edition.contains(&id));
+        lacks_digits && edition.contains(&self.id) && !self.has_failed_in(edition)
+    }
+
     pub(crate) fn failure_ids(&self) -> [u64; 3] {
         [self.failure_id(), self.skip_id(), self.stale_id()]
     }
@@ -108,24 +136,30 @@ pub(crate) struct Current<'a> {
     pub(crate) indexes: &'a [Index],
     /// The id that the module's latest automatic refresh has added to all editions.
     pub(crate) mark: Option<u64>,
+    /// Whether the node still rounds decimals, because the upgrade is not finalized.
+    pub(crate) rounds_decimals: bool,
 }
 
 impl Current<'_> {
     /// Whether this node could have written each id of an edition.
     pub(crate) fn knows(self, edition: &[u64]) -> bool {
-        let own = || self.indexes.iter().flat_map(|index| index.ids().chain(index.failure_ids()));
+        let own =
+            || self.indexes.iter().flat_map(|index| index.ids().chain(index.failure_ids()).chain(index.exact_id()));
         edition.iter().all(|id| own().chain(self.mark).any(|own| own == *id))
     }
 
     /// Whether an agent with this edition has the latest entries in one of the indexes.
     pub(crate) fn is_fresh(self, index: &Index, edition: &[u64]) -> bool {
-        index.is_fresh_in(edition) && self.mark.is_none_or(|mark| edition.contains(&mark))
+        index.is_fresh_in(edition)
+            && self.mark.is_none_or(|mark| edition.contains(&mark))
+            && (self.rounds_decimals || !index.is_rounded_in(edition))
     }
 
-    /// Adds the mark to terms that were just computed.
+    /// Adds the marks to terms. These must have been computed after `self` was read, or rounded ones could count as exact.
     pub(crate) fn marked(self, terms: Terms) -> Terms {
-        let Some(mark) = self.mark else { return terms };
-        Terms::new([terms.edition, vec![mark]].concat(), terms.terms)
+        let exact = self.indexes.iter().filter(|_| !self.rounds_decimals).filter_map(Index::exact_id);
+        let marks = Vec::from_iter(exact.chain(self.mark));
+        if marks.is_empty() { terms } else { Terms::new([terms.edition, marks].concat(), terms.terms) }
     }
 }
 

@@ -117,7 +117,27 @@ impl Agents {
                 return Err(inner.unknown_module(&any));
             }
         }
-        inner.quotas.incarnation(&selection.quota, left(deadline)).await
+        let incarnation = inner.quotas.incarnation(&selection.quota, left(deadline)).await?;
+        if selection.has_long_decimal && !selection.allows_incomplete {
+            Box::pin(self.until_exact(selection, deadline)).await?;
+        }
+        Ok(incarnation)
+    }
+
+    /// Waits until the refresh after an upgrade has replaced all rounded entries.
+    async fn until_exact(&self, selection: &Selection, deadline: Instant) -> Result<(), AgentError> {
+        let (mut pauses, end) = (PAUSES, deadline_in(left(deadline) / 10 * 9));
+        loop {
+            let progress = self.inner.keyspace.index_progress(&selection.module).timeout(left(deadline)).await?;
+            if !progress.editions.iter().any(|(edition, count)| *count > 0 && selection.index.is_rounded_in(edition)) {
+                return Ok(());
+            }
+            let next = deadline_in(pauses.step());
+            if next >= end {
+                return Err(self.index_building(selection));
+            }
+            tokio::time::sleep_until(next).await;
+        }
     }
 
     /// Repeats a request while it returns `None`, which means that the index is incomplete.

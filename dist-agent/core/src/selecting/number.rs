@@ -1,4 +1,5 @@
-//! Compares and adds numbers exactly. JSON has no limit on their digits, and neither have Python's integers.
+//! The one rule for numbers: all digits count. Conditions, orders, totals and the entries of indexes follow it. JSON has
+//! no limit on the digits of a number, and neither have Python's integers and decimals.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -9,13 +10,14 @@ use num_bigint::{BigInt, Sign};
 pub(super) const MAX_SUMMED_DIGITS: i64 = 1_000;
 /// The precision of Python's decimals.
 const MEAN_DIGITS: i64 = 28;
+const I128_DIGITS: i64 = i128::MAX.ilog10() as i64 + 1;
 /// No type has numbers with a larger exponent, and arithmetic on it cannot overflow.
 const MAX_EXPONENT: i64 = 1 << 40;
 
 rafted_value::messages! {
     /// The number `0.DIGITS` times ten to the power of `exponent`. Equal numbers have equal fields.
     #[derive(Eq, Default)]
-    pub(crate) struct Number {
+    pub struct Number {
         is_negative: bool,
         exponent: i64,
         /// Without zeros at either end.
@@ -25,8 +27,8 @@ rafted_value::messages! {
 
 impl Number {
     /// Parses a number of JSON, or the text of a decimal.
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let (is_negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
+    pub fn parse(text: &str) -> Option<Self> {
+        let (is_negative, text) = (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text));
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let exponent =
             exponent.parse::<i64>().ok().filter(|exponent| (-MAX_EXPONENT..MAX_EXPONENT).contains(exponent))?;
@@ -38,6 +40,25 @@ impl Number {
         let (significant, digits) = (all.trim_start_matches('0').len(), all.trim_matches('0').to_owned());
         let exponent = exponent + significant as i64 - fraction.len() as i64;
         Some(if digits.is_empty() { Self::default() } else { Self { is_negative, exponent, digits } })
+    }
+
+    /// Returns the nearest float to the first `count` digits, and the remaining digits.
+    pub fn split(&self, count: usize) -> (f64, &str) {
+        let (first, rest) = self.digits.split_at(count.min(self.digits.len()));
+        let magnitude: f64 = format!("0.{first}0e{}", self.exponent).parse().unwrap_or(f64::NAN);
+        (if self.is_negative { -magnitude } else { magnitude }, rest)
+    }
+
+    /// Returns the greatest integer that is not above the number, if it fits.
+    pub fn floor(&self) -> Option<i128> {
+        let count = usize::try_from(self.exponent.clamp(0, I128_DIGITS + 1)).ok()?;
+        let sign = if self.is_negative { "-" } else { "" };
+        let whole: i128 = format!("{sign}0{:0<count$.count$}", self.digits).parse().ok()?;
+        whole.checked_sub(i128::from(self.is_negative && !self.is_whole()))
+    }
+
+    pub fn is_whole(&self) -> bool {
+        self.scale() <= 0
     }
 
     /// Whether the number has at most [`MAX_SUMMED_DIGITS`] on each side of its point.
@@ -57,6 +78,18 @@ impl Number {
 
     fn sign(&self) -> i8 {
         if self.is_negative { -1 } else { i8::from(!self.digits.is_empty()) }
+    }
+}
+
+/// Writes a number of JSON. Only one with many zeros gets an exponent.
+impl fmt::Display for Number {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.scale() < -I128_DIGITS || self.exponent < -I128_DIGITS {
+            return write!(f, "{}0.{}e{}", if self.is_negative { "-" } else { "" }, self.digits, self.exponent);
+        }
+        let mut sum = Sum::default();
+        sum.add(self);
+        fmt::Display::fmt(&sum, f)
     }
 }
 
@@ -136,6 +169,21 @@ mod tests {
             assert_eq!(number(one), number(other));
         }
         assert_eq!(["", "-", ".", "NaN", "1e", "1 ", "1e99999999999999", "١"].map(Number::parse), [const { None }; 8]);
+    }
+
+    #[test]
+    fn a_number_is_written_and_rounded_down_exactly() {
+        for (text, shown, floor) in [
+            ("-0.0", "0", Some(0)),
+            ("+1.50E+3", "1500", Some(1_500)),
+            ("-1e-3", "-0.001", Some(-1)),
+            ("9007199254740993.5", "9007199254740993.5", Some(9_007_199_254_740_993)),
+            ("-170141183460469231731687303715884105728", "-170141183460469231731687303715884105728", Some(i128::MIN)),
+            ("-12e99", "-0.12e101", None),
+            ("12e-99", "0.12e-97", Some(0)),
+        ] {
+            assert_eq!((number(text).to_string().as_str(), number(text).floor()), (shown, floor));
+        }
     }
 
     fn sum(all: &[&str]) -> Sum {

@@ -116,6 +116,7 @@ pub(super) fn add_terms(
         return Ok(());
     }
     let rows = outcome.rows.as_deref().map(|changes| inputs.rows.cloned().unwrap_or_default().with(changes.clone()));
+    let current = registry.current_indexes(inputs.id.module());
     let mut computed =
         Computed::of_state(module, indexes, Inputs { rows: rows.as_ref().or(inputs.rows), ..inputs }, state);
     if is_changed && !computed.failures.is_empty() {
@@ -124,7 +125,7 @@ pub(super) fn add_terms(
         computed.failures.retain(|(index, _)| earlier.iter().all(|(other, _)| other != index));
         computed.check()?;
     }
-    outcome.terms = Some(Box::new(registry.current_indexes(inputs.id.module()).marked(computed.terms)));
+    outcome.terms = Some(Box::new(current.marked(computed.terms)));
     Ok(())
 }
 

@@ -14,7 +14,7 @@ pub(crate) mod retirements;
 pub mod backfills;
 
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -63,6 +63,8 @@ pub struct LocalState {
     pub(crate) retirements: Retirements,
     pub backfills: Backfills,
     pub(crate) generations: Generations,
+    /// A node sets this at its start, and clears it once it knows that its cluster's forms allow exact decimals.
+    pub(crate) rounds_decimals: AtomicBool,
     /// The fingerprint of the program.
     pub(crate) program: AtomicU64,
     pub(super) scans: ScanGate,

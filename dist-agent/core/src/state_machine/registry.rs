@@ -8,7 +8,7 @@ pub(crate) mod jobs;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use rafted_value::Context;
 
@@ -247,7 +247,13 @@ impl Registry {
 
     pub(crate) fn current_indexes(&self, module: &str) -> Current<'_> {
         let mark = self.local.generations.get(module).and_then(Generation::mark);
-        Current { indexes: self.indexes(module), mark }
+        Current { indexes: self.indexes(module), mark, rounds_decimals: self.rounds_decimals() }
+    }
+
+    /// Whether indexes must still round their decimals, so that the previous release can search them.
+    #[doc(hidden)]
+    pub fn rounds_decimals(&self) -> bool {
+        self.local.rounds_decimals.load(SeqCst)
     }
 
     /// Adds a part of the program to its fingerprint, by which nodes see whether they all run the same one.

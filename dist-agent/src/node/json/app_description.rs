@@ -20,6 +20,7 @@ use super::losses;
 const MAX_INLINED: usize = 1_024;
 
 type Definitions = Map<String, Value>;
+type ShowMember = fn(&mut &[u8], &mut Vec<u8>) -> Option<()>;
 
 pub(super) fn describe(module: &'static AppModule, has_tasks: bool) -> Description {
     let class = module.manifest();
@@ -99,7 +100,12 @@ fn index(declared: &'static IndexManifest, definitions: &'static Definitions) ->
     let members = declared.members.iter().map(|member| {
         let parse = leak(move |json: &str| parse_member(member, json));
         let schema = schema_of(member.schema.clone(), definitions);
-        Member { type_name: member.type_name.as_str(), schema, parse, show: keys::show }
+        let (type_name, show) = if member.is_decimal() {
+            (if member.type_name.ends_with('?') { "Decimal?" } else { "Decimal" }, keys::show_decimal as ShowMember)
+        } else {
+            (member.type_name.as_str(), keys::show as ShowMember)
+        };
+        Member { type_name, schema, parse, show }
     });
     let type_text = leak(move || value_type(declared));
     DescribedIndex {
@@ -118,6 +124,9 @@ fn parse_member(member: &MemberManifest, json: &str) -> Result<Vec<u8>, String> 
     if json == "null" && member.type_name.ends_with('?') {
         return keys::encode(json);
     }
+    if member.is_decimal() {
+        return keys::encode_decimal(&keys::decimal(json)?, false);
+    }
     let schema = member.schema["anyOf"].get(0).unwrap_or(&member.schema);
     let (fits, expected) = match schema["type"].as_str() {
         Some("string") => (json.starts_with('"'), "a string"),
@@ -132,6 +141,9 @@ fn parse_member(member: &MemberManifest, json: &str) -> Result<Vec<u8>, String> 
         && !serde_json::from_str::<Value>(json).is_ok_and(|value| allowed.contains(&value))
     {
         return Err(format!("expected one of {}", schema["enum"]));
+    }
+    if schema["type"] == "integer" {
+        return Ok(keys::encode_among_integers(&keys::decimal(json)?));
     }
     keys::encode(json)
 }

@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{IndexDescription, IndexMember};
+use dist_agent_app::keys;
 use dist_agent_core::agent::indexes::Index;
 use dist_agent_core::agent::methods::description::{DescribedIndex, Description, Member};
 use dist_agent_core::agents::finding::{Selection, unknown_value};
@@ -20,12 +21,24 @@ const MAX_QUOTED_CHARS: usize = 100;
 
 /// One index of a module.
 #[derive(Clone, Copy)]
-pub(crate) struct JsonIndex(&'static DescribedIndex);
+pub(crate) struct JsonIndex {
+    index: &'static DescribedIndex,
+    rounds_decimals: bool,
+}
 
 impl JsonIndex {
+    fn new(index: &'static DescribedIndex) -> Self {
+        Self { index, rounds_decimals: false }
+    }
+
+    /// Until an upgrade is finalized, the entries have rounded decimals. So a search must round its own, too.
+    pub(crate) fn rounding(self, rounds_decimals: bool) -> Self {
+        Self { rounds_decimals, ..self }
+    }
+
     pub(crate) fn named(codec: &dyn Codec, module: &str, name: &str) -> Result<Self, ApiError> {
         let all = codec.description().map(|description| description.indexes).unwrap_or_default();
-        all.iter().find(|index| index.name == name).map(Self).ok_or_else(|| {
+        all.iter().find(|index| index.name == name).map(Self::new).ok_or_else(|| {
             let advice = match all {
                 [] => "it has no indexes, so search all agents with the index `-`; only your own modules can have an `#[index]`".to_owned(),
                 _ => format!("use one of {}", Vec::from_iter(all.iter().map(|index| index.name)).join(", ")),
@@ -44,10 +57,11 @@ impl JsonIndex {
         upper: Bound<&str>,
         zone: Option<&str>,
     ) -> Result<Selection, ApiError> {
-        let index = Index::new(self.0.name, &(self.0.value_type)(), self.0.revision);
-        let mut selection = Selection::new(quota, module, index);
+        let formats = Format::of_members(self.index);
+        let index = Index::new(self.index.name, &(self.index.value_type)(), self.index.revision);
+        let mut selection =
+            Selection::new(quota, module, index.with_decimals(formats.contains(&Some(Format::Decimal))));
         let zone = zone.map(zone_named).transpose().map_err(ApiError::invalid)?;
-        let formats = Format::of_members(self.0);
         let member = |place, position: usize, json| {
             self.member(place, position, formats.get(position).copied().flatten(), json, zone.as_ref())
         };
@@ -61,17 +75,27 @@ impl JsonIndex {
         };
         selection.lower = encode(lower, Place::Below, Place::Above)?;
         selection.upper = encode(upper, Place::Above, Place::Below)?;
+        let bounds = [lower, upper].into_iter().filter_map(|bound| match bound {
+            Bound::Included(json) | Bound::Excluded(json) => Some((prefix.len(), json)),
+            Bound::Unbounded => None,
+        });
+        let is_long = |(position, json): (usize, &str)| {
+            formats.get(position) == Some(&Some(Format::Decimal))
+                && keys::decimal(json).is_ok_and(|one| keys::is_long(&one))
+        };
+        selection.has_long_decimal =
+            !self.rounds_decimals && prefix.iter().copied().enumerate().chain(bounds).any(is_long);
         Ok(selection)
     }
 
     /// Appends the value of a row as JSON. Only a tuple becomes an array.
     pub(crate) fn write_value(self, mut encoded: &[u8], json: &mut Vec<u8>) -> Result<(), ApiError> {
-        let is_tuple = self.0.members.len() > 1;
-        for (position, member) in self.0.members.iter().enumerate() {
+        let is_tuple = self.index.members.len() > 1;
+        for (position, member) in self.index.members.iter().enumerate() {
             if is_tuple {
                 json.push(if position == 0 { b'[' } else { b',' });
             }
-            (member.show)(&mut encoded, json).ok_or_else(|| unknown_value(self.0.name))?;
+            (member.show)(&mut encoded, json).ok_or_else(|| unknown_value(self.index.name))?;
         }
         json.extend(is_tuple.then_some(b']'));
         Ok(())
@@ -85,7 +109,7 @@ impl JsonIndex {
         json: &str,
         zone: Option<&TimeZone>,
     ) -> Result<Vec<u8>, ApiError> {
-        let DescribedIndex { name, members, .. } = self.0;
+        let DescribedIndex { name, members, .. } = self.index;
         let wrong = |reason: &str| {
             let types = Vec::from_iter(members.iter().map(|member| member.type_name)).join(", ");
             let (given, number) = (quoted(json), position + 1);
@@ -95,6 +119,12 @@ impl JsonIndex {
             ))
         };
         let member = members.get(position).ok_or_else(|| wrong("shorten the prefix"))?;
+        if self.rounds_decimals
+            && format == Some(Format::Decimal)
+            && let Ok(decimal) = keys::decimal(json)
+        {
+            return keys::encode_decimal(&decimal, true).map_err(|reason| wrong(&reason));
+        }
         let rewritten =
             format.map_or(Ok(None), |format| format.rewrite(json, place, zone)).map_err(|reason| wrong(&reason))?;
         (member.parse)(rewritten.map(|value| value.to_string()).as_deref().unwrap_or(json)).map_err(|error| {
@@ -172,7 +202,7 @@ mod tests {
 
     #[test]
     fn times_may_be_in_rfc_3339_but_not_in_seconds() {
-        let index = JsonIndex(&Parcel::METHODS_DESCRIBED.unwrap().indexes[1]);
+        let index = JsonIndex::new(&Parcel::METHODS_DESCRIBED.unwrap().indexes[1]);
         let select = |prefix: &[&str], lower| index.selection("q", "parcel", prefix, lower, Unbounded, None);
         let (stage, time) = (r#""packed""#, r#""2027-01-01T01:00:00.0015+01:00""#);
         let exact = [stage, "1798761600001", r#"{"secs_since_epoch":1798761600,"nanos_since_epoch":1500000}"#, "1.1"];
@@ -198,7 +228,7 @@ mod tests {
         assert!(described.members[0].schema.to_string().contains("in_transit"), "{described:?}");
         assert_eq!(description.methods.len(), 1, "an index is not a query");
 
-        let (index, largest) = (JsonIndex(&description.indexes[0]), u128::MAX.to_string());
+        let (index, largest) = (JsonIndex::new(&description.indexes[0]), u128::MAX.to_string());
         let whole = ["\"in_transit\"", "null", largest.as_str()];
         let selection = index.selection("q", "parcel", &whole, Unbounded, Unbounded, None).unwrap();
         assert_eq!(selection.index.id, Parcel::declared_indexes()[0].id);

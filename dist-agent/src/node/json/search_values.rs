@@ -31,6 +31,9 @@ pub(super) enum Format {
     /// An app's `bytes`.
     Hex,
     Float,
+    /// An app's `Decimal`. Clients may send the same types as for a float.
+    #[serde(rename = "float")]
+    Decimal,
 }
 
 /// The use of a value in a search.
@@ -78,6 +81,7 @@ impl Format {
             "date" => Some(Self::Date),
             "uuid" => Some(Self::Uuid),
             "hex" => Some(Self::Hex),
+            "number" if schema["x-decimal"] == true => Some(Self::Decimal),
             "number" => Some(Self::Float),
             _ => None,
         }
@@ -100,6 +104,7 @@ impl Format {
             Self::Hex => Some(hex(&text, place)?.into()),
             // Clients send a `Decimal` as a string.
             Self::Float => text.parse::<f64>().ok().filter(|number| number.is_finite()).map(Value::from),
+            Self::Decimal => None,
         })
     }
 
@@ -111,7 +116,7 @@ impl Format {
                 .map(|bytes| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).into())),
             // The entry of a large integer is rounded, too.
             Self::Float => Ok(json.parse::<i128>().ok().map(|whole| json!(whole as f64))),
-            Self::SystemTime | Self::Date | Self::Uuid => Ok(None),
+            Self::SystemTime | Self::Date | Self::Uuid | Self::Decimal => Ok(None),
         }
     }
 }

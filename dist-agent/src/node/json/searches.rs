@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use dist_agent_api::Code;
 use dist_agent_api::bodies::{Count, Counted, Find};
@@ -12,6 +11,7 @@ use dist_agent_core::caller::Caller;
 use dist_agent_core::error::AgentError;
 use dist_agent_core::node_support::http_error::ApiError;
 use dist_agent_core::selecting::{Select, Shape, Source, View};
+use dist_agent_core::state_machine::registry::Registry;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
@@ -30,7 +30,7 @@ const DESCRIBED_LEVELS: usize = 3;
 pub(crate) struct Searched<'a> {
     pub(crate) codecs: &'a Codecs,
     pub(crate) codec: &'a dyn Codec,
-    pub(crate) view: Option<&'a Arc<View>>,
+    pub(crate) registry: &'a Registry,
     pub(crate) quota: &'a str,
     pub(crate) module: &'a str,
     pub(crate) index: &'a str,
@@ -82,9 +82,14 @@ impl Searched<'_> {
         let lower = bound("`from` and `after`", entries.from.as_deref(), entries.after.as_deref())?;
         let upper = bound("`to` and `before`", entries.to.as_deref(), entries.before.as_deref())?;
         let mut selection = match (self.index()?, entries.keys) {
-            (Some(index), None) => {
-                index.selection(self.quota, self.module, &prefix, lower, upper, entries.zone.as_deref())?
-            }
+            (Some(index), None) => index.rounding(self.registry.rounds_decimals()).selection(
+                self.quota,
+                self.module,
+                &prefix,
+                lower,
+                upper,
+                entries.zone.as_deref(),
+            )?,
             (Some(_), Some(_)) => return Err(ApiError::invalid("`keys` replaces an index: search the index `-`")),
             (None, keys) if prefix.is_empty() && (lower, upper) == (Bound::Unbounded, Bound::Unbounded) => {
                 select.source = keys.map_or(Source::All, Source::Keys);
@@ -101,7 +106,7 @@ impl Searched<'_> {
                 format!("a search names a field, but {}", not_shown(self.module)),
             ));
         }
-        selection.select = Select { view: self.view.cloned(), zone: entries.zone, ..select };
+        selection.select = Select { view: self.registry.view(self.module).cloned(), zone: entries.zone, ..select };
         selection.allows_incomplete = entries.allow_incomplete.unwrap_or_default();
         Ok(selection)
     }

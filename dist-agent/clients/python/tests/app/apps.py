@@ -98,7 +98,8 @@ class AppNode:
         self._port = free_port()
         self.url = f"http://127.0.0.1:{self._port}"
         storage = [] if "--memory" in flags else ["--data-dir", str(self.data)]
-        self._command = [*command, "--name", name, *storage, "--http", f"127.0.0.1:{self._port}"]
+        self.executable = command[0]
+        self._command = [*command[1:], "--name", name, *storage, "--http", f"127.0.0.1:{self._port}"]
         self._folder, self._flags, self._env = folder, flags, env
         self._log = folder / f"{name}.log"
         self._log.touch()
@@ -127,10 +128,10 @@ class AppNode:
         if flags is not None:
             self._flags = flags
         # A program without a file of its own is in `test_node`, which selects it by `argv[0]`.
-        named = Path(self._command[0])
+        named = Path(self.executable)
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                [*self._command, *(["--app", self.app] if self.app else []), *self._flags],
+                [self.executable, *self._command, *(["--app", self.app] if self.app else []), *self._flags],
                 executable=named if named.exists() else named.with_name("test_node"),
                 cwd=self._folder,
                 env=self._env,

@@ -67,6 +67,8 @@ pub struct Selection {
     pub upper: Bound<Vec<u8>>,
     pub is_reverse: bool,
     pub allows_incomplete: bool,
+    /// Whether the prefix or a bound has digits that rounded entries lack. The search then waits for their refresh.
+    pub has_long_decimal: bool,
     pub cursor: Option<String>,
     pub limit: u32,
     pub timeout: Duration,
@@ -93,6 +95,7 @@ impl Selection {
             upper: Bound::Unbounded,
             is_reverse: false,
             allows_incomplete: false,
+            has_long_decimal: false,
             cursor: None,
             limit: MAX_KEYS_PER_REQUEST,
             timeout: DEFAULT_TIMEOUT,

@@ -353,7 +353,9 @@ mod tests {
         let indexes = ["a", "b"].map(|name| Index::new(name, "u8", 1));
         let (a, b, other) = (indexes[0].id, indexes[1].id, Index::new("b", "u8", 2).id);
         let outdated = |edition: &[u64]| {
-            [false, true].map(|is_agreed| is_outdated(edition, Current { indexes: &indexes, mark: None }, is_agreed))
+            [false, true].map(|is_agreed| {
+                is_outdated(edition, Current { indexes: &indexes, mark: None, rounds_decimals: false }, is_agreed)
+            })
         };
         assert_eq!(outdated(&[a, b]), [false, false]);
         assert_eq!([outdated(&[]), outdated(&[a]), outdated(&[a, !b])], [[true, true]; 3]);
@@ -367,9 +369,23 @@ mod tests {
         let outdated = |stored: &[Index; 1], own: &[Index]| {
             let edition = Vec::from_iter(stored[0].ids());
             assert!(has_all(&edition, own), "searches continue");
-            [false, true].map(|is_agreed| is_outdated(&edition, Current { indexes: own, mark: None }, is_agreed))
+            [false, true].map(|is_agreed| {
+                is_outdated(&edition, Current { indexes: own, mark: None, rounds_decimals: false }, is_agreed)
+            })
         };
         assert_eq!([outdated(&first, &second), outdated(&second, &second)], [[true, true], [false, false]]);
         assert_eq!([outdated(&second, &first), outdated(&second, &third)], [[false, true]; 2]);
+    }
+
+    #[test]
+    fn rounded_decimals_are_refreshed_once_the_upgrade_is_finalized() {
+        let indexes = [Index::new("a", "json(float)", 1).with_decimals(true)];
+        let [held, finalized] =
+            [true, false].map(|rounds_decimals| Current { indexes: &indexes, mark: None, rounds_decimals });
+        let [rounded, exact] = [held, finalized]
+            .map(|current| current.marked(raft_kv::Terms::new(vec![indexes[0].id], Vec::new())).edition);
+        assert_eq!(rounded, [Index::new("a", "json(float)", 1).id], "the previous release writes the same");
+        assert_eq!([&rounded, &exact].map(|edition| is_outdated(edition, held, true)), [false, false]);
+        assert_eq!([&rounded, &exact].map(|edition| is_outdated(edition, finalized, false)), [true, false]);
     }
 }

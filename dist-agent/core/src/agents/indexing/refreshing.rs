@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_fleet::{Fleet, FleetBuilder};
+use rafted_value::Gate;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::indexes::code_of;
@@ -24,6 +26,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const MAX_ROLLOUT: Duration = Duration::from_secs(3_600);
 /// The fingerprint of an executable covers its size and this many bytes, whose headers change with almost any edit.
 const HEAD_BYTES: u64 = 64 << 10;
+/// The previous release cannot read the further digits of a decimal in an entry.
+const EXACT_DECIMALS: Gate = Gate::new(7);
 
 /// Adds this process's executable to the program's fingerprint. Without it, checks may begin during a rollout.
 pub(crate) fn add_executable(registry: &Registry) {
@@ -39,6 +43,7 @@ pub(crate) fn add_executable(registry: &Registry) {
 pub(crate) fn prepare(fleet: FleetBuilder, registry: &Registry) -> Result<FleetBuilder, String> {
     fleet.directory().map_or(Ok(()), |directory| registry.local.generations.load(directory))?;
     update(registry, &PublishedIndexes::default());
+    registry.local.rounds_decimals.store(true, SeqCst);
     let text = registry.local.generations.text();
     Ok(if text.is_empty() { fleet } else { fleet.attribute(REFRESHED_ATTRIBUTE, &text) })
 }
@@ -48,6 +53,7 @@ pub(crate) async fn follow(fleet: &Fleet, registry: &Registry, nodes: &Nodes) {
     let (record, mut published) = (&registry.local.generations, String::new());
     while registry.indexed_modules().len() > 0 {
         update(registry, &nodes.published().indexes);
+        follow_forms(registry, nodes);
         if let Err(error) = record.save() {
             tracing::debug!(%error, "the refreshes of indexes were not recorded; will retry");
         }
@@ -58,6 +64,15 @@ pub(crate) async fn follow(fleet: &Fleet, registry: &Registry, nodes: &Nodes) {
         sleep(INTERVAL).await;
     }
     std::future::pending().await
+}
+
+/// Ends the rounding of decimals, if the forms allow that. This makes the rounded entries outdated.
+pub(crate) fn follow_forms(registry: &Registry, nodes: &Nodes) {
+    let published = nodes.published();
+    let is_allowed = published.is_open(EXACT_DECIMALS) || published.awaits_first_release;
+    if is_allowed && registry.local.rounds_decimals.swap(false, SeqCst) {
+        registry.local.backfills.wake.notify_waiters();
+    }
 }
 
 fn update(registry: &Registry, published: &PublishedIndexes) {

@@ -35,14 +35,14 @@ pub(in crate::node::http) async fn find(
 ) -> Result<Answer<FoundAgents>, ApiError> {
     let agents = &shared.serving()?.agents;
     let codec = codec(&shared, &module)?;
-    let view = agents.registry().view(&module);
+    let registry = agents.registry();
     let searched =
-        Searched { codecs: &shared.codecs, codec: &*codec, view, quota: &quota, module: &module, index: &name };
+        Searched { codecs: &shared.codecs, codec: &*codec, registry, quota: &quota, module: &module, index: &name };
     let index = searched.index()?;
     let (mut selection, query) = searched.find(read(&options.json(body).await?, from_json)?, options.integers)?;
     selection.limit = Page::new(None, page.limit).limit()?;
     (selection.caller, selection.cursor, selection.timeout) = (caller.clone(), page.cursor, options.timeout());
-    let registered = agents.registry().module(&module);
+    let registered = registry.module(&module);
     let registered =
         registered.ok_or_else(|| ApiError::new(Code::UnknownModule, format!("the module {module:?} is not known")))?;
     let query = Some(registered).zip(query.as_deref());
@@ -65,9 +65,9 @@ pub(in crate::node::http) async fn count(
     body: Body,
 ) -> Result<Answer<Counted>, ApiError> {
     let agents = &shared.serving()?.agents;
-    let (codec, view) = (codec(&shared, &module)?, agents.registry().view(&module));
+    let (codec, registry) = (codec(&shared, &module)?, agents.registry());
     let searched =
-        Searched { codecs: &shared.codecs, codec: &*codec, view, quota: &quota, module: &module, index: &name };
+        Searched { codecs: &shared.codecs, codec: &*codec, registry, quota: &quota, module: &module, index: &name };
     searched.index()?;
     let (mut selection, has_groups) = searched.count(read(&options.json(body).await?, from_json)?)?;
     (selection.cursor, selection.timeout) = (page.cursor, options.timeout());

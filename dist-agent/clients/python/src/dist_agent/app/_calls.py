@@ -149,9 +149,9 @@ class App:
         _set_context(agent, Context(definition, self._task, transaction))
         if kind == "index":
             wanted = from_json(arguments)
-            skipped = [{"values": ()}] * wanted.get("from", 0)
+            skipped = [b'{"values":[]}'] * wanted.get("from", 0)
             indexes = definition.indexes[len(skipped) : wanted["count"]]
-            return b"", b"", to_json([*skipped, *(_entries(index, agent) for index in indexes)])
+            return b"", b"", b"[%b]" % b",".join([*skipped, *(_entries(index, agent) for index in indexes)])
 
         method, is_internal = definition.methods[head["method"]], _is_internal(head)
         try:
@@ -188,11 +188,11 @@ class App:
         return self._task_methods[function]
 
 
-def _entries(index: Index, agent: object) -> dict[str, object]:
+def _entries(index: Index, agent: object) -> bytes:
     try:
-        return {"values": index.values(agent)}
+        return b'{"values":%b}' % index.values(agent)
     except Exception as error:
-        return {"failed": summary_of(error)}
+        return to_json({"failed": summary_of(error)})
 
 
 def _is_internal(head: dict[str, Any]) -> bool:

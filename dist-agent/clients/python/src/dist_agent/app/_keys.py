@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from math import isfinite
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -124,10 +123,10 @@ def _choice(written: dict[Any, Any]) -> Member | None:
     return Member(kind.__name__, (type(next(iter(written))), kind), write, read.__getitem__, {"enum": list(read)})
 
 
-def _finite(number: float | Decimal) -> float:
-    if not isfinite(number):
+def _finite(number: float | Decimal) -> float | Decimal:
+    if not Decimal(number).is_finite():
         raise ValueError(f"an index cannot contain {number}: return a finite number, or None")
-    return float(number)
+    return number
 
 
 def _sortable_time(time: datetime) -> str:
@@ -157,6 +156,7 @@ _IN_INDEXES: dict[Any, Member] = {
         # The node recognizes a time by this text.
         {"description": "Milliseconds since 1970."},
     ),
-    float: Member("float", (float, int), _finite, float),
-    Decimal: Member("float", (Decimal, int), _finite, float),
+    float: Member("float", (float, int), lambda number: float(_finite(number)), float),
+    # Another kind would rebuild the existing indexes, and stop their searches meanwhile.
+    Decimal: Member("float", (Decimal, int), lambda number: _finite(Decimal(number)), Decimal, {"x-decimal": True}),
 }

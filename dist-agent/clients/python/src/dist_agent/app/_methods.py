@@ -2,10 +2,12 @@
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from decimal import Decimal
 from types import NoneType
 from typing import Any, TypeVar, get_args, get_origin, overload
 
 from pydantic import BaseModel, RootModel
+from pydantic_core import to_json
 
 from ._fingerprints import of_function
 from ._hints import MODULE_SCOPE, Scope, parameters_of, without_aliases
@@ -204,16 +206,18 @@ class Index:
         elif get_origin(bare(value)) in (list, set, frozenset):
             raise DefinitionError(f"the index returns {value!r}: write `@index(each=True)`")
         self._key = KeyType(value, in_index=True)
+        self.has_decimals = any(Decimal in member.accepted for member in self._key.members)
 
-    def values(self, agent: object) -> list[Any]:
-        """Returns the entries of an agent, each as a tuple of members."""
+    def values(self, agent: object) -> bytes:
+        """Returns the entries of an agent as JSON, each as a list of members."""
         result = self.function(agent)
         results = result if self._each and result is not None else [result]
         written = [self._key.write(value) for value in results if value is not None]
-        return written if self._key.is_tuple else [(value,) for value in written]
+        entries = written if self._key.is_tuple else [(value,) for value in written]
+        return _with_decimals_as_numbers(entries) if self.has_decimals else to_json(entries)
 
     def read(self, value: Any) -> Any:
-        """Converts the value of a search's row. An index keeps a `Decimal` as a float, and a time in milliseconds."""
+        """Converts the value of a search's row. An index keeps a time in milliseconds."""
         return self._key.read([value] if self._key.is_tuple and not isinstance(value, list) else value)
 
     def manifest(self) -> dict[str, Any]:
@@ -222,6 +226,13 @@ class Index:
         numbers = {"revision": self._revision} | ({"refresh": self._refresh} if self._refresh != 1 else {})
         code = of_function(self.function)
         return {"name": self.name, "docs": docs, **numbers, "code": code, "each": self._each, "members": members}
+
+
+def _with_decimals_as_numbers(value: object) -> bytes:
+    """pydantic would write strings, which a node of an earlier release would sort as texts."""
+    if isinstance(value, list | tuple):
+        return b"[%b]" % b",".join(map(_with_decimals_as_numbers, value))
+    return f"{value:e}".encode() if isinstance(value, Decimal) else to_json(value)
 
 
 def docs_of(item: object) -> str:

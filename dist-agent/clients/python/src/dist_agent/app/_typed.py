@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Self, TypeVar, get_type_hints
+from json import loads
+from typing import Any, Self, TypeVar, cast, get_type_hints
 from urllib.parse import unquote
 
 from pydantic import BaseModel, TypeAdapter
@@ -34,7 +35,7 @@ _TOTALS: dict[str, tuple[Callable[[Any], Any], ...]] = {
     # The sum, the lowest or highest value, and the mean.
     "time": (str, datetime.fromisoformat, datetime.fromisoformat),
     "date": (str, date.fromisoformat, datetime.fromisoformat),
-    "decimal": (Decimal, Decimal, float),
+    "decimal": (Decimal, Decimal, Decimal),
 }
 
 
@@ -78,6 +79,15 @@ def _converted(request: Request[Any], what: str, convert: Callable[[Any], T]) ->
             raise Refused(Problem(Kind.REFUSED, "unfit_reply", message, answer.status)) from error
 
     return replace(request, read=read, as_error=_as_error)
+
+
+def _with_digits(request: Request[T], is_needed: bool) -> Request[tuple[T, Any]]:
+    """Adds the JSON of the answer to the result, with a `Decimal` for each fraction. A float would lose digits."""
+
+    def read(answer: Answer) -> tuple[T, Any]:
+        return request.read(answer), loads(answer.body, parse_float=Decimal) if is_needed else None
+
+    return replace(cast("Request[Any]", request), read=read)
 
 
 def _as_error(error: DistAgentError) -> DistAgentError:
@@ -188,17 +198,22 @@ class TypedSearch(Search):
         return cls((quota, name, index), options, agents, typed_index, query, model)
 
     def page(self, cursor: str | None, limit: int | None) -> Request[FoundPage]:
-        def convert(page: FoundPage) -> FoundPage:
-            return FoundPage([self._row(row) for row in page.agents], page.next)
+        def convert(found: tuple[FoundPage, Any]) -> FoundPage:
+            (page, exact), rows = found, found[0].agents
+            if exact:
+                rows = [replace(row, value=one["value"]) for row, one in zip(rows, exact["agents"], strict=True)]
+            return FoundPage([self._row(row) for row in rows], page.next)
 
-        return _converted(super().page(cursor, limit), "a row", convert)
+        request = _with_digits(super().page(cursor, limit), self.index is not None and self.index.has_decimals)
+        return _converted(request, "a row", convert)
 
     def groups(self, by: Sequence[str], of: Sequence[str]) -> Request[list[Group]]:
-        def convert(group: Group) -> Group:
-            totals = {name: self._totals(name, one) for name, one in group.of.items()}
+        def convert(group: Group, exact: Any) -> Group:
+            totals = {name: self._totals(name, one, exact["of"][name]["mean"]) for name, one in group.of.items()}
             return Group(tuple(map(self._group_name, by, group.by)), group.count, totals)
 
-        return _converted(super().groups(by, of), "a group", lambda groups: list(map(convert, groups)))
+        request = _with_digits(super().groups(by, of), is_needed=True)
+        return _converted(request, "a group", lambda found: list(map(convert, found[0], found[1]["groups"])))
 
     def _row(self, row: Found) -> Found:
         value = row.value if self.index is None else self.index.read(row.value)
@@ -236,12 +251,12 @@ class TypedSearch(Search):
             return (datetime if period == "hour" else date).fromisoformat(data)
         return self._field(path, data)
 
-    def _totals(self, path: str, totals: Totals) -> Totals:
+    def _totals(self, path: str, totals: Totals, exact_mean: object) -> Totals:
         shape = self._shape(path)
         if shape is None or (readers := _TOTALS.get(kind_of(shape))) is None:
             return totals
         total, end, mean = readers
-        pairs = ((total, totals.sum), (end, totals.min), (end, totals.max), (mean, totals.mean))
+        pairs = ((total, totals.sum), (end, totals.min), (end, totals.max), (mean, exact_mean))
         return Totals(totals.count, *(None if data is None else read(data) for read, data in pairs))
 
 
