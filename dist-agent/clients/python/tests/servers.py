@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import ssl
 import threading
 import time
 from dataclasses import dataclass, field
@@ -51,7 +52,7 @@ class _Server(ThreadingHTTPServer):
 class Servers:
     """Three servers that share one list of responses. Each incoming request gets the next response in the list."""
 
-    def __init__(self, answers: list[Any], down: list[int]) -> None:
+    def __init__(self, answers: list[Any], down: list[int], tls: ssl.SSLContext | None = None) -> None:
         self.asked: list[Asked] = []
         self._answers = answers
         self._lock = threading.Lock()
@@ -60,6 +61,8 @@ class Servers:
         self.addresses = [f"http://127.0.0.1:{server.server_port}" for server in self._servers]
         for number, server in enumerate(self._servers):
             server.daemon_threads = True
+            if tls is not None:
+                server.socket = tls.wrap_socket(server.socket, server_side=True)
             if number in down:
                 server.server_close()
             else:

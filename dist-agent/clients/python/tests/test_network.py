@@ -20,6 +20,12 @@ TIMEOUT = 1.0
 Run = Callable[[str], None]
 
 
+@pytest.fixture(autouse=True)
+def large_bodies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allows a body that fills the buffers of a connection on loopback."""
+    monkeypatch.setattr(_cluster, "MAX_BODY_BYTES", 24 << 20)
+
+
 def put(address: str) -> None:
     with Client(address, timeout=TIMEOUT) as client:
         client.keyspace("orders").put("o-17", bytes(24 << 20))
@@ -202,6 +208,6 @@ def test_a_node_that_reads_the_body_slowly_does_not_extend_the_timeout(run: Run)
 
 def test_the_url_scheme_is_case_insensitive(monkeypatch: pytest.MonkeyPatch) -> None:
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    monkeypatch.setattr(_cluster, "_tls", lambda _: trusting)
+    monkeypatch.setattr(ssl, "create_default_context", lambda **_: trusting)
     for scheme, trusts in (("HTTP", False), ("https", True), ("HTTPS", True)):
-        assert (Client(f"{scheme}://n1:8101")._tls is trusting) == trusts
+        assert (Client(f"{scheme}://n1:8101", ca="ca.pem")._tls.context() is trusting) == trusts

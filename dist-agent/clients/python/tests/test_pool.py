@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from dist_agent import AsyncClient, Client, DistAgentError, UnknownOutcome
+from dist_agent import AsyncClient, Client, DistAgentError, NotHappened, UnknownOutcome
 
 BODY = b'{"reply":7}'
 ZIPPED = gzip.compress(BODY)
@@ -107,6 +107,18 @@ def test_a_broken_response_leaves_the_outcome_unknown(response: bytes) -> None:
         pytest.raises(UnknownOutcome),
     ):
         client.agent("q", "m", "k").command(1)
+
+
+@pytest.mark.parametrize("encoding", [b"compress", b"compress, gzip", b"compress\r\nContent-Encoding: gzip"])
+def test_a_body_that_cannot_be_decoded_is_an_error(encoding: bytes) -> None:
+    head = (
+        b'ETag: "1"\r\nContent-Type: text/event-stream\r\nConnection: close\r\nContent-Encoding: %b\r\n\r\n' % encoding
+    )
+    with server(OK + head + ZIPPED, closes=True) as seen, Client(f"http://{seen.address}", timeout=0.5) as client:
+        with pytest.raises(NotHappened, match="encoded the response as 'compress'"):
+            client.keyspace("orders").get("a")
+        with pytest.raises(NotHappened, match="switch its compression off"):
+            next(iter(client.agent("q", "m", "k").watch(1)))
 
 
 def test_the_address_of_a_proxy_may_have_a_path_and_a_password() -> None:

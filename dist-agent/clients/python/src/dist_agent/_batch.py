@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -15,18 +16,19 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from . import _requests as requests
-from ._cluster import Cluster, Sending
+from ._cluster import MAX_BODY_BYTES, Cluster, Sending
 from ._core import Answer, Call, Kind, Lost, Problem, Send, Step
 from ._errors import DistAgentError, NotHappened, UnknownOutcome
 
 MAX_COMMANDS = 1000
 """The maximum number of commands in one request."""
 
-MAX_BYTES = 1 << 20
-"""The maximum size of a request's body."""
-
 KEY_BYTES = 640
 """The bytes that a request reserves for one command's idempotency key and the key's settings."""
+
+_BEFORE_RESULTS = re.compile(r'"results"\s*:\s*\[\s*')
+_AFTER_RESULT = re.compile(r"\s*,?\s*")
+_decode_at = json.JSONDecoder().raw_decode
 
 _HELD_BACK = "the command was not sent, because an earlier command has no outcome: send it again"
 _NOT_RUN = Answer(503, json.dumps({"error": "not_run", "message": _HELD_BACK}).encode())
@@ -162,7 +164,7 @@ def _split(commands: list[_Checked]) -> Iterator[list[_Checked]]:
     size = 0
     for command in commands:
         more = len(_fields(command.request)) + KEY_BYTES
-        if part and (len(part) == MAX_COMMANDS or size + more > MAX_BYTES):
+        if part and (len(part) == MAX_COMMANDS or size + more > MAX_BODY_BYTES):
             yield part
             part, size = [], 0
         part.append(command)
@@ -192,10 +194,19 @@ def answers_of(got: Answer | Lost, count: int) -> list[Answer | Lost]:
     if isinstance(got, Lost) or not 200 <= got.status < 300:
         return [got] * count
     try:
-        results = json.loads(got.body)["results"]
+        results = list(_results(got.body.decode()))
         if len(results) == count:
-            return [Answer(int(one.get("status", 200)), json.dumps(one).encode(), leader=got.leader) for one in results]
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+            return [Answer(int(one.get("status", 200)), text.encode(), leader=got.leader) for one, text in results]
+    except (ValueError, KeyError, TypeError, AttributeError, IndexError, RecursionError):
         pass
     # The response is not from a node. An empty body makes each command fail with an unknown outcome.
     return [Answer(got.status)] * count
+
+
+def _results(text: str) -> Iterator[tuple[Any, str]]:
+    """Yields each result of a response with its own text, because writing it again would change some numbers."""
+    found = _BEFORE_RESULTS.search(text)
+    while found is not None and text[start := found.end()] != "]":
+        result, end = _decode_at(text, start)
+        yield result, text[start:end]
+        found = _AFTER_RESULT.match(text, end)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import random
 import secrets
-import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -19,8 +19,9 @@ import httpx2
 from ._core import MAX_TIMEOUT, Answer, Call, FirstNodes, Kind, Lost, Names, Problem, Send, Serial
 from ._errors import DistAgentError, HoldEnded, error_of
 from ._network import AttemptTimeouts
-from ._pool import Origin
+from ._pool import Origin, encodings_in, undecodable
 from ._requests import Request
+from ._tls import Tls
 
 T = TypeVar("T")
 H = TypeVar("H")
@@ -36,14 +37,26 @@ KEPT_MARGIN = 60.0
 """The client stops retrying this many seconds before the idempotency key expires, because the nodes' clocks may be
 ahead. If the key is kept for less than twice this margin, the client stops halfway through the key's lifetime."""
 
+MAX_BODY_BYTES = 1 << 20
+"""The maximum size of a request's body."""
+
 # The errors that can occur only before the request is sent.
 _UNSENT = (httpcore2.ConnectError, httpcore2.ConnectTimeout, httpx2.ConnectError, httpx2.ConnectTimeout)
 
-BROKEN = (httpx2.NetworkError, httpx2.TimeoutException, httpx2.RemoteProtocolError)
+BROKEN = (httpx2.NetworkError, httpx2.TimeoutException, httpx2.RemoteProtocolError, httpx2.DecodingError)
 """The connection errors after which a watch or a listener reconnects to another node."""
 
 CLOSED = Lost("the client was closed", was_sent=False, is_permanent=True)
 """The result of an attempt if the client was closed during the call."""
+
+
+def too_large(request: Request[Any]) -> Answer | None:
+    """Returns a node's refusal of a body above its limit. The node may close the connection before it has read such a
+    body. Its own response would then be lost, and the outcome would seem unknown."""
+    if (size := len(request.body or b"")) <= MAX_BODY_BYTES:
+        return None
+    message = f"the body has {size} bytes, and the limit is {MAX_BODY_BYTES} bytes: send less in one call"
+    return Answer(413, json.dumps({"error": "too_large", "message": message}).encode())
 
 
 def lost(error: Exception) -> Lost:
@@ -54,9 +67,13 @@ def lost(error: Exception) -> Lost:
 
 
 def is_stream(response: httpx2.Response) -> bool:
-    """Whether the response is a stream of server-sent events."""
+    """Whether the response is a stream of server-sent events. Raises `DecodingError` if that stream is compressed."""
     kind = response.headers.get("content-type", "")
-    return response.status_code == 200 and kind.startswith("text/event-stream")
+    if response.status_code != 200 or not kind.startswith("text/event-stream"):
+        return False
+    if encodings := encodings_in(response.headers.get("content-encoding", "")):
+        raise undecodable(encodings[-1])
+    return True
 
 
 def answer_of(response: httpx2.Response) -> Answer:
@@ -170,7 +187,7 @@ class Cluster(Generic[H]):
         - `nodes`: one or more node addresses, such as `https://n1:8101`. Any node can serve any request.
         - `token`: the bearer token with which the client authenticates.
         - `ca`: the path of the CA certificate that signed the nodes' certificates. By default, the client trusts the
-          system's CAs.
+          system's CAs, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`.
         - `certificate`: the paths of a client certificate and its private key, to authenticate without a token.
         - `timeout`: the default timeout of a whole call, including retries, in seconds.
         """
@@ -188,9 +205,7 @@ class Cluster(Generic[H]):
             headers["Authorization"] = f"Bearer {token}"
         self._origins = [Origin(address, headers) for address in addresses]
         self._nodes = [origin.address for origin in self._origins]
-        self._tls = _tls(ca) if any(node.startswith("https:") for node in self._nodes) else _no_tls()
-        if certificate is not None:
-            self._tls.load_cert_chain(*certificate)
+        self._tls = Tls(ca, certificate, is_used=any(origin.is_secure for origin in self._origins))
         self._timeout = _checked(timeout)
         self._first = FirstNodes(len(self._nodes))
         self._latest = ProcessState(self._connect())
@@ -293,15 +308,6 @@ class Cluster(Generic[H]):
             sending.serial.abandon()
         sending.may_have_happened = end.kind is Kind.UNKNOWN
         raise sending.request.as_error(error_of(end, retry))
-
-
-def _tls(ca: str | os.PathLike[str] | None) -> ssl.SSLContext:
-    return httpx2.create_ssl_context(trust_env=False) if ca is None else ssl.create_default_context(cafile=ca)
-
-
-def _no_tls() -> ssl.SSLContext:
-    """Returns a TLS context without CAs, for clients that use only HTTP. Loading the system's CAs would take 50 ms."""
-    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def _checked(timeout: float) -> float:

@@ -11,12 +11,12 @@ from weakref import WeakSet
 
 import anyio
 
-from ._cluster import CLOSED, Cluster, Sending, lost
+from ._cluster import CLOSED, Cluster, Sending, lost, too_large
 from ._core import Answer, Lost, Send
 from ._gate import Flight, Gate, Ticket
 from ._hold import BACKGROUND_TIMEOUT, CLEANUP_TIMEOUT
 from ._network import AsyncNetwork, AsyncTransport, Network, Transport
-from ._pool import AsyncPool, Pool
+from ._pool import AsyncPool, Losses, Pool
 
 
 class Connections:
@@ -25,8 +25,8 @@ class Connections:
     def __init__(self, cluster: Cluster[Any]) -> None:
         self._cluster = cluster
         self.is_closed = False
-        self._network = Network()
-        self._pools = [Pool(origin, cluster._tls, self._network) for origin in cluster._origins]
+        self._network, losses = Network(), Losses()
+        self._pools = [Pool(origin, cluster._tls, self._network, losses) for origin in cluster._origins]
         self._streams: WeakSet[Transport] = WeakSet()
         self._streams_lock = threading.RLock()
         self._gates = [Gate(cluster._first) for _ in cluster._nodes]
@@ -36,6 +36,8 @@ class Connections:
 
     def attempt(self, sending: Sending[Any], send: Send, deadline: float) -> Answer | Lost:
         """Waits for the turn of an attempt, and returns its result."""
+        if refusal := too_large(sending.request):
+            return refusal
         thread = threading.get_ident()
         if thread in self._threads:
             # A finalizer or a signal handler has interrupted this thread's attempt, which may hold the lock.
@@ -65,7 +67,7 @@ class Connections:
 
     def for_stream(self) -> Transport:
         """Returns a transport for one stream, which is closed with these connections at the latest."""
-        stream = Transport(self._cluster._tls, self._network)
+        stream = Transport(self._cluster._tls.context(), self._network)
         with self._streams_lock:
             self._streams.add(stream)
         return stream
@@ -95,8 +97,8 @@ class AsyncConnections:
     def __init__(self, cluster: Cluster[Any], loop: object) -> None:
         self._cluster, self._loop = cluster, loop
         self.is_closed = False
-        self._network = AsyncNetwork()
-        self._pools = [AsyncPool(origin, cluster._tls, self._network) for origin in cluster._origins]
+        self._network, losses = AsyncNetwork(), Losses()
+        self._pools = [AsyncPool(origin, cluster._tls, self._network, losses) for origin in cluster._origins]
         self._streams: WeakSet[AsyncTransport] = WeakSet()
         self._gates = [Gate(cluster._first, self._start_batch) for _ in cluster._nodes]
         self._batches: set[asyncio.Future[None]] = set()
@@ -114,6 +116,8 @@ class AsyncConnections:
 
     async def attempt(self, sending: Sending[Any], send: Send, deadline: float) -> Answer | Lost:
         """Waits for the turn of an attempt, and returns its result."""
+        if refusal := too_large(sending.request):
+            return refusal
         gate, ticket = self._gates[send.node], Ticket(sending, send, deadline, time.monotonic())
         try:
             gate.enter(ticket, time.monotonic())
@@ -155,7 +159,7 @@ class AsyncConnections:
 
     def for_stream(self) -> AsyncTransport:
         """Returns a transport for one stream, which is closed with these connections at the latest."""
-        self._streams.add(stream := AsyncTransport(self._cluster._tls, self._network))
+        self._streams.add(stream := AsyncTransport(self._cluster._tls.context(), self._network))
         return stream
 
     def _is_loop_closed(self) -> bool:

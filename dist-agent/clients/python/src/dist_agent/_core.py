@@ -27,12 +27,12 @@ agents can drop the replies before that one.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from ._encoding import from_json
 from ._leader import LeaderSearch
 
 WINDOW = 64
@@ -189,7 +189,7 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
             return problem(Kind.NOT_HAPPENED), Next.ELSEWHERE
         case 429, _:
             return problem(Kind.NOT_HAPPENED), Next.HERE
-        case (404, "agent_not_found") | (409, "already_exists") if json.loads(got.body).get("remembered"):
+        case (404, "agent_not_found") | (409, "already_exists") if from_json(got.body).get("remembered"):
             return _with_refusal(problem(Kind.REFUSED), got), Next.SETTLED
         case 409, "already_done":
             return problem(Kind.REPLY_LOST), Next.SETTLED
@@ -203,7 +203,7 @@ def classify(got: Answer | Lost) -> tuple[Problem, Next]:
 
 def _with_refusal(problem: Problem, answer: Answer) -> Problem:
     """Adds the details of a node's response to a command that the agent has refused, or at which it has failed."""
-    error = json.loads(answer.body)
+    error = from_json(answer.body)
     is_lost = problem.code == "refused" and "refusal" not in error
     return replace(problem, refusal=error.get("refusal"), is_refusal_lost=is_lost, is_remembered="remembered" in error)
 
@@ -212,7 +212,7 @@ def _read_error(answer: Answer) -> tuple[str, str, float | None]:
     """Parses the code, the message and the retry delay in seconds of an error response. If the response does not come
     from a node, the code is `http_STATUS`, and the message quotes the start of the body."""
     try:
-        error = json.loads(answer.body)
+        error = from_json(answer.body)
         code, message, retry_after_ms = error["error"], error["message"], error.get("retry_after_ms")
         if isinstance(code, str) and isinstance(message, str):
             return code, message, retry_after_ms / 1000 if isinstance(retry_after_ms, int) else None

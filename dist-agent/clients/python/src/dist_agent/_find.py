@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar
 from urllib.parse import urlencode
 
 from ._core import Answer
-from ._encoding import to_json
-from ._requests import _JSON, Request, T, V, _parsed, _quoted
+from ._encoding import from_json, to_json
+from ._requests import _JSON, Request, T, V, _quoted
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -164,14 +164,14 @@ def _request(
 
 
 def _page(answer: Answer) -> FoundPage:
-    found = _parsed(answer.body)
+    found = from_json(answer.body)
     optional = ("answer", "error", "message", "refusal", "fields")
     rows = [Found(row["key"], row["value"], *map(row.get, optional)) for row in found["agents"]]
     return FoundPage(rows, found.get("next"))
 
 
 def _count(answer: Answer) -> tuple[int, str | None]:
-    found = _parsed(answer.body)
+    found = from_json(answer.body)
     return int(found["count"]), found.get("next")
 
 
@@ -181,5 +181,5 @@ def _groups(answer: Answer) -> list[Group]:
 
     return [
         Group(tuple(group["by"]), group["count"], {name: totals(one) for name, one in group["of"].items()})
-        for group in _parsed(answer.body)["groups"]
+        for group in from_json(answer.body)["groups"]
     ]

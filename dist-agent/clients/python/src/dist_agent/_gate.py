@@ -25,8 +25,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from . import _requests as requests
-from ._batch import KEY_BYTES, MAX_BYTES, answers_of, item_of
-from ._cluster import Sending
+from ._batch import KEY_BYTES, answers_of, item_of
+from ._cluster import MAX_BODY_BYTES, Sending
 from ._core import Answer, FirstNodes, Lost, Send
 
 MAX_OPEN_REQUESTS = 64
@@ -241,7 +241,7 @@ class Gate:
         batch: list[Ticket] = []
         size, shortest, longest = 0, math.inf, 0.0
         for ticket in queue:
-            if len(batch) == MAX_BATCH_COMMANDS or size + ticket.size > MAX_BYTES:
+            if len(batch) == MAX_BATCH_COMMANDS or size + ticket.size > MAX_BODY_BYTES:
                 break
             timeout = _timeout(ticket, now)
             if not batch or (longest / 2 <= timeout <= 2 * shortest and not self._is_too_late(ticket, now)):

@@ -8,7 +8,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 from ._core import Answer
-from ._requests import Request, _parsed
+from ._encoding import from_json
+from ._requests import Request
 
 
 @dataclass(frozen=True)
@@ -101,7 +102,7 @@ def history_page(path: str, cursor: str | None, limit: int | None) -> Request[Hi
 
 
 def _page(answer: Answer) -> HistoryPage:
-    found = _parsed(answer.body)
+    found = from_json(answer.body)
     return HistoryPage([_change(one) for one in found["changes"]], found.get("next"), _time(found.get("earliest")))
 
 

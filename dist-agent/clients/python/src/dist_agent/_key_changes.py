@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from ._requests import _EVENTS, Events, Request, _no_stream, _parsed, page
+from ._encoding import from_json
+from ._requests import _EVENTS, Events, Request, _no_stream, page
 
 
 @dataclass(frozen=True)
@@ -42,13 +43,13 @@ class KeyChanges(Events[KeyChange]):
 
     def _items(self, kind: str, _event_id: str, data: bytes, /) -> list[KeyChange]:
         if kind == "put":
-            event = _parsed(data)
+            event = from_json(data)
             key, etag = event["key"], event["etag"]
             self._unconfirmed.discard(key)
             before, self._etags[key] = self._etags.get(key), etag
             return [] if before == etag else [KeyChange("put", key, etag)]
         if kind == "removed":
-            return [self._remove(_parsed(data)["key"])]
+            return [self._remove(from_json(data)["key"])]
         if kind == "ready":
             removed = [self._remove(key) for key in sorted(self._unconfirmed)]
             was_ready, self._was_ready = self._was_ready, True

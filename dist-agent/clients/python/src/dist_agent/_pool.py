@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import math
 import re
 import select
 import socket
-import ssl
 import time
 from collections import deque
 from collections.abc import Mapping
@@ -24,6 +24,7 @@ import httpx2
 
 from ._core import Answer
 from ._network import IDLE_CONNECTION, AsyncNetwork, Network, TimeLeft
+from ._tls import Tls
 
 S = TypeVar("S", httpcore2.NetworkStream, httpcore2.AsyncNetworkStream)
 
@@ -85,6 +86,16 @@ def _lines(headers: Mapping[str, str]) -> str:
     return "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
 
 
+def encodings_in(header: str) -> list[str]:
+    """Returns the encodings in the header `Content-Encoding`, in the order in which they were applied."""
+    return [name for name in header.lower().replace(",", " ").split() if name != "identity"]
+
+
+def undecodable(encoding: str) -> httpx2.DecodingError:
+    """Returns the error for a response whose encoding the client cannot undo."""
+    return httpx2.DecodingError(f"a proxy has encoded the response as {encoding!r}: switch its compression off")
+
+
 class _Response:
     """Collects one response. The parser calls the methods `on_…`."""
 
@@ -117,9 +128,13 @@ class _Response:
         # The parser refers to this object. Without the cycle, the body is freed with the answer.
         self._parser = None
         headers, body = self._headers, b"".join(self._body)
-        if encoding := headers.get(b"content-encoding"):
+        if body and (encodings := headers.get(b"content-encoding")):
             # A proxy may ignore `Accept-Encoding`.
-            body = httpx2.Response(self._status, headers=[(b"content-encoding", encoding)], content=body).content
+            for encoding in reversed(encodings_in(encodings.decode("latin-1"))):
+                encoded, body = body, httpx2.Response(200, headers={"content-encoding": encoding}, content=body).content
+                # httpx leaves the body as it is if it has no decoder.
+                if body == encoded:
+                    raise undecodable(encoding)
         etag, leader = headers.get(b"etag"), headers.get(b"x-leader")
         return Answer(
             self._status,
@@ -133,7 +148,9 @@ class _Response:
             raise ValueError("a second response to one request")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers[name.lower()] = value
+        if (name := name.lower()) == b"content-encoding" and name in self._headers:
+            value = b"%b,%b" % (self._headers[name], value)
+        self._headers[name] = value
 
     def on_headers_complete(self) -> None:
         assert self._parser is not None  # noqa: S101
@@ -149,15 +166,29 @@ class _Response:
         self.is_complete, self.is_reusable = self._status != 0, self._keeps_alive
 
 
+class Losses:
+    """Keeps requests off connections that may have died unnoticed. A NAT or a load balancer that fails over forgets all
+    its connections at the same time. So the pools of all nodes share this object."""
+
+    def __init__(self) -> None:
+        self.doubted_until = -math.inf
+        """A connection that has been idle since this time or longer is not used again."""
+
+    def record(self, error: BaseException, began: float) -> None:
+        """Records a request that got no response. A cancellation is weak evidence, so it spares the connections that
+        have answered meanwhile."""
+        self.doubted_until = max(self.doubted_until, time.monotonic() if isinstance(error, Exception) else began)
+
+
 class _Connection(Generic[S]):
     def __init__(self, stream: S) -> None:
         self.stream: S = stream
         self.socket: socket.socket = stream.get_extra_info("socket")
-        self.idle_until = 0.0
+        self.idle_since = 0.0
 
-    def is_usable(self) -> bool:
+    def is_usable(self, losses: Losses) -> bool:
         """Whether an idle connection is still open. A request into a closed one has an unknown outcome."""
-        if time.monotonic() >= self.idle_until or self.socket.fileno() < 0:
+        if self.idle_since <= max(losses.doubted_until, time.monotonic() - IDLE_CONNECTION) or self.socket.fileno() < 0:
             return False
         if not hasattr(select, "poll"):
             return not select.select([self.socket], [], [], 0)[0]
@@ -169,8 +200,8 @@ class _Connection(Generic[S]):
 class _Pool(Generic[S]):
     """It needs no lock, because each change of its collections is atomic."""
 
-    def __init__(self, origin: Origin, tls: ssl.SSLContext) -> None:
-        self._origin, self._tls = origin, tls
+    def __init__(self, origin: Origin, tls: Tls, losses: Losses) -> None:
+        self._origin, self._tls, self._losses = origin, tls, losses
         self._idle: deque[_Connection[S]] = deque()
         self._open: set[_Connection[S]] = set()
         self._is_closed = False
@@ -178,34 +209,39 @@ class _Pool(Generic[S]):
     def _take_idle(self) -> _Connection[S] | None:
         """Returns the connection that was used last, unless the oldest one has expired and must be closed."""
         try:
-            return self._idle.popleft() if self._idle[0].idle_until <= time.monotonic() else self._idle.pop()
+            has_expired = self._idle[0].idle_since + IDLE_CONNECTION <= time.monotonic()
+            return self._idle.popleft() if has_expired else self._idle.pop()
         except IndexError:
             return None
 
     def _put_back(self, connection: _Connection[S]) -> None:
-        connection.idle_until = time.monotonic() + IDLE_CONNECTION
+        connection.idle_since = time.monotonic()
         self._idle.append(connection)
 
 
 class Pool(_Pool[httpcore2.NetworkStream]):
     """The connections to one node. Any number of threads can share them."""
 
-    def __init__(self, origin: Origin, tls: ssl.SSLContext, network: Network) -> None:
-        super().__init__(origin, tls)
+    def __init__(self, origin: Origin, tls: Tls, network: Network, losses: Losses) -> None:
+        super().__init__(origin, tls, losses)
         self._network = network
 
     def send(self, request: bytes, seconds: float) -> Answer:
         """Returns the response. Only `ConnectError` and `ConnectTimeout` mean that nothing was sent."""
         timeout, response = TimeLeft(time.monotonic() + seconds), _Response()
-        while (connection := self._take_idle()) is not None and not connection.is_usable():
+        while (connection := self._take_idle()) is not None and not connection.is_usable(self._losses):
             self._discard(connection)
         connection = connection or self._connect(timeout)
+        began = time.monotonic()
         try:
             # A server may refuse a request, and close the connection before it has read the whole body.
             with contextlib.suppress(httpcore2.WriteError):
                 connection.stream.write(request, timeout)
             while not response.is_complete:
                 response.feed(connection.stream.read(READ_BYTES, timeout))
+        except BaseException as error:
+            self._losses.record(error, began)
+            raise
         finally:
             if response.is_reusable and not self._is_closed:
                 self._put_back(connection)
@@ -221,7 +257,7 @@ class Pool(_Pool[httpcore2.NetworkStream]):
     def _connect(self, timeout: TimeLeft) -> _Connection[httpcore2.NetworkStream]:
         stream = self._network.connect_tcp(self._origin.host, self._origin.port, timeout)
         if self._origin.is_secure:
-            stream = stream.start_tls(self._tls, self._origin.host, timeout)
+            stream = stream.start_tls(self._tls.context(), self._origin.host, timeout)
         self._open.add(connection := _Connection(stream))
         return connection
 
@@ -233,21 +269,25 @@ class Pool(_Pool[httpcore2.NetworkStream]):
 class AsyncPool(_Pool[httpcore2.AsyncNetworkStream]):
     """The async version of `Pool`, for one event loop."""
 
-    def __init__(self, origin: Origin, tls: ssl.SSLContext, network: AsyncNetwork) -> None:
-        super().__init__(origin, tls)
+    def __init__(self, origin: Origin, tls: Tls, network: AsyncNetwork, losses: Losses) -> None:
+        super().__init__(origin, tls, losses)
         self._network = network
 
     async def send(self, request: bytes, seconds: float) -> Answer:
         """Returns the response. Only `ConnectError` and `ConnectTimeout` mean that nothing was sent."""
         timeout, response = TimeLeft(time.monotonic() + seconds), _Response()
-        while (connection := self._take_idle()) is not None and not connection.is_usable():
+        while (connection := self._take_idle()) is not None and not connection.is_usable(self._losses):
             await self._discard(connection)
         connection = connection or await self._connect(timeout)
+        began = time.monotonic()
         try:
             with contextlib.suppress(httpcore2.WriteError):
                 await connection.stream.write(request, timeout)
             while not response.is_complete:
                 response.feed(await connection.stream.read(READ_BYTES, timeout))
+        except BaseException as error:
+            self._losses.record(error, began)
+            raise
         finally:
             if response.is_reusable and not self._is_closed:
                 self._put_back(connection)
@@ -264,7 +304,7 @@ class AsyncPool(_Pool[httpcore2.AsyncNetworkStream]):
         stream = await self._network.connect_tcp(self._origin.host, self._origin.port, timeout)
         if self._origin.is_secure:
             try:
-                stream = await stream.start_tls(self._tls, self._origin.host, timeout)
+                stream = await stream.start_tls(self._tls.context(), self._origin.host, timeout)
             except BaseException:
                 with anyio.CancelScope(shield=True):
                     await stream.aclose()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -12,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from ._core import Answer, Kind, Problem
-from ._encoding import to_json
+from ._encoding import from_json, to_json
 from ._errors import DistAgentError, Refused
 
 T = TypeVar("T")
@@ -250,7 +248,7 @@ def answer_page(
     asked = "" if cursor is None else f"?{urlencode({'cursor': cursor})}"
 
     def read(answer: Answer) -> tuple[list[AgentAnswer], str | None]:
-        found = _parsed(answer.body)
+        found = from_json(answer.body)
         rows = [
             AgentAnswer(row["key"], None, row["error"], row["message"], row.get("refusal"))
             if "error" in row
@@ -277,7 +275,7 @@ def dead_letters(path: str) -> Request[list[DeadLetter]]:
     """Builds the request that reads an agent's dead letters."""
 
     def read(answer: Answer) -> list[DeadLetter]:
-        return [DeadLetter(row["effect"], row["reason"]) for row in _parsed(answer.body)["dead_letters"]]
+        return [DeadLetter(row["effect"], row["reason"]) for row in from_json(answer.body)["dead_letters"]]
 
     return Request("GET", f"{path}/dead_letters", read)
 
@@ -286,7 +284,7 @@ def send_dead_letters(path: str, key: str | None, keep: float | None) -> Request
     """Builds the request that sends an agent's dead letters again."""
 
     def read(answer: Answer) -> SentLetters:
-        found = _parsed(answer.body)
+        found = from_json(answer.body)
         return SentLetters(found["sent"], found["left"])
 
     return _with_key(Request("POST", f"{path}/dead_letters", read, changes=True), key, keep)
@@ -306,7 +304,7 @@ def dead_letter_page(
     asked = urlencode({name: value for name, value in given.items() if value is not None})
 
     def read(answer: Answer) -> tuple[list[AgentWithDeadLetters], str | None]:
-        found = _parsed(answer.body)
+        found = from_json(answer.body)
         rows = found["agents"]
         agents = [AgentWithDeadLetters(row["module"], row["key"], row["letters"], row["last_reason"]) for row in rows]
         return agents, found.get("next")
@@ -346,7 +344,7 @@ def page(path: str, prefix: str, cursor: str | None) -> Request[tuple[list[str],
     asked = urlencode({"prefix": prefix} | ({} if cursor is None else {"cursor": cursor}))
 
     def read(answer: Answer) -> tuple[list[str], str | None]:
-        found = _parsed(answer.body)
+        found = from_json(answer.body)
         return found["keys"], found.get("next")
 
     return Request("GET", f"{path}?{asked}", read)
@@ -401,15 +399,15 @@ class Changes(Events[Seen]):
     """Parses the events of a watch, and drops duplicates, even across reconnects."""
 
     _shown: str | None = None
-    """The `active` and `answer` fields of the last event, as JSON. Used to detect duplicates."""
+    """The `active` and `answer` fields of the last event, as text. Used to detect duplicates."""
 
     def _items(self, _kind: str, _event_id: str, data: bytes, /) -> list[Seen]:
-        event = _parsed(data)
+        event = from_json(data)
         if "refusal" in event:
             message = "the agent has refused the query of the watch"
             raise Refused(Problem(Kind.REFUSED, "refused", message, 409, refusal=event["refusal"]))
         seen = Seen(event["active"], event.get("version"), event.get("answer"))
-        before, self._shown = self._shown, json.dumps([seen.active, seen.answer])
+        before, self._shown = self._shown, repr([seen.active, seen.answer])
         # Skip an event that repeats the last answer. A new stream starts with the current answer, which may be
         # unchanged even if the agent's version has changed.
         return [] if self._shown == before else [seen]
@@ -439,7 +437,7 @@ class Messages(Events[Ready | Message | Missed]):
         self._position = event_id
         if kind == "ready":
             return [Ready(event_id)]
-        return [Missed(event_id) if kind == "missed" else Message(_parsed(data), event_id)]
+        return [Missed(event_id) if kind == "missed" else Message(from_json(data), event_id)]
 
 
 def _no_stream(answer: Answer) -> None:
@@ -480,20 +478,8 @@ def _own_key(key: str) -> str:
     raise ValueError(f"the idempotency key {key!r} must be {allowed}: for other text, pass its SHA-256 in hex")
 
 
-def _parsed(text: bytes) -> Any:
-    """Parses JSON. Raises `ValueError` for a number that would become an infinite `float` or NaN."""
-    return json.loads(text, parse_float=_float, parse_constant=_float)
-
-
-def _float(text: str) -> float:
-    number = float(text)
-    if not math.isfinite(number):
-        raise ValueError(f"the number {text} cannot be represented as a finite float")
-    return number
-
-
 def _member(name: str) -> Callable[[Answer], Any]:
-    return lambda answer: _parsed(answer.body)[name]
+    return lambda answer: from_json(answer.body)[name]
 
 
 def _bytes(value: object) -> bytes:

@@ -26,9 +26,6 @@ T = TypeVar("T")
 Exchange = Callable[[Callable[[], dict[str, object]], bytes], Awaitable[Answer | Lost]]
 """Waits for a turn, and then sends the head that the function returns, with a body."""
 
-MAX_REQUEST_BYTES = 4 << 20
-"""This is more than the node accepts, so that it gives its own error for all but huge requests."""
-
 _UNUSED_NODE = "http://node.invalid"
 
 _SHARED: ProcessState[dict[object, AsyncConnections]] = ProcessState({})
@@ -151,9 +148,6 @@ class _Pipe(AsyncConnections):
 
     async def _send(self, sending: Sending[Any], send: Send) -> Answer | Lost:
         request, end, was_sent = sending.request, time.monotonic() + send.timeout, False
-        if len(body := request.body or b"") > MAX_REQUEST_BYTES:
-            reason = f"the request has {len(body)} bytes, which is more than a node accepts: send less"
-            return Lost(reason, was_sent=False, is_permanent=True)
 
         def head() -> dict[str, object]:
             nonlocal was_sent
@@ -164,6 +158,6 @@ class _Pipe(AsyncConnections):
         try:
             async with asyncio.timeout(send.timeout):
                 # In JSON, a line break can only be spacing.
-                return await self._exchange(head, body.replace(b"\n", b" "))
+                return await self._exchange(head, (request.body or b"").replace(b"\n", b" "))
         except TimeoutError:
             return Lost("the node has not answered in time", was_sent=was_sent)
