@@ -31,9 +31,8 @@ export type BatchResult<Reply = unknown> =
   | { readonly reply: Reply; readonly error?: undefined }
   | { readonly reply?: undefined; readonly error: DistAgentError };
 
-/** The limits of one request. */
+/** The maximum number of commands in one request. */
 const MAX_COMMANDS = 1_000;
-export const MAX_BYTES = 1 << 20;
 
 /** The bytes that a request reserves for one command's idempotency key and the key's settings. */
 export const KEY_BYTES = 640;
@@ -158,7 +157,7 @@ function* split<Reply>(commands: readonly Checked<Reply>[]): Generator<Checked<R
   for (const command of commands) {
     const [first] = part;
     const more = encoder.encode(fieldsOf(command.request)).length + KEY_BYTES;
-    const isFull = part.length === MAX_COMMANDS || size + more > MAX_BYTES;
+    const isFull = part.length === MAX_COMMANDS || size + more > requests.MAX_BODY_BYTES;
     if (first !== undefined && (isFull || isExact(first.request) !== isExact(command.request))) {
       yield part;
       [part, size] = [[], 0];

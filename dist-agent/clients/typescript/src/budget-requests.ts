@@ -4,7 +4,7 @@
  */
 
 import { HoldEnded, LimitReached } from "./errors.js";
-import { write } from "./json.js";
+import { typeOf, write } from "./json.js";
 import * as requests from "./requests.js";
 import type { OwnKey, Request } from "./requests.js";
 
@@ -212,7 +212,7 @@ function command(path: string, body: unknown, success: string, own: OwnKey): Req
  * be charged.
  */
 export function checkedUnits(units: Units): Units {
-  const type = requests.typeOf(units);
+  const type = typeOf(units);
   if (type !== "Object") throw new TypeError(`the units have type ${type}, but must be an object such as { calls: 1 }`);
   for (const [name, count] of Object.entries(units)) {
     if (Number.isSafeInteger(count)) continue;
@@ -233,7 +233,7 @@ function variant(value: unknown): [string, Record<string, unknown>] {
 }
 
 function object(value: unknown): Record<string, unknown> {
-  if (requests.typeOf(value) !== "Object") throw unexpected(value);
+  if (typeOf(value) !== "Object") throw unexpected(value);
   return value as Record<string, unknown>;
 }
 

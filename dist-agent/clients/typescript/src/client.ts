@@ -1,27 +1,27 @@
 /** The client, and its handles for agents and keyspaces. */
 
 import { Batch, type BatchCommand, type BatchResult } from "./batch.js";
-import { hostOf, IS_BROWSER, type Host } from "./browser.js";
+import { IS_BROWSER } from "./browser.js";
 import { Budget } from "./budget.js";
 import { checkedAddress, checkedTimeout } from "./checks.js";
 import { Call, FirstNodes, Names } from "./core.js";
 import type { Answer as NodeAnswer, Lost, Problem, Send, Step } from "./core.js";
-import { dispatch, dispatcherOf, isFetchOfNode, type Incoming } from "./dispatching.js";
 import { DistAgentError, errorOf, HoldEnded, type CallOptions } from "./errors.js";
-import { lost, trackSending } from "./failures.js";
 import { countPage, findPage, groups, MAX_PAGE_ROWS } from "./find.js";
 import type { CountOptions, FindOptions, Found, FoundPage, Group, GroupOptions } from "./find.js";
 import { Gate } from "./gate.js";
 import { historyPage, type Change, type HistoryOptions, type HistoryPage } from "./history.js";
-import { answerOf, outgoing, read } from "./http.js";
+import { answerOf, checkDecoded, isStream, outgoing, read, tooLarge } from "./http.js";
 import { KeyChanges, type KeyChange } from "./key-changes.js";
 import { Listener, type ListenOptions } from "./listener.js";
 import * as requests from "./requests.js";
 import type { AgentWithDeadLetters, Conditions, DeadLetter, Events, Expiry, OwnKey } from "./requests.js";
 import type { AgentAnswer, MaxAge, QuotaLimits, Request, Seen, SentLetters, Value } from "./requests.js";
+import { ENDS_WITH_REQUEST, resends } from "./runtime.js";
 import type { Sending } from "./sender.js";
 import { AttemptTimer, now, sleep } from "./timers.js";
 import { TokenSource } from "./token-source.js";
+import { Transport } from "./transport.js";
 
 /**
  * How long after a call's deadline the nodes must remember a generated idempotency key. The time is short, because an
@@ -55,7 +55,7 @@ export interface ClientOptions {
   readonly token?: string | (() => string | Promise<string>) | undefined;
   /** The default timeout of a whole call, including retries, in milliseconds. Defaults to 10,000. */
   readonly timeout?: number | undefined;
-  /** An `Agent` from the package `undici` 7, to trust your own CA or to send a client certificate. Node.js only. */
+  /** An `Agent` from the package `undici`, to trust your own CA or to send a client certificate. Node.js only. */
   readonly dispatcher?: object | undefined;
 }
 
@@ -81,16 +81,12 @@ function resultOf<T>(sending: Sending<T>, answer: NodeAnswer): T {
  * fails.
  */
 export class Client {
-  readonly #nodes: readonly string[];
-  readonly #hosts: readonly (Host | undefined)[];
+  readonly #nodes: readonly Transport[];
   readonly #tokens: TokenSource;
-  readonly #dispatcher: object | undefined;
   readonly #timeout: number;
   readonly #names = new Names(() => requests.randomName(8));
   readonly #first: FirstNodes;
-  readonly #gates: Gate[] = [];
-  /** Only `fetch` decodes compressed responses. */
-  #needsFetch = IS_BROWSER;
+  readonly #gates = new Map<number, Gate>();
 
   /**
    * Creates a client. `nodes` is one or more node addresses, such as `https://n1:8101`. In a browser, pass `""` to use
@@ -100,11 +96,9 @@ export class Client {
     const given = typeof nodes === "string" ? [nodes] : nodes;
     if (given.length === 0) throw new TypeError("no nodes given: pass at least one, such as http://127.0.0.1:8101");
     // Shuffle the nodes, so that the clients of a failed node do not all fail over to the same node.
-    this.#nodes = shuffled(given.map(checkedAddress));
+    this.#nodes = shuffled(given.map((node) => new Transport(checkedAddress(node), options.dispatcher)));
     this.#first = new FirstNodes(given.length);
-    this.#hosts = this.#nodes.map(hostOf);
     this.#tokens = new TokenSource(options.token);
-    this.#dispatcher = options.dispatcher;
     this.#timeout = checkedTimeout(options.timeout ?? 10_000);
   }
 
@@ -286,19 +280,20 @@ export class Client {
     while ("send" in step) {
       await sleep(step.send.pause, signal);
       const { node } = step.send;
-      const unsent = (await this.#tokens.wait(call.deadline, signal)) ?? this.#hosts[node]?.refuseStream();
+      const transport = this.#transportOf(node);
+      const unsent = (await this.#tokens.wait(call.deadline, signal)) ?? transport.host?.refuseStream();
       signal?.throwIfAborted();
       if (unsent !== undefined) {
         step = call.after(now(), unsent);
         continue;
       }
       const timer = new AttemptTimer(Math.min(step.send.timeout, call.deadline - now()), signal);
-      this.#hosts[node]?.countStream(timer.signal);
+      transport.host?.countStream(timer.signal);
       const token = this.#tokens.latest;
       let got: NodeAnswer | Lost = { reason: "the stream ended", wasSent: true };
       let response: Response | undefined;
       try {
-        response = await this.#fetch({ ...sending, request: events.resume(request) }, step.send, timer);
+        response = await transport.fetch(events.resume(request).path, outgoing(sending, step.send, token?.text), timer);
         if (response.body !== null && isStream(response)) {
           this.#tokens.accept(token, node);
           events.connect();
@@ -309,6 +304,7 @@ export class Client {
             if (done) break;
             // Stop the timer while the caller handles the events, so that a slow caller does not cause a timeout.
             timer.hold();
+            if (!events.hasBegun) checkDecoded(response, value);
             const found = events.read(value);
             if (events.hasBegun) call.streamStarted();
             yield* found;
@@ -322,7 +318,7 @@ export class Client {
         if (error instanceof requests.InvalidEvent) {
           throw errorOf(this.#notFromNode(request, call, 200, error.message), () => Promise.resolve());
         }
-        got = this.#lost(node, error, timer);
+        got = transport.lost(error, timer);
       } finally {
         timer.abort();
         if (response === undefined || response.status >= 500) this.#first.after(node, false, undefined, now());
@@ -336,7 +332,7 @@ export class Client {
 
   /** Returns the `Problem` for a 2xx response that a node would not send, such as a proxy's login page. */
   #notFromNode({ changes }: Request<unknown>, call: Call, status: number, reason: string): Problem {
-    const message = `${this.#nodes[call.node]} sent a response that a node would not send: ${reason}`;
+    const message = `${this.#nodes[call.node]?.address} sent a response that a node would not send: ${reason}`;
     return { kind: changes ? "unknown" : "not happened", code: `http_${status}`, message, status };
   }
 
@@ -401,29 +397,38 @@ export class Client {
     deadline = now() + send.pause + send.timeout,
   ): Promise<NodeAnswer | Lost> {
     await sleep(send.pause, signal);
-    const unsent = await this.#tokens.wait(deadline, signal);
-    if (unsent !== undefined) return unsent;
-    const host = this.#hosts[send.node];
-    const gate = (this.#gates[send.node] ??= new Gate(this.#first, (...given) => this.#transmit(...given), host));
-    return await gate.pass(sending, send, deadline, signal);
+    const unsent = tooLarge(sending.request) ?? (await this.#tokens.wait(deadline, signal));
+    return unsent ?? (await this.#gateOf(send.node).pass(sending, send, deadline, signal));
+  }
+
+  #gateOf(node: number): Gate {
+    let gate = this.#gates.get(node);
+    if (gate === undefined) {
+      gate = new Gate(this.#first, (...given) => this.#transmit(...given), this.#transportOf(node).host);
+      this.#gates.set(node, gate);
+      // The calls in a gate do each other's work. So in a Worker, only calls that begin together may share one, as in
+      // `Promise.all`. These belong to the same request.
+      if (ENDS_WITH_REQUEST) queueMicrotask(() => this.#gates.delete(node));
+    }
+    return gate;
+  }
+
+  #transportOf(node: number): Transport {
+    return this.#nodes[node] as Transport;
   }
 
   async #transmit(sending: Sending<unknown>, send: Send, signal: AbortSignal | undefined): Promise<NodeAnswer | Lost> {
     const timer = new AttemptTimer(send.timeout, signal);
-    const token = this.#tokens.latest;
+    const [token, transport] = [this.#tokens.latest, this.#transportOf(send.node)];
     try {
-      return this.#tokens.after(token, send.node, answerOf(await this.#exchange(sending, send, timer)));
+      const response = await transport.exchange(sending.request.path, outgoing(sending, send, token?.text), timer);
+      return this.#tokens.after(token, send.node, answerOf(response));
     } catch (error) {
       signal?.throwIfAborted();
-      return this.#lost(send.node, error, timer);
+      return transport.lost(error, timer);
     } finally {
       timer.end();
     }
-  }
-
-  #lost(node: number, error: unknown, timer: AttemptTimer): Lost {
-    const failure = lost(error, timer.hasBegun);
-    return this.#hosts[node]?.explain(failure, timer.signal.aborted) ?? failure;
   }
 
   /** @internal */
@@ -443,29 +448,8 @@ export class Client {
     const first = this.#first.choose(request.mayBeOld === true);
     // A trial retries refusals. In an ordered batch, a refused command could then run after later ones.
     const trial = isOrdered || request.mayBeOld || isKeyless ? undefined : this.#first.trial(timeout, start);
-    const kind = { changes, endsAgent, isKeyless, isInBrowser: IS_BROWSER };
+    const kind = { changes, endsAgent, isKeyless, isResentByRuntime: IS_BROWSER || resends(request.method) };
     return new Call({ nodes: this.#nodes.length, first, trial, deadline, mayHaveHappened, ...kind });
-  }
-
-  async #exchange(sending: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Incoming> {
-    const dispatcher = !this.#needsFetch && isFetchOfNode() ? dispatcherOf(this.#dispatcher) : undefined;
-    if (dispatcher === undefined) return await read(await this.#fetch(sending, send, timer));
-    const url = `${this.#nodes[send.node]}${sending.request.path}`;
-    const got = await dispatch(dispatcher, url, outgoing(sending, send, this.#tokens.latest?.text), timer);
-    if ((got.headers.get("content-encoding") ?? "identity") === "identity" || got.body.length === 0) return got;
-    this.#needsFetch = true;
-    throw new TypeError("a proxy has compressed the response, although the request forbids that");
-  }
-
-  async #fetch(sending: Sending<unknown>, send: Send, timer: AttemptTimer): Promise<Response> {
-    const [request, host] = [outgoing(sending, send, this.#tokens.latest?.text), this.#hosts[send.node]];
-    // Browsers cache only responses to GET. With `no-store`, Chromium would repeat the preflight for each command.
-    const cache = IS_BROWSER && request.method !== "GET" ? "default" : "no-store";
-    const settings = { ...request, headers: new Headers(request.headers), signal: timer.signal, cache } as const;
-    const url = `${this.#nodes[send.node]}${sending.request.path}`;
-    const response = await fetch(url, { ...settings, redirect: "manual", ...trackSending(this.#dispatcher, timer) });
-    if (host !== undefined) host.hasAnswered = true;
-    return response;
   }
 }
 
@@ -672,11 +656,6 @@ export class Keyspace {
   watch(prefix = "", options: CallOptions = {}): AsyncGenerator<KeyChange, void, undefined> {
     return this.#client.stream(requests.watchKeys(this.#path, prefix), new KeyChanges(), options);
   }
-}
-
-/** Whether the response is a stream of server-sent events. */
-function isStream({ status, headers }: Response): boolean {
-  return status === 200 && (headers.get("Content-Type") ?? "").startsWith("text/event-stream");
 }
 
 function shuffled<T>(given: readonly T[]): T[] {

@@ -23,7 +23,8 @@
  * first one. Each attempt therefore gets all the time that is left, and the first unknown outcome ends the call.
  *
  * If a reused connection breaks, a browser sends the request again, and the page sees only the second response. So in a
- * browser, a refusal whose cause may have arisen in between does not prove that a write had no effect.
+ * browser, a refusal whose cause may have arisen in between does not prove that a write had no effect. The same
+ * holds in Deno, and in Bun except for POST.
  *
  * A generated idempotency key has a random client name, and a serial number that increases with each write. A serial is
  * *open* until the outcome of its write is known. Two further digits give the distance to the oldest open serial, so
@@ -40,6 +41,9 @@ import { LeaderSearch } from "./leader.js";
  * the 64 highest serials of each name.
  */
 export const WINDOW = 64;
+
+/** The maximum number of client names to reuse. If a runtime drops a call, its name never has room again. */
+const MAX_LANES = 4_096;
 
 /** The backoff after the first round. It doubles with each round, up to `LONGEST_PAUSE`. */
 const FIRST_PAUSE = 25;
@@ -237,8 +241,8 @@ export class Call {
   readonly #changes: boolean;
   readonly #endsAgent: boolean;
   readonly #isKeyless: boolean;
-  readonly #isInBrowser: boolean;
-  /** Whether a refusal may have been the response to a write that the browser had sent twice. */
+  readonly #isResentByRuntime: boolean;
+  /** Whether a refusal may have been the response to a write that the runtime had sent twice. */
   #mayBeResent = false;
   /** Where to continue if the node on trial fails, or refuses: it may have other tokens or modules. */
   #fallback: number | undefined;
@@ -264,7 +268,7 @@ export class Call {
     mayHaveHappened?: boolean;
     endsAgent?: boolean | undefined;
     isKeyless?: boolean | undefined;
-    isInBrowser?: boolean;
+    isResentByRuntime?: boolean;
   }) {
     this.node = options.trial ?? options.first;
     this.#fallback = this.node === options.first ? undefined : options.first;
@@ -274,7 +278,7 @@ export class Call {
     this.#mayHaveHappened = options.mayHaveHappened ?? false;
     this.#endsAgent = options.endsAgent ?? false;
     this.#isKeyless = options.isKeyless ?? false;
-    this.#isInBrowser = options.isInBrowser ?? false;
+    this.#isResentByRuntime = options.isResentByRuntime ?? false;
     if (this.#isKeyless) this.#attemptTimeout = MAX_TIMEOUT;
   }
 
@@ -297,8 +301,8 @@ export class Call {
     const isMissing = problem.status === 404 && problem.code === "agent_not_found";
     if (this.#endsAgent && isMissing && "status" in got) return { answer: got };
     if (next === "settled") return this.#end(problem, false);
-    this.#mayBeResent ||= this.#isInBrowser && this.#changes && mayFollowSuccess(problem);
-    // If a request is malformed, the browser's first copy was malformed too.
+    this.#mayBeResent ||= this.#isResentByRuntime && this.#changes && mayFollowSuccess(problem);
+    // If a request is malformed, the runtime's first copy was malformed too.
     const isInDoubt = this.#mayBeResent && problem.status !== 400;
     if (next === "nowhere" && this.#fallback === undefined) {
       return this.#end(problem, this.#mayHaveHappened || isInDoubt);
@@ -464,7 +468,7 @@ export class Names {
   take(): Serial {
     let lane = this.#latest;
     if (!lane?.hasRoom) {
-      this.#lanes = this.#lanes.filter((one) => !one.isStuck);
+      this.#lanes = this.#lanes.filter((one) => !one.isStuck).slice(-MAX_LANES);
       lane = this.#lanes.find((one) => one.hasRoom);
     }
     if (lane === undefined) {

@@ -4,7 +4,7 @@ import type { AttemptTimer } from "./timers.js";
 
 /** An `Agent` of undici. */
 export interface Dispatcher {
-  dispatch(options: unknown, handler: Record<string, unknown>): unknown;
+  dispatch(options: object, handler: Record<string, unknown>): unknown;
 }
 
 /** A request without its address. */
@@ -27,6 +27,9 @@ const GLOBAL_DISPATCHER = Symbol.for("undici.globalDispatcher.1");
 
 /** The headers that `fetch` would add. */
 const USUAL_HEADERS = { Accept: "*/*", "User-Agent": "node", "Cache-Control": "no-cache" };
+
+/** Keeps undici 8 from HTTP/2. An attempt that times out would leave its dead connection open for all later ones. */
+const HTTP_1 = { allowH2: false };
 
 /** Returns the dispatcher that `fetch` would use, if it is known. */
 export function dispatcherOf(given: object | undefined): Dispatcher | undefined {
@@ -57,7 +60,7 @@ export async function dispatch(to: Dispatcher, url: string, sent: Outgoing, time
     };
     const fail = (cause: unknown): void => reject(new TypeError("fetch failed", { cause }));
     const options = { ...sent, origin, path: pathname + search, headers: { ...USUAL_HEADERS, ...sent.headers } };
-    to.dispatch(options, {
+    to.dispatch({ ...options, ...HTTP_1 }, {
       // The interface of undici 6.
       onConnect: begin,
       onHeaders(code: number, raw: readonly { toString(): string }[]): boolean {
@@ -69,7 +72,7 @@ export async function dispatch(to: Dispatcher, url: string, sent: Outgoing, time
       onComplete: () => resolve(),
       onError: fail,
       // The interface of later versions.
-      onRequestStart: (request: { abort(reason: Error): void }) => begin((reason) => request.abort(reason)),
+      onRequestStart: (request: Controller) => begin((reason) => request.abort(reason)),
       onResponseStart(_: unknown, code: number, all: Readonly<Record<string, string | string[]>>): void {
         status = code;
         for (const [name, value] of Object.entries(all)) headers.set(name, String(value));
@@ -91,4 +94,70 @@ function joined(chunks: readonly Uint8Array[]): Uint8Array<ArrayBuffer> {
     at += chunk.length;
   }
   return all;
+}
+
+/** The methods of a handler that undici calls just before it sends the request. */
+const BEFORE_SEND_METHODS = ["onConnect", "onRequestStart"];
+
+/**
+ * Returns the option `dispatcher` for `fetch`. It records in `call.hasBegun` whether undici has started to send the
+ * request. If an attempt times out before the node accepts the connection, the client thus knows that the request had
+ * no effect.
+ *
+ * Browsers and some replacements for `fetch` ignore this option. So `hasBegun` is true by default, and is false only
+ * while a dispatcher has the request and has not started to send it.
+ */
+export function forFetch(given: object | undefined, call: { hasBegun: boolean }): { readonly dispatcher?: object } {
+  const dispatcher = dispatcherOf(given);
+  if (dispatcher === undefined) return {};
+  let isFirst = true;
+  const tracked: Dispatcher["dispatch"] = (options, handler) => {
+    for (const name of BEFORE_SEND_METHODS) {
+      const original = handler[name];
+      if (typeof original !== "function") continue;
+      handler[name] = (...args: unknown[]): unknown => {
+        call.hasBegun = true;
+        return Reflect.apply(original, handler, args);
+      };
+      if (isFirst) call.hasBegun = false;
+    }
+    isFirst = false;
+    if (given !== undefined && !("onRequestStart" in handler)) addLaterInterface(handler as unknown as EarlyHandler);
+    return dispatcher.dispatch({ ...options, ...HTTP_1 }, handler);
+  };
+  return { dispatcher: Object.create(dispatcher, { dispatch: { value: tracked } }) as object };
+}
+
+/** The interface of undici 6, which `fetch` has up to Node.js 24. */
+interface EarlyHandler {
+  onConnect(abort: (reason: Error) => void): void;
+  onHeaders(status: number, raw: readonly unknown[], resume: () => void, statusText: string): boolean | undefined;
+  onData(chunk: Uint8Array): boolean | undefined;
+  onComplete(trailers: readonly unknown[]): void;
+  onError(error: unknown): void;
+}
+
+/** Controls a request in the interface of later versions. */
+interface Controller {
+  abort(reason: Error): void;
+  pause(): void;
+  resume(): void;
+}
+
+/** Lets `fetch` use an `Agent` of undici 8, which accepts only the later interface. */
+function addLaterInterface(handler: EarlyHandler): void {
+  const bytes = Reflect.get(globalThis, "Buffer") as { from(text: string, encoding: string): unknown };
+  Object.assign(handler, {
+    onRequestStart: (request: Controller) => handler.onConnect((reason) => request.abort(reason)),
+    onResponseStart(request: Controller, status: number, all: Record<string, string | string[]>, text = ""): void {
+      const raw = Object.entries(all).flatMap(([name, value]) => [name, String(value)]);
+      const encoded = raw.map((part) => bytes.from(part, "latin1"));
+      if (handler.onHeaders(status, encoded, () => request.resume(), text) === false) request.pause();
+    },
+    onResponseData(request: Controller, chunk: Uint8Array): void {
+      if (handler.onData(chunk) === false) request.pause();
+    },
+    onResponseEnd: () => handler.onComplete([]),
+    onResponseError: (_: unknown, error: unknown) => handler.onError(error),
+  });
 }

@@ -18,7 +18,7 @@
  * All times are in milliseconds.
  */
 
-import { answersOf, isExact, itemOf, KEY_BYTES, MAX_BYTES } from "./batch.js";
+import { answersOf, isExact, itemOf, KEY_BYTES } from "./batch.js";
 import type { Host } from "./browser.js";
 import { nodeTimeoutOf, type Answer, type FirstNodes, type Lost, type Send } from "./core.js";
 import * as requests from "./requests.js";
@@ -205,7 +205,7 @@ export class Gate {
     const batch: [Ticket, ...Ticket[]] = [head];
     let [size, shortest, longest] = [head.size, head.timeoutAt(time), head.timeoutAt(time)];
     for (const ticket of queue) {
-      if (batch.length === MAX_BATCH_COMMANDS || size + ticket.size > MAX_BYTES) break;
+      if (batch.length === MAX_BATCH_COMMANDS || size + ticket.size > requests.MAX_BODY_BYTES) break;
       const timeout = ticket.timeoutAt(time);
       if (ticket === head || timeout < longest / 2 || timeout > 2 * shortest || this.#isTooLate(ticket, time)) continue;
       batch.push(ticket);

@@ -2,7 +2,7 @@
 
 import type { Answer as NodeAnswer } from "./core.js";
 import { Refused } from "./errors.js";
-import { parse, write, writeExact } from "./json.js";
+import { parse, typeOf, write, writeExact } from "./json.js";
 
 /** An HTTP request, with the function that parses its response. */
 export interface Request<T> {
@@ -153,6 +153,9 @@ export interface QuotaLimits {
 }
 
 export const DAY = 24 * 3_600_000;
+
+/** The maximum size of a request's body. */
+export const MAX_BODY_BYTES = 1 << 20;
 
 const JSON_TYPE = { "Content-Type": "application/json" };
 
@@ -442,7 +445,7 @@ export class Changes<Answer> extends Events<Seen<Answer>> {
       const message = "the agent has refused the query of the watch";
       throw new Refused({ code: "refused", message, status: 409, refusal: seen.refusal });
     }
-    this.#shown = write([seen.active, seen.answer]);
+    this.#shown = write({ active: seen.active, answer: seen.answer });
     // Skip an event that repeats the last answer. A new stream starts with the current answer, which may be unchanged
     // even if the agent's version has changed.
     return this.#shown === before ? [] : [seen];
@@ -505,7 +508,8 @@ function checkedKey({ key, keep }: OwnKey): OwnKey {
   return { key: ownKey(key), keep: milliseconds("keep", keep, 60_000, 90 * DAY, "1 minute to 90 days") };
 }
 
-function ownKey(key: string): string {
+function ownKey(name: unknown): string {
+  const key = textOfName(name);
   if (KEY.test(key)) return key;
   const allowed = "1 to 255 printable ASCII characters, without a quote or a space at either end";
   throw new TypeError(`the key ${JSON.stringify(key)} must be ${allowed}`);
@@ -594,13 +598,11 @@ export function textOfName(name: unknown): string {
   if (typeof name !== "string" && typeof name !== "number" && typeof name !== "bigint") {
     throw new TypeError(`the name, key or prefix has type ${typeOf(name)}, but must be a string`);
   }
+  if (typeof name === "number" && !(Math.abs(name) <= Number.MAX_SAFE_INTEGER)) {
+    throw new TypeError(`the name, key or prefix ${name} is a number that may have lost digits: pass a string`);
+  }
   const text = String(name);
   if (!LONE_SURROGATE.test(text)) return text;
   const shown = JSON.stringify(text);
   throw new TypeError(`the name, key or prefix ${shown} has an unpaired surrogate: use only whole characters`);
-}
-
-/** Returns the name of a value's type, such as `Null`, `Blob` or `Uint8Array`. */
-export function typeOf(value: unknown): string {
-  return Object.prototype.toString.call(value).slice("[object ".length, -1);
 }

@@ -4,6 +4,8 @@
 export class AttemptTimer {
   /** Whether the node may have received any part of the request. */
   hasBegun = true;
+  /** Whether the runtime may have sent the request twice. A failure then tells nothing about the first time. */
+  mayBeResent = false;
   /** Is called when the attempt is aborted. This costs less than a listener on `signal`. */
   onAbort: ((reason: Error) => void) | undefined;
   readonly #controller = new AbortController();
@@ -66,18 +68,19 @@ export function now(): number {
   return performance.now();
 }
 
-/** Waits for `pause`, or until `wake` is aborted. Rejects as soon as `signal` is aborted. */
-export async function sleep(pause: number, signal: AbortSignal | undefined, wake?: AbortSignal): Promise<void> {
+/** Waits for `pause`, or until its entry in `wakers` is called. Rejects as soon as `signal` is aborted. */
+export async function sleep(pause: number, signal: AbortSignal | undefined, wakers?: Set<() => void>): Promise<void> {
   if (pause > 0 && signal?.aborted !== true) {
     await new Promise<void>((resolve) => {
       const end = (): void => {
         clearTimeout(timer);
         forget();
-        forgetWake();
+        wakers?.delete(end);
         resolve();
       };
       const timer = setTimeout(end, pause);
-      const [forget, forgetWake] = [onAbort(signal, end), onAbort(wake, end)];
+      const forget = onAbort(signal, end);
+      wakers?.add(end);
     });
   }
   signal?.throwIfAborted();

@@ -7,6 +7,7 @@
 
 import { checkedToken } from "./checks.js";
 import { readError, type Answer, type Lost } from "./core.js";
+import { ENDS_WITH_REQUEST } from "./runtime.js";
 import { now, sleep } from "./timers.js";
 
 /** The minimum time between two calls of the function. It doubles with each call, until a node accepts a token. */
@@ -14,6 +15,9 @@ const FIRST_PAUSE = 250;
 
 /** The limit of that time. If the function hangs, it is also called again after this time. */
 const LONGEST_PAUSE = 5_000;
+
+/** How often a call in a Worker checks for a new token. It cannot be woken by the call of another request. */
+const POLL_PAUSE = 5;
 
 /**
  * If the nodes refuse this many new tokens in a row, the refusal is final. Fewer refusals may be temporary: the
@@ -41,8 +45,8 @@ export class TokenSource {
   #isRunning = false;
   /** How often the function was called since a node has last accepted a token. */
   #calls = 0;
-  /** Wakes the waiting calls when the function ends. */
-  #ended = new AbortController();
+  /** Wake the waiting calls when the function ends. */
+  readonly #wakers = new Set<() => void>();
 
   constructor(given: string | (() => string | Promise<string>) | undefined) {
     if (given instanceof Promise) throw new TypeError("`token` is a promise: await it, or pass the function itself");
@@ -55,7 +59,8 @@ export class TokenSource {
     while (this.#get !== undefined && this.#obstacle !== undefined) {
       if (now() >= this.#nextCall) void this.#call(this.#get);
       const reason = this.#obstacle;
-      await sleep(Math.ceil(Math.min(deadline, this.#nextCall) - now()), signal, this.#ended.signal);
+      const pause = Math.ceil(Math.min(deadline, this.#nextCall) - now());
+      await (ENDS_WITH_REQUEST ? sleep(Math.min(pause, POLL_PAUSE), signal) : sleep(pause, signal, this.#wakers));
       if (now() >= deadline) return { code: "no_token", reason, wasSent: false };
     }
     return undefined;
@@ -83,7 +88,9 @@ export class TokenSource {
   }
 
   get #nextCall(): number {
-    const pause = this.#isRunning ? LONGEST_PAUSE : FIRST_PAUSE * 2 ** Math.max(0, this.#calls - 1);
+    // In a Worker, the function may have been dropped with the request that called it.
+    const isAwaited = this.#isRunning && !ENDS_WITH_REQUEST;
+    const pause = isAwaited ? LONGEST_PAUSE : FIRST_PAUSE * 2 ** Math.max(0, this.#calls - 1);
     return this.#calledAt + Math.min(pause, LONGEST_PAUSE);
   }
 
@@ -100,8 +107,7 @@ export class TokenSource {
       this.#obstacle &&= `the function \`token\` has failed: ${String(error)}`;
     }
     if (this.#calledAt === began) this.#isRunning = false;
-    this.#ended.abort();
-    this.#ended = new AbortController();
+    for (const wake of this.#wakers) wake();
   }
 
   #use(text: string): void {

@@ -1,6 +1,7 @@
 /** Signs tokens for end users: JSON Web Tokens with the algorithm HS256. */
 
-import { DAY, milliseconds, typeOf } from "./requests.js";
+import { typeOf } from "./json.js";
+import { DAY, milliseconds } from "./requests.js";
 
 /** The limits that nodes apply. */
 const MIN_SECRET_BYTES = 32;

@@ -53,7 +53,8 @@ test("in a browser, a refusal proves nothing about a write if its cause may be n
     ["not happened", { code: "no_token", reason: "", wasSent: false }],
   ];
   for (const [index, [kind, ...results]] of cases.entries()) {
-    const call = new Call({ nodes: 1, first: 0, deadline: results.length * 1_000, changes: true, isInBrowser: true });
+    const deadline = results.length * 1_000;
+    const call = new Call({ nodes: 1, first: 0, deadline, changes: true, isResentByRuntime: true });
     call.begin(1_000);
     const last = results.map((result, at) => call.after((at + 1) * 1_000, result)).at(-1);
     assert.equal(last && "problem" in last && last.problem.kind, kind, `case ${index}`);

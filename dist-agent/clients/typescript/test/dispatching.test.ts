@@ -6,7 +6,7 @@ import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
 import { test, type TestContext } from "node:test";
 import { brotliCompressSync } from "node:zlib";
-import { dispatch, dispatcherOf, isFetchOfNode } from "../src/dispatching.js";
+import { dispatch, dispatcherOf, isFetchOfNode, type Dispatcher } from "../src/dispatching.js";
 import { Client } from "../src/index.js";
 import { AttemptTimer } from "../src/timers.js";
 
@@ -67,3 +67,42 @@ for (const [name, dispatcher] of [["Node.js", builtIn], ["the package", dispatch
     assert.equal((await Promise.all(closed)).length, 1);
   });
 }
+
+test("streams work with a dispatcher that has only the interface of undici 8", async (context) => {
+  const [real, answer] = [dispatcherOf(new Agent()), "é".repeat(300_000)];
+  const dispatcher: Dispatcher = {
+    dispatch(options, handler) {
+      if (typeof handler["onRequestStart"] !== "function") throw new Error("invalid onRequestStart method");
+      const later = Object.entries(handler).filter(([name]) => /^on(Request|Response)/.test(name));
+      const bound = later.map(([name, method]) => [name, (method as () => void).bind(handler)] as const);
+      return real?.dispatch(options, Object.fromEntries(bound));
+    },
+  };
+  const closed = new Array<Promise<unknown>>();
+  const address = await serve(context, (asked, out) => {
+    closed.push(once(asked.socket, "close").catch(() => {}));
+    out.writeHead(200, { "Content-Type": "text/event-stream" });
+    out.write(`data: {"active":true,"version":1,"answer":"${answer}"}\n\n`);
+  });
+  const agent = new Client(address, { dispatcher }).agent("q", "m", "k");
+  assert.ok((await agent.until("get", () => true)) === answer);
+  assert.equal((await Promise.all(closed)).length, 1);
+});
+
+test("a body that fetch cannot decode is an error", async (context) => {
+  const address = await serve(context, (_, out) => {
+    out.writeHead(200, { "Content-Encoding": "compress", "Content-Type": "text/event-stream", ETag: '"1"' }).end("x");
+  });
+  const client = new Client(address, { timeout: 1_000 });
+  const expected = { name: "NotHappened", message: /encoded the response as "compress"/ };
+  await Promise.all([
+    assert.rejects(client.keyspace("orders").get("a"), expected),
+    assert.rejects(client.agent("q", "m", "k").watch("get").next(), expected),
+  ]);
+});
+
+test("a call ends at its deadline even if fetch ignores the signal", async (context) => {
+  context.mock.method(globalThis, "fetch", () => new Promise(() => {}));
+  const agent = new Client("http://127.0.0.1:1", { timeout: 50 }).agent("q", "m", "k");
+  await assert.rejects(agent.command(1), { name: "UnknownOutcome" });
+});
