@@ -255,7 +255,8 @@ void describe("the table of agents", () => {
     assert.deepEqual(shown, [subject, "2026-01-05 15:30:15.25", `city: ${city}`]);
     await (await addCondition(page, "subject", "is")).fill(subject);
     await (await addCondition(page, "opened", "is")).fill("2026-01-05 15:30:15.25");
-    await Promise.all([page.waitForResponse(/\?limit=25/), click(page, "Search")]);
+    const [answer] = await Promise.all([page.waitForResponse(/\?limit=25/), click(page, "Search")]);
+    assert.match(answer.request().postData() ?? "", /"zone":"Europe\/Berlin"/);
     await sees(page, /^1 row$/);
     // Without a description, a text that looks like a time is still a text.
     await page.route("**/v1/openapi.json", (route) => route.fulfill({ json: {} }));

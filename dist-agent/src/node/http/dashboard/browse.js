@@ -15,6 +15,8 @@ const [PAGE_ROWS, FIRST_COLUMNS, MAX_REQUESTS] = [25, 8, 10];
 const INPUTS = ["index", "prefix", "from", "before", "reverse", "query", "allow_incomplete"];
 const PARTS = ["field", "is", "value"];
 
+const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
+
 /** The form's inputs. They reach the URL when the user submits them. */
 let form = {};
 
@@ -92,6 +94,8 @@ async function load(own, quota, module) {
 	const given = (...names) => names.flatMap((name) => member(name, inputs[name]));
 	const range = given("prefix", "from", "before", "allow_incomplete");
 	if (where.length) range.push(`"where":[${where.map((its) => f.condition(its, types.get(its.field))).join()}]`);
+	const isOfTime = ({ field }) => f.operandType(types.get(field) ?? f.ANY).kind === "time";
+	if (where.some(isOfTime)) range.push(`"zone":"${ZONE}"`);
 	const [order, cursors] = [options.get("order"), options.getAll("cursor")];
 	const body = [...range, ...given("query"), ...(order ? [`"order":${JSON.stringify(order)}`] : given("reverse"))];
 	// Without a description, states may differ in their fields, and naming a missing field would fail the search.
@@ -197,7 +201,7 @@ function timeInput(its, props) {
 	its.shown ??= localTime(its.value) ?? its.value;
 	const oninput = ({ target }) => {
 		Object.assign(its, { shown: target.value, value: utcTime(target.value) });
-		target.setCustomValidity(its.value ? "" : `"${its.shown}" is no time in your zone. Write it as ${TIME_HINT}.`);
+		target.setCustomValidity(its.value ? "" : `"${its.shown}" is no time. Write it as ${TIME_HINT}.`);
 	};
 	return h("input", { ...props, ...TYPED, value: its.shown, placeholder: TIME_HINT, oninput });
 }
@@ -228,16 +232,16 @@ const firstCondition = (field, types) =>
 	({ field, is: Object.keys(f.operators(types.get(field) ?? f.ANY))[0], value: "", shown: "" });
 
 function submit() {
-	const { quota, module, inputs, where } = form;
-	const names = [quota.trim(), module.trim()];
+	const names = [form.quota.trim(), form.module.trim()];
 	if (!names.every(Boolean)) return;
+	// The fields and indexes of one module mean nothing in another.
+	if (names[1] !== state.place[2]) Object.assign(form, formOf(new URLSearchParams()));
+	const { inputs, where } = form;
 	const isUsed = (name) => inputs[name] && (inputs.index || !["prefix", "from", "before", "reverse"].includes(name));
-	const options = [
+	change(Object.fromEntries([
 		...INPUTS.map((name) => [name, isUsed(name) ? [inputs[name]] : []]),
 		...PARTS.map((part) => [part, where.map((its) => its[part])]),
-	];
-	// The fields and indexes of one module mean nothing in another.
-	change(names[1] === state.place[2] ? Object.fromEntries(options) : {}, names);
+	]), names);
 }
 
 function searchForm(types) {
@@ -335,8 +339,7 @@ function result() {
 		change({ cursor });
 		search.turnedTo = state.options;
 	};
-	const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
-	return card("Agents", h("p.note", `Times are in ${zone}`), [
+	return card("Agents", h("p.note", `Times are in ${ZONE}`), [
 		h("p", { role: "status" }, summary(search)),
 		page && about.isHidden && note("This type hides its state, so it has no columns or conditions. ",
 			"Use an index or a query, or have its program set show_state."),

@@ -73,16 +73,15 @@ const TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d)?(\.\d+)?)? ?(Z|[+-]\d\
 export function utcTime(text) {
 	const [, day, minute = "00:00", second = ":00", fraction = "", zone] = TIME.exec(text.trim()) ?? [];
 	const time = new Date(`${day}T${minute}${second}${zone ?? ""}`);
-	// `Date` silently moves February 30, and the times that the clocks skip.
-	const exists = time.toJSON() && new Date(day).toJSON()?.startsWith(day) &&
-		(zone || LOCAL.format(time) === `${day} ${minute}${second}`);
+	// `Date` silently turns February 30 into a day of March.
+	const exists = time.toJSON() && new Date(day).toJSON()?.startsWith(day);
 	return exists ? `${time.toJSON().slice(0, -5)}${fraction}Z` : "";
 }
 
-/** Reads milliseconds, a `SystemTime` or RFC 3339. As in a search, a time without a zone is in UTC. */
+/** Reads milliseconds, a `SystemTime` or RFC 3339. */
 function instant(value) {
 	if (typeof value === "string") {
-		const time = new Date(value.replace(/\[.*/, "").replace(/[T ][\d:.]+$/, "$&Z"));
+		const time = new Date(value.replace(/\[.*/, ""));
 		return { time, fraction: /\.(\d+)/.exec(value)?.[1] ?? "" };
 	}
 	const time = new Date(isNested(value) ? Number(value.secs_since_epoch) * 1000 : Number(value));
@@ -94,6 +93,8 @@ function instant(value) {
  * clocks show that time twice, the second one is in UTC. Returns nothing for an invalid time.
  */
 export function localTime(value) {
+	// The page's searches put a time without a zone in the browser's zone, so it needs no conversion.
+	if (typeof value === "string" && /[T ][\d:.]+$/.test(value)) return value.replace("T", " ");
 	const { time, fraction } = instant(value);
 	const utc = time.toJSON()?.slice(0, -5);
 	if (!utc) return undefined;
