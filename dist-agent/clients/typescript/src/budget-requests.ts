@@ -11,7 +11,7 @@ import type { OwnKey, Request } from "./requests.js";
 /** How long a hold lasts by default. */
 const DEFAULT_DURATION = 120_000;
 
-/** A number of units for each named limit. */
+/** A number of units for each named limit. In a result, a count that a `number` would round is a `bigint`. */
 export type Units = Readonly<Record<string, number>>;
 
 /**
@@ -237,10 +237,10 @@ function object(value: unknown): Record<string, unknown> {
   return value as Record<string, unknown>;
 }
 
-/** Converts an integer to a `number`. A sum of units may exceed 2^53 - 1, and is then rounded. */
+/** Converts an integer to a `number`, unless that would round it. */
 function integer(value: unknown): number {
   if (typeof value !== "bigint" && !Number.isInteger(value)) throw unexpected(value);
-  return Number(value);
+  return BigInt(Number(value)) === value ? Number(value) : (value as number);
 }
 
 function mapValues<T>(values: Record<string, unknown>, convert: (value: unknown) => T): Record<string, T> {

@@ -58,6 +58,12 @@ test("a fraction whose digits a number would change is read as a string", () => 
   assert.deepEqual(parse("[0.30000000000000004,2.5000000000000000000,5e-324,0e-400]"), [0.1 + 0.2, 2.5, 5e-324, 0]);
 });
 
+test("the units of a budget keep their digits", async (context) => {
+  const left = { tokens: 10n ** 18n - 1n, calls: 5 };
+  const [client] = await connect(context, [{ reply: { taken: { left } } }]);
+  assert.deepEqual(await client.budget("q", "k").take({ tokens: 1 }), left);
+});
+
 test("a body above the limit is refused without a request", async (context) => {
   const [client, asked] = await connect(context, [{ etag: '"1"' }]);
   await client.keyspace("orders").put("a", "é".repeat(1 << 19));
