@@ -15,7 +15,7 @@ use rafted_value::{Context, LogTime, Wire};
 use crate::rows::Rows;
 
 pub(crate) use self::default_size::is_default_size;
-pub use self::extension::{Extension, Label, RemoteQueries, RequestRules};
+pub use self::extension::{Extension, Label, RemoteQueries, RequestRules, Spent};
 pub use self::older::{OlderForm, OlderForms};
 pub(crate) use self::result::{KeyOutcome, KeyResult, NextBytes};
 pub use self::versions::KeyedVersions;
@@ -325,10 +325,10 @@ pub struct Deciding<'a, V> {
     /// it may be missing while the leader predicts a value that has neither rows nor work.
     #[doc(hidden)]
     pub applied: Option<&'a V>,
-    /// A total that `decide` can use to limit the time of a round. The commands of a round share one total, and the
-    /// timeouts of a tick share another. Only a round's first slow call resets the total of its commands.
+    /// Totals that `decide` can use to limit the time of a round. The commands of a round share theirs, and so do the
+    /// timeouts of a tick. Only a round's first slow call resets the totals of its commands.
     #[doc(hidden)]
-    pub spent: Option<&'a Cell<Duration>>,
+    pub spent: Option<&'a Spent>,
     /// The version of the value in `basis`, if its commands run on the leader.
     pub(crate) version: Option<u64>,
 }

@@ -75,7 +75,7 @@ pub use crate::{
     history::rules::{ALL_GROUPS, HistoryRule},
     history::{History, HistoryEntry, Recorder, first_version_after, time_of_version},
     index::{IndexGroup, KeyTerms, Term, TermChange, Terms},
-    keyed_value::{Extension, KeyedVersions, Label, RemoteQueries, RequestRules},
+    keyed_value::{Extension, KeyedVersions, Label, RemoteQueries, RequestRules, Spent},
     keyspaces::drafts::final_name,
     kv::KnownShards,
     kv::checkpoint::{CHECKPOINT_KEPT_FOR, CHECKPOINT_RENEWAL_INTERVAL, Checkpoint},

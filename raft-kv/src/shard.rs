@@ -304,7 +304,7 @@ impl<K: KeyedValue> Value for Shard<K> {
     fn long_query(&self, context: &Context<'_>, query: &Self::Query) -> Option<LongQuery<Self::Answer>> {
         let ShardQuery::ScanPrefix(scan) = query else { return None };
         let (cells, scan) = (PageCells::new(context, &self.keys(), scan).ok()?, scan.clone());
-        Self::require_page_permit(context, (K::EXTENSION.history_group)(&scan.prefix), &scan.query);
+        Self::require_page_permit(context, Self::owners_of(&scan.prefix), &scan.query);
         Some(Box::new(move |context| cells.answer(context, &scan)))
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The permissions of an HTTP client. `Write` includes the permissions of `Read`, and `Admin` includes those of
 /// `Write`. So you can compare roles: `role >= Role::Write`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "json", derive(serde::Deserialize), serde(rename_all = "lowercase"))]
 #[non_exhaustive]
 pub enum Role {

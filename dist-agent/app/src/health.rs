@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// A call of this duration is *slow*: such calls limit their shard to 20 commands per second. Waits for a processor do
-/// not count.
-pub(crate) const SLOW_CALL: Duration = Duration::from_millis(50);
 /// A method is reported once its slow calls add up to this time within `SLOW_WINDOW`. On a busy machine, every method
 /// has a few slow calls.
 const SLOW_TOTAL: Duration = Duration::from_secs(1);
@@ -148,6 +145,8 @@ impl Incidents {
 
 #[cfg(test)]
 mod tests {
+    use dist_agent_core::runner_gate::SLOW_CALL;
+
     use super::*;
 
     #[test]

@@ -284,9 +284,14 @@ impl Module for AppModule {
         self.calls(inputs).query(state, query, caller)
     }
 
-    fn query_page(&self, agents: &[(Inputs<'_>, StoredState<'_>)], query: &[u8], caller: &Caller) -> Vec<Vec<u8>> {
+    fn query_page(
+        &self,
+        agents: &[(Inputs<'_>, StoredState<'_>)],
+        query: &[u8],
+        caller: &Caller,
+    ) -> Result<Vec<Vec<u8>>, (usize, HandlerError)> {
         let agents = Vec::from_iter(agents.iter().map(|(inputs, state)| (self.calls(*inputs), *state)));
-        Calls::query_page(&agents, query, caller).unwrap_or_default()
+        Calls::query_page(&agents, query, caller)
     }
 
     fn queries_have_caller(&self) -> bool {

@@ -2,7 +2,7 @@
 //! wrappers such as `npm run` close them, and the standard streams belong to the user's code.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ pub(crate) const KEPT_BUFFER_BYTES: usize = 256 << 10;
 /// The longest wait before a pipe is tried again, because not every system's `poll` reports a closed named pipe.
 const MAX_POLL_TIME: Duration = Duration::from_millis(500);
 
-/// A private folder with the pipes `calls` and `results`, which a runner has yet to open.
+/// A private folder with the pipes `calls` and `results`, and the file `progress`, which a runner has yet to open.
 #[derive(Debug)]
 pub struct Pipes {
     folder: TempDir,
@@ -38,6 +38,7 @@ pub struct Receiver {
     pipe: BufReader<File>,
     /// The last line with its line break, or the beginning of the next line.
     line: Vec<u8>,
+    progress: File,
 }
 
 /// Why a line was not sent or received.
@@ -63,7 +64,9 @@ impl Pipes {
         let folder = system::private_folder()?;
         let (calls_reader, calls) = system::named_pipe(&folder.path().join("calls"))?;
         let (results, results_writer) = system::named_pipe(&folder.path().join("results"))?;
-        let receiver = Receiver { pipe: BufReader::with_capacity(READ_BYTES, results), line: Vec::new() };
+        let mut progress = File::create_new(folder.path().join("progress"))?;
+        progress.write_all(&0_u64.to_ne_bytes())?;
+        let receiver = Receiver { pipe: BufReader::with_capacity(READ_BYTES, results), line: Vec::new(), progress };
         Ok(Self { folder, sender: Sender(calls), receiver, _runner_ends: [calls_reader, results_writer] })
     }
 
@@ -123,6 +126,13 @@ impl Receiver {
             }
         }
         Ok(&self.line[..self.line.len() - 1])
+    }
+
+    /// Reads the number that the runner has last written to the file `progress`.
+    pub(crate) fn progress(&self) -> Option<u64> {
+        let (mut file, mut bytes) = (&self.progress, [0; size_of::<u64>()]);
+        file.rewind().and_then(|()| file.read_exact(&mut bytes)).ok()?;
+        Some(u64::from_ne_bytes(bytes))
     }
 
     /// Whether the pipe is open and empty, as it must be between two calls.

@@ -22,14 +22,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use dist_agent_core::Caller;
-use dist_agent_core::runner_gate::{RunnerGate, add_processor_time, add_processor_wait};
+use dist_agent_core::runner_gate::{RunnerGate, SLOW_CALL, add_processor_time, add_processor_wait};
 use dist_agent_core::state_machine::local_state::failures::Trace;
 use dist_agent_core::stored::state::HandlerError;
 use parking_lot::Mutex;
 
 use self::roster::{OUTAGE_AFTER, Roster, count_failure, idle_death, report_replacement};
 use crate::failing::FailedCall;
-use crate::health::{Problem, SLOW_CALL};
+use crate::health::Problem;
 use crate::manifest::Manifest;
 use crate::pipes::Pipes;
 use crate::process::Process;
@@ -41,12 +41,17 @@ use crate::task_api::TaskApi;
 pub const DEFAULT_RUNNERS: usize = 3;
 /// The default time limit of one call.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time limit of a query, even if other calls have a longer one. No node waits longer for an answer.
+const MAX_QUERY_TIME: Duration = Duration::from_secs(8);
 /// A call fails once this many runners have died in it.
 const MAX_DEATHS: usize = 2;
 /// After a page, or a command with indexes, has lost its runner, no calls are combined for this long.
 const SEPARATE_CALLS_FOR: Duration = Duration::from_secs(600);
 /// A shorter call is not worth asking the system how long it has waited for a processor.
 const MAY_HAVE_WAITED: Duration = Duration::from_micros(500);
+
+/// The endings of a page's first calls, or the position of the call that has timed out, with a description.
+pub type PageResult = Result<Vec<Ending>, (usize, String)>;
 
 /// The settings of a pool.
 #[derive(Debug, Clone)]
@@ -142,7 +147,7 @@ impl Pool {
         let thread = std::thread::Builder::new().name("app-runners".to_owned());
         let thread = thread.spawn(move || supervised.supervise(&command)).map_err(|error| error.to_string())?;
         let gate = RunnerGate::new(wanted, move || watched.state.lock().outage())
-            .with_is_complete(move || counted.state.lock().alive == wanted);
+            .with_alive(move || counted.state.lock().alive);
         pool.supervision = Some(Supervision { config, gate, thread: Mutex::new(Some(thread)) });
         Ok(Arc::new(pool))
     }
@@ -202,28 +207,33 @@ impl Pool {
         result
     }
 
-    /// Runs queries with one message, and returns the endings of the first ones. After a fault there are none, and the
-    /// callers' single calls find the agent that is to blame.
-    pub fn page(&self, calls: &[Call<'_>], hosts: &mut [&mut dyn Host]) -> Vec<Ending> {
-        let [first, _, ..] = calls else { return Vec::new() };
+    /// Runs queries with one message, and returns the endings of the first ones. After a fault there are none. Unless
+    /// the runner shows which call has timed out, the callers' single calls then find the agent that is to blame.
+    pub fn page(&self, calls: &[Call<'_>], hosts: &mut [&mut dyn Host]) -> PageResult {
+        let [first, _, ..] = calls else { return Ok(Vec::new()) };
         let is_paused = || self.roster.state.lock().failing.is_paused(|| first.name(), Instant::now());
         if !self.manifest.answers_pages || !self.may_combine(first) || is_paused() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
-        let Ok(runner) = self.roster.take(self.timeout()) else { return Vec::new() };
-        match self.attempt(runner, first, |runner, deadline| runner.page(calls, hosts, deadline)) {
-            Ok(all) => {
+        let Ok(runner) = self.roster.take(self.timeout(first)) else { return Ok(Vec::new()) };
+        let mut blamed = None;
+        let result = self.attempt(runner, first, |runner, deadline| {
+            runner.page(calls, hosts, deadline).inspect_err(|_| blamed = runner.position_in_page(calls.len()))
+        });
+        match (result, blamed) {
+            (Ok(all), _) => {
                 if all.iter().any(|finished| matches!(finished.ending, Ending::Done(_) | Ending::Refused(_))) {
                     self.roster.state.lock().failing.record_success(|| first.name());
                 }
                 add_processor_time(all.iter().map(|finished| finished.processor_time).sum());
-                all.into_iter().map(|finished| finished.ending).collect()
+                Ok(all.into_iter().map(|finished| finished.ending).collect())
             }
-            Err((fault, _)) => {
+            (Err((Fault::TimedOut, cause)), Some(at)) if first.kind == CallKind::Query => Err((at, cause)),
+            (Err((fault, _)), _) => {
                 if fault != Fault::DiedIdle {
                     self.note_joint_loss(first);
                 }
-                Vec::new()
+                Ok(Vec::new())
             }
         }
     }
@@ -237,7 +247,7 @@ impl Pool {
     }
 
     fn attempts(&self, call: &Call<'_>, host: &mut dyn Host) -> Result<Ending, CallError> {
-        let max_wait = self.timeout().map(|timeout| timeout.saturating_add(OUTAGE_AFTER));
+        let max_wait = self.timeout(call).map(|timeout| timeout.saturating_add(OUTAGE_AFTER));
         let (mut deaths, mut idle_deaths, mut call) = (0, 0, *call);
         loop {
             if call.indexes > 0 && !self.may_combine(&call) {
@@ -280,7 +290,7 @@ impl Pool {
         run: impl FnOnce(&mut MethodRunner, Option<Instant>) -> Result<T, Fault>,
     ) -> Result<T, (Fault, String)> {
         let (waited, start) = (runner.processor_wait(), Instant::now());
-        let deadline = self.timeout().and_then(|timeout| start.checked_add(timeout));
+        let deadline = self.timeout(call).and_then(|timeout| start.checked_add(timeout));
         let result = catch_unwind(AssertUnwindSafe(|| run(&mut runner, deadline)));
         let time = start.elapsed();
         metrics::histogram!("dist_agent_app_call_seconds").record(time.as_secs_f64());
@@ -313,7 +323,9 @@ impl Pool {
     fn discard(&self, runner: MethodRunner, fault: &Fault, call: &Call<'_>) -> String {
         let status = self.roster.remove(runner, matches!(fault, Fault::Died | Fault::DiedIdle));
         let name = call.name() + if call.indexes > 0 { "` or `<indexes>" } else { "" };
-        let timeout = self.timeout().unwrap_or_default();
+        let timeout = self.timeout(call).unwrap_or_default();
+        let advice =
+            if call.kind == CallKind::Query && timeout == MAX_QUERY_TIME { "" } else { ", or raise --app-timeout" };
         let (label, cause) = match fault {
             Fault::DiedIdle => ("died", idle_death(&status)),
             Fault::Died => (
@@ -323,8 +335,7 @@ impl Pool {
             Fault::TimedOut => (
                 "timeout",
                 format!(
-                    "`{name}` took longer than {timeout:?}, so its runner was killed: move slow work into a task, or \
-                     raise --app-timeout"
+                    "`{name}` took longer than {timeout:?}, so its runner was killed: move slow work into a task{advice}"
                 ),
             ),
             Fault::Protocol(error) => {
@@ -338,8 +349,9 @@ impl Pool {
         cause
     }
 
-    fn timeout(&self) -> Option<Duration> {
-        self.supervision.as_ref()?.config.timeout
+    fn timeout(&self, call: &Call<'_>) -> Option<Duration> {
+        let timeout = self.supervision.as_ref()?.config.timeout?;
+        Some(if call.kind == CallKind::Query { timeout.min(MAX_QUERY_TIME) } else { timeout })
     }
 
     /// Starts a runner for tasks, and blocks until it has sent the pool's manifest. The pool does not replace it.

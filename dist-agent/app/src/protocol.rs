@@ -20,6 +20,8 @@
 //! - The ending repeats the call's number. Otherwise a method that forks could answer another agent's call.
 //! - A *page* is the line `N`, followed by N queries or calls for indexes. The runner answers them in order, and may
 //!   stop after any ending. It then sends an empty line. It keeps the endings until then, or until a read.
+//! - The folder also has the file `progress`, with a native 64-bit integer. It is N while the runner is in the Nth call
+//!   of a page, and otherwise 0. So the node knows which call hangs, without a message for each.
 //! - A row is `[VERSION,JSON]`, except in an [`Answer`].
 //! - Collections have their stored names. Times are in ms since 1970, and durations in ms.
 //! - Both sides ignore unknown members of objects.

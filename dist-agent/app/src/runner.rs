@@ -197,6 +197,12 @@ impl MethodRunner {
         }
     }
 
+    /// Returns the position of the call that the runner has last begun, if the last page had `count` calls.
+    pub(crate) fn position_in_page(&self, count: usize) -> Option<usize> {
+        let position = self.runner.receiver.progress()?.checked_sub(1)?;
+        usize::try_from(position).ok().filter(|position| *position < count)
+    }
+
     /// Serves the reads of a call until it ends. Returns `None` for the empty line that ends a page.
     fn finish(
         &mut self,

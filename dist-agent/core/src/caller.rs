@@ -14,7 +14,7 @@ pub const TASK_PREFIX: &str = "task:";
 /// [`Context::caller`](crate::Context::caller), also in a query.
 ///
 /// An HTTP client cannot choose its `Caller`: the node sets it from the client's token or certificate.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Caller {
     /// An agent, which sent the command with [`Effect::command`](crate::Effect::command). It may belong to any quota.

@@ -42,6 +42,7 @@ pub(crate) mod hook_adapter;
 mod page_queries;
 #[cfg(feature = "node")]
 mod selecting;
+mod user_queries;
 mod row_queries;
 mod decision;
 pub(crate) mod converting;
@@ -65,15 +66,14 @@ use raft_kv::{
 };
 use rafted_value::{Context, LogTime, PendingPermit};
 
-use self::decision::Obstacle;
 use self::history::{erasing, reading, recording, rewinding};
 use self::indexing::StateSource;
 use self::local_state::LocalState;
 use self::registry::{Registry, local};
 use self::results::{
-    check_growth, find_module, find_refusal, report_newer_state, report_on_replica, report_other_format, run_decided,
-    run_handled, unknown_module,
+    check_growth, find_module, find_refusal, report_on_replica, run_decided, run_handled, unknown_module,
 };
+use self::user_queries::Asker;
 use crate::agent::module::Inputs;
 use crate::caller::Caller;
 use crate::config::DEFAULT_HANDLER_LIMIT;
@@ -105,7 +105,11 @@ impl KeyedValue for AgentCell {
         },
         query_time: Self::query_time,
         query_at: Self::query_at,
-        remote_queries: Some(raft_kv::RemoteQueries { permit: Self::query_permit, page: page_queries::answer }),
+        remote_queries: Some(raft_kv::RemoteQueries {
+            permit: Self::query_permit,
+            page: page_queries::answer,
+            row: Self::query_in_page,
+        }),
         scan_clock: Self::scan_clock,
         side_rows: Self::side_rows,
         side_rows_mut: Self::side_rows_mut,
@@ -230,15 +234,30 @@ impl AgentCell {
         local(context).map_or(logged, |local| local.query_time(logged))
     }
 
-    fn query_permit(context: &Context<'_>, module: &str, query: &AgentQuery) -> Option<PendingPermit> {
-        let is_scan = matches!(query, AgentQuery::Select(select) if select.is_for_page);
+    fn query_permit(context: &Context<'_>, (quota, module): (&str, &str), query: &AgentQuery) -> Option<PendingPermit> {
+        let is_scan = matches!(query, AgentQuery::Select(select) if select.is_for_page || select.asked.is_some());
         let for_scan = || local(context).filter(|_| is_scan).map(|local| local.scans.enter());
-        runner_gate(context, || module, query).map(RunnerGate::enter_query).or_else(for_scan)
+        runner_gate(context, || module, query).map(|gate| gate.enter_query(quota, module)).or_else(for_scan)
     }
 
     fn query_at(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
+        self.query_for(context, (now, &mut Asker::Single), key, query)
+    }
+
+    fn query_in_page(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> (AgentAnswer, bool) {
+        let mut asker = Asker::Search;
+        (self.query_for(context, (now, &mut asker), key, query), asker == Asker::StoppedSearch)
+    }
+
+    fn query_for(
+        &self,
+        context: &Context<'_>,
+        asked: (LogTime, &mut Asker),
+        key: &str,
+        query: AgentQuery,
+    ) -> AgentAnswer {
         let gate = runner_gate(context, || Self::history_group(key).unwrap_or_default(), &query);
-        let answer = self.answer_query(context, now, key, query);
+        let answer = self.answer_query(context, asked, key, query);
         // An outage says nothing about this agent, and another replica may have runners.
         if let Some(Err(cause)) = gate.map(RunnerGate::check) {
             context.cannot_run(cause);
@@ -246,7 +265,13 @@ impl AgentCell {
         answer
     }
 
-    fn answer_query(&self, context: &Context<'_>, now: LogTime, key: &str, query: AgentQuery) -> AgentAnswer {
+    fn answer_query(
+        &self,
+        context: &Context<'_>,
+        (now, asker): (LogTime, &mut Asker),
+        key: &str,
+        query: AgentQuery,
+    ) -> AgentAnswer {
         let (query, caller) = match query {
             AgentQuery::User(query) => (query, Caller::Unknown),
             AgentQuery::From(parts) => (parts.0, parts.1.map_or(Caller::Program, Caller::from)),
@@ -255,7 +280,7 @@ impl AgentCell {
             AgentQuery::IsUntouched => return AgentAnswer::Answer(vec![jobs::is_untouched(context, key, self).into()]),
             #[cfg(feature = "node")]
             AgentQuery::Select(query) => {
-                let (Ok(answer) | Err(answer)) = selecting::answer(context, now, (key, self), &query);
+                let (Ok(answer) | Err(answer)) = selecting::answer(context, (now, asker), (key, self), &query);
                 return answer;
             }
             #[cfg(not(feature = "node"))]
@@ -296,48 +321,7 @@ impl AgentCell {
                 return AgentAnswer::Effects { log_time: context.log_time().as_millis(), outbox };
             }
         };
-        if self.activation.incarnation != query.incarnation {
-            return AgentAnswer::NotFound { newer: self.activation.incarnation > query.incarnation };
-        }
-        let Some((id, module)) = find_module(context, key) else {
-            unknown_module(context, key);
-            return AgentAnswer::UnknownModule;
-        };
-        if !module.answers(query.version, self.version) {
-            return AgentAnswer::OtherVersion { known: module.query_version() };
-        }
-        let Some(state) = self.stored() else { return AgentAnswer::NotFound { newer: false } };
-        let mut moment = self.moment(context);
-        moment.log_time = moment.log_time.max(now);
-        match module.query(
-            Inputs { id: &id, moment, context, rows: Some(&self.rows) },
-            state,
-            (query.version, &query.query),
-            &caller,
-        ) {
-            Ok(answer) => AgentAnswer::Answer(answer),
-            Err(HandlerError::Malformed(reason)) => AgentAnswer::Malformed(reason),
-            Err(error) => {
-                match &error {
-                    HandlerError::OtherFormat(_) => report_other_format(context, &id),
-                    // A newer program has written the state, or has the method. So another replica must answer.
-                    HandlerError::Unable(_) | HandlerError::MissingMethod(_) => {
-                        let is_newer = self.version > module.version();
-                        if is_newer {
-                            report_newer_state(context, &id);
-                        }
-                        if is_newer || module.runner_gate().is_some() {
-                            context.cannot_run(Obstacle::of(&id, &error).for_sender());
-                        }
-                    }
-                    HandlerError::Failed(reason) => {
-                        local(context).inspect(|local| local.record_failure(key, "query", reason));
-                    }
-                    _ => {}
-                }
-                AgentAnswer::Failed(error.to_string())
-            }
-        }
+        user_queries::answer(context, (now, asker), (key, self), (&query, &caller))
     }
 
     fn scan_clock(context: &Context<'_>) -> std::time::Duration {

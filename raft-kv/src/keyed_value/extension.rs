@@ -1,5 +1,6 @@
 //! The features of a shard that are no part of this crate's promise to its users. They may change in any version.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use rafted_value::{Context, LogTime, PendingPermit};
@@ -94,16 +95,35 @@ pub struct RequestRules<K: KeyedValue> {
     pub is_numbered: fn(&str) -> bool,
 }
 
-/// The functions for queries that wait for another process. Each string is the `history_group` of the keys.
+/// The time that the calls of a round have taken, by the speed that `KeyedValue::decide` has expected of them.
+#[derive(Debug, Default)]
+pub struct Spent {
+    /// The total of the calls that should be quick.
+    pub quick: Cell<Duration>,
+    /// The total of the other calls.
+    pub slow: Cell<Duration>,
+}
+
+impl Spent {
+    /// Begins both totals with this time.
+    pub fn new(time: Duration) -> Self {
+        Self { quick: Cell::new(time), slow: Cell::new(time) }
+    }
+}
+
+/// The functions for queries that may wait for long, as for another process. A *group* is a `history_group`.
 #[derive(Debug)]
 #[allow(clippy::type_complexity, reason = "each field is the signature of a function")]
 pub struct RemoteQueries<K: KeyedValue> {
     /// Returns the permit that a query needs, if any. Such a query runs on a copy, and waits without a thread. This
-    /// covers single keys, prefix scans and pages of indexes.
-    pub permit: fn(&Context<'_>, &str, &K::Query) -> Option<PendingPermit>,
-    /// Answers one query for several keys, where that is cheaper than `query_at` for each. It takes as many keys as it
-    /// likes, and returns the answers for the first of them.
+    /// covers single keys, prefix scans and pages of indexes. The account precedes the group, and is empty if the keys
+    /// have different ones.
+    pub permit: fn(&Context<'_>, (&str, &str), &K::Query) -> Option<PendingPermit>,
+    /// Answers one query for several keys of a group, where that is cheaper than `query_at` for each. It takes as
+    /// many keys as it likes, and returns answers for some of the first. The page continues to the last of these.
     pub page: fn(&Context<'_>, LogTime, &str, K::Query, PageValues<'_, K>) -> Vec<(String, K::Answer)>,
+    /// Replaces `query_at` for the other keys of a page, and gets the key. Also returns whether the page should end.
+    pub row: fn(&K, &Context<'_>, LogTime, &str, K::Query) -> (K::Answer, bool),
 }
 
 impl<K: KeyedValue> Extension<K> {

@@ -18,8 +18,12 @@
 //! If the commands run on the leader (`results.rs`), the shard itself compares the versions of the two values.
 //!
 //! A slow call of [`KeyedValue::decide`] delays only its own key (`plan/calls.rs`).
+//!
+//! A tick takes the earliest due keys. If a `history_group` keeps it from reaching all of them, that group *rests*: the
+//! next tick takes the keys of other groups. So one group's backlog of timeouts does not delay the others.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +40,7 @@ use super::plan::calls::{Call, LateResult, TIMEOUT_ID};
 use super::plan::{Inputs, Plan, Planned};
 use super::results::{self, Results};
 use super::version::SCHEMA_MASK;
-use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue};
+use crate::keyed_value::{Decided, Deciding, KeyResult, KeyedValue, Spent};
 use crate::rows::batch::RowBatch;
 
 /// One command holds the timeouts of several keys. No more timeouts are added once the keys and values that they write
@@ -66,6 +70,15 @@ impl<K: KeyedValue> Default for ShardDecider<K> {
     }
 }
 
+/// The decided timeouts of one tick.
+struct DueTimeouts<K: KeyedValue> {
+    keys: Vec<DueKey<K::Command>>,
+    results: Vec<KeyResult>,
+    more: bool,
+    /// The group that has kept the tick from reaching further keys.
+    blocking_group: Option<String>,
+}
+
 /// The command at one place of a round, and the table on which its decisions are based.
 struct Turn<'a, K: KeyedValue> {
     plan: &'a Mutex<Plan<K>>,
@@ -76,7 +89,7 @@ struct Turn<'a, K: KeyedValue> {
     max_bytes: usize,
     remembered_for: Option<Duration>,
     table: &'a Table,
-    spent: &'a Cell<Duration>,
+    spent: &'a Spent,
 }
 
 impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
@@ -86,7 +99,7 @@ impl<K: KeyedValue> Decider<Shard<K>> for ShardDecider<K> {
             round.hand_over();
         }
         let overtime = self.0.lock().overtime(round.number(), round.monotonic());
-        let (mut loaded_bytes, mut result_bytes, spent) = (0, 0, Cell::new(overtime));
+        let (mut loaded_bytes, mut result_bytes, spent) = (0, 0, Spent::new(overtime));
         for (Candidate { place, id, command, .. }, found) in commands.into_iter().zip(applied) {
             let turn = Turn {
                 plan: &self.0,
@@ -226,25 +239,47 @@ impl<K: KeyedValue> Turn<'_, K> {
 
     /// Decides the timeouts that are due, and combines them into one command.
     fn decide_timeouts(&self, limit: u32) -> InTime<Decision<Command<K>>> {
+        let mut resting = self.plan.lock().resting_groups.clone();
+        let mut due = self.decide_due(limit, &resting)?;
+        if !resting.is_empty() && due.keys.is_empty() {
+            resting.clear();
+            due = self.decide_due(limit, &resting)?;
+        }
+        let DueTimeouts { keys, results, more, blocking_group } = due;
+        if K::RUNS_ON_LEADER {
+            return Ok(self.results(results, more));
+        }
+        let more = more || !resting.is_empty();
+        self.plan.lock().resting_groups =
+            blocking_group.map_or_else(BTreeSet::new, |group| resting.into_iter().chain([group]).collect());
+        Ok(Decision::Decided(ShardCommand::Timeouts { keys, more }))
+    }
+
+    /// Decides the earliest timeouts outside the resting groups.
+    fn decide_due(&self, limit: u32, resting: &BTreeSet<String>) -> InTime<DueTimeouts<K>> {
         let (now, mut stuck) = (self.round.context().log_time(), self.plan.lock().stuck_timeouts);
         let skipped = stuck;
         let read = |shard: &Shard<K>| {
-            let (due, more) = shard.due_keys(now, skipped, limit);
+            let (due, more) = match resting.is_empty() {
+                true => shard.due_keys(now, skipped, limit),
+                false => shard.due_keys_outside(now, resting, limit),
+            };
             let found = due.into_iter().map(|due| (shard.keys().find(&due.key), due.key));
             (Vec::from_iter(found), more, shard.table().clone())
         };
         let (due, mut more, table) = self.round.read(read).unwrap_or_default();
-        let (started, spent) = (self.round.monotonic(), Cell::default());
+        let (started, spent) = (self.round.monotonic(), Spent::default());
         let (mut keys, mut bytes, mut has_late) = (Vec::with_capacity(due.len()), 0, false);
         let (decide, mut results) =
             (if K::RUNS_ON_LEADER { results::of_timeout::<K> } else { K::decide_timeout }, Vec::new());
+        let (mut last_key, mut is_blocked) = (String::new(), false);
         for (found, key) in due {
             // Add no more timeouts once the size or time limit is reached. Also stop after a late result has been used,
             // because that result now exists only in the command that is being built here. If the next key's decision
             // were slow, the round would skip this whole command, and the late result would be lost.
             let passed = self.round.monotonic().saturating_sub(started);
             if has_late || bytes >= MAX_TIMEOUT_BYTES || passed > MAX_TIMEOUT_TIME {
-                more = true;
+                (more, is_blocked) = (true, bytes < MAX_TIMEOUT_BYTES);
                 break;
             }
             let Some(record) = found.load(&table, &key) else { continue };
@@ -253,6 +288,8 @@ impl<K: KeyedValue> Turn<'_, K> {
             let turn = Turn { id: TIMEOUT_ID, max_bytes, table: &table, spent: &spent, ..*self };
             let planned = turn.decide_key(&key, Some(record), |deciding| decide(deciding, &key))?;
             stuck += usize::from(K::RUNS_ON_LEADER && self.plan.lock().stays_due(&key, now));
+            last_key.clone_from(&key);
+            is_blocked = matches!(planned, Planned::Later | Planned::Busy);
             match planned {
                 Planned::Result(result) => {
                     bytes += result.size() as u64;
@@ -270,9 +307,9 @@ impl<K: KeyedValue> Turn<'_, K> {
         }
         if K::RUNS_ON_LEADER {
             self.plan.lock().stuck_timeouts = if more { stuck } else { 0 };
-            return Ok(self.results(results, more));
         }
-        Ok(Decision::Decided(ShardCommand::Timeouts { keys, more }))
+        let blocking_group = (K::EXTENSION.history_group)(&last_key).filter(|_| more && is_blocked).map(str::to_owned);
+        Ok(DueTimeouts { keys, results, more, blocking_group })
     }
 
     /// Runs `decide` for a key, unless it has a late result, and records the result in the plan.

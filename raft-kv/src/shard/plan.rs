@@ -3,7 +3,7 @@
 pub(super) mod calls;
 mod planned_rows;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +33,8 @@ pub(super) struct Plan<K: KeyedValue> {
     pub(super) calls: Calls<K>,
     /// How many of the earliest due keys the next tick skips, because they have stayed due in the ticks before it.
     pub(super) stuck_timeouts: usize,
+    /// The groups of keys that the next tick leaves out, if it finds other timeouts.
+    pub(super) resting_groups: BTreeSet<String>,
     /// Whether a slow call has requested another leader after the end of its round. The next round passes that on.
     pub(super) has_late_hand_over: bool,
     /// A copy of the rules for histories, with the term and the last ended round at the time of the copy.
@@ -143,6 +145,7 @@ impl<K: KeyedValue> Plan<K> {
             last_version: 0,
             calls: Calls::new(),
             stuck_timeouts: 0,
+            resting_groups: BTreeSet::new(),
             has_late_hand_over: false,
             rules,
             rules_read_after: None,

@@ -6,7 +6,7 @@
 //! Commands do not wait for a page. The shard only clones the pointers to some *cells* (groups of keys with adjacent
 //! hashes), and a background thread reads these cells. If a command changes such a cell meanwhile, it changes a copy.
 
-use std::cell::RefCell;
+use std::cell::{self, RefCell};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -114,15 +114,14 @@ impl<K: KeyedValue> PageCells<K> {
             })
         };
         let live = || all().filter(|(_, record)| !record.has_expired(|| self.copied_at));
-        let (mut keys, mut bytes, early) = (Vec::new(), 0, EarlyAnswers::default());
+        let (mut keys, mut bytes, answers) = (Vec::new(), 0, PageAnswers::default());
         let values = live().take(limit).map(|(key, record)| (key.to_owned(), record.value.clone()));
-        early.ask(context, self.copied_at, ((K::EXTENSION.history_group)(&scan.prefix), &scan.query), values);
+        answers.ask_early(context, self.copied_at, ((K::EXTENSION.history_group)(&scan.prefix), &scan.query), values);
         for (key, record) in yielding(live()) {
-            let answer = early.take(key);
-            let answer = answer.unwrap_or_else(|| answer_of(context, self.copied_at, key, &record.value, &scan.query));
+            let answer = answers.of(context, self.copied_at, key, &record.value, &scan.query);
             bytes += key.len() + answer.bytes();
             keys.push((key.to_owned(), answer));
-            if keys.len() == limit || bytes >= PAGE_BYTES || (early.is_empty() && is_late()) {
+            if keys.len() == limit || bytes >= PAGE_BYTES || answers.should_end(is_late) {
                 return PrefixPage { keys, upper: range.upper(), next: Some(key.to_owned()) };
             }
         }
@@ -134,13 +133,18 @@ fn page_limit(scan: &PrefixScan) -> usize {
     scan.limit.clamp(1, MAX_KEYS_PER_REQUEST) as usize
 }
 
-/// The answers for the first keys of a page, if their type computes them together.
+/// Runs the queries of one page.
 #[derive(Default)]
-pub(super) struct EarlyAnswers(RefCell<BTreeMap<String, KeyAnswer>>);
+pub(super) struct PageAnswers {
+    /// The answers for the first keys, if their type computes them together.
+    early: RefCell<BTreeMap<String, KeyAnswer>>,
+    /// Whether a key's query has requested the end of the page.
+    is_ended: cell::Cell<bool>,
+}
 
-impl EarlyAnswers {
+impl PageAnswers {
     /// A key that gets no answer here is asked alone, which also reports its failure.
-    pub(super) fn ask<K: KeyedValue>(
+    pub(super) fn ask_early<K: KeyedValue>(
         &self,
         context: &Context<'_>,
         at: LogTime,
@@ -152,36 +156,43 @@ impl EarlyAnswers {
         let answers =
             catch_unwind(AssertUnwindSafe(|| ask(context, at, group, query, &mut values))).unwrap_or_default();
         let encoded = |(key, answer)| Some((key, limited(KeyAnswer::Encoded(encode_to_vec(&answer).ok()?))));
-        self.0.borrow_mut().extend(answers.into_iter().filter_map(encoded));
+        self.early.borrow_mut().extend(answers.into_iter().filter_map(encoded));
     }
 
-    pub(super) fn take(&self, key: &str) -> Option<KeyAnswer> {
-        self.0.borrow_mut().remove(key)
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
-    }
-}
-
-/// Runs an encoded query on one value. A failure affects only this key.
-pub(super) fn answer_of<K: KeyedValue>(
-    context: &Context<'_>,
-    at: LogTime,
-    key: &str,
-    value: &K,
-    query: &[u8],
-) -> KeyAnswer {
-    let run = || encode_to_vec(&(K::EXTENSION.query_at)(value, context, at, key, decode(query)?));
-    let answer = match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(Ok(answer)) => KeyAnswer::Encoded(answer),
-        Ok(Err(error)) => KeyAnswer::Failed(error.to_string()),
-        Err(panic) => {
-            let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-            KeyAnswer::Failed(format!("the query panicked: {}", text.unwrap_or("no message")))
+    /// Returns the answer of one value to an encoded query. A failure affects only this key.
+    pub(super) fn of<K: KeyedValue>(
+        &self,
+        context: &Context<'_>,
+        at: LogTime,
+        key: &str,
+        value: &K,
+        query: &[u8],
+    ) -> KeyAnswer {
+        if let Some(answer) = self.early.borrow_mut().remove(key) {
+            return answer;
         }
-    };
-    limited(answer)
+        let run = || {
+            let (answer, ends_page) = match K::EXTENSION.remote_queries.map(|remote| remote.row) {
+                Some(row) => row(value, context, at, key, decode(query)?),
+                None => ((K::EXTENSION.query_at)(value, context, at, key, decode(query)?), false),
+            };
+            self.is_ended.set(self.is_ended.get() || ends_page);
+            encode_to_vec(&answer)
+        };
+        limited(match catch_unwind(AssertUnwindSafe(run)) {
+            Ok(Ok(answer)) => KeyAnswer::Encoded(answer),
+            Ok(Err(error)) => KeyAnswer::Failed(error.to_string()),
+            Err(panic) => {
+                let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+                KeyAnswer::Failed(format!("the query panicked: {}", text.unwrap_or("no message")))
+            }
+        })
+    }
+
+    /// Whether the page should end although it has room. It first uses the answers that it has.
+    pub(super) fn should_end(&self, is_late: impl FnOnce() -> bool) -> bool {
+        self.early.borrow().is_empty() && (self.is_ended.get() || is_late())
+    }
 }
 
 fn limited(answer: KeyAnswer) -> KeyAnswer {
@@ -213,7 +224,11 @@ mod tests {
             query_at: Self::query_at,
             scan_clock: Self::scan_clock,
             history_group: |key| key.split('/').next(),
-            remote_queries: Some(crate::RemoteQueries { permit: Self::query_permit, page: |_, _, _, _, _| Vec::new() }),
+            remote_queries: Some(crate::RemoteQueries {
+                permit: Self::query_permit,
+                page: |_, _, _, _, _| Vec::new(),
+                row: |item, context, at, key, ()| (Self::query_at(item, context, at, key, ()), false),
+            }),
             ..Extension::NONE
         };
         type Command = ();
@@ -231,7 +246,7 @@ mod tests {
     }
 
     impl Item {
-        fn query_permit(_: &Context<'_>, group: &str, (): &()) -> Option<rafted_value::PendingPermit> {
+        fn query_permit(_: &Context<'_>, (_, group): (&str, &str), (): &()) -> Option<rafted_value::PendingPermit> {
             if group == "slow" { Some(Box::pin(std::future::pending())) } else { None }
         }
 

@@ -133,21 +133,25 @@ impl<K: KeyedValue> Shard<K> {
     }
 
     fn require_index_permit(context: &Context<'_>, query: &IndexQuery) {
-        let group_of = K::EXTENSION.history_group;
-        let (group, query) = match query {
-            IndexQuery::Hits { search, query: Some(query), .. } => (group_of(&search.key_prefix), query),
-            IndexQuery::Keys { of: KeySet::Prefix(prefix), query, .. } => (group_of(prefix), query),
-            IndexQuery::Keys { of: KeySet::Edition { group, .. }, query, .. } => (Some(group.as_str()), query),
+        let (owners, query) = match query {
+            IndexQuery::Hits { search, query: Some(query), .. } => (Self::owners_of(&search.key_prefix), query),
+            IndexQuery::Keys { of: KeySet::Prefix(prefix), query, .. } => (Self::owners_of(prefix), query),
+            IndexQuery::Keys { of: KeySet::Edition { group, .. }, query, .. } => (("", group.as_str()), query),
             IndexQuery::Hits { .. } | IndexQuery::Count(_) | IndexQuery::Progress { .. } => return,
         };
-        Self::require_page_permit(context, group, query);
+        Self::require_page_permit(context, owners, query);
     }
 
-    /// If an encoded query needs a permit for the keys of `group`, requires one permit for the whole page.
-    pub(super) fn require_page_permit(context: &Context<'_>, group: Option<&str>, query: &[u8]) {
+    /// Returns the account and the `history_group` of a key or prefix. A missing one is empty.
+    pub(super) fn owners_of(key: &str) -> (&str, &str) {
+        (K::account(key).unwrap_or_default(), (K::EXTENSION.history_group)(key).unwrap_or_default())
+    }
+
+    /// If an encoded query needs a permit for the keys of these owners, requires one permit for the whole page.
+    pub(super) fn require_page_permit(context: &Context<'_>, owners: (&str, &str), query: &[u8]) {
         if let Some(permit_for) = K::EXTENSION.remote_queries.map(|remote| remote.permit)
             && let Ok(query) = decode::<K::Query>(query)
-            && let Some(permit) = permit_for(context, group.unwrap_or_default(), &query)
+            && let Some(permit) = permit_for(context, owners, &query)
         {
             context.require_permit(permit);
         }
@@ -176,8 +180,8 @@ impl<K: KeyedValue> Shard<K> {
     ) -> Result<LongQuery<ShardAnswer<K::Answer>>, ShardQuery<K::Query>> {
         let ShardQuery::Get { key, query } = query else { return Err(query) };
         let hash = KeyHash::of(&key);
-        let group = || (K::EXTENSION.history_group)(&key).unwrap_or_default();
-        let permit = K::EXTENSION.remote_queries.and_then(|remote| (remote.permit)(context, group(), &query));
+        let permit =
+            K::EXTENSION.remote_queries.and_then(|remote| (remote.permit)(context, Self::owners_of(&key), &query));
         let may_be_slow = permit.is_some() || self.table().has_files();
         let found = (may_be_slow && self.moves.serves(hash).is_ok()).then(|| self.keys().find(&key));
         let (load, found) = match found {

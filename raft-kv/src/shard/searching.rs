@@ -8,7 +8,7 @@ use rafted_value::{Context, LogTime, Table};
 
 use super::Shard;
 use super::message::{Answer, ShardAnswer, clamp_limit};
-use super::prefix_scan::{EarlyAnswers, PAGE_BYTES, PAGE_TIME, answer_of};
+use super::prefix_scan::{PAGE_BYTES, PAGE_TIME, PageAnswers};
 use super::search_messages::{
     EntryPage, GroupProgress, Hit, IndexAnswer, IndexQuery, IndexedKey, IndexedKeys, KeyAnswer, KeySet, Search,
 };
@@ -33,7 +33,7 @@ impl<K: KeyedValue> Shard<K> {
     /// `now` is the time at which the shard was copied.
     pub(super) fn answer_index(&self, context: &Context<'_>, now: LogTime, query: IndexQuery) -> Answer<K> {
         let (range, keys, indexes) = (self.moves.served()?, self.keys(), self.indexes());
-        let (began, early) = ((K::EXTENSION.scan_clock)(context), EarlyAnswers::default());
+        let (began, answers) = ((K::EXTENSION.scan_clock)(context), PageAnswers::default());
         let live_record = |key: &str| keys.record(key).filter(|record| !record.has_expired(|| now));
         let reader = Reader {
             table: self.table(),
@@ -41,10 +41,9 @@ impl<K: KeyedValue> Shard<K> {
             is_live: &|key| K::EXTENSION.expires_since.is_none() || keys.live_version(key, now).is_some(),
             ask: &|key, query| {
                 let record = live_record(key)?;
-                let answer = early.take(key).unwrap_or_else(|| answer_of(context, now, key, &record.value, query));
-                Some((record.version, answer))
+                Some((record.version, answers.of(context, now, key, &record.value, query)))
             },
-            is_late: &|| early.is_empty() && (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME,
+            is_late: &|| answers.should_end(|| (K::EXTENSION.scan_clock)(context).saturating_sub(began) >= PAGE_TIME),
         };
         let entries = |search: &Search, limit: usize, wanted: Wanted<'_>| {
             let group = (K::EXTENSION.history_group)(&search.key_prefix).unwrap_or_default();
@@ -54,7 +53,7 @@ impl<K: KeyedValue> Shard<K> {
             if may_answer && let Wanted::Answers(query) = wanted {
                 let hits = std::iter::once_with(|| reader.entries(&prefix, search, limit, Wanted::Hits).hits).flatten();
                 let values = hits.filter_map(|hit| Some((hit.key().to_owned(), live_record(hit.key())?.value.clone())));
-                early.ask(context, now, (Some(group), query), values);
+                answers.ask_early(context, now, (Some(group), query), values);
             }
             IndexAnswer::Entries { range, page: may_answer.then(|| reader.entries(&prefix, search, limit, wanted)) }
         };
@@ -85,7 +84,7 @@ impl<K: KeyedValue> Shard<K> {
                 };
                 let with_value = |key: String| live_record(&key).map(|record| record.value.clone()).map(|it| (key, it));
                 let values = std::iter::once_with(found).flatten().take(limit).filter_map(with_value);
-                early.ask(context, now, (group, &query), values);
+                answers.ask_early(context, now, (group, &query), values);
                 let page = reader.keys(found(), limit, &query, &|key| indexes.terms(key));
                 IndexAnswer::Keys { range, page }
             }

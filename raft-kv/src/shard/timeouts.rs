@@ -1,5 +1,6 @@
 //! Runs the timeouts of a shard's keys. A key is *due* once the deadline of its value has passed.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rafted_value::{Context, LogTime};
@@ -11,6 +12,9 @@ use super::version::written_version;
 use crate::hash::KeyHash;
 use crate::keyed_value::{KeyResult, KeyedValue, Outcome};
 
+/// A tick looks at this many due keys to find those of other groups. Commands wait meanwhile.
+const MAX_SEARCHED_DUE_KEYS: usize = 10_000;
+
 /// Some due keys, the earliest first, and whether more keys are due.
 type DueKeys<K> = (Vec<DueKey<<K as KeyedValue>::Command>>, bool);
 
@@ -20,6 +24,15 @@ impl<K: KeyedValue> Shard<K> {
         let (Some(range), keys) = (self.served(), self.keys()) else { return (Vec::new(), false) };
         let mut due =
             keys.due_keys(now, range).skip(skipped).map(|key| DueKey { key: key.as_str().to_owned(), command: None });
+        (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
+    }
+
+    /// Like [`Self::due_keys`], for the keys outside these `history_group`s.
+    pub(super) fn due_keys_outside(&self, now: LogTime, groups: &BTreeSet<String>, limit: u32) -> DueKeys<K> {
+        let (Some(range), keys) = (self.served(), self.keys()) else { return (Vec::new(), false) };
+        let is_outside = |key: &str| (K::EXTENSION.history_group)(key).is_none_or(|group| !groups.contains(group));
+        let due = keys.due_keys(now, range).take(MAX_SEARCHED_DUE_KEYS).filter(|key| is_outside(key.as_str()));
+        let mut due = due.map(|key| DueKey { key: key.as_str().to_owned(), command: None });
         (due.by_ref().take(clamp_limit(limit)).collect(), due.next().is_some())
     }
 

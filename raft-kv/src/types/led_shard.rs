@@ -133,15 +133,16 @@ impl<K: KeyedValue> LedShard<K> {
     /// needs few round trips. This also makes room beside keys that stay due after their timeouts have run, which every
     /// further tick repeats.
     ///
-    /// To avoid an endless loop, the method returns once a tick with that maximum limit finds no new key. The keys that
-    /// are still due then wait for the next call.
+    /// To avoid an endless loop, the method returns once two ticks in a row with that maximum limit find no new key. The
+    /// first may have left out a resting group of keys. The keys that are still due then wait for the next call.
     pub(crate) async fn run_timeouts(&self) {
-        let (mut ran, mut limit) = (HashSet::new(), TIMEOUTS_PER_ENTRY);
+        let (mut ran, mut limit, mut idle_ticks) = (HashSet::new(), TIMEOUTS_PER_ENTRY, 0);
         loop {
             match self.propose_tick(limit).await {
                 Ok(ticked) => {
                     let new = ticked.ran.into_iter().map(|key| ran.insert(key)).filter(|is_new| *is_new).count();
-                    if !ticked.more || (new == 0 && limit == MAX_KEYS_PER_REQUEST) {
+                    idle_ticks = if new == 0 && limit == MAX_KEYS_PER_REQUEST { idle_ticks + 1 } else { 0 };
+                    if !ticked.more || idle_ticks == 2 {
                         return;
                     }
                     limit = (2 * limit).min(MAX_KEYS_PER_REQUEST);

@@ -17,7 +17,7 @@ use super::returned::ReturnedIndexes;
 use super::rows;
 use crate::keys;
 use crate::manifest::{IndexManifest, MethodKind};
-use crate::pool::Pool;
+use crate::pool::{CallError, PageResult, Pool};
 use crate::protocol::{Call, CallKind, Done, Ending, Host, IndexResult};
 use crate::stored::{self, Invocation, JSON_FORM};
 
@@ -104,24 +104,24 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Runs a query on several agents with one message. Returns the answers before the first failure.
+    /// Runs a query on several agents with one message. Returns the answers before the first failure, or the position
+    /// of a query that has timed out.
     pub(super) fn query_page(
         agents: &[(Self, StoredState<'_>)],
         query: &[u8],
         caller: &Caller,
-    ) -> Option<Vec<Vec<u8>>> {
-        let (first, invocation) = (&agents.first()?.0, Invocation::parse(query).ok()?);
-        if invocation.has(stored::INSTANCE) {
-            return None;
-        }
-        let (method, arguments) = (first.class.method(Request::Query, &invocation).ok()?, invocation.arguments_json());
-        let endings = Self::page(agents, (CallKind::Query, &method.name, &arguments), caller);
+    ) -> Result<Vec<Vec<u8>>, (usize, HandlerError)> {
+        let invocation = Invocation::parse(query).ok().filter(|invocation| !invocation.has(stored::INSTANCE));
+        let Some(((first, _), invocation)) = agents.first().zip(invocation) else { return Ok(Vec::new()) };
+        let Ok(method) = first.class.method(Request::Query, &invocation) else { return Ok(Vec::new()) };
+        let endings = Self::page(agents, (CallKind::Query, &method.name, &invocation.arguments_json()), caller);
+        let endings = endings.map_err(|(at, cause)| (at, agents[at].0.code_failed(&cause)))?;
         let answers = endings.into_iter().map_while(|ending| match ending {
             Ending::Done(done) if done.actions.is_empty() => Some(done.value),
             Ending::Refused(json) => Some(stored::write_refusal(&json)),
             _ => None,
         });
-        Some(answers.collect())
+        Ok(answers.collect())
     }
 
     /// Like [`Calls::query_page`], for the first `count` indexes.
@@ -133,16 +133,17 @@ impl<'a> Calls<'a> {
             return Vec::new();
         }
         let endings = Self::page(agents, (CallKind::Index, "", &index_arguments(0..count)), &Caller::Program);
-        let results = endings.into_iter().zip(agents).map_while(|(ending, (calls, _))| match ending {
-            Ending::Done(done) if done.actions.is_empty() => calls.read_results(&done.value, 0..count).ok(),
-            _ => None,
-        });
+        let results =
+            endings.unwrap_or_default().into_iter().zip(agents).map_while(|(ending, (calls, _))| match ending {
+                Ending::Done(done) if done.actions.is_empty() => calls.read_results(&done.value, 0..count).ok(),
+                _ => None,
+            });
         results.collect()
     }
 
     /// Makes the same call on each agent, and returns the endings of the first ones.
-    fn page(agents: &[(Self, StoredState<'_>)], call: (CallKind, &str, &str), caller: &Caller) -> Vec<Ending> {
-        let Some((first, _)) = agents.first() else { return Vec::new() };
+    fn page(agents: &[(Self, StoredState<'_>)], call: (CallKind, &str, &str), caller: &Caller) -> PageResult {
+        let Some((first, _)) = agents.first() else { return Ok(Vec::new()) };
         let mut hosts = Vec::from_iter(agents.iter().map(|(calls, state)| calls.host(Some(*state), None)));
         let (sizes, floors) = (Vec::from_iter(hosts.iter_mut().map(CallHost::sizes)), floors());
         let calls = Vec::from_iter(agents.iter().zip(&sizes).map_while(|((calls, state), rows)| {
@@ -241,19 +242,27 @@ impl<'a> Calls<'a> {
         version: u32,
     ) -> Result<(Returned, CallHost<'a>), HandlerError> {
         let mut host = self.host(state, matches!(kind, CallKind::Command).then_some(version));
-        let (id, sizes, floors, timer_key) = (self.inputs.id, host.sizes(), floors(), self.inputs.moment.timer_key());
+        let (sizes, floors, timer_key) = (host.sizes(), floors(), self.inputs.moment.timer_key());
         let call = self.message((kind, method, arguments), state, caller, version)?;
         let call = Call { rows: &sizes, floors: floors.as_deref(), timer_key: timer_key.as_deref(), ..call };
-        match self.pool.call(&call, &mut host)? {
+        let ending = self.pool.call(&call, &mut host).map_err(|error| match error {
+            CallError::Failed(cause) if kind == CallKind::Query => self.code_failed(&cause),
+            other => other.into(),
+        });
+        match ending? {
             Ending::Done(mut done) => {
                 host.apply(std::mem::take(&mut done.actions))?;
                 Ok((Returned::Done(done), host))
             }
             Ending::Refused(json) => Ok((Returned::Refused(stored::write_refusal(&json)), host)),
             Ending::Invalid(reason) => Err(HandlerError::Malformed(reason)),
-            Ending::Failed(reason) => Err(failed(format!("the code of agent {id} failed: {reason}"))),
+            Ending::Failed(reason) => Err(self.code_failed(&reason)),
             Ending::Unable(reason) => Err(HandlerError::Unable(reason)),
         }
+    }
+
+    fn code_failed(&self, reason: &str) -> HandlerError {
+        failed(format!("the code of agent {} failed: {reason}", self.inputs.id))
     }
 
     fn host(&self, state: Option<StoredState<'_>>, writing: Option<u32>) -> CallHost<'a> {

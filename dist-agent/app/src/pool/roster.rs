@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
+use dist_agent_core::runner_gate::add_processor_wait;
 use parking_lot::{Condvar, Mutex};
 
 use crate::failing::FailingMethods;
@@ -143,6 +144,7 @@ impl Roster {
         };
         state.waiting.retain(|other| *other != thread);
         self.callers.notify_all();
+        add_processor_wait(start.elapsed());
         taken
     }
 

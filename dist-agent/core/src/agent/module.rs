@@ -107,11 +107,17 @@ pub trait Module: Send + Sync {
         query: (u32, &[u8]),
         caller: &Caller,
     ) -> Result<Vec<u8>, HandlerError>;
-    /// Like [`Module::query`] for the first of these agents, up to any failure. The others are then asked alone.
-    fn query_page(&self, _agents: &[(Inputs<'_>, StoredState<'_>)], _query: &[u8], _caller: &Caller) -> Vec<Vec<u8>> {
-        Vec::new()
+    /// Like [`Module::query`] for the first of these agents, up to any failure. The others are then asked alone. If a
+    /// query hangs, the answers are lost, and the error has its position.
+    fn query_page(
+        &self,
+        _agents: &[(Inputs<'_>, StoredState<'_>)],
+        _query: &[u8],
+        _caller: &Caller,
+    ) -> Result<Vec<Vec<u8>>, (usize, HandlerError)> {
+        Ok(Vec::new())
     }
-    /// Like [`Module::query_page`], for [`Module::index_values`].
+    /// Like [`Module::query_page`], for [`Module::index_values`]. After a hang, there are no results.
     fn index_page(
         &self,
         _agents: &[(Inputs<'_>, StoredState<'_>)],

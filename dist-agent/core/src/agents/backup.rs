@@ -111,7 +111,7 @@ impl Agents {
         let Some(gate) = self.inner.registry.runner_gates.get(module).copied() else {
             return self.check_saved_agent(key, cell);
         };
-        let permit = gate.enter_query().await;
+        let permit = gate.enter_query("", module).await;
         let (agents, key, cell) = (self.clone(), key.to_owned(), cell.to_vec());
         let checked = run_blocking(move || (agents.check_saved_agent(&key, &cell), drop(permit)).0).await;
         // During an outage, a valid agent would seem malformed.

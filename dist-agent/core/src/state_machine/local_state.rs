@@ -8,6 +8,7 @@ pub mod failed_timeouts;
 pub mod failures;
 pub(crate) mod timer_retries;
 pub(crate) mod running_handlers;
+pub(crate) mod running_queries;
 pub(crate) mod module_events;
 pub(crate) mod generations;
 pub(crate) mod retirements;
@@ -31,6 +32,7 @@ use self::module_events::ModuleEvents;
 use self::new_effects::NewEffects;
 use self::retirements::Retirements;
 use self::running_handlers::RunningHandlers;
+use self::running_queries::RunningQueries;
 use self::scan_gate::ScanGate;
 use self::timer_retries::TimerRetries;
 use crate::config::{AgentsConfig, DEFAULT_HANDLER_LIMIT};
@@ -51,6 +53,7 @@ pub struct LocalState {
     pub(super) timer_retries: TimerRetries,
     /// The handlers that are currently running.
     pub(super) running: RunningHandlers,
+    pub(super) queries: RunningQueries,
     /// Normally only the leader runs a handler, but during some upgrades every replica does. For each module, this
     /// field records when this node last ran a handler because of such an upgrade.
     pub on_replicas: ModuleEvents,

@@ -3,7 +3,9 @@
 use rafted_value::{Context, LogTime};
 
 use super::indexing::Computed;
+use super::local_state::running_queries::{Answered, identity};
 use super::registry::Registry;
+use super::user_queries::failure;
 use crate::agent::module::Inputs;
 use crate::caller::Caller;
 use crate::id::AgentId;
@@ -14,7 +16,7 @@ const MAX_STATE_BYTES: usize = 256 << 10;
 /// Few runners could answer more agents within the time of a page.
 const MAX_AGENTS: usize = 256;
 
-/// Returns answers up to the first agent that has no ordinary answer.
+/// Returns answers up to the first agent that has no ordinary answer. If a query hangs, returns only its failure.
 pub(super) fn answer(
     context: &Context<'_>,
     now: LogTime,
@@ -42,17 +44,25 @@ pub(super) fn answer(
         }
         Some((Inputs { id, moment, context, rows: Some(&cell.rows) }, cell.stored()?))
     }));
-    let answers: Vec<AgentAnswer> = match asked {
-        Some((query, caller)) => {
-            module.query_page(&calls, &query.query, &caller).into_iter().map(AgentAnswer::Answer).collect()
-        }
-        None => {
-            let indexes = registry.indexes(name);
-            let results = module.index_page(&calls, indexes.len()).into_iter().zip(&agents);
-            results.map(|(results, (_, cell))| Computed::new(indexes, results).into_answer(cell)).collect()
-        }
+    let Some((query, caller)) = asked else {
+        let indexes = registry.indexes(name);
+        let results = module.index_page(&calls, indexes.len()).into_iter().zip(&agents);
+        let row = |(results, (id, cell)): (_, &(AgentId, AgentCell))| {
+            (id.as_stored().to_owned(), Computed::new(indexes, results).into_answer(cell))
+        };
+        return results.map(row).collect();
     };
-    agents.iter().map(|(id, _)| id.as_stored().to_owned()).zip(answers).collect()
+    let queries = agents[..calls.len()].iter().map(|(id, cell)| identity(id.as_stored(), cell, &query, &caller));
+    let code = |count: usize| match module.query_page(&calls[..count], &query.query, &caller) {
+        Ok(answers) => answers.into_iter().map(Ok).enumerate().collect(),
+        Err((at, error)) => vec![(at, Err(error))],
+    };
+    let row = |(at, answered): (usize, Answered)| {
+        let (id, cell) = agents.get(at)?;
+        let answer = answered.map_or_else(|error| failure(context, (id, module), cell, error), AgentAnswer::Answer);
+        Some((id.as_stored().to_owned(), answer))
+    };
+    registry.local.queries.page(&Vec::from_iter(queries), code).into_iter().filter_map(row).collect()
 }
 
 /// Takes the agents for one message. It ends before an agent that has no state, or cannot be read.

@@ -5,6 +5,7 @@ use rafted_value::{Context, LogTime, decode, encode_to_vec};
 
 use super::registry::Registry;
 use super::results::find_module;
+use super::user_queries::Asker;
 use crate::agent::module::Inputs;
 use crate::selecting::plan::Plan;
 use crate::selecting::reading::{State, Unread};
@@ -18,7 +19,7 @@ const MAX_ROW_BYTES: usize = MAX_SCANNED_ANSWER_BYTES - (8 << 10);
 /// An agent that does not match counts as missing. `Malformed` names a field that this program reads differently.
 pub(super) fn answer(
     context: &Context<'_>,
-    now: LogTime,
+    (now, asker): (LogTime, &mut Asker),
     (key, cell): (&str, &AgentCell),
     query: &SelectQuery,
 ) -> Result<AgentAnswer, AgentAnswer> {
@@ -29,7 +30,9 @@ pub(super) fn answer(
     let fields = if plan.is_empty() { Vec::new() } else { fields(context, (key, cell), state, &plan)? };
     let ask = |bytes| match decode(bytes) {
         Ok(query @ (AgentQuery::User(_) | AgentQuery::From(_))) => {
-            encode_to_vec(&cell.answer_query(context, now, key, query)).map_err(|error| failed(&error))
+            // Even a search by keys reads a copy.
+            *asker = Asker::Search;
+            encode_to_vec(&cell.answer_query(context, (now, asker), key, query)).map_err(|error| failed(&error))
         }
         _ => Err(failed(&"the query of a search is malformed")),
     };

@@ -67,6 +67,8 @@ impl KeyedValue for Count {
     const NAME: &'static str = "count";
     const DECIDES: bool = true;
     const PARKS: bool = true;
+    const EXTENSION: crate::Extension<Self> =
+        crate::Extension { history_group: |key| Some(key.split_once('/')?.0), ..crate::Extension::NONE };
     type Command = CountCommand;
     type Reply = u64;
     type Query = ();
@@ -93,7 +95,7 @@ impl KeyedValue for Count {
                 (1, None)
             }
             CountCommand::Wake { due } => (1, Some(due)),
-            CountCommand::AddCostly if deciding.spent.unwrap().replace(Duration::MAX).is_zero() => (1, None),
+            CountCommand::AddCostly if deciding.spent.unwrap().quick.replace(Duration::MAX).is_zero() => (1, None),
             CountCommand::AddCostly => return Decided::Later,
             CountCommand::AddAlone if is_settled => (1, None),
             CountCommand::AddAlone => return Decided::Later,
@@ -515,6 +517,22 @@ fn slow_timeouts_get_into_the_log_one_by_one() {
     leader.end(2);
     let expected = ["due: a 1, settled; b 1, settled; more"];
     assert_eq!(leader.see(tick()), expected, "c must wait: deciding it now would lose b's late result");
+}
+
+#[test]
+fn other_groups_get_a_tick_after_each_slow_timeout() {
+    let mut leader = Leader::new();
+    let wake = |id, key, due| to(id, key, CountCommand::Wake { due });
+    let woken = leader.decide(vec![wake(1, "slow/a", SLOWLY), wake(2, "slow/b", SLOWLY), wake(3, "quick/c", 19)]);
+    assert_eq!(leader.apply(woken), 3);
+    leader.end(1);
+    leader.round.log_time = LogTime::from_millis(20);
+    let tick = || vec![HarnessCommand { id: 9, rejected_in: None, command: ShardCommand::Tick { limit: 10 } }];
+    assert_eq!(leader.see(tick()), ["no decision"]);
+    leader.decider.finish_slow();
+    leader.end(2);
+    assert_eq!(leader.see(tick()), ["due: slow/a 1, settled; more"]);
+    assert_eq!(leader.see(tick()), ["due: quick/c 1, settled; more"]);
 }
 
 #[test]

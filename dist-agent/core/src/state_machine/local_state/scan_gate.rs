@@ -2,9 +2,13 @@
 
 use std::num::NonZero;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rafted_value::PendingPermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
+
+/// A page stops counting after this time, so that a query that hangs does not stop all searches.
+const COUNTED_FOR: Duration = Duration::from_millis(500);
 
 /// One permit for each page that is being read.
 pub(crate) struct ScanGate(Arc<Semaphore>);
@@ -19,6 +23,10 @@ impl Default for ScanGate {
 impl ScanGate {
     pub(crate) fn enter(&self) -> PendingPermit {
         let permits = self.0.clone();
-        Box::pin(async move { Box::new(permits.acquire_owned().await) as Box<dyn Send> })
+        Box::pin(async move {
+            let (permit, (reading, ended)) = (permits.acquire_owned().await, oneshot::channel::<()>());
+            tokio::spawn(async move { drop((tokio::time::timeout(COUNTED_FOR, ended).await, permit)) });
+            Box::new(reading) as Box<dyn Send>
+        })
     }
 }

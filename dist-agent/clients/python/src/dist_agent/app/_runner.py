@@ -1,6 +1,7 @@
 """`serve`: connects the program to the node that has started it, and answers calls until the node closes the pipes."""
 
 import gc
+import mmap
 import os
 import select
 import signal
@@ -52,6 +53,7 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
     with _pipes(folder) as (calls, results):
+        progress = _progress(folder)
         threading.Thread(target=_exit_after_node, args=(os.dup(calls),), daemon=True).start()
         try:
             app = App(parts, retired=retired)
@@ -67,7 +69,7 @@ def serve(*parts: type[Agent] | Callable[..., Awaitable[object]], retired: Itera
         if role == "tasks":
             serve_tasks(app.tasks, os.dup(calls), os.dup(results), app.lenient_modules)
         else:
-            _answer_calls(app, calls, results)
+            _answer_calls(app, calls, results, progress)
     sys.exit(0)
 
 
@@ -83,7 +85,14 @@ def _pipes(folder: str | os.PathLike[str]) -> Iterator[list[int]]:
         yield pipes
 
 
-def _answer_calls(app: App, calls: int, results: int) -> None:
+def _progress(folder: str) -> memoryview:
+    """Returns the number in which the node finds the call of a page that hangs. An older node has no such file."""
+    with suppress(OSError), open(os.path.join(folder, "progress"), "r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), 8)).cast("Q")
+    return memoryview(bytearray(8)).cast("Q")
+
+
+def _answer_calls(app: App, calls: int, results: int, progress: memoryview) -> None:
     with open(calls, "rb", _BUFFER_BYTES, closefd=False) as lines:
         thread, unsent = threading.get_ident(), bytearray()
 
@@ -106,15 +115,17 @@ def _answer_calls(app: App, calls: int, results: int) -> None:
                 send(app.answer(line, exchange))
                 continue
             page, end, size = [lines.readline() for _ in range(int(line))], time.monotonic() + PAGE_SECONDS, 0
-            for query in page:
+            for position, query in enumerate(page, 1):
                 if not query.endswith(b"\n"):
                     return
+                progress[0] = position
                 unsent.extend(ending := app.answer(query, exchange))
                 size += len(ending)
                 # The node repeats a failed query alone, and then all later ones.
                 has_failed = not ending.startswith((b'{"end":"done"', b'{"end":"refused"'))
                 if has_failed or size >= PAGE_BYTES or time.monotonic() >= end:
                     break
+            progress[0] = 0
             send(b"\n")
 
 
