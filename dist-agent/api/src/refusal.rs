@@ -87,6 +87,9 @@ reasons! {
     /// The node's memory for large request bodies is in use.
     LargeBodies = "large_bodies", Overloaded, Some(1_000),
         Some("It has no room for further large requests: send fewer at a time, or add a node");
+    /// The node's memory for searches is in use.
+    SearchMemory = "search_memory", Overloaded, Some(1_000),
+        Some("It has no room for further searches: run fewer reports at a time, or raise --max-memory");
     /// The node has reached its limit on event streams.
     Streams = "streams", Overloaded, Some(1_000), None;
     /// The end user has too many open requests or streams.

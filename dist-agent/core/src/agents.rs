@@ -237,6 +237,7 @@ impl Agents {
     pub(crate) async fn on_node(kv: Kv, registry: Arc<Registry>, config: AgentsConfig, owner: NodeOwner) -> Self {
         retiring::begin(kv.fleet(), &registry).await;
         registry.local.clock.get_or_init(|| kv.fleet().store().clock().clone());
+        kv.fleet().store().table_stats().inspect(|it| registry.local.search_memory.limit_by(it.max_memory_bytes));
         make_quota_group(kv.fleet(), &config).await;
         let keyspace = make_keyspace(&kv, &config).await;
         if !registry.runner_gates.is_empty() {

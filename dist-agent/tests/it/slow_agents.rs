@@ -1,6 +1,6 @@
 //! Tests agents with slow handlers, and idle agents.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use dist_agent::{AGENTS_KEYSPACE, Agent, AgentError, AgentId, Effect, OnTick, Outcome, messages};
@@ -134,5 +134,53 @@ async fn shards_sleep_while_no_agent_is_due_and_wake_for_one_that_is() {
     assert!(begun.elapsed() < Duration::from_secs(25), "the timeout must not be due yet");
     eventually("the timeout runs", Ok((1, 1)), async || worker.query(()).await).await;
     assert!(begun.elapsed() >= Duration::from_secs(24), "{:?}", begun.elapsed());
+    stop_all(nodes).await;
+}
+
+/// The query of the agent `hangs` blocks while this is `true`.
+static HANGS: AtomicBool = AtomicBool::new(true);
+/// The number of times that this query has begun.
+static HANGING_RUNS: AtomicU32 = AtomicU32::new(0);
+
+messages! { pub struct Page {} }
+
+impl Agent for Page {
+    const MODULE: &'static str = "page";
+    type Command = ();
+    type Reply = ();
+    type Query = ();
+    type Answer = ();
+
+    fn handle_command(_: &AgentId, _: Option<&Self>, (): ()) -> Outcome<Self, ()> {
+        Outcome::set(Self {}, ())
+    }
+
+    fn handle_query(&self, id: &AgentId, (): ()) {
+        let begun = std::time::Instant::now();
+        HANGING_RUNS.fetch_add(u32::from(id.key() == "hangs"), Ordering::SeqCst);
+        while id.key() == "hangs" && HANGS.load(Ordering::SeqCst) && begun.elapsed() < LONGEST_WORK {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hanging_query_costs_one_row_and_one_thread() {
+    let nodes = Site::real(1, 1).start_all(|_| in_process::registry::<Page>()).await;
+    let agents = &nodes[0].agents;
+    agents.quotas().put("q", None, TIMEOUT).await.unwrap();
+    for key in ["a", "b", "hangs", "c"] {
+        agents.agent::<Page>("q", key).unwrap().command(()).timeout(TIMEOUT).await.unwrap();
+    }
+    for _ in 0..2 {
+        let (mut pages, mut rows) = (agents.query_all::<Page>("q", &()).unwrap().timeout(TIMEOUT), Vec::new());
+        while let Some(page) = pages.next_page().await.unwrap() {
+            rows.extend(page.rows);
+        }
+        let failed = Vec::from_iter(rows.iter().filter(|row| row.answer.is_err()).map(|row| row.id.key()));
+        assert_eq!((rows.len(), failed), (4, vec!["hangs"]));
+    }
+    assert_eq!(HANGING_RUNS.load(Ordering::SeqCst), 1);
+    HANGS.store(false, Ordering::SeqCst);
     stop_all(nodes).await;
 }

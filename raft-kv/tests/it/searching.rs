@@ -27,7 +27,7 @@ async fn indexed_lists(kv: &Kv, shards: u32) -> Keyspace<IndexedList> {
     assert_eq!(keyspace.index_progress(INDEXED).timeout(DEADLINE).await.unwrap().unfinished_shards, u64::from(shards));
     eventually("the node leads all shards", || kv.led_shards::<IndexedList>("lists").len() == shards as usize).await;
     for shard in kv.led_shards::<IndexedList>("lists") {
-        assert_eq!(keyspace.search(all_of("a"), 1, None).await, Ok(None), "a shard has not walked its keys");
+        assert_eq!(keyspace.search(all_of("a"), 1, None, |_| true).await, Ok(None), "a shard has not walked its keys");
         while !shard.index_group(INDEXED, true).await.unwrap() {}
     }
     keyspace
@@ -43,7 +43,12 @@ async fn add(keyspace: &Keyspace<IndexedList>, account: &str, numbers: std::ops:
 async fn items(keyspace: &Keyspace<IndexedList>, mut search: Search, limit: u32, query: Option<()>) -> Vec<u32> {
     let mut items = Vec::new();
     loop {
-        let page = keyspace.search(search.clone(), limit, query).timeout(DEADLINE).await.unwrap().unwrap();
+        let page = keyspace
+            .search(search.clone(), limit, query, |bytes| bytes < 4 << 20)
+            .timeout(DEADLINE)
+            .await
+            .unwrap()
+            .unwrap();
         assert!(page.hits.len() <= limit as usize);
         for hit in page.hits {
             let item = u32::from_be_bytes(hit.term().try_into().unwrap());
@@ -84,7 +89,7 @@ async fn a_search_of_several_shards_queries_only_the_values_that_it_returns() {
     let newest = Search { is_reverse: true, ..all_of(COUNTED) };
     assert_eq!(items(&keyspace, newest, 7, Some(())).await, Vec::from_iter((0..60).rev()));
     let some = Search { start: vec![0, 0, 0, 10], end: vec![0, 0, 0, 15], ..all_of(COUNTED) };
-    assert_eq!(items(&keyspace, some, 1, Some(())).await, [10, 11, 12, 13, 14]);
+    assert_eq!(items(&keyspace, some, 1, Some(()), |_| true).await, [10, 11, 12, 13, 14]);
     assert_eq!(COUNTED_QUERIES.load(Ordering::Relaxed), 65);
     stop_all(nodes).await;
 }
@@ -99,7 +104,7 @@ async fn an_unindexed_key_stops_the_searches_of_its_account_until_it_has_terms()
     for number in 1..5 {
         keyspace.command(&key("a", number), ListCommand::Until(None)).await.unwrap();
     }
-    assert_eq!(keyspace.search(all_of("a"), 1, Some(())).await, Ok(None));
+    assert_eq!(keyspace.search(all_of("a"), 1, Some(()), |_| true).await, Ok(None));
     assert_eq!(keyspace.count_entries(all_of("a")).await, Ok(None));
     assert_eq!(items(&keyspace, all_of("b"), 9, None).await, [0, 1]);
     assert_eq!(items(&keyspace, Search { allows_incomplete: true, ..all_of("a") }, 9, None).await, [0, 5]);

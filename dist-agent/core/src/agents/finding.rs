@@ -23,7 +23,8 @@ use super::{Agents, left, other_version, unexpected_answer};
 use crate::error::AgentError;
 use crate::error::cause::Cause;
 use crate::id::AgentId;
-use crate::stored::message::{AgentAnswer, UserQuery};
+use crate::state_machine::local_state::search_memory::Reservation;
+use crate::stored::message::{AgentAnswer, AgentQuery, UserQuery};
 
 pub use self::selection::{EncodedAnswer, EncodedPage, EncodedQuery, FoundPage, FoundRow, Selection, unknown_value};
 pub use self::typed::{Finder, Indexed, Search, SearchPages};
@@ -46,6 +47,7 @@ impl Agents {
             if !selection.select.is_plain() {
                 return Box::pin(self.selected_page(selection, query)).await;
             }
+            self.search_memory().check()?;
             let deadline = deadline_in(selection.timeout);
             let incarnation = self.searched_incarnation(selection, deadline).await?;
             let search = selection.positions(incarnation)?;
@@ -57,7 +59,7 @@ impl Agents {
             'read: loop {
                 let attempt = || {
                     let asked = sent.clone().map(|(version, query)| UserQuery { incarnation, version, query });
-                    self.inner.keyspace.search(search.clone(), selection.limit, asked.map(|one| one.sent_by(caller)))
+                    self.search_index(search.clone(), selection.limit, asked.map(|one| one.sent_by(caller)))
                 };
                 let Hits { hits, next } = self.when_complete(selection, incarnation, deadline, attempt).await?;
                 let (mut rows, version) = (Vec::with_capacity(hits.len()), sent.as_ref().map_or(0, |sent| sent.0));
@@ -104,6 +106,22 @@ impl Agents {
             Ok((count, next.map(|next| selection.write_cursor(incarnation, &next))))
         }
         .boxed()
+    }
+
+    /// Returns an empty reservation in this process's memory for searches.
+    #[doc(hidden)]
+    pub fn search_memory(&self) -> Reservation {
+        self.inner.registry.local.search_memory.reserve()
+    }
+
+    fn search_index(
+        &self,
+        search: raft_kv::Search,
+        limit: u32,
+        query: Option<AgentQuery>,
+    ) -> raft_kv::request::Request<Option<Hits>> {
+        let mut memory = self.search_memory();
+        self.inner.keyspace.search(search, limit, query, move |bytes| memory.hold_page(bytes))
     }
 
     /// Checks that the cluster can run the search, and returns the incarnation of the quota. The cached incarnation is

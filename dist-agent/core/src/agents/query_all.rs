@@ -144,6 +144,7 @@ impl Agents {
             let PageRequest { quota, module: name, query, caller, cursor, limit, timeout } = request;
             let (inner, prefix) = (&self.inner, AgentId::prefix(quota, Some(name))?);
             let mut from = request.start(&prefix)?;
+            self.search_memory().check()?;
             let (deadline, search_until) = (deadline_in(timeout), deadline_in(MAX_SEARCH_TIME.min(timeout / 2)));
             let left = || deadline.saturating_duration_since(Instant::now());
             let caller = self.checked_caller(module, query, caller)?;

@@ -18,6 +18,12 @@ use super::{MAX_GROUPS, Select, Shape};
 
 /// The maximum size of the values that name one group.
 const MAX_GROUP_NAME_BYTES: usize = 1_024;
+/// The peak memory of a group, of each value that names it, and of each of its totals, apart from their texts.
+const GROUP_BYTES: usize = 1_200;
+const NAME_BYTES: usize = 150;
+const TOTALS_BYTES: usize = 450;
+/// A text is kept as a value and as JSON, and is then copied into the answer.
+const TEXT_COPIES: usize = 4;
 
 /// The agents that have the same values in the fields by which they were grouped.
 #[derive(Debug, Clone, Serialize)]
@@ -83,6 +89,7 @@ pub(crate) struct Grouping<'a> {
     of: Vec<Input<'a>>,
     zone: TimeZone,
     groups: BTreeMap<Vec<Scalar>, (Group, Vec<Running>)>,
+    bytes: usize,
 }
 
 /// The totals so far.
@@ -121,7 +128,7 @@ impl<'a> Grouping<'a> {
             of.push(Input { name, position, shape, period: None });
         }
         let zone = planner.zone.clone();
-        let mut grouping = Self { by, of, zone, groups: BTreeMap::new() };
+        let mut grouping = Self { by, of, zone, groups: BTreeMap::new(), bytes: 0 };
         if grouping.by.is_empty() {
             grouping.groups.insert(Vec::new(), grouping.empty(Vec::new()));
         }
@@ -171,19 +178,42 @@ impl<'a> Grouping<'a> {
     pub(crate) fn add(&mut self, [by, of]: [Vec<(Scalar, String)>; 2]) -> Result<(), String> {
         let (key, shown): (Vec<_>, Vec<_>) = by.into_iter().unzip();
         if !self.groups.contains_key(&key) {
+            let name_bytes: usize = shown.iter().map(String::len).sum();
             if self.groups.len() == MAX_GROUPS {
                 return Err(format!("there are over {MAX_GROUPS} groups: add a condition, or group by fewer fields"));
-            } else if shown.iter().map(String::len).sum::<usize>() > MAX_GROUP_NAME_BYTES {
+            } else if name_bytes > MAX_GROUP_NAME_BYTES {
                 return Err(format!(
                     "a group's values have over {MAX_GROUP_NAME_BYTES} bytes: group by shorter fields"
                 ));
             }
+            let totals_bytes: usize = self.of.iter().map(|input| TOTALS_BYTES + TEXT_COPIES * input.name.len()).sum();
+            self.bytes += GROUP_BYTES + NAME_BYTES * key.len() + TEXT_COPIES * name_bytes + totals_bytes;
             self.groups.insert(key.clone(), self.empty(shown.into_iter().map(Some).map(FieldValue::new).collect()));
         }
         let Some((group, totals)) = self.groups.get_mut(&key) else { return Ok(()) };
         group.count += 1;
-        totals.iter_mut().zip(of).for_each(|(running, value)| running.add(value));
+        for (running, value) in totals.iter_mut().zip(of) {
+            let before = running.text_bytes();
+            running.add(value);
+            self.bytes = self.bytes + TEXT_COPIES * running.text_bytes() - TEXT_COPIES * before;
+        }
         Ok(())
+    }
+
+    /// An estimate of the memory that the groups need at most, until their answer is written.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Describes a report that needs more than `limit` bytes.
+    pub(crate) fn too_large(&self, limit: usize) -> String {
+        format!(
+            "the first {} groups, with totals of {} fields, need more than the {} MiB that this node has for searches: \
+             ask for fewer totals or groups at a time, or raise --max-memory",
+            self.groups.len(),
+            self.of.len(),
+            limit >> 20
+        )
     }
 
     /// Returns the groups, sorted by their values.
@@ -198,6 +228,11 @@ impl<'a> Grouping<'a> {
 }
 
 impl Running {
+    /// The size of the ends, and of the sum and the mean. The latter two may have many more digits than any value.
+    fn text_bytes(&self) -> usize {
+        self.ends.as_ref().map_or(0, |[(_, lowest), (_, highest)]| lowest.len() + highest.len() + 2 * self.sum.digits())
+    }
+
     fn add(&mut self, value: (Scalar, String)) {
         match &value.0 {
             Scalar::Number(number) => self.sum.add(number),

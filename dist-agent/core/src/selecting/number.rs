@@ -125,6 +125,11 @@ impl Sum {
         self.units += digits * power_of_ten(scale - number.scale()) * number.sign();
     }
 
+    /// An upper bound on the number of digits.
+    pub(super) fn digits(&self) -> usize {
+        (self.units.bits() / 3 + 1).max(self.scale.into()) as usize
+    }
+
     /// Returns the mean as a number of JSON, always with a point. It has more decimal places than any of the values,
     /// and at least [`MEAN_DIGITS`] digits, unless fewer are exact. So rounding never takes it out of their range.
     pub(super) fn mean(&self, count: u64) -> Option<String> {

@@ -13,6 +13,7 @@ pub(crate) mod module_events;
 pub(crate) mod generations;
 pub(crate) mod retirements;
 pub mod backfills;
+pub mod search_memory;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -34,6 +35,7 @@ use self::retirements::Retirements;
 use self::running_handlers::RunningHandlers;
 use self::running_queries::RunningQueries;
 use self::scan_gate::ScanGate;
+use self::search_memory::SearchMemory;
 use self::timer_retries::TimerRetries;
 use crate::config::{AgentsConfig, DEFAULT_HANDLER_LIMIT};
 
@@ -71,6 +73,7 @@ pub struct LocalState {
     /// The fingerprint of the program.
     pub(crate) program: AtomicU64,
     pub(super) scans: ScanGate,
+    pub search_memory: SearchMemory,
     in_use: RwLock<Option<VersionInUse>>,
     common_jobs: RwLock<Option<HasCommonJobs>>,
     disk_room: RwLock<Option<RoomOfKey>>,

@@ -46,7 +46,7 @@ pub(super) fn answer(
     let has_runners = module.runner_gate().is_some();
     // A single query in the node's own process locks its shard, so it must not wait for another one.
     let (answered, has_hung) = match local(context).filter(|_| has_runners || *asker != Asker::Single) {
-        Some(local) => local.queries.one(identity(key, cell, query, caller), has_runners, code),
+        Some(local) => local.queries.one((key, identity(key, cell, query, caller)), has_runners, code),
         None => (code(), false),
     };
     if has_hung {

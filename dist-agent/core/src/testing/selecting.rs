@@ -12,6 +12,7 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::selecting::Source;
 use crate::selecting::groups::Group;
+use crate::state_machine::local_state::search_memory::{Reservation, SearchMemory};
 use crate::stored::message::{AgentAnswer, AgentQuery};
 
 /// A page ends after this many agents, so a test notices code that takes a short page for the last one.
@@ -47,6 +48,13 @@ impl Shards for OneShard<'_> {
 
     async fn ask(&self, ids: Vec<AgentId>, query: AgentQuery) -> Result<Vec<AgentAnswer>, AgentError> {
         Ok(ids.iter().take(EXAMINED_PER_PAGE).map(|id| self.0.answer(id, query.clone())).collect())
+    }
+
+    fn reserve(&self) -> Reservation {
+        // A test's result must not depend on its machine.
+        let memory = SearchMemory::default();
+        memory.limit_by(u64::MAX);
+        memory.reserve()
     }
 
     fn is_page_due(&self) -> bool {

@@ -2,10 +2,13 @@
 
 use std::marker::PhantomData;
 
+use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use dist_agent_api::Code;
 use dist_agent_core::node_support::http_error::ApiError;
+use dist_agent_core::state_machine::local_state::search_memory::Reservation;
 use serde::Serialize;
 
 use super::leader_hint::LeaderHint;
@@ -26,8 +29,13 @@ impl<A: Serialize> Answer<A> {
     }
 
     /// Answers with a text that the caller has written. It must be the JSON of an `A`.
-    pub(super) fn written(json: Vec<u8>) -> Result<Self, ApiError> {
+    pub(super) fn written(json: Bytes) -> Result<Self, ApiError> {
         Ok(Self(json_response(Ok(json))?, PhantomData))
+    }
+
+    /// Like [`Self::json`], for the result of a search. Its memory stays reserved until the client has read it.
+    pub(super) fn held_json(body: &A, memory: Reservation) -> Result<Self, ApiError> {
+        Ok(Self(json_response(serde_json::to_vec(body).map(|json| memory.hold_answer(json)))?, PhantomData))
     }
 
     /// Answers with server-sent events instead of JSON.
@@ -41,8 +49,9 @@ impl<A: Serialize> Answer<A> {
     }
 }
 
-fn json_response(json: serde_json::Result<Vec<u8>>) -> Result<Response, ApiError> {
-    let mut response = Response::new(json.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?.into());
+fn json_response(json: serde_json::Result<impl Into<Body>>) -> Result<Response, ApiError> {
+    let mut response =
+        Response::<Body>::new(json.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?.into());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
 }

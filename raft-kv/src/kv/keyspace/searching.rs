@@ -25,9 +25,6 @@ use crate::shard::{
     Search, ShardAnswer, ShardQuery,
 };
 
-/// A page of hits ends as soon as it reaches or exceeds this size.
-const MAX_PAGE_BYTES: usize = 4 << 20;
-
 /// The maximum number of rounds that a search uses to fill one page.
 const MAX_ROUNDS: usize = 16;
 
@@ -51,20 +48,34 @@ type Pages = BTreeMap<HashRange, EntryPage>;
 
 impl<K: KeyedValue> Keyspace<K> {
     /// Returns up to `limit` entries of an index, each with its key's answer to `query`. Returns `None` if the index is
-    /// incomplete. Each shard is read linearizably, but different shards are read at different moments.
+    /// incomplete. Each shard is read linearizably, but different shards are read at different moments. After each
+    /// hit, `has_room` gets the bytes of the page, and returns whether it may grow.
     #[doc(hidden)]
-    pub fn search(&self, mut search: Search, limit: u32, query: Option<K::Query>) -> Request<Option<Hits>> {
+    pub fn search(
+        &self,
+        mut search: Search,
+        limit: u32,
+        query: Option<K::Query>,
+        mut has_room: impl FnMut(usize) -> bool + Send + 'static,
+    ) -> Request<Option<Hits>> {
         let (keyspace, limit) = (self.clone(), limit.clamp(1, MAX_KEYS_PER_REQUEST));
         let query = query.as_ref().map(Self::encode_query).transpose();
         Request::new(DEFAULT_TIMEOUT, async move |time| {
             let (query, mut hits, mut bytes) = (query?, Vec::new(), 0);
             for _ in 0..MAX_ROUNDS {
                 let round = keyspace.search_round(search.clone(), limit - hits.len() as u32, query.clone(), time);
-                let Some(mut found) = round.await? else { return Ok(None) };
-                limit_bytes(&mut found, &mut bytes);
+                let found = if hits.is_empty() {
+                    round.await
+                } else {
+                    // A query that hangs must not cost the hits of earlier rounds.
+                    let Ok(found) = tokio::time::timeout(time.left() / 2, round).await else { break };
+                    found
+                };
+                let Some(mut found) = found? else { return Ok(None) };
+                let is_large = limit_bytes(&mut found, &mut bytes, &mut has_room);
                 hits.extend(found.items);
                 search.after = found.reached;
-                let is_full = hits.len() == limit as usize || bytes >= MAX_PAGE_BYTES;
+                let is_full = hits.len() == limit as usize || is_large;
                 // A short page is better than a timeout.
                 if search.after.is_none() || is_full || time.left() < time.timeout - time.timeout / 4 {
                     break;
@@ -200,13 +211,14 @@ fn shards_without_hits(pages: Pages, limit: u32, is_reverse: bool) -> (Pages, Op
     (empty, merged.reached)
 }
 
-/// Adds the sizes of the hits to `bytes`, and ends the list once the page is full.
-fn limit_bytes(found: &mut Sorted<Hit>, bytes: &mut usize) {
+/// Adds the sizes of the hits to `bytes`, and ends the list once the page is full. Returns whether it is.
+fn limit_bytes(found: &mut Sorted<Hit>, bytes: &mut usize, mut has_room: impl FnMut(usize) -> bool) -> bool {
     let last = found.items.iter().position(|hit| {
         *bytes += hit.bytes();
-        *bytes >= MAX_PAGE_BYTES
+        !has_room(*bytes)
     });
     found.truncate(last.map_or(usize::MAX, |last| last + 1), Hit::position);
+    last.is_some()
 }
 
 /// If some counts are unfinished, returns the position at which the first of them has ended. Then keeps only the counts
@@ -242,7 +254,7 @@ mod tests {
     fn a_merged_page_ends_with_the_hit_that_fills_it() {
         let hit = |at| Hit { position: vec![at], key_bytes: 0, answer: Some(KeyAnswer::Encoded(vec![0; 100])) };
         let mut found = Sorted { items: vec![hit(1), hit(2), hit(3)], reached: None };
-        limit_bytes(&mut found, &mut (MAX_PAGE_BYTES - 150));
+        assert!(limit_bytes(&mut found, &mut 850, |bytes| bytes < 1_000));
         assert_eq!(found, Sorted { items: vec![hit(1), hit(2)], reached: Some(vec![2]) });
     }
 }

@@ -7,7 +7,7 @@ use raft_kv::{Hits, KeyHash, KvError, PrefixCursor};
 use rafted_value::deadline_in;
 use tokio::time::Instant;
 
-use super::selected::{Examined, MAX_PAGE_BYTES, Round, Run, Shards};
+use super::selected::{Examined, Round, Run, Shards};
 use super::selection::{EncodedPage, EncodedQuery, Selection};
 use crate::agents::query_all::read;
 use crate::agents::{Agents, left, unexpected_answer};
@@ -15,12 +15,16 @@ use crate::error::AgentError;
 use crate::id::AgentId;
 use crate::selecting::Source;
 use crate::selecting::groups::Group;
+use crate::state_machine::local_state::search_memory::Reservation;
 use crate::stored::message::{AgentAnswer, AgentQuery};
 
 /// A page with few matches ends after this time, or after a quarter of its timeout.
 const PAGE_TIME: Duration = Duration::from_secs(1);
-/// The number of given keys that are read at the same time.
-const CONCURRENT_READS: usize = 64;
+/// The number of given keys that are read at the same time, before the sizes of their answers are known.
+const FIRST_READS: usize = 4;
+/// Afterwards, up to this many keys are read at the same time, if their answers should fit into `READ_BYTES`.
+const MAX_READS: usize = 64;
+const READ_BYTES: usize = 1 << 20;
 /// The first byte of a position among all agents. A hash or a key follows.
 const AT_HASH: u8 = 0;
 const AFTER_KEY: u8 = 1;
@@ -73,7 +77,7 @@ impl Cluster<'_> {
     async fn in_index(&self, after: Option<&[u8]>, count: u32, query: AgentQuery) -> Result<Round, AgentError> {
         let Self { agents, selection, incarnation, deadline, .. } = *self;
         let search = raft_kv::Search { after: after.map(<[u8]>::to_vec), ..selection.range(incarnation)? };
-        let attempt = || agents.inner.keyspace.search(search.clone(), count, Some(query.clone()));
+        let attempt = || agents.search_index(search.clone(), count, Some(query.clone()));
         let Hits { hits, next } = agents.when_complete(selection, incarnation, deadline, attempt).await?;
         let examined = |hit: raft_kv::Hit| {
             let value = hit.term().get(size_of::<u64>()..).ok_or_else(unexpected_answer)?.to_vec();
@@ -127,15 +131,30 @@ impl Shards for Cluster<'_> {
                 }
             }
         };
-        let mut asked = stream::iter(ids).map(ask).buffered(CONCURRENT_READS).boxed();
-        let (mut answers, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_PAGE_BYTES
-            && let Some(answer) = asked.try_next().await?
-        {
-            bytes += if let AgentAnswer::Answer(row) = &answer { row.len() } else { 0 };
-            answers.push(answer);
+        let (mut answers, mut memory, mut ids) = (Vec::new(), self.reserve(), ids.into_iter());
+        let (mut count, mut bytes, mut largest) = (FIRST_READS, 0, 1);
+        while ids.len() > 0 {
+            let some = Vec::from_iter(ids.by_ref().take(count));
+            let mut asked = stream::iter(some).map(ask.clone()).buffered(count).boxed();
+            loop {
+                // A query that hangs must not cost the earlier answers.
+                let wait = if answers.is_empty() { Duration::MAX } else { PAGE_TIME.min(left(deadline) / 2) };
+                let Ok(next) = tokio::time::timeout(wait, asked.try_next()).await else { return Ok(answers) };
+                let Some(answer) = next? else { break };
+                let size = if let AgentAnswer::Answer(row) = &answer { row.len() } else { 0 };
+                (bytes, largest) = (bytes + size, size.max(largest));
+                answers.push(answer);
+                if !memory.hold_page(bytes) {
+                    return Ok(answers);
+                }
+            }
+            count = (READ_BYTES / largest).clamp(1, MAX_READS);
         }
         Ok(answers)
+    }
+
+    fn reserve(&self) -> Reservation {
+        self.agents.search_memory()
     }
 
     fn is_page_due(&self) -> bool {

@@ -21,10 +21,11 @@ use crate::selecting::plan::{Planner, is_ordered};
 use crate::selecting::reading::quoted;
 use crate::selecting::scalar::Scalar;
 use crate::selecting::{MAX_EXAMINED_AGENTS, MAX_SEARCHED_KEYS, Shape, Source, WHOLE_STATE};
+use crate::state_machine::local_state::search_memory::Reservation;
 use crate::stored::message::{AgentAnswer, AgentQuery, SelectQuery, Selected, UserQuery};
 
-/// A page ends once its rows have this size.
-pub(super) const MAX_PAGE_BYTES: usize = 4 << 20;
+/// The memory that a returned field needs beside its text.
+const FIELD_OVERHEAD_BYTES: usize = 16;
 /// Texts are sorted by this many bytes at their beginning, so that a cursor fits into a URL.
 const SORTED_TEXT_BYTES: usize = 256;
 
@@ -46,6 +47,8 @@ pub(crate) trait Shards {
     async fn examine(&self, after: Option<&[u8]>, count: u32, query: AgentQuery) -> Result<Round, AgentError>;
     /// Sends the query to these agents in turn. May stop early, but not before the first answer.
     async fn ask(&self, ids: Vec<AgentId>, query: AgentQuery) -> Result<Vec<AgentAnswer>, AgentError>;
+    /// Returns an empty reservation in the memory for searches.
+    fn reserve(&self) -> Reservation;
     /// Whether a page should end with the rows that it has.
     fn is_page_due(&self) -> bool;
     /// Whether a further round would probably miss the deadline.
@@ -75,6 +78,7 @@ pub(crate) struct Run<'a, S> {
     planner: Planner<'a>,
     query: Option<Asked<'a>>,
     examined: u64,
+    memory: Reservation,
 }
 
 impl<'a, S: Shards> Run<'a, S> {
@@ -91,7 +95,9 @@ impl<'a, S: Shards> Run<'a, S> {
             return Err(invalid(&selection.module, reason.to_owned()));
         }
         let planner = Planner::new(&selection.select).map_err(|reason| invalid(&selection.module, reason))?;
-        Ok(Self { shards, selection, incarnation, planner, query: None, examined: 0 })
+        let memory = shards.reserve();
+        memory.check()?;
+        Ok(Self { shards, selection, incarnation, planner, query: None, examined: 0, memory })
     }
 
     pub(crate) async fn page(
@@ -146,6 +152,8 @@ impl<'a, S: Shards> Run<'a, S> {
                     Ok(values) => grouping.add(values).map_err(|reason| self.invalid(reason))?,
                     Err(reason) => self.skip(&id, &reason)?,
                 }
+                self.memory.hold_report(grouping.bytes()).map_err(|limit| self.invalid(grouping.too_large(limit)))?;
+                self.memory.check()?;
             }
             after = next;
             if after.is_none() {
@@ -159,11 +167,15 @@ impl<'a, S: Shards> Run<'a, S> {
         let (mut rows, mut bytes, mut after) = (Vec::new(), 0, self.selection.start(self.incarnation)?);
         let mut count = limit as u32;
         loop {
-            let (found, next) = self.round(after.as_deref(), count).await?;
+            let (found, next) = match self.round(after.as_deref(), count).await {
+                // A query that hangs must not cost the rows of earlier rounds.
+                Err(_) if !rows.is_empty() && self.shards.is_late() => return Ok((rows, after)),
+                round => round?,
+            };
             let mut found = found.into_iter();
             while let Some(row) = found.next() {
                 bytes += row.bytes();
-                if rows.len() + 1 == limit || bytes >= MAX_PAGE_BYTES {
+                if rows.len() + 1 == limit || !self.memory.hold_page(bytes) {
                     let next = if found.len() > 0 { Some(row.position.clone()) } else { next };
                     rows.push(row);
                     return Ok((rows, next));
@@ -216,7 +228,7 @@ impl<'a, S: Shards> Run<'a, S> {
                     bytes += row.bytes();
                     rows.insert(rows.partition_point(|(other, _)| compare(other, &place).is_lt()), (place, row));
                 }
-                while (rows.len() > self.selection.limit as usize || (bytes > MAX_PAGE_BYTES && rows.len() > 1))
+                while (rows.len() > self.selection.limit as usize || (!self.memory.hold_page(bytes) && rows.len() > 1))
                     && let Some((place, dropped)) = rows.pop()
                 {
                     (bytes, end) = (bytes - dropped.bytes(), Some(place));
@@ -265,6 +277,7 @@ impl<'a, S: Shards> Run<'a, S> {
             let reason = format!("the timeout ended a search after {} agents: raise it, or {ADVICE}", self.examined);
             return Err(AgentError::unknown(reason));
         }
+        self.memory.check()?;
         self.round(after, MAX_KEYS_PER_REQUEST).await
     }
 
@@ -362,7 +375,8 @@ impl<'a, S: Shards> Run<'a, S> {
 impl Match {
     fn bytes(&self) -> usize {
         let answer: usize = self.answer.iter().flatten().map(Vec::len).sum();
-        self.id.key().len() + self.value.len() + self.fields.iter().map(String::len).sum::<usize>() + answer
+        let fields: usize = self.fields.iter().map(|field| field.len() + FIELD_OVERHEAD_BYTES).sum();
+        self.id.key().len() + self.value.len() + fields + answer
     }
 }
 

@@ -61,8 +61,10 @@ enum Turn<'a> {
     Own(Running<'a>),
     /// Another run has provided the results of the first queries.
     Shared(Answers),
-    /// The first query hangs, or has failed slowly.
+    /// The first query has failed slowly.
     Failed(String),
+    /// Another run of the query has exceeded [`MAX_TIME_IN_NODE`].
+    Hangs,
 }
 
 /// Ends a run when it is dropped, also after a panic.
@@ -81,9 +83,14 @@ pub(crate) fn identity(key: &str, cell: &AgentCell, query: &UserQuery, caller: &
 }
 
 impl RunningQueries {
-    /// Returns the result of one query, and whether it is a failure from another run. `has_limit` says whether the
+    /// Returns the result of one agent's query, and whether it is a failure from another run. `has_limit` says whether the
     /// code is ended if it hangs.
-    pub(crate) fn one(&self, query: u64, has_limit: bool, code: impl FnOnce() -> Answered) -> (Answered, bool) {
+    pub(crate) fn one(
+        &self,
+        (key, query): (&str, u64),
+        has_limit: bool,
+        code: impl FnOnce() -> Answered,
+    ) -> (Answered, bool) {
         match self.turn(&[query], has_limit) {
             Turn::Own(running) => {
                 let answers = [(0, code())];
@@ -93,6 +100,11 @@ impl RunningQueries {
             }
             Turn::Shared(mut answers) => (answers.swap_remove(0).1, false),
             Turn::Failed(reason) => (Err(HandlerError::Failed(reason)), true),
+            Turn::Hangs => {
+                let advice = "correct it, and restart the node";
+                let reason = format!("the query of agent {key} has not returned within {MAX_TIME_IN_NODE:?}: {advice}");
+                (Err(HandlerError::Failed(reason)), true)
+            }
         }
     }
 
@@ -105,7 +117,7 @@ impl RunningQueries {
                 answers
             }
             Turn::Shared(answers) => answers,
-            Turn::Failed(_) => Vec::new(),
+            Turn::Failed(_) | Turn::Hangs => Vec::new(),
         }
     }
 
@@ -134,9 +146,7 @@ impl RunningQueries {
                 self.ended.wait_while_for(&mut state, is_running, left);
             }
             let Some(results) = other.results.get() else {
-                return Turn::Failed(format!(
-                    "the query has not returned within {MAX_TIME_IN_NODE:?}: correct it, and restart the node"
-                ));
+                return Turn::Hangs;
             };
             let shared = Vec::from_iter(queries.iter().map_while(|query| results.get(query).cloned()).enumerate());
             if !shared.is_empty() {
@@ -187,23 +197,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_failure_is_remembered_for_ten_times_its_duration() {
         let (all, failure) = (RunningQueries::default(), || Err(HandlerError::Failed("planned".into())));
-        assert_eq!(all.one(2, true, failure), (failure(), false));
+        assert_eq!(all.one(("k", 2), true, failure), (failure(), false));
         let running = begin(&all, &[1, 2, 3]);
         tokio::time::advance(LONG_RUN).await;
         running.end(&[(1, failure())]);
-        assert!(all.one(2, true, || unreachable!()).1);
+        assert!(all.one(("k", 2), true, || unreachable!()).1);
         assert_eq!(begin(&all, &[1, 2, 3]).run.queries, [1]);
         tokio::time::advance(10 * LONG_RUN).await;
-        assert_eq!(all.one(2, true, || Ok(vec![7])), (Ok(vec![7]), false));
+        assert_eq!(all.one(("k", 2), true, || Ok(vec![7])), (Ok(vec![7]), false));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_query_that_cannot_be_ended_fails_only_equal_ones() {
         let all = RunningQueries::default();
         let _hanging = begin(&all, &[1]);
-        assert!(all.one(1, false, || Ok(Vec::new())).0.is_ok(), "the first run is still young");
+        assert!(all.one(("k", 1), false, || Ok(Vec::new())).0.is_ok(), "the first run is still young");
         tokio::time::advance(MAX_TIME_IN_NODE).await;
-        assert_eq!([1, 2].map(|query| all.one(query, false, || Ok(Vec::new())).1), [true, false]);
+        assert_eq!([1, 2].map(|query| all.one(("k", query), false, || Ok(Vec::new())).1), [true, false]);
     }
 
     #[test]
@@ -212,7 +222,7 @@ mod tests {
         let running = begin(&all, &[1, 2]);
         std::thread::sleep(LONG_RUN);
         std::thread::scope(|scope| {
-            let repeated = scope.spawn(|| all.one(2, true, || unreachable!()));
+            let repeated = scope.spawn(|| all.one(("k", 2), true, || unreachable!()));
             while Arc::strong_count(&running.run) < 3 {
                 std::thread::yield_now();
             }

@@ -48,10 +48,12 @@ pub(in crate::node::http) async fn find(
     let query = Some(registered).zip(query.as_deref());
     let found = agents.find_page(&selection, query).await?;
     let bytes: usize = found.rows.iter().map(row_bytes).sum();
+    let mut memory = agents.search_memory();
+    memory.hold_page(bytes);
     let convert = move || {
         let mut json = Vec::with_capacity(bytes);
         write_page(&mut json, index, found, &*codec, &caller)?;
-        Answer::<FoundAgents>::written(json)
+        Answer::<FoundAgents>::written(memory.hold_answer(json))
     };
     if bytes <= MAX_INLINE_BYTES { convert() } else { run_blocking(convert).await }
 }
@@ -72,7 +74,8 @@ pub(in crate::node::http) async fn count(
     let (mut selection, has_groups) = searched.count(read(&options.json(body).await?, from_json)?)?;
     (selection.cursor, selection.timeout) = (page.cursor, options.timeout());
     if has_groups {
-        return Answer::json(&grouped(&agents.find_groups(&selection).await?)?);
+        let counted = grouped(&agents.find_groups(&selection).await?)?;
+        return Answer::held_json(&counted, agents.search_memory());
     }
     let (count, next) = agents.count_page(&selection).await?;
     Answer::json(&Counted { count, next, groups: None })

@@ -46,7 +46,9 @@ pub(in crate::node::http) async fn query_all(
         timeout,
     };
     let found = agents.answer_page(registered, request).await?;
-    run_blocking(move || Answer::json(&page_as_json(&*codec, &caller, found))).await
+    let mut memory = agents.search_memory();
+    memory.hold_page(found.rows.iter().flat_map(|row| &row.answer).map(Vec::len).sum());
+    run_blocking(move || Answer::held_json(&page_as_json(&*codec, &caller, found), memory)).await
 }
 
 fn page_as_json(codec: &dyn Codec, caller: &Caller, AnswerPage { rows, next, .. }: AnswerPage<Vec<u8>>) -> Answers {
